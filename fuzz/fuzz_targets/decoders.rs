@@ -1,7 +1,10 @@
 //! Entry point of libFuzzer for the decoders; `cargo xtask fuzz` builds and runs it. `BLIXARD_FUZZ_TARGET` selects the
 //! target. One program contains all targets, because linking a program takes longer than a run in CI.
 #![no_main]
-#![allow(unsafe_code, reason = "libFuzzer calls this from C++, with a pointer and a length")]
+#![allow(
+    unsafe_code,
+    reason = "libFuzzer calls this from C++, with a pointer and a length"
+)]
 
 use std::io::Write;
 use std::sync::LazyLock;

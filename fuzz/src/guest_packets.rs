@@ -10,8 +10,14 @@ pub(crate) fn dhcp(request: &[u8]) -> Result<Vec<u8>, String> {
         reply[0] == 2 && reply[4..8] == request[4..8] && reply[28..34] == request[28..34],
         "a reply to another request"
     );
-    assert!(matches!(reply[16..20], [10, 0, 0, 2] | [0, 0, 0, 0]), "the guest has chosen its address");
-    assert!((300..=548).contains(&reply.len()), "a reply that a client need not accept");
+    assert!(
+        matches!(reply[16..20], [10, 0, 0, 2] | [0, 0, 0, 0]),
+        "the guest has chosen its address"
+    );
+    assert!(
+        (300..=548).contains(&reply.len()),
+        "a reply that a client need not accept"
+    );
     Ok(Vec::new())
 }
 
@@ -30,15 +36,25 @@ pub(crate) fn dhcp_examples() -> Examples {
 
 pub(crate) fn dns(query: &[u8]) -> Result<Vec<u8>, String> {
     let answer = decoders::dns(query)?;
-    assert!(answer[..2] == query[..2] && answer[2] & 0x80 != 0, "no answer to this query");
+    assert!(
+        answer[..2] == query[..2] && answer[2] & 0x80 != 0,
+        "no answer to this query"
+    );
     assert!(query[2] & 0x80 == 0, "an answer to an answer");
     Ok(Vec::new())
 }
 
 pub(crate) fn dns_examples() -> Examples {
     let query = |name: &str, kind: u8| {
-        let labels = name.split('.').flat_map(|label| [label.len() as u8].into_iter().chain(label.bytes()));
-        [vec![7, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0], labels.collect(), vec![0, 0, kind, 0, 1]].concat()
+        let labels = name
+            .split('.')
+            .flat_map(|label| [label.len() as u8].into_iter().chain(label.bytes()));
+        [
+            vec![7, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0],
+            labels.collect(),
+            vec![0, 0, kind, 0, 1],
+        ]
+        .concat()
     };
     vec![
         ("guest".into(), query("Sample.internal", 1)),
@@ -53,24 +69,74 @@ pub(crate) fn ip(packet: &[u8]) -> Result<Vec<u8>, String> {
         let word = |pair: &[u8]| u64::from(pair[0]) * 256 + u64::from(*pair.get(1).unwrap_or(&0));
         parts.concat().chunks(2).map(word).sum::<u64>() % 0xffff
     };
-    let (addresses, protocol, payload) =
-        if packet[0] >> 4 == 4 { (12..20, reply[9], &reply[20..]) } else { (8..40, reply[6], &reply[40..]) };
+    let (addresses, protocol, payload) = if packet[0] >> 4 == 4 {
+        (12..20, reply[9], &reply[20..])
+    } else {
+        (8..40, reply[6], &reply[40..])
+    };
     let (source, destination) = packet[addresses.clone()].split_at(addresses.len() / 2);
-    assert_eq!(reply[addresses.clone()], [destination, source].concat(), "a reply to another guest");
+    assert_eq!(
+        reply[addresses.clone()],
+        [destination, source].concat(),
+        "a reply to another guest"
+    );
 
-    let pseudo_header = [&reply[addresses], &[0, protocol], &(payload.len() as u16).to_be_bytes()].concat();
-    assert_eq!(sum(&[if protocol == 1 { &[] } else { &pseudo_header }, payload]), 0, "a wrong checksum");
+    let pseudo_header = [
+        &reply[addresses],
+        &[0, protocol],
+        &(payload.len() as u16).to_be_bytes(),
+    ]
+    .concat();
+    assert_eq!(
+        sum(&[if protocol == 1 { &[] } else { &pseudo_header }, payload]),
+        0,
+        "a wrong checksum"
+    );
     Ok(Vec::new())
 }
 
 pub(crate) fn ip_examples() -> Examples {
-    let syn = [&[0x80, 0, 0, 80, 0xff, 0xff, 0xff, 0xff, 0, 0, 0, 0, 0x50, 2][..], &[0; 6]].concat();
+    let syn = [
+        &[0x80, 0, 0, 80, 0xff, 0xff, 0xff, 0xff, 0, 0, 0, 0, 0x50, 2][..],
+        &[0; 6],
+    ]
+    .concat();
     let v4 = |protocol, payload: &[u8]| {
-        [&[0x45, 0, 0, 20 + payload.len() as u8, 0, 0, 0, 0, 64, protocol, 0, 0, 10, 0, 0, 2, 203, 0, 113, 5], payload]
-            .concat()
+        [
+            &[
+                0x45,
+                0,
+                0,
+                20 + payload.len() as u8,
+                0,
+                0,
+                0,
+                0,
+                64,
+                protocol,
+                0,
+                0,
+                10,
+                0,
+                0,
+                2,
+                203,
+                0,
+                113,
+                5,
+            ],
+            payload,
+        ]
+        .concat()
     };
     let v6 = |protocol, payload: &[u8]| {
-        [&[0x60, 0, 0, 0, 0, payload.len() as u8, protocol, 64][..], &[0xfd; 16], &[0x20; 16], payload].concat()
+        [
+            &[0x60, 0, 0, 0, 0, payload.len() as u8, protocol, 64][..],
+            &[0xfd; 16],
+            &[0x20; 16],
+            payload,
+        ]
+        .concat()
     };
     vec![
         ("syn".into(), v4(6, &syn)),

@@ -57,7 +57,12 @@ const PLAIN: Target = Target {
 
 /// All decoders of bytes from outside.
 pub const TARGETS: &[Target] = &[
-    Target { name: "answer", decode: node::answer, examples: examples::answers, ..PLAIN },
+    Target {
+        name: "answer",
+        decode: node::answer,
+        examples: examples::answers,
+        ..PLAIN
+    },
     Target {
         name: "bootstrap",
         decode: node::bootstrap,
@@ -93,7 +98,13 @@ pub const TARGETS: &[Target] = &[
         check_accepted: checks::config,
         ..PLAIN
     },
-    Target { name: "disk", decode: hypervisor::disk, examples: examples::disks, check_accepted: checks::disk, ..PLAIN },
+    Target {
+        name: "disk",
+        decode: hypervisor::disk,
+        examples: examples::disks,
+        check_accepted: checks::disk,
+        ..PLAIN
+    },
     Target {
         name: "disk_client",
         decode: node::disk_client,
@@ -130,11 +141,36 @@ pub const TARGETS: &[Target] = &[
         check_accepted: checks::document_ticket,
         ..PLAIN
     },
-    Target { name: "foreign_vm", decode: hypervisor::foreign_vm, examples: examples::foreign_vms, ..PLAIN },
-    Target { name: "guest_agent", decode: hypervisor::guest_agent, examples: examples::guest_agents, ..PLAIN },
-    Target { name: "guest_dhcp", decode: guest_packets::dhcp, examples: guest_packets::dhcp_examples, ..PLAIN },
-    Target { name: "guest_dns", decode: guest_packets::dns, examples: guest_packets::dns_examples, ..PLAIN },
-    Target { name: "guest_ip", decode: guest_packets::ip, examples: guest_packets::ip_examples, ..PLAIN },
+    Target {
+        name: "foreign_vm",
+        decode: hypervisor::foreign_vm,
+        examples: examples::foreign_vms,
+        ..PLAIN
+    },
+    Target {
+        name: "guest_agent",
+        decode: hypervisor::guest_agent,
+        examples: examples::guest_agents,
+        ..PLAIN
+    },
+    Target {
+        name: "guest_dhcp",
+        decode: guest_packets::dhcp,
+        examples: guest_packets::dhcp_examples,
+        ..PLAIN
+    },
+    Target {
+        name: "guest_dns",
+        decode: guest_packets::dns,
+        examples: guest_packets::dns_examples,
+        ..PLAIN
+    },
+    Target {
+        name: "guest_ip",
+        decode: guest_packets::ip,
+        examples: guest_packets::ip_examples,
+        ..PLAIN
+    },
     Target {
         name: "hop_answer",
         decode: node::hop_answer,
@@ -186,7 +222,12 @@ pub const TARGETS: &[Target] = &[
         memory_use: Memory::Limited,
         ..PLAIN
     },
-    Target { name: "neighbours", decode: node::neighbours, examples: examples::neighbours, ..PLAIN },
+    Target {
+        name: "neighbours",
+        decode: node::neighbours,
+        examples: examples::neighbours,
+        ..PLAIN
+    },
     Target {
         name: "order",
         decode: hypervisor::order,
@@ -243,7 +284,13 @@ pub const TARGETS: &[Target] = &[
         check_accepted: checks::share_ticket,
         ..PLAIN
     },
-    Target { name: "state", decode: node::state, examples: examples::states, check_accepted: checks::state, ..PLAIN },
+    Target {
+        name: "state",
+        decode: node::state,
+        examples: examples::states,
+        check_accepted: checks::state,
+        ..PLAIN
+    },
     Target {
         name: "ticket",
         decode: node::ticket,
@@ -259,7 +306,13 @@ pub const TARGETS: &[Target] = &[
         has_end: false,
         ..PLAIN
     },
-    Target { name: "trace", decode: node::trace, examples: examples::traces, check_accepted: checks::trace, ..PLAIN },
+    Target {
+        name: "trace",
+        decode: node::trace,
+        examples: examples::traces,
+        check_accepted: checks::trace,
+        ..PLAIN
+    },
 ];
 
 /// Returns the target with the given name.
@@ -277,13 +330,24 @@ impl Target {
     pub fn check(&self, input: &[u8]) {
         let name = self.name;
         let (decoded, peak_bytes) = memory::with_peak_memory(|| self.decode(input));
-        let for_input = if self.memory_use == Memory::Input { input.len() * BYTES_PER_INPUT_BYTE } else { 0 };
+        let for_input = if self.memory_use == Memory::Input {
+            input.len() * BYTES_PER_INPUT_BYTE
+        } else {
+            0
+        };
         let allowed = BASE_BYTES + for_input;
-        assert!(peak_bytes <= allowed, "{name}: {peak_bytes} bytes for an input of {}", input.len());
+        assert!(
+            peak_bytes <= allowed,
+            "{name}: {peak_bytes} bytes for an input of {}",
+            input.len()
+        );
         let encoded = match decoded {
             Ok(encoded) => encoded,
             Err(error) => {
-                assert!(!error.trim().is_empty(), "{name}: rejected without a message");
+                assert!(
+                    !error.trim().is_empty(),
+                    "{name}: rejected without a message"
+                );
                 return;
             }
         };
@@ -293,13 +357,19 @@ impl Target {
         if encoded.is_empty() {
             return;
         }
-        let second = self
-            .decode(&encoded)
-            .unwrap_or_else(|error| panic!("{name}: the new encoding of an accepted input is rejected: {error}"));
-        assert!(second == encoded, "{name}: the new encoding changes when it is decoded and encoded again");
+        let second = self.decode(&encoded).unwrap_or_else(|error| {
+            panic!("{name}: the new encoding of an accepted input is rejected: {error}")
+        });
+        assert!(
+            second == encoded,
+            "{name}: the new encoding changes when it is decoded and encoded again"
+        );
         if self.has_end {
             let longer = [&encoded[..], &[0]].concat();
-            assert!(self.decode(&longer).is_err(), "{name}: an additional byte at the end is accepted");
+            assert!(
+                self.decode(&longer).is_err(),
+                "{name}: an additional byte at the end is accepted"
+            );
         }
     }
 }

@@ -1,5 +1,8 @@
 //! Measures the peak memory of a function with an allocator that counts.
-#![allow(unsafe_code, reason = "an allocator is unsafe by its trait; this one passes every call on to the system's")]
+#![allow(
+    unsafe_code,
+    reason = "an allocator is unsafe by its trait; this one passes every call on to the system's"
+)]
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;

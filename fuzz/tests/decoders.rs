@@ -19,13 +19,23 @@ const CHANGED_BYTES_MAX: usize = 256;
 const ENDLESS_BYTES: usize = 16 << 20;
 
 fn folder(target: &Target) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target.name)
+    PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+        .join("corpus")
+        .join(target.name)
 }
 
 fn corpus(target: &Target) -> BTreeMap<String, Vec<u8>> {
-    let files = std::fs::read_dir(folder(target)).unwrap_or_else(|error| panic!("{}: {error}", target.name));
+    let files = std::fs::read_dir(folder(target))
+        .unwrap_or_else(|error| panic!("{}: {error}", target.name));
     let files = files.map(|file| file.unwrap().path());
-    files.map(|path| (path.file_name().unwrap().to_str().unwrap().to_owned(), std::fs::read(&path).unwrap())).collect()
+    files
+        .map(|path| {
+            (
+                path.file_name().unwrap().to_str().unwrap().to_owned(),
+                std::fs::read(&path).unwrap(),
+            )
+        })
+        .collect()
 }
 
 /// Checks that the decoders accept all examples. Otherwise the other tests would only try inputs that fail at once.
@@ -34,7 +44,12 @@ fn examples_are_accepted() {
     for target in TARGETS {
         for (name, bytes) in (target.examples)() {
             let decoded = target.decode(&bytes);
-            assert!(decoded.is_ok(), "{} {name}: {}", target.name, decoded.unwrap_err());
+            assert!(
+                decoded.is_ok(),
+                "{} {name}: {}",
+                target.name,
+                decoded.unwrap_err()
+            );
         }
     }
 }
@@ -47,7 +62,10 @@ fn corpora_are_small_and_pass_all_checks() {
     for target in TARGETS {
         if std::env::var_os("BLIXARD_BLESS").is_some() {
             std::fs::create_dir_all(folder(target)).unwrap();
-            for name in corpus(target).into_keys().filter(|name| !name.starts_with("found-")) {
+            for name in corpus(target)
+                .into_keys()
+                .filter(|name| !name.starts_with("found-"))
+            {
                 std::fs::remove_file(folder(target).join(name)).unwrap();
             }
             for (name, bytes) in (target.examples)() {
@@ -55,15 +73,28 @@ fn corpora_are_small_and_pass_all_checks() {
             }
         }
         let corpus = corpus(target);
-        assert!((1..CORPUS_FILES_MAX).contains(&corpus.len()), "{}: {} files", target.name, corpus.len());
+        assert!(
+            (1..CORPUS_FILES_MAX).contains(&corpus.len()),
+            "{}: {} files",
+            target.name,
+            corpus.len()
+        );
         for (name, bytes) in &corpus {
-            assert!(bytes.len() <= CORPUS_FILE_BYTES_MAX, "{} {name}: {} bytes", target.name, bytes.len());
+            assert!(
+                bytes.len() <= CORPUS_FILE_BYTES_MAX,
+                "{} {name}: {} bytes",
+                target.name,
+                bytes.len()
+            );
             target.check(bytes);
             if !name.starts_with("found-")
                 && let Err(error) = target.decode(bytes)
             {
                 let advice = "set BLIXARD_BLESS=1 to write the corpora again";
-                panic!("{} {name} is in the corpus, but is rejected ({error}): {advice}", target.name);
+                panic!(
+                    "{} {name} is in the corpus, but is rejected ({error}): {advice}",
+                    target.name
+                );
             }
         }
     }
@@ -73,24 +104,42 @@ fn corpora_are_small_and_pass_all_checks() {
 /// the router.
 #[test]
 fn requests_with_content_have_an_example() {
-    let requests = TARGETS.iter().find(|target| target.name == "request").unwrap();
-    let examples: Vec<String> =
-        (requests.examples)().into_iter().map(|(_, bytes)| String::from_utf8_lossy(&bytes).into_owned()).collect();
+    let requests = TARGETS
+        .iter()
+        .find(|target| target.name == "request")
+        .unwrap();
+    let examples: Vec<String> = (requests.examples)()
+        .into_iter()
+        .map(|(_, bytes)| String::from_utf8_lossy(&bytes).into_owned())
+        .collect();
     let (mut missing, document) = (vec![], blixard_node::api::openapi());
     for (path, methods) in document["paths"].as_object().unwrap() {
         for (method, operation) in methods.as_object().unwrap() {
             let parameters = operation["parameters"].as_array().unwrap();
-            let has_query = parameters.iter().any(|parameter| parameter["in"] == "query");
-            let takes_json = operation["requestBody"]["content"].get("application/json").is_some();
+            let has_query = parameters
+                .iter()
+                .any(|parameter| parameter["in"] == "query");
+            let takes_json = operation["requestBody"]["content"]
+                .get("application/json")
+                .is_some();
             let is_it = |example: &String| {
                 let mut words = example.split(' ');
-                let is_method = words.next().is_some_and(|word| word.eq_ignore_ascii_case(method));
-                let (asked, query) = words.next().map(|word| word.split_once('?').unwrap_or((word, ""))).unwrap();
-                let (asked, path): (Vec<&str>, Vec<&str>) = (asked.split('/').collect(), path.split('/').collect());
+                let is_method = words
+                    .next()
+                    .is_some_and(|word| word.eq_ignore_ascii_case(method));
+                let (asked, query) = words
+                    .next()
+                    .map(|word| word.split_once('?').unwrap_or((word, "")))
+                    .unwrap();
+                let (asked, path): (Vec<&str>, Vec<&str>) =
+                    (asked.split('/').collect(), path.split('/').collect());
                 is_method
                     && has_query != query.is_empty()
                     && asked.len() == path.len()
-                    && asked.iter().zip(path).all(|(asked, part)| part.starts_with('{') || *asked == part)
+                    && asked
+                        .iter()
+                        .zip(path)
+                        .all(|(asked, part)| part.starts_with('{') || *asked == part)
             };
             if (has_query || takes_json) && !examples.iter().any(is_it) {
                 missing.push(format!("{method} {path}"));
@@ -102,10 +151,16 @@ fn requests_with_content_have_an_example() {
 
 #[test]
 fn every_corpus_has_a_target() {
-    let folders = std::fs::read_dir(PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("corpus")).unwrap();
-    let mut folders: Vec<String> = folders.map(|folder| folder.unwrap().file_name().into_string().unwrap()).collect();
+    let folders =
+        std::fs::read_dir(PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("corpus")).unwrap();
+    let mut folders: Vec<String> = folders
+        .map(|folder| folder.unwrap().file_name().into_string().unwrap())
+        .collect();
     folders.sort();
-    assert_eq!(folders, TARGETS.iter().map(|target| target.name).collect::<Vec<_>>());
+    assert_eq!(
+        folders,
+        TARGETS.iter().map(|target| target.name).collect::<Vec<_>>()
+    );
 }
 
 #[test]
@@ -125,11 +180,20 @@ fn truncated_examples_are_rejected_unless_the_format_is_open_ended() {
         "request",
         "ticket_content",
     ];
-    for target in TARGETS.iter().filter(|target| !open_ended.contains(&target.name)) {
-        let accepted = (target.examples)().into_iter().filter(|(_, bytes)| target.decode(bytes).is_ok());
+    for target in TARGETS
+        .iter()
+        .filter(|target| !open_ended.contains(&target.name))
+    {
+        let accepted = (target.examples)()
+            .into_iter()
+            .filter(|(_, bytes)| target.decode(bytes).is_ok());
         for (name, bytes) in accepted {
             for cut in 0..bytes.len() {
-                assert!(target.decode(&bytes[..cut]).is_err(), "{} {name}, cut at {cut}, is accepted", target.name);
+                assert!(
+                    target.decode(&bytes[..cut]).is_err(),
+                    "{} {name}, cut at {cut}, is accepted",
+                    target.name
+                );
             }
         }
     }
@@ -159,16 +223,21 @@ fn mutations() -> impl Strategy<Value = Vec<Mutation>> {
 
 fn mutated(mut input: Vec<u8>, mutations: &[Mutation]) -> Vec<u8> {
     for mutation in mutations.iter() {
-        let Some(last) = input.len().checked_sub(1) else { break };
+        let Some(last) = input.len().checked_sub(1) else {
+            break;
+        };
         let place = |index: &prop::sample::Index| index.index(last + 1);
         match mutation {
             Mutation::Set(at, to) => input[place(at)] = *to,
-            Mutation::Insert(at, bytes) => drop(input.splice(place(at)..place(at), bytes.iter().copied())),
+            Mutation::Insert(at, bytes) => {
+                drop(input.splice(place(at)..place(at), bytes.iter().copied()))
+            }
             Mutation::Remove(at, count) => {
                 drop(input.drain(place(at)..(place(at) + usize::from(*count)).min(last + 1)))
             }
             Mutation::Repeat(at, count) => {
-                let piece = input[place(at)..(place(at) + usize::from(*count)).min(last + 1)].repeat(3);
+                let piece =
+                    input[place(at)..(place(at) + usize::from(*count)).min(last + 1)].repeat(3);
                 drop(input.splice(place(at)..place(at), piece));
             }
             Mutation::Cut(at) => input.truncate(place(at)),
@@ -181,7 +250,11 @@ fn mutated(mut input: Vec<u8>, mutations: &[Mutation]) -> Vec<u8> {
 /// before.
 fn check_all_targets(try_one: impl Fn(&Target)) {
     let is_broken = |target: &&Target| catch_unwind(AssertUnwindSafe(|| try_one(target))).is_err();
-    let broken: Vec<&str> = TARGETS.iter().filter(is_broken).map(|target| target.name).collect();
+    let broken: Vec<&str> = TARGETS
+        .iter()
+        .filter(is_broken)
+        .map(|target| target.name)
+        .collect();
     assert!(broken.is_empty(), "broken: {}", broken.join(", "));
 }
 
@@ -192,7 +265,11 @@ const CASES: u32 = 512;
 /// names of all broken targets.
 fn try_all(inputs: impl Fn(&Target) -> BoxedStrategy<Vec<u8>>) {
     let broken = TARGETS.iter().filter_map(|target| {
-        let config = ProptestConfig { cases: CASES, failure_persistence: None, ..ProptestConfig::default() };
+        let config = ProptestConfig {
+            cases: CASES,
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        };
         let tried = TestRunner::new(config).run(&inputs(target), |input| {
             target.check(&input);
             Ok(())
@@ -207,7 +284,9 @@ fn try_all(inputs: impl Fn(&Target) -> BoxedStrategy<Vec<u8>>) {
 fn mutated_examples_pass_all_checks() {
     try_all(|target| {
         let example = prop::sample::select((target.examples)()).prop_map(|(_, example)| example);
-        (example, mutations()).prop_map(|(example, mutations)| mutated(example, &mutations)).boxed()
+        (example, mutations())
+            .prop_map(|(example, mutations)| mutated(example, &mutations))
+            .boxed()
     });
 }
 

@@ -17,34 +17,54 @@ const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 const BACKPORT_MARK: &str = "~bpo";
 
 /// Returns the packages that must come from backports, because an installed package of QEMU does.
-pub(crate) fn needed_from_backports<'a>(distribution: Distribution, packages: &[&'a str]) -> Vec<&'a str> {
+pub(crate) fn needed_from_backports<'a>(
+    distribution: Distribution,
+    packages: &[&'a str],
+) -> Vec<&'a str> {
     let is_backport = |package: &&str| {
-        let version = process::text(Command::new("dpkg-query").args(["--show", "--showformat=${Version}", package]));
+        let version = process::text(Command::new("dpkg-query").args([
+            "--show",
+            "--showformat=${Version}",
+            package,
+        ]));
         version.is_ok_and(|version| version.contains(BACKPORT_MARK))
     };
     if distribution != Distribution::Debian || !QEMU.iter().any(is_backport) {
         return Vec::new();
     }
-    packages.iter().copied().filter(|package| QEMU.contains(package)).collect()
+    packages
+        .iter()
+        .copied()
+        .filter(|package| QEMU.contains(package))
+        .collect()
 }
 
 /// Installs packages from the archive of backports, even when apt's own lists do not contain it.
 pub(crate) fn install(packages: &[&str]) -> Result<()> {
     let format = "--format=$(CREATED_BY) $(REPO_URI) $(RELEASE)";
-    let archives =
-        process::text(Command::new("apt-get").args(["indextargets", format])).context("list the archives of apt")?;
+    let archives = process::text(Command::new("apt-get").args(["indextargets", format]))
+        .context("list the archives of apt")?;
     let release = distribution::codename()?;
-    let source = source(&archives, &release).with_context(|| format!("apt has no archive of Debian {release}"))?;
-    let list = tempfile::Builder::new().suffix(".list").tempfile().context("create a list of archives")?;
+    let source = source(&archives, &release)
+        .with_context(|| format!("apt has no archive of Debian {release}"))?;
+    let list = tempfile::Builder::new()
+        .suffix(".list")
+        .tempfile()
+        .context("create a list of archives")?;
     // apt reads this list instead of its main one, so the list includes the lines of that.
     let own = fs::read_to_string("/etc/apt/sources.list").unwrap_or_default();
     fs::write(list.path(), format!("{own}\n{source}\n")).context("write a list of archives")?;
     // apt reads the list as another user.
-    fs::set_permissions(list.path(), std::os::unix::fs::PermissionsExt::from_mode(0o644))
-        .context("make the list readable")?;
+    fs::set_permissions(
+        list.path(),
+        std::os::unix::fs::PermissionsExt::from_mode(0o644),
+    )
+    .context("make the list readable")?;
     let source_list = format!("--option=Dir::Etc::SourceList={}", list.path().display());
-    for mut command in [Distribution::Debian.update_command().unwrap_or_default(), install_command(packages, &release)]
-    {
+    for mut command in [
+        Distribution::Debian.update_command().unwrap_or_default(),
+        install_command(packages, &release),
+    ] {
         command.insert(1, source_list.clone());
         distribution::as_root(&command)?;
     }
@@ -76,15 +96,23 @@ mod tests {
     #[test]
     fn dependencies_come_from_backports_too_and_nothing_is_removed() {
         let command = install_command(&["qemu-system-x86"], "bookworm").join(" ");
-        assert!(command.starts_with("apt-get --target-release=bookworm-backports "), "{command}");
-        assert!(command.ends_with("--no-remove qemu-system-x86"), "{command}");
+        assert!(
+            command.starts_with("apt-get --target-release=bookworm-backports "),
+            "{command}"
+        );
+        assert!(
+            command.ends_with("--no-remove qemu-system-x86"),
+            "{command}"
+        );
     }
 
     #[test]
     fn backports_come_from_the_server_of_the_release() {
         let archives = "Translations http://mirror.invalid/debian/ trixie\nPackages http://other.invalid/ nodistro\n\
                         Packages http://mirror.invalid/debian/ trixie\n";
-        let expected = format!("deb [signed-by={KEYRING}] http://mirror.invalid/debian/ trixie-backports main");
+        let expected = format!(
+            "deb [signed-by={KEYRING}] http://mirror.invalid/debian/ trixie-backports main"
+        );
         assert_eq!(source(archives, "trixie"), Some(expected));
         assert_eq!(source(archives, "bookworm"), None);
     }

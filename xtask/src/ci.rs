@@ -5,8 +5,8 @@
 
 use crate::suite::{self, Timed};
 use crate::{
-    demo, dist, fuzz, guest, lint, package_cache, process, scenarios, schema, service, setup, sim, tidy, upgrade,
-    workspace_root,
+    demo, dist, fuzz, guest, lint, package_cache, process, scenarios, schema, service, setup, sim,
+    tidy, upgrade, workspace_root,
 };
 use anyhow::{Context, Result, bail};
 use std::process::Command;
@@ -93,7 +93,11 @@ const STAGES: &[&[Step]] = &[
             run: |depth, times| {
                 times.extend(suite::run(
                     depth == Depth::Deep,
-                    if depth == Depth::Deep { &[("BLIXARD_E2E_ROUNDS", DEEP_KILLS)] } else { &[] },
+                    if depth == Depth::Deep {
+                        &[("BLIXARD_E2E_ROUNDS", DEEP_KILLS)]
+                    } else {
+                        &[]
+                    },
                 )?);
                 Ok(())
             },
@@ -110,8 +114,13 @@ const STAGES: &[&[Step]] = &[
             name: "simulator",
             run: |depth, _| {
                 // On Linux this affects only the thread of this step, and the programs that it starts.
-                rustix::process::nice(LOWEST_PRIORITY).context("lower the priority of the simulator")?;
-                sim::run(&if depth == Depth::Deep { sim::Arguments::check() } else { sim::Arguments::sample()? })
+                rustix::process::nice(LOWEST_PRIORITY)
+                    .context("lower the priority of the simulator")?;
+                sim::run(&if depth == Depth::Deep {
+                    sim::Arguments::check()
+                } else {
+                    sim::Arguments::sample()?
+                })
             },
             advice: "run `cargo xtask sim --seed S` with the seed that is named; `BLIXARD_SIM_TRACE=info` shows the history",
             depth: Depth::Usual,
@@ -167,7 +176,13 @@ const STAGES: &[&[Step]] = &[
     }],
     &[Step {
         name: "fuzzing",
-        run: |_, _| fuzz::run(&fuzz::Request { target: None, seconds: fuzz::GATE_SECONDS, input: None }),
+        run: |_, _| {
+            fuzz::run(&fuzz::Request {
+                target: None,
+                seconds: fuzz::GATE_SECONDS,
+                input: None,
+            })
+        },
         advice: "run `cargo xtask fuzz TARGET --input FILE` with an input that is named above",
         depth: Depth::Deep,
     }],
@@ -209,19 +224,34 @@ pub fn run(depth: Depth) -> Result<()> {
     let started = Instant::now();
     let (mut times, mut tests) = (Vec::new(), Vec::new());
     for stage in STAGES {
-        let steps = stage.iter().filter(|step| depth == Depth::Deep || step.depth == Depth::Usual);
+        let steps = stage
+            .iter()
+            .filter(|step| depth == Depth::Deep || step.depth == Depth::Usual);
         let results: Vec<_> = thread::scope(|scope| {
-            let running: Vec<_> = steps.map(|step| scope.spawn(|| run_step(step, depth))).collect();
-            running.into_iter().map(|step| step.join().expect("a step does not panic")).collect()
+            let running: Vec<_> = steps
+                .map(|step| scope.spawn(|| run_step(step, depth)))
+                .collect();
+            running
+                .into_iter()
+                .map(|step| step.join().expect("a step does not panic"))
+                .collect()
         });
         for (number, result) in results.into_iter().enumerate() {
             let (time, timed_tests) = result?;
-            times.push(if number == 0 { format!("    {time}\n") } else { format!("    {time} (meanwhile)\n") });
+            times.push(if number == 0 {
+                format!("    {time}\n")
+            } else {
+                format!("    {time} (meanwhile)\n")
+            });
             tests.extend(timed_tests);
         }
     }
     println!("ci: the slowest tests\n{}", suite::slowest(tests, SLOWEST));
-    println!("ci: all steps passed in {}\n{}", shown_time(started), times.concat());
+    println!(
+        "ci: all steps passed in {}\n{}",
+        shown_time(started),
+        times.concat()
+    );
     // This summary line has the format of test runners, but counts steps.
     println!("ci: {} passed, 0 failed", times.len());
     Ok(())
@@ -232,7 +262,12 @@ fn run_step(step: &Step, depth: Depth) -> Result<(String, Vec<Timed>)> {
     println!("ci: {}", step.name);
     let (started, mut tests) = (Instant::now(), Vec::new());
     if let Err(error) = (step.run)(depth, &mut tests) {
-        bail!("step {} failed after {}: {error:#}\nci: {}", step.name, shown_time(started), step.advice);
+        bail!(
+            "step {} failed after {}: {error:#}\nci: {}",
+            step.name,
+            shown_time(started),
+            step.advice
+        );
     }
     Ok((format!("{}  {}", shown_time(started), step.name), tests))
 }
@@ -250,11 +285,16 @@ fn toolchain() -> Result<()> {
         let mut command = Command::new("rustup");
         command.args(["component", "add", component]);
         println!("running: {}", process::shown(&command));
-        process::check(&mut command).with_context(|| format!("install {component}, which `cargo {program}` needs"))?;
+        process::check(&mut command)
+            .with_context(|| format!("install {component}, which `cargo {program}` needs"))?;
     }
     Ok(())
 }
 
 fn cargo(arguments: &[&str]) -> Result<()> {
-    process::check(process::cargo().args(arguments).current_dir(workspace_root()))
+    process::check(
+        process::cargo()
+            .args(arguments)
+            .current_dir(workspace_root()),
+    )
 }

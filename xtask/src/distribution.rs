@@ -41,28 +41,44 @@ impl Distribution {
     fn from_os_release(text: &str) -> Option<Self> {
         let id = field(text, "ID").unwrap_or_default();
         let like = field(text, "ID_LIKE").unwrap_or_default();
-        std::iter::once(id.as_str()).chain(like.split_whitespace()).find_map(|word| match word {
-            "debian" => Some(Self::Debian),
-            "ubuntu" => Some(Self::Ubuntu),
-            "fedora" | "rhel" | "centos" => Some(Self::Fedora),
-            "arch" => Some(Self::Arch),
-            "alpine" => Some(Self::Alpine),
-            _ => None,
-        })
+        std::iter::once(id.as_str())
+            .chain(like.split_whitespace())
+            .find_map(|word| match word {
+                "debian" => Some(Self::Debian),
+                "ubuntu" => Some(Self::Ubuntu),
+                "fedora" | "rhel" | "centos" => Some(Self::Fedora),
+                "arch" => Some(Self::Arch),
+                "alpine" => Some(Self::Alpine),
+                _ => None,
+            })
     }
 
     /// Returns the command that installs packages without questions.
     pub fn install_command(self, packages: &[&str]) -> Vec<String> {
         let words: &[&str] = match self {
             // Without --no-remove, apt may remove other packages to resolve conflicts.
-            Self::Debian | Self::Ubuntu => {
-                &["apt-get", APT_LOCK_TIMEOUT, "install", "--yes", "--no-install-recommends", "--no-remove"]
-            }
-            Self::Fedora => &["dnf", "install", "--assumeyes", "--setopt=install_weak_deps=False"],
+            Self::Debian | Self::Ubuntu => &[
+                "apt-get",
+                APT_LOCK_TIMEOUT,
+                "install",
+                "--yes",
+                "--no-install-recommends",
+                "--no-remove",
+            ],
+            Self::Fedora => &[
+                "dnf",
+                "install",
+                "--assumeyes",
+                "--setopt=install_weak_deps=False",
+            ],
             Self::Arch => &["pacman", "-S", "--noconfirm", "--needed"],
             Self::Alpine => &["apk", "add"],
         };
-        words.iter().chain(packages).map(|&word| word.to_owned()).collect()
+        words
+            .iter()
+            .chain(packages)
+            .map(|&word| word.to_owned())
+            .collect()
     }
 
     /// Returns the command that updates the package lists, or `None` for tools that do so themselves.
@@ -90,7 +106,9 @@ pub(crate) fn codename() -> Result<String> {
 
 /// Returns one value of an os-release file, without its quotes.
 fn field(text: &str, name: &str) -> Option<String> {
-    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='))?;
+    let value = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix('='))?;
     Some(value.trim().trim_matches(['"', '\'']).to_owned())
 }
 
@@ -98,7 +116,10 @@ fn field(text: &str, name: &str) -> Option<String> {
 /// to run by hand.
 pub fn as_root(words: &[String]) -> Result<()> {
     if !can_be_root()? {
-        bail!("this needs root, and sudo is not installed: run `{}` as root, then try again", words.join(" "));
+        bail!(
+            "this needs root, and sudo is not installed: run `{}` as root, then try again",
+            words.join(" ")
+        );
     }
     let mut command = if is_root()? {
         Command::new(&words[0])
@@ -108,7 +129,9 @@ pub fn as_root(words: &[String]) -> Result<()> {
         command
     };
     // Without this variable, apt could ask questions through debconf.
-    command.args(&words[1..]).env("DEBIAN_FRONTEND", "noninteractive");
+    command
+        .args(&words[1..])
+        .env("DEBIAN_FRONTEND", "noninteractive");
     println!("running: {}", process::shown(&command));
     process::check(&mut command)
 }
@@ -119,7 +142,10 @@ pub fn can_be_root() -> Result<bool> {
 }
 
 fn is_root() -> Result<bool> {
-    Ok(fs::metadata("/proc/self").context("read the user of this process from /proc/self")?.uid() == 0)
+    Ok(fs::metadata("/proc/self")
+        .context("read the user of this process from /proc/self")?
+        .uid()
+        == 0)
 }
 
 #[cfg(test)]
@@ -130,10 +156,19 @@ mod tests {
     #[test]
     fn distributions_are_detected_by_id_before_id_like() {
         let cases = [
-            ("PRETTY_NAME=\"Debian GNU/Linux 12 (bookworm)\"\nID=debian\n", Some(Distribution::Debian)),
+            (
+                "PRETTY_NAME=\"Debian GNU/Linux 12 (bookworm)\"\nID=debian\n",
+                Some(Distribution::Debian),
+            ),
             ("ID=ubuntu\nID_LIKE=debian\n", Some(Distribution::Ubuntu)),
-            ("ID=linuxmint\nID_LIKE=\"ubuntu debian\"\n", Some(Distribution::Ubuntu)),
-            ("ID=\"rocky\"\nID_LIKE=\"rhel centos fedora\"\n", Some(Distribution::Fedora)),
+            (
+                "ID=linuxmint\nID_LIKE=\"ubuntu debian\"\n",
+                Some(Distribution::Ubuntu),
+            ),
+            (
+                "ID=\"rocky\"\nID_LIKE=\"rhel centos fedora\"\n",
+                Some(Distribution::Fedora),
+            ),
             ("ID=arch\n", Some(Distribution::Arch)),
             ("VERSION_ID=3.20\nID=alpine\n", Some(Distribution::Alpine)),
             ("ID=nixos\n", None),
@@ -147,10 +182,18 @@ mod tests {
     #[test]
     fn install_commands_ask_no_questions() {
         assert_eq!(
-            Distribution::Debian.install_command(&["qemu-utils"]).join(" "),
+            Distribution::Debian
+                .install_command(&["qemu-utils"])
+                .join(" "),
             "apt-get --option=DPkg::Lock::Timeout=300 install --yes --no-install-recommends --no-remove qemu-utils"
         );
-        assert_eq!(Distribution::Arch.install_command(&["a", "b"]).join(" "), "pacman -S --noconfirm --needed a b");
-        assert_eq!(Distribution::Alpine.install_command(&["a"]).join(" "), "apk add a");
+        assert_eq!(
+            Distribution::Arch.install_command(&["a", "b"]).join(" "),
+            "pacman -S --noconfirm --needed a b"
+        );
+        assert_eq!(
+            Distribution::Alpine.install_command(&["a"]).join(" "),
+            "apk add a"
+        );
     }
 }

@@ -38,22 +38,27 @@ pub fn run(request: &Request<'_>) -> Result<()> {
     let known = targets()?;
     let chosen: Vec<&String> = match request.target {
         None => known.iter().collect(),
-        Some(name) => vec![
-            known
-                .iter()
-                .find(|known| *known == name)
-                .with_context(|| format!("there is no target {name}; there are {}", known.join(", ")))?,
-        ],
+        Some(name) => vec![known.iter().find(|known| *known == name).with_context(|| {
+            format!("there is no target {name}; there are {}", known.join(", "))
+        })?],
     };
-    ensure!(request.input.is_none() || request.target.is_some(), "an input needs the name of its target");
+    ensure!(
+        request.input.is_none() || request.target.is_some(),
+        "an input needs the name of its target"
+    );
     setup::install_missing(setup::FUZZ)?;
     let program = build(&engine()?)?;
     let concurrent = thread::available_parallelism().map_or(1, usize::from);
     let mut found = Vec::new();
     for batch in chosen.chunks(concurrent) {
         let results = thread::scope(|scope| {
-            let runs: Vec<_> = batch.iter().map(|target| scope.spawn(|| fuzz_one(&program, target, request))).collect();
-            runs.into_iter().map(|run| run.join().expect("a run does not panic")).collect::<Vec<_>>()
+            let runs: Vec<_> = batch
+                .iter()
+                .map(|target| scope.spawn(|| fuzz_one(&program, target, request)))
+                .collect();
+            runs.into_iter()
+                .map(|run| run.join().expect("a run does not panic"))
+                .collect::<Vec<_>>()
         });
         for result in results {
             match result {
@@ -78,7 +83,13 @@ fn corpus() -> PathBuf {
 fn targets() -> Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(corpus()).context("list the corpora")? {
-        names.push(entry.context("list the corpora")?.file_name().to_string_lossy().into_owned());
+        names.push(
+            entry
+                .context("list the corpora")?
+                .file_name()
+                .to_string_lossy()
+                .into_owned(),
+        );
     }
     names.sort();
     Ok(names)
@@ -86,21 +97,41 @@ fn targets() -> Result<Vec<String>> {
 
 /// Runs a build and returns cargo's messages.
 fn messages(cargo: &mut Command) -> Result<Vec<serde_json::Value>> {
-    let text = process::text(cargo.args(["--quiet", "--locked", "--message-format=json-render-diagnostics"]))?;
-    Ok(text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect())
+    let text = process::text(cargo.args([
+        "--quiet",
+        "--locked",
+        "--message-format=json-render-diagnostics",
+    ]))?;
+    Ok(text
+        .lines()
+        .filter_map(|line| serde_json::from_str(line).ok())
+        .collect())
 }
 
 /// Builds libFuzzer and returns the path of its archive.
 fn engine() -> Result<PathBuf> {
     let manifest = workspace_root().join("fuzz/engine/Cargo.toml");
     let mut cargo = process::cargo();
-    cargo.args(["build", "--manifest-path"]).arg(manifest).arg("--target-dir").arg(folder("engine"));
-    let out_dir = messages(&mut cargo).context("build libFuzzer")?.into_iter().find_map(|message| {
-        let is_its = message["reason"] == "build-script-executed"
-            && message["package_id"].as_str().is_some_and(|package| package.contains("libfuzzer-sys"));
-        is_its.then(|| message["out_dir"].as_str().map(PathBuf::from)).flatten()
-    });
-    let archive = out_dir.context("cargo reported no path of libFuzzer")?.join("libfuzzer.a");
+    cargo
+        .args(["build", "--manifest-path"])
+        .arg(manifest)
+        .arg("--target-dir")
+        .arg(folder("engine"));
+    let out_dir = messages(&mut cargo)
+        .context("build libFuzzer")?
+        .into_iter()
+        .find_map(|message| {
+            let is_its = message["reason"] == "build-script-executed"
+                && message["package_id"]
+                    .as_str()
+                    .is_some_and(|package| package.contains("libfuzzer-sys"));
+            is_its
+                .then(|| message["out_dir"].as_str().map(PathBuf::from))
+                .flatten()
+        });
+    let archive = out_dir
+        .context("cargo reported no path of libFuzzer")?
+        .join("libfuzzer.a");
     ensure!(archive.is_file(), "there is no {}", archive.display());
     Ok(archive)
 }
@@ -112,18 +143,35 @@ fn build(engine: &Path) -> Result<PathBuf> {
     // The features of external packages depend on the selected crates. With the whole workspace and its tests selected,
     // the external packages are the same as for the tests, so one build serves both.
     cargo
-        .args(["test", "--no-run", "--workspace", "--test", "engine", "--features", "fuzz/engine"])
+        .args([
+            "test",
+            "--no-run",
+            "--workspace",
+            "--test",
+            "engine",
+            "--features",
+            "fuzz/engine",
+        ])
         .env("RUSTC_WORKSPACE_WRAPPER", root.join("fuzz/instrument.sh"))
         .env("BLIXARD_FUZZ_ENGINE", engine)
         .current_dir(&root);
-    let program = messages(&mut cargo).context("build the fuzz targets")?.into_iter().find_map(|message| {
-        let is_it = message["reason"] == "compiler-artifact" && message["target"]["name"] == "engine";
-        is_it.then(|| message["executable"].as_str().map(PathBuf::from)).flatten()
-    });
+    let program = messages(&mut cargo)
+        .context("build the fuzz targets")?
+        .into_iter()
+        .find_map(|message| {
+            let is_it =
+                message["reason"] == "compiler-artifact" && message["target"]["name"] == "engine";
+            is_it
+                .then(|| message["executable"].as_str().map(PathBuf::from))
+                .flatten()
+        });
     // The program is copied, because another build may delete the original.
     let copy = folder("decoders");
-    fs::copy(program.context("cargo reported no path of the fuzz targets")?, &copy)
-        .context("copy the program with the targets")?;
+    fs::copy(
+        program.context("cargo reported no path of the fuzz targets")?,
+        &copy,
+    )
+    .context("copy the program with the targets")?;
     Ok(copy)
 }
 
@@ -152,7 +200,9 @@ fn fuzz_one(program: &Path, target: &str, request: &Request<'_>) -> Result<Strin
         .arg(format!("-rss_limit_mb={MEMORY_MIB_MAX}"))
         .arg(format!("-artifact_prefix={}/", artifacts.display()))
         .arg("-print_final_stats=1");
-    let output = command.output().with_context(|| format!("start {}", program.display()))?;
+    let output = command
+        .output()
+        .with_context(|| format!("start {}", program.display()))?;
     let output_text = String::from_utf8_lossy(&output.stderr);
     if !output.status.success() {
         let lines: Vec<&str> = output_text.lines().collect();
@@ -165,14 +215,18 @@ fn fuzz_one(program: &Path, target: &str, request: &Request<'_>) -> Result<Strin
         );
     }
     let stat = |name: &str| {
-        let line = output_text.lines().find_map(|line| line.strip_prefix("stat::")?.strip_prefix(name));
+        let line = output_text
+            .lines()
+            .find_map(|line| line.strip_prefix("stat::")?.strip_prefix(name));
         line.map_or("?", |line| line.trim_start_matches(':').trim())
     };
     if let Some(input) = request.input {
         return Ok(format!("{target}: {} passes all checks", input.display()));
     }
     let tried = stat("number_of_executed_units");
-    let seeds = fs::read_dir(corpus().join(target)).context("count the corpus")?.count();
+    let seeds = fs::read_dir(corpus().join(target))
+        .context("count the corpus")?
+        .count();
     // A run that only read its corpus, or nothing, did not fuzz anything.
     ensure!(
         tried.parse().is_ok_and(|tried: usize| tried > seeds),
@@ -187,7 +241,9 @@ fn fuzz_one(program: &Path, target: &str, request: &Request<'_>) -> Result<Strin
 
 /// Prints the saved inputs as text, because the reader may have no access to the machine of the run.
 fn saved_inputs(output_text: &str) -> String {
-    let paths = output_text.lines().filter_map(|line| Some(line.split_once("Test unit written to ")?.1.trim()));
+    let paths = output_text
+        .lines()
+        .filter_map(|line| Some(line.split_once("Test unit written to ")?.1.trim()));
     let shown = paths.map(|path| match fs::read(path) {
         Ok(input) => {
             let digits: String = input.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -209,10 +265,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("crash-1");
         fs::write(&path, b"{\"a\0\xff").unwrap();
-        let output_text =
-            format!("==1== ERROR\nartifact_prefix='./'; Test unit written to {}\nBase64: \n", path.display());
+        let output_text = format!(
+            "==1== ERROR\nartifact_prefix='./'; Test unit written to {}\nBase64: \n",
+            path.display()
+        );
         let shown = saved_inputs(&output_text);
-        assert!(shown.contains(r#"5 bytes: {\"a\x00\xff"#) && shown.contains(": 7b226100ff\n"), "{shown}");
+        assert!(
+            shown.contains(r#"5 bytes: {\"a\x00\xff"#) && shown.contains(": 7b226100ff\n"),
+            "{shown}"
+        );
         assert_eq!(saved_inputs("Done 5 runs"), "");
     }
 }

@@ -15,16 +15,37 @@ const HEIGHT: u32 = 8;
 /// Figures of the first row: title, query and legend.
 const OVERVIEW: [(&str, &str, &str); 6] = [
     ("Members", "max(blixard_nodes)", "nodes"),
-    ("Nodes with a leader", "sum(blixard_raft_has_leader)", "nodes"),
-    ("Leader", "max by (node) (blixard_raft_leader)", "node {{node}}"),
-    ("VMs running", r#"max(blixard_vms{phase="running"})"#, "running"),
-    ("VMs in trouble", r#"max by (phase) (blixard_vms{phase=~"failed|pending|unknown"})"#, "{{phase}}"),
-    ("Versions", "count by (version) (blixard_build_info)", "{{version}}"),
+    (
+        "Nodes with a leader",
+        "sum(blixard_raft_has_leader)",
+        "nodes",
+    ),
+    (
+        "Leader",
+        "max by (node) (blixard_raft_leader)",
+        "node {{node}}",
+    ),
+    (
+        "VMs running",
+        r#"max(blixard_vms{phase="running"})"#,
+        "running",
+    ),
+    (
+        "VMs in trouble",
+        r#"max by (phase) (blixard_vms{phase=~"failed|pending|unknown"})"#,
+        "{{phase}}",
+    ),
+    (
+        "Versions",
+        "count by (version) (blixard_build_info)",
+        "{{version}}",
+    ),
 ];
 
 /// Writes the dashboard.
 pub fn run() -> Result<()> {
-    fs::write(workspace_root().join(DASHBOARD), dashboard()?).with_context(|| format!("write {DASHBOARD}"))
+    fs::write(workspace_root().join(DASHBOARD), dashboard()?)
+        .with_context(|| format!("write {DASHBOARD}"))
 }
 
 /// Panels, placed from left to right and from top to bottom.
@@ -47,7 +68,11 @@ impl Grid {
     }
 
     fn row(&mut self, title: &str) {
-        self.add(json!({ "type": "row", "title": title, "collapsed": false, "panels": [] }), COLUMNS, 1);
+        self.add(
+            json!({ "type": "row", "title": title, "collapsed": false, "panels": [] }),
+            COLUMNS,
+            1,
+        );
         (self.x, self.y) = (0, self.y + 1);
     }
 }
@@ -65,12 +90,20 @@ fn panel(kind: &str, title: &str, unit: &str, queries: &[(String, String)]) -> V
 
 /// Returns the panel of a metric: the rate of a counter, two quantiles of a histogram, or the value of a gauge.
 fn graph(name: &str, kind: &str, labels: &[&str]) -> Value {
-    let legend: String = labels.iter().map(|label| format!(" {label}={{{{{label}}}}}")).collect();
+    let legend: String = labels
+        .iter()
+        .map(|label| format!(" {label}={{{{{label}}}}}"))
+        .collect();
     let legend = format!("{{{{instance}}}}{legend}");
     // Other programs export the metrics of processes too.
-    let job = if name.starts_with("process_") { r#"{job="blixard"}"# } else { "" };
+    let job = if name.starts_with("process_") {
+        r#"{job="blixard"}"#
+    } else {
+        ""
+    };
     let quantile = |percent| {
-        let query = format!("histogram_quantile(0.{percent}, rate({name}_bucket[$__rate_interval]))");
+        let query =
+            format!("histogram_quantile(0.{percent}, rate({name}_bucket[$__rate_interval]))");
         (query, format!("{legend} p{percent}"))
     };
     let queries = match kind {
@@ -88,28 +121,60 @@ fn graph(name: &str, kind: &str, labels: &[&str]) -> Value {
         ("_seconds", "s"),
         ("_ratio", "percentunit"),
     ];
-    let unit = units.iter().find(|(ending, _)| name.ends_with(ending)).map_or("none", |(_, unit)| unit);
-    let title = name.trim_start_matches("blixard_").trim_end_matches("_total").replace('_', " ");
+    let unit = units
+        .iter()
+        .find(|(ending, _)| name.ends_with(ending))
+        .map_or("none", |(_, unit)| unit);
+    let title = name
+        .trim_start_matches("blixard_")
+        .trim_end_matches("_total")
+        .replace('_', " ");
     panel("timeseries", &title, unit, &queries)
 }
 
 /// Returns the text of the dashboard, with one panel on each line.
 fn dashboard() -> Result<String> {
-    let list = fs::read_to_string(workspace_root().join(LIST)).with_context(|| format!("read {LIST}"))?;
+    let list =
+        fs::read_to_string(workspace_root().join(LIST)).with_context(|| format!("read {LIST}"))?;
     let (mut grid, mut heading) = (Grid::default(), None);
     grid.row("Cluster");
     for (title, query, legend) in OVERVIEW {
-        let mut stat = panel("stat", title, "none", &[(query.to_owned(), legend.to_owned())]);
+        let mut stat = panel(
+            "stat",
+            title,
+            "none",
+            &[(query.to_owned(), legend.to_owned())],
+        );
         stat["options"] = json!({ "textMode": "value_and_name", "graphMode": "none" });
         stat["targets"][0]["instant"] = json!(true);
         grid.add(stat, COLUMNS / 6, HEIGHT);
     }
     for line in list.lines() {
         heading = line.strip_prefix("## ").or(heading);
-        let cells: Vec<&str> = line.split('|').map(|cell| cell.trim().trim_matches('`')).collect();
-        let [_, name, kind @ ("counter" | "gauge" | "histogram"), labels, meaning, _] = cells[..] else { continue };
+        let cells: Vec<&str> = line
+            .split('|')
+            .map(|cell| cell.trim().trim_matches('`'))
+            .collect();
+        let [
+            _,
+            name,
+            kind @ ("counter" | "gauge" | "histogram"),
+            labels,
+            meaning,
+            _,
+        ] = cells[..]
+        else {
+            continue;
+        };
         heading.take().into_iter().for_each(|title| grid.row(title));
-        let mut graph = graph(name, kind, &labels.split("`, `").filter(|label| !label.is_empty()).collect::<Vec<_>>());
+        let mut graph = graph(
+            name,
+            kind,
+            &labels
+                .split("`, `")
+                .filter(|label| !label.is_empty())
+                .collect::<Vec<_>>(),
+        );
         graph["description"] = json!(format!("{meaning}. `{name}`"));
         grid.add(graph, COLUMNS / 3, HEIGHT);
     }
@@ -119,7 +184,11 @@ fn dashboard() -> Result<String> {
         "time": { "from": "now-1h", "to": "now" }, "templating": { "list": [source] },
     });
     let head = head.to_string();
-    Ok(format!("{},\"panels\":[\n{}\n]}}\n", &head[..head.len() - 1], grid.panels.join(",\n")))
+    Ok(format!(
+        "{},\"panels\":[\n{}\n]}}\n",
+        &head[..head.len() - 1],
+        grid.panels.join(",\n")
+    ))
 }
 
 #[cfg(test)]
@@ -130,9 +199,19 @@ mod tests {
     #[test]
     fn the_dashboard_is_current_and_shows_each_listed_metric() {
         let read = |file| fs::read_to_string(workspace_root().join(file)).unwrap();
-        assert!(read(DASHBOARD) == dashboard().unwrap(), "{DASHBOARD} is outdated: run `cargo xtask grafana`");
+        assert!(
+            read(DASHBOARD) == dashboard().unwrap(),
+            "{DASHBOARD} is outdated: run `cargo xtask grafana`"
+        );
         let (list, dashboard) = (read(LIST), read(DASHBOARD));
-        let names = list.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
-        assert_eq!(names.filter(|name| name.contains('_') && !dashboard.contains(name)).collect::<Vec<_>>(), [""; 0]);
+        let names = list
+            .lines()
+            .filter_map(|line| line.strip_prefix("| `")?.split('`').next());
+        assert_eq!(
+            names
+                .filter(|name| name.contains('_') && !dashboard.contains(name))
+                .collect::<Vec<_>>(),
+            [""; 0]
+        );
     }
 }

@@ -34,5 +34,8 @@ pub mod upgrade;
 
 /// Returns the root of the workspace that this program was built from.
 pub fn workspace_root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask lies one level below the workspace").to_path_buf()
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .expect("xtask lies one level below the workspace")
+        .to_path_buf()
 }

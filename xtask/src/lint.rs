@@ -45,9 +45,15 @@ pub fn as_rustc() -> Option<Result<()>> {
 
 fn compile(arguments: Vec<OsString>) -> Result<()> {
     let mut arguments = arguments.into_iter();
-    let rustc = arguments.next().context("cargo passes the path of rustc as the first argument")?;
+    let rustc = arguments
+        .next()
+        .context("cargo passes the path of rustc as the first argument")?;
     let arguments: Vec<String> = arguments
-        .map(|argument| argument.into_string().map_err(|argument| anyhow::anyhow!("{argument:?} is not UTF-8")))
+        .map(|argument| {
+            argument
+                .into_string()
+                .map_err(|argument| anyhow::anyhow!("{argument:?} is not UTF-8"))
+        })
         .collect::<Result<_>>()?;
     let Some(folder) = value_of(&arguments, "--out-dir") else {
         // Cargo only queries the version and target of rustc.
@@ -59,12 +65,19 @@ fn compile(arguments: Vec<OsString>) -> Result<()> {
     }
     let folder = Path::new(folder).with_file_name("clippy");
     std::fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
-    let folder = folder.to_str().context("the target folder's name is not UTF-8")?;
-    run(Command::new("clippy-driver").arg(rustc).args(for_clippy(&arguments, folder)).arg("-Dwarnings"))
+    let folder = folder
+        .to_str()
+        .context("the target folder's name is not UTF-8")?;
+    run(Command::new("clippy-driver")
+        .arg(rustc)
+        .args(for_clippy(&arguments, folder))
+        .arg("-Dwarnings"))
 }
 
 fn run(command: &mut Command) -> Result<()> {
-    let status = command.status().with_context(|| format!("start {}", process::shown(command)))?;
+    let status = command
+        .status()
+        .with_context(|| format!("start {}", process::shown(command)))?;
     if !status.success() {
         // The output already shows the problem, and cargo prints the command.
         bail!("ended with {status}");
@@ -73,13 +86,19 @@ fn run(command: &mut Command) -> Result<()> {
 }
 
 fn value_of<'a>(arguments: &'a [String], name: &str) -> Option<&'a str> {
-    arguments.iter().skip_while(|argument| *argument != name).nth(1).map(String::as_str)
+    arguments
+        .iter()
+        .skip_while(|argument| *argument != name)
+        .nth(1)
+        .map(String::as_str)
 }
 
 /// Returns true for a library that is compiled again with its unit tests, where clippy sees all of its code. In a build
 /// with a feature, only the library is compiled.
 fn is_linted_with_its_tests(arguments: &[String]) -> bool {
-    let has_feature = arguments.iter().any(|argument| argument.starts_with("feature="));
+    let has_feature = arguments
+        .iter()
+        .any(|argument| argument.starts_with("feature="));
     value_of(arguments, "--crate-type") == Some("lib") && !has_feature
 }
 
@@ -124,9 +143,15 @@ mod tests {
 
     #[test]
     fn only_libraries_are_linted_with_their_tests() {
-        assert!(is_linted_with_its_tests(&words("--crate-name a --crate-type lib")));
-        assert!(!is_linted_with_its_tests(&words("--crate-name a --crate-type lib --cfg feature=\"b\"")));
-        assert!(!is_linted_with_its_tests(&words("--crate-name a --crate-type bin")));
+        assert!(is_linted_with_its_tests(&words(
+            "--crate-name a --crate-type lib"
+        )));
+        assert!(!is_linted_with_its_tests(&words(
+            "--crate-name a --crate-type lib --cfg feature=\"b\""
+        )));
+        assert!(!is_linted_with_its_tests(&words(
+            "--crate-name a --crate-type bin"
+        )));
         assert!(!is_linted_with_its_tests(&words("--crate-name a --test")));
     }
 }

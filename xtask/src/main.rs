@@ -7,12 +7,16 @@ use clap::{Parser, Subcommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use xtask::{
-    bench, ci, demo, dist, fuzz, grafana, guest, lint, pages, scenarios, schema, service, setup, sim, tidy, upgrade,
-    workspace_root,
+    bench, ci, demo, dist, fuzz, grafana, guest, lint, pages, scenarios, schema, service, setup,
+    sim, tidy, upgrade, workspace_root,
 };
 
 #[derive(Parser)]
-#[command(name = "cargo xtask", about = "Development tasks of Blixard.", disable_help_subcommand = true)]
+#[command(
+    name = "cargo xtask",
+    about = "Development tasks of Blixard.",
+    disable_help_subcommand = true
+)]
 struct Cli {
     #[command(subcommand)]
     task: Task,
@@ -136,13 +140,24 @@ fn main() -> ExitCode {
         Task::Guest { refresh, check } => guest::run(refresh, check),
         Task::Demo { end: Some(dir), .. } => demo::end(&dir),
         Task::Demo { keep, end: None } => demo::run(keep),
-        Task::Bench { name, runs, dev, nodes, swarm, fleet } => {
-            bench::run(name.as_deref(), runs, dev, nodes, swarm, fleet)
-        }
+        Task::Bench {
+            name,
+            runs,
+            dev,
+            nodes,
+            swarm,
+            fleet,
+        } => bench::run(name.as_deref(), runs, dev, nodes, swarm, fleet),
         Task::Dist { dev } => dist::run(dev),
-        Task::Fuzz { target, seconds, input } => {
-            fuzz::run(&fuzz::Request { target: target.as_deref(), seconds, input: input.as_deref() })
-        }
+        Task::Fuzz {
+            target,
+            seconds,
+            input,
+        } => fuzz::run(&fuzz::Request {
+            target: target.as_deref(),
+            seconds,
+            input: input.as_deref(),
+        }),
         Task::Schema => schema::run(),
         Task::Grafana => grafana::run(),
         Task::Boot => scenarios::boot(),
@@ -158,7 +173,11 @@ fn main() -> ExitCode {
         Task::Upgrade => upgrade::run(),
         Task::Sim(arguments) => sim::run(&arguments),
         Task::Setup => setup::install_missing(&setup::ALL_TOOLS.concat()),
-        Task::Ci { deep } => ci::run(if deep { ci::Depth::Deep } else { ci::Depth::Usual }),
+        Task::Ci { deep } => ci::run(if deep {
+            ci::Depth::Deep
+        } else {
+            ci::Depth::Usual
+        }),
         Task::Tidy => tidy::run(&workspace_root()),
     })
 }

@@ -21,7 +21,9 @@ const PRODUCT_PACKAGE: &str = "iroh-";
 /// Runs a build of the development profile between a restore and a save. A cache that cannot be used only costs time.
 pub(crate) fn around<T>(build: impl FnOnce() -> Result<T>) -> Result<T> {
     let skipped = |error: anyhow::Error| println!("cache: not used: {error:#}");
-    let Ok((cache, target)) = folders().map_err(skipped) else { return build() };
+    let Ok((cache, target)) = folders().map_err(skipped) else {
+        return build();
+    };
     restore(&cache, &target).unwrap_or_else(skipped);
     let built = build()?;
     save(&target, &cache).unwrap_or_else(skipped);
@@ -35,28 +37,52 @@ fn folders() -> Result<(PathBuf, PathBuf)> {
     for file in ["Cargo.lock", "Cargo.toml"] {
         fs::read(workspace_root().join(file))?.hash(&mut hasher);
     }
-    let variable = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    let base =
-        variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache"))).context("HOME is not set")?;
-    let target = std::env::current_exe()?.parent().context("this program is in no folder")?.to_owned();
-    Ok((base.join("blixard-xtask").join(format!("{:016x}", hasher.finish())), target))
+    let variable = |name| {
+        std::env::var_os(name)
+            .map(PathBuf::from)
+            .filter(|path| path.is_absolute())
+    };
+    let base = variable("XDG_CACHE_HOME")
+        .or_else(|| Some(variable("HOME")?.join(".cache")))
+        .context("HOME is not set")?;
+    let target = std::env::current_exe()?
+        .parent()
+        .context("this program is in no folder")?
+        .to_owned();
+    Ok((
+        base.join("blixard-xtask")
+            .join(format!("{:016x}", hasher.finish())),
+        target,
+    ))
 }
 
 fn names(folder: &Path) -> Result<Vec<String>> {
     let entries = fs::read_dir(folder).with_context(|| format!("read {}", folder.display()))?;
-    entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+    entries
+        .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+        .collect()
 }
 
 fn restore(cache: &Path, target: &Path) -> Result<()> {
     let fingerprints = target.join(FOLDERS[0]);
-    if !cache.is_dir() || names(&fingerprints)?.iter().any(|name| name.starts_with(PRODUCT_PACKAGE)) {
+    if !cache.is_dir()
+        || names(&fingerprints)?
+            .iter()
+            .any(|name| name.starts_with(PRODUCT_PACKAGE))
+    {
         return Ok(());
     }
-    println!("cache: restoring compiled packages from {}", cache.display());
+    println!(
+        "cache: restoring compiled packages from {}",
+        cache.display()
+    );
     // Whatever was built against a file that is now replaced must be built again.
     fs::remove_dir_all(&fingerprints)?;
     // The fingerprints come last, so that an interrupted copy leaves no package that looks complete.
-    FOLDERS.iter().rev().try_for_each(|folder| copy(&[cache.join(folder)], target))
+    FOLDERS
+        .iter()
+        .rev()
+        .try_for_each(|folder| copy(&[cache.join(folder)], target))
 }
 
 fn save(target: &Path, cache: &Path) -> Result<()> {
@@ -73,9 +99,14 @@ fn save(target: &Path, cache: &Path) -> Result<()> {
     for folder in FOLDERS {
         let mut entries = names(&target.join(folder))?;
         entries.retain(|name| hash_in(name).is_some_and(|hash| hashes.contains(hash)));
-        let paths: Vec<PathBuf> = entries.iter().map(|name| target.join(folder).join(name)).collect();
+        let paths: Vec<PathBuf> = entries
+            .iter()
+            .map(|name| target.join(folder).join(name))
+            .collect();
         fs::create_dir_all(fresh.join(folder))?;
-        paths.chunks(256).try_for_each(|paths| copy(paths, &fresh.join(folder)))?;
+        paths
+            .chunks(256)
+            .try_for_each(|paths| copy(paths, &fresh.join(folder)))?;
     }
     Ok(fs::rename(fresh, cache)?)
 }
@@ -87,7 +118,13 @@ fn hash_in(name: &str) -> Option<&str> {
 
 /// Copies with the times of the files, which cargo compares.
 fn copy(paths: &[PathBuf], folder: &Path) -> Result<()> {
-    process::output(Command::new("cp").args(["-a", "-f"]).args(paths).arg(folder)).map(drop)
+    process::output(
+        Command::new("cp")
+            .args(["-a", "-f"])
+            .args(paths)
+            .arg(folder),
+    )
+    .map(drop)
 }
 
 #[cfg(test)]
@@ -105,16 +142,27 @@ mod tests {
     #[test]
     fn only_external_packages_reach_a_fresh_clone() {
         let dir = tempfile::tempdir().unwrap();
-        let [built, cache, fresh] = ["built", "cache/key", "fresh"].map(|name| dir.path().join(name));
-        let external = [".fingerprint/iroh-base-0a/lib", "deps/libiroh_base-0a.rlib", "build/iroh-base-0a/output"];
+        let [built, cache, fresh] =
+            ["built", "cache/key", "fresh"].map(|name| dir.path().join(name));
+        let external = [
+            ".fingerprint/iroh-base-0a/lib",
+            "deps/libiroh_base-0a.rlib",
+            "build/iroh-base-0a/output",
+        ];
         let own = [".fingerprint/blixard-core-0b/lib", "deps/decisions-0b"];
         create(&built, &[&external[..], &own].concat());
         save(&built, &cache).unwrap();
         create(&fresh, &[".fingerprint/xtask-0c/bin"]);
         restore(&cache, &fresh).unwrap();
         assert_eq!(external.map(|path| fresh.join(path).exists()), [true; 3]);
-        assert_eq!([own[0], own[1], ".fingerprint/xtask-0c"].map(|path| fresh.join(path).exists()), [false; 3]);
+        assert_eq!(
+            [own[0], own[1], ".fingerprint/xtask-0c"].map(|path| fresh.join(path).exists()),
+            [false; 3]
+        );
         restore(&cache, &built).unwrap();
-        assert!(built.join(own[0]).exists(), "a clone that has been built is left alone");
+        assert!(
+            built.join(own[0]).exists(),
+            "a clone that has been built is left alone"
+        );
     }
 }

@@ -13,23 +13,48 @@ pub fn run() -> Result<()> {
     let (root, folder) = (workspace_root(), workspace_root().join("target/pages"));
     let (source, installed) = (root.join("crates/blixard-ui"), folder.join("installed"));
     let tool = |program: &str, arguments: &[&str]| {
-        let status = Command::new(program).args(arguments).current_dir(&folder).status();
-        ensure!(status.with_context(|| format!("start {program}"))?.success(), "{program} has failed");
+        let status = Command::new(program)
+            .args(arguments)
+            .current_dir(&folder)
+            .status();
+        ensure!(
+            status
+                .with_context(|| format!("start {program}"))?
+                .success(),
+            "{program} has failed"
+        );
         Ok(())
     };
 
     // The tools look for their packages above the files, so they work on a copy.
     fs::create_dir_all(&folder)?;
     tool("rm", &["-rf", "assets"])?;
-    process::output(Command::new("cp").arg("-r").args([source.join("lint/."), source.join("assets")]).arg(&folder))?;
+    process::output(
+        Command::new("cp")
+            .arg("-r")
+            .args([source.join("lint/."), source.join("assets")])
+            .arg(&folder),
+    )?;
     let lock = fs::read(folder.join(LOCK)).context("read the versions of the tools")?;
     if fs::read(&installed).ok().as_ref() != Some(&lock) {
-        tool("npm", &["ci", "--ignore-scripts", "--no-audit", "--no-fund"])?;
+        tool(
+            "npm",
+            &["ci", "--ignore-scripts", "--no-audit", "--no-fund"],
+        )?;
         fs::write(installed, lock)?;
     }
 
     // A request may leave out a field that has a default.
     let api = root.join("docs/openapi.json").display().to_string();
-    tool("node_modules/.bin/openapi-typescript", &[&api, "--default-non-nullable=false", "--output", "schema.d.ts"])?;
-    tool("node_modules/.bin/eslint", &["assets"]).and(tool("node_modules/.bin/tsc", &["--project", "."]))
+    tool(
+        "node_modules/.bin/openapi-typescript",
+        &[
+            &api,
+            "--default-non-nullable=false",
+            "--output",
+            "schema.d.ts",
+        ],
+    )?;
+    tool("node_modules/.bin/eslint", &["assets"])
+        .and(tool("node_modules/.bin/tsc", &["--project", "."]))
 }

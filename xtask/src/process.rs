@@ -15,13 +15,22 @@ pub fn shown(command: &Command) -> String {
 
 fn quoted(word: &OsStr) -> String {
     let word = word.to_string_lossy();
-    let is_plain = !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:=+,@%~^".contains(c));
-    if is_plain { word.into_owned() } else { format!("'{}'", word.replace('\'', "'\\''")) }
+    let is_plain = !word.is_empty()
+        && word
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-_./:=+,@%~^".contains(c));
+    if is_plain {
+        word.into_owned()
+    } else {
+        format!("'{}'", word.replace('\'', "'\\''"))
+    }
 }
 
 /// Runs the command with its output on the terminal. Returns an error when it cannot start or fails.
 pub fn check(command: &mut Command) -> Result<()> {
-    let status = command.status().with_context(|| format!("start `{}`", shown(command)))?;
+    let status = command
+        .status()
+        .with_context(|| format!("start `{}`", shown(command)))?;
     if !status.success() {
         bail!("`{}` ended with {status}", shown(command));
     }
@@ -30,10 +39,18 @@ pub fn check(command: &mut Command) -> Result<()> {
 
 /// Runs the command and returns its standard output. The error contains its standard error.
 pub fn output(command: &mut Command) -> Result<Vec<u8>> {
-    let output = command.stdin(Stdio::null()).output().with_context(|| format!("start `{}`", shown(command)))?;
+    let output = command
+        .stdin(Stdio::null())
+        .output()
+        .with_context(|| format!("start `{}`", shown(command)))?;
     if !output.status.success() {
         let errors = String::from_utf8_lossy(&output.stderr);
-        bail!("`{}` ended with {}: {}", shown(command), output.status, errors.trim());
+        bail!(
+            "`{}` ended with {}: {}",
+            shown(command),
+            output.status,
+            errors.trim()
+        );
     }
     Ok(output.stdout)
 }
@@ -41,7 +58,8 @@ pub fn output(command: &mut Command) -> Result<Vec<u8>> {
 /// Like [`output`], for programs that write text.
 pub fn text(command: &mut Command) -> Result<String> {
     let bytes = output(command)?;
-    String::from_utf8(bytes).with_context(|| format!("`{}` wrote something that is not UTF-8", shown(command)))
+    String::from_utf8(bytes)
+        .with_context(|| format!("`{}` wrote something that is not UTF-8", shown(command)))
 }
 
 /// Returns a cargo command for a separate build. It removes the variables that cargo set for this program. They would
@@ -56,7 +74,9 @@ pub fn cargo() -> Command {
     }
     if let Some(wrapper) = lint::wrapper() {
         // Without debug information, compiling takes an eighth less time. Panics still show their line.
-        command.env("RUSTC_WORKSPACE_WRAPPER", wrapper).env("CARGO_PROFILE_DEV_DEBUG", "0");
+        command
+            .env("RUSTC_WORKSPACE_WRAPPER", wrapper)
+            .env("CARGO_PROFILE_DEV_DEBUG", "0");
     }
     command
 }
@@ -77,7 +97,9 @@ impl Drop for KillOnDrop {
 pub fn find(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let folders = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
-    folders.map(|folder| folder.join(program)).find(|file| file.is_file())
+    folders
+        .map(|folder| folder.join(program))
+        .find(|file| file.is_file())
 }
 
 #[cfg(test)]
@@ -94,10 +116,17 @@ mod tests {
 
     #[test]
     fn errors_contain_the_error_output_of_the_program() {
-        let error = output(Command::new("sh").args(["-c", "echo message >&2; exit 3"])).unwrap_err();
+        let error =
+            output(Command::new("sh").args(["-c", "echo message >&2; exit 3"])).unwrap_err();
         let error = format!("{error:#}");
         assert!(error.contains("message") && error.contains('3'), "{error}");
-        assert!(format!("{:#}", check(&mut Command::new("no-such-program-here")).unwrap_err()).contains("no-such"));
+        assert!(
+            format!(
+                "{:#}",
+                check(&mut Command::new("no-such-program-here")).unwrap_err()
+            )
+            .contains("no-such")
+        );
     }
 
     #[test]

@@ -42,7 +42,9 @@ pub fn run() -> Result<()> {
         if result.is_err() {
             println!("{}", cluster.log_tails());
         }
-        result.with_context(|| format!("the API of a cluster of {nodes} does not match its document"))?;
+        result.with_context(|| {
+            format!("the API of a cluster of {nodes} does not match its document")
+        })?;
         cluster.shut_down()?;
     }
     println!("schema: docs/openapi.json allows all answers");
@@ -52,18 +54,35 @@ pub fn run() -> Result<()> {
 /// Installs schemathesis in a virtual environment below target/, with pinned versions, and returns its path.
 fn schemathesis() -> Result<PathBuf> {
     let dir = workspace_root().join("target/schemathesis");
-    let (requirements, installed) = (workspace_root().join("xtask/schema/requirements.txt"), dir.join("installed.txt"));
+    let (requirements, installed) = (
+        workspace_root().join("xtask/schema/requirements.txt"),
+        dir.join("installed.txt"),
+    );
     let program = dir.join("bin/schemathesis");
-    let text = fs::read_to_string(&requirements).with_context(|| format!("read {}", requirements.display()))?;
+    let text = fs::read_to_string(&requirements)
+        .with_context(|| format!("read {}", requirements.display()))?;
     if fs::read_to_string(&installed).is_ok_and(|installed| installed == text) {
         return Ok(program);
     }
     println!("schema: installing schemathesis into {}", dir.display());
-    process::check(Command::new("python3").args(["-m", "venv", "--clear"]).arg(&dir))
-        .context("create an environment for schemathesis")?;
+    process::check(
+        Command::new("python3")
+            .args(["-m", "venv", "--clear"])
+            .arg(&dir),
+    )
+    .context("create an environment for schemathesis")?;
     let mut pip = Command::new(dir.join("bin/python"));
-    pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--requirement"]).arg(&requirements);
-    process::check(&mut pip).context("install schemathesis: this needs a package index that pip can reach")?;
+    pip.args([
+        "-m",
+        "pip",
+        "install",
+        "--quiet",
+        "--disable-pip-version-check",
+        "--requirement",
+    ])
+    .arg(&requirements);
+    process::check(&mut pip)
+        .context("install schemathesis: this needs a package index that pip can reach")?;
     // This file is written last, so an incomplete installation is repeated.
     fs::write(&installed, text).context("record the installed versions")?;
     Ok(program)
@@ -81,13 +100,27 @@ fn check_api(cluster: &mut Cluster, nodes: u64, program: &Path, filter: &str) ->
     cluster.wait_for_voters(1, nodes, nodes)?;
     prepare(cluster)?;
     let port = cluster.free_port()?;
-    let mut command = cluster.command_to(1, &["api", "proxy", "--listen", &format!("127.0.0.1:{port}")]);
+    let mut command = cluster.command_to(
+        1,
+        &["api", "proxy", "--listen", &format!("127.0.0.1:{port}")],
+    );
     let shown = process::shown(&command);
-    let mut proxy =
-        KillOnDrop(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().context("start the proxy")?);
-    let stdout = proxy.0.stdout.take().context("the proxy's output was piped")?;
+    let mut proxy = KillOnDrop(
+        command
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()
+            .context("start the proxy")?,
+    );
+    let stdout = proxy
+        .0
+        .stdout
+        .take()
+        .context("the proxy's output was piped")?;
     let mut token = String::new();
-    BufReader::new(stdout).read_line(&mut token).with_context(|| format!("read what `{shown}` prints"))?;
+    BufReader::new(stdout)
+        .read_line(&mut token)
+        .with_context(|| format!("read what `{shown}` prints"))?;
     ensure!(!token.trim().is_empty(), "`{shown}` ended without output");
 
     let root = workspace_root();

@@ -133,33 +133,86 @@ pub const TESTS: &[Tool] = &[
     Tool::Chromedriver,
 ];
 /// Tools for building and checking the package.
-pub const PACKAGE: &[Tool] =
-    &[Tool::Gzip, Tool::Dpkg, Tool::Fakeroot, Tool::Shellcheck, Tool::Binutils, Tool::SystemdAnalyze, Tool::Lintian];
+pub const PACKAGE: &[Tool] = &[
+    Tool::Gzip,
+    Tool::Dpkg,
+    Tool::Fakeroot,
+    Tool::Shellcheck,
+    Tool::Binutils,
+    Tool::SystemdAnalyze,
+    Tool::Lintian,
+];
 /// Tools for the task `fuzz`.
 pub const FUZZ: &[Tool] = &[Tool::Cxx];
 /// Tools for the task `schema`.
 pub const SCHEMA: &[Tool] = &[Tool::Python];
 /// Tools for building the Debian image.
-pub const CLOUD_IMAGE: &[Tool] = &[Tool::Mmdebstrap, Tool::Mke2fs, Tool::Sfdisk, Tool::Mtools, Tool::QemuImg];
+pub const CLOUD_IMAGE: &[Tool] = &[
+    Tool::Mmdebstrap,
+    Tool::Mke2fs,
+    Tool::Sfdisk,
+    Tool::Mtools,
+    Tool::QemuImg,
+];
 /// Tools for the tasks `boot` and `access`.
-pub const SCENARIOS: &[Tool] =
-    &[Tool::Qemu, Tool::Nft, Tool::Ovmf, Tool::Ssh, Tool::Ip, Tool::Dnsmasq, Tool::Openssl, Tool::Python];
+pub const SCENARIOS: &[Tool] = &[
+    Tool::Qemu,
+    Tool::Nft,
+    Tool::Ovmf,
+    Tool::Ssh,
+    Tool::Ip,
+    Tool::Dnsmasq,
+    Tool::Openssl,
+    Tool::Python,
+];
 /// Further tools for the task `hardware`.
 pub const HARDWARE: &[Tool] = &[Tool::Swtpm, Tool::VirtInstall];
 /// Tools for the task `ansible`.
-pub const ANSIBLE: &[Tool] = &[Tool::Qemu, Tool::QemuImg, Tool::Ssh, Tool::Ip, Tool::Ansible];
+pub const ANSIBLE: &[Tool] = &[
+    Tool::Qemu,
+    Tool::QemuImg,
+    Tool::Ssh,
+    Tool::Ip,
+    Tool::Ansible,
+];
 /// Tools for the benchmark `backup`.
 pub const BACKUP_COMPARATORS: &[Tool] = &[Tool::Restic, Tool::Borg];
 /// Tools for the benchmark `guest-net`.
 pub const NETWORK_COMPARATORS: &[Tool] = &[Tool::Pasta, Tool::WireguardGo, Tool::Wg];
 /// Tools for the tasks `backups` and `replicas`.
-pub const BACKUPS: &[Tool] = &[Tool::Qemu, Tool::Nft, Tool::QemuImg, Tool::Ssh, Tool::Ip, Tool::Zstd, Tool::Age];
+pub const BACKUPS: &[Tool] = &[
+    Tool::Qemu,
+    Tool::Nft,
+    Tool::QemuImg,
+    Tool::Ssh,
+    Tool::Ip,
+    Tool::Zstd,
+    Tool::Age,
+];
 /// Tools for the task `tutorial`.
-pub const TUTORIAL: &[Tool] =
-    &[Tool::Qemu, Tool::QemuImg, Tool::Ssh, Tool::Ip, Tool::Nft, Tool::Gzip, Tool::Dpkg, Tool::Binutils];
+pub const TUTORIAL: &[Tool] = &[
+    Tool::Qemu,
+    Tool::QemuImg,
+    Tool::Ssh,
+    Tool::Ip,
+    Tool::Nft,
+    Tool::Gzip,
+    Tool::Dpkg,
+    Tool::Binutils,
+];
 /// Tools for all tasks.
-pub const ALL_TOOLS: &[&[Tool]] =
-    &[TESTS, PACKAGE, FUZZ, SCHEMA, CLOUD_IMAGE, SCENARIOS, HARDWARE, ANSIBLE, BACKUPS, TUTORIAL];
+pub const ALL_TOOLS: &[&[Tool]] = &[
+    TESTS,
+    PACKAGE,
+    FUZZ,
+    SCHEMA,
+    CLOUD_IMAGE,
+    SCENARIOS,
+    HARDWARE,
+    ANSIBLE,
+    BACKUPS,
+    TUTORIAL,
+];
 
 impl Tool {
     /// Returns the program's name on the PATH.
@@ -214,7 +267,9 @@ impl Tool {
 
     fn is_installed(self) -> bool {
         if self == Self::Ovmf {
-            return ["/usr/share/OVMF", "/usr/share/edk2"].iter().any(|folder| std::path::Path::new(folder).is_dir());
+            return ["/usr/share/OVMF", "/usr/share/edk2"]
+                .iter()
+                .any(|folder| std::path::Path::new(folder).is_dir());
         }
         // Fedora and Ubuntu have another name for the program.
         if self == Self::Chromium && process::find("chromium-browser").is_some() {
@@ -314,7 +369,11 @@ impl Tool {
 
 /// Installs the tools that are missing on this machine. Does nothing when all are present.
 pub fn install_missing(tools: &[Tool]) -> Result<()> {
-    let absent: Vec<Tool> = tools.iter().copied().filter(|tool| !tool.is_installed()).collect();
+    let absent: Vec<Tool> = tools
+        .iter()
+        .copied()
+        .filter(|tool| !tool.is_installed())
+        .collect();
     if absent.is_empty() {
         return Ok(());
     }
@@ -322,7 +381,10 @@ pub fn install_missing(tools: &[Tool]) -> Result<()> {
         let programs: Vec<&str> = absent.iter().map(|tool| tool.program()).collect();
         format!("install {} by hand and run this again", programs.join(", "))
     })?;
-    let packages: Vec<&str> = absent.iter().filter_map(|tool| tool.package(distribution)).collect();
+    let packages: Vec<&str> = absent
+        .iter()
+        .filter_map(|tool| tool.package(distribution))
+        .collect();
     if packages.is_empty() {
         return Ok(());
     }
@@ -331,8 +393,15 @@ pub fn install_missing(tools: &[Tool]) -> Result<()> {
     if !backports.is_empty() {
         backports::install(&backports)?;
     }
-    let others: Vec<&str> = packages.into_iter().filter(|package| !backports.contains(package)).collect();
-    if others.is_empty() { Ok(()) } else { install(distribution, &others) }
+    let others: Vec<&str> = packages
+        .into_iter()
+        .filter(|package| !backports.contains(package))
+        .collect();
+    if others.is_empty() {
+        Ok(())
+    } else {
+        install(distribution, &others)
+    }
 }
 
 /// Installs packages, and updates the package lists only when that fails: an update takes long and is rarely needed.
@@ -341,8 +410,12 @@ fn install(distribution: Distribution, packages: &[&str]) -> Result<()> {
     if !distribution::can_be_root()? {
         return distribution::as_root(&command);
     }
-    let Err(error) = distribution::as_root(&command) else { return Ok(()) };
-    let Some(update) = distribution.update_command() else { return Err(error) };
+    let Err(error) = distribution::as_root(&command) else {
+        return Ok(());
+    };
+    let Some(update) = distribution.update_command() else {
+        return Err(error);
+    };
     println!("setup: {error:#}; trying again with fresh package lists");
     distribution::as_root(&update)?;
     distribution::as_root(&command)
@@ -359,9 +432,17 @@ mod tests {
             for tool in ALL_TOOLS.concat() {
                 let is_optional = matches!(
                     tool,
-                    Tool::Zstd | Tool::Cpio | Tool::Miniupnpd | Tool::SystemdAnalyze | Tool::Lintian | Tool::Mmdebstrap
+                    Tool::Zstd
+                        | Tool::Cpio
+                        | Tool::Miniupnpd
+                        | Tool::SystemdAnalyze
+                        | Tool::Lintian
+                        | Tool::Mmdebstrap
                 );
-                assert!(is_optional || tool.package(distribution).is_some(), "{tool:?} on {distribution:?}");
+                assert!(
+                    is_optional || tool.package(distribution).is_some(),
+                    "{tool:?} on {distribution:?}"
+                );
             }
         }
     }

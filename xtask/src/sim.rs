@@ -36,16 +36,32 @@ pub struct Arguments {
 impl Arguments {
     /// Returns the options for `ci --deep`.
     pub fn check() -> Self {
-        Self { seed: 1, seeds: 1, seconds: 30, planted: None, check: true, sample: None }
+        Self {
+            seed: 1,
+            seeds: 1,
+            seconds: 30,
+            planted: None,
+            check: true,
+            sample: None,
+        }
     }
 
     /// Returns the options for `ci`: a sample that changes with each commit.
     pub fn sample() -> Result<Self> {
         let mut git = Command::new("git");
-        let commits = process::text(git.args(["rev-list", "--count", "HEAD"]).current_dir(workspace_root()));
+        let commits = process::text(
+            git.args(["rev-list", "--count", "HEAD"])
+                .current_dir(workspace_root()),
+        );
         // A tree without git history, such as an archive, always runs the first sample.
-        let number = commits.map_or(Ok(0), |text| text.trim().parse()).context("count the commits")?;
-        Ok(Self { check: false, sample: Some(number), ..Self::check() })
+        let number = commits
+            .map_or(Ok(0), |text| text.trim().parse())
+            .context("count the commits")?;
+        Ok(Self {
+            check: false,
+            sample: Some(number),
+            ..Self::check()
+        })
     }
 }
 
@@ -58,12 +74,23 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     cargo.current_dir(workspace_root());
     // With the whole workspace selected, external packages are built with the same features as for the other tests, so
     // one build serves both.
-    cargo.args(["test", "--quiet", "--locked", "--workspace", "--bin", "blixard-simulator"]);
+    cargo.args([
+        "test",
+        "--quiet",
+        "--locked",
+        "--workspace",
+        "--bin",
+        "blixard-simulator",
+    ]);
     if arguments.sample.is_none() {
         cargo.args(["--config", OPTIMISATION]);
     }
     cargo.arg("--");
-    for (name, number) in [("seed", arguments.seed), ("seeds", arguments.seeds), ("seconds", arguments.seconds)] {
+    for (name, number) in [
+        ("seed", arguments.seed),
+        ("seeds", arguments.seeds),
+        ("seconds", arguments.seconds),
+    ] {
         cargo.arg(format!("--{name}")).arg(number.to_string());
     }
     if let Some(bug) = &arguments.planted {

@@ -51,8 +51,13 @@ pub(crate) fn run(is_deep: bool, variables: &[(&str, &str)]) -> Result<Vec<Timed
     ensure!(!programs.is_empty(), "cargo built no tests");
     let queue = Mutex::new(VecDeque::from(programs));
     let results = thread::scope(|scope| {
-        let workers: Vec<_> = (0..CONCURRENT_PROGRAMS).map(|_| scope.spawn(|| work(&queue, variables))).collect();
-        workers.into_iter().flat_map(|worker| worker.join().expect("a worker does not panic")).collect::<Vec<_>>()
+        let workers: Vec<_> = (0..CONCURRENT_PROGRAMS)
+            .map(|_| scope.spawn(|| work(&queue, variables)))
+            .collect();
+        workers
+            .into_iter()
+            .flat_map(|worker| worker.join().expect("a worker does not panic"))
+            .collect::<Vec<_>>()
     });
     let mut times = Vec::new();
     let mut failed = Vec::new();
@@ -65,26 +70,58 @@ pub(crate) fn run(is_deep: bool, variables: &[(&str, &str)]) -> Result<Vec<Timed
     ensure!(failed.is_empty(), "{}", failed.join("\n"));
     // Only cargo can build the examples in doc comments.
     process::check(
-        process::cargo().args(["test", "--workspace", "--locked", "--doc", "--quiet"]).current_dir(workspace_root()),
+        process::cargo()
+            .args(["test", "--workspace", "--locked", "--doc", "--quiet"])
+            .current_dir(workspace_root()),
     )?;
     Ok(times)
 }
 
-fn work(queue: &Mutex<VecDeque<Program>>, variables: &[(&str, &str)]) -> Vec<(String, Result<Vec<Timed>>)> {
-    let next = || queue.lock().expect("no holder of this lock panics").pop_front();
-    std::iter::from_fn(next).map(|program| (program.name.clone(), run_one(&program, variables))).collect()
+fn work(
+    queue: &Mutex<VecDeque<Program>>,
+    variables: &[(&str, &str)],
+) -> Vec<(String, Result<Vec<Timed>>)> {
+    let next = || {
+        queue
+            .lock()
+            .expect("no holder of this lock panics")
+            .pop_front()
+    };
+    std::iter::from_fn(next)
+        .map(|program| (program.name.clone(), run_one(&program, variables)))
+        .collect()
 }
 
 /// Builds all tests, and thereby all crates of the workspace.
 pub(crate) fn build() -> Result<Vec<Program>> {
     let mut cargo = process::cargo();
-    cargo.args(["test", "--workspace", "--locked", "--no-run", "--message-format=json-render-diagnostics"]);
-    let output = cargo.current_dir(workspace_root()).stderr(Stdio::inherit()).output().context("start cargo")?;
-    ensure!(output.status.success(), "`{}` ended with {}", process::shown(&cargo), output.status);
+    cargo.args([
+        "test",
+        "--workspace",
+        "--locked",
+        "--no-run",
+        "--message-format=json-render-diagnostics",
+    ]);
+    let output = cargo
+        .current_dir(workspace_root())
+        .stderr(Stdio::inherit())
+        .output()
+        .context("start cargo")?;
+    ensure!(
+        output.status.success(),
+        "`{}` ended with {}",
+        process::shown(&cargo),
+        output.status
+    );
     let messages = String::from_utf8(output.stdout).context("read cargo's messages")?;
     let mut programs: Vec<Program> = messages.lines().filter_map(program).collect();
     programs.retain(|program| program.name != SIMULATOR);
-    programs.sort_by_key(|program| LONGEST.iter().position(|name| *name == program.name).unwrap_or(LONGEST.len()));
+    programs.sort_by_key(|program| {
+        LONGEST
+            .iter()
+            .position(|name| *name == program.name)
+            .unwrap_or(LONGEST.len())
+    });
     Ok(programs)
 }
 
@@ -92,10 +129,15 @@ pub(crate) fn build() -> Result<Vec<Program>> {
 fn program(message: &str) -> Option<Program> {
     let message: Value = serde_json::from_str(message).ok()?;
     let is_test = message["profile"]["test"].as_bool()?;
-    let folder = PathBuf::from(message["manifest_path"].as_str()?).parent()?.to_owned();
+    let folder = PathBuf::from(message["manifest_path"].as_str()?)
+        .parent()?
+        .to_owned();
     let executable = PathBuf::from(message["executable"].as_str()?);
     is_test.then(|| Program {
-        name: message["target"]["name"].as_str().unwrap_or_default().to_owned(),
+        name: message["target"]["name"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned(),
         executable,
         folder,
     })
@@ -112,16 +154,31 @@ fn run_one(program: &Program, variables: &[(&str, &str)]) -> Result<Vec<Timed>> 
         .envs(variables.iter().copied())
         .current_dir(&program.folder)
         .stdin(Stdio::null());
-    let output = command.output().with_context(|| format!("start {}", program.executable.display()))?;
+    let output = command
+        .output()
+        .with_context(|| format!("start {}", program.executable.display()))?;
     let output_text = String::from_utf8_lossy(&output.stdout);
     if !output.status.success() {
         println!("{output_text}{}", String::from_utf8_lossy(&output.stderr));
     }
     // A log that is cut keeps its end, where this error stands.
     let path = program.executable.display();
-    ensure!(output.status.success(), "{path} ended with {}{}", output.status, panics(&output_text));
-    let times: Vec<Timed> = output_text.lines().filter_map(|line| parse_time(&program.name, line)).collect();
-    println!("tests: {} passed in {} s ({} tests)", program.name, started.elapsed().as_secs(), times.len());
+    ensure!(
+        output.status.success(),
+        "{path} ended with {}{}",
+        output.status,
+        panics(&output_text)
+    );
+    let times: Vec<Timed> = output_text
+        .lines()
+        .filter_map(|line| parse_time(&program.name, line))
+        .collect();
+    println!(
+        "tests: {} passed in {} s ({} tests)",
+        program.name,
+        started.elapsed().as_secs(),
+        times.len()
+    );
     Ok(times)
 }
 
@@ -131,16 +188,26 @@ fn panics(output: &str) -> String {
         let (name, text) = section.split_once(" stdout ----\n")?;
         let panic = &text[text.find(&format!("thread '{name}'")).unwrap_or(0)..];
         let message = panic.split("stack backtrace:").next()?.trim_end();
-        Some(format!("\n{}", &message[..message.floor_char_boundary(PANIC_BYTES_MAX)]))
+        Some(format!(
+            "\n{}",
+            &message[..message.floor_char_boundary(PANIC_BYTES_MAX)]
+        ))
     };
-    output.split("\n---- ").skip(1).filter_map(of_test).collect()
+    output
+        .split("\n---- ")
+        .skip(1)
+        .filter_map(of_test)
+        .collect()
 }
 
 /// Parses a line such as `test crash::one ... ok <1.234s>`.
 fn parse_time(program: &str, line: &str) -> Option<Timed> {
     let (name, rest) = line.strip_prefix("test ")?.split_once(" ... ok <")?;
     let seconds = rest.strip_suffix("s>")?.parse().ok()?;
-    Some(Timed { name: format!("{program} {name}"), seconds })
+    Some(Timed {
+        name: format!("{program} {name}"),
+        seconds,
+    })
 }
 
 /// Formats the slowest tests, one per line.
@@ -157,21 +224,42 @@ mod tests {
     #[test]
     fn test_durations_are_parsed() {
         let line = "test crash::nodes_die_at_random ... ok <163.891s>";
-        let expected = Timed { name: "e2e crash::nodes_die_at_random".into(), seconds: 163.891 };
+        let expected = Timed {
+            name: "e2e crash::nodes_die_at_random".into(),
+            seconds: 163.891,
+        };
         assert_eq!(parse_time("e2e", line), Some(expected));
-        assert_eq!(parse_time("e2e", "test crash::nodes_die_at_random has been running for over 60 seconds"), None);
-        assert_eq!(parse_time("e2e", "test result: ok. 6 passed; 0 failed; 0 ignored; finished in 11.54s"), None);
+        assert_eq!(
+            parse_time(
+                "e2e",
+                "test crash::nodes_die_at_random has been running for over 60 seconds"
+            ),
+            None
+        );
+        assert_eq!(
+            parse_time(
+                "e2e",
+                "test result: ok. 6 passed; 0 failed; 0 ignored; finished in 11.54s"
+            ),
+            None
+        );
     }
 
     #[test]
     fn the_summary_repeats_panics_without_logs_and_backtraces() {
         let output = "failures:\n\n---- a::b stdout ----\nlog\nthread 'a::b' (1) panicked at b.rs:\nlate\nstack backtrace:\n 0: x";
-        assert_eq!(panics(output), "\nthread 'a::b' (1) panicked at b.rs:\nlate");
+        assert_eq!(
+            panics(output),
+            "\nthread 'a::b' (1) panicked at b.rs:\nlate"
+        );
     }
 
     #[test]
     fn slowest_tests_come_first() {
-        let test = |name: &str, seconds| Timed { name: name.into(), seconds };
+        let test = |name: &str, seconds| Timed {
+            name: name.into(),
+            seconds,
+        };
         let shown = slowest(vec![test("a", 1.0), test("b", 12.5), test("c", 3.0)], 2);
         assert_eq!(shown, "     12.5 s  b\n      3.0 s  c\n");
     }

@@ -8,8 +8,10 @@ use std::process::Command;
 use toml::Table;
 
 /// Version and commit of each release, oldest first.
-pub(crate) const RELEASES: [(&str, &str); 2] =
-    [("0.1.0", "54c693ec2a43c28ad36c2344995e30dfa223576b"), ("0.2.0", "736f4b23a14b5f1105ea9b21e4a0240a428de9d7")];
+pub(crate) const RELEASES: [(&str, &str); 2] = [
+    ("0.1.0", "54c693ec2a43c28ad36c2344995e30dfa223576b"),
+    ("0.2.0", "736f4b23a14b5f1105ea9b21e4a0240a428de9d7"),
+];
 
 /// Runs the test.
 pub fn run() -> Result<()> {
@@ -21,8 +23,21 @@ pub fn run() -> Result<()> {
 fn upgrade_from(release: (&str, &str)) -> Result<()> {
     let program = build_release(release)?.program;
     let mut cargo = process::cargo();
-    cargo.args(["test", "--locked", "--workspace", "--test", "e2e", "upgrade::", "--", "--nocapture"]);
-    process::check(cargo.env("BLIXARD_E2E_RELEASE", program).current_dir(workspace_root()))
+    cargo.args([
+        "test",
+        "--locked",
+        "--workspace",
+        "--test",
+        "e2e",
+        "upgrade::",
+        "--",
+        "--nocapture",
+    ]);
+    process::check(
+        cargo
+            .env("BLIXARD_E2E_RELEASE", program)
+            .current_dir(workspace_root()),
+    )
 }
 
 /// Files of an earlier release.
@@ -46,9 +61,19 @@ fn build_commit(commit: &str, folder: &Path) -> Result<()> {
     let root = workspace_root();
     fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
     let archive = folder.join("source.tar");
-    process::output(Command::new("git").args(["archive", commit, "--output"]).arg(&archive).current_dir(&root))
-        .context("read its commit; a shallow clone needs `git fetch --unshallow` first")?;
-    process::output(Command::new("tar").arg("-xf").arg(&archive).current_dir(folder))?;
+    process::output(
+        Command::new("git")
+            .args(["archive", commit, "--output"])
+            .arg(&archive)
+            .current_dir(&root),
+    )
+    .context("read its commit; a shallow clone needs `git fetch --unshallow` first")?;
+    process::output(
+        Command::new("tar")
+            .arg("-xf")
+            .arg(&archive)
+            .current_dir(folder),
+    )?;
 
     // With today's profiles, build folder and selection of crates, cargo reuses most compiled external packages.
     let today: Table = fs::read_to_string(root.join("Cargo.toml"))?.parse()?;
@@ -56,9 +81,24 @@ fn build_commit(commit: &str, folder: &Path) -> Result<()> {
     manifest.extend(today.into_iter().filter(|(key, _)| key == "profile"));
     fs::write(folder.join("Cargo.toml"), manifest.to_string())?;
     let mut cargo = process::cargo();
-    cargo.args(["test", "--no-run", "--locked", "--workspace", "--test", "cli", "--target-dir", "target"]);
-    cargo.env("CARGO_BUILD_BUILD_DIR", root.join("target")).env("CARGO_INCREMENTAL", "0");
+    cargo.args([
+        "test",
+        "--no-run",
+        "--locked",
+        "--workspace",
+        "--test",
+        "cli",
+        "--target-dir",
+        "target",
+    ]);
+    cargo
+        .env("CARGO_BUILD_BUILD_DIR", root.join("target"))
+        .env("CARGO_INCREMENTAL", "0");
     // A release cannot be corrected, so it is not linted. A wrapper of its own also keeps its crates apart from today's,
     // which may have the same version.
-    process::check(cargo.env("RUSTC_WORKSPACE_WRAPPER", "env").current_dir(folder))
+    process::check(
+        cargo
+            .env("RUSTC_WORKSPACE_WRAPPER", "env")
+            .current_dir(folder),
+    )
 }

@@ -42,9 +42,16 @@ impl<T> Histogram<T> {
                 counted += u128::from(*count);
                 counted >= rank
             });
-            bits.and_then(|bits| bits.checked_sub(1)).map_or(0, |shift| 1 << shift)
+            bits.and_then(|bits| bits.checked_sub(1))
+                .map_or(0, |shift| 1 << shift)
         };
-        PercentileStats { samples, p50: at(500), p90: at(900), p99: at(990), p99_9: at(999) }
+        PercentileStats {
+            samples,
+            p50: at(500),
+            p90: at(900),
+            p99: at(990),
+            p99_9: at(999),
+        }
     }
 }
 
@@ -65,8 +72,17 @@ pub struct PercentileStats {
 
 impl fmt::Display for PercentileStats {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { samples, p50, p90, p99, p99_9 } = self;
-        write!(out, "n={samples} p50={p50} p90={p90} p99={p99} p99.9={p99_9}")
+        let Self {
+            samples,
+            p50,
+            p90,
+            p99,
+            p99_9,
+        } = self;
+        write!(
+            out,
+            "n={samples} p50={p50} p90={p90} p99={p99} p99.9={p99_9}"
+        )
     }
 }
 
@@ -83,7 +99,11 @@ impl AsciiChart {
     /// Adds a line.
     #[must_use]
     pub fn add(self, name: &str, histogram: Histogram) -> Self {
-        Self(format!("{}{name}: {}\n", self.0, histogram.percentile_stats()))
+        Self(format!(
+            "{}{name}: {}\n",
+            self.0,
+            histogram.percentile_stats()
+        ))
     }
 }
 
@@ -103,9 +123,10 @@ mod tests {
         for (value, times) in [(0, 500), (7, 400), (8, 98), (u64::MAX, 2)] {
             histogram.record_n(value, times);
         }
-        let chart = AsciiChart::new().add("empty", Histogram::new()).add("full", histogram);
-        let expected =
-            "empty: n=0 p50=0 p90=0 p99=0 p99.9=0\nfull: n=1000 p50=0 p90=4 p99=8 p99.9=9223372036854775808\n";
+        let chart = AsciiChart::new()
+            .add("empty", Histogram::new())
+            .add("full", histogram);
+        let expected = "empty: n=0 p50=0 p90=0 p99=0 p99.9=0\nfull: n=1000 p50=0 p90=4 p99=8 p99.9=9223372036854775808\n";
         assert_eq!(chart.to_string(), expected);
     }
 }

@@ -66,7 +66,10 @@ impl Bootstrap {
 /// Splits `host:port`. IPv6 addresses are in brackets.
 pub fn split_host_port(text: &str) -> Option<(&str, u16)> {
     let (host, port) = text.rsplit_once(':')?;
-    let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+    let host = host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'))
+        .unwrap_or(host);
     (!host.is_empty()).then_some((host, port.parse().ok()?))
 }
 
@@ -78,7 +81,11 @@ fn closed_without_response(error: &anyhow::Error) -> bool {
             .downcast_ref::<hyper::Error>()
             .is_some_and(|error| error.is_incomplete_message() || error.is_canceled());
         let kind = cause.downcast_ref::<io::Error>().map(io::Error::kind);
-        by_http || matches!(kind, Some(ErrorKind::ConnectionReset | ErrorKind::BrokenPipe | ErrorKind::NotConnected))
+        by_http
+            || matches!(
+                kind,
+                Some(ErrorKind::ConnectionReset | ErrorKind::BrokenPipe | ErrorKind::NotConnected)
+            )
     })
 }
 
@@ -87,25 +94,42 @@ fn closed_without_response(error: &anyhow::Error) -> bool {
 /// # Errors
 /// When the node does not respond, is not ready, or is not a Blixard node.
 pub async fn fetch(peer: &str) -> anyhow::Result<Bootstrap> {
-    let (host, port) = split_host_port(peer).with_context(|| format!("{peer:?} is not of the form HOST:PORT"))?;
-    let port = port
-        .checked_add(HTTP_PORT_OFFSET)
-        .with_context(|| format!("port {port} is too high: the HTTP port is {HTTP_PORT_OFFSET} higher"))?;
-    let url = format!("http://{}:{port}/bootstrap", if host.contains(':') { format!("[{host}]") } else { host.into() });
+    let (host, port) =
+        split_host_port(peer).with_context(|| format!("{peer:?} is not of the form HOST:PORT"))?;
+    let port = port.checked_add(HTTP_PORT_OFFSET).with_context(|| {
+        format!("port {port} is too high: the HTTP port is {HTTP_PORT_OFFSET} higher")
+    })?;
+    let url = format!(
+        "http://{}:{port}/bootstrap",
+        if host.contains(':') {
+            format!("[{host}]")
+        } else {
+            host.into()
+        }
+    );
     let has_connected = AtomicBool::new(false);
     let exchange = || async {
         let stream = TcpStream::connect((host, port)).await.context("connect")?;
         has_connected.store(true, Ordering::Relaxed);
-        let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+        let (mut sender, driver) =
+            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         tokio::spawn(driver);
-        let request =
-            http::Request::get("/bootstrap").header(http::header::HOST, host).body(Empty::<bytes::Bytes>::new())?;
+        let request = http::Request::get("/bootstrap")
+            .header(http::header::HOST, host)
+            .body(Empty::<bytes::Bytes>::new())?;
         let answer = sender.send_request(request).await?;
         let status = answer.status();
-        let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-        let body = body.map_err(|error| anyhow::anyhow!("read the response: {error}"))?.to_bytes();
+        let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX)
+            .collect()
+            .await;
+        let body = body
+            .map_err(|error| anyhow::anyhow!("read the response: {error}"))?
+            .to_bytes();
         if !status.is_success() {
-            bail!("the node answered {status}: {}", String::from_utf8_lossy(&body).trim());
+            bail!(
+                "the node answered {status}: {}",
+                String::from_utf8_lossy(&body).trim()
+            );
         }
         Bootstrap::decode(&body)
     };
@@ -114,13 +138,23 @@ pub async fn fetch(peer: &str) -> anyhow::Result<Bootstrap> {
     loop {
         let answer = tokio::time::timeout(FETCH_TIMEOUT, exchange()).await;
         let may_retry = match &answer {
-            Ok(answer) => answer.as_ref().is_err_and(closed_without_response) && begin.elapsed() < BUSY_TIMEOUT,
+            Ok(answer) => {
+                answer.as_ref().is_err_and(closed_without_response)
+                    && begin.elapsed() < BUSY_TIMEOUT
+            }
             // A host that accepts the connection is up. It or this host is only slow.
             Err(_) => has_connected.load(Ordering::Relaxed) && begin.elapsed() < SILENT_TIMEOUT,
         };
         if !may_retry {
-            let timed_out = |_| Err(anyhow::anyhow!("no answer within {} s", begin.elapsed().as_secs()));
-            return answer.unwrap_or_else(timed_out).with_context(|| format!("request {url}"));
+            let timed_out = |_| {
+                Err(anyhow::anyhow!(
+                    "no answer within {} s",
+                    begin.elapsed().as_secs()
+                ))
+            };
+            return answer
+                .unwrap_or_else(timed_out)
+                .with_context(|| format!("request {url}"));
         }
         failures += 1;
         tokio::time::sleep(backoff::after(failures, RETRY_WAIT_MIN, RETRY_WAIT_MAX)).await;
@@ -137,12 +171,18 @@ mod tests {
     #[tokio::test]
     async fn a_node_that_is_too_busy_to_answer_is_asked_again() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let peer = format!("127.0.0.1:{}", listener.local_addr().unwrap().port() - HTTP_PORT_OFFSET);
+        let peer = format!(
+            "127.0.0.1:{}",
+            listener.local_addr().unwrap().port() - HTTP_PORT_OFFSET
+        );
         tokio::spawn(async move {
             let _unanswered = listener.accept().await.unwrap();
             let (mut second, _) = listener.accept().await.unwrap();
             second.read_exact(&mut [0; 4]).await.unwrap();
-            second.write_all(b"HTTP/1.1 503 Busy\r\ncontent-length: 6\r\n\r\nsecond").await.unwrap();
+            second
+                .write_all(b"HTTP/1.1 503 Busy\r\ncontent-length: 6\r\n\r\nsecond")
+                .await
+                .unwrap();
             std::future::pending::<()>().await;
         });
         let error = format!("{:#}", fetch(&peer).await.unwrap_err());
@@ -152,7 +192,10 @@ mod tests {
     #[tokio::test]
     async fn a_node_that_closes_connections_for_twelve_seconds_is_still_asked() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let peer = format!("127.0.0.1:{}", listener.local_addr().unwrap().port() - HTTP_PORT_OFFSET);
+        let peer = format!(
+            "127.0.0.1:{}",
+            listener.local_addr().unwrap().port() - HTTP_PORT_OFFSET
+        );
         let busy_until = Instant::now() + Duration::from_secs(12);
         tokio::spawn(async move {
             while Instant::now() < busy_until {
@@ -160,7 +203,9 @@ mod tests {
             }
             let (mut last, _) = listener.accept().await.unwrap();
             last.read_exact(&mut [0; 4]).await.unwrap();
-            last.write_all(b"HTTP/1.1 503 Busy\r\ncontent-length: 4\r\n\r\nlast").await.unwrap();
+            last.write_all(b"HTTP/1.1 503 Busy\r\ncontent-length: 4\r\n\r\nlast")
+                .await
+                .unwrap();
             std::future::pending::<()>().await;
         });
         let error = format!("{:#}", fetch(&peer).await.unwrap_err());

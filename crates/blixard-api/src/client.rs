@@ -48,10 +48,15 @@ pub use guests::{LogStart, Tunnel, VmLog};
 pub use local::LocalApi;
 
 use super::fault::{Fault, FaultKind};
-use super::views::{AddImage, ComparedView, CreateVm, EventFilter, EventView, ExplainView, ImageView, StopVm, VmView};
+use super::views::{
+    AddImage, ComparedView, CreateVm, EventFilter, EventView, ExplainView, ImageView, StopVm,
+    VmView,
+};
 use crate::headers::REQUEST_HEADER;
 use blixard_runtime::trace::{self, TraceContext};
-use blixard_transport::{Connection, PeerAddress, SecretKey, Transport, TransportConfig, http as wire};
+use blixard_transport::{
+    Connection, PeerAddress, SecretKey, Transport, TransportConfig, http as wire,
+};
 
 /// Most tries of a request whose connection failed. The node may be restarting, or another node of the ticket may
 /// respond.
@@ -105,8 +110,13 @@ pub enum ClientError {
 
 /// Formats the filter as the rest of a query string.
 fn filter_query(filter: &EventFilter) -> String {
-    let vm = filter.vm.as_ref().map_or_else(String::new, |vm| format!("&vm={vm}"));
-    let node = filter.node.map_or_else(String::new, |node| format!("&node={node}"));
+    let vm = filter
+        .vm
+        .as_ref()
+        .map_or_else(String::new, |vm| format!("&vm={vm}"));
+    let node = filter
+        .node
+        .map_or_else(String::new, |node| format!("&node={node}"));
     vm + &node
 }
 
@@ -116,8 +126,13 @@ fn unreachable(error: impl Into<anyhow::Error>) -> ClientError {
 
 /// Returns a request that turns its stream into one of this protocol.
 fn upgrade_request(path: &str, protocol: &str) -> Result<Request<Body>, ClientError> {
-    let request = Request::get(path).header(http::header::HOST, "blixard").header(http::header::CONNECTION, "upgrade");
-    request.header(http::header::UPGRADE, protocol).body(Body::empty()).map_err(unreachable)
+    let request = Request::get(path)
+        .header(http::header::HOST, "blixard")
+        .header(http::header::CONNECTION, "upgrade");
+    request
+        .header(http::header::UPGRADE, protocol)
+        .body(Body::empty())
+        .map_err(unreachable)
 }
 
 /// Turns a response that is a fault into an error.
@@ -126,17 +141,32 @@ async fn answer_of(answer: Response<Incoming>) -> Result<Response<Incoming>, Cli
     if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
         return Ok(answer);
     }
-    let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-    let body = body.map_err(|error| ClientError::Lost(anyhow!("read the response: {error}")))?.to_bytes();
+    let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX)
+        .collect()
+        .await;
+    let body = body
+        .map_err(|error| ClientError::Lost(anyhow!("read the response: {error}")))?
+        .to_bytes();
     Err(serde_json::from_slice(&body).map_or_else(
-        |_| Fault::new(FaultKind::Internal, format!("{status}: {}", String::from_utf8_lossy(&body))).into(),
+        |_| {
+            Fault::new(
+                FaultKind::Internal,
+                format!("{status}: {}", String::from_utf8_lossy(&body)),
+            )
+            .into()
+        },
         ClientError::Fault,
     ))
 }
 
 /// Returns the body of a response as a stream.
-fn bytes_of(answer: Response<Incoming>) -> impl Stream<Item = std::io::Result<Bytes>> + Send + use<> {
-    answer.into_body().into_data_stream().map_err(std::io::Error::other)
+fn bytes_of(
+    answer: Response<Incoming>,
+) -> impl Stream<Item = std::io::Result<Bytes>> + Send + use<> {
+    answer
+        .into_body()
+        .into_data_stream()
+        .map_err(std::io::Error::other)
 }
 
 /// Decodes a stream of JSON lines.
@@ -147,14 +177,18 @@ fn lines_of<T: DeserializeOwned + Send + 'static>(
     let lines = tokio_util::io::StreamReader::new(Box::pin(bytes));
     futures::stream::try_unfold(lines, move |mut lines| async move {
         let mut line = Vec::new();
-        let read = (&mut lines).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await;
+        let read = (&mut lines)
+            .take(LINE_BYTES_MAX)
+            .read_until(b'\n', &mut line)
+            .await;
         if read.with_context(|| format!("follow {what}"))? == 0 {
             return Ok(None);
         }
         if line.len() as u64 == LINE_BYTES_MAX && !line.ends_with(b"\n") {
             bail!("a line about {what} has more than {LINE_BYTES_MAX} bytes");
         }
-        let value = serde_json::from_slice(&line).with_context(|| format!("read a line about {what}"))?;
+        let value =
+            serde_json::from_slice(&line).with_context(|| format!("read a line about {what}"))?;
         Ok(Some((value, lines)))
     })
     .boxed()
@@ -166,12 +200,27 @@ impl Client {
     /// # Errors
     /// When no socket can be opened.
     pub async fn open(key: SecretKey, peers: Vec<PeerAddress>) -> anyhow::Result<Self> {
-        let bind = vec![std::net::SocketAddr::from(([0, 0, 0, 0], 0)), std::net::SocketAddr::from(([0; 16], 0))];
-        let transport = Transport::open(TransportConfig { key, bind, uses_relays: true }).await?;
+        let bind = vec![
+            std::net::SocketAddr::from(([0, 0, 0, 0], 0)),
+            std::net::SocketAddr::from(([0; 16], 0)),
+        ];
+        let transport = Transport::open(TransportConfig {
+            key,
+            bind,
+            uses_relays: true,
+        })
+        .await?;
         for peer in &peers {
             transport.learn(peer);
         }
-        Ok(Self { transport, peers, preferred: Arc::default(), dial_until: None, on_stale: None, _refresh: None })
+        Ok(Self {
+            transport,
+            peers,
+            preferred: Arc::default(),
+            dial_until: None,
+            on_stale: None,
+            _refresh: None,
+        })
     }
 
     /// Closes the connection, so that the node does not have to wait for a timeout.
@@ -180,9 +229,14 @@ impl Client {
     }
 
     /// Sends a request once, and returns the response unchanged.
-    pub(super) async fn forward(&self, request: Request<Body>) -> Result<Response<Incoming>, ClientError> {
+    pub(super) async fn forward(
+        &self,
+        request: Request<Body>,
+    ) -> Result<Response<Incoming>, ClientError> {
         let connection = self.connect().await?;
-        let answer = wire::send(&connection, request).await.map_err(|error| self.send_failure(&connection, error))?;
+        let answer = wire::send(&connection, request)
+            .await
+            .map_err(|error| self.send_failure(&connection, error))?;
         self.report_stale(answer.headers());
         Ok(answer)
     }
@@ -191,12 +245,15 @@ impl Client {
         if let Some(reason) = blixard_transport::refusal(connection) {
             return ClientError::Refused(reason, self.transport.id());
         }
-        blixard_transport::no_room(connection).map_or(ClientError::Lost(error), |reason| unreachable(Busy(reason)))
+        blixard_transport::no_room(connection)
+            .map_or(ClientError::Lost(error), |reason| unreachable(Busy(reason)))
     }
 
     /// Sends a request once. A response that is a fault becomes an error.
     async fn once(&self, mut request: Request<Body>) -> Result<Response<Incoming>, ClientError> {
-        if let Some(Ok(context)) = TraceContext::current().map(|context| context.to_string().parse()) {
+        if let Some(Ok(context)) =
+            TraceContext::current().map(|context| context.to_string().parse())
+        {
             request.headers_mut().insert(trace::HEADER, context);
         }
         answer_of(self.forward(request).await?).await
@@ -222,7 +279,8 @@ impl Client {
         was_lost: &mut bool,
     ) -> Result<T, ClientError> {
         let mut id = [0; 16];
-        getrandom::fill(&mut id).map_err(|error| unreachable(anyhow!("generate a request id: {error}")))?;
+        getrandom::fill(&mut id)
+            .map_err(|error| unreachable(anyhow!("generate a request id: {error}")))?;
         let body = match body {
             Some(body) => Bytes::from(serde_json::to_vec(body).map_err(unreachable)?),
             None => Bytes::new(),
@@ -238,7 +296,9 @@ impl Client {
         };
         let body = self.exchange(&request, ANSWER_BYTES_MAX, was_lost).await?;
         let body = if body.is_empty() { b"null" } else { &body[..] };
-        serde_json::from_slice(body).context("read its JSON").map_err(ClientError::Unreadable)
+        serde_json::from_slice(body)
+            .context("read its JSON")
+            .map_err(ClientError::Unreadable)
     }
 
     /// Returns the body of the response to a request that may be repeated. Retries when the connection is lost or the
@@ -250,19 +310,28 @@ impl Client {
         was_lost: &mut bool,
     ) -> Result<Bytes, ClientError> {
         let attempt = || async {
-            let body = Limited::new(self.once(request()?).await?.into_body(), bytes_max).collect().await;
-            Ok(body.map_err(|error| ClientError::Lost(anyhow!("read the response: {error}")))?.to_bytes())
+            let body = Limited::new(self.once(request()?).await?.into_body(), bytes_max)
+                .collect()
+                .await;
+            Ok(body
+                .map_err(|error| ClientError::Lost(anyhow!("read the response: {error}")))?
+                .to_bytes())
         };
         let in_time = || async {
-            let late = || ClientError::Lost(anyhow!("no answer within {} s", ANSWER_TIMEOUT.as_secs()));
-            tokio::time::timeout(ANSWER_TIMEOUT, attempt()).await.unwrap_or_else(|_| Err(late()))
+            let late =
+                || ClientError::Lost(anyhow!("no answer within {} s", ANSWER_TIMEOUT.as_secs()));
+            tokio::time::timeout(ANSWER_TIMEOUT, attempt())
+                .await
+                .unwrap_or_else(|_| Err(late()))
         };
         let (mut tries, mut interrupted) = (0, None);
         loop {
             tries += 1;
             match self.retry_while_busy(in_time).await {
                 Err(ClientError::Lost(_)) if tries < TRIES_MAX => *was_lost = true,
-                Err(ClientError::Fault(fault)) if fault.is_from_stopping_node() && tries < TRIES_MAX => {
+                Err(ClientError::Fault(fault))
+                    if fault.is_from_stopping_node() && tries < TRIES_MAX =>
+                {
                     *was_lost = true;
                     if fault.kind != FaultKind::NoLeader {
                         interrupted = Some(fault);
@@ -273,7 +342,9 @@ impl Client {
                 // down.
                 Err(ClientError::Unreachable(_)) if *was_lost && tries < TRIES_MAX => {}
                 // Only the fault of the interrupted try says whether the request may have taken effect.
-                Err(error) if error.is_passing() => return Err(interrupted.map_or(error, ClientError::Fault)),
+                Err(error) if error.is_passing() => {
+                    return Err(interrupted.map_or(error, ClientError::Fault));
+                }
                 answer => return answer,
             }
             tokio::time::sleep(RETRY_WAIT).await;
@@ -286,13 +357,18 @@ impl Client {
 
     async fn open_stream(&self, path: &str) -> Result<Response<Incoming>, ClientError> {
         let send = || async {
-            let request = Request::get(path).header(http::header::HOST, "blixard").body(Body::empty());
+            let request = Request::get(path)
+                .header(http::header::HOST, "blixard")
+                .body(Body::empty());
             self.once(request.map_err(unreachable)?).await
         };
         self.retry_while_busy(send).await
     }
 
-    async fn stream(&self, path: &str) -> Result<impl Stream<Item = std::io::Result<Bytes>> + use<>, ClientError> {
+    async fn stream(
+        &self,
+        path: &str,
+    ) -> Result<impl Stream<Item = std::io::Result<Bytes>> + use<>, ClientError> {
         Ok(bytes_of(self.open_stream(path).await?))
     }
 
@@ -338,7 +414,8 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn delete_image(&self, name: &ImageName) -> Result<(), ClientError> {
-        self.call(Method::DELETE, &format!("/v1/images/{name}"), None::<&()>).await
+        self.call(Method::DELETE, &format!("/v1/images/{name}"), None::<&()>)
+            .await
     }
 
     /// Returns the bytes of one part of an image: `disk`, `kernel`, `initrd` or `root`.
@@ -350,7 +427,8 @@ impl Client {
         name: &ImageName,
         part: &str,
     ) -> Result<impl Stream<Item = std::io::Result<Bytes>> + use<>, ClientError> {
-        self.stream(&format!("/v1/images/{name}/parts/{part}")).await
+        self.stream(&format!("/v1/images/{name}/parts/{part}"))
+            .await
     }
 
     /// Creates a vm with the properties of release 0.1.0. [`Client::put_definition`] takes all properties.
@@ -374,7 +452,8 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn vm(&self, name: &VmName) -> Result<VmView, ClientError> {
-        self.get(&format!("/v1/vms/{name}{}", self.fallback_query('?'))).await
+        self.get(&format!("/v1/vms/{name}{}", self.fallback_query('?')))
+            .await
     }
 
     /// Starts a vm.
@@ -382,7 +461,8 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn start_vm(&self, name: &VmName) -> Result<VmView, ClientError> {
-        self.call(Method::POST, &format!("/v1/vms/{name}/start"), None::<&()>).await
+        self.call(Method::POST, &format!("/v1/vms/{name}/start"), None::<&()>)
+            .await
     }
 
     /// Stops a vm.
@@ -390,7 +470,8 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn stop_vm(&self, name: &VmName, request: &StopVm) -> Result<VmView, ClientError> {
-        self.call(Method::POST, &format!("/v1/vms/{name}/stop"), Some(request)).await
+        self.call(Method::POST, &format!("/v1/vms/{name}/stop"), Some(request))
+            .await
     }
 
     /// Restarts a vm.
@@ -398,7 +479,12 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn restart_vm(&self, name: &VmName, request: &StopVm) -> Result<VmView, ClientError> {
-        self.call(Method::POST, &format!("/v1/vms/{name}/restart"), Some(request)).await
+        self.call(
+            Method::POST,
+            &format!("/v1/vms/{name}/restart"),
+            Some(request),
+        )
+        .await
     }
 
     /// Deletes a vm and all its files.
@@ -406,7 +492,8 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn delete_vm(&self, name: &VmName) -> Result<(), ClientError> {
-        self.call(Method::DELETE, &format!("/v1/vms/{name}"), None::<&()>).await
+        self.call(Method::DELETE, &format!("/v1/vms/{name}"), None::<&()>)
+            .await
     }
 
     /// Explains for each node why the vm is or is not placed there.
@@ -433,8 +520,13 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn events(&self, filter: &EventFilter, last: usize) -> Result<Vec<EventView>, ClientError> {
-        self.get(&format!("/v1/events?last={last}{}", filter_query(filter))).await
+    pub async fn events(
+        &self,
+        filter: &EventFilter,
+        last: usize,
+    ) -> Result<Vec<EventView>, ClientError> {
+        self.get(&format!("/v1/events?last={last}{}", filter_query(filter)))
+            .await
     }
 
     /// Streams the events with a number above `after`, and then new ones as they happen.
@@ -446,7 +538,12 @@ impl Client {
         filter: &EventFilter,
         after: u64,
     ) -> Result<impl Stream<Item = anyhow::Result<EventView>> + use<>, ClientError> {
-        let bytes = self.stream(&format!("/v1/events/watch?after={after}{}", filter_query(filter))).await?;
+        let bytes = self
+            .stream(&format!(
+                "/v1/events/watch?after={after}{}",
+                filter_query(filter)
+            ))
+            .await?;
         Ok(lines_of(bytes, "events"))
     }
 }
@@ -465,7 +562,10 @@ mod tests {
 
     #[tokio::test]
     async fn lines_may_span_pieces_and_have_a_length_limit() {
-        let read: Vec<u32> = lines([b"1\n2".to_vec(), b"3\n4".to_vec()]).try_collect().await.unwrap();
+        let read: Vec<u32> = lines([b"1\n2".to_vec(), b"3\n4".to_vec()])
+            .try_collect()
+            .await
+            .unwrap();
         assert_eq!(read, [1, 23, 4]);
         let mut endless = lines(std::iter::repeat(vec![b'1'; 4096]));
         let error = endless.next().await.unwrap().unwrap_err();

@@ -26,7 +26,10 @@ impl ConsoleQuery {
     pub fn path(self, console: &str) -> String {
         let id = self.console.map(|id| format!("console={id}"));
         let shown = self.shown.map(|shown| format!("shown={shown}"));
-        format!("{console}?{}", id.into_iter().chain(shown).collect::<Vec<_>>().join("&"))
+        format!(
+            "{console}?{}",
+            id.into_iter().chain(shown).collect::<Vec<_>>().join("&")
+        )
     }
 }
 
@@ -42,18 +45,28 @@ pub struct ConsolePosition {
 impl ConsolePosition {
     /// Returns the headers of a response with these positions.
     pub fn headers(self) -> [(HeaderName, HeaderValue); 2] {
-        [(OUTPUT_HEADER, self.output.into()), (INPUT_HEADER, self.input.into())]
+        [
+            (OUTPUT_HEADER, self.output.into()),
+            (INPUT_HEADER, self.input.into()),
+        ]
     }
 
     /// Reads the positions from the headers of a response.
     pub fn of(headers: &HeaderMap) -> Option<Self> {
         let number = |name| headers.get(name)?.to_str().ok()?.parse().ok();
-        Some(Self { output: number(OUTPUT_HEADER)?, input: number(INPUT_HEADER)? })
+        Some(Self {
+            output: number(OUTPUT_HEADER)?,
+            input: number(INPUT_HEADER)?,
+        })
     }
 }
 
 /// Returns some of the bytes after the first `at` ones. The slice is empty only at the end of the queue.
 pub fn bytes_after(queue: &VecDeque<u8>, at: usize) -> &[u8] {
     let (front, back) = queue.as_slices();
-    if at < front.len() { &front[at..] } else { &back[at - front.len()..] }
+    if at < front.len() {
+        &front[at..]
+    } else {
+        &back[at - front.len()..]
+    }
 }

@@ -34,13 +34,34 @@ pub enum FaultKind {
 impl FaultKind {
     /// All kinds, each with its meaning for the caller.
     pub const ALL: [(Self, &'static str); 8] = [
-        (Self::BadRequest, "The request is malformed or exceeds a limit."),
-        (Self::Forbidden, "The caller's role does not allow the request."),
-        (Self::NotFound, "An object that the request names does not exist."),
-        (Self::Conflict, "The cluster's state does not allow the request."),
-        (Self::Unavailable, "Another node is needed for the response, and it is unreachable."),
-        (Self::NoLeader, "There is no leader: fewer than a majority of the voters run."),
-        (Self::Unknown, "The leader was lost during the request, which may or may not have taken effect."),
+        (
+            Self::BadRequest,
+            "The request is malformed or exceeds a limit.",
+        ),
+        (
+            Self::Forbidden,
+            "The caller's role does not allow the request.",
+        ),
+        (
+            Self::NotFound,
+            "An object that the request names does not exist.",
+        ),
+        (
+            Self::Conflict,
+            "The cluster's state does not allow the request.",
+        ),
+        (
+            Self::Unavailable,
+            "Another node is needed for the response, and it is unreachable.",
+        ),
+        (
+            Self::NoLeader,
+            "There is no leader: fewer than a majority of the voters run.",
+        ),
+        (
+            Self::Unknown,
+            "The leader was lost during the request, which may or may not have taken effect.",
+        ),
         (Self::Internal, "The node had an internal error."),
     ];
 
@@ -71,7 +92,10 @@ pub struct Fault {
 impl Fault {
     /// Creates a fault.
     pub fn new(kind: FaultKind, message: impl fmt::Display) -> Self {
-        Self { kind, message: message.to_string() }
+        Self {
+            kind,
+            message: message.to_string(),
+        }
     }
 
     /// Creates a fault about an object that does not exist.
@@ -81,14 +105,19 @@ impl Fault {
 
     /// Creates a fault for a result of a command that has the wrong type.
     pub fn wrong_answer() -> Self {
-        Self::new(FaultKind::Internal, "the result of the command has the wrong type")
+        Self::new(
+            FaultKind::Internal,
+            "the result of the command has the wrong type",
+        )
     }
 
     /// Returns true if the node stopped while it worked on the request, as it does for an upgrade. Only the message
     /// shows this, because clients of release 0.1.0 cannot decode a new kind.
     pub(super) fn is_from_stopping_node(&self) -> bool {
-        matches!(self.kind, FaultKind::Unknown | FaultKind::NoLeader | FaultKind::Internal)
-            && self.message.contains("this node's consensus has stopped")
+        matches!(
+            self.kind,
+            FaultKind::Unknown | FaultKind::NoLeader | FaultKind::Internal
+        ) && self.message.contains("this node's consensus has stopped")
     }
 
     /// Creates a fault about a request that is malformed or exceeds a limit.

@@ -57,12 +57,19 @@ impl FileOffer {
     pub(crate) fn listen() -> io::Result<(Self, UnixListener)> {
         let mut random = [[0; 16]; 2];
         getrandom::fill(random.as_flattened_mut()).map_err(io::Error::other)?;
-        let offer = Self { socket: RequestId(random[0]), secret: RequestId(random[1]) };
+        let offer = Self {
+            socket: RequestId(random[0]),
+            secret: RequestId(random[1]),
+        };
         Ok((offer, UnixListener::bind(offer.address())?))
     }
 
     /// Sends the file to the first peer that knows the secret, and returns the connection to it.
-    pub(crate) async fn give(&self, listener: &UnixListener, file: &File) -> io::Result<UnixStream> {
+    pub(crate) async fn give(
+        &self,
+        listener: &UnixListener,
+        file: &File,
+    ) -> io::Result<UnixStream> {
         let stream = loop {
             let (mut stream, mut secret) = (listener.accept().await?.0, [0; 16]);
             let read = timeout(MESSAGE_TIMEOUT, stream.read_exact(&mut secret)).await;
@@ -73,10 +80,18 @@ impl FileOffer {
         };
 
         let send = || {
-            let (descriptors, mut space) = ([file.as_fd()], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
+            let (descriptors, mut space) = (
+                [file.as_fd()],
+                [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))],
+            );
             let mut control = SendAncillaryBuffer::new(&mut space);
             control.push(SendAncillaryMessage::ScmRights(&descriptors));
-            Ok(rustix::net::sendmsg(&stream, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?)
+            Ok(rustix::net::sendmsg(
+                &stream,
+                &[IoSlice::new(&[0])],
+                &mut control,
+                SendFlags::NOSIGNAL,
+            )?)
         };
         stream.async_io(Interest::WRITABLE, send).await?;
         Ok(stream)
@@ -91,7 +106,10 @@ impl FileOffer {
             let mut stream = UnixStream::connect(self.address()).await?;
             stream.write_all(&self.secret.0).await?;
             let receive = || {
-                let (mut byte, mut space) = ([0], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
+                let (mut byte, mut space) = (
+                    [0],
+                    [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))],
+                );
                 let mut control = RecvAncillaryBuffer::new(&mut space);
                 rustix::net::recvmsg(
                     &stream,
@@ -107,10 +125,18 @@ impl FileOffer {
             let file = stream.async_io(Interest::READABLE, receive).await?;
 
             // A pipe or a device could block its reader for ever. The file system may be slow to answer.
-            let regular = move || file.filter(|file| file.metadata().is_ok_and(|meta| meta.is_file()));
+            let regular =
+                move || file.filter(|file| file.metadata().is_ok_and(|meta| meta.is_file()));
             let file = blixard_runtime::tasks::blocking(regular).await?;
-            let file = file.ok_or_else(|| io::Error::other("the client has sent no regular file"))?;
-            Ok((file, FileProgress { stream, unreported_bytes: 0 }))
+            let file =
+                file.ok_or_else(|| io::Error::other("the client has sent no regular file"))?;
+            Ok((
+                file,
+                FileProgress {
+                    stream,
+                    unreported_bytes: 0,
+                },
+            ))
         };
         timeout(MESSAGE_TIMEOUT, taken).await?
     }
@@ -150,16 +176,24 @@ mod tests {
     #[tokio::test]
     async fn only_the_peer_with_the_secret_gets_the_file() {
         let mut file = tempfile::tempfile().unwrap();
-        file.write_all(b"disk").and_then(|()| file.rewind()).unwrap();
+        file.write_all(b"disk")
+            .and_then(|()| file.rewind())
+            .unwrap();
         let (offer, listener) = FileOffer::listen().unwrap();
-        let other_user = FileOffer { secret: offer.socket, ..offer };
+        let other_user = FileOffer {
+            secret: offer.socket,
+            ..offer
+        };
         let take = async { (other_user.take().await.is_err(), offer.take().await) };
         let (given, (is_refused, taken)) = tokio::join!(offer.give(&listener, &file), take);
         assert!(is_refused);
         let (taken, mut progress) = taken.unwrap();
         assert_eq!(io::read_to_string(taken).unwrap(), "disk");
 
-        [3 << 19, 1 << 19].into_iter().try_for_each(|bytes| progress.add(bytes)).unwrap();
+        [3 << 19, 1 << 19]
+            .into_iter()
+            .try_for_each(|bytes| progress.add(bytes))
+            .unwrap();
         drop(progress);
         let reported = std::cell::Cell::new(0);
         follow_progress(given.unwrap(), |bytes| reported.update(|sum| sum + bytes)).await;
@@ -168,8 +202,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_device_is_refused() {
-        let ((offer, listener), device) = (FileOffer::listen().unwrap(), File::open("/dev/zero").unwrap());
+        let ((offer, listener), device) = (
+            FileOffer::listen().unwrap(),
+            File::open("/dev/zero").unwrap(),
+        );
         let (_, taken) = tokio::join!(offer.give(&listener, &device), offer.take());
-        assert_eq!(taken.unwrap_err().to_string(), "the client has sent no regular file");
+        assert_eq!(
+            taken.unwrap_err().to_string(),
+            "the client has sent no regular file"
+        );
     }
 }

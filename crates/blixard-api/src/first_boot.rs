@@ -9,8 +9,15 @@ use serde_saphyr::granit_parser::Parser;
 
 const CLOUD_CONFIG: &str = "#cloud-config";
 /// Beginnings of the other formats that cloud-init reads, in lower case.
-const OTHER_HEADERS: [&str; 7] =
-    ["#!", "#include", "#cloud-config-", "#cloud-boothook", "#part-handler", "## template:", "content-type:"];
+const OTHER_HEADERS: [&str; 7] = [
+    "#!",
+    "#include",
+    "#cloud-config-",
+    "#cloud-boothook",
+    "#part-handler",
+    "## template:",
+    "content-type:",
+];
 /// Common keys, which show that YAML without a header is meant for cloud-init.
 const COMMON_KEYS: [&str; 12] = [
     "bootcmd",
@@ -27,8 +34,14 @@ const COMMON_KEYS: [&str; 12] = [
     "write_files",
 ];
 /// Beginning of the name of each type of key, and the number of fields that follow the name in a key.
-const KEY_TYPES: [(&str, usize); 6] =
-    [("ssh-rsa", 2), ("ssh-dss", 4), ("ssh-", 1), ("ecdsa-", 2), ("sk-ssh-", 2), ("sk-ecdsa-", 3)];
+const KEY_TYPES: [(&str, usize); 6] = [
+    ("ssh-rsa", 2),
+    ("ssh-dss", 4),
+    ("ssh-", 1),
+    ("ecdsa-", 2),
+    ("sk-ssh-", 2),
+    ("sk-ecdsa-", 3),
+];
 
 /// Reason why first-boot data is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -66,8 +79,15 @@ pub enum FirstBootError {
 /// # Errors
 /// For a key that is not a whole public key, and for user data that is a private key. With `checks_format`, also for
 /// user data that is meant for cloud-init and that it would ignore.
-pub fn check(new: &FirstBoot, old: &FirstBoot, checks_format: bool) -> Result<Option<&'static str>, FirstBootError> {
-    for (number, key) in (1..).zip(&new.ssh_keys).filter(|(_, key)| !old.ssh_keys.contains(key)) {
+pub fn check(
+    new: &FirstBoot,
+    old: &FirstBoot,
+    checks_format: bool,
+) -> Result<Option<&'static str>, FirstBootError> {
+    for (number, key) in (1..)
+        .zip(&new.ssh_keys)
+        .filter(|(_, key)| !old.ssh_keys.contains(key))
+    {
         if begins_private_key(key) {
             return Err(FirstBootError::PrivateKey(number));
         }
@@ -76,7 +96,11 @@ pub fn check(new: &FirstBoot, old: &FirstBoot, checks_format: bool) -> Result<Op
         }
     }
 
-    match new.user_data.as_ref().filter(|_| new.user_data != old.user_data) {
+    match new
+        .user_data
+        .as_ref()
+        .filter(|_| new.user_data != old.user_data)
+    {
         Some(text) if is_private_key(text) => Err(FirstBootError::PrivateUserData),
         Some(text) if checks_format => check_format(text, !new.ssh_keys.is_empty()),
         _ => Ok(None),
@@ -90,7 +114,10 @@ pub fn begins_private_key(line: &str) -> bool {
 
 /// Returns true if user data is a private key.
 pub fn is_private_key(text: &str) -> bool {
-    text.trim_start().lines().next().is_some_and(|line| !line.starts_with('{') && begins_private_key(line))
+    text.trim_start()
+        .lines()
+        .next()
+        .is_some_and(|line| !line.starts_with('{') && begins_private_key(line))
 }
 
 /// Returns true if user data begins as one of the formats of cloud-init.
@@ -104,14 +131,22 @@ pub fn has_header(text: &str) -> bool {
 /// Returns true when a line has a type followed by a key of that type. Options may come before them.
 pub fn is_authorized_key(line: &str) -> bool {
     let mut pairs = line.split_whitespace().zip(line.split_whitespace().skip(1));
-    pairs.any(|(name, key)| BASE64.decode(key.as_bytes()).is_ok_and(|key| key_type(&key) == Some(name)))
+    pairs.any(|(name, key)| {
+        BASE64
+            .decode(key.as_bytes())
+            .is_ok_and(|key| key_type(&key) == Some(name))
+    })
 }
 
 /// Returns the type of a public key in the encoding of ssh, if the key has all its fields.
 pub fn key_type(mut key: &[u8]) -> Option<&str> {
     let name = str::from_utf8(take_field(&mut key)?).ok()?;
-    let (_, fields) = KEY_TYPES.iter().find(|(prefix, _)| name.starts_with(prefix))?;
-    (0..*fields).all(|_| take_field(&mut key).is_some()).then_some(name)
+    let (_, fields) = KEY_TYPES
+        .iter()
+        .find(|(prefix, _)| name.starts_with(prefix))?;
+    (0..*fields)
+        .all(|_| take_field(&mut key).is_some())
+        .then_some(name)
 }
 
 /// Removes a field in the encoding of ssh from the start: a length, and that many bytes.
@@ -121,10 +156,18 @@ pub fn take_field<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 fn check_format(text: &str, has_ssh_keys: bool) -> Result<Option<&'static str>, FirstBootError> {
-    let first = text.trim_start().lines().next().unwrap_or_default().to_lowercase();
+    let first = text
+        .trim_start()
+        .lines()
+        .next()
+        .unwrap_or_default()
+        .to_lowercase();
     if !has_header(text) {
         let is_misspelt = first.replace(|c: char| !c.is_alphabetic(), "") == "cloudconfig";
-        let has_key = |line: &str| line.split_once(':').is_some_and(|(key, _)| COMMON_KEYS.contains(&key));
+        let has_key = |line: &str| {
+            line.split_once(':')
+                .is_some_and(|(key, _)| COMMON_KEYS.contains(&key))
+        };
         if is_misspelt || text.lines().any(has_key) {
             return Err(FirstBootError::NoHeader);
         }
@@ -132,7 +175,12 @@ fn check_format(text: &str, has_ssh_keys: bool) -> Result<Option<&'static str>, 
             "cloud-init ignores the user data: it does not begin with `#cloud-config`, `#!` or MIME headers",
         ));
     }
-    if text.starts_with("#!") && text.split('\n').next().is_some_and(|line| line.ends_with('\r')) {
+    if text.starts_with("#!")
+        && text
+            .split('\n')
+            .next()
+            .is_some_and(|line| line.ends_with('\r'))
+    {
         return Err(FirstBootError::CarriageReturn);
     }
     if first.split_whitespace().next() != Some(CLOUD_CONFIG) {
@@ -143,7 +191,11 @@ fn check_format(text: &str, has_ssh_keys: bool) -> Result<Option<&'static str>, 
         let reason = error.info().to_string();
         // cloud-init's parser allows any indentation inside brackets and quotes.
         if !reason.contains("indent") || reason.contains("tab") {
-            return Err(FirstBootError::Yaml { line: error.marker().line(), column: error.marker().col() + 1, reason });
+            return Err(FirstBootError::Yaml {
+                line: error.marker().line(),
+                column: error.marker().col() + 1,
+                reason,
+            });
         }
     }
     Ok((has_ssh_keys && drops_default_user(text))
@@ -152,9 +204,15 @@ fn check_format(text: &str, has_ssh_keys: bool) -> Result<Option<&'static str>, 
 
 /// Returns true when the configuration has a list of users that does not mention the default user.
 fn drops_default_user(text: &str) -> bool {
-    let Some((_, rest)) = text.split_once("\nusers:") else { return false };
-    let lines = rest.lines().take_while(|line| !line.starts_with(char::is_alphabetic));
-    let mut words = lines.filter_map(|line| line.split('#').next()).flat_map(|line| line.split([' ', ',', '[', ']']));
+    let Some((_, rest)) = text.split_once("\nusers:") else {
+        return false;
+    };
+    let lines = rest
+        .lines()
+        .take_while(|line| !line.starts_with(char::is_alphabetic));
+    let mut words = lines
+        .filter_map(|line| line.split('#').next())
+        .flat_map(|line| line.split([' ', ',', '[', ']']));
     !words.any(|word| word.trim_matches(['"', '\'']) == "default")
 }
 
@@ -168,13 +226,22 @@ mod tests {
         for (text, reason) in [
             ("packages: [git]\n", "must be `#cloud-config`"),
             ("# Cloud_Config\nntp: {}\n", "must be `#cloud-config`"),
-            ("---\n#cloud-config\nruncmd: []\n", "must be `#cloud-config`"),
+            (
+                "---\n#cloud-config\nruncmd: []\n",
+                "must be `#cloud-config`",
+            ),
             ("#cloud-config\ngroups:\n\t- wheel\n", "line 3, column"),
             ("#!/bin/sh\r\ntrue\r\n", "line ends of Windows"),
-            ("#cloud-config\n\npassword: hunter2: x\n", "line 3, column 18"),
+            (
+                "#cloud-config\n\npassword: hunter2: x\n",
+                "line 3, column 18",
+            ),
         ] {
             let error = check_format(text, false).unwrap_err().to_string();
-            assert!(error.contains(reason) && !error.contains("hunter2"), "{text:?}: {error}");
+            assert!(
+                error.contains(reason) && !error.contains("hunter2"),
+                "{text:?}: {error}"
+            );
         }
     }
 
@@ -197,8 +264,18 @@ mod tests {
     #[test]
     fn doubtful_data_passes_with_a_warning() {
         let own_users = "#cloud-config\nusers:\n  - name: ada # not the default\nlocale: default\n";
-        assert!(check_format(own_users, true).unwrap().unwrap().contains("- default"));
+        assert!(
+            check_format(own_users, true)
+                .unwrap()
+                .unwrap()
+                .contains("- default")
+        );
         assert_eq!(check_format(own_users, false).unwrap(), None);
-        assert!(check_format(r#"{"ignition": {"version": "3.4.0"}}"#, false).unwrap().unwrap().contains("ignores"));
+        assert!(
+            check_format(r#"{"ignition": {"version": "3.4.0"}}"#, false)
+                .unwrap()
+                .unwrap()
+                .contains("ignores")
+        );
     }
 }

@@ -38,7 +38,11 @@ pub struct Proxy {
 impl Proxy {
     /// Creates a proxy that forwards requests with this bearer token or, without a token, all requests.
     pub fn new(client: Client, secret: Option<String>) -> Self {
-        Self { client, secret: secret.map(Into::into), permits: Arc::new(Semaphore::new(REQUESTS_MAX)) }
+        Self {
+            client,
+            secret: secret.map(Into::into),
+            permits: Arc::new(Semaphore::new(REQUESTS_MAX)),
+        }
     }
 
     /// Serves one connection until it ends.
@@ -60,9 +64,14 @@ impl Proxy {
 
     async fn answer(&self, request: Request<Incoming>) -> Response<Body> {
         if !self.is_allowed(&request) {
-            let message = "the request needs the bearer token that the proxy printed when it started";
+            let message =
+                "the request needs the bearer token that the proxy printed when it started";
             let challenge = [(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))];
-            return (StatusCode::UNAUTHORIZED, challenge, Json(Fault::new(FaultKind::Forbidden, message)))
+            return (
+                StatusCode::UNAUTHORIZED,
+                challenge,
+                Json(Fault::new(FaultKind::Forbidden, message)),
+            )
                 .into_response();
         }
         self.forward(request.map(Body::new)).await
@@ -94,9 +103,16 @@ impl Proxy {
     }
 
     fn is_allowed<B>(&self, request: &Request<B>) -> bool {
-        let Some(secret) = &self.secret else { return true };
-        let given = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
-        let given = given.and_then(|text| text.strip_prefix("Bearer ")).unwrap_or_default();
+        let Some(secret) = &self.secret else {
+            return true;
+        };
+        let given = request
+            .headers()
+            .get(AUTHORIZATION)
+            .and_then(|value| value.to_str().ok());
+        let given = given
+            .and_then(|text| text.strip_prefix("Bearer "))
+            .unwrap_or_default();
         // Compares hashes, so that the duration does not reveal how much of the secret was right.
         blake3::hash(given.as_bytes()) == blake3::hash(secret.as_bytes())
     }

@@ -21,8 +21,13 @@ const POINT_BYTES: usize = 65;
 /// Type of a certificate for users, as opposed to hosts.
 const FOR_USER: u32 = 1;
 /// Rights of an ordinary login, in the sorted order that the format requires.
-const EXTENSIONS: [&str; 5] =
-    ["permit-X11-forwarding", "permit-agent-forwarding", "permit-port-forwarding", "permit-pty", "permit-user-rc"];
+const EXTENSIONS: [&str; 5] = [
+    "permit-X11-forwarding",
+    "permit-agent-forwarding",
+    "permit-port-forwarding",
+    "permit-pty",
+    "permit-user-rc",
+];
 
 /// User that certificates log in as.
 pub const USER: &str = "root";
@@ -31,12 +36,19 @@ pub const AUTHORITY_COMMENT: &str = "blixard-login-";
 
 /// Encodes fields as SSH does: each after its length.
 fn strings(fields: &[&[u8]]) -> Vec<u8> {
-    fields.iter().flat_map(|field| [&(field.len() as u32).to_be_bytes(), *field].concat()).collect()
+    fields
+        .iter()
+        .flat_map(|field| [&(field.len() as u32).to_be_bytes(), *field].concat())
+        .collect()
 }
 
 /// Encodes an unsigned number as SSH does: in the fewest bytes of two's complement.
 fn integer(big_endian: &[u8]) -> Vec<u8> {
-    let mut bytes: Vec<u8> = big_endian.iter().copied().skip_while(|byte| *byte == 0).collect();
+    let mut bytes: Vec<u8> = big_endian
+        .iter()
+        .copied()
+        .skip_while(|byte| *byte == 0)
+        .collect();
     if bytes.first().is_some_and(|byte| *byte >= 0x80) {
         bytes.insert(0, 0);
     }
@@ -74,8 +86,11 @@ impl FromStr for PublicKey {
             let key = Self(VerifyingKey::from_sec1_bytes(blob.last_chunk::<POINT_BYTES>()?).ok()?);
             (key.blob() == blob).then_some(key)
         };
-        read()
-            .ok_or_else(|| format!("expected a public key of the type {KEY_TYPE}, as `ssh-keygen -t ecdsa` writes it"))
+        read().ok_or_else(|| {
+            format!(
+                "expected a public key of the type {KEY_TYPE}, as `ssh-keygen -t ecdsa` writes it"
+            )
+        })
     }
 }
 
@@ -105,7 +120,9 @@ impl Key {
     }
 
     fn derive(purpose: &str, secret: &[u8]) -> Self {
-        let mut stream = blake3::Hasher::new_derive_key(purpose).update(secret).finalize_xof();
+        let mut stream = blake3::Hasher::new_derive_key(purpose)
+            .update(secret)
+            .finalize_xof();
         // One of four billion numbers is too large for a key.
         loop {
             let mut number = [0; 32];
@@ -125,18 +142,35 @@ impl Key {
     pub fn private_file(&self) -> String {
         let public = self.public_key().blob();
         // The section begins with two equal numbers, which show that it was decrypted correctly.
-        let mut section = [&[0; 8][..], &public, &strings(&[&integer(&self.0.to_bytes()), b""])].concat();
+        let mut section = [
+            &[0; 8][..],
+            &public,
+            &strings(&[&integer(&self.0.to_bytes()), b""]),
+        ]
+        .concat();
         let padding = section.len().next_multiple_of(8) - section.len();
         section.extend((1..).take(padding));
         let (cipher, count) = (strings(&[b"none", b"none", b""]), 1_u32.to_be_bytes());
-        let file = [&b"openssh-key-v1\0"[..], &cipher, &count, &strings(&[&public, &section])].concat();
+        let file = [
+            &b"openssh-key-v1\0"[..],
+            &cipher,
+            &count,
+            &strings(&[&public, &section]),
+        ]
+        .concat();
         let label = "OPENSSH PRIVATE KEY";
-        format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", BASE64.encode(&file))
+        format!(
+            "-----BEGIN {label}-----\n{}\n-----END {label}-----\n",
+            BASE64.encode(&file)
+        )
     }
 
     /// Returns a certificate with which `key` logs in as [`USER`] until `end`. The guest's sshd logs the `name`.
     pub fn certificate(&self, key: PublicKey, name: &str, end: UnixMs, nonce: [u8; 32]) -> String {
-        let extensions: Vec<u8> = EXTENSIONS.iter().flat_map(|name| strings(&[name.as_bytes(), b""])).collect();
+        let extensions: Vec<u8> = EXTENSIONS
+            .iter()
+            .flat_map(|name| strings(&[name.as_bytes(), b""]))
+            .collect();
         let (serial, begin_s) = (0_u64.to_be_bytes(), 0_u64.to_be_bytes());
         let mut content = [
             &strings(&[CERTIFICATE_TYPE.as_bytes(), &nonce])[..],
@@ -151,7 +185,10 @@ impl Key {
         .concat();
         let signature: Signature = self.0.sign(&content);
         let (r, s) = signature.split_bytes();
-        content.extend(strings(&[&strings(&[KEY_TYPE.as_bytes(), &strings(&[&integer(&r), &integer(&s)])])]));
+        content.extend(strings(&[&strings(&[
+            KEY_TYPE.as_bytes(),
+            &strings(&[&integer(&r), &integer(&s)]),
+        ])]));
         format!("{CERTIFICATE_TYPE} {}", BASE64.encode(&content))
     }
 }
@@ -166,15 +203,24 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         blixard_transport::write_private(&path, content.as_bytes()).unwrap();
-        let ran =
-            std::process::Command::new("ssh-keygen").env("TZ", "UTC").args([flag, "-f"]).arg(path).output().unwrap();
-        ran.status.success().then(|| String::from_utf8(ran.stdout).unwrap())
+        let ran = std::process::Command::new("ssh-keygen")
+            .env("TZ", "UTC")
+            .args([flag, "-f"])
+            .arg(path)
+            .output()
+            .unwrap();
+        ran.status
+            .success()
+            .then(|| String::from_utf8(ran.stdout).unwrap())
     }
 
     #[test]
     fn openssh_reads_the_keys_and_verifies_the_certificate() {
         let (authority, key) = (Key::of_authority(b"secret"), Key::of_client(b"secret"));
-        assert_eq!(keygen("-y", &key.private_file()).unwrap().parse(), Ok(key.public_key()));
+        assert_eq!(
+            keygen("-y", &key.private_file()).unwrap().parse(),
+            Ok(key.public_key())
+        );
         let signed = authority.certificate(key.public_key(), "ada", UnixMs(86_400_000), [7; 32]);
         let shown = keygen("-L", &signed).unwrap();
         let fingerprint = |key: &Key| {
@@ -183,7 +229,14 @@ mod tests {
         };
         let signer = format!("Signing CA: ECDSA {}", fingerprint(&authority));
         let holder = format!("Public key: ECDSA-CERT {}", fingerprint(&key));
-        for expected in ["user certificate", &signer, &holder, "ID: \"ada\"", "before 1970-01-02T00:00:00", " root\n"] {
+        for expected in [
+            "user certificate",
+            &signer,
+            &holder,
+            "ID: \"ada\"",
+            "before 1970-01-02T00:00:00",
+            " root\n",
+        ] {
             assert!(shown.contains(expected), "{expected} is missing in {shown}");
         }
     }
@@ -193,7 +246,10 @@ mod tests {
         // Computed with other implementations of BLAKE3 and of the curve.
         let expected = "ecdsa-sha2-nistp256 AAAAE2VjZHNhLXNoYTItbmlzdHAyNTYAAAAIbmlzdHAyNTYAAABBBOarzNF6+TUnF6jqbq\
                         DWj6SDZowLTbpCRMwqndclFbVEnVfSF/8BB2KUpGBbDX50DnzyHJAdEoAdrxgK0+NIZLg=";
-        assert_eq!(Key::of_authority(b"secret").public_key().to_string(), expected);
+        assert_eq!(
+            Key::of_authority(b"secret").public_key().to_string(),
+            expected
+        );
     }
 
     #[test]
@@ -202,16 +258,29 @@ mod tests {
         assert_eq!(format!("{key} ada@laptop\r\n").parse(), Ok(key));
         let (blob, mut off_curve) = (key.blob(), key.blob());
         *off_curve.last_mut().unwrap() ^= 1;
-        let damaged = [&blob[1..], &blob[..9], &off_curve].map(|blob| format!("{KEY_TYPE} {}", BASE64.encode(blob)));
-        for text in damaged.into_iter().chain([String::new(), key.to_string().replace(KEY_TYPE, "ssh-ed25519")]) {
-            assert!(text.parse::<PublicKey>().unwrap_err().contains("ssh-keygen -t ecdsa"), "{text}");
+        let damaged = [&blob[1..], &blob[..9], &off_curve]
+            .map(|blob| format!("{KEY_TYPE} {}", BASE64.encode(blob)));
+        for text in damaged.into_iter().chain([
+            String::new(),
+            key.to_string().replace(KEY_TYPE, "ssh-ed25519"),
+        ]) {
+            assert!(
+                text.parse::<PublicKey>()
+                    .unwrap_err()
+                    .contains("ssh-keygen -t ecdsa"),
+                "{text}"
+            );
         }
     }
 
     #[test]
     fn integers_are_short_and_never_negative() {
         assert_eq!(
-            [integer(&[0, 0, 0x7f, 0]), integer(&[0x80]), integer(&[0, 0xff])],
+            [
+                integer(&[0, 0, 0x7f, 0]),
+                integer(&[0x80]),
+                integer(&[0, 0xff])
+            ],
             [[0x7f, 0], [0, 0x80], [0, 0xff]]
         );
     }

@@ -41,9 +41,18 @@ impl FromStr for Target {
             return Ok(Self::Endpoint(endpoint));
         }
         // People copy addresses from browsers, and leave out the usual port of an IP address.
-        let bare = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
-        if let Ok(host) = bare.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>() {
-            return Ok(Self::HostPort(SocketAddr::new(host, DEFAULT_PORT).to_string()));
+        let bare = text
+            .strip_prefix("http://")
+            .unwrap_or(text)
+            .trim_end_matches('/');
+        if let Ok(host) = bare
+            .trim_start_matches('[')
+            .trim_end_matches(']')
+            .parse::<IpAddr>()
+        {
+            return Ok(Self::HostPort(
+                SocketAddr::new(host, DEFAULT_PORT).to_string(),
+            ));
         }
         if !bare.contains('/') && bootstrap::split_host_port(bare).is_some() {
             return Ok(Self::HostPort(bare.to_owned()));
@@ -62,7 +71,10 @@ impl Target {
     ///
     /// # Errors
     /// When the source of the addresses cannot be read, or does not know the node.
-    pub async fn resolve(&self, known: &[PeerAddress]) -> anyhow::Result<(Vec<PeerAddress>, Option<ClusterId>)> {
+    pub async fn resolve(
+        &self,
+        known: &[PeerAddress],
+    ) -> anyhow::Result<(Vec<PeerAddress>, Option<ClusterId>)> {
         match self {
             Self::HostPort(peer) => {
                 let facts = bootstrap::fetch(peer).await?;
@@ -105,8 +117,15 @@ mod tests {
             ("http://127.0.0.1:7002", "127.0.0.1:7002"),
             ("node.example:7002/", "node.example:7002"),
         ] {
-            assert_eq!(text.parse::<Target>().ok(), Some(Target::HostPort(expected.to_owned())), "{text}");
+            assert_eq!(
+                text.parse::<Target>().ok(),
+                Some(Target::HostPort(expected.to_owned())),
+                "{text}"
+            );
         }
-        assert_eq!("./a:1".parse::<Target>().ok(), Some(Target::Registry("./a:1".into())));
+        assert_eq!(
+            "./a:1".parse::<Target>().ok(),
+            Some(Target::Registry("./a:1".into()))
+        );
     }
 }

@@ -20,7 +20,9 @@ use nix::fcntl::{Flock, FlockArg};
 use nix::unistd::{User, getuid};
 
 use blixard_runtime::damage::read_bounded;
-use blixard_transport::{PeerAddress, Registry, SecretKey, Ticket, load_or_create_key, write_private};
+use blixard_transport::{
+    PeerAddress, Registry, SecretKey, Ticket, load_or_create_key, write_private,
+};
 
 /// Variable that sets the folder.
 const DIR_VARIABLE: &str = "BLIXARD_STATE_DIR";
@@ -47,18 +49,27 @@ impl UserState {
     }
 
     fn locate_by(variable: impl Fn(&str) -> Option<OsString>) -> anyhow::Result<Self> {
-        let path = |name: &str| variable(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+        let path = |name: &str| {
+            variable(name)
+                .filter(|value| !value.is_empty())
+                .map(PathBuf::from)
+        };
         if let Some(dir) = path(DIR_VARIABLE) {
             // The path appears in advice to the user, who may read it in another folder.
-            let dir = std::path::absolute(&dir).with_context(|| format!("use {DIR_VARIABLE} {}", dir.display()))?;
+            let dir = std::path::absolute(&dir)
+                .with_context(|| format!("use {DIR_VARIABLE} {}", dir.display()))?;
             return Ok(Self { dir });
         }
         // The XDG base directory specification requires that a relative path is ignored.
         if let Some(base) = path("XDG_STATE_HOME").filter(|base| base.is_absolute()) {
-            return Ok(Self { dir: base.join("blixard") });
+            return Ok(Self {
+                dir: base.join("blixard"),
+            });
         }
         match path("HOME") {
-            Some(home) => Ok(Self { dir: home.join(".local/state/blixard") }),
+            Some(home) => Ok(Self {
+                dir: home.join(".local/state/blixard"),
+            }),
             None => bail!("no folder is known for your client key: set {DIR_VARIABLE} or HOME"),
         }
     }
@@ -90,8 +101,16 @@ impl UserState {
     fn lock(&self) -> anyhow::Result<Flock<std::fs::File>> {
         let path = self.dir.join("lock");
         let open = || -> anyhow::Result<_> {
-            DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
-            let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path)?;
+            DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&self.dir)?;
+            let file = OpenOptions::new()
+                .write(true)
+                .create(true)
+                .truncate(false)
+                .mode(0o600)
+                .open(&path)?;
             Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, errno)| errno.into())
         };
         open().with_context(|| format!("lock {}", path.display()))
@@ -109,7 +128,10 @@ impl UserState {
     /// # Errors
     /// Fails when the ticket cannot be written.
     pub fn save_local_ticket(&self, ticket: &Ticket) -> anyhow::Result<()> {
-        write_private(&self.ticket_path(ticket.cluster), format!("{ticket}\n").as_bytes())
+        write_private(
+            &self.ticket_path(ticket.cluster),
+            format!("{ticket}\n").as_bytes(),
+        )
     }
 
     fn ticket_path(&self, cluster: ClusterId) -> PathBuf {
@@ -122,7 +144,11 @@ impl UserState {
             .into_iter()
             .filter(|path| path.extension() == Some(OsStr::new("ticket")))
             .filter_map(|path| read_ticket(&path));
-        let mut peers: Vec<PeerAddress> = self.nodes().into_iter().map(|(_, registry)| registry.address()).collect();
+        let mut peers: Vec<PeerAddress> = self
+            .nodes()
+            .into_iter()
+            .map(|(_, registry)| registry.address())
+            .collect();
         for peer in tickets.flat_map(|ticket| ticket.peers) {
             if !peers.iter().any(|known| known.endpoint == peer.endpoint) {
                 peers.push(peer);
@@ -138,15 +164,25 @@ impl UserState {
     pub fn remember_node(&self, registry_path: &Path) -> anyhow::Result<()> {
         let registry = Registry::read(registry_path)?;
         let path = std::path::absolute(registry_path)?;
-        write_private(&self.dir.join("nodes").join(registry.endpoint_id.to_string()), path.as_os_str().as_bytes())
+        write_private(
+            &self
+                .dir
+                .join("nodes")
+                .join(registry.endpoint_id.to_string()),
+            path.as_os_str().as_bytes(),
+        )
     }
 
     /// Returns the nodes that this user started on this host, running or not. Skips those without a registry file.
     pub fn nodes(&self) -> Vec<(PathBuf, Registry)> {
-        let paths = files(&self.dir.join("nodes")).into_iter().filter(|path| path.extension().is_none());
+        let paths = files(&self.dir.join("nodes"))
+            .into_iter()
+            .filter(|path| path.extension().is_none());
         let mut nodes: Vec<_> = paths
             .filter_map(|path| {
-                let registry_path = PathBuf::from(OsString::from_vec(read_bounded(&path, FILE_BYTES_MAX).ok()?));
+                let registry_path = PathBuf::from(OsString::from_vec(
+                    read_bounded(&path, FILE_BYTES_MAX).ok()?,
+                ));
                 let registry = Registry::read(&registry_path).ok()?;
                 Some((registry_path, registry))
             })
@@ -159,15 +195,29 @@ impl UserState {
     pub fn user_name(&self) -> String {
         let uid = getuid();
         let login = User::from_uid(uid).ok().flatten().map(|user| user.name);
-        let name: String = login.unwrap_or_default().chars().filter(|c| !c.is_control()).collect();
-        if name.is_empty() || name.chars().count() > WORD_CHARS_MAX { format!("uid-{uid}") } else { name }
+        let name: String = login
+            .unwrap_or_default()
+            .chars()
+            .filter(|c| !c.is_control())
+            .collect();
+        if name.is_empty() || name.chars().count() > WORD_CHARS_MAX {
+            format!("uid-{uid}")
+        } else {
+            name
+        }
     }
 }
 
 /// Returns the sorted paths in a folder. A missing folder has none.
 fn files(dir: &Path) -> Vec<PathBuf> {
-    let Ok(entries) = std::fs::read_dir(dir) else { return Vec::new() };
-    let mut paths: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).take(FILES_MAX).collect();
+    let Ok(entries) = std::fs::read_dir(dir) else {
+        return Vec::new();
+    };
+    let mut paths: Vec<PathBuf> = entries
+        .flatten()
+        .map(|entry| entry.path())
+        .take(FILES_MAX)
+        .collect();
     paths.sort();
     paths
 }
@@ -194,7 +244,9 @@ mod tests {
 
     fn state() -> (tempfile::TempDir, UserState) {
         let dir = tempfile::tempdir().unwrap();
-        let state = UserState { dir: dir.path().join("state") };
+        let state = UserState {
+            dir: dir.path().join("state"),
+        };
         (dir, state)
     }
 
@@ -210,27 +262,51 @@ mod tests {
     fn the_first_variable_that_is_set_determines_the_folder() {
         let locate = |variables: &[(&str, &str)]| {
             UserState::locate_by(|name| {
-                variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.into())
+                variables
+                    .iter()
+                    .find(|(known, _)| *known == name)
+                    .map(|(_, value)| value.into())
             })
             .map(|state| state.dir)
         };
-        let all = &[("BLIXARD_STATE_DIR", "/a"), ("XDG_STATE_HOME", "/b"), ("HOME", "/c")];
+        let all = &[
+            ("BLIXARD_STATE_DIR", "/a"),
+            ("XDG_STATE_HOME", "/b"),
+            ("HOME", "/c"),
+        ];
         assert_eq!(locate(all).unwrap(), Path::new("/a"));
-        assert_eq!(locate(&[("BLIXARD_STATE_DIR", ""), all[1], all[2]]).unwrap(), Path::new("/b/blixard"));
+        assert_eq!(
+            locate(&[("BLIXARD_STATE_DIR", ""), all[1], all[2]]).unwrap(),
+            Path::new("/b/blixard")
+        );
         assert_eq!(
             locate(&[("XDG_STATE_HOME", "relative"), ("HOME", "/c")]).unwrap(),
             Path::new("/c/.local/state/blixard")
         );
-        assert!(locate(&[("BLIXARD_STATE_DIR", "here")]).unwrap().is_absolute());
-        assert!(locate(&[]).unwrap_err().to_string().contains("BLIXARD_STATE_DIR"));
+        assert!(
+            locate(&[("BLIXARD_STATE_DIR", "here")])
+                .unwrap()
+                .is_absolute()
+        );
+        assert!(
+            locate(&[])
+                .unwrap_err()
+                .to_string()
+                .contains("BLIXARD_STATE_DIR")
+        );
     }
 
     #[test]
     fn concurrent_callers_get_the_same_key() {
         let (_dir, state) = state();
         let ids: Vec<EndpointId> = std::thread::scope(|scope| {
-            let asked: Vec<_> = (0..8).map(|_| scope.spawn(|| state.client_key().unwrap().id())).collect();
-            asked.into_iter().map(|thread| thread.join().unwrap()).collect()
+            let asked: Vec<_> = (0..8)
+                .map(|_| scope.spawn(|| state.client_key().unwrap().id()))
+                .collect();
+            asked
+                .into_iter()
+                .map(|thread| thread.join().unwrap())
+                .collect()
         });
         assert!(ids.iter().all(|id| *id == ids[0]), "{ids:?}");
     }
@@ -241,15 +317,26 @@ mod tests {
         let (ours, other) = (ClusterId([1; 32]), ClusterId([2; 32]));
         assert_eq!(state.local_ticket(ours), None);
         assert_eq!(state.known_peers(), []);
-        let ticket = |cluster, byte| Ticket { cluster, peers: vec![peer(byte)], secret: None };
+        let ticket = |cluster, byte| Ticket {
+            cluster,
+            peers: vec![peer(byte)],
+            secret: None,
+        };
         state.save_local_ticket(&ticket(ours, 7)).unwrap();
         state.save_local_ticket(&ticket(other, 8)).unwrap();
         assert_eq!(state.local_ticket(ours), Some(ticket(ours, 7)));
-        assert_eq!(std::fs::metadata(state.ticket_path(ours)).unwrap().mode() & 0o777, 0o600);
+        assert_eq!(
+            std::fs::metadata(state.ticket_path(ours)).unwrap().mode() & 0o777,
+            0o600
+        );
         assert_eq!(state.known_peers(), [peer(7), peer(8)]);
 
         std::fs::rename(state.ticket_path(other), state.ticket_path(ours)).unwrap();
-        assert_eq!(state.local_ticket(ours), None, "a ticket of another cluster under this name");
+        assert_eq!(
+            state.local_ticket(ours),
+            None,
+            "a ticket of another cluster under this name"
+        );
         std::fs::write(state.ticket_path(ours), "damaged").unwrap();
         assert_eq!(state.local_ticket(ours), None);
         assert_eq!(state.known_peers(), []);
@@ -268,10 +355,16 @@ mod tests {
                 cluster_id: ClusterId([1; 32]),
             };
             registry.write(&data_dir).unwrap();
-            state.remember_node(&Registry::path(&data_dir, NodeId(number))).unwrap();
+            state
+                .remember_node(&Registry::path(&data_dir, NodeId(number)))
+                .unwrap();
         }
         let numbers = |state: &UserState| -> Vec<u64> {
-            state.nodes().iter().map(|(_, registry)| registry.cluster_node_id.0).collect()
+            state
+                .nodes()
+                .iter()
+                .map(|(_, registry)| registry.cluster_node_id.0)
+                .collect()
         };
         assert_eq!(numbers(&state), [1, 2]);
         assert_eq!(state.known_peers().len(), 2);

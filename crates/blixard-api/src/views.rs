@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use blixard_core::{
-    AuditOperation, BlobHash, BootMode, ClientRole, ClusterId, ConfigSource, Desired, EndpointId, GuestReport, ImageId,
-    ImageKind, ImageName, Manifest, Mebibytes, NodeId, Power, PublishedPort, Resources, RestartPolicy, Role, Seed,
-    Settings, Strategy, UnixMs, VmDefinition, VmId, VmName, VmPhase, limits,
+    AuditOperation, BlobHash, BootMode, ClientRole, ClusterId, ConfigSource, Desired, EndpointId,
+    GuestReport, ImageId, ImageKind, ImageName, Manifest, Mebibytes, NodeId, Power, PublishedPort,
+    Resources, RestartPolicy, Role, Seed, Settings, Strategy, UnixMs, VmDefinition, VmId, VmName,
+    VmPhase, limits,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -367,7 +368,8 @@ impl From<CreateVm> for VmDefinition {
         (definition.restart, definition.lazy) = (request.restart, request.lazy);
 
         let first_boot = &mut definition.first_boot;
-        (first_boot.user_data, first_boot.ssh_keys) = (request.seed.user_data, request.seed.ssh_keys);
+        (first_boot.user_data, first_boot.ssh_keys) =
+            (request.seed.user_data, request.seed.ssh_keys);
         first_boot.files = request.config_files;
 
         let placement = &mut definition.placement;
@@ -468,10 +470,16 @@ impl VmView {
     /// `Some(Err)` has the reason why it can no longer take effect.
     pub fn settled(&self) -> Option<Result<(), String>> {
         let current = self.observed_run >= self.desired.run;
-        let why = || self.reason.clone().unwrap_or_else(|| "no reason was given".to_owned());
+        let why = || {
+            self.reason
+                .clone()
+                .unwrap_or_else(|| "no reason was given".to_owned())
+        };
         match (self.desired.power, VmPhase::from_word(&self.phase)?) {
             _ if self.desired.deleting => None,
-            (Power::On, VmPhase::Running) if current && self.unknown_since.is_none() => Some(Ok(())),
+            (Power::On, VmPhase::Running) if current && self.unknown_since.is_none() => {
+                Some(Ok(()))
+            }
             (Power::On, VmPhase::Failed) if current && !self.retrying => Some(Err(why())),
             (Power::Off, VmPhase::Pending | VmPhase::Stopped | VmPhase::Failed) => Some(Ok(())),
             _ => None,

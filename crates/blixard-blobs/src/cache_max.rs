@@ -26,7 +26,9 @@ impl std::str::FromStr for CacheMax {
         if text == "unlimited" {
             return Ok(Self::Unlimited);
         }
-        let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+        let digits = text
+            .find(|c: char| !c.is_ascii_digit())
+            .unwrap_or(text.len());
         let (number, unit) = text.split_at(digits);
         let number: u64 = number.parse().map_err(|_| wrong())?;
         let shift = match unit.trim().to_ascii_lowercase().as_str() {
@@ -42,7 +44,11 @@ impl std::str::FromStr for CacheMax {
             "tib" | "ti" | "tb" | "t" => 40,
             _ => return Err(wrong()),
         };
-        number.checked_mul(1 << shift).filter(|bytes| *bytes > 0).map(Self::Bytes).ok_or_else(wrong)
+        number
+            .checked_mul(1 << shift)
+            .filter(|bytes| *bytes > 0)
+            .map(Self::Bytes)
+            .ok_or_else(wrong)
     }
 }
 

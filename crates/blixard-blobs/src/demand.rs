@@ -83,16 +83,25 @@ pub(super) struct Demands {
 
 impl Demands {
     pub(super) fn new() -> Self {
-        Self { priorities: watch::Sender::default(), last_number: Arc::default(), last_reads: Arc::default() }
+        Self {
+            priorities: watch::Sender::default(),
+            last_number: Arc::default(),
+            last_reads: Arc::default(),
+        }
     }
 
     fn last_reads(&self) -> MutexGuard<'_, BTreeMap<BlobHash, Instant>> {
         // No holder of this lock can leave the map half changed, so a poisoned lock is safe to use.
-        self.last_reads.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last_reads
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Time of the last read of any of these blobs, if one of them is read while it is fetched.
-    pub(super) fn last_read<'a>(&self, blobs: impl Iterator<Item = &'a BlobHash>) -> Option<Instant> {
+    pub(super) fn last_read<'a>(
+        &self,
+        blobs: impl Iterator<Item = &'a BlobHash>,
+    ) -> Option<Instant> {
         let reads = self.last_reads();
         blobs.filter_map(|blob| reads.get(blob).copied()).max()
     }
@@ -104,8 +113,17 @@ impl Demands {
 
     fn add(&self, blob: BlobHash, bytes: Range<u64>) -> PriorityGuard {
         let number = self.next_number();
-        self.priorities.send_modify(|priorities| priorities.waited.push(Demand { number, blob, bytes }));
-        PriorityGuard { demands: self.clone(), number }
+        self.priorities.send_modify(|priorities| {
+            priorities.waited.push(Demand {
+                number,
+                blob,
+                bytes,
+            })
+        });
+        PriorityGuard {
+            demands: self.clone(),
+            number,
+        }
     }
 
     fn next_number(&self) -> u64 {
@@ -147,7 +165,12 @@ impl Images {
         let (known, present) = watch::channel(ChunkRanges::empty());
         let images = self.clone();
         let observer = spawn_tied(async move { images.observe(part, known).await });
-        PartialBlob { images: self.clone(), part, present, _observer: observer }
+        PartialBlob {
+            images: self.clone(),
+            part,
+            present,
+            _observer: observer,
+        }
     }
 
     async fn observe(&self, part: Part, known: watch::Sender<ChunkRanges>) {
@@ -169,10 +192,18 @@ impl Images {
     /// come before everything else, until the returned registrations are dropped.
     pub fn prioritize_boot(&self, manifest: &Manifest) -> Vec<PriorityGuard> {
         let disk = manifest.disk().map(|disk| disk.part);
-        let whole = manifest.parts().into_iter().filter(|part| Some(*part) != disk);
-        let mut wanted: Vec<PriorityGuard> =
-            whole.map(|part| self.inner.demands.add(part.hash, 0..part.bytes)).collect();
-        wanted.extend(disk.map(|disk| self.inner.demands.add(disk.hash, 0..disk.bytes.min(RUN_BYTES))));
+        let whole = manifest
+            .parts()
+            .into_iter()
+            .filter(|part| Some(*part) != disk);
+        let mut wanted: Vec<PriorityGuard> = whole
+            .map(|part| self.inner.demands.add(part.hash, 0..part.bytes))
+            .collect();
+        wanted.extend(disk.map(|disk| {
+            self.inner
+                .demands
+                .add(disk.hash, 0..disk.bytes.min(RUN_BYTES))
+        }));
         wanted
     }
 
@@ -181,10 +212,17 @@ impl Images {
     pub fn prioritize_ranges(&self, blob: BlobHash, ranges: &[ByteRange]) -> PriorityGuard {
         let demands = &self.inner.demands;
         let number = demands.next_number();
-        demands
-            .priorities
-            .send_modify(|priorities| priorities.ahead.push(Ahead { number, blob, ranges: ranges.into() }));
-        PriorityGuard { demands: demands.clone(), number }
+        demands.priorities.send_modify(|priorities| {
+            priorities.ahead.push(Ahead {
+                number,
+                blob,
+                ranges: ranges.into(),
+            })
+        });
+        PriorityGuard {
+            demands: demands.clone(),
+            number,
+        }
     }
 
     /// Returns true if a guest can start and read the rest of its disk while it is fetched. For that, all parts but the
@@ -194,7 +232,9 @@ impl Images {
     /// # Errors
     /// When the disk fails, or a part does not match its hash.
     pub async fn is_bootable(&self, manifest: &Manifest) -> Result<bool, BlobError> {
-        let Some(disk) = manifest.disk().map(|disk| disk.part) else { return Ok(false) };
+        let Some(disk) = manifest.disk().map(|disk| disk.part) else {
+            return Ok(false);
+        };
         let head = ChunkRanges::bytes(..disk.bytes.min(HEAD_BYTES));
         if !self.present(disk.hash).ranges.is_superset(&head) {
             return Ok(false);
@@ -225,14 +265,22 @@ impl PartialBlob {
 
     /// Returns true if the complete range is present.
     pub fn has(&self, range: &Range<u64>) -> bool {
-        range.is_empty() || self.present.borrow().is_superset(&ChunkRanges::bytes(range.clone()))
+        range.is_empty()
+            || self
+                .present
+                .borrow()
+                .is_superset(&ChunkRanges::bytes(range.clone()))
     }
 
     /// Reads a range of the blob. Waits for missing content to be fetched.
     ///
     /// # Errors
     /// When the content does not arrive within `time_limit`, or cannot be read from this host's disk.
-    pub async fn read(&self, range: Range<u64>, time_limit: Duration) -> Result<Vec<u8>, ReadError> {
+    pub async fn read(
+        &self,
+        range: Range<u64>,
+        time_limit: Duration,
+    ) -> Result<Vec<u8>, ReadError> {
         if range.is_empty() {
             return Ok(Vec::new());
         }
@@ -243,7 +291,11 @@ impl PartialBlob {
         if !self.has(&range) {
             let window = self.window(&range);
             let _wanted = demands.add(self.part.hash, window);
-            let arrived = timeout(time_limit, present.wait_for(|present| present.is_superset(&chunks))).await;
+            let arrived = timeout(
+                time_limit,
+                present.wait_for(|present| present.is_superset(&chunks)),
+            )
+            .await;
             // The observer task holds the sender, and ends only together with this reader.
             if !matches!(arrived, Ok(Ok(_))) {
                 return Err(ReadError::TooLate { range, time_limit });
@@ -257,29 +309,52 @@ impl PartialBlob {
         let start = range.start / WINDOW_BYTES * WINDOW_BYTES;
         let before = ChunkRanges::bytes(start.saturating_sub(WINDOW_BYTES)..start);
         let is_sequential = start > 0 && self.present.borrow().is_superset(&before);
-        let length = if is_sequential { RUN_BYTES } else { WINDOW_BYTES };
-        start..range.end.max(start.saturating_add(length)).min(self.part.bytes)
+        let length = if is_sequential {
+            RUN_BYTES
+        } else {
+            WINDOW_BYTES
+        };
+        start
+            ..range
+                .end
+                .max(start.saturating_add(length))
+                .min(self.part.bytes)
     }
 
     async fn content(&self, range: &Range<u64>) -> Result<Vec<u8>, ReadError> {
         let failed = |error: &dyn std::fmt::Display| {
             let Part { hash, .. } = self.part;
-            ReadError::Storage(format!("read blob {} at {}: {error:#}", hash.short(), range.start))
+            ReadError::Storage(format!(
+                "read blob {} at {}: {error:#}",
+                hash.short(),
+                range.start
+            ))
         };
         let length = usize::try_from(range.end - range.start).map_err(|error| failed(&error))?;
         let skipped = usize::try_from(range.start % GROUP_BYTES).map_err(|error| failed(&error))?;
         let chunks = ChunkRanges::bytes(range.clone());
         let mut reading = Reading::new(&self.images.inner.store, self.part, chunks, false);
-        let read = reading.next(skipped + length).await.map_err(|error| failed(&error))?;
+        let read = reading
+            .next(skipped + length)
+            .await
+            .map_err(|error| failed(&error))?;
         let mut content = read.map(|step| step.bytes).unwrap_or_default();
         content.drain(..skipped.min(content.len()));
         content.truncate(length);
-        if content.len() == length { Ok(content) } else { Err(failed(&"the content ends too early")) }
+        if content.len() == length {
+            Ok(content)
+        } else {
+            Err(failed(&"the content ends too early"))
+        }
     }
 }
 
 impl Drop for PartialBlob {
     fn drop(&mut self) {
-        self.images.inner.demands.last_reads().remove(&self.part.hash);
+        self.images
+            .inner
+            .demands
+            .last_reads()
+            .remove(&self.part.hash);
     }
 }

@@ -26,11 +26,21 @@ impl Images {
         &self,
         hash: BlobHash,
     ) -> Result<impl Stream<Item = io::Result<Bytes>> + Send + 'static, ExportError> {
-        let Some(bytes) = self.complete_bytes(hash) else { return Err(BlobError::NotWhole(hash)) };
-        let reading = Reading::new(&self.inner.store, Part { hash, bytes }, ChunkRanges::all(), false);
-        Ok(futures::stream::try_unfold(reading, |mut reading| async move {
-            let step = reading.next(STEP_BYTES).await?;
-            Ok(step.map(|step| (Bytes::from(step.bytes), reading)))
-        }))
+        let Some(bytes) = self.complete_bytes(hash) else {
+            return Err(BlobError::NotWhole(hash));
+        };
+        let reading = Reading::new(
+            &self.inner.store,
+            Part { hash, bytes },
+            ChunkRanges::all(),
+            false,
+        );
+        Ok(futures::stream::try_unfold(
+            reading,
+            |mut reading| async move {
+                let step = reading.next(STEP_BYTES).await?;
+                Ok(step.map(|step| (Bytes::from(step.bytes), reading)))
+            },
+        ))
     }
 }

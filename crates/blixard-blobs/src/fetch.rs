@@ -83,7 +83,12 @@ impl Images {
         }
         // Keep the value of the previous attempt until this one has its own.
         let bytes_sparse = progress.borrow().bytes_sparse;
-        progress.send_replace(Progress { bytes_done, bytes_total, bytes_sparse, ..Progress::default() });
+        progress.send_replace(Progress {
+            bytes_done,
+            bytes_total,
+            bytes_sparse,
+            ..Progress::default()
+        });
         // Fetch the chunk index first: it decides which parts of the disk are requested.
         if let Some(index) = manifest.disk().and_then(|disk| disk.chunks) {
             let was_present = present_before.contains(&index.hash);
@@ -108,7 +113,12 @@ impl Images {
         match self.check_room(0).await {
             Ok(()) => expected.reserve_space(),
             // A guest that already reads the image cannot wait for space: its disk would fail.
-            Err(_) if self.inner.demands.last_read(parts.iter().map(|part| &part.hash)).is_some() => {}
+            Err(_)
+                if self
+                    .inner
+                    .demands
+                    .last_read(parts.iter().map(|part| &part.hash))
+                    .is_some() => {}
             Err(no_room) => return Err(no_room.into()),
         }
         let room_bytes = progress.borrow().room_bytes();
@@ -135,7 +145,8 @@ impl Images {
                     // Local content that a guest read was left to the sources. They do not deliver, so copy it after
                     // all.
                     if let Some(found) = found_here
-                        && let Ok(gathered) = timeout(LOCAL_COPY_MAX, self.gather(found, progress)).await
+                        && let Ok(gathered) =
+                            timeout(LOCAL_COPY_MAX, self.gather(found, progress)).await
                     {
                         gathered?;
                     }
@@ -152,14 +163,19 @@ impl Images {
             };
         }
         for part in &parts {
-            self.finish_part(*part, present_before.contains(&part.hash)).await?;
+            self.finish_part(*part, present_before.contains(&part.hash))
+                .await?;
         }
         Ok(())
     }
 
     /// Copies local content into the blob, which may take long. Stops when a reader needs content that is still
     /// missing. The range around that read is then fetched first, and is no longer part of the returned ranges.
-    async fn gather_unread(&self, found: Local, progress: &watch::Sender<Progress>) -> Result<Local, FetchError> {
+    async fn gather_unread(
+        &self,
+        found: Local,
+        progress: &watch::Sender<Progress>,
+    ) -> Result<Local, FetchError> {
         let left = found.clone();
         let all = |left: &Local| ChunkRanges::bytes(..left.blob.bytes);
         tokio::select! {
@@ -170,8 +186,14 @@ impl Images {
 
     /// Waits until a reader needs missing content in the ranges that `some` returns. Waits forever if no content was
     /// found on this node. Returns the ranges to fetch.
-    async fn demanded(&self, local: Option<&Local>, some: impl FnOnce(&Local) -> ChunkRanges) -> ChunkRanges {
-        let Some(local) = local else { return std::future::pending().await };
+    async fn demanded(
+        &self,
+        local: Option<&Local>,
+        some: impl FnOnce(&Local) -> ChunkRanges,
+    ) -> ChunkRanges {
+        let Some(local) = local else {
+            return std::future::pending().await;
+        };
         let some = some(local);
         let Part { hash, bytes } = local.blob;
         let mut demands = self.inner.demands.watch();
@@ -179,9 +201,16 @@ impl Images {
             // Content may have arrived since the last look. Its reader is about to notice, and needs no fetch.
             let missing = &some - &whole_groups(&self.present(hash).ranges, bytes);
             let is_read = |demand: &&Demand| {
-                demand.blob == hash && !missing.is_disjoint(&ChunkRanges::bytes(demand.bytes.clone()))
+                demand.blob == hash
+                    && !missing.is_disjoint(&ChunkRanges::bytes(demand.bytes.clone()))
             };
-            let windows: Vec<_> = demands.borrow_and_update().waited.iter().filter(is_read).map(window).collect();
+            let windows: Vec<_> = demands
+                .borrow_and_update()
+                .waited
+                .iter()
+                .filter(is_read)
+                .map(window)
+                .collect();
             if !windows.is_empty() {
                 return union(&windows);
             }
@@ -193,15 +222,22 @@ impl Images {
     /// Finds content of an image's disk in other images of this node. Returns `None` if the disk is complete, or has no
     /// chunk index.
     async fn find_local(&self, manifest: &Manifest) -> Result<Option<Local>, FetchError> {
-        let Some((disk, index)) = manifest.disk().and_then(|disk| Some((disk.part, disk.chunks?))) else {
+        let Some((disk, index)) = manifest
+            .disk()
+            .and_then(|disk| Some((disk.part, disk.chunks?)))
+        else {
             return Ok(None);
         };
         if self.complete_bytes(disk.hash).is_some() {
             return Ok(None);
         }
-        let Some(index) = self.index_of(index, disk).await? else { return Ok(None) };
+        let Some(index) = self.index_of(index, disk).await? else {
+            return Ok(None);
+        };
         let found = self.find_local_chunks(disk, index).await;
-        found.map(Some).map_err(|error| FetchError::Storage(format!("compare with other images: {error}")))
+        found
+            .map(Some)
+            .map_err(|error| FetchError::Storage(format!("compare with other images: {error}")))
     }
 
     /// Fetches the missing content of some parts, without the content that was found on this node. Returns true if
@@ -222,7 +258,11 @@ impl Images {
             if let Some(local) = local.filter(|local| local.blob.hash == hash) {
                 present |= local.ranges.clone();
             }
-            blobs.push(Blob { hash, bytes, present });
+            blobs.push(Blob {
+                hash,
+                bytes,
+                present,
+            });
         }
         let job = Job::new(self.clone(), &blobs, local.cloned(), progress.clone());
         let is_missing = !job.is_done();
@@ -232,7 +272,11 @@ impl Images {
         Ok(is_missing)
     }
 
-    async fn fetch_pieces(&self, job: Arc<Job>, mut holders: watch::Receiver<Vec<Holder>>) -> Result<(), FetchError> {
+    async fn fetch_pieces(
+        &self,
+        job: Arc<Job>,
+        mut holders: watch::Receiver<Vec<Holder>>,
+    ) -> Result<(), FetchError> {
         let mut demands = self.inner.demands.watch();
         demands.mark_changed();
         let mut known = BTreeSet::from([self.inner.transport.id()]);
@@ -259,9 +303,15 @@ impl Images {
                 None => return Err(FetchError::NoSource),
                 Some(Ok(Ok(()))) if job.is_done() => return Ok(()),
                 Some(Ok(Ok(()))) => {}
-                Some(Ok(Err(FetchError::Storage(reason)))) => return Err(self.local_failure(reason).await),
+                Some(Ok(Err(FetchError::Storage(reason)))) => {
+                    return Err(self.local_failure(reason).await);
+                }
                 Some(Ok(Err(error))) => return Err(error),
-                Some(Err(error)) => return Err(FetchError::Storage(format!("a task of the fetch panicked: {error}"))),
+                Some(Err(error)) => {
+                    return Err(FetchError::Storage(format!(
+                        "a task of the fetch panicked: {error}"
+                    )));
+                }
             }
         }
     }
@@ -276,7 +326,11 @@ impl Images {
 
     /// Seals a part after all its content has arrived.
     async fn finish_part(&self, part: Part, present_before: bool) -> Result<(), FetchError> {
-        let wrong = |bytes| FetchError::WrongSize { hash: part.hash, expected_bytes: part.bytes, bytes };
+        let wrong = |bytes| FetchError::WrongSize {
+            hash: part.hash,
+            expected_bytes: part.bytes,
+            bytes,
+        };
         match self.complete_bytes(part.hash) {
             Some(bytes) if bytes == part.bytes => {}
             Some(bytes) => {
@@ -285,7 +339,10 @@ impl Images {
                 return Err(wrong(bytes));
             }
             None => {
-                let reason = format!("blob {} was received completely, but is missing on this node", part.hash.short());
+                let reason = format!(
+                    "blob {} was received completely, but is missing on this node",
+                    part.hash.short()
+                );
                 return Err(self.local_failure(reason).await);
             }
         }
@@ -313,13 +370,21 @@ mod tests {
     async fn reading_present_content_does_not_interrupt_the_fetch() {
         let (complete, empty) = (TestNode::start().await, TestNode::start().await);
         let blob = complete.import(&vec![0_u8; 8 << 20]).await;
-        let part = Part { hash: blob.hash, bytes: blob.bytes };
+        let part = Part {
+            hash: blob.hash,
+            bytes: blob.bytes,
+        };
         let index = ChunkIndex::decode(blob.index.as_ref().unwrap()).unwrap();
         let local = Lookup::new(part, index).found();
         for (node, is_interrupted) in [(&complete, false), (&empty, true)] {
             let _wanted = node.images.prioritize_boot(&disk(part));
-            let demanded = node.images.demanded(Some(&local), |found| found.ranges.clone());
-            assert_eq!(futures::poll!(std::pin::pin!(demanded)).is_ready(), is_interrupted);
+            let demanded = node
+                .images
+                .demanded(Some(&local), |found| found.ranges.clone());
+            assert_eq!(
+                futures::poll!(std::pin::pin!(demanded)).is_ready(),
+                is_interrupted
+            );
         }
     }
 }

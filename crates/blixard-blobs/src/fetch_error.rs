@@ -31,7 +31,9 @@ pub enum FetchError {
         bytes: u64,
     },
     /// The manifest names a part without content.
-    #[error("the manifest says that blob {0} is empty, which is not allowed: import the image again")]
+    #[error(
+        "the manifest says that blob {0} is empty, which is not allowed: import the image again"
+    )]
     EmptyPart(BlobHash),
     /// The manifest names a part longer than `PART_BYTES_MAX`.
     #[error("the manifest says that blob {} has {} bytes, more than the limit of {PART_BYTES_MAX}", .0.hash, .0.bytes)]

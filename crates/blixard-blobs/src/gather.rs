@@ -61,17 +61,32 @@ impl Images {
         if local.ranges.is_empty() {
             return Ok(local);
         }
-        let (tree, data) = (self.inner.store.tree_path(hash), self.inner.store.data_path(hash));
+        let (tree, data) = (
+            self.inner.store.tree_path(hash),
+            self.inner.store.data_path(hash),
+        );
         let mut writer = Writer::new(&self.inner.store, local.blob);
         let (sender, mut batches) = mpsc::channel(BATCHES);
         let search = blocking(move || {
             // These files do not exist while no content of the blob is present.
-            let (tree, data, reader) = (File::open(tree).ok(), File::open(data).ok(), local.reader());
+            let (tree, data, reader) =
+                (File::open(tree).ok(), File::open(data).ok(), local.reader());
             let unproven = local.ranges.clone();
             let (batch, bad) = (Batch::default(), Vec::new());
-            let mut search = Search { reader, tree, data, present, local: unproven, batch, bad, sender };
+            let mut search = Search {
+                reader,
+                tree,
+                data,
+                present,
+                local: unproven,
+                batch,
+                bad,
+                sender,
+            };
             // The search ends early if the receiver of the batches has failed. `accepted` then holds the reason.
-            let _ = search.descend(Subtree::whole(bytes), hash.0).and_then(|()| search.send_batch());
+            let _ = search
+                .descend(Subtree::whole(bytes), hash.0)
+                .and_then(|()| search.send_batch());
             let bad = search.bad;
             (local, bad)
         });
@@ -83,7 +98,8 @@ impl Images {
         };
         let (searched, accepted) = tokio::join!(search, take);
         accepted?;
-        let storage = |error: io::Error| BlobError::Storage(format!("gather blob {}: {error}", hash.short()));
+        let storage =
+            |error: io::Error| BlobError::Storage(format!("gather blob {}: {error}", hash.short()));
         let (mut local, bad) = searched.map_err(storage)?;
         local.ranges = &local.ranges - &self.present(hash).ranges;
         local.discard(&bad);
@@ -98,8 +114,14 @@ impl Images {
         batch: Batch,
         progress: &watch::Sender<Progress>,
     ) -> Result<(), FetchError> {
-        let storage = |error: io::Error| BlobError::Storage(format!("gather blob {}: {error}", hash.short()));
-        let Batch { items, bytes, known_bytes, zeros } = batch;
+        let storage =
+            |error: io::Error| BlobError::Storage(format!("gather blob {}: {error}", hash.short()));
+        let Batch {
+            items,
+            bytes,
+            known_bytes,
+            zeros,
+        } = batch;
         let bytes = bytes.saturating_sub(known_bytes);
         let zero_bytes: u64 = zeros.iter().map(|zeros| zeros.end - zeros.start).sum();
         let reused_bytes = bytes.saturating_sub(zero_bytes);
@@ -108,8 +130,14 @@ impl Images {
         writer.write(items).await.map_err(storage)?;
         if zero_bytes > 0 {
             let path = self.inner.store.data_path(hash);
-            let freed =
-                blocking(move || free(&path, zeros.into_iter().map(|zeros| (zeros.start, zeros.end - zeros.start))));
+            let freed = blocking(move || {
+                free(
+                    &path,
+                    zeros
+                        .into_iter()
+                        .map(|zeros| (zeros.start, zeros.end - zeros.start)),
+                )
+            });
             freed.await.and_then(|freed| freed).map_err(storage)?;
         }
         progress.send_modify(|progress| {
@@ -146,8 +174,13 @@ impl Search<'_> {
         if self.local.is_superset(&range) {
             return self.prove(at, digest);
         }
-        let Some((left, right)) = at.children() else { return self.complete(at, digest) };
-        match self.pair(at).filter(|(left, right)| at.merge(left, right) == digest) {
+        let Some((left, right)) = at.children() else {
+            return self.complete(at, digest);
+        };
+        match self
+            .pair(at)
+            .filter(|(left, right)| at.merge(left, right) == digest)
+        {
             Some((of_left, of_right)) => {
                 self.descend(left, of_left)?;
                 self.descend(right, of_right)
@@ -164,7 +197,10 @@ impl Search<'_> {
     /// Hashes of a node's children, as the store has them.
     fn pair(&self, at: Subtree) -> Option<(Digest, Digest)> {
         let mut pair = [0; PAIR_BYTES];
-        self.tree.as_ref()?.read_exact_at(&mut pair, at.pair_offset()?).ok()?;
+        self.tree
+            .as_ref()?
+            .read_exact_at(&mut pair, at.pair_offset()?)
+            .ok()?;
         let (left, right) = pair.split_at(PAIR_BYTES / 2);
         Some((left.try_into().ok()?, right.try_into().ok()?))
     }
@@ -174,17 +210,23 @@ impl Search<'_> {
     /// after a write.
     fn complete(&mut self, at: Subtree, digest: Digest) -> Option<()> {
         let blob_bytes = self.reader.blob_bytes();
-        let (range, place) = (at.ranges(), |byte: u64| usize::try_from(byte - at.start).unwrap_or(usize::MAX));
+        let (range, place) = (at.ranges(), |byte: u64| {
+            usize::try_from(byte - at.start).unwrap_or(usize::MAX)
+        });
         let mut content = vec![0; place(at.end)];
         let mut filled = 0;
-        while let Some(Ok(read @ 1..)) =
-            self.data.as_ref().map(|data| data.read_at(&mut content[filled..], at.start + filled as u64))
+        while let Some(Ok(read @ 1..)) = self
+            .data
+            .as_ref()
+            .map(|data| data.read_at(&mut content[filled..], at.start + filled as u64))
         {
             filled += read;
         }
         let mut zeros = Vec::new();
         for span in spans(&inside(&self.local, at.start..at.end), blob_bytes) {
-            let Some(read) = self.reader.read(span.clone(), &mut self.bad) else { return Some(()) };
+            let Some(read) = self.reader.read(span.clone(), &mut self.bad) else {
+                return Some(());
+            };
             content[place(span.start)..place(span.end)].copy_from_slice(&read.content);
             zeros.extend(read.zeros);
         }
@@ -196,7 +238,9 @@ impl Search<'_> {
         }
         at.encode(&Bytes::from(content), &mut self.batch.items);
         let known = inside(&self.present, at.start..at.end);
-        self.batch.known_bytes += spans(&known, blob_bytes).map(|span| span.end - span.start).sum::<u64>();
+        self.batch.known_bytes += spans(&known, blob_bytes)
+            .map(|span| span.end - span.start)
+            .sum::<u64>();
         self.batch.zeros.extend(zeros);
         self.accepted(at)
     }
@@ -218,11 +262,15 @@ impl Search<'_> {
         }
         self.batch.items.extend(pairs);
         // The blocks are read and checked a second time, because the whole range may be larger than memory.
-        blocks.into_iter().try_for_each(|(block, digest)| self.prove_block(block, digest))
+        blocks
+            .into_iter()
+            .try_for_each(|(block, digest)| self.prove_block(block, digest))
     }
 
     fn prove_block(&mut self, block: Subtree, digest: Digest) -> Option<()> {
-        let Some(read) = self.reader.read(block.start..block.end, &mut self.bad) else { return Some(()) };
+        let Some(read) = self.reader.read(block.start..block.end, &mut self.bad) else {
+            return Some(());
+        };
         let mut items = Vec::new();
         if block.encode(&Bytes::from(read.content), &mut items) != digest {
             self.bad.push(block.start..block.end);
@@ -235,7 +283,11 @@ impl Search<'_> {
 
     fn accepted(&mut self, at: Subtree) -> Option<()> {
         self.batch.bytes += at.bytes();
-        if self.batch.bytes >= BATCH_BYTES { self.send_batch() } else { Some(()) }
+        if self.batch.bytes >= BATCH_BYTES {
+            self.send_batch()
+        } else {
+            Some(())
+        }
     }
 
     /// Computes the hash of a node from the bytes on this host. Collects the hash pairs above its blocks, and the
@@ -259,7 +311,10 @@ impl Search<'_> {
         let place = pairs.len();
         pairs.push(at.pair([0; 32], [0; 32]));
         // Visit both children, so that all damaged chunks are found at once.
-        let (of_left, of_right) = (self.hash_subtree(left, pairs, blocks), self.hash_subtree(right, pairs, blocks));
+        let (of_left, of_right) = (
+            self.hash_subtree(left, pairs, blocks),
+            self.hash_subtree(right, pairs, blocks),
+        );
         let (of_left, of_right) = (of_left?, of_right?);
         pairs[place] = at.pair(of_left, of_right);
         Some(at.merge(&of_left, &of_right))
@@ -267,7 +322,11 @@ impl Search<'_> {
 
     fn send_batch(&mut self) -> Option<()> {
         let batch = std::mem::take(&mut self.batch);
-        if batch.items.is_empty() { Some(()) } else { self.sender.blocking_send(batch).ok() }
+        if batch.items.is_empty() {
+            Some(())
+        } else {
+            self.sender.blocking_send(batch).ok()
+        }
     }
 }
 
@@ -288,10 +347,22 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn local_content_is_not_copied_to_a_disk_without_space() {
         let node = TestNode::start().await;
-        let blob = Part { hash: BlobHash([7; 32]), bytes: 1 << 60 };
+        let blob = Part {
+            hash: BlobHash([7; 32]),
+            bytes: 1 << 60,
+        };
         let mut writer = Writer::new(&node.images.inner.store, blob);
-        let batch = Batch { bytes: blob.bytes, ..Batch::default() };
-        let accepted = node.images.take(blob.hash, &mut writer, batch, &watch::Sender::default()).await;
-        assert!(matches!(accepted, Err(FetchError::NoSpace(_))), "{accepted:?}");
+        let batch = Batch {
+            bytes: blob.bytes,
+            ..Batch::default()
+        };
+        let accepted = node
+            .images
+            .take(blob.hash, &mut writer, batch, &watch::Sender::default())
+            .await;
+        assert!(
+            matches!(accepted, Err(FetchError::NoSpace(_))),
+            "{accepted:?}"
+        );
     }
 }

@@ -50,7 +50,10 @@ pub struct SourceFailure {
 
 impl SourceFailure {
     pub(super) fn unreachable(reason: impl fmt::Display) -> Self {
-        Self { fault: SourceFault::Unreachable, reason: format!("{reason:#}") }
+        Self {
+            fault: SourceFault::Unreachable,
+            reason: format!("{reason:#}"),
+        }
     }
 
     /// Creates the failure for an error on a connection. If the connection is still open, the source refused the
@@ -62,15 +65,24 @@ impl SourceFailure {
         } else {
             SourceFault::Unreachable
         };
-        Self { fault, reason: refused.unwrap_or_else(|| format!("{error:#}")) }
+        Self {
+            fault,
+            reason: refused.unwrap_or_else(|| format!("{error:#}")),
+        }
     }
 }
 
 impl From<ConnectError> for SourceFailure {
     fn from(error: ConnectError) -> Self {
-        let fault =
-            if matches!(error, ConnectError::Refused { .. }) { SourceFault::Refused } else { SourceFault::Unreachable };
-        Self { fault, reason: error.to_string() }
+        let fault = if matches!(error, ConnectError::Refused { .. }) {
+            SourceFault::Refused
+        } else {
+            SourceFault::Unreachable
+        };
+        Self {
+            fault,
+            reason: error.to_string(),
+        }
     }
 }
 
@@ -103,16 +115,24 @@ impl Holder {
         let Some(CatalogSecret(secret)) = self.catalog_secret else {
             return Ok(transport.connect(self.endpoint, Protocol::Blobs).await?);
         };
-        let connection = transport.dial_known(self.endpoint, Protocol::Published).await?;
+        let connection = transport
+            .dial_known(self.endpoint, Protocol::Published)
+            .await?;
         let opened = timeout(OPEN_TIMEOUT, async {
             let (mut send, mut recv) = connection.open_bi().await.ok()?;
             send.write_all(&secret).await.ok()?;
             send.finish().ok()?;
-            recv.read_to_end(1).await.ok().filter(|answer| !answer.is_empty())
+            recv.read_to_end(1)
+                .await
+                .ok()
+                .filter(|answer| !answer.is_empty())
         });
         match opened.await {
             Ok(Some(_)) => Ok(connection),
-            Ok(None) => Err(SourceFailure::on(&connection, "it refused access to its published images")),
+            Ok(None) => Err(SourceFailure::on(
+                &connection,
+                "it refused access to its published images",
+            )),
             Err(_) => Err(SourceFailure::unreachable(format!(
                 "it did not check the ticket within {} s",
                 OPEN_TIMEOUT.as_secs()
@@ -146,11 +166,22 @@ impl Source {
         let round_trip = Mutex::new(None);
         let (failed, has_reported, silent, learned) = Default::default();
         let connections = Mutex::new([connection.clone()].into());
-        Self { holder, connection, connections, round_trip, failed, has_reported, silent, learned }
+        Self {
+            holder,
+            connection,
+            connections,
+            round_trip,
+            failed,
+            has_reported,
+            silent,
+            learned,
+        }
     }
 
     fn connections(&self) -> MutexGuard<'_, VecDeque<Connection>> {
-        self.connections.lock().expect("no holder of this lock panics")
+        self.connections
+            .lock()
+            .expect("no holder of this lock panics")
     }
 
     /// Returns the connection for the next request.
@@ -162,7 +193,10 @@ impl Source {
 
     /// Opens one more connection to a member. It closes when this source is dropped.
     pub(super) async fn add_connection(&self, transport: &Transport) {
-        match transport.dial_known(self.holder.endpoint, Protocol::Blobs).await {
+        match transport
+            .dial_known(self.holder.endpoint, Protocol::Blobs)
+            .await
+        {
             Ok(connection) => self.connections().push_back(connection),
             Err(error) => tracing::debug!(%error, "failed to open another connection to a source"),
         }
@@ -200,28 +234,53 @@ impl Source {
             ));
         }
         // A source that holds the complete image should have had it.
-        let fault = if self.holder.is_whole { SourceFault::Refused } else { SourceFault::NoContent };
-        SourceFailure { fault, reason: "it has none of the missing content".to_owned() }
+        let fault = if self.holder.is_whole {
+            SourceFault::Refused
+        } else {
+            SourceFault::NoContent
+        };
+        SourceFailure {
+            fault,
+            reason: "it has none of the missing content".to_owned(),
+        }
     }
 
     /// Failure of a request, with the source's own reason if it refused.
     pub(super) fn failure(&self, error: impl fmt::Display) -> SourceFailure {
-        let closed = self.connections().iter().find(|connection| connection.close_reason().is_some()).cloned();
+        let closed = self
+            .connections()
+            .iter()
+            .find(|connection| connection.close_reason().is_some())
+            .cloned();
         SourceFailure::on(closed.as_ref().unwrap_or(&self.connection), error)
     }
 
     /// Returns the shortest round trip so far, once the connection has selected a path.
     pub(super) fn round_trip(&self) -> Option<Duration> {
-        let now = self.connection.paths().iter().find(|path| path.is_selected()).map(|path| path.rtt());
-        let mut shortest = self.round_trip.lock().expect("no holder of this lock panics");
+        let now = self
+            .connection
+            .paths()
+            .iter()
+            .find(|path| path.is_selected())
+            .map(|path| path.rtt());
+        let mut shortest = self
+            .round_trip
+            .lock()
+            .expect("no holder of this lock panics");
         *shortest = now.into_iter().chain(*shortest).min();
         *shortest
     }
 
     /// Classifies the source as near or far: by its site if known, otherwise by its shortest round trip so far.
     pub(super) fn tier(&self) -> Tier {
-        let is_near = self.round_trip().is_some_and(|shortest| shortest <= NEAR_ROUND_TRIP_MAX);
-        if self.holder.same_site.unwrap_or(is_near) { Tier::Near } else { Tier::Far }
+        let is_near = self
+            .round_trip()
+            .is_some_and(|shortest| shortest <= NEAR_ROUND_TRIP_MAX);
+        if self.holder.same_site.unwrap_or(is_near) {
+            Tier::Near
+        } else {
+            Tier::Far
+        }
     }
 
     /// Asks the source which ranges of a blob it has now.
@@ -239,7 +298,8 @@ impl Source {
 async fn observe(connection: &Connection, hash: BlobHash) -> io::Result<ObserveItem> {
     let (mut send, recv) = connection.open_bi().await?;
     let request = Request::Observe(ObserveRequest::new(Hash::from_bytes(hash.0)));
-    send.write_all(&postcard::to_stdvec(&request).map_err(io::Error::other)?).await?;
+    send.write_all(&postcard::to_stdvec(&request).map_err(io::Error::other)?)
+        .await?;
     send.finish().map_err(io::Error::other)?;
     read_answer(recv).await
 }
@@ -286,22 +346,46 @@ mod tests {
 
     #[tokio::test]
     async fn answers_with_an_invalid_length_are_refused() {
-        let ranges = (0..100)
-            .fold(ChunkRanges::empty(), |all, at| all | ChunkRanges::from(ChunkNum(4 * at)..ChunkNum(4 * at + 2)));
-        let record_report = ObserveItem { size: 1 << 30, ranges };
+        let ranges = (0..100).fold(ChunkRanges::empty(), |all, at| {
+            all | ChunkRanges::from(ChunkNum(4 * at)..ChunkNum(4 * at + 2))
+        });
+        let record_report = ObserveItem {
+            size: 1 << 30,
+            ranges,
+        };
         let answer = postcard::to_stdvec(&record_report).unwrap();
-        assert!(answer.len() > 127, "the length must take more than one byte");
-        let with_length = |length: u64| [postcard::to_stdvec(&length).unwrap(), answer.clone()].concat();
-        let good = read_answer(with_length(answer.len() as u64).as_slice()).await.unwrap();
-        assert_eq!((good.size, good.ranges), (record_report.size, record_report.ranges.clone()));
+        assert!(
+            answer.len() > 127,
+            "the length must take more than one byte"
+        );
+        let with_length =
+            |length: u64| [postcard::to_stdvec(&length).unwrap(), answer.clone()].concat();
+        let good = read_answer(with_length(answer.len() as u64).as_slice())
+            .await
+            .unwrap();
+        assert_eq!(
+            (good.size, good.ranges),
+            (record_report.size, record_report.ranges.clone())
+        );
 
         let refusal = async |bytes: &[u8]| read_answer(bytes).await.unwrap_err().to_string();
         let too_long = u64::from(ANSWER_BYTES_MAX) + 1;
-        assert_eq!(refusal(&with_length(too_long)).await, format!("the answer has {too_long} bytes"));
-        assert_eq!(refusal(&[0xff; 64]).await, "the answer begins with no length");
+        assert_eq!(
+            refusal(&with_length(too_long)).await,
+            format!("the answer has {too_long} bytes")
+        );
+        assert_eq!(
+            refusal(&[0xff; 64]).await,
+            "the answer begins with no length"
+        );
         assert!(refusal(&with_length(u64::MAX)).await.contains("no length"));
         // Truncated answers, and bytes that are no answer.
-        for bytes in [with_length(answer.len() as u64 + 1), with_length(3), vec![0x80], vec![]] {
+        for bytes in [
+            with_length(answer.len() as u64 + 1),
+            with_length(3),
+            vec![0x80],
+            vec![],
+        ] {
             read_answer(bytes.as_slice()).await.unwrap_err();
         }
     }

@@ -82,7 +82,8 @@ impl Images {
     ) -> Result<ImportedBlob, ImportError> {
         let copy = self.inner.store.temp();
         // The hash has to be that of the copy, because the owner of the file may write to it meanwhile.
-        let opened = blocking(move || reflink(&file, &copy).map_or((file, None), |file| (file, Some(copy))));
+        let opened =
+            blocking(move || reflink(&file, &copy).map_or((file, None), |file| (file, Some(copy))));
         let (file, copy) = opened.await.map_err(ImportError::Storage)?;
         let content = batches_of(file).and_then(move |batch| {
             let admitted = admit(batch.len());
@@ -96,7 +97,8 @@ impl Images {
     /// # Errors
     /// When the disk is full or fails.
     pub async fn import_index(&self, encoded: Bytes) -> Result<ImportedBlob, ImportError> {
-        self.import_with(futures::stream::iter([Ok(encoded)]), None, false).await
+        self.import_with(futures::stream::iter([Ok(encoded)]), None, false)
+            .await
     }
 
     /// Imports a blob and, if `is_cut` is set, creates its chunk index. `copy` has the content already.
@@ -106,8 +108,10 @@ impl Images {
         copy: Option<Temp>,
         is_cut: bool,
     ) -> Result<ImportedBlob, ImportError> {
-        let ((to_writer, unwritten), (to_hasher, unhashed)) =
-            (mpsc::channel(WAITING_BATCHES), mpsc::channel(WAITING_BATCHES));
+        let ((to_writer, unwritten), (to_hasher, unhashed)) = (
+            mpsc::channel(WAITING_BATCHES),
+            mpsc::channel(WAITING_BATCHES),
+        );
         let [store, of_writer, of_hasher] = [(); 3].map(|()| self.inner.store.clone());
         let (written, hashed, pumped) = tokio::join!(
             blocking(move || match copy {
@@ -149,7 +153,8 @@ impl Images {
             let mut chunk = chunk.map_err(ImportError::Source)?;
             length += chunk.len() as u64;
             if length > checked {
-                self.check_space(needed_bytes(length, chunk.len() as u64)).await?;
+                self.check_space(needed_bytes(length, chunk.len() as u64))
+                    .await?;
                 checked = length + CHECK_EVERY_BYTES;
             }
             while !chunk.is_empty() {
@@ -177,7 +182,11 @@ impl Images {
 /// Creates a copy of a file that shares its blocks, and opens it. Fails on other file systems than its own, and on those
 /// without reflinks.
 fn reflink(file: &File, copy: &Temp) -> io::Result<File> {
-    let copy = File::options().read(true).write(true).create_new(true).open(copy.path())?;
+    let copy = File::options()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .open(copy.path())?;
     rustix::fs::ioctl_ficlone(&copy, file)?;
     Ok(copy)
 }
@@ -189,7 +198,8 @@ fn batches_of(file: File) -> impl Stream<Item = io::Result<Bytes>> + Send {
         let file = file.clone();
         let read = move || {
             let mut batch = Vec::with_capacity(BATCH_BYTES);
-            let read = || rustix::io::pread(&*file, rustix::buffer::spare_capacity(&mut batch), start);
+            let read =
+                || rustix::io::pread(&*file, rustix::buffer::spare_capacity(&mut batch), start);
             let length = rustix::io::retry_on_intr(read)? as u64;
             Ok((length > 0).then(|| (batch.into(), start + length)))
         };
@@ -200,7 +210,8 @@ fn batches_of(file: File) -> impl Stream<Item = io::Result<Bytes>> + Send {
 /// Disk space that an import of `length` bytes so far still needs: for the next content, and for the hash tree, which
 /// is written after all content, with the hashes that it is made from.
 fn needed_bytes(length: u64, chunk_bytes: u64) -> u64 {
-    CHECK_EVERY_BYTES.max(chunk_bytes) + length / GROUP_BYTES * (PAIR_BYTES + size_of::<Digest>()) as u64
+    CHECK_EVERY_BYTES.max(chunk_bytes)
+        + length / GROUP_BYTES * (PAIR_BYTES + size_of::<Digest>()) as u64
 }
 
 /// The content, as a thread receives it.
@@ -208,10 +219,15 @@ struct Batches(mpsc::Receiver<Option<Bytes>>);
 
 impl Batches {
     /// Calls `take` with each batch and its offset. Returns the length, or `None` if the content is empty or incomplete.
-    fn each(mut self, mut take: impl FnMut(u64, Bytes) -> io::Result<()>) -> io::Result<Option<u64>> {
+    fn each(
+        mut self,
+        mut take: impl FnMut(u64, Bytes) -> io::Result<()>,
+    ) -> io::Result<Option<u64>> {
         let mut length = 0;
         while let Some(next) = self.0.blocking_recv() {
-            let Some(batch) = next else { return Ok((length > 0).then_some(length)) };
+            let Some(batch) = next else {
+                return Ok((length > 0).then_some(length));
+            };
             let start = length;
             length += batch.len() as u64;
             take(start, batch)?;
@@ -225,7 +241,10 @@ fn write(store: &Store, batches: Batches) -> io::Result<Option<Temp>> {
     let content = store.temp();
     let file = File::create(content.path())?;
     let length = batches.each(|start, batch| {
-        if batch.chunks(256).any(|bytes| bytes != &[0; 256][..bytes.len()]) {
+        if batch
+            .chunks(256)
+            .any(|bytes| bytes != &[0; 256][..bytes.len()])
+        {
             file.write_all_at(&batch, start)?;
         }
         if start > 0 && start.is_multiple_of(WRITE_OUT_BYTES) {
@@ -233,7 +252,9 @@ fn write(store: &Store, batches: Batches) -> io::Result<Option<Temp>> {
         }
         Ok(())
     })?;
-    length.map(|length| file.set_len(length).map(|()| content)).transpose()
+    length
+        .map(|length| file.set_len(length).map(|()| content))
+        .transpose()
 }
 
 /// What describes the content.
@@ -247,7 +268,10 @@ struct Hashed {
 fn hash(store: &Store, batches: Batches, is_cut: bool) -> io::Result<Option<Hashed>> {
     // The shape of the tree depends on the length, so the hashes of the groups wait in a file.
     let groups = store.temp();
-    let (mut leaves, mut indexer) = (BufWriter::new(File::create(groups.path())?), Indexer::default());
+    let (mut leaves, mut indexer) = (
+        BufWriter::new(File::create(groups.path())?),
+        Indexer::default(),
+    );
     let length = batches.each(|start, batch| {
         if is_cut {
             indexer.push(&batch);
@@ -265,9 +289,17 @@ fn hash(store: &Store, batches: Batches, is_cut: bool) -> io::Result<Option<Hash
 
     let tree = store.temp();
     let file = File::create(tree.path())?;
-    let hash = BlobHash(write_tree(Subtree::whole(bytes), &mut BufReader::new(File::open(groups.path())?), &file)?);
+    let hash = BlobHash(write_tree(
+        Subtree::whole(bytes),
+        &mut BufReader::new(File::open(groups.path())?),
+        &file,
+    )?);
     file.sync_all()?;
-    Ok(Some(Hashed { blob: Part { hash, bytes }, tree, index: indexer.finish(hash) }))
+    Ok(Some(Hashed {
+        blob: Part { hash, bytes },
+        tree,
+        index: indexer.finish(hash),
+    }))
 }
 
 /// Writes the pairs of hashes of a node and of those below it, from the hashes of its groups. Returns the node's hash.
@@ -276,19 +308,39 @@ fn write_tree(at: Subtree, leaves: &mut impl Read, tree: &File) -> io::Result<Di
         let mut digest = Digest::default();
         return leaves.read_exact(&mut digest).map(|()| digest);
     };
-    let pair = [write_tree(left, leaves, tree)?, write_tree(right, leaves, tree)?];
+    let pair = [
+        write_tree(left, leaves, tree)?,
+        write_tree(right, leaves, tree)?,
+    ];
     tree.write_all_at(pair.as_flattened(), offset)?;
     Ok(at.merge(&pair[0], &pair[1]))
 }
 
 /// Frees the space of the content's zeros, seals it, and makes a blob of it.
-fn place(store: &Store, content: Temp, Hashed { blob, tree, index }: Hashed) -> io::Result<ImportedBlob> {
-    let zeros = index.iter().flat_map(ChunkIndex::chunks).filter(|(_, chunk)| chunk.print.is_none());
-    free(content.path(), zeros.map(|(start, chunk)| (start, chunk.bytes)))?;
+fn place(
+    store: &Store,
+    content: Temp,
+    Hashed { blob, tree, index }: Hashed,
+) -> io::Result<ImportedBlob> {
+    let zeros = index
+        .iter()
+        .flat_map(ChunkIndex::chunks)
+        .filter(|(_, chunk)| chunk.print.is_none());
+    free(
+        content.path(),
+        zeros.map(|(start, chunk)| (start, chunk.bytes)),
+    )?;
     seal_file(&File::open(content.path())?)?;
     let guard = store.place(blob, content, tree)?;
-    let index = index.filter(ChunkIndex::is_short_enough).map(|index| index.encode().into());
-    Ok(ImportedBlob { hash: blob.hash, bytes: blob.bytes, index, _guard: guard })
+    let index = index
+        .filter(ChunkIndex::is_short_enough)
+        .map(|index| index.encode().into());
+    Ok(ImportedBlob {
+        hash: blob.hash,
+        bytes: blob.bytes,
+        index,
+        _guard: guard,
+    })
 }
 
 #[cfg(test)]
@@ -298,6 +350,9 @@ mod tests {
     #[test]
     fn an_import_leaves_space_for_its_hash_tree() {
         assert_eq!(needed_bytes(1 << 10, 1 << 10), CHECK_EVERY_BYTES);
-        assert_eq!(needed_bytes(256 << 30, 1 << 10), CHECK_EVERY_BYTES + (3 << 29));
+        assert_eq!(
+            needed_bytes(256 << 30, 1 << 10),
+            CHECK_EVERY_BYTES + (3 << 29)
+        );
     }
 }

@@ -24,7 +24,8 @@ impl Images {
     /// index, or is the index of another blob than `blob`.
     pub async fn index_of(&self, index: Part, blob: Part) -> Result<Option<ChunkIndex>, BlobError> {
         let read = self.read_index(index.hash).await?;
-        let is_fit = |index: &ChunkIndex| index.blob() == blob.hash && index.blob_bytes() == blob.bytes;
+        let is_fit =
+            |index: &ChunkIndex| index.blob() == blob.hash && index.blob_bytes() == blob.bytes;
         let found = read.filter(is_fit);
         if found.is_none() {
             tracing::warn!(blob = %blob.hash, "the chunk index of an image does not belong to its disk: fetching the whole disk");
@@ -35,8 +36,13 @@ impl Images {
     /// Reads the index in a blob. Returns `None` if the blob is no index.
     async fn read_index(&self, hash: BlobHash) -> Result<Option<ChunkIndex>, BlobError> {
         let path = self.path(hash).await?;
-        let read = blocking(move || -> io::Result<_> { Ok(ChunkIndex::decode(&std::fs::read(path)?)) }).await;
-        match read.and_then(|read| read).map_err(|error| BlobError::Storage(format!("read a chunk index: {error}")))? {
+        let read =
+            blocking(move || -> io::Result<_> { Ok(ChunkIndex::decode(&std::fs::read(path)?)) })
+                .await;
+        match read
+            .and_then(|read| read)
+            .map_err(|error| BlobError::Storage(format!("read a chunk index: {error}")))?
+        {
             Ok(index) => Ok(Some(index)),
             Err(error) => {
                 tracing::warn!(blob = %hash, %error, "a blob that should be a chunk index is invalid");
@@ -46,15 +52,23 @@ impl Images {
     }
 
     /// Finds content of a disk in the sealed blobs of kept images that have an index, and the disk's zeros.
-    pub(super) async fn find_local_chunks(&self, disk: Part, index: ChunkIndex) -> io::Result<Local> {
+    pub(super) async fn find_local_chunks(
+        &self,
+        disk: Part,
+        index: ChunkIndex,
+    ) -> io::Result<Local> {
         let mut lookup = blocking(move || Lookup::new(disk, index)).await?;
         for hash in self.inner.store.indexes() {
             // Skip blobs that are incomplete or damaged. They are no reason to fail.
-            let Ok(Some(other)) = self.read_index(hash).await else { continue };
+            let Ok(Some(other)) = self.read_index(hash).await else {
+                continue;
+            };
             if other.blob() == disk.hash {
                 continue;
             }
-            let Ok(path) = self.path(other.blob()).await else { continue };
+            let Ok(path) = self.path(other.blob()).await else {
+                continue;
+            };
             let searched = blocking(move || {
                 lookup.search(path, &other);
                 lookup
@@ -72,7 +86,11 @@ pub(super) struct Indexer(Option<Chunker>);
 impl Indexer {
     /// Adds content. The first call must have the blob's header.
     pub(super) fn push(&mut self, bytes: &[u8]) {
-        let rule = if bytes.starts_with(QCOW2_MAGIC) { Rule::Content } else { Rule::Blocks };
+        let rule = if bytes.starts_with(QCOW2_MAGIC) {
+            Rule::Content
+        } else {
+            Rule::Blocks
+        };
         let chunker = self.0.get_or_insert_with(|| Chunker::new(rule));
         if chunker.chunks() <= CHUNKS_MAX {
             chunker.push(bytes);
@@ -81,7 +99,9 @@ impl Indexer {
 
     /// Returns the index, or `None` if there was no content, or more chunks than an index may have.
     pub(super) fn finish(self, hash: BlobHash) -> Option<ChunkIndex> {
-        self.0.filter(|chunker| chunker.chunks() <= CHUNKS_MAX).map(|chunker| chunker.finish(hash))
+        self.0
+            .filter(|chunker| chunker.chunks() <= CHUNKS_MAX)
+            .map(|chunker| chunker.finish(hash))
     }
 }
 
@@ -95,7 +115,9 @@ pub(super) fn free(path: &Path, zeros: impl IntoIterator<Item = (u64, u64)>) -> 
     let file = OpenOptions::new().write(true).open(path)?;
     let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
     for (start, bytes) in zeros {
-        let (Ok(start), Ok(bytes)) = (i64::try_from(start), i64::try_from(bytes)) else { continue };
+        let (Ok(start), Ok(bytes)) = (i64::try_from(start), i64::try_from(bytes)) else {
+            continue;
+        };
         match fallocate(file.as_fd(), flags, start, bytes) {
             Ok(()) => {}
             Err(Errno::EOPNOTSUPP) => return Ok(()),

@@ -15,7 +15,11 @@ impl Images {
     /// # Errors
     /// When the change cannot be written to disk.
     pub async fn keep(&self, image: ImageId, manifest: &Manifest) -> anyhow::Result<()> {
-        self.inner.store.keep(image, manifest).await.with_context(|| format!("keep image {image}"))
+        self.inner
+            .store
+            .keep(image, manifest)
+            .await
+            .with_context(|| format!("keep image {image}"))
     }
 
     /// Keeps complete blobs under a name until [`Self::release`], regardless of the images that contain them.
@@ -23,7 +27,11 @@ impl Images {
     /// # Errors
     /// When the change cannot be written to disk.
     pub async fn hold(&self, name: &str, blobs: &[BlobHash]) -> anyhow::Result<()> {
-        self.inner.store.hold(name, blobs).await.with_context(|| format!("keep the blobs named {name}"))
+        self.inner
+            .store
+            .hold(name, blobs)
+            .await
+            .with_context(|| format!("keep the blobs named {name}"))
     }
 
     /// Stops keeping the blobs under a name. Their space is freed soon after. Does nothing if the name is unknown.
@@ -31,7 +39,11 @@ impl Images {
     /// # Errors
     /// When the change cannot be written to disk.
     pub async fn release(&self, name: &str) -> anyhow::Result<()> {
-        self.inner.store.release(name).await.with_context(|| format!("release the blobs named {name}"))
+        self.inner
+            .store
+            .release(name)
+            .await
+            .with_context(|| format!("release the blobs named {name}"))
     }
 
     /// Names under which blobs are kept.
@@ -45,7 +57,11 @@ impl Images {
     /// # Errors
     /// When the change cannot be written to disk.
     pub async fn drop_image(&self, image: ImageId) -> anyhow::Result<()> {
-        self.inner.store.drop_image(image).await.with_context(|| format!("drop image {image}"))
+        self.inner
+            .store
+            .drop_image(image)
+            .await
+            .with_context(|| format!("drop image {image}"))
     }
 
     /// Images that are kept, complete or not.

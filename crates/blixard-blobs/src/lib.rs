@@ -145,15 +145,19 @@ impl Images {
     /// # Errors
     /// When the directory cannot be used.
     pub async fn open(dir: PathBuf, transport: Transport, max: CacheMax) -> anyhow::Result<Self> {
-        let dir = std::path::absolute(&dir).with_context(|| format!("use {} for images", dir.display()))?;
+        let dir = std::path::absolute(&dir)
+            .with_context(|| format!("use {} for images", dir.display()))?;
         let uses = Uses::open(&dir.join(USES))?;
-        let opened =
-            blocking(move || Store::open(&dir).with_context(|| format!("open blob store in {}", dir.display())));
+        let opened = blocking(move || {
+            Store::open(&dir).with_context(|| format!("open blob store in {}", dir.display()))
+        });
         let store = opened.await??;
         let (peer_scores, limits) = (PeerScores::default(), Limits::none());
         let (demands, pending) = (Demands::new(), PendingFetches::default());
         let received_by_reason = Counters::default();
-        Urgency::ALL.iter().for_each(|why| drop(received_by_reason.get_or_create(&why.label())));
+        Urgency::ALL
+            .iter()
+            .for_each(|why| drop(received_by_reason.get_or_create(&why.label())));
         let _collector = spawn_tied(collect(store.clone()));
         let inner = Inner {
             store,
@@ -167,17 +171,25 @@ impl Images {
             max,
             pending,
         };
-        Ok(Self { inner: Arc::new(inner) })
+        Ok(Self {
+            inner: Arc::new(inner),
+        })
     }
 
     /// Protocol handler that serves the blobs to members: see `serve.rs`.
     pub fn handler(&self) -> Handler {
         let (store, limits) = (self.inner.store.clone(), self.inner.limits.clone());
-        blixard_transport::handler(move |connection| serve::serve(store.clone(), limits.clone(), connection))
+        blixard_transport::handler(move |connection| {
+            serve::serve(store.clone(), limits.clone(), connection)
+        })
     }
 
     /// Serves a connection of a client that may read only some blobs: those for which `may_read` returns true.
-    pub async fn serve_published(&self, connection: Connection, may_read: impl Fn(BlobHash) -> bool + Send + Sync) {
+    pub async fn serve_published(
+        &self,
+        connection: Connection,
+        may_read: impl Fn(BlobHash) -> bool + Send + Sync,
+    ) {
         let (store, limits) = (self.inner.store.clone(), self.inner.limits.clone());
         serve::serve_published(store, limits, connection, may_read).await;
     }
@@ -198,12 +210,17 @@ impl Images {
     /// # Errors
     /// When the blob is not complete and sealed on this node, or its file is damaged.
     pub async fn path(&self, hash: BlobHash) -> Result<PathBuf, BlobError> {
-        let Some(bytes) = self.complete_bytes(hash) else { return Err(BlobError::NotWhole(hash)) };
+        let Some(bytes) = self.complete_bytes(hash) else {
+            return Err(BlobError::NotWhole(hash));
+        };
         let path = self.inner.store.data_path(hash);
         match tokio::fs::metadata(&path).await {
             Ok(meta) if store::is_sealed(&meta, bytes) => Ok(path),
             Ok(meta) if meta.len() == bytes => Err(BlobError::NotWhole(hash)),
-            _ => Err(BlobError::Damaged { hash, path: path.display().to_string() }),
+            _ => Err(BlobError::Damaged {
+                hash,
+                path: path.display().to_string(),
+            }),
         }
     }
 
@@ -225,7 +242,11 @@ impl Images {
     /// Number of bytes of an image's parts that are on this node and verified.
     #[cfg(test)]
     pub fn local_bytes(&self, manifest: &Manifest) -> u64 {
-        manifest.parts().iter().map(|part| self.present(part.hash).total_bytes().min(part.bytes)).sum()
+        manifest
+            .parts()
+            .iter()
+            .map(|part| self.present(part.hash).total_bytes().min(part.bytes))
+            .sum()
     }
 
     /// Scores of other nodes as sources of content since this process started, by their keys.

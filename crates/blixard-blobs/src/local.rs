@@ -20,7 +20,11 @@ enum Origin {
     /// In no file: the bytes are zeros.
     Zeros,
     /// In a file, given by its index in the list of files.
-    File { file: usize, offset: u64, fingerprint: Fingerprint },
+    File {
+        file: usize,
+        offset: u64,
+        fingerprint: Fingerprint,
+    },
 }
 
 /// Chunk of the blob that was found on this host.
@@ -67,7 +71,12 @@ pub(super) struct Lookup {
 impl Lookup {
     pub(super) fn new(blob: Part, index: ChunkIndex) -> Self {
         let locations = index.chunks().map(|(_, chunk)| (chunk, None)).collect();
-        Self { blob, index, locations, files: Vec::new() }
+        Self {
+            blob,
+            index,
+            locations,
+            files: Vec::new(),
+        }
     }
 
     /// Searches a complete blob of this node.
@@ -83,18 +92,37 @@ impl Lookup {
 
     /// Returns what was found, and the zeros.
     pub(super) fn found(self) -> Local {
-        let Self { blob, index, locations, files } = self;
+        let Self {
+            blob,
+            index,
+            locations,
+            files,
+        } = self;
         let origin = |chunk: &Chunk| match (chunk.print, locations.get(chunk)) {
             (None, _) => Some(Origin::Zeros),
-            (Some(fingerprint), Some(Some((file, offset)))) => {
-                Some(Origin::File { file: *file, offset: *offset, fingerprint })
-            }
+            (Some(fingerprint), Some(Some((file, offset)))) => Some(Origin::File {
+                file: *file,
+                offset: *offset,
+                fingerprint,
+            }),
             _ => None,
         };
-        let chunks = index.chunks().filter_map(|(start, chunk)| Some((start, chunk.bytes, origin(&chunk)?)));
-        let found: Vec<Found> = chunks.map(|(start, bytes, origin)| Found { start, bytes, origin }).collect();
+        let chunks = index
+            .chunks()
+            .filter_map(|(start, chunk)| Some((start, chunk.bytes, origin(&chunk)?)));
+        let found: Vec<Found> = chunks
+            .map(|(start, bytes, origin)| Found {
+                start,
+                bytes,
+                origin,
+            })
+            .collect();
         let ranges = union(&blocks(&found, blob.bytes));
-        Local { blob, locations: Arc::new(ChunkLocations { found, files }), ranges }
+        Local {
+            blob,
+            locations: Arc::new(ChunkLocations { found, files }),
+            ranges,
+        }
     }
 }
 
@@ -102,13 +130,26 @@ impl Local {
     /// Number of zero bytes of the blob that are known, in blocks that are not present yet.
     pub(super) fn zero_bytes(&self, present: &ChunkRanges) -> u64 {
         let is_zero = |found: &&Found| matches!(found.origin, Origin::Zeros);
-        let zeros: Vec<Found> = self.locations.found.iter().filter(is_zero).copied().collect();
-        Bitfield::new(&union(&blocks(&zeros, self.blob.bytes)) - present, self.blob.bytes).total_bytes()
+        let zeros: Vec<Found> = self
+            .locations
+            .found
+            .iter()
+            .filter(is_zero)
+            .copied()
+            .collect();
+        Bitfield::new(
+            &union(&blocks(&zeros, self.blob.bytes)) - present,
+            self.blob.bytes,
+        )
+        .total_bytes()
     }
 
     /// Copy with only the found blocks that lie in these ranges.
     pub(super) fn within(&self, ranges: &ChunkRanges) -> Self {
-        Self { ranges: &self.ranges & ranges, ..self.clone() }
+        Self {
+            ranges: &self.ranges & ranges,
+            ..self.clone()
+        }
     }
 
     /// Removes ranges that are to be fetched instead.
@@ -118,7 +159,11 @@ impl Local {
     }
 
     pub(super) fn reader(&self) -> Reader<'_> {
-        Reader { local: self, files: self.locations.files.iter().map(|_| None).collect(), buffer: Vec::new() }
+        Reader {
+            local: self,
+            files: self.locations.files.iter().map(|_| None).collect(),
+            buffer: Vec::new(),
+        }
     }
 }
 
@@ -134,7 +179,11 @@ fn blocks(found: &[Found], blob_bytes: u64) -> Vec<Range<u64>> {
     }
     let inner = runs.into_iter().map(|run| {
         let is_end = run.end == blob_bytes;
-        let end = if is_end { run.end } else { run.end / BLOCK * BLOCK };
+        let end = if is_end {
+            run.end
+        } else {
+            run.end / BLOCK * BLOCK
+        };
         run.start.next_multiple_of(BLOCK)..end
     });
     inner.filter(|run| run.start < run.end).collect()
@@ -167,13 +216,21 @@ impl Reader<'_> {
         let local = self.local;
         let all = &local.locations.found;
         let first = all.partition_point(|found| found.range().end <= range.start);
-        for found in all[first..].iter().take_while(|found| found.start < range.end) {
+        for found in all[first..]
+            .iter()
+            .take_while(|found| found.start < range.end)
+        {
             let part = found.start.max(range.start)..found.range().end.min(range.end);
             if part.start != end {
                 break;
             }
             end = part.end;
-            let Origin::File { file, offset, fingerprint } = found.origin else {
+            let Origin::File {
+                file,
+                offset,
+                fingerprint,
+            } = found.origin
+            else {
                 zeros.push(part);
                 continue;
             };
@@ -194,7 +251,13 @@ impl Reader<'_> {
     }
 
     /// Reads a chunk from a file. Returns `None` if it is not the chunk that the index names.
-    fn chunk(&mut self, file: usize, offset: u64, bytes: u64, fingerprint: Fingerprint) -> Option<&[u8]> {
+    fn chunk(
+        &mut self,
+        file: usize,
+        offset: u64,
+        bytes: u64,
+        fingerprint: Fingerprint,
+    ) -> Option<&[u8]> {
         self.buffer.resize(usize::try_from(bytes).ok()?, 0);
         let opened = match &mut self.files[file] {
             Some(opened) => opened,

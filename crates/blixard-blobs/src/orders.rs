@@ -9,7 +9,8 @@ use blixard_core::EndpointId;
 use iroh_blobs::Hash;
 use iroh_blobs::get::StreamPair;
 use iroh_blobs::get::fsm::{
-    AtBlobContent, AtConnected, BlobContentNext, ConnectedNext, DecodeError, EndBlobNext, RequestCounters,
+    AtBlobContent, AtConnected, BlobContentNext, ConnectedNext, DecodeError, EndBlobNext,
+    RequestCounters,
 };
 use iroh_blobs::protocol::{ChunkRanges, ChunkRangesExt, GetRequest};
 use tokio::sync::Notify;
@@ -30,7 +31,11 @@ const SILENT_MAX: u32 = 3;
 
 impl Job {
     /// Executes an order. Content that did not arrive is returned to the plan.
-    pub(super) async fn fetch_order(self: &Arc<Self>, source: &Source, order: Order) -> Result<(), Failure> {
+    pub(super) async fn fetch_order(
+        self: &Arc<Self>,
+        source: &Source,
+        order: Order,
+    ) -> Result<(), Failure> {
         let order_guard = OrderGuard::new(self, order.number);
         let from = source.holder.endpoint;
         let mut received = OrderProgress {
@@ -88,22 +93,44 @@ impl Job {
 
     /// Requests the ranges of an order, and assembles the groups whose other blocks are on this host. If such a group
     /// does not match its hash, the source is asked for the other blocks as well.
-    async fn execute(&self, source: &Source, order: &Order, received: &mut OrderProgress<'_>) -> Result<(), Failure> {
+    async fn execute(
+        &self,
+        source: &Source,
+        order: &Order,
+        received: &mut OrderProgress<'_>,
+    ) -> Result<(), Failure> {
         self.request(source, order, received).await?;
-        let Some(local) = self.local.as_ref().filter(|local| local.blob.hash == order.hash) else { return Ok(()) };
+        let Some(local) = self
+            .local
+            .as_ref()
+            .filter(|local| local.blob.hash == order.hash)
+        else {
+            return Ok(());
+        };
         let groups = touched_groups(&order.ranges, order.blob_bytes);
         let beside = local.within(&groups);
         if beside.ranges.is_empty() {
             return Ok(());
         }
-        self.images.gather(beside, &self.progress).await.map_err(Failure::Local)?;
+        self.images
+            .gather(beside, &self.progress)
+            .await
+            .map_err(Failure::Local)?;
         let present = self.images.present(order.hash);
-        let rest = Order { ranges: &groups - &present.ranges, ..order.clone() };
+        let rest = Order {
+            ranges: &groups - &present.ranges,
+            ..order.clone()
+        };
         self.request(source, &rest, received).await
     }
 
     /// Requests the ranges of an order, at once or, under a rate limit, in slices.
-    async fn request(&self, source: &Source, order: &Order, received: &mut OrderProgress<'_>) -> Result<(), Failure> {
+    async fn request(
+        &self,
+        source: &Source,
+        order: &Order,
+        received: &mut OrderProgress<'_>,
+    ) -> Result<(), Failure> {
         let (limits, peer) = (self.images.limits(), source.holder.endpoint);
         let mut rest = order.clone();
         while let Some(slice) = rest.take_slice(limits.request_bytes_max(peer)) {
@@ -124,13 +151,18 @@ impl Job {
         slice: &Order,
         received: &mut OrderProgress<'_>,
     ) -> Result<(), Failure> {
-        let Some((mut content, blob_bytes)) = open_content(source, slice.request()).await? else { return Ok(()) };
+        let Some((mut content, blob_bytes)) = open_content(source, slice.request()).await? else {
+            return Ok(());
+        };
         if blob_bytes != slice.blob_bytes {
             return Err(length_failure(source, slice, content, blob_bytes).await);
         }
         // Read the stream to its end: an unread stream stalls the connection.
         let end = loop {
-            match timeout(STALL_TIMEOUT, content.next()).await.map_err(stalled)? {
+            match timeout(STALL_TIMEOUT, content.next())
+                .await
+                .map_err(stalled)?
+            {
                 BlobContentNext::More((rest, item)) => {
                     let item = item.map_err(|error| failure(source, &error))?;
                     received.read(item).await?;
@@ -140,7 +172,9 @@ impl Job {
             }
         };
         if let EndBlobNext::Closing(closing) = end.next() {
-            let closed = timeout(STALL_TIMEOUT, closing.next()).await.map_err(stalled)?;
+            let closed = timeout(STALL_TIMEOUT, closing.next())
+                .await
+                .map_err(stalled)?;
             closed.map_err(|error| source.failure(error))?;
         }
         Ok(received.wait_until_stored().await?)
@@ -148,22 +182,40 @@ impl Job {
 }
 
 fn stalled(_: Elapsed) -> SourceFailure {
-    SourceFailure::unreachable(format!("it delivered nothing for {} s", STALL_TIMEOUT.as_secs()))
+    SourceFailure::unreachable(format!(
+        "it delivered nothing for {} s",
+        STALL_TIMEOUT.as_secs()
+    ))
 }
 
 /// Requests ranges of a blob. Returns the content stream, and the blob's length according to the source.
-async fn open_content(source: &Source, request: GetRequest) -> Result<Option<(AtBlobContent, u64)>, SourceFailure> {
+async fn open_content(
+    source: &Source,
+    request: GetRequest,
+) -> Result<Option<(AtBlobContent, u64)>, SourceFailure> {
     let connection = source.next_connection();
-    let streams = timeout(STALL_TIMEOUT, connection.open_bi()).await.map_err(stalled)?;
+    let streams = timeout(STALL_TIMEOUT, connection.open_bi())
+        .await
+        .map_err(stalled)?;
     let (send, recv) = streams.map_err(|error| source.failure(error))?;
     let pair = StreamPair::new(connection.stable_id() as u64, recv, send);
-    let connected = AtConnected::new(pair.t0, pair.recv, pair.send, request, RequestCounters::default());
-    let connected = timeout(STALL_TIMEOUT, connected.next()).await.map_err(stalled)?;
+    let connected = AtConnected::new(
+        pair.t0,
+        pair.recv,
+        pair.send,
+        request,
+        RequestCounters::default(),
+    );
+    let connected = timeout(STALL_TIMEOUT, connected.next())
+        .await
+        .map_err(stalled)?;
     let ConnectedNext::StartRoot(answer) = connected.map_err(|error| source.failure(error))? else {
         // Every request is for the blob itself, never for a blob that it lists.
         return Ok(None);
     };
-    let begun = timeout(STALL_TIMEOUT, answer.next().next()).await.map_err(stalled)?;
+    let begun = timeout(STALL_TIMEOUT, answer.next().next())
+        .await
+        .map_err(stalled)?;
     let (content, blob_bytes) = begun.map_err(|error| source.failure(error))?;
     if blob_bytes == 0 {
         return Err(wrong_content("it reports an empty blob"));
@@ -173,18 +225,35 @@ async fn open_content(source: &Source, request: GetRequest) -> Result<Option<(At
 
 /// Failure when a blob has another length on a source than in the manifest. The blob's last chunk proves which of them
 /// is wrong.
-async fn length_failure(source: &Source, slice: &Order, unread: AtBlobContent, blob_bytes: u64) -> Failure {
+async fn length_failure(
+    source: &Source,
+    slice: &Order,
+    unread: AtBlobContent,
+    blob_bytes: u64,
+) -> Failure {
     let last = GetRequest::blob_ranges(Hash::from_bytes(slice.hash.0), ChunkRanges::last_chunk());
     let proof = async {
-        timeout(STALL_TIMEOUT, unread.drain()).await.map_err(stalled)?.map_err(|error| failure(source, &error))?;
-        let Some((content, again_bytes)) = open_content(source, last).await? else { return Ok(false) };
-        timeout(STALL_TIMEOUT, content.drain()).await.map_err(stalled)?.map_err(|error| failure(source, &error))?;
+        timeout(STALL_TIMEOUT, unread.drain())
+            .await
+            .map_err(stalled)?
+            .map_err(|error| failure(source, &error))?;
+        let Some((content, again_bytes)) = open_content(source, last).await? else {
+            return Ok(false);
+        };
+        timeout(STALL_TIMEOUT, content.drain())
+            .await
+            .map_err(stalled)?
+            .map_err(|error| failure(source, &error))?;
         Ok::<_, SourceFailure>(again_bytes == blob_bytes)
     };
     match proof.await {
         Ok(true) => {
             let (hash, expected_bytes) = (slice.hash, slice.blob_bytes);
-            Failure::Local(FetchError::WrongSize { hash, expected_bytes, bytes: blob_bytes })
+            Failure::Local(FetchError::WrongSize {
+                hash,
+                expected_bytes,
+                bytes: blob_bytes,
+            })
         }
         Ok(false) => wrong_content(format!("it reports a length of {blob_bytes} bytes")).into(),
         Err(failure) => failure.into(),
@@ -200,7 +269,9 @@ fn wrong_content(what: impl std::fmt::Display) -> SourceFailure {
 
 fn failure(source: &Source, error: &DecodeError) -> SourceFailure {
     match error {
-        DecodeError::ParentHashMismatch { .. } | DecodeError::LeafHashMismatch { .. } => wrong_content(error),
+        DecodeError::ParentHashMismatch { .. } | DecodeError::LeafHashMismatch { .. } => {
+            wrong_content(error)
+        }
         _ => source.failure(error),
     }
 }
@@ -237,7 +308,10 @@ impl OrderProgress<'_> {
         if self.why == Urgency::Waited {
             self.write_queue.write_up_to(mark);
         }
-        let stored = self.write_queue.wait_for(mark.saturating_sub(WAITING_BYTES_MAX)).await?;
+        let stored = self
+            .write_queue
+            .wait_for(mark.saturating_sub(WAITING_BYTES_MAX))
+            .await?;
         self.stored(stored);
         Ok(())
     }
@@ -272,8 +346,14 @@ impl OrderProgress<'_> {
             self.job.delivered(self.from);
         }
         self.reported_bytes = self.bytes;
-        self.job.images.received_by_reason().get_or_create(&self.why.label()).inc_by(more);
-        self.job.plan().received(self.order, self.bytes, self.job.now_ms());
+        self.job
+            .images
+            .received_by_reason()
+            .get_or_create(&self.why.label())
+            .inc_by(more);
+        self.job
+            .plan()
+            .received(self.order, self.bytes, self.job.now_ms());
         self.job.progress.send_modify(|progress| {
             progress.bytes_done += more;
             progress.bytes_received += more;
@@ -284,7 +364,10 @@ impl OrderProgress<'_> {
     fn moved(&mut self, bytes: u64) {
         self.moved_bytes += bytes;
         let limits = self.job.images.limits();
-        limits.moved_bytes(Direction::Down).of(self.from).fetch_add(bytes, Ordering::Relaxed);
+        limits
+            .moved_bytes(Direction::Down)
+            .of(self.from)
+            .fetch_add(bytes, Ordering::Relaxed);
     }
 }
 
@@ -308,7 +391,13 @@ struct OrderGuard<'a> {
 impl<'a> OrderGuard<'a> {
     fn new(job: &'a Job, order: u64) -> Self {
         let reassigned = job.reassigned().entry(order).or_default().clone();
-        Self { job, order, reassigned, has_ended: false, notifies: true }
+        Self {
+            job,
+            order,
+            reassigned,
+            has_ended: false,
+            notifies: true,
+        }
     }
 
     /// Waits until the plan reassigns the order.
@@ -323,7 +412,9 @@ impl<'a> OrderGuard<'a> {
 
     fn return_order(mut self, present: &ChunkRanges) {
         self.has_ended = true;
-        self.job.plan().return_order(self.order, present, self.job.now_ms());
+        self.job
+            .plan()
+            .return_order(self.order, present, self.job.now_ms());
     }
 }
 
@@ -331,7 +422,9 @@ impl Drop for OrderGuard<'_> {
     fn drop(&mut self) {
         self.job.reassigned().remove(&self.order);
         if !self.has_ended {
-            self.job.plan().return_order(self.order, &ChunkRanges::empty(), self.job.now_ms());
+            self.job
+                .plan()
+                .return_order(self.order, &ChunkRanges::empty(), self.job.now_ms());
         }
         if self.notifies {
             self.job.changed.send_replace(());

@@ -32,10 +32,18 @@ impl Parallelism {
         // Each connection keeps two threads busy: one decrypts, the other verifies and writes.
         let connections_max = (processors / 2).clamp(1, CONNECTIONS_MAX);
         let connections = count(u128::from(rate / CONNECTION_RATE) + 1).min(connections_max);
-        let streams =
-            count(u128::from(rate.max(RATE_MIN)) * round_trip.as_millis() * ROUND_TRIPS / 1000 / STREAM_BYTES);
-        let workers = streams.saturating_add(WORKERS_PER_SOURCE * connections).min(WORKERS_MAX * connections);
-        Self { workers, connections }
+        let streams = count(
+            u128::from(rate.max(RATE_MIN)) * round_trip.as_millis() * ROUND_TRIPS
+                / 1000
+                / STREAM_BYTES,
+        );
+        let workers = streams
+            .saturating_add(WORKERS_PER_SOURCE * connections)
+            .min(WORKERS_MAX * connections);
+        Self {
+            workers,
+            connections,
+        }
     }
 }
 
@@ -46,7 +54,11 @@ mod tests {
     #[test]
     fn long_paths_get_more_requests_and_fast_paths_more_connections() {
         let needed = |mib_per_s: u64, round_trip_ms, processors| {
-            let needed = Parallelism::needed(mib_per_s << 20, Duration::from_millis(round_trip_ms), processors);
+            let needed = Parallelism::needed(
+                mib_per_s << 20,
+                Duration::from_millis(round_trip_ms),
+                processors,
+            );
             (needed.workers, needed.connections)
         };
         assert_eq!(needed(0, 10, 32), (2, 1));

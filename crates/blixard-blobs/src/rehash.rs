@@ -18,9 +18,12 @@ impl Images {
     /// [`BlobError::Damaged`] when the part does not match, and other errors when it could not be read at all.
     pub(super) async fn rehash(&self, part: Part, report: impl Fn(u64)) -> Result<(), BlobError> {
         let hash = part.hash;
-        let failed = |error: io::Error| BlobError::Storage(format!("read blob {}: {error}", hash.short()));
+        let failed =
+            |error: io::Error| BlobError::Storage(format!("read blob {}: {error}", hash.short()));
         let store = self.inner.store.clone();
-        blocking(move || store.forget_read(hash)).await.map_err(failed)?;
+        blocking(move || store.forget_read(hash))
+            .await
+            .map_err(failed)?;
         let mut content = std::pin::pin!(self.export(hash)?);
         while let Some(bytes) = content.next().await {
             let error = match bytes {
@@ -33,8 +36,14 @@ impl Images {
             };
             tracing::error!(blob = %hash, %error, "a blob on this disk is damaged");
             let store = self.inner.store.clone();
-            blocking(move || store.doubt(part)).await.and_then(|doubted| doubted).map_err(failed)?;
-            return Err(BlobError::Damaged { hash, path: self.inner.store.data_path(hash).display().to_string() });
+            blocking(move || store.doubt(part))
+                .await
+                .and_then(|doubted| doubted)
+                .map_err(failed)?;
+            return Err(BlobError::Damaged {
+                hash,
+                path: self.inner.store.data_path(hash).display().to_string(),
+            });
         }
         Ok(())
     }
@@ -46,7 +55,11 @@ impl Images {
     pub async fn verify(&self, part: Part, report: impl Fn(u64)) -> Result<(), BlobError> {
         self.prove(part.hash).await?;
         self.rehash(part, report).await?;
-        if self.is_sealed(part).await { Ok(()) } else { self.seal(part.hash).await }
+        if self.is_sealed(part).await {
+            Ok(())
+        } else {
+            self.seal(part.hash).await
+        }
     }
 
     /// Reads content that was verified before the blob was found damaged, or before the host restarted. The intact
@@ -56,15 +69,25 @@ impl Images {
     /// When the disk fails.
     pub(super) async fn prove(&self, hash: BlobHash) -> Result<(), BlobError> {
         let store = self.inner.store.clone();
-        let proven = blocking(move || store.prove(hash)).await.and_then(|proven| proven);
-        proven
-            .map_err(|error| BlobError::Storage(format!("check the present content of blob {}: {error}", hash.short())))
+        let proven = blocking(move || store.prove(hash))
+            .await
+            .and_then(|proven| proven);
+        proven.map_err(|error| {
+            BlobError::Storage(format!(
+                "check the present content of blob {}: {error}",
+                hash.short()
+            ))
+        })
     }
 }
 
 /// Returns true if the content on the disk is wrong. Other errors come from this process, which may have no file
 /// descriptor left.
 pub(super) fn is_damage(error: &io::Error) -> bool {
-    let kinds = [io::ErrorKind::InvalidData, io::ErrorKind::UnexpectedEof, io::ErrorKind::NotFound];
+    let kinds = [
+        io::ErrorKind::InvalidData,
+        io::ErrorKind::UnexpectedEof,
+        io::ErrorKind::NotFound,
+    ];
     kinds.contains(&error.kind()) || error.raw_os_error() == Some(libc::EIO)
 }

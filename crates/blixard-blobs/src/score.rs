@@ -45,11 +45,19 @@ pub struct PeerScore {
 
 impl PeerScore {
     fn new(now: Instant) -> Self {
-        Self { lost: 0.0, since: now, failures: 0, hash_mismatches: 0, received_bytes: 0, reason: None }
+        Self {
+            lost: 0.0,
+            since: now,
+            failures: 0,
+            hash_mismatches: 0,
+            received_bytes: 0,
+            reason: None,
+        }
     }
 
     fn lost_at(&self, now: Instant) -> f64 {
-        let half_lives = now.saturating_duration_since(self.since).as_secs_f64() / HALF_LIFE.as_secs_f64();
+        let half_lives =
+            now.saturating_duration_since(self.since).as_secs_f64() / HALF_LIFE.as_secs_f64();
         self.lost * 0.5f64.powf(half_lives)
     }
 
@@ -88,18 +96,25 @@ impl PeerScores {
 
     pub(super) fn received(&self, node: EndpointId, bytes: u64) {
         let mut of = self.of();
-        let peer_score = of.entry(node).or_insert_with(|| PeerScore::new(Instant::now()));
+        let peer_score = of
+            .entry(node)
+            .or_insert_with(|| PeerScore::new(Instant::now()));
         peer_score.received_bytes = peer_score.received_bytes.saturating_add(bytes);
     }
 
     pub(super) fn wrong(&self, node: EndpointId, wrong: Misbehavior, reason: String) {
         let now = Instant::now();
-        self.of().entry(node).or_insert_with(|| PeerScore::new(now)).wrong(wrong, reason, now);
+        self.of()
+            .entry(node)
+            .or_insert_with(|| PeerScore::new(now))
+            .wrong(wrong, reason, now);
     }
 
     /// Returns true if a node is to be asked last.
     pub(super) fn is_doubtful(&self, node: EndpointId) -> bool {
-        self.of().get(&node).is_some_and(|peer_score| peer_score.score(Instant::now()) < SCORE_DOUBTFUL)
+        self.of()
+            .get(&node)
+            .is_some_and(|peer_score| peer_score.score(Instant::now()) < SCORE_DOUBTFUL)
     }
 
     pub(super) fn all(&self) -> BTreeMap<EndpointId, PeerScore> {
@@ -117,7 +132,10 @@ mod tests {
         let mut failing = PeerScore::new(start);
         assert_eq!(failing.score(start), SCORE_MAX);
         failing.wrong(Misbehavior::Failed, "gone".into(), start);
-        assert!(failing.score(start) >= SCORE_DOUBTFUL, "one failure is enough to be asked last");
+        assert!(
+            failing.score(start) >= SCORE_DOUBTFUL,
+            "one failure is enough to be asked last"
+        );
         for _ in 0..4 {
             failing.wrong(Misbehavior::Failed, "gone".into(), start);
         }
@@ -125,13 +143,26 @@ mod tests {
         let mut lying = PeerScore::new(start);
         lying.wrong(Misbehavior::WrongContent, "wrong bytes".into(), start);
         assert!(lying.score(start) < failing.score(start));
-        assert_eq!((lying.hash_mismatches, lying.failures, lying.reason.as_deref()), (1, 0, Some("wrong bytes")));
-        assert!(lying.score(start + HALF_LIFE) >= SCORE_DOUBTFUL, "half of the lost score has not come back");
+        assert_eq!(
+            (
+                lying.hash_mismatches,
+                lying.failures,
+                lying.reason.as_deref()
+            ),
+            (1, 0, Some("wrong bytes"))
+        );
+        assert!(
+            lying.score(start + HALF_LIFE) >= SCORE_DOUBTFUL,
+            "half of the lost score has not come back"
+        );
         assert_eq!(lying.score(start + HALF_LIFE * 20), SCORE_MAX);
         for _ in 0..100 {
             lying.wrong(Misbehavior::WrongContent, "wrong bytes".into(), start);
         }
         assert_eq!(lying.score(start), 0);
-        assert!(lying.score(start + HALF_LIFE * 2) > SCORE_DOUBTFUL, "the score does not recover");
+        assert!(
+            lying.score(start + HALF_LIFE * 2) > SCORE_DOUBTFUL,
+            "the score does not recover"
+        );
     }
 }

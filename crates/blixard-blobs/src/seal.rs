@@ -9,7 +9,9 @@ use blixard_runtime::tasks::blocking;
 impl Images {
     pub(super) async fn is_sealed(&self, part: Part) -> bool {
         let path = self.inner.store.data_path(part.hash);
-        tokio::fs::metadata(path).await.is_ok_and(|meta| is_sealed(&meta, part.bytes))
+        tokio::fs::metadata(path)
+            .await
+            .is_ok_and(|meta| is_sealed(&meta, part.bytes))
     }
 
     /// Content of a blob that is present and verified.
@@ -19,13 +21,17 @@ impl Images {
 
     /// Length of a blob, if it is completely on this node.
     pub(super) fn complete_bytes(&self, hash: BlobHash) -> Option<u64> {
-        Some(self.present(hash)).filter(Held::is_whole).map(|held| held.bytes)
+        Some(self.present(hash))
+            .filter(Held::is_whole)
+            .map(|held| held.bytes)
     }
 
     /// Seals a complete blob: flushes its content to disk before its file is marked.
     pub(super) async fn seal(&self, hash: BlobHash) -> Result<(), BlobError> {
         let store = self.inner.store.clone();
-        let sealed = blocking(move || store.seal(hash)).await.and_then(|sealed| sealed);
+        let sealed = blocking(move || store.seal(hash))
+            .await
+            .and_then(|sealed| sealed);
         sealed.map_err(|error| BlobError::Storage(format!("seal blob {}: {error}", hash.short())))
     }
 }

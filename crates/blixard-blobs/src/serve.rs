@@ -71,7 +71,11 @@ pub(super) async fn serve_published(
 
 /// Serves one connection of a member until it ends.
 pub(super) async fn serve(store: Store, limits: Limits, connection: Connection) {
-    let server = Server::new(store, limits, EndpointId(*connection.remote_id().as_bytes()));
+    let server = Server::new(
+        store,
+        limits,
+        EndpointId(*connection.remote_id().as_bytes()),
+    );
     let server = Arc::new(server);
     let mut streams = JoinSet::new();
     loop {
@@ -97,16 +101,34 @@ struct Server {
 impl Server {
     fn new(store: Store, limits: Limits, peer: EndpointId) -> Self {
         let sent_bytes = limits.moved_bytes(Direction::Up).of(peer);
-        Self { store, limits, peer, sent_bytes }
+        Self {
+            store,
+            limits,
+            peer,
+            sent_bytes,
+        }
     }
 
-    async fn answer(&self, mut send: SendStream, mut recv: RecvStream, may_read: impl Fn(BlobHash) -> bool) {
-        let Ok(Ok(request)) = timeout(REQUEST_TIMEOUT, recv.read_to_end(REQUEST_BYTES_MAX)).await else { return };
-        let Ok(request) = postcard::from_bytes(&request) else { return };
+    async fn answer(
+        &self,
+        mut send: SendStream,
+        mut recv: RecvStream,
+        may_read: impl Fn(BlobHash) -> bool,
+    ) {
+        let Ok(Ok(request)) = timeout(REQUEST_TIMEOUT, recv.read_to_end(REQUEST_BYTES_MAX)).await
+        else {
+            return;
+        };
+        let Ok(request) = postcard::from_bytes(&request) else {
+            return;
+        };
         let allowed = |hash: Hash| Some(BlobHash(*hash.as_bytes())).filter(|hash| may_read(*hash));
         let answered = match request {
             Request::Get(request) if request.ranges.is_blob() => match allowed(request.hash) {
-                Some(hash) => self.send_ranges(&mut send, hash, request.ranges[0].clone()).await,
+                Some(hash) => {
+                    self.send_ranges(&mut send, hash, request.ranges[0].clone())
+                        .await
+                }
                 None => Ok(()),
             },
             Request::Observe(request) => match allowed(request.hash) {
@@ -127,12 +149,25 @@ impl Server {
     }
 
     /// Sends ranges of a blob, with the hashes that prove them.
-    async fn send_ranges(&self, send: &mut SendStream, hash: BlobHash, ranges: ChunkRanges) -> io::Result<()> {
+    async fn send_ranges(
+        &self,
+        send: &mut SendStream,
+        hash: BlobHash,
+        ranges: ChunkRanges,
+    ) -> io::Result<()> {
         let held = self.store.held(hash);
         if held.ranges.is_empty() {
             return Ok(());
         }
-        let mut reading = Reading::new(&self.store, Part { hash, bytes: held.bytes }, ranges, true);
+        let mut reading = Reading::new(
+            &self.store,
+            Part {
+                hash,
+                bytes: held.bytes,
+            },
+            ranges,
+            true,
+        );
         let mut length = Some(Bytes::copy_from_slice(&held.bytes.to_le_bytes()));
         loop {
             let step = reading.next(STEP_BYTES).await;
@@ -160,8 +195,13 @@ impl Server {
             Some(edge) => &held.ranges & &ChunkRanges::from(..*edge),
             None => held.ranges,
         };
-        let item = postcard::to_stdvec(&ObserveItem { size: held.bytes, ranges }).map_err(io::Error::other)?;
-        let message = postcard::to_extend(&(item.len() as u64), Vec::new()).map_err(io::Error::other)?;
+        let item = postcard::to_stdvec(&ObserveItem {
+            size: held.bytes,
+            ranges,
+        })
+        .map_err(io::Error::other)?;
+        let message =
+            postcard::to_extend(&(item.len() as u64), Vec::new()).map_err(io::Error::other)?;
         self.send(send, [message, item].concat().into()).await
     }
 
@@ -169,12 +209,21 @@ impl Server {
     async fn send(&self, to: &mut SendStream, mut bytes: Bytes) -> io::Result<()> {
         while !bytes.is_empty() {
             let is_limited = self.limits.is_limited(Direction::Up, self.peer);
-            let most = if is_limited { LIMITED_STEP_BYTES } else { bytes.len() };
+            let most = if is_limited {
+                LIMITED_STEP_BYTES
+            } else {
+                bytes.len()
+            };
             let next = bytes.split_to(most.min(bytes.len()));
-            self.limits.admit(Direction::Up, self.peer, next.len() as u64).await;
-            self.sent_bytes.fetch_add(next.len() as u64, Ordering::Relaxed);
+            self.limits
+                .admit(Direction::Up, self.peer, next.len() as u64)
+                .await;
+            self.sent_bytes
+                .fetch_add(next.len() as u64, Ordering::Relaxed);
             let taken = timeout(UNREAD_MAX, to.write_chunk(next)).await;
-            taken.map_err(|_| io::Error::other("the reader stopped reading"))?.map_err(io::Error::other)?;
+            taken
+                .map_err(|_| io::Error::other("the reader stopped reading"))?
+                .map_err(io::Error::other)?;
         }
         Ok(())
     }

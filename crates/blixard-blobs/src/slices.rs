@@ -11,18 +11,25 @@ impl Order {
     pub(super) fn take_slice(&mut self, bytes_max: Option<u64>) -> Option<Self> {
         let first = self.ranges.boundaries().first()?.to_bytes();
         let mut left = bytes_max.unwrap_or(u64::MAX);
-        let cut = spans(&self.ranges, self.blob_bytes).find_map(|span| match left.checked_sub(span.end - span.start) {
-            Some(rest) => {
-                left = rest;
-                None
+        let cut = spans(&self.ranges, self.blob_bytes).find_map(|span| {
+            match left.checked_sub(span.end - span.start) {
+                Some(rest) => {
+                    left = rest;
+                    None
+                }
+                None => Some(span.start + left),
             }
-            None => Some(span.start + left),
         });
         // Keep the missing blocks of a group together.
         let groups = |cut: u64| (cut / GROUP_BYTES).max(first / GROUP_BYTES + 1);
-        let end = cut.map_or(u64::MAX, |cut| groups(cut).saturating_mul(GROUP_BYTES)).min(self.blob_bytes);
+        let end = cut
+            .map_or(u64::MAX, |cut| groups(cut).saturating_mul(GROUP_BYTES))
+            .min(self.blob_bytes);
         let slice = match end < self.blob_bytes {
-            true => Self { ranges: &self.ranges & &ChunkRanges::bytes(first..end), ..self.clone() },
+            true => Self {
+                ranges: &self.ranges & &ChunkRanges::bytes(first..end),
+                ..self.clone()
+            },
             false => self.clone(),
         };
         self.ranges = &self.ranges - &slice.ranges;
@@ -42,7 +49,8 @@ mod tests {
     #[test]
     fn slices_respect_the_limit_and_cover_the_order() {
         const KIB: u64 = 1024;
-        let missing = ChunkRanges::bytes(32 * KIB..96 * KIB) | ChunkRanges::bytes(160 * KIB..300 * KIB + 7);
+        let missing =
+            ChunkRanges::bytes(32 * KIB..96 * KIB) | ChunkRanges::bytes(160 * KIB..300 * KIB + 7);
         let all = Order {
             number: 1,
             hash: BlobHash([1; 32]),
@@ -57,19 +65,43 @@ mod tests {
         assert_eq!(cut(None), std::slice::from_ref(&all));
         assert_eq!(cut(Some(1 << 30)), std::slice::from_ref(&all));
         let slices = cut(Some(64 * KIB));
-        assert_eq!(slices.iter().map(Order::bytes).collect::<Vec<_>>(), [64 * KIB, 64 * KIB, 64 * KIB, 12 * KIB + 7]);
+        assert_eq!(
+            slices.iter().map(Order::bytes).collect::<Vec<_>>(),
+            [64 * KIB, 64 * KIB, 64 * KIB, 12 * KIB + 7]
+        );
         let scattered = (0..20).map(|at| at * 40 * KIB..at * 40 * KIB + 4 * KIB);
-        let mut rest = Order { ranges: union(&scattered.collect::<Vec<_>>()), blob_bytes: 800 * KIB, ..all.clone() };
-        let lengths: Vec<u64> =
-            std::iter::from_fn(|| rest.take_slice(Some(32 * KIB))).map(|slice| slice.bytes()).collect();
-        assert_eq!(lengths, [32 * KIB, 32 * KIB, 16 * KIB], "present content counts towards the limit");
-        let mut rest = Order { ranges: ChunkRanges::bytes(4 * KIB..40 * KIB), ..all.clone() };
-        let lengths: Vec<u64> = std::iter::from_fn(|| rest.take_slice(Some(KIB))).map(|slice| slice.bytes()).collect();
+        let mut rest = Order {
+            ranges: union(&scattered.collect::<Vec<_>>()),
+            blob_bytes: 800 * KIB,
+            ..all.clone()
+        };
+        let lengths: Vec<u64> = std::iter::from_fn(|| rest.take_slice(Some(32 * KIB)))
+            .map(|slice| slice.bytes())
+            .collect();
+        assert_eq!(
+            lengths,
+            [32 * KIB, 32 * KIB, 16 * KIB],
+            "present content counts towards the limit"
+        );
+        let mut rest = Order {
+            ranges: ChunkRanges::bytes(4 * KIB..40 * KIB),
+            ..all.clone()
+        };
+        let lengths: Vec<u64> = std::iter::from_fn(|| rest.take_slice(Some(KIB)))
+            .map(|slice| slice.bytes())
+            .collect();
         assert_eq!(lengths, [12 * KIB, 16 * KIB, 8 * KIB], "a group is split");
-        let whole = slices.iter().fold(ChunkRanges::empty(), |whole, slice| whole | slice.ranges.clone());
+        let whole = slices.iter().fold(ChunkRanges::empty(), |whole, slice| {
+            whole | slice.ranges.clone()
+        });
         assert_eq!(whole, all.ranges);
-        let bare = |slice: &Order| GetRequest::blob_ranges(slice.request().hash, slice.ranges.clone());
+        let bare =
+            |slice: &Order| GetRequest::blob_ranges(slice.request().hash, slice.ranges.clone());
         let proofs = slices.iter().filter(|slice| slice.request() != bare(slice));
-        assert_eq!(proofs.count(), 1, "only the last slice must prove the length");
+        assert_eq!(
+            proofs.count(),
+            1,
+            "only the last slice must prove the length"
+        );
     }
 }

@@ -61,16 +61,23 @@ pub struct Usage {
 impl Usage {
     /// Number of bytes that images may still take.
     pub fn left_bytes(self) -> u64 {
-        self.max_bytes.map_or(u64::MAX, |max_bytes| max_bytes.saturating_sub(self.used_bytes))
+        self.max_bytes.map_or(u64::MAX, |max_bytes| {
+            max_bytes.saturating_sub(self.used_bytes)
+        })
     }
 
     /// Checks that images may take `needed_bytes` more.
     pub fn room_for(self, needed_bytes: u64) -> Result<(), NoRoom> {
-        let Self { used_bytes, max_bytes } = self;
+        let Self {
+            used_bytes,
+            max_bytes,
+        } = self;
         match max_bytes {
-            Some(max_bytes) if used_bytes.saturating_add(needed_bytes) > max_bytes => {
-                Err(NoRoom { needed_bytes, used_bytes, max_bytes })
-            }
+            Some(max_bytes) if used_bytes.saturating_add(needed_bytes) > max_bytes => Err(NoRoom {
+                needed_bytes,
+                used_bytes,
+                max_bytes,
+            }),
             _ => Ok(()),
         }
     }
@@ -97,13 +104,31 @@ impl PendingFetches {
     pub(super) fn expect(&self, progress: &watch::Sender<Progress>) -> PendingGuard {
         let mut fetches = self.fetches();
         let number = fetches.last_key_value().map_or(0, |(last, _)| last + 1);
-        fetches.insert(number, Fetch { progress: progress.subscribe(), is_reserved: false });
-        PendingGuard { pending: self.clone(), number }
+        fetches.insert(
+            number,
+            Fetch {
+                progress: progress.subscribe(),
+                is_reserved: false,
+            },
+        );
+        PendingGuard {
+            pending: self.clone(),
+            number,
+        }
     }
 
     fn bytes(&self, is_counted: impl Fn(&Fetch) -> bool) -> u64 {
-        let bytes = |fetch: &Fetch| if is_counted(fetch) { fetch.progress.borrow().room_bytes() } else { 0 };
-        self.fetches().values().map(bytes).fold(0, u64::saturating_add)
+        let bytes = |fetch: &Fetch| {
+            if is_counted(fetch) {
+                fetch.progress.borrow().room_bytes()
+            } else {
+                0
+            }
+        };
+        self.fetches()
+            .values()
+            .map(bytes)
+            .fold(0, u64::saturating_add)
     }
 }
 
@@ -130,34 +155,57 @@ impl Drop for PendingGuard {
 
 /// Disk space of all files in some folders. A file that is removed meanwhile counts as 0.
 fn allocated_bytes(folders: &[&Path]) -> u64 {
-    let files = folders.iter().filter_map(|folder| std::fs::read_dir(folder).ok()).flatten().flatten();
+    let files = folders
+        .iter()
+        .filter_map(|folder| std::fs::read_dir(folder).ok())
+        .flatten()
+        .flatten();
     // Count blocks, because a fetch writes into a file with holes.
-    files.filter_map(|file| file.metadata().ok()).fold(0, |sum, meta| sum.saturating_add(meta.blocks() * 512))
+    files
+        .filter_map(|file| file.metadata().ok())
+        .fold(0, |sum, meta| sum.saturating_add(meta.blocks() * 512))
 }
 
 impl Images {
     /// Disk space that images take now. A limit in percent does not apply if the disk does not report its size.
     pub async fn usage(&self) -> Usage {
-        let ([data, temp], max) = (self.inner.store.folders().map(Path::to_owned), self.inner.max);
+        let ([data, temp], max) = (
+            self.inner.store.folders().map(Path::to_owned),
+            self.inner.max,
+        );
         let computed = tokio::task::spawn_blocking(move || {
-            let disk_bytes =
-                nix::sys::statvfs::statvfs(&data).map(|disk| disk.blocks().saturating_mul(disk.fragment_size()));
+            let disk_bytes = nix::sys::statvfs::statvfs(&data)
+                .map(|disk| disk.blocks().saturating_mul(disk.fragment_size()));
             let max_bytes = match max {
                 CacheMax::Unlimited => None,
                 CacheMax::Bytes(bytes) => Some(bytes),
-                CacheMax::Percent(percent) => disk_bytes.ok().map(|bytes| bytes / 100 * u64::from(percent)),
+                CacheMax::Percent(percent) => disk_bytes
+                    .ok()
+                    .map(|bytes| bytes / 100 * u64::from(percent)),
             };
-            Usage { used_bytes: allocated_bytes(&[&data, &temp]), max_bytes }
+            Usage {
+                used_bytes: allocated_bytes(&[&data, &temp]),
+                max_bytes,
+            }
         });
-        computed.await.unwrap_or(Usage { used_bytes: 0, max_bytes: None })
+        computed.await.unwrap_or(Usage {
+            used_bytes: 0,
+            max_bytes: None,
+        })
     }
 
     /// Disk space of the parts of some images, in bytes.
     pub async fn disk_bytes_of(&self, manifests: Vec<Manifest>) -> u64 {
-        let parts: BTreeSet<BlobHash> = manifests.iter().flat_map(Manifest::parts).map(|part| part.hash).collect();
+        let parts: BTreeSet<BlobHash> = manifests
+            .iter()
+            .flat_map(Manifest::parts)
+            .map(|part| part.hash)
+            .collect();
         let store = self.inner.store.clone();
         let computed = tokio::task::spawn_blocking(move || {
-            let taken = parts.iter().filter_map(|hash| std::fs::metadata(store.data_path(*hash)).ok());
+            let taken = parts
+                .iter()
+                .filter_map(|hash| std::fs::metadata(store.data_path(*hash)).ok());
             taken.fold(0u64, |sum, meta| sum.saturating_add(meta.blocks() * 512))
         });
         computed.await.unwrap_or(0)
@@ -170,18 +218,32 @@ impl Images {
 
     /// Time of the last write to the parts of an image, or the Unix epoch if there is none.
     pub async fn written_at(&self, manifest: &Manifest) -> SystemTime {
-        let paths: Vec<_> = manifest.parts().iter().map(|part| self.inner.store.data_path(part.hash)).collect();
+        let paths: Vec<_> = manifest
+            .parts()
+            .iter()
+            .map(|part| self.inner.store.data_path(part.hash))
+            .collect();
         let computed = tokio::task::spawn_blocking(move || {
-            let written = |path: &PathBuf| std::fs::metadata(path).and_then(|meta| meta.modified()).ok();
+            let written = |path: &PathBuf| {
+                std::fs::metadata(path)
+                    .and_then(|meta| meta.modified())
+                    .ok()
+            };
             paths.iter().filter_map(written).max()
         });
-        computed.await.ok().flatten().unwrap_or(SystemTime::UNIX_EPOCH)
+        computed
+            .await
+            .ok()
+            .flatten()
+            .unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
     /// Checks that images may take `needed_bytes` more, besides what the fetches under way need.
     pub(super) async fn check_room(&self, needed_bytes: u64) -> Result<(), NoRoom> {
         let pending_bytes = self.inner.pending.bytes(|_| true);
-        self.usage().await.room_for(needed_bytes.saturating_add(pending_bytes))
+        self.usage()
+            .await
+            .room_for(needed_bytes.saturating_add(pending_bytes))
     }
 
     /// Checks that the disk has space for `needed_bytes` more. If the disk does not report its free space, the check
@@ -194,9 +256,15 @@ impl Images {
             tracing::warn!(dir = dir_name, "failed to read the free space of the disk");
             return Ok(());
         };
-        let free_bytes = space.blocks_available().saturating_mul(space.fragment_size());
+        let free_bytes = space
+            .blocks_available()
+            .saturating_mul(space.fragment_size());
         if free_bytes.saturating_sub(RESERVE_BYTES) < needed_bytes {
-            return Err(NoSpace { dir: dir_name, needed_bytes, free_bytes });
+            return Err(NoSpace {
+                dir: dir_name,
+                needed_bytes,
+                free_bytes,
+            });
         }
         Ok(())
     }

@@ -40,7 +40,12 @@ impl TestNode {
     /// Starts a node whose images may take at most `bytes_max` of the disk.
     pub async fn start_within(bytes_max: u64) -> Self {
         let temp = tempfile::tempdir().unwrap();
-        let mut node = Self::open(temp.path(), SecretKey::generate(), CacheMax::Bytes(bytes_max)).await;
+        let mut node = Self::open(
+            temp.path(),
+            SecretKey::generate(),
+            CacheMax::Bytes(bytes_max),
+        )
+        .await;
         node._temp = Some(temp);
         node
     }
@@ -51,9 +56,16 @@ impl TestNode {
 
     async fn open(dir: &Path, key: SecretKey, max: CacheMax) -> Self {
         let transport = open_transport(key).await;
-        let images = Images::open(dir.to_owned(), transport.clone(), max).await.unwrap();
+        let images = Images::open(dir.to_owned(), transport.clone(), max)
+            .await
+            .unwrap();
         transport.serve(vec![(Protocol::Blobs, images.handler())]);
-        Self { images, transport, dir: dir.to_owned(), _temp: None }
+        Self {
+            images,
+            transport,
+            dir: dir.to_owned(),
+            _temp: None,
+        }
     }
 
     pub fn id(&self) -> EndpointId {
@@ -67,7 +79,10 @@ impl TestNode {
     /// Imports and keeps a disk.
     pub async fn import_disk(&self, content: &[u8]) -> Manifest {
         let blob = self.import(content).await;
-        let manifest = disk(Part { hash: blob.hash, bytes: blob.bytes });
+        let manifest = disk(Part {
+            hash: blob.hash,
+            bytes: blob.bytes,
+        });
         self.images.keep(manifest.id(), &manifest).await.unwrap();
         manifest
     }
@@ -76,14 +91,29 @@ impl TestNode {
     pub async fn import_indexed(&self, content: &[u8]) -> Manifest {
         let blob = self.import(content).await;
         let index = blob.index.clone().unwrap();
-        self.keep_indexed(Part { hash: blob.hash, bytes: blob.bytes }, index).await
+        self.keep_indexed(
+            Part {
+                hash: blob.hash,
+                bytes: blob.bytes,
+            },
+            index,
+        )
+        .await
     }
 
     /// Keeps a disk that is on this node, with these bytes as its chunk index.
     pub async fn keep_indexed(&self, part: Part, index: Bytes) -> Manifest {
         let index = self.images.import_index(index).await.unwrap();
-        let chunks = Some(Part { hash: index.hash, bytes: index.bytes });
-        let manifest = Manifest::Disk(DiskPart { part, format: DiskFormat::Raw, virtual_bytes: part.bytes, chunks });
+        let chunks = Some(Part {
+            hash: index.hash,
+            bytes: index.bytes,
+        });
+        let manifest = Manifest::Disk(DiskPart {
+            part,
+            format: DiskFormat::Raw,
+            virtual_bytes: part.bytes,
+            chunks,
+        });
         self.images.keep(manifest.id(), &manifest).await.unwrap();
         manifest
     }
@@ -94,7 +124,11 @@ impl TestNode {
         meta.blocks() * 512
     }
 
-    pub async fn fetch(&self, manifest: &Manifest, sources: &[&Self]) -> Result<Progress, FetchError> {
+    pub async fn fetch(
+        &self,
+        manifest: &Manifest,
+        sources: &[&Self],
+    ) -> Result<Progress, FetchError> {
         let sources: Vec<_> = sources.iter().map(|source| source.id()).collect();
         let progress = watch::Sender::default();
         self.fetch_from(manifest, &sources, &progress).await?;
@@ -123,7 +157,12 @@ impl TestNode {
                 let (_, known) = watch::channel(holders.to_vec());
                 let progress = watch::Sender::default();
                 let fetched = self.images.fetch(manifest, known, &progress).await;
-                let Progress { bytes_received, bytes_reused, bytes_zero, .. } = sum;
+                let Progress {
+                    bytes_received,
+                    bytes_reused,
+                    bytes_zero,
+                    ..
+                } = sum;
                 sum = *progress.borrow();
                 sum.bytes_received += bytes_received;
                 sum.bytes_reused += bytes_reused;
@@ -165,7 +204,13 @@ impl TestNode {
 
 pub async fn open_transport(key: SecretKey) -> Transport {
     let bind = vec!["127.0.0.1:0".parse().unwrap()];
-    Transport::open(TransportConfig { key, bind, uses_relays: false }).await.unwrap()
+    Transport::open(TransportConfig {
+        key,
+        bind,
+        uses_relays: false,
+    })
+    .await
+    .unwrap()
 }
 
 /// Endpoint that implements the blob protocol in its own way.
@@ -177,7 +222,8 @@ pub async fn custom_source(handler: Handler) -> Transport {
 
 pub fn introduce(transports: &[&Transport]) {
     for one in transports {
-        one.access().set_members(transports.iter().map(|other| other.id()));
+        one.access()
+            .set_members(transports.iter().map(|other| other.id()));
         for other in transports {
             one.learn(&other.address());
         }
@@ -196,27 +242,50 @@ pub async fn members<const N: usize>() -> [TestNode; N] {
 
 /// Node that is listed as a complete source of an image.
 pub fn whole(endpoint: EndpointId) -> Holder {
-    Holder { endpoint, is_whole: true, same_site: None, catalog_secret: None }
+    Holder {
+        endpoint,
+        is_whole: true,
+        same_site: None,
+        catalog_secret: None,
+    }
 }
 
 pub fn disk(part: Part) -> Manifest {
-    Manifest::Disk(DiskPart { part, format: DiskFormat::Raw, virtual_bytes: part.bytes, chunks: None })
+    Manifest::Disk(DiskPart {
+        part,
+        format: DiskFormat::Raw,
+        virtual_bytes: part.bytes,
+        chunks: None,
+    })
 }
 
 /// Random bytes that do not compress, different for each seed.
 pub fn random(seed: u8, bytes: usize) -> Vec<u8> {
     let mut content = vec![0; bytes];
-    blake3::Hasher::new().update(&[seed]).finalize_xof().fill(&mut content);
+    blake3::Hasher::new()
+        .update(&[seed])
+        .finalize_xof()
+        .fill(&mut content);
     content
 }
 
-pub fn chunks(content: &[u8]) -> impl futures::Stream<Item = std::io::Result<Bytes>> + Send + use<> {
-    futures::stream::iter(content.chunks(CHUNK_BYTES).map(Bytes::copy_from_slice).map(Ok).collect::<Vec<_>>())
+pub fn chunks(
+    content: &[u8],
+) -> impl futures::Stream<Item = std::io::Result<Bytes>> + Send + use<> {
+    futures::stream::iter(
+        content
+            .chunks(CHUNK_BYTES)
+            .map(Bytes::copy_from_slice)
+            .map(Ok)
+            .collect::<Vec<_>>(),
+    )
 }
 
 /// Waits for a future, for at most `DEADLINE`.
 pub async fn in_time<Fut: Future>(future: Fut) -> Fut::Output {
-    tokio::time::timeout(DEADLINE, future).await.expect("the operation did not end in time")
+    tokio::time::timeout(DEADLINE, future)
+        .await
+        .expect("the operation did not end in time")
 }
 
 /// Waits until a condition holds. Panics with `what` if it does not hold in time.
@@ -226,10 +295,14 @@ pub async fn eventually<Fut: Future<Output = bool>>(what: &str, holds: impl Fn()
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(SOON, wait).await.unwrap_or_else(|_| panic!("never: {what}"));
+    tokio::time::timeout(SOON, wait)
+        .await
+        .unwrap_or_else(|_| panic!("never: {what}"));
 }
 
-pub async fn all_bytes(content: impl futures::Stream<Item = std::io::Result<Bytes>>) -> std::io::Result<Vec<u8>> {
+pub async fn all_bytes(
+    content: impl futures::Stream<Item = std::io::Result<Bytes>>,
+) -> std::io::Result<Vec<u8>> {
     let mut content = std::pin::pin!(content);
     let mut all = Vec::new();
     while let Some(bytes) = content.next().await {
@@ -249,7 +322,9 @@ pub fn corrupting_proxy(transport: Transport, honest: EndpointId) -> Handler {
             while let Ok((mut send, mut recv)) = connection.accept_bi().await {
                 let onward = onward.clone();
                 tokio::spawn(async move {
-                    let Ok(request) = recv.read_to_end(MIB).await else { return };
+                    let Ok(request) = recv.read_to_end(MIB).await else {
+                        return;
+                    };
                     let is_get = request.first() == Some(&(RequestType::Get as u8));
                     let (mut ask, mut answer) = onward.open_bi().await.unwrap();
                     ask.write_all(&request).await.unwrap();
@@ -261,7 +336,11 @@ pub fn corrupting_proxy(transport: Transport, honest: EndpointId) -> Handler {
                             *byte ^= 1;
                             bent = usize::MAX;
                         }
-                        bent = if bent == usize::MAX { bent } else { bent.saturating_sub(bytes.len()) };
+                        bent = if bent == usize::MAX {
+                            bent
+                        } else {
+                            bent.saturating_sub(bytes.len())
+                        };
                         if send.write_all(&bytes).await.is_err() {
                             return;
                         }

@@ -77,7 +77,11 @@ impl Uses {
     ///
     /// # Errors
     /// When the file cannot be written. The use is still recorded in memory.
-    pub async fn touch(&self, images: impl IntoIterator<Item = ImageId>, at: UnixMs) -> anyhow::Result<()> {
+    pub async fn touch(
+        &self,
+        images: impl IntoIterator<Item = ImageId>,
+        at: UnixMs,
+    ) -> anyhow::Result<()> {
         let newest = {
             let mut now = self.now();
             now.extend(images.into_iter().map(|image| (image, at)));
@@ -85,7 +89,9 @@ impl Uses {
         };
         let write_old = |kept: &mut Kept| {
             let is_news = |(image, at): (&ImageId, &UnixMs)| {
-                kept.used_at.get(image).is_none_or(|known| at.since_ms(*known) >= WRITTEN_EVERY_MS)
+                kept.used_at
+                    .get(image)
+                    .is_none_or(|known| at.since_ms(*known) >= WRITTEN_EVERY_MS)
             };
             if newest.iter().any(is_news) {
                 kept.used_at = newest;
@@ -126,11 +132,21 @@ mod tests {
         assert_eq!(uses.used_at(two), Some(UnixMs(2_000)));
         let again = Uses::open(&path).unwrap();
         assert_eq!((again.is_pinned(one), again.is_pinned(two)), (true, false));
-        assert_eq!(again.used_at(two), Some(UnixMs(1_000)), "a use one second later is written");
-        again.touch([two], UnixMs(1_000 + WRITTEN_EVERY_MS)).await.unwrap();
+        assert_eq!(
+            again.used_at(two),
+            Some(UnixMs(1_000)),
+            "a use one second later is written"
+        );
+        again
+            .touch([two], UnixMs(1_000 + WRITTEN_EVERY_MS))
+            .await
+            .unwrap();
         again.pin(one, false).await.unwrap();
         let last = Uses::open(&path).unwrap();
-        assert_eq!((last.is_pinned(one), last.used_at(two)), (false, Some(UnixMs(1_000 + WRITTEN_EVERY_MS))));
+        assert_eq!(
+            (last.is_pinned(one), last.used_at(two)),
+            (false, Some(UnixMs(1_000 + WRITTEN_EVERY_MS)))
+        );
         std::fs::write(&path, "{").unwrap();
         let damage = Uses::open(&path).unwrap_err().downcast::<Damage>().unwrap();
         assert!(damage.next_step.contains("image pin"), "{damage}");
@@ -144,10 +160,16 @@ mod tests {
         for number in 0..32 {
             let (pinned, used) = (ImageId([number; 32]), ImageId([number + 64; 32]));
             // Run both at once: the use is recorded while the pin is being written.
-            let (pin, touch) = (uses.pin(pinned, true), uses.touch([used], UnixMs(u64::from(number))));
+            let (pin, touch) = (
+                uses.pin(pinned, true),
+                uses.touch([used], UnixMs(u64::from(number))),
+            );
             let (pin, touch) = tokio::join!(pin, touch);
             pin.and(touch).unwrap();
-            assert!(uses.is_pinned(pinned) && Uses::open(&path).unwrap().is_pinned(pinned), "{number}");
+            assert!(
+                uses.is_pinned(pinned) && Uses::open(&path).unwrap().is_pinned(pinned),
+                "{number}"
+            );
         }
         uses.retain(|image| image.0[0] >= 64).await.unwrap();
         let again = Uses::open(&path).unwrap();

@@ -61,17 +61,33 @@ impl Images {
         count: impl Fn(u64),
     ) -> io::Result<()> {
         let Some(bytes) = self.complete_bytes(hash) else {
-            return Err(io::Error::new(io::ErrorKind::NotFound, "the blob is not complete on this node"));
+            return Err(io::Error::new(
+                io::ErrorKind::NotFound,
+                "the blob is not complete on this node",
+            ));
         };
-        let mut reading = Reading::new(&self.inner.store, Part { hash, bytes }, from_byte(from_bytes), true);
+        let mut reading = Reading::new(
+            &self.inner.store,
+            Part { hash, bytes },
+            from_byte(from_bytes),
+            true,
+        );
         while let Some(step) = reading.next(STEP_BYTES).await? {
             let (mut bytes, content_bytes) = (Bytes::from(step.bytes), step.content_bytes);
             while !bytes.is_empty() {
                 let next = bytes.split_to(bytes.len().min(PIECE_BYTES as usize));
-                self.inner.limits.admit(Direction::Up, TICKET_HOLDERS, next.len() as u64).await;
+                self.inner
+                    .limits
+                    .admit(Direction::Up, TICKET_HOLDERS, next.len() as u64)
+                    .await;
                 match timeout(PIECE_TIMEOUT, to.write_chunk(next)).await {
                     Ok(written) => written.map_err(io::Error::other)?,
-                    Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "the reader stopped reading")),
+                    Err(_) => {
+                        return Err(io::Error::new(
+                            io::ErrorKind::TimedOut,
+                            "the reader stopped reading",
+                        ));
+                    }
                 }
             }
             count(content_bytes);
@@ -91,8 +107,15 @@ impl BlobReceiver {
     pub fn new(blob: Part, from_bytes: u64, from: RecvStream) -> Self {
         let tree = BaoTree::new(blob.bytes, GROUP);
         let reader = RecvStreamAsyncStreamReader::new(from);
-        let decoder = ResponseDecoder::new(Hash::from_bytes(blob.hash.0).into(), from_byte(from_bytes), tree, reader);
-        Self { decoder: Some(decoder) }
+        let decoder = ResponseDecoder::new(
+            Hash::from_bytes(blob.hash.0).into(),
+            from_byte(from_bytes),
+            tree,
+            reader,
+        );
+        Self {
+            decoder: Some(decoder),
+        }
     }
 
     /// Returns the next piece in order, checked against the hash, or `None` after the last.
@@ -101,14 +124,18 @@ impl BlobReceiver {
     /// When the stream breaks off or does not match the hash. Later calls return `None`.
     pub async fn next(&mut self) -> Result<Option<Bytes>, StreamError> {
         while let Some(decoder) = self.decoder.take() {
-            let ResponseDecoderNext::More((rest, item)) = decoder.next().await else { break };
+            let ResponseDecoderNext::More((rest, item)) = decoder.next().await else {
+                break;
+            };
             match item {
                 Ok(BaoContentItem::Leaf(leaf)) => {
                     self.decoder = Some(rest);
                     return Ok(Some(leaf.data));
                 }
                 Ok(BaoContentItem::Parent(_)) => self.decoder = Some(rest),
-                Err(error @ (DecodeError::ParentHashMismatch(_) | DecodeError::LeafHashMismatch(_))) => {
+                Err(
+                    error @ (DecodeError::ParentHashMismatch(_) | DecodeError::LeafHashMismatch(_)),
+                ) => {
                     return Err(StreamError::Wrong(error.to_string()));
                 }
                 Err(error) => return Err(StreamError::Lost(error.into())),

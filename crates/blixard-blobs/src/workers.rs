@@ -91,14 +91,23 @@ pub(super) struct Job {
 }
 
 impl Job {
-    pub(super) fn new(images: Images, blobs: &[Blob], local: Option<Local>, progress: watch::Sender<Progress>) -> Self {
+    pub(super) fn new(
+        images: Images,
+        blobs: &[Blob],
+        local: Option<Local>,
+        progress: watch::Sender<Progress>,
+    ) -> Self {
         let mut seed = [0; 8];
         // Without random bytes all receivers fetch the pieces in the same order, which is slower but does no other
         // harm.
         let _ = getrandom::fill(&mut seed);
         let plan = Plan::new(images.inner.transport.id(), blobs, u64::from_le_bytes(seed));
-        let part = |blob: &Blob| Part { hash: blob.hash, bytes: blob.bytes };
-        let write_queue = |blob: &Blob| (blob.hash, WriteQueue::new(&images.inner.store, part(blob)));
+        let part = |blob: &Blob| Part {
+            hash: blob.hash,
+            bytes: blob.bytes,
+        };
+        let write_queue =
+            |blob: &Blob| (blob.hash, WriteQueue::new(&images.inner.store, part(blob)));
         let blobs = blobs.iter().map(write_queue).collect();
         Self {
             images,
@@ -118,9 +127,14 @@ impl Job {
     /// longer than many requests.
     pub(super) async fn check_space(&self, bytes: u64) -> Result<(), NoSpace> {
         let take = |unchecked_bytes: u64| unchecked_bytes.checked_sub(bytes);
-        if self.unchecked_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() {
+        if self
+            .unchecked_bytes
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
+            .is_err()
+        {
             self.images.check_space(bytes).await?;
-            self.unchecked_bytes.store(SPACE_CHECK_BYTES, Ordering::Relaxed);
+            self.unchecked_bytes
+                .store(SPACE_CHECK_BYTES, Ordering::Relaxed);
         }
         Ok(())
     }
@@ -135,7 +149,9 @@ impl Job {
     }
 
     pub(super) fn reassigned(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Notify>>> {
-        self.reassigned.lock().expect("no holder of this lock panics")
+        self.reassigned
+            .lock()
+            .expect("no holder of this lock panics")
     }
 
     /// Write queue for content of a blob, which must belong to this fetch.
@@ -150,7 +166,10 @@ impl Job {
 
     /// Replaces the ranges that readers wait for, or are expected to need soon.
     pub(super) fn demand(&self, priorities: &Priorities) {
-        let wanted = priorities.waited.iter().map(|demand| (demand.blob, demand.bytes.clone()));
+        let wanted = priorities
+            .waited
+            .iter()
+            .map(|demand| (demand.blob, demand.bytes.clone()));
         let mut plan = self.plan();
         plan.demand(wanted, self.now_ms());
         plan.expect(&priorities.ahead);
@@ -160,21 +179,33 @@ impl Job {
 
     /// Adds a source to the plan before there is a connection to it.
     pub(super) fn expect(&self, holder: Holder) {
-        self.plan().join(holder.endpoint, holder.is_whole, Tier::Far);
-        self.failed.send_modify(|failed| drop(failed.insert(holder.endpoint, None)));
+        self.plan()
+            .join(holder.endpoint, holder.is_whole, Tier::Far);
+        self.failed
+            .send_modify(|failed| drop(failed.insert(holder.endpoint, None)));
     }
 
     /// Records that a source has delivered something.
     pub(super) fn delivered(&self, source: EndpointId) {
-        self.failed.send_if_modified(|failed| failed.insert(source, None).is_some_and(|failure| failure.is_some()));
+        self.failed.send_if_modified(|failed| {
+            failed
+                .insert(source, None)
+                .is_some_and(|failure| failure.is_some())
+        });
     }
 
     /// Waits until every source has failed and none has delivered anything since. Returns the failures.
     pub(super) async fn exhausted(&self) -> Vec<(EndpointId, SourceFailure)> {
         let mut failed = self.failed.subscribe();
         let have_all = |failed: &Failed| !failed.is_empty() && failed.values().all(Option::is_some);
-        let failed = failed.wait_for(have_all).await.expect("the sender lives in self");
-        failed.iter().filter_map(|(source, failure)| Some((*source, failure.clone()?))).collect()
+        let failed = failed
+            .wait_for(have_all)
+            .await
+            .expect("the sender lives in self");
+        failed
+            .iter()
+            .filter_map(|(source, failure)| Some((*source, failure.clone()?)))
+            .collect()
     }
 
     /// Fetches from one source until nothing is left. A source that fails is tried again after a pause.
@@ -198,14 +229,18 @@ impl Job {
                 SourceFault::WrongContent => Some(Misbehavior::WrongContent),
             };
             if let Some(wrong) = wrong {
-                self.images.inner.peer_scores.wrong(id, wrong, failure.reason.clone());
+                self.images
+                    .inner
+                    .peer_scores
+                    .wrong(id, wrong, failure.reason.clone());
             }
             if self.is_done() {
                 // The source failed after the last content had arrived, which does no harm.
                 return Ok(());
             }
             tracing::debug!(source = %id.short(), reason = failure.reason, "a source failed; retrying after a pause");
-            self.failed.send_modify(|failed| drop(failed.insert(id, Some(failure))));
+            self.failed
+                .send_modify(|failed| drop(failed.insert(id, Some(failure))));
             self.changed.send_replace(());
             // The pauses grow only while no source delivers anything.
             if self.progress.borrow().bytes_received > begun_bytes {
@@ -221,7 +256,10 @@ impl Job {
         let connection = holder.connect(&self.images.inner.transport).await?;
         let source = Source::new(holder, connection);
         let source = Arc::new(source);
-        let source_counter = SourceCounter { progress: &self.progress, counts: false };
+        let source_counter = SourceCounter {
+            progress: &self.progress,
+            counts: false,
+        };
         self.work_with(&source, source_counter).await
     }
 
@@ -235,7 +273,13 @@ impl Job {
         let (job, assigned) = (self.clone(), source.clone());
         polling.spawn(async move { job.poll_ranges(&assigned).await });
         let mut workers = JoinSet::new();
-        let (mut dials, mut started) = (JoinSet::new(), Parallelism { workers: 0, connections: 1 });
+        let (mut dials, mut started) = (
+            JoinSet::new(),
+            Parallelism {
+                workers: 0,
+                connections: 1,
+            },
+        );
         let mut grow = |workers: &mut JoinSet<_>| {
             let needed = self.parallelism(source);
             while started.workers < needed.workers {
@@ -245,7 +289,8 @@ impl Job {
             }
             while started.connections < needed.connections {
                 let (job, source) = (self.clone(), source.clone());
-                dials.spawn(async move { source.add_connection(&job.images.inner.transport).await });
+                dials
+                    .spawn(async move { source.add_connection(&job.images.inner.transport).await });
                 started.connections += 1;
             }
         };
@@ -288,8 +333,11 @@ impl Job {
 
     fn parallelism(&self, source: &Source) -> Parallelism {
         // Nodes of other clusters allow few connections, so they get one.
-        let processors =
-            if source.holder.catalog_secret.is_some() { 1 } else { Handle::current().metrics().num_workers() };
+        let processors = if source.holder.catalog_secret.is_some() {
+            1
+        } else {
+            Handle::current().metrics().num_workers()
+        };
         let rate = self.plan().rate(source.holder.endpoint);
         Parallelism::needed(rate, source.round_trip().unwrap_or_default(), processors)
     }
@@ -297,7 +345,11 @@ impl Job {
     /// Tells the plan which tier a source belongs to.
     fn place(&self, source: &Source) {
         let id = source.holder.endpoint;
-        let tier = if self.images.inner.peer_scores.is_doubtful(id) { Tier::Doubtful } else { source.tier() };
+        let tier = if self.images.inner.peer_scores.is_doubtful(id) {
+            Tier::Doubtful
+        } else {
+            source.tier()
+        };
         self.plan().place(id, tier);
     }
 
@@ -317,7 +369,9 @@ impl Job {
                     Ok(Err(failure)) => return failure,
                     Err(_) => {
                         let silent_s = STALL_TIMEOUT.as_secs();
-                        return SourceFailure::unreachable(format!("it did not report its ranges within {silent_s} s"));
+                        return SourceFailure::unreachable(format!(
+                            "it did not report its ranges within {silent_s} s"
+                        ));
                     }
                 }
                 is_all &= self.plan().has_all(id, *hash);
@@ -331,9 +385,18 @@ impl Job {
                 let closed = source.connection.closed().await;
                 return source.failure(format!("the connection ended: {closed}"));
             }
-            wait = if is_more { POLL_MIN } else { wait.saturating_mul(2).min(POLL_MAX) };
+            wait = if is_more {
+                POLL_MIN
+            } else {
+                wait.saturating_mul(2).min(POLL_MAX)
+            };
             let has_plenty = self.plan().has_plenty(id, POLL_BUSY_MS);
-            tokio::time::sleep(if has_plenty { Duration::from_millis(POLL_BUSY_MS) } else { wait }).await;
+            tokio::time::sleep(if has_plenty {
+                Duration::from_millis(POLL_BUSY_MS)
+            } else {
+                wait
+            })
+            .await;
         }
     }
 
@@ -345,7 +408,9 @@ impl Job {
             if source.has_failed() || self.is_done() {
                 return Ok(());
             }
-            let order = self.plan().take_demanded(source.holder.endpoint, self.now_ms());
+            let order = self
+                .plan()
+                .take_demanded(source.holder.endpoint, self.now_ms());
             match order {
                 Some(order) => self.fetch_order(source, order).await?,
                 // The other workers ask the plan regularly as well, and signal when that changes something.
@@ -359,7 +424,9 @@ impl Job {
         let last_read = self.images.inner.demands.last_read(self.blobs.keys());
         let mut plan = self.plan();
         // Ignore reads from before this fetch.
-        if let Some(since_begun) = last_read.and_then(|read| read.checked_duration_since(self.begun)) {
+        if let Some(since_begun) =
+            last_read.and_then(|read| read.checked_duration_since(self.begun))
+        {
             plan.record_read(u64::try_from(since_begun.as_millis()).unwrap_or(u64::MAX));
         }
         plan.take(source, self.now_ms())
@@ -408,7 +475,10 @@ struct Changes {
 
 impl Changes {
     fn of(job: &Job, source: &Source) -> Self {
-        Self { of_plan: job.changed.subscribe(), of_source: source.learned.subscribe() }
+        Self {
+            of_plan: job.changed.subscribe(),
+            of_source: source.learned.subscribe(),
+        }
     }
 
     /// Marks all changes so far as seen.
@@ -427,7 +497,9 @@ impl Changes {
 }
 
 fn panicked(error: &JoinError) -> Failure {
-    Failure::Local(FetchError::Storage(format!("a worker of the fetch panicked: {error}")))
+    Failure::Local(FetchError::Storage(format!(
+        "a worker of the fetch panicked: {error}"
+    )))
 }
 
 /// Counts a source in `Progress::sources` once it has something, until its connection ends.

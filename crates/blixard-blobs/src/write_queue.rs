@@ -57,8 +57,13 @@ impl Drop for WriteQueue {
 impl WriteQueue {
     /// Starts the task that writes to the store.
     pub(super) fn new(store: &Store, blob: Part) -> Self {
-        let (waiting, changed, stored) = (Mutex::default(), Notify::new(), watch::Sender::new(Ok(0)));
-        let shared = Arc::new(Shared { waiting, changed, stored });
+        let (waiting, changed, stored) =
+            (Mutex::default(), Notify::new(), watch::Sender::new(Ok(0)));
+        let shared = Arc::new(Shared {
+            waiting,
+            changed,
+            stored,
+        });
         tasks::bulk().spawn(shared.clone().write_batches(Writer::new(store, blob), blob));
         Self(shared)
     }
@@ -100,8 +105,13 @@ impl WriteQueue {
         }
         self.write_up_to(mark);
         let mut stored = self.0.stored.subscribe();
-        let is_there = |stored: &Result<u64, String>| stored.as_ref().map_or(true, |stored| *stored >= mark);
-        let stored = stored.wait_for(is_there).await.expect("the sender lives in self").clone();
+        let is_there =
+            |stored: &Result<u64, String>| stored.as_ref().map_or(true, |stored| *stored >= mark);
+        let stored = stored
+            .wait_for(is_there)
+            .await
+            .expect("the sender lives in self")
+            .clone();
         stored.map_err(BlobError::Storage)
     }
 }
@@ -116,7 +126,9 @@ impl Shared {
         let mut written_mark = 0;
         while let Some((items, mark)) = self.next(written_mark).await {
             let written = writer.write(items).await;
-            let stored = written.map(|()| mark).map_err(|error| format!("write blob {}: {error}", blob.hash.short()));
+            let stored = written
+                .map(|()| mark)
+                .map_err(|error| format!("write blob {}: {error}", blob.hash.short()));
             let has_failed = stored.is_err();
             drop(self.stored.send_replace(stored));
             if has_failed {
@@ -133,7 +145,8 @@ impl Shared {
             {
                 let mut waiting = self.waiting();
                 if !waiting.items.is_empty() {
-                    let is_due = *due.get_or_insert_with(|| Instant::now() + WAIT_MAX) <= Instant::now();
+                    let is_due =
+                        *due.get_or_insert_with(|| Instant::now() + WAIT_MAX) <= Instant::now();
                     let is_much = waiting.queued_bytes - written_mark >= STEP_BYTES;
                     if is_due || is_much || waiting.awaited > written_mark || waiting.is_closed {
                         return Some((std::mem::take(&mut waiting.items), waiting.queued_bytes));

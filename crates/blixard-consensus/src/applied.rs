@@ -30,7 +30,10 @@ impl Applied {
 
     /// Returns a watch that notices changes from now on.
     pub(crate) fn watch(&self) -> AppliedWatch {
-        AppliedWatch { seen: self.index(), applied: self.clone() }
+        AppliedWatch {
+            seen: self.index(),
+            applied: self.clone(),
+        }
     }
 
     /// Waits until an entry with at least this index is applied.
@@ -82,7 +85,10 @@ mod tests {
         assert!(watch.changed().now_or_never().is_none());
         applied.set(7);
         assert!(watch.changed().now_or_never().is_some());
-        assert!(watch.changed().now_or_never().is_none(), "the same change is reported twice");
+        assert!(
+            watch.changed().now_or_never().is_none(),
+            "the same change is reported twice"
+        );
         let waiting = async {
             watch.changed().await;
             applied.reaches(9).await;

@@ -42,15 +42,27 @@ impl Blocks {
         }
         let entries = std::mem::take(&mut request.entries);
         let blocks = entries.chunk_by(|_, next| !next.log_id.index.is_multiple_of(BLOCK_ENTRIES));
-        put_frame(buffer, &(request, blocks.map(|block| self.compressed(block)).collect::<io::Result<Vec<_>>>()?))
+        put_frame(
+            buffer,
+            &(
+                request,
+                blocks
+                    .map(|block| self.compressed(block))
+                    .collect::<io::Result<Vec<_>>>()?,
+            ),
+        )
     }
 
     fn compressed(&mut self, block: &[Entry]) -> io::Result<Bytes> {
         let compress = || {
             let encoded = postcard::to_stdvec(block).map_err(io::Error::other)?;
-            io::Result::Ok(Bytes::copy_from_slice(&zstd::bulk::compress(&encoded, ZSTD_LEVEL)?))
+            io::Result::Ok(Bytes::copy_from_slice(&zstd::bulk::compress(
+                &encoded, ZSTD_LEVEL,
+            )?))
         };
-        let Some(last) = block.get(BLOCK_ENTRIES as usize - 1) else { return compress() };
+        let Some(last) = block.get(BLOCK_ENTRIES as usize - 1) else {
+            return compress();
+        };
         if let Some(kept) = self.by_last_entry.get(&last.log_id) {
             return Ok(kept.clone());
         }
@@ -74,13 +86,20 @@ pub(super) struct Received<E: Environment> {
 }
 
 fn invalid(reason: impl std::fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("failed to decode appended entries: {reason}"))
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("failed to decode appended entries: {reason}"),
+    )
 }
 
 impl<E: Environment> Received<E> {
     pub(super) fn decode(frame: &[u8]) -> io::Result<Self> {
         let (request, more) = postcard::take_from_bytes(frame).map_err(invalid)?;
-        let blocks = if more.is_empty() { Vec::new() } else { decode(more)? };
+        let blocks = if more.is_empty() {
+            Vec::new()
+        } else {
+            decode(more)?
+        };
         Ok(Self { request, blocks })
     }
 
@@ -90,13 +109,23 @@ impl<E: Environment> Received<E> {
     }
 
     fn expand_up_to(self, mut bytes_left: usize) -> io::Result<AppendEntriesRequest<Group<E>>> {
-        let Self { mut request, blocks } = self;
+        let Self {
+            mut request,
+            blocks,
+        } = self;
         for block in blocks {
-            let len = zstd::zstd_safe::get_frame_content_size(&block).ok().flatten();
-            let len = len.and_then(|len| usize::try_from(len).ok()).filter(|len| *len <= bytes_left);
-            let len = len.ok_or_else(|| invalid("a block is too large, or does not state its size"))?;
+            let len = zstd::zstd_safe::get_frame_content_size(&block)
+                .ok()
+                .flatten();
+            let len = len
+                .and_then(|len| usize::try_from(len).ok())
+                .filter(|len| *len <= bytes_left);
+            let len =
+                len.ok_or_else(|| invalid("a block is too large, or does not state its size"))?;
             bytes_left -= len;
-            request.entries.extend(decode::<Vec<Entry>>(&zstd::bulk::decompress(&block, len).map_err(invalid)?)?);
+            request.entries.extend(decode::<Vec<Entry>>(
+                &zstd::bulk::decompress(&block, len).map_err(invalid)?,
+            )?);
         }
         Ok(request)
     }
@@ -106,7 +135,8 @@ impl<E: Environment> Received<E> {
 /// Fuzzing uses this to check the decoder.
 #[doc(hidden)]
 pub fn reread_append(frame: &[u8], bytes_max: usize) -> io::Result<Vec<u8>> {
-    postcard::to_stdvec(&Received::<Real>::decode(frame)?.expand_up_to(bytes_max)?).map_err(io::Error::other)
+    postcard::to_stdvec(&Received::<Real>::decode(frame)?.expand_up_to(bytes_max)?)
+        .map_err(io::Error::other)
 }
 
 #[cfg(test)]
@@ -122,12 +152,23 @@ mod tests {
 
     fn request(term: u64, indexes: Range<u64>) -> AppendEntriesRequest<Group<Real>> {
         let entry = |index| {
-            let command = format!("{:>100}", blake3::hash(format!("{term} {index}").as_bytes()).to_string());
+            let command = format!(
+                "{:>100}",
+                blake3::hash(format!("{term} {index}").as_bytes()).to_string()
+            );
             let payload = EntryPayload::Normal(Logged(command.into(), None));
-            Entry { log_id: LogId::new(CommittedLeaderId::new(term), index), payload }
+            Entry {
+                log_id: LogId::new(CommittedLeaderId::new(term), index),
+                payload,
+            }
         };
         let entries = indexes.map(entry).collect();
-        AppendEntriesRequest { vote: Vote::new(term, 1), prev_log_id: None, leader_commit: None, entries }
+        AppendEntriesRequest {
+            vote: Vote::new(term, 1),
+            prev_log_id: None,
+            leader_commit: None,
+            entries,
+        }
     }
 
     fn frame(blocks: &mut Blocks, request: AppendEntriesRequest<Group<Real>>) -> BytesMut {
@@ -145,9 +186,16 @@ mod tests {
         let (mut blocks, bounds) = (Blocks::default(), [0, 1, 63, 64, 65, 127, 128, 129, 300]);
         // Another leader has other entries at the same indexes.
         for term in [1, 2] {
-            for range in bounds.into_iter().flat_map(|start| bounds.map(|end| start..end)) {
+            for range in bounds
+                .into_iter()
+                .flat_map(|start| bounds.map(|end| start..end))
+            {
                 let sent = request(term, range.clone());
-                assert_eq!(entries(&frame(&mut blocks, sent.clone())).unwrap(), sent.entries, "{range:?}");
+                assert_eq!(
+                    entries(&frame(&mut blocks, sent.clone())).unwrap(),
+                    sent.entries,
+                    "{range:?}"
+                );
             }
         }
         assert_eq!(blocks.by_last_entry.len(), 2 * 4);
@@ -156,8 +204,14 @@ mod tests {
     #[test]
     fn a_few_entries_are_sent_as_in_earlier_releases() {
         let [short, long] = [60..67, 60..570].map(|range| request(1, range));
-        assert_eq!(frame(&mut Blocks::default(), short.clone()), postcard::to_stdvec(&short).unwrap());
-        assert!(frame(&mut Blocks::default(), long.clone()).len() < postcard::to_stdvec(&long).unwrap().len() / 2);
+        assert_eq!(
+            frame(&mut Blocks::default(), short.clone()),
+            postcard::to_stdvec(&short).unwrap()
+        );
+        assert!(
+            frame(&mut Blocks::default(), long.clone()).len()
+                < postcard::to_stdvec(&long).unwrap().len() / 2
+        );
     }
 
     #[test]
@@ -174,13 +228,23 @@ mod tests {
         let whole = frame(&mut Blocks::default(), request(1, 0..70));
         let request_len = postcard::to_stdvec(&request(1, 0..0)).unwrap().len();
         for len in (0..whole.len()).filter(|len| *len != request_len) {
-            assert_eq!(entries(&whole[..len]).unwrap_err().kind(), io::ErrorKind::InvalidData, "{len}");
+            assert_eq!(
+                entries(&whole[..len]).unwrap_err().kind(),
+                io::ErrorKind::InvalidData,
+                "{len}"
+            );
         }
 
         // Zeros decode as an empty list.
-        let half = Bytes::from(zstd::bulk::compress(&vec![0; FRAME_BYTES_MAX / 2], ZSTD_LEVEL).unwrap());
+        let half =
+            Bytes::from(zstd::bulk::compress(&vec![0; FRAME_BYTES_MAX / 2], ZSTD_LEVEL).unwrap());
         let of = |count| postcard::to_stdvec(&(request(1, 0..0), vec![&half; count])).unwrap();
         assert!(entries(&of(2)).is_ok());
-        assert!(entries(&of(3)).unwrap_err().to_string().contains("too large"));
+        assert!(
+            entries(&of(3))
+                .unwrap_err()
+                .to_string()
+                .contains("too large")
+        );
     }
 }

@@ -31,7 +31,9 @@ pub struct Elapsed;
 
 /// Task that ends when this value is dropped.
 #[derive(Debug)]
-pub(crate) struct TaskGuard(#[expect(dead_code, reason = "its drop ends the task")] oneshot::Sender<()>);
+pub(crate) struct TaskGuard(
+    #[expect(dead_code, reason = "its drop ends the task")] oneshot::Sender<()>,
+);
 
 /// Everything outside of this crate that the progress of a member depends on, except its disk and its network.
 pub trait Environment: Debug + Clone + Copy + Default + Eq + Ord + Send + Sync + 'static {
@@ -119,7 +121,9 @@ pub trait Environment: Debug + Clone + Copy + Default + Eq + Ord + Send + Sync +
 }
 
 /// Starts a task that ends when the returned value is dropped.
-pub(crate) fn spawn_tied<E: Environment>(task: impl Future<Output = ()> + Send + 'static) -> TaskGuard {
+pub(crate) fn spawn_tied<E: Environment>(
+    task: impl Future<Output = ()> + Send + 'static,
+) -> TaskGuard {
     let (tie, untied) = oneshot::channel::<()>();
     E::spawn(async move {
         tokio::select! {

@@ -79,7 +79,11 @@ impl Silences {
                 self.longest = Some((silence, now));
             }
         }
-        if let Some(last) = self.leader.map(|(_, last)| last).max(self.confirmed).filter(|last| now >= *last + GAP_MIN)
+        if let Some(last) = self
+            .leader
+            .map(|(_, last)| last)
+            .max(self.confirmed)
+            .filter(|last| now >= *last + GAP_MIN)
         {
             self.gap = Some((last, now));
         }
@@ -100,10 +104,15 @@ impl Silences {
     fn time_left(&self, timing: Timing, now: Instant) -> Option<Duration> {
         let (_, last) = self.leader?;
         // The silences of a leader at rest, with a little delay, are no sign of an unsteady link.
-        let longest = Some(self.longest_at(now)).filter(|longest| *longest > timing.at_rest / 3 * 4);
+        let longest =
+            Some(self.longest_at(now)).filter(|longest| *longest > timing.at_rest / 3 * 4);
         let limit = self.limit.unwrap_or(SILENCE_MAX).min(SILENCE_MAX);
-        let allowed = (longest.unwrap_or_default() * LONGEST_TIMES).min(limit).max(timing.silence_min);
-        allowed.checked_sub(now.saturating_duration_since(last)).filter(|left| !left.is_zero())
+        let allowed = (longest.unwrap_or_default() * LONGEST_TIMES)
+            .min(limit)
+            .max(timing.silence_min);
+        allowed
+            .checked_sub(now.saturating_duration_since(last))
+            .filter(|left| !left.is_zero())
     }
 }
 
@@ -132,7 +141,11 @@ impl FailureDetector {
 
     /// Records that a majority has confirmed this node as its leader. Returns the times at which other leaders were
     /// heard, converted by `ms_at`.
-    pub(super) fn record_confirmed(&self, now: Instant, ms_at: impl Fn(Instant) -> u64) -> LeaderContacts {
+    pub(super) fn record_confirmed(
+        &self,
+        now: Instant,
+        ms_at: impl Fn(Instant) -> u64,
+    ) -> LeaderContacts {
         let mut silences = self.silences();
         silences.confirmed = Some(now);
         let mut contacts = LeaderContacts::default();
@@ -148,14 +161,18 @@ impl FailureDetector {
 
     /// Returns true when a leader was heard within `time`.
     pub(super) fn heard_within(&self, time: Duration, now: Instant) -> bool {
-        self.silences().leader.is_some_and(|(_, last)| now.saturating_duration_since(last) <= time)
+        self.silences()
+            .leader
+            .is_some_and(|(_, last)| now.saturating_duration_since(last) <= time)
     }
 
     /// Returns true when this node has led `term` for longer than `time`. A member without an answer by then counts
     /// as silent.
     pub(super) fn leads_longer_than(&self, term: u64, time: Duration, now: Instant) -> bool {
         let is_longer = |since: Instant| now.saturating_duration_since(since) > time;
-        self.silences().leader_term.is_some_and(|(held, since)| held == term && is_longer(since))
+        self.silences()
+            .leader_term
+            .is_some_and(|(held, since)| held == term && is_longer(since))
     }
 }
 
@@ -169,7 +186,10 @@ struct Uptime {
 
 impl Uptime {
     fn from(now: Instant) -> Self {
-        Self { since: now, checked: now }
+        Self {
+            since: now,
+            checked: now,
+        }
     }
 
     /// Returns how long the process has run without a pause. The caller calls this at least every [`CHECK_MAX`], so
@@ -195,7 +215,11 @@ fn sends_heartbeats(unanswered: Duration, election_max: Duration) -> bool {
 ///
 /// openraft's clock ticks five times per heartbeat, and nothing else takes as much of an idle node's time. So it runs
 /// only while this node may stand for election. This task sends the heartbeats of a leader.
-pub(super) async fn control_elections<E: Environment>(raft: OpenRaft<E>, detector: FailureDetector, timing: Timing) {
+pub(super) async fn control_elections<E: Environment>(
+    raft: OpenRaft<E>,
+    detector: FailureDetector,
+    timing: Timing,
+) {
     let mut group = raft.server_metrics();
     let mut uptime = Uptime::from(E::now());
     let (mut next_heartbeat, mut activity) = (E::now(), Activity::default());
@@ -205,7 +229,11 @@ pub(super) async fn control_elections<E: Environment>(raft: OpenRaft<E>, detecto
         let time_left = {
             let mut silences = detector.silences();
             silences.is_learner = group.borrow_watched().state == ServerState::Learner;
-            if silences.is_learner { Some(CHECK_MAX) } else { silences.time_left(timing, E::now()) }
+            if silences.is_learner {
+                Some(CHECK_MAX)
+            } else {
+                silences.time_left(timing, E::now())
+            }
         };
         raft.runtime_config().elect(time_left.is_none());
         let (state, position, unanswered) = {
@@ -213,23 +241,45 @@ pub(super) async fn control_elections<E: Environment>(raft: OpenRaft<E>, detecto
             let metrics = raft.metrics();
             let metrics = metrics.borrow_watched();
             let leads = group.state == ServerState::Leader;
-            let leader_term = detector.silences().record_leader_term(leads.then_some(metrics.current_term), E::now());
+            let leader_term = detector
+                .silences()
+                .record_leader_term(leads.then_some(metrics.current_term), E::now());
             let votes_alone = metrics.membership_config.membership().voter_ids().count() == 1;
-            let answered = metrics.last_quorum_acked.as_ref().map(|time| time.elapsed());
-            let unanswered =
-                leader_term.map(|(_, since)| answered.unwrap_or_else(|| E::now().saturating_duration_since(since)));
-            let position = (metrics.current_term, metrics.last_log_index, metrics.local_committed.map(|id| id.index));
-            (group.state, position, unanswered.filter(|_| !votes_alone).unwrap_or_default().min(running_for))
+            let answered = metrics
+                .last_quorum_acked
+                .as_ref()
+                .map(|time| time.elapsed());
+            let unanswered = leader_term.map(|(_, since)| {
+                answered.unwrap_or_else(|| E::now().saturating_duration_since(since))
+            });
+            let position = (
+                metrics.current_term,
+                metrics.last_log_index,
+                metrics.local_committed.map(|id| id.index),
+            );
+            (
+                group.state,
+                position,
+                unanswered
+                    .filter(|_| !votes_alone)
+                    .unwrap_or_default()
+                    .min(running_for),
+            )
         };
         let leads = state == ServerState::Leader;
-        raft.runtime_config().tick(!leads && (state == ServerState::Candidate || time_left.is_none()));
+        raft.runtime_config()
+            .tick(!leads && (state == ServerState::Candidate || time_left.is_none()));
         let mut wait = time_left.unwrap_or(CHECK_MIN).clamp(CHECK_MIN, CHECK_MAX);
         if leads {
             let now = E::now();
             if now >= next_heartbeat {
                 // When answers are late, the next heartbeat has to renew the lease soon.
                 let rests = activity.is_at_rest(position, now) && unanswered < timing.election_max;
-                let interval = if rests { timing.at_rest } else { timing.heartbeat };
+                let interval = if rests {
+                    timing.at_rest
+                } else {
+                    timing.heartbeat
+                };
                 next_heartbeat = now + interval.max(E::stretched(timing.heartbeat));
                 let sends = sends_heartbeats(unanswered, E::stretched(timing.election_max));
                 if sends && raft.trigger().heartbeat().await.is_err() {
@@ -284,17 +334,28 @@ mod tests {
         let second = Duration::from_secs(1);
         assert_eq!(age(Some(2), second), Some(Duration::ZERO));
         assert_eq!(age(Some(2), second * 3), Some(second * 2));
-        assert_eq!(age(Some(3), second * 4), Some(Duration::ZERO), "the time of an earlier term counts");
+        assert_eq!(
+            age(Some(3), second * 4),
+            Some(Duration::ZERO),
+            "the time of an earlier term counts"
+        );
         assert_eq!(age(None, second * 5), None);
         assert_eq!(age(Some(3), second * 6), Some(Duration::ZERO));
-        assert!(!detector.leads_longer_than(2, Duration::ZERO, begin + second * 7), "a term of another leader counts");
+        assert!(
+            !detector.leads_longer_than(2, Duration::ZERO, begin + second * 7),
+            "a term of another leader counts"
+        );
     }
 
     #[test]
     fn the_allowed_silence_depends_on_earlier_silences() {
         let mut silences = Silences::default();
         let start = Instant::now();
-        assert_eq!(silences.time_left(timing(), start), None, "a node that never heard a leader must not wait");
+        assert_eq!(
+            silences.time_left(timing(), start),
+            None,
+            "a node that never heard a leader must not wait"
+        );
         // A leader at rest is missed as early as a busy one: before openraft's shortest timeout of 450 ms.
         let last = record_heartbeats(&mut silences, 50 * MS, start);
         assert_eq!(silences.time_left(timing(), last), Some(400 * MS));
@@ -302,16 +363,24 @@ mod tests {
         assert_eq!(silences.time_left(timing(), last + 400 * MS), None);
         let last = record_heartbeats(&mut silences, 800 * MS, last);
         assert_eq!(silences.time_left(timing(), last + 2400 * MS), None);
-        assert_eq!(silences.time_left(timing(), last + 1400 * MS), Some(1000 * MS));
+        assert_eq!(
+            silences.time_left(timing(), last + 1400 * MS),
+            Some(1000 * MS)
+        );
     }
 
     #[test]
     fn a_leader_without_answers_pauses_its_heartbeats_periodically() {
-        let sent = (0..=5000).step_by(250).map(|ms| sends_heartbeats(ms * MS, 250 * MS)).collect::<Vec<_>>();
+        let sent = (0..=5000)
+            .step_by(250)
+            .map(|ms| sends_heartbeats(ms * MS, 250 * MS))
+            .collect::<Vec<_>>();
         // The leader sends heartbeats while answers may only be late, then pauses and resumes in turns of six.
         let turns = [(true, 3), (false, 6), (true, 6), (false, 6)];
-        let expected =
-            turns.iter().flat_map(|(sends_heartbeats, count)| vec![*sends_heartbeats; *count]).collect::<Vec<_>>();
+        let expected = turns
+            .iter()
+            .flat_map(|(sends_heartbeats, count)| vec![*sends_heartbeats; *count])
+            .collect::<Vec<_>>();
         assert_eq!(sent, expected);
     }
 
@@ -320,7 +389,11 @@ mod tests {
         let mut silences = Silences::default();
         let last = record_heartbeats(&mut silences, Duration::from_secs(20), Instant::now());
         assert_eq!(silences.time_left(timing(), last + SILENCE_MAX), None);
-        assert!(silences.time_left(timing(), last + SILENCE_MAX - MS).is_some());
+        assert!(
+            silences
+                .time_left(timing(), last + SILENCE_MAX - MS)
+                .is_some()
+        );
         let mut last = last;
         for _ in 0..10 {
             last = record_heartbeats(&mut silences, 50 * MS, last);
@@ -341,7 +414,8 @@ mod tests {
     fn a_pause_of_the_process_restarts_its_uptime() {
         let start = Instant::now();
         let mut uptime = Uptime::from(start);
-        let checks = [500, 1000, 1900, 10_000, 10_500].map(|ms| uptime.check(start + ms * MS).as_millis());
+        let checks =
+            [500, 1000, 1900, 10_000, 10_500].map(|ms| uptime.check(start + ms * MS).as_millis());
         assert_eq!(checks, [500, 1000, 1900, 0, 500]);
     }
 
@@ -361,11 +435,17 @@ mod tests {
         let contacts = |confirmed: Option<u64>, heard: &[u64]| {
             let detector = FailureDetector::default();
             detector.silences().confirmed = confirmed.map(at);
-            heard.iter().for_each(|seconds| detector.record_leader(Vote::new(1, 1), at(*seconds)));
+            heard
+                .iter()
+                .for_each(|seconds| detector.record_leader(Vote::new(1, 1), at(*seconds)));
             let contacts = detector.record_confirmed(at(20), |time| (time - begin).as_secs());
             (contacts.last_ms, contacts.gap_ms)
         };
         assert_eq!(contacts(None, &[1, 15, 16]), (Some(16), Some((1, 15))));
-        assert_eq!(contacts(Some(14), &[15, 16]), (Some(16), None), "this node has led until then");
+        assert_eq!(
+            contacts(Some(14), &[15, 16]),
+            (Some(16), None),
+            "this node has led until then"
+        );
     }
 }

@@ -36,7 +36,10 @@ struct FenceState {
 
 /// Converts a log id to its term and index.
 pub(super) fn position(id: LogId) -> LogPosition {
-    LogPosition { term: id.leader_id.term, index: id.index }
+    LogPosition {
+        term: id.leader_id.term,
+        index: id.index,
+    }
 }
 
 fn generation(id: LogId) -> Generation {
@@ -45,7 +48,8 @@ fn generation(id: LogId) -> Generation {
 
 /// Returns true when a log that contains `entry` cannot contain the committed entry `agreed`.
 fn contradicts(agreed: LogId, entry: LogId) -> bool {
-    entry.index == agreed.index && entry != agreed || entry.index < agreed.index && entry.leader_id > agreed.leader_id
+    entry.index == agreed.index && entry != agreed
+        || entry.index < agreed.index && entry.leader_id > agreed.leader_id
 }
 
 fn refused(why: &str) -> io::Error {
@@ -55,8 +59,14 @@ fn refused(why: &str) -> io::Error {
 impl Fence {
     /// Starts with the vote on the node's disk and the last entry that the node knows to be committed.
     pub(super) fn new(vote: Option<Vote>, agreed: Option<LogId>) -> Self {
-        let heard = vote.map(|vote| Generation::of(vote.leader_id.term)).unwrap_or_default();
-        Self(Arc::new(FenceState { heard: heard.into(), floor: (heard, agreed).into(), diverged: OnceLock::new() }))
+        let heard = vote
+            .map(|vote| Generation::of(vote.leader_id.term))
+            .unwrap_or_default();
+        Self(Arc::new(FenceState {
+            heard: heard.into(),
+            floor: (heard, agreed).into(),
+            diverged: OnceLock::new(),
+        }))
     }
 
     /// Returns the reason why this node has stopped taking part, if it has.
@@ -73,44 +83,72 @@ impl Fence {
         entries: impl IntoIterator<Item = LogId>,
     ) -> io::Result<()> {
         let floor = self.floor(raft, vote).await?;
-        let Some(agreed) = floor.filter(|agreed| generation(*agreed) < Generation::of(vote.leader_id.term)) else {
+        let Some(agreed) =
+            floor.filter(|agreed| generation(*agreed) < Generation::of(vote.leader_id.term))
+        else {
             return Ok(());
         };
-        if entries.into_iter().any(|entry| contradicts(agreed, entry)) { Err(self.mark_diverged()) } else { Ok(()) }
+        if entries.into_iter().any(|entry| contradicts(agreed, entry)) {
+            Err(self.mark_diverged())
+        } else {
+            Ok(())
+        }
     }
 
     /// Checks a snapshot that an admitted leader sends. Fails when it lacks changes that are committed here.
-    pub(super) async fn admit_snapshot<E: Environment>(&self, meta: &SnapshotMeta, state: &Bytes) -> io::Result<()> {
+    pub(super) async fn admit_snapshot<E: Environment>(
+        &self,
+        meta: &SnapshotMeta,
+        state: &Bytes,
+    ) -> io::Result<()> {
         let floor = self.0.floor.lock().await.1;
-        let (Some(agreed), Some(last)) = (floor, meta.last_log_id) else { return Ok(()) };
+        let (Some(agreed), Some(last)) = (floor, meta.last_log_id) else {
+            return Ok(());
+        };
         if generation(agreed) == generation(last) {
             return Ok(());
         }
         let state = state.clone();
-        let follows = move || State::decode(&state).map(|state| state.follows_from(position(agreed)));
-        if E::blocking(follows).await?.map_err(io::Error::other)? { Ok(()) } else { Err(self.mark_diverged()) }
+        let follows =
+            move || State::decode(&state).map(|state| state.follows_from(position(agreed)));
+        if E::blocking(follows).await?.map_err(io::Error::other)? {
+            Ok(())
+        } else {
+            Err(self.mark_diverged())
+        }
     }
 
     /// Checks a candidate that asks for this node's vote: its term and its last entry must both belong to the current
     /// generation.
-    pub(super) fn admit_candidate<E: Environment>(&self, request: &VoteRequest<Group<E>>) -> io::Result<()> {
+    pub(super) fn admit_candidate<E: Environment>(
+        &self,
+        request: &VoteRequest<Group<E>>,
+    ) -> io::Result<()> {
         let stands = Generation::of(request.vote.leader_id.term);
         let has = request.last_log_id.map(generation).unwrap_or_default();
         let heard = *self.0.heard.lock().unwrap_or_else(PoisonError::into_inner);
         if stands == heard && stands == has {
             return Ok(());
         }
-        Err(refused("the cluster was recovered, and one of the two nodes lacks the recovered log"))
+        Err(refused(
+            "the cluster was recovered, and one of the two nodes lacks the recovered log",
+        ))
     }
 
     /// Returns the last entry that was committed here when the leader's generation began. Fails for a leader of an
     /// earlier generation.
-    async fn floor<E: Environment>(&self, raft: &OpenRaft<E>, vote: Vote) -> io::Result<Option<LogId>> {
+    async fn floor<E: Environment>(
+        &self,
+        raft: &OpenRaft<E>,
+        vote: Vote,
+    ) -> io::Result<Option<LogId>> {
         let leads = Generation::of(vote.leader_id.term);
         {
             let mut heard = self.0.heard.lock().unwrap_or_else(PoisonError::into_inner);
             if leads < *heard {
-                return Err(refused("the cluster was recovered, and no longer follows this leader"));
+                return Err(refused(
+                    "the cluster was recovered, and no longer follows this leader",
+                ));
             }
             *heard = leads;
         }
@@ -118,10 +156,17 @@ impl Fence {
         if floor.0 < leads {
             // Save the new leader's vote first: after that, Raft accepts nothing from an earlier leader, whose
             // requests may still be on their way.
-            let vote = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+            let vote = AppendEntriesRequest {
+                vote,
+                prev_log_id: None,
+                entries: Vec::new(),
+                leader_commit: None,
+            };
             raft.append_entries(vote).await.map_err(io::Error::other)?;
-            let agreed =
-                raft.with_raft_state(|state| state.local_committed().copied()).await.map_err(io::Error::other)?;
+            let agreed = raft
+                .with_raft_state(|state| state.local_committed().copied())
+                .await
+                .map_err(io::Error::other)?;
             *floor = (leads, agreed);
         }
         Ok(floor.1)
@@ -141,7 +186,12 @@ mod tests {
 
     #[test]
     fn a_log_without_the_committed_entry_is_detected_by_its_earlier_entries() {
-        let id = |term, index| LogId::new(openraft::vote::leader_id_std::CommittedLeaderId::new(term), index);
+        let id = |term, index| {
+            LogId::new(
+                openraft::vote::leader_id_std::CommittedLeaderId::new(term),
+                index,
+            )
+        };
         let agreed = id(4, 90);
         for (entry, contradiction) in [
             (id(4, 90), false),

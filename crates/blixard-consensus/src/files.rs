@@ -44,7 +44,10 @@ mod tests {
         let db = Database::create(&path).unwrap();
         for row in 1..=3_u8 {
             let txn = begin_write(&db).unwrap();
-            txn.open_table(ROWS).unwrap().insert(u64::from(row), [row; 300].as_slice()).unwrap();
+            txn.open_table(ROWS)
+                .unwrap()
+                .insert(u64::from(row), [row; 300].as_slice())
+                .unwrap();
             txn.commit().unwrap();
         }
         // The file as a killed process leaves it.
@@ -52,10 +55,16 @@ mod tests {
         drop(db);
         std::fs::write(&path, &left).unwrap();
         check_database(&path, "restore it").unwrap();
-        let last = left.windows(300).position(|bytes| bytes == [3; 300]).unwrap();
+        let last = left
+            .windows(300)
+            .position(|bytes| bytes == [3; 300])
+            .unwrap();
         left[last + 100] ^= 1;
         std::fs::write(&path, &left).unwrap();
-        let damage: Damage = check_database(&path, "restore it").unwrap_err().downcast().unwrap();
+        let damage: Damage = check_database(&path, "restore it")
+            .unwrap_err()
+            .downcast()
+            .unwrap();
         assert!(damage.problem.contains("damaged"), "{damage}");
     }
 }

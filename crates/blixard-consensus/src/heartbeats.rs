@@ -39,7 +39,11 @@ impl Voters {
     /// Records the voters that this node is about to propose. From this call on, each heartbeat to them is sent: a
     /// remembered answer must not confirm the leadership for a linearizable read.
     pub(super) fn set_proposed(&self, voters: &BTreeSet<u64>) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).proposed.clone_from(voters);
+        self.0
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .proposed
+            .clone_from(voters);
     }
 
     /// Returns the pause after each send to a node, if it is a learner of a large cluster.
@@ -83,7 +87,11 @@ pub(super) struct Heartbeat {
 
 impl Heartbeats {
     pub(super) fn to(node: u64, voters: Voters) -> Self {
-        Self { node, voters, last: Arc::default() }
+        Self {
+            node,
+            voters,
+            last: Arc::default(),
+        }
     }
 
     /// Returns the pause after each send, if this is a learner of a large cluster.
@@ -105,11 +113,17 @@ impl Heartbeats {
         let content = (request.vote, request.prev_log_id, request.leader_commit);
         let last = *self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let is_same = |last: &Answered| {
-            last.content == content && now.saturating_duration_since(last.sent_at) < REPEAT_EVERY && self.is_learner()
+            last.content == content
+                && now.saturating_duration_since(last.sent_at) < REPEAT_EVERY
+                && self.is_learner()
         };
         match last.filter(is_same) {
             Some(last) => Ok(last.answer),
-            None => Err(Heartbeat { heartbeats: self.clone(), content, sent_at: now }),
+            None => Err(Heartbeat {
+                heartbeats: self.clone(),
+                content,
+                sent_at: now,
+            }),
         }
     }
 }
@@ -117,8 +131,16 @@ impl Heartbeats {
 impl Heartbeat {
     /// Records that the member accepted the heartbeat.
     pub(super) fn answered(&self, answer: Option<LogId>) {
-        let last = Answered { content: self.content, answer, sent_at: self.sent_at };
-        *self.heartbeats.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(last);
+        let last = Answered {
+            content: self.content,
+            answer,
+            sent_at: self.sent_at,
+        };
+        *self
+            .heartbeats
+            .last
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = Some(last);
     }
 }
 
@@ -148,7 +170,10 @@ mod tests {
             }
         };
         let is_skipped = |committed| is_skipped_at(committed, begin);
-        assert!(!is_skipped(7) && !is_skipped(7), "a heartbeat is skipped although no voters are known");
+        assert!(
+            !is_skipped(7) && !is_skipped(7),
+            "a heartbeat is skipped although no voters are known"
+        );
         voters.set_current([1, 2, 3].into_iter(), Real::learner_pause(4));
         assert!(
             is_skipped(7) && !is_skipped(8) && is_skipped(8),
@@ -158,14 +183,20 @@ mod tests {
         assert!(!is_skipped(8), "a heartbeat to a voter is skipped");
         voters.set_current([1, 2, 3].into_iter(), Real::learner_pause(4));
         assert!(is_skipped(8));
-        assert!(!is_skipped_at(8, begin + REPEAT_EVERY), "an unchanged heartbeat is not repeated");
+        assert!(
+            !is_skipped_at(8, begin + REPEAT_EVERY),
+            "an unchanged heartbeat is not repeated"
+        );
         assert_eq!(heartbeats.pause(), None);
         voters.set_current([1, 2, 3].into_iter(), Real::learner_pause(1000));
 
         assert_eq!(heartbeats.pause(), Some(Duration::from_secs(1)));
         voters.set_proposed(&BTreeSet::from([1, 2, 3, 4]));
         assert_eq!(heartbeats.pause(), None);
-        assert!(!is_skipped_at(8, begin + REPEAT_EVERY), "a heartbeat to a proposed voter is skipped");
+        assert!(
+            !is_skipped_at(8, begin + REPEAT_EVERY),
+            "a heartbeat to a proposed voter is skipped"
+        );
     }
 
     #[test]

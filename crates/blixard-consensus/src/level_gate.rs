@@ -24,13 +24,18 @@ pub(super) struct LevelGate<E> {
 
 impl<E: Environment> LevelGate<E> {
     pub(super) fn new(machine: Machine<E>) -> Self {
-        Self { machine, versions: Arc::default() }
+        Self {
+            machine,
+            versions: Arc::default(),
+        }
     }
 
     /// Returns true if a change can be written at any time from now on, without [`Self::pass`].
     pub(super) fn is_open_for(&self, change: &Change) -> bool {
-        !matches!(change, Change::AdmitNode { .. } | Change::UpdateNode(_) | Change::RaiseLevel { .. })
-            && self.machine.read(|state| state.check_level(change)).is_ok()
+        !matches!(
+            change,
+            Change::AdmitNode { .. } | Change::UpdateNode(_) | Change::RaiseLevel { .. }
+        ) && self.machine.read(|state| state.check_level(change)).is_ok()
     }
 
     /// Runs `write` if all members can read the change. The caller has to limit the time.
@@ -42,11 +47,18 @@ impl<E: Environment> LevelGate<E> {
     ) -> Result<T, Rejection> {
         let (_shared, _exclusive);
         match change {
-            Change::AdmitNode { .. } | Change::UpdateNode(_) => _shared = self.versions.read().await,
+            Change::AdmitNode { .. } | Change::UpdateNode(_) => {
+                _shared = self.versions.read().await
+            }
             Change::RaiseLevel { .. } => {
                 _exclusive = self.versions.write().await;
-                if Box::pin(raft.get_read_log_id(ReadPolicy::ReadIndex)).await.is_err() {
-                    return Err(Rejection::NotAllowed("only the leader raises the feature level".into()));
+                if Box::pin(raft.get_read_log_id(ReadPolicy::ReadIndex))
+                    .await
+                    .is_err()
+                {
+                    return Err(Rejection::NotAllowed(
+                        "only the leader raises the feature level".into(),
+                    ));
                 }
                 let last = raft.metrics().borrow_watched().last_log_index;
                 self.machine.reaches(last.unwrap_or(0)).await;
@@ -77,12 +89,18 @@ mod tests {
         let (_, before) = applied();
 
         let downgrade = command(Change::UpdateNode(record("0.1.0")));
-        let rise = command(Change::RaiseLevel { level: FeatureLevel::SECOND });
-        let (downgraded, risen) = tokio::join!(biased; raft.propose(&downgrade), raft.propose(&rise));
+        let rise = command(Change::RaiseLevel {
+            level: FeatureLevel::SECOND,
+        });
+        let (downgraded, risen) =
+            tokio::join!(biased; raft.propose(&downgrade), raft.propose(&rise));
         assert!(downgraded.unwrap().is_ok() && risen.unwrap().is_err());
         assert_eq!(applied(), (1, before + 1));
 
-        raft.propose(&command(Change::UpdateNode(record("0.2.0")))).await.unwrap().unwrap();
+        raft.propose(&command(Change::UpdateNode(record("0.2.0"))))
+            .await
+            .unwrap()
+            .unwrap();
         raft.propose(&rise).await.unwrap().unwrap();
         assert_eq!(applied(), (2, before + 3));
     }

@@ -60,7 +60,8 @@ pub use blocks::reread_append;
 #[doc(hidden)]
 pub use environment::ApplyResponse as Answer;
 pub use environment::{
-    ApplyResponse, Elapsed, Entry, Environment, Group, LogId, Logged, Snapshot, SnapshotMeta, StoredMembership, Vote,
+    ApplyResponse, Elapsed, Entry, Environment, Group, LogId, Logged, Snapshot, SnapshotMeta,
+    StoredMembership, Vote,
 };
 use fence::Fence;
 use files::{LOG_FILE, STATE_FILE, storage_error};
@@ -145,10 +146,26 @@ impl Raft {
         let machine = Machine::open(state, path)?;
         let (log, path) = open(LOG_FILE)?;
         let log = LogStore::open(log, path, metrics.clone())?;
-        let stores = Stores { log: log.clone(), machine: machine.clone() };
+        let stores = Stores {
+            log: log.clone(),
+            machine: machine.clone(),
+        };
         let link: Arc<dyn Link> = Arc::new(transport);
-        let raft = Self::assemble(node, settings(config), link.clone(), stores, machine, log, metrics).await?;
-        tokio::spawn(raft_clock::adapt(raft.raft.clone(), link, Duration::from_millis(config.heartbeat_ms)));
+        let raft = Self::assemble(
+            node,
+            settings(config),
+            link.clone(),
+            stores,
+            machine,
+            log,
+            metrics,
+        )
+        .await?;
+        tokio::spawn(raft_clock::adapt(
+            raft.raft.clone(),
+            link,
+            Duration::from_millis(config.heartbeat_ms),
+        ));
         Ok(raft)
     }
 }
@@ -170,7 +187,8 @@ impl<E: Environment> Raft<E> {
     ) -> anyhow::Result<Self> {
         let timing = timing::Timing::of(&settings);
         let silence_max = timing.election_max.saturating_mul(SILENT_ELECTIONS_MAX);
-        let (machine, held_log, log_view) = (stores.machine, stores.log.held(), stores.log.log_view());
+        let (machine, held_log, log_view) =
+            (stores.machine, stores.log.held(), stores.log.log_view());
         let commit_mark = CommitMark::of(&stores.log);
         let learners = Learners::new(stores.log.has_third_level());
         // A clone of the log keeps its file open.
@@ -184,11 +202,20 @@ impl<E: Environment> Raft<E> {
         let (running, runs) = watch::channel(());
         view::monitor(&raft, metrics.clone(), voters.clone(), running);
         let detector = failure_detector::FailureDetector::default();
-        E::spawn(failure_detector::control_elections(raft.clone(), detector.clone(), timing));
+        E::spawn(failure_detector::control_elections(
+            raft.clone(),
+            detector.clone(),
+            timing,
+        ));
         let rewrite = watch::Sender::new(None);
         Ok(Self {
             node,
-            grants: lease::Grants::new(raft.clone(), machine.clone(), detector.clone(), timing.election_max),
+            grants: lease::Grants::new(
+                raft.clone(),
+                machine.clone(),
+                detector.clone(),
+                timing.election_max,
+            ),
             raft,
             gate: LevelGate::new(machine.clone()),
             machine,
@@ -217,7 +244,12 @@ impl<E: Environment> Raft<E> {
     ///
     /// # Errors
     /// When the stream fails, is too slow, or holds an invalid frame.
-    pub async fn serve_stream_of(&self, peer: EndpointId, send: Outgoing, recv: Incoming) -> io::Result<()> {
+    pub async fn serve_stream_of(
+        &self,
+        peer: EndpointId,
+        send: Outgoing,
+        recv: Incoming,
+    ) -> io::Result<()> {
         server::serve_stream(self.server_context(), peer, send, recv).await
     }
 
@@ -228,8 +260,27 @@ impl<E: Environment> Raft<E> {
     }
 
     fn server_context(&self) -> server::ServerContext<E> {
-        let Self { raft, gate, grants, detector, fence, link, partial, reads, .. } = self.clone();
-        server::ServerContext { raft, gate, grants, detector, fence, link, partial, reads }
+        let Self {
+            raft,
+            gate,
+            grants,
+            detector,
+            fence,
+            link,
+            partial,
+            reads,
+            ..
+        } = self.clone();
+        server::ServerContext {
+            raft,
+            gate,
+            grants,
+            detector,
+            fence,
+            link,
+            partial,
+            reads,
+        }
     }
 
     /// Returns the node id under which the group knows this node's key, if it differs from the id that this node was
@@ -253,7 +304,10 @@ impl<E: Environment> Raft<E> {
     /// # Errors
     /// When Raft has stopped.
     pub async fn is_initialized(&self) -> anyhow::Result<bool> {
-        self.raft.is_initialized().await.context("read whether this node belongs to a Raft group")
+        self.raft
+            .is_initialized()
+            .await
+            .context("read whether this node belongs to a Raft group")
     }
 
     /// Starts a new group with this node as its only voter.
@@ -262,7 +316,10 @@ impl<E: Environment> Raft<E> {
     /// When this node already belongs to a group.
     pub async fn create_group(&self) -> anyhow::Result<()> {
         let member = openraft::BasicNode::new(self.link.id());
-        self.raft.initialize(BTreeMap::from([(self.node.0, member)])).await.context("start a new Raft group")
+        self.raft
+            .initialize(BTreeMap::from([(self.node.0, member)]))
+            .await
+            .context("start a new Raft group")
     }
 
     /// Trace context of the latest command on a VM, while this process keeps it.
@@ -273,14 +330,25 @@ impl<E: Environment> Raft<E> {
     fn endpoint_of(&self, node: u64) -> Option<EndpointId> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        metrics.membership_config.membership().get_node(&node)?.addr.parse().ok()
+        metrics
+            .membership_config
+            .membership()
+            .get_node(&node)?
+            .addr
+            .parse()
+            .ok()
     }
 
     /// Keys of all members of the Raft group, voters and learners.
     pub fn members(&self) -> Vec<EndpointId> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        metrics.membership_config.membership().nodes().filter_map(|(_, node)| node.addr.parse().ok()).collect()
+        metrics
+            .membership_config
+            .membership()
+            .nodes()
+            .filter_map(|(_, node)| node.addr.parse().ok())
+            .collect()
     }
 
     /// Runs a closure on the state as applied on this node. The closure must be short, because applying waits for it.

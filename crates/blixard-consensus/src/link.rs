@@ -47,16 +47,21 @@ impl Link for Transport {
 
     fn open(&self, peer: EndpointId, kind: u8) -> BoxFuture<'_, io::Result<(Outgoing, Incoming)>> {
         let opening = async move {
-            let connection = self.connect(peer, Protocol::Raft).await.map_err(io::Error::other)?;
+            let connection = self
+                .connect(peer, Protocol::Raft)
+                .await
+                .map_err(io::Error::other)?;
             let opened = async {
                 let (mut send, recv) = connection.open_bi().await.map_err(io::Error::other)?;
                 send.write_u8(kind).await?;
                 Ok((Box::new(send) as Outgoing, Box::new(recv) as Incoming))
             };
-            opened.await.map_err(|error: io::Error| match refusal(&connection) {
-                Some(reason) => io::Error::new(io::ErrorKind::PermissionDenied, reason),
-                None => error,
-            })
+            opened
+                .await
+                .map_err(|error: io::Error| match refusal(&connection) {
+                    Some(reason) => io::Error::new(io::ErrorKind::PermissionDenied, reason),
+                    None => error,
+                })
         };
         opening.boxed()
     }

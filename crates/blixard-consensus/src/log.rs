@@ -50,7 +50,9 @@ struct Memory {
 impl Memory {
     fn first_index(&self) -> u64 {
         let after_purged = || self.purged.as_ref().map_or(0, |id| id.index + 1);
-        self.entries.front().map_or_else(after_purged, RaftEntry::index)
+        self.entries
+            .front()
+            .map_or_else(after_purged, RaftEntry::index)
     }
 
     fn last(&self) -> Option<LogId> {
@@ -99,7 +101,12 @@ impl LogView {
         let memory = self.memory();
         let agreed = memory.committed.max(memory.purged).max(applied);
         let mut tail: Vec<LogId> = Vec::new();
-        for id in memory.entries.iter().map(RaftEntry::log_id).filter(|id| Some(*id) > agreed) {
+        for id in memory
+            .entries
+            .iter()
+            .map(RaftEntry::log_id)
+            .filter(|id| Some(*id) > agreed)
+        {
             tail.pop_if(|last| last.leader_id == id.leader_id);
             tail.push(id);
         }
@@ -108,15 +115,26 @@ impl LogView {
 
     /// Entries after an index.
     pub(super) fn after(&self, index: u64) -> Vec<Entry> {
-        self.memory().entries.iter().filter(|entry| entry.index() > index).cloned().collect()
+        self.memory()
+            .entries
+            .iter()
+            .filter(|entry| entry.index() > index)
+            .cloned()
+            .collect()
     }
 
     /// Request time of the last command that is still in the log.
     pub(super) fn last_change(&self) -> Option<UnixMs> {
-        self.memory().entries.iter().rev().find_map(|entry| match &entry.payload {
-            EntryPayload::Normal(logged) => Command::decode(&logged.0).ok().map(|command| command.at),
-            EntryPayload::Blank | EntryPayload::Membership(_) => None,
-        })
+        self.memory()
+            .entries
+            .iter()
+            .rev()
+            .find_map(|entry| match &entry.payload {
+                EntryPayload::Normal(logged) => {
+                    Command::decode(&logged.0).ok().map(|command| command.at)
+                }
+                EntryPayload::Blank | EntryPayload::Membership(_) => None,
+            })
     }
 }
 
@@ -136,7 +154,8 @@ pub(super) fn extend(db: Database, path: PathBuf, rewrite: &Rewrite) -> io::Resu
 }
 
 fn encode<T: serde::Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_extend(value, Vec::with_capacity(256)).expect("plain data always encodes into memory")
+    postcard::to_extend(value, Vec::with_capacity(256))
+        .expect("plain data always encodes into memory")
 }
 
 impl<E: Environment> LogStore<E> {
@@ -153,11 +172,15 @@ impl<E: Environment> LogStore<E> {
         journal_bytes: u64,
         metrics: Arc<Metrics>,
     ) -> io::Result<Self> {
-        Self::start(Disk::open_with(db, "log".into(), Box::new(journal), journal_bytes)?, metrics)
+        Self::start(
+            Disk::open_with(db, "log".into(), Box::new(journal), journal_bytes)?,
+            metrics,
+        )
     }
 
     fn start((disk, memory): (Disk, Memory), metrics: Arc<Metrics>) -> io::Result<Self> {
-        let (memory, has_third_level) = (Arc::new(RwLock::new(memory)), Arc::<AtomicBool>::default());
+        let (memory, has_third_level) =
+            (Arc::new(RwLock::new(memory)), Arc::<AtomicBool>::default());
         let (requests, queue) = mpsc::unbounded_channel();
         let holding = Arc::new(());
         let held = Arc::downgrade(&holding);
@@ -168,8 +191,19 @@ impl<E: Environment> LogStore<E> {
             metrics,
             _holding: holding,
         };
-        E::process_queue("raft-log", queue, BATCH_MAX, move |batch: &[Write<E>]| writer.write(batch), answer)?;
-        Ok(Self { memory, requests, has_third_level, held })
+        E::process_queue(
+            "raft-log",
+            queue,
+            BATCH_MAX,
+            move |batch: &[Write<E>]| writer.write(batch),
+            answer,
+        )?;
+        Ok(Self {
+            memory,
+            requests,
+            has_third_level,
+            held,
+        })
     }
 
     /// Weak reference that stays alive while the file is open.
@@ -188,13 +222,17 @@ impl<E: Environment> LogStore<E> {
     }
 
     fn request(&self, request: Write<E>) -> io::Result<()> {
-        self.requests.send(request).map_err(|_| io::Error::other("the Raft log's writer has ended"))
+        self.requests
+            .send(request)
+            .map_err(|_| io::Error::other("the Raft log's writer has ended"))
     }
 
     async fn write(&self, change: Change) -> io::Result<()> {
         let (done, answer) = oneshot::channel();
         self.request(Write(change, Requester::Task(done)))?;
-        answer.await.map_err(|_| io::Error::other("the Raft log's writer has ended"))?
+        answer
+            .await
+            .map_err(|_| io::Error::other("the Raft log's writer has ended"))?
     }
 
     fn memory(&self) -> std::sync::RwLockReadGuard<'_, Memory> {
@@ -219,11 +257,28 @@ struct Writer {
 impl Writer {
     fn write<E: Environment>(&mut self, batch: &[Write<E>]) -> io::Result<()> {
         // The commit mark may be ahead of the entries in this batch. In that case `load` drops it.
-        let committed = self.memory.read().expect("no holder of this lock panics").committed;
-        let (start, changes) = (E::now(), Vec::from_iter(batch.iter().map(|request| &request.0)));
-        let result = self.disk.write(&changes, committed, self.has_third_level.load(Ordering::Relaxed));
-        observe(&self.metrics.log_flush_times, E::now().saturating_duration_since(start));
-        let entries = changes.iter().filter_map(|change| change.rows()).map(<[_]>::len);
+        let committed = self
+            .memory
+            .read()
+            .expect("no holder of this lock panics")
+            .committed;
+        let (start, changes) = (
+            E::now(),
+            Vec::from_iter(batch.iter().map(|request| &request.0)),
+        );
+        let result = self.disk.write(
+            &changes,
+            committed,
+            self.has_third_level.load(Ordering::Relaxed),
+        );
+        observe(
+            &self.metrics.log_flush_times,
+            E::now().saturating_duration_since(start),
+        );
+        let entries = changes
+            .iter()
+            .filter_map(|change| change.rows())
+            .map(<[_]>::len);
         // A batch of marks alone, such as a vote, contains no entry to count.
         if let entries @ 1.. = entries.sum::<usize>() {
             self.metrics.log_group_sizes.observe(entries as f64);
@@ -273,13 +328,23 @@ impl<E: Environment> RaftLogReader<Group<E>> for LogStore<E> {
         if start >= end {
             return Ok(Vec::new());
         }
-        let position = |index: u64| usize::try_from(index - first).expect("the log in memory is indexed by usize");
-        Ok(memory.entries.range(position(start)..position(end)).cloned().collect())
+        let position = |index: u64| {
+            usize::try_from(index - first).expect("the log in memory is indexed by usize")
+        };
+        Ok(memory
+            .entries
+            .range(position(start)..position(end))
+            .cloned()
+            .collect())
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         // More entries follow a full request. The next one then begins with a block that is already compressed.
-        let end = if end.saturating_sub(start) >= APPEND_ENTRIES_MAX { end - end % BLOCK_ENTRIES } else { end };
+        let end = if end.saturating_sub(start) >= APPEND_ENTRIES_MAX {
+            end - end % BLOCK_ENTRIES
+        } else {
+            end
+        };
         let mut entries = self.try_get_log_entries(start..end).await?;
         let mut bytes = 0;
         let fits = entries.iter().take_while(|entry| {
@@ -310,7 +375,10 @@ impl<E: Environment> RaftLogStorage<Group<E>> for LogStore<E> {
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Group<E>>> {
         let memory = self.memory();
-        Ok(LogState { last_purged_log_id: memory.purged, last_log_id: memory.last() })
+        Ok(LogState {
+            last_purged_log_id: memory.purged,
+            last_log_id: memory.last(),
+        })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -350,7 +418,8 @@ impl<E: Environment> RaftLogStorage<Group<E>> for LogStore<E> {
         let from = last.map_or(0, |id| id.index + 1);
         {
             let mut memory = self.memory_mut();
-            let keep = usize::try_from(from.saturating_sub(memory.first_index())).unwrap_or(usize::MAX);
+            let keep =
+                usize::try_from(from.saturating_sub(memory.first_index())).unwrap_or(usize::MAX);
             memory.entries.truncate(keep);
         }
         self.write(Change::Truncate(from)).await
@@ -359,7 +428,8 @@ impl<E: Environment> RaftLogStorage<Group<E>> for LogStore<E> {
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         {
             let mut memory = self.memory_mut();
-            let count = usize::try_from((upto.index + 1).saturating_sub(memory.first_index())).unwrap_or(usize::MAX);
+            let count = usize::try_from((upto.index + 1).saturating_sub(memory.first_index()))
+                .unwrap_or(usize::MAX);
             let count = count.min(memory.entries.len());
             memory.entries.drain(..count);
             memory.purged = Some(upto);

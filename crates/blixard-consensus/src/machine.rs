@@ -19,7 +19,8 @@ use tracing::info_span;
 
 use super::applied::{Applied, AppliedWatch};
 use super::environment::{
-    ApplyResponse, Environment, Group, LARGE_MEMBERS, LogId, Snapshot, SnapshotMeta, StoredMembership,
+    ApplyResponse, Environment, Group, LARGE_MEMBERS, LogId, Snapshot, SnapshotMeta,
+    StoredMembership,
 };
 use super::files::{begin_write, storage_error};
 
@@ -47,7 +48,11 @@ struct Progress {
 impl Progress {
     fn of(meta: &SnapshotMeta) -> Self {
         let snapshot_index = meta.last_log_id.map_or(0, |id| id.index);
-        Self { applied: meta.last_log_id, membership: meta.last_membership.clone(), snapshot_index }
+        Self {
+            applied: meta.last_log_id,
+            membership: meta.last_membership.clone(),
+            snapshot_index,
+        }
     }
 }
 
@@ -81,7 +86,8 @@ pub struct Machine<E> {
 impl<E: Environment> Machine<E> {
     /// Loads the last snapshot from a store. Errors name `path`.
     pub fn open(db: Database, path: PathBuf) -> io::Result<Self> {
-        let fail = |error: &dyn std::fmt::Display| storage_error(&path, "open the state store", error);
+        let fail =
+            |error: &dyn std::fmt::Display| storage_error(&path, "open the state store", error);
         let mut state = State::default();
         let mut progress = Progress::default();
         if let Some((meta, bytes)) = load(&db).map_err(|error| fail(&error))? {
@@ -107,14 +113,26 @@ impl<E: Environment> Machine<E> {
 
     /// Runs a closure on the state. The closure must be short, because applying waits for it.
     pub fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(&self.state.read().expect("a panic while applying stops the node"))
+        look(
+            &self
+                .state
+                .read()
+                .expect("a panic while applying stops the node"),
+        )
     }
 
     /// Runs a closure on the state and the index of the last entry applied to it.
     pub(super) fn read_with_index<T>(&self, look: impl FnOnce(&State, u64) -> T) -> T {
         // Both are read under the lock that apply takes first, so they belong together.
-        let state = self.state.read().expect("a panic while applying stops the node");
-        let applied = self.progress.read().expect("no holder of this lock panics").applied;
+        let state = self
+            .state
+            .read()
+            .expect("a panic while applying stops the node");
+        let applied = self
+            .progress
+            .read()
+            .expect("no holder of this lock panics")
+            .applied;
         look(&state, applied.map_or(0, |id| id.index))
     }
 
@@ -130,7 +148,10 @@ impl<E: Environment> Machine<E> {
 
     /// Last applied entry.
     pub(super) fn last_applied(&self) -> Option<LogId> {
-        self.progress.read().expect("no holder of this lock panics").applied
+        self.progress
+            .read()
+            .expect("no holder of this lock panics")
+            .applied
     }
 
     /// Watches the last applied entry.
@@ -147,7 +168,9 @@ impl<E: Environment> Machine<E> {
     /// dropped. A launch normally follows within seconds; without a trace context, only its span is missing.
     fn store_trace(&self, change: &Change, trace: Option<TraceContext>) {
         let vm = match change {
-            Change::CreateVm { id, .. } | Change::PlaceVm { id, .. } | Change::RestartVm { id, .. } => *id,
+            Change::CreateVm { id, .. }
+            | Change::PlaceVm { id, .. }
+            | Change::RestartVm { id, .. } => *id,
             Change::StartVm(id) => *id,
             Change::DefineVm(command) if command.is_new => command.id,
             _ => return,
@@ -163,7 +186,11 @@ impl<E: Environment> Machine<E> {
 
     /// Trace context of the latest command on a VM, if it is still kept.
     pub(super) fn trace_of(&self, vm: VmId) -> Option<TraceContext> {
-        self.traces.lock().expect("no holder of this lock panics").get(&vm).copied()
+        self.traces
+            .lock()
+            .expect("no holder of this lock panics")
+            .get(&vm)
+            .copied()
     }
 
     /// Weak reference that stays alive while the file is open.
@@ -172,7 +199,9 @@ impl<E: Environment> Machine<E> {
     }
 
     fn read_last(&self) -> std::sync::MutexGuard<'_, ReadSnapshot> {
-        self.read_last.lock().expect("no holder of this lock panics")
+        self.read_last
+            .lock()
+            .expect("no holder of this lock panics")
     }
 
     async fn store(&self, meta: &SnapshotMeta, state: Bytes) -> io::Result<()> {
@@ -185,7 +214,9 @@ impl<E: Environment> Machine<E> {
                 let mut table = txn.open_table(SNAPSHOT)?;
                 // The leader may have sent a newer snapshot while this one was built. Keep the newer one: the log
                 // entries before it are gone.
-                let stored = table.get(META)?.and_then(|meta| postcard::from_bytes::<SnapshotMeta>(meta.value()).ok());
+                let stored = table
+                    .get(META)?
+                    .and_then(|meta| postcard::from_bytes::<SnapshotMeta>(meta.value()).ok());
                 if stored.is_some_and(|stored| stored.last_log_id > last_log_id) {
                     return Ok(());
                 }
@@ -197,7 +228,10 @@ impl<E: Environment> Machine<E> {
         };
         let written = E::blocking(write).await?;
         let mut read_last = self.read_last();
-        *read_last = ReadSnapshot { stores: read_last.stores + 1, found: None };
+        *read_last = ReadSnapshot {
+            stores: read_last.stores + 1,
+            found: None,
+        };
         written.map_err(|error| storage_error(&path, "write a snapshot to", error))
     }
 }
@@ -211,10 +245,17 @@ fn load(db: &Database) -> Result<Option<(SnapshotMeta, Bytes)>, Box<dyn std::err
 }
 
 /// Reads the last snapshot. Writes nothing, because entries are applied only after that.
-fn read_snapshot(db: &Database) -> Result<Option<(SnapshotMeta, Bytes)>, Box<dyn std::error::Error>> {
+fn read_snapshot(
+    db: &Database,
+) -> Result<Option<(SnapshotMeta, Bytes)>, Box<dyn std::error::Error>> {
     let table = db.begin_read()?.open_table(SNAPSHOT)?;
-    let (Some(meta), Some(state)) = (table.get(META)?, table.get(STATE)?) else { return Ok(None) };
-    Ok(Some((postcard::from_bytes(meta.value())?, Bytes::copy_from_slice(state.value()))))
+    let (Some(meta), Some(state)) = (table.get(META)?, table.get(STATE)?) else {
+        return Ok(None);
+    };
+    Ok(Some((
+        postcard::from_bytes(meta.value())?,
+        Bytes::copy_from_slice(state.value()),
+    )))
 }
 
 impl<E: Environment> RaftSnapshotBuilder<Group<E>> for Machine<E> {
@@ -226,7 +267,10 @@ impl<E: Environment> RaftSnapshotBuilder<Group<E>> for Machine<E> {
             // Both are read under the lock that apply takes first, so they belong together.
             let state = state.read().expect("a panic while applying stops the node");
             let progress = progress.read().expect("no holder of this lock panics");
-            let meta = SnapshotMeta { last_log_id: progress.applied, last_membership: progress.membership.clone() };
+            let meta = SnapshotMeta {
+                last_log_id: progress.applied,
+                last_membership: progress.membership.clone(),
+            };
             (meta, Bytes::from(state.encode()))
         };
         let start = E::now();
@@ -244,7 +288,10 @@ impl<E: Environment> RaftSnapshotBuilder<Group<E>> for Machine<E> {
             upto = meta.last_log_id.map(|id| id.index),
             "snapshot written"
         );
-        Ok(Snapshot { meta, snapshot: state })
+        Ok(Snapshot {
+            meta,
+            snapshot: state,
+        })
     }
 }
 
@@ -266,17 +313,27 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
             let index = entry.log_id.index;
             let mut answer = ApplyResponse(None);
             {
-                let mut state = self.state.write().expect("a panic while applying stops the node");
-                let mut progress = self.progress.write().expect("no holder of this lock panics");
+                let mut state = self
+                    .state
+                    .write()
+                    .expect("a panic while applying stops the node");
+                let mut progress = self
+                    .progress
+                    .write()
+                    .expect("no holder of this lock panics");
                 match entry.payload {
                     EntryPayload::Normal(logged) => {
                         // This version cannot decode the command. Skipping it would make this replica differ from the
                         // others, so applying fails.
                         let command = Command::decode(&logged.0).map_err(|error| {
-                            io::Error::other(format!("failed to decode the command at log index {index}: {error}"))
+                            io::Error::other(format!(
+                                "failed to decode the command at log index {index}: {error}"
+                            ))
                         })?;
                         let apply = || info_span!(target: trace::TARGET, "apply", index);
-                        answer = ApplyResponse(Some(trace::under(logged.1, apply).in_scope(|| state.apply(&command))));
+                        answer = ApplyResponse(Some(
+                            trace::under(logged.1, apply).in_scope(|| state.apply(&command)),
+                        ));
                         self.store_trace(&command.change, logged.1);
                     }
                     EntryPayload::Membership(membership) => {
@@ -297,11 +354,19 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
     /// A snapshot costs time for each VM, so a large state gets one only after as many entries as it has VMs. In a
     /// large group it is rare too: each learner whose position the leader is still searching for will need it.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self> {
-        let (vms, applied) = self.read_with_index(|state, applied| (state.vms.len() as u64, applied));
-        let mut progress = self.progress.write().expect("no holder of this lock panics");
+        let (vms, applied) =
+            self.read_with_index(|state, applied| (state.vms.len() as u64, applied));
+        let mut progress = self
+            .progress
+            .write()
+            .expect("no holder of this lock panics");
         let members = progress.membership.membership().nodes().count();
         let for_vms = if vms > LARGE_STATE_VMS { vms } else { 0 };
-        let for_members = if members > LARGE_MEMBERS { ENTRIES_PER_MEMBER * members as u64 } else { 0 };
+        let for_members = if members > LARGE_MEMBERS {
+            ENTRIES_PER_MEMBER * members as u64
+        } else {
+            0
+        };
         if !force && applied.saturating_sub(progress.snapshot_index) < for_vms.max(for_members) {
             return None;
         }
@@ -322,13 +387,20 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
             Ok::<_, blixard_core::DecodeError>(state)
         };
         let fresh = E::blocking(decode).await?;
-        let fresh =
-            fresh.map_err(|error| io::Error::other(format!("failed to decode the leader's snapshot: {error}")))?;
+        let fresh = fresh.map_err(|error| {
+            io::Error::other(format!("failed to decode the leader's snapshot: {error}"))
+        })?;
         self.store(meta, snapshot).await?;
         let old = {
             let _no_slow_read = self.slow_read.lock().await;
-            let mut state = self.state.write().expect("a panic while applying stops the node");
-            let mut progress = self.progress.write().expect("no holder of this lock panics");
+            let mut state = self
+                .state
+                .write()
+                .expect("a panic while applying stops the node");
+            let mut progress = self
+                .progress
+                .write()
+                .expect("no holder of this lock panics");
             *progress = Progress::of(meta);
             std::mem::replace(&mut *state, fresh)
         };
@@ -339,13 +411,21 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let stores = match &*self.read_last() {
-            ReadSnapshot { found: Some((meta, state)), .. } => {
-                return Ok(Some(Snapshot { meta: meta.clone(), snapshot: state.clone() }));
+            ReadSnapshot {
+                found: Some((meta, state)),
+                ..
+            } => {
+                return Ok(Some(Snapshot {
+                    meta: meta.clone(),
+                    snapshot: state.clone(),
+                }));
             }
             ReadSnapshot { stores, .. } => *stores,
         };
         let (db, path) = (self.db.clone(), self.path.clone());
-        let read = move || read_snapshot(&db).map_err(|error| storage_error(&path, "read a snapshot from", error));
+        let read = move || {
+            read_snapshot(&db).map_err(|error| storage_error(&path, "read a snapshot from", error))
+        };
         // Waits for the disk.
         let found = E::blocking(read).await??;
         let mut read_last = self.read_last();
@@ -366,8 +446,14 @@ mod tests {
     use super::*;
 
     fn meta(index: u64) -> SnapshotMeta {
-        let id = LogId::new(openraft::vote::leader_id_std::CommittedLeaderId::new(1), index);
-        SnapshotMeta { last_log_id: Some(id), last_membership: StoredMembership::default() }
+        let id = LogId::new(
+            openraft::vote::leader_id_std::CommittedLeaderId::new(1),
+            index,
+        );
+        SnapshotMeta {
+            last_log_id: Some(id),
+            last_membership: StoredMembership::default(),
+        }
     }
 
     #[tokio::test]
@@ -378,24 +464,50 @@ mod tests {
         let newer = Bytes::from(State::default().encode());
         machine.store(&meta(9), newer.clone()).await.unwrap();
         // A snapshot that was being built when the leader sent the newer one.
-        machine.store(&meta(5), Bytes::from_static(b"older")).await.unwrap();
+        machine
+            .store(&meta(5), Bytes::from_static(b"older"))
+            .await
+            .unwrap();
         let kept = machine.get_current_snapshot().await.unwrap().unwrap();
         assert_eq!((kept.meta, kept.snapshot), (meta(9), newer));
-        machine.store(&meta(12), Bytes::from_static(b"newest")).await.unwrap();
-        assert_eq!(machine.get_current_snapshot().await.unwrap().unwrap().meta, meta(12));
+        machine
+            .store(&meta(12), Bytes::from_static(b"newest"))
+            .await
+            .unwrap();
+        assert_eq!(
+            machine.get_current_snapshot().await.unwrap().unwrap().meta,
+            meta(12)
+        );
     }
 
     #[tokio::test]
     async fn a_large_group_writes_fewer_snapshots() {
-        for (members, applied, is_due) in [(64, 100, true), (1000, 49_999, false), (1000, 50_000, true)] {
+        for (members, applied, is_due) in
+            [(64, 100, true), (1000, 49_999, false), (1000, 50_000, true)]
+        {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("state.redb");
-            let mut machine = Machine::<Real>::open(Database::create(&path).unwrap(), path).unwrap();
-            let nodes: BTreeMap<_, _> = (0..members).map(|id| (id, openraft::BasicNode::default())).collect();
-            let payload = EntryPayload::Membership(openraft::Membership::new(vec![[0].into()], nodes).unwrap());
-            let entry = Entry { log_id: meta(applied).last_log_id.unwrap(), payload };
-            machine.apply(futures::stream::iter([Ok((entry, None))])).await.unwrap();
-            assert_eq!(machine.try_create_snapshot_builder(false).await.is_some(), is_due, "{members} {applied}");
+            let mut machine =
+                Machine::<Real>::open(Database::create(&path).unwrap(), path).unwrap();
+            let nodes: BTreeMap<_, _> = (0..members)
+                .map(|id| (id, openraft::BasicNode::default()))
+                .collect();
+            let payload = EntryPayload::Membership(
+                openraft::Membership::new(vec![[0].into()], nodes).unwrap(),
+            );
+            let entry = Entry {
+                log_id: meta(applied).last_log_id.unwrap(),
+                payload,
+            };
+            machine
+                .apply(futures::stream::iter([Ok((entry, None))]))
+                .await
+                .unwrap();
+            assert_eq!(
+                machine.try_create_snapshot_builder(false).await.is_some(),
+                is_due,
+                "{members} {applied}"
+            );
         }
     }
 
@@ -403,20 +515,34 @@ mod tests {
     async fn reading_a_snapshot_writes_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.redb");
-        let mut machine = Machine::<Real>::open(Database::create(&path).unwrap(), path.clone()).unwrap();
-        machine.store(&meta(9), Bytes::from_static(b"state")).await.unwrap();
+        let mut machine =
+            Machine::<Real>::open(Database::create(&path).unwrap(), path.clone()).unwrap();
+        machine
+            .store(&meta(9), Bytes::from_static(b"state"))
+            .await
+            .unwrap();
         let before = std::fs::read(&path).unwrap();
-        assert_eq!(machine.get_current_snapshot().await.unwrap().unwrap().meta, meta(9));
-        assert!(std::fs::read(&path).unwrap() == before, "reading the snapshot changed the file");
+        assert_eq!(
+            machine.get_current_snapshot().await.unwrap().unwrap().meta,
+            meta(9)
+        );
+        assert!(
+            std::fs::read(&path).unwrap() == before,
+            "reading the snapshot changed the file"
+        );
     }
 
     #[test]
     fn entries_wait_without_blocking_while_a_snapshot_is_encoded() {
-        let one_thread = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
+        let one_thread = tokio::runtime::Builder::new_current_thread()
+            .max_blocking_threads(1)
+            .build()
+            .unwrap();
         one_thread.block_on(async {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("state.redb");
-            let mut machine = Machine::<Real>::open(Database::create(&path).unwrap(), path).unwrap();
+            let mut machine =
+                Machine::<Real>::open(Database::create(&path).unwrap(), path).unwrap();
             // The only blocking thread is busy, so the snapshot has to wait.
             let (end, busy) = std::sync::mpsc::channel::<()>();
             drop(tokio::task::spawn_blocking(move || busy.recv()));
@@ -424,9 +550,15 @@ mod tests {
             let mut building = Box::pin(builder.build_snapshot());
             assert!(building.as_mut().now_or_never().is_none());
             let log_id = meta(1).last_log_id;
-            let entry = Entry { log_id: log_id.unwrap(), payload: EntryPayload::Blank };
+            let entry = Entry {
+                log_id: log_id.unwrap(),
+                payload: EntryPayload::Blank,
+            };
             let mut applying = Box::pin(machine.apply(futures::stream::iter([Ok((entry, None))])));
-            assert!(applying.as_mut().now_or_never().is_none(), "the snapshot was encoded on the thread of all tasks");
+            assert!(
+                applying.as_mut().now_or_never().is_none(),
+                "the snapshot was encoded on the thread of all tasks"
+            );
             drop(end);
             let (snapshot, applied) = tokio::join!(building, applying);
             applied.unwrap();

@@ -15,9 +15,14 @@ impl<E: Environment> Raft<E> {
     /// # Errors
     /// When this node does not lead, or the change is not committed in time.
     pub async fn add_learners(&self, nodes: BTreeMap<NodeId, EndpointId>) -> anyhow::Result<()> {
-        let members = nodes.iter().map(|(node, endpoint)| (node.0, openraft::BasicNode::new(endpoint))).collect();
+        let members = nodes
+            .iter()
+            .map(|(node, endpoint)| (node.0, openraft::BasicNode::new(endpoint)))
+            .collect();
         let change = ChangeMembers::AddNodes(members);
-        self.change_members(change, true).await.with_context(|| format!("add learners: {nodes:?}"))
+        self.change_members(change, true)
+            .await
+            .with_context(|| format!("add learners: {nodes:?}"))
     }
 
     /// Sets the voters. A node that stops being a voter remains a learner.
@@ -27,7 +32,9 @@ impl<E: Environment> Raft<E> {
     pub async fn set_voters(&self, voters: BTreeSet<NodeId>) -> anyhow::Result<()> {
         let voters: BTreeSet<u64> = voters.into_iter().map(|node| node.0).collect();
         self.voters.set_proposed(&voters);
-        self.change_members(ChangeMembers::ReplaceAllVoters(voters), true).await.context("change the voters")
+        self.change_members(ChangeMembers::ReplaceAllVoters(voters), true)
+            .await
+            .context("change the voters")
     }
 
     /// Removes a learner from the group.
@@ -36,7 +43,9 @@ impl<E: Environment> Raft<E> {
     /// When this node does not lead, or the change is not committed in time.
     pub async fn remove_learner(&self, node: NodeId) -> anyhow::Result<()> {
         let change = ChangeMembers::RemoveNodes(BTreeSet::from([node.0]));
-        self.change_members(change, false).await.with_context(|| format!("remove node {node} from the Raft group"))
+        self.change_members(change, false)
+            .await
+            .with_context(|| format!("remove node {node} from the Raft group"))
     }
 
     /// Changes the members. openraft waits for a majority without a limit, but the leader has other work, so this
@@ -59,6 +68,10 @@ impl<E: Environment> Raft<E> {
     /// # Errors
     /// When Raft has stopped.
     pub async fn transfer_leadership(&self, to: NodeId) -> anyhow::Result<()> {
-        self.raft.trigger().transfer_leader(to.0).await.with_context(|| format!("transfer leadership to node {to}"))
+        self.raft
+            .trigger()
+            .transfer_leader(to.0)
+            .await
+            .with_context(|| format!("transfer leadership to node {to}"))
     }
 }

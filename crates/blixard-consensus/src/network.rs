@@ -19,8 +19,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use serde::de::DeserializeOwned;
 use tokio::io::AsyncWriteExt;
@@ -62,7 +62,12 @@ pub(super) struct Network<E> {
 
 impl<E: Environment> Network<E> {
     pub(super) fn new(link: Arc<dyn Link>, voters: Voters, learners: Learners) -> Self {
-        Self { link, voters, learners, environment: PhantomData }
+        Self {
+            link,
+            voters,
+            learners,
+            environment: PhantomData,
+        }
     }
 }
 
@@ -75,7 +80,14 @@ impl<E: Environment> RaftNetworkFactory<Group<E>> for Network<E> {
         let endpoint = node.addr.parse().unwrap_or(EndpointId([0; 32]));
         let heartbeats = Heartbeats::to(id, self.voters.clone());
         let (link, learners) = (self.link.clone(), self.learners.clone());
-        Peer { link, endpoint, stream: None, heartbeats, learners, paced: PacedHeartbeat::default() }
+        Peer {
+            link,
+            endpoint,
+            stream: None,
+            heartbeats,
+            learners,
+            paced: PacedHeartbeat::default(),
+        }
     }
 }
 
@@ -118,8 +130,14 @@ pub(super) async fn ask<E: Environment, T: DeserializeOwned + Send>(
     let opened = E::timeout_at(deadline, link.open(peer, KIND_UNARY)).await;
     let opened = opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     let (send, recv) = opened.map_err(AskError::NotSent)?;
-    let mut stream = UnaryStream { send, recv, buffer: BytesMut::new() };
-    exchange(&mut stream, request, &Bytes::new()).await.map_err(AskError::Lost)
+    let mut stream = UnaryStream {
+        send,
+        recv,
+        buffer: BytesMut::new(),
+    };
+    exchange(&mut stream, request, &Bytes::new())
+        .await
+        .map_err(AskError::Lost)
 }
 
 async fn exchange<E: Environment, T: DeserializeOwned + Send>(
@@ -160,7 +178,11 @@ impl<E: Environment> Peer<E> {
                 Some(stream) => stream,
                 None => {
                     let (send, recv) = link.open(endpoint, KIND_UNARY).await?;
-                    UnaryStream { send, recv, buffer: BytesMut::new() }
+                    UnaryStream {
+                        send,
+                        recv,
+                        buffer: BytesMut::new(),
+                    }
                 }
             };
             let answer: Result<T, String> = exchange(&mut stream, &request, &body).await?;
@@ -188,19 +210,46 @@ impl<E: Environment> Peer<E> {
         let len = snapshot.len() as u64;
         // openraft repeats this for a member that is away, and a large snapshot takes long to hash.
         let opened = E::timeout(HELD_TIMEOUT, self.link.open(self.endpoint, KIND_UNARY)).await;
-        let (send, recv) = opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(unreachable)?;
-        self.stream = Some(UnaryStream { send, recv, buffer: BytesMut::new() });
-        let _permit = if self.heartbeats.pause().is_some() { Some(self.learners.begin_snapshot().await) } else { None };
+        let (send, recv) = opened
+            .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+            .map_err(unreachable)?;
+        self.stream = Some(UnaryStream {
+            send,
+            recv,
+            buffer: BytesMut::new(),
+        });
+        let _permit = if self.heartbeats.pause().is_some() {
+            Some(self.learners.begin_snapshot().await)
+        } else {
+            None
+        };
         let hash = hash_of::<E>(&snapshot).await.map_err(unreachable)?;
-        match self.call(Request::SnapshotHeld(hash), Bytes::new(), HELD_TIMEOUT).await {
+        match self
+            .call(Request::SnapshotHeld(hash), Bytes::new(), HELD_TIMEOUT)
+            .await
+        {
             Ok(held) => {
                 let from: u64 = u64::min(held, len);
-                let request = Request::SnapshotRest { vote, meta, hash, from, len };
-                let rest = usize::try_from(from).map_or_else(|_| Bytes::new(), |from| snapshot.slice(from..));
+                let request = Request::SnapshotRest {
+                    vote,
+                    meta,
+                    hash,
+                    from,
+                    len,
+                };
+                let rest = usize::try_from(from)
+                    .map_or_else(|_| Bytes::new(), |from| snapshot.slice(from..));
                 self.call(request, rest, snapshot_timeout(len)).await
             }
             // A peer of release 0.1.0 does not know this request and closes the stream. It gets the whole snapshot.
-            Err(_) => self.call(Request::Snapshot(vote, meta, len), snapshot, snapshot_timeout(len)).await,
+            Err(_) => {
+                self.call(
+                    Request::Snapshot(vote, meta, len),
+                    snapshot,
+                    snapshot_timeout(len),
+                )
+                .await
+            }
         }
     }
 }
@@ -213,7 +262,12 @@ impl<E: Environment> RaftNetworkV2<Group<E>> for Peer<E> {
         request: AppendEntriesRequest<Group<E>>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Group<E>>, RPCError<Group<E>>> {
-        self.call(Request::Append(request), Bytes::new(), E::answer_timeout(option.soft_ttl())).await
+        self.call(
+            Request::Append(request),
+            Bytes::new(),
+            E::answer_timeout(option.soft_ttl()),
+        )
+        .await
     }
 
     async fn vote(
@@ -221,7 +275,12 @@ impl<E: Environment> RaftNetworkV2<Group<E>> for Peer<E> {
         request: VoteRequest<Group<E>>,
         option: RPCOption,
     ) -> Result<VoteResponse<Group<E>>, RPCError<Group<E>>> {
-        self.call(Request::Vote(request), Bytes::new(), E::answer_timeout(option.soft_ttl())).await
+        self.call(
+            Request::Vote(request),
+            Bytes::new(),
+            E::answer_timeout(option.soft_ttl()),
+        )
+        .await
     }
 
     async fn pre_vote(
@@ -229,7 +288,12 @@ impl<E: Environment> RaftNetworkV2<Group<E>> for Peer<E> {
         request: VoteRequest<Group<E>>,
         option: RPCOption,
     ) -> Result<VoteResponse<Group<E>>, RPCError<Group<E>>> {
-        self.call(Request::PreVote(request), Bytes::new(), E::answer_timeout(option.soft_ttl())).await
+        self.call(
+            Request::PreVote(request),
+            Bytes::new(),
+            E::answer_timeout(option.soft_ttl()),
+        )
+        .await
     }
 
     async fn transfer_leader(
@@ -237,7 +301,12 @@ impl<E: Environment> RaftNetworkV2<Group<E>> for Peer<E> {
         request: TransferLeaderRequest<Group<E>>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Group<E>>, RPCError<Group<E>>> {
-        self.call(Request::Transfer(request), Bytes::new(), E::answer_timeout(option.soft_ttl())).await
+        self.call(
+            Request::Transfer(request),
+            Bytes::new(),
+            E::answer_timeout(option.soft_ttl()),
+        )
+        .await
     }
 
     async fn full_snapshot(
@@ -262,13 +331,21 @@ impl<E: Environment> RaftNetworkV2<Group<E>> for Peer<E> {
         option: RPCOption,
     ) -> BoxFuture<
         's,
-        Result<BoxStream<'s, Result<StreamAppendResult<Group<E>>, RPCError<Group<E>>>>, RPCError<Group<E>>>,
+        Result<
+            BoxStream<'s, Result<StreamAppendResult<Group<E>>, RPCError<Group<E>>>>,
+            RPCError<Group<E>>,
+        >,
     >
     where
         S: Stream<Item = AppendEntriesRequest<Group<E>>> + OptionalSend + Unpin + 'static,
     {
-        let answers = self.append(input, option.soft_ttl()).into_stream().flatten();
-        Box::pin(std::future::ready(Ok(Box::pin(answers) as BoxStream<'s, _>)))
+        let answers = self
+            .append(input, option.soft_ttl())
+            .into_stream()
+            .flatten();
+        Box::pin(std::future::ready(
+            Ok(Box::pin(answers) as BoxStream<'s, _>),
+        ))
     }
 }
 
@@ -284,22 +361,41 @@ impl<E: Environment> Peer<E> {
         S: Stream<Item = AppendEntriesRequest<Group<E>>> + OptionalSend + Unpin + 'static,
     {
         let mut input = input.fuse();
-        let Some(first) = input.next().await else { return Box::pin(futures::stream::empty()) };
+        let Some(first) = input.next().await else {
+            return Box::pin(futures::stream::empty());
+        };
         let second = input.next().now_or_never();
         // openraft sends each heartbeat as a stream of one request.
         if first.entries.is_empty() && matches!(second, Some(None)) {
-            return Box::pin(futures::stream::iter([self.heartbeat(first, timeout).await]));
+            return Box::pin(futures::stream::iter([self
+                .heartbeat(first, timeout)
+                .await]));
         }
         let input = futures::stream::iter([first].into_iter().chain(second.flatten())).chain(input);
-        let timeout = if self.heartbeats.pause().is_some() { LARGE_GROUP_TIMEOUT } else { timeout };
-        let opening = E::timeout(E::answer_timeout(timeout), self.link.open(self.endpoint, KIND_APPEND));
-        let (send, recv) = match opening.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+        let timeout = if self.heartbeats.pause().is_some() {
+            LARGE_GROUP_TIMEOUT
+        } else {
+            timeout
+        };
+        let opening = E::timeout(
+            E::answer_timeout(timeout),
+            self.link.open(self.endpoint, KIND_APPEND),
+        );
+        let (send, recv) = match opening
+            .await
+            .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+        {
             Ok(opened) => opened,
             Err(error) => return Box::pin(futures::stream::iter([Err(unreachable(error))])),
         };
         let (sent, in_flight) = mpsc::channel(IN_FLIGHT_MAX);
-        let writer =
-            spawn_tied::<E>(write_appends::<E>(send, input, sent, self.heartbeats.clone(), self.learners.clone()));
+        let writer = spawn_tied::<E>(write_appends::<E>(
+            send,
+            input,
+            sent,
+            self.heartbeats.clone(),
+            self.learners.clone(),
+        ));
         let timeout = E::answer_timeout(timeout.max(APPEND_TIMEOUT_MIN));
         let start = Some((recv, BytesMut::new(), writer, in_flight));
         let answers = futures::stream::unfold(start, move |reading| async move {
@@ -317,7 +413,10 @@ impl<E: Environment> Peer<E> {
                     Some((Ok(result), next))
                 }
                 Ok(Err(error)) => Some((Err(unreachable(error)), None)),
-                Err(_) => Some((Err(unreachable(io::Error::from(io::ErrorKind::TimedOut))), None)),
+                Err(_) => Some((
+                    Err(unreachable(io::Error::from(io::ErrorKind::TimedOut))),
+                    None,
+                )),
             }
         });
         Box::pin(answers)
@@ -339,8 +438,9 @@ impl<E: Environment> Peer<E> {
         };
         let known = request.prev_log_id;
         let timeout = E::answer_timeout(timeout.max(APPEND_TIMEOUT_MIN));
-        let answer: AppendEntriesResponse<Group<E>> =
-            self.call(Request::Append(request), Bytes::new(), timeout).await?;
+        let answer: AppendEntriesResponse<Group<E>> = self
+            .call(Request::Append(request), Bytes::new(), timeout)
+            .await?;
         let answer = answer.into_stream_result(known, known);
         if let Ok(answer) = &answer {
             heartbeat.answered(*answer);
@@ -373,9 +473,15 @@ mod tests {
             0
         }
 
-        fn open(&self, _: EndpointId, _: u8) -> futures::future::BoxFuture<'_, io::Result<(Outgoing, Incoming)>> {
+        fn open(
+            &self,
+            _: EndpointId,
+            _: u8,
+        ) -> futures::future::BoxFuture<'_, io::Result<(Outgoing, Incoming)>> {
             self.0.fetch_add(1, Ordering::Relaxed);
-            Box::pin(std::future::ready(Err(io::ErrorKind::HostUnreachable.into())))
+            Box::pin(std::future::ready(Err(
+                io::ErrorKind::HostUnreachable.into()
+            )))
         }
 
         fn round_trips(&self) -> BTreeMap<EndpointId, Duration> {
@@ -396,11 +502,18 @@ mod tests {
             0
         }
 
-        fn open(&self, _: EndpointId, _: u8) -> futures::future::BoxFuture<'_, io::Result<(Outgoing, Incoming)>> {
+        fn open(
+            &self,
+            _: EndpointId,
+            _: u8,
+        ) -> futures::future::BoxFuture<'_, io::Result<(Outgoing, Incoming)>> {
             let (near, far) = tokio::io::duplex(1 << 10);
             self.0.lock().expect("no holder panics").push(far);
             let (recv, send) = tokio::io::split(near);
-            Box::pin(std::future::ready(Ok((Box::new(send) as Outgoing, Box::new(recv) as Incoming))))
+            Box::pin(std::future::ready(Ok((
+                Box::new(send) as Outgoing,
+                Box::new(recv) as Incoming,
+            ))))
         }
 
         fn round_trips(&self) -> BTreeMap<EndpointId, Duration> {
@@ -410,18 +523,34 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_learners_of_a_large_group_wait_for_the_snapshots_of_others() {
-        let (link, voters, learners) = (Arc::new(Silent::default()), Voters::default(), Learners::new(Arc::default()));
+        let (link, voters, learners) = (
+            Arc::new(Silent::default()),
+            Voters::default(),
+            Learners::new(Arc::default()),
+        );
         let mut network = Network::<Real>::new(link, voters.clone(), learners.clone());
         let mut sending = Vec::new();
-        for (node, pause, free) in [(3, None, 8), (2, Some(Duration::ZERO), 8), (3, Some(Duration::ZERO), 7)] {
+        for (node, pause, free) in [
+            (3, None, 8),
+            (2, Some(Duration::ZERO), 8),
+            (3, Some(Duration::ZERO), 7),
+        ] {
             voters.set_current([1, 2].into_iter(), pause);
-            let mut peer = network.new_client(node, &openraft::BasicNode::new(EndpointId([2; 32]))).await;
-            let snapshot = Snapshot { meta: Default::default(), snapshot: Bytes::new() };
-            let mut send = Box::pin(async move { peer.send_snapshot(Vote::new(1, 1), snapshot).await });
+            let mut peer = network
+                .new_client(node, &openraft::BasicNode::new(EndpointId([2; 32])))
+                .await;
+            let snapshot = Snapshot {
+                meta: Default::default(),
+                snapshot: Bytes::new(),
+            };
+            let mut send =
+                Box::pin(async move { peer.send_snapshot(Vote::new(1, 1), snapshot).await });
             assert!((&mut send).now_or_never().is_none());
             sending.push(send);
 
-            let permits = Vec::from_iter(std::iter::from_fn(|| learners.begin_snapshot().now_or_never()));
+            let permits = Vec::from_iter(std::iter::from_fn(|| {
+                learners.begin_snapshot().now_or_never()
+            }));
             assert_eq!(permits.len(), free, "node {node}, pause {pause:?}");
         }
     }
@@ -429,19 +558,41 @@ mod tests {
     #[tokio::test]
     async fn no_stream_is_opened_before_the_first_request() {
         let link = Arc::new(Unreached::default());
-        let mut network = Network::<Real>::new(link.clone(), Voters::default(), Learners::new(Arc::default()));
-        let mut peer = network.new_client(2, &openraft::BasicNode::new(EndpointId([2; 32]))).await;
+        let mut network = Network::<Real>::new(
+            link.clone(),
+            Voters::default(),
+            Learners::new(Arc::default()),
+        );
+        let mut peer = network
+            .new_client(2, &openraft::BasicNode::new(EndpointId([2; 32])))
+            .await;
         let option = || RPCOption::new(Duration::from_secs(1));
-        let mut pausing =
-            peer.stream_append(futures::stream::pending(), option()).await.expect("the stream of answers");
+        let mut pausing = peer
+            .stream_append(futures::stream::pending(), option())
+            .await
+            .expect("the stream of answers");
         assert!(pausing.next().now_or_never().is_none());
-        assert_eq!(link.0.load(Ordering::Relaxed), 0, "a stream was opened before there was anything to send");
+        assert_eq!(
+            link.0.load(Ordering::Relaxed),
+            0,
+            "a stream was opened before there was anything to send"
+        );
         drop(pausing);
-        let request =
-            AppendEntriesRequest { vote: Vote::new(1, 1), prev_log_id: None, leader_commit: None, entries: vec![] };
+        let request = AppendEntriesRequest {
+            vote: Vote::new(1, 1),
+            prev_log_id: None,
+            leader_commit: None,
+            entries: vec![],
+        };
         let input = futures::stream::iter([request]);
-        let mut answers = peer.stream_append(input, option()).await.expect("the stream of answers");
-        assert!(matches!(answers.next().await, Some(Err(RPCError::Unreachable(_)))));
+        let mut answers = peer
+            .stream_append(input, option())
+            .await
+            .expect("the stream of answers");
+        assert!(matches!(
+            answers.next().await,
+            Some(Err(RPCError::Unreachable(_)))
+        ));
         assert!(answers.next().await.is_none());
         assert_eq!(link.0.load(Ordering::Relaxed), 1);
     }

@@ -28,13 +28,18 @@ impl Partial {
     /// Number of bytes that this node has of the snapshot with this hash.
     pub(super) fn held(&self, hash: &SnapshotHash) -> u64 {
         let held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        held.as_ref().filter(|(of, ..)| of == hash).map_or(0, |(_, bytes, _)| bytes.len() as u64)
+        held.as_ref()
+            .filter(|(of, ..)| of == hash)
+            .map_or(0, |(_, bytes, _)| bytes.len() as u64)
     }
 
     /// Drops a part that is older than [`KEPT_FOR`].
     pub(super) fn forget_old(&self, now: Instant) {
         let mut held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if held.as_ref().is_some_and(|(.., at)| now.saturating_duration_since(*at) > KEPT_FOR) {
+        if held
+            .as_ref()
+            .is_some_and(|(.., at)| now.saturating_duration_since(*at) > KEPT_FOR)
+        {
             *held = None;
         }
     }
@@ -49,7 +54,10 @@ impl Partial {
         limit: Duration,
     ) -> io::Result<Bytes> {
         let taken = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let mut whole = taken.filter(|(of, ..)| *of == hash).map(|(_, bytes, _)| bytes).unwrap_or_default();
+        let mut whole = taken
+            .filter(|(of, ..)| *of == hash)
+            .map(|(_, bytes, _)| bytes)
+            .unwrap_or_default();
         if (whole.len() as u64) < from || from > len {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -58,18 +66,25 @@ impl Partial {
         }
         whole.truncate(usize::try_from(from).map_err(io::Error::other)?);
         let slow = |_| io::Error::new(io::ErrorKind::TimedOut, "the snapshot arrives too slowly");
-        let read = E::timeout(limit, read_bytes(reader, buffer, len - from)).await.map_err(slow).flatten();
+        let read = E::timeout(limit, read_bytes(reader, buffer, len - from))
+            .await
+            .map_err(slow)
+            .flatten();
         match read {
             Ok(rest) => whole.extend_from_slice(&rest),
             Err(error) => {
                 whole.extend_from_slice(buffer);
-                *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((hash, whole, E::now()));
+                *self.0.lock().unwrap_or_else(PoisonError::into_inner) =
+                    Some((hash, whole, E::now()));
                 return Err(error);
             }
         }
         let whole = whole.freeze();
         if hash_of::<E>(&whole).await? != hash {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the snapshot does not match the announced hash"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the snapshot does not match the announced hash",
+            ));
         }
         Ok(whole)
     }
@@ -89,24 +104,36 @@ mod tests {
         let (hash, len) = (*blake3::hash(&snapshot).as_bytes(), snapshot.len() as u64);
         let partial = Partial::default();
         let mut begin = &snapshot[..300_001];
-        let broken = partial.complete::<Real>(&mut begin, &mut BytesMut::new(), (hash, 0, len), LIMIT).await;
+        let broken = partial
+            .complete::<Real>(&mut begin, &mut BytesMut::new(), (hash, 0, len), LIMIT)
+            .await;
         assert_eq!(broken.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
         assert_eq!((partial.held(&hash), partial.held(&[0; 32])), (300_001, 0));
         let mut rest = &snapshot[300_001..];
-        let whole =
-            partial.complete::<Real>(&mut rest, &mut BytesMut::new(), (hash, 300_001, len), LIMIT).await.unwrap();
+        let whole = partial
+            .complete::<Real>(&mut rest, &mut BytesMut::new(), (hash, 300_001, len), LIMIT)
+            .await
+            .unwrap();
         assert_eq!(whole, snapshot);
-        assert_eq!(partial.held(&hash), 0, "a complete snapshot is still stored as a part");
+        assert_eq!(
+            partial.held(&hash),
+            0,
+            "a complete snapshot is still stored as a part"
+        );
     }
 
     #[tokio::test]
     async fn a_snapshot_with_another_hash_is_refused() {
         let partial = Partial::default();
         let mut other = &[7; 100][..];
-        let refused = partial.complete::<Real>(&mut other, &mut BytesMut::new(), ([1; 32], 0, 100), LIMIT).await;
+        let refused = partial
+            .complete::<Real>(&mut other, &mut BytesMut::new(), ([1; 32], 0, 100), LIMIT)
+            .await;
         assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::InvalidData);
         let mut rest = &[7; 50][..];
-        let refused = partial.complete::<Real>(&mut rest, &mut BytesMut::new(), ([1; 32], 50, 100), LIMIT).await;
+        let refused = partial
+            .complete::<Real>(&mut rest, &mut BytesMut::new(), ([1; 32], 50, 100), LIMIT)
+            .await;
         assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::InvalidData);
     }
 }

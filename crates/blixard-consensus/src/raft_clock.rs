@@ -58,7 +58,12 @@ struct Clock {
 impl Clock {
     fn new(now: Instant) -> Self {
         // openraft subtracts from the first reading, so that one must not be zero.
-        Self { reading: Duration::from_secs(3600), set: now, slowness: NORMAL, farthest: Duration::ZERO }
+        Self {
+            reading: Duration::from_secs(3600),
+            set: now,
+            slowness: NORMAL,
+            farthest: Duration::ZERO,
+        }
     }
 
     fn read_at(&self, now: Instant) -> Duration {
@@ -67,7 +72,12 @@ impl Clock {
 
     /// Changes the speed of the clock. Its reading continues without a jump.
     fn set_speed(&mut self, slowness: u32, farthest: Duration, now: Instant) {
-        *self = Self { reading: self.read_at(now), set: now, slowness, farthest };
+        *self = Self {
+            reading: self.read_at(now),
+            set: now,
+            slowness,
+            farthest,
+        };
     }
 
     fn stretched(&self, time: Duration) -> Duration {
@@ -97,31 +107,64 @@ pub(super) fn answer_timeout(time: Duration) -> Duration {
 
 /// Returns the slowness for a majority that answers within `round_trip`.
 fn slowness(round_trip: Duration, heartbeat: Duration) -> u32 {
-    let times = round_trip.as_micros() * u128::from(NORMAL * HEARTBEAT_PERCENT / 100) / heartbeat.as_micros().max(1);
-    u32::try_from(times).unwrap_or(u32::MAX).clamp(NORMAL, NORMAL * SLOWDOWN_MAX)
+    let times = round_trip.as_micros() * u128::from(NORMAL * HEARTBEAT_PERCENT / 100)
+        / heartbeat.as_micros().max(1);
+    u32::try_from(times)
+        .unwrap_or(u32::MAX)
+        .clamp(NORMAL, NORMAL * SLOWDOWN_MAX)
 }
 
 /// Returns the time within which a majority of the voters answers `own`. Counts only voters that it is connected to.
-fn to_majority(own: EndpointId, voters: &[EndpointId], round_trips: &BTreeMap<EndpointId, Duration>) -> Duration {
-    let mut known: Vec<Duration> = voters.iter().filter_map(|voter| round_trips.get(voter)).copied().collect();
+fn to_majority(
+    own: EndpointId,
+    voters: &[EndpointId],
+    round_trips: &BTreeMap<EndpointId, Duration>,
+) -> Duration {
+    let mut known: Vec<Duration> = voters
+        .iter()
+        .filter_map(|voter| round_trips.get(voter))
+        .copied()
+        .collect();
     known.sort_unstable();
-    let others_needed = if voters.contains(&own) { voters.len() / 2 } else { voters.len() / 2 + 1 };
-    known.get(..others_needed).unwrap_or(&known).last().copied().unwrap_or_default()
+    let others_needed = if voters.contains(&own) {
+        voters.len() / 2
+    } else {
+        voters.len() / 2 + 1
+    };
+    known
+        .get(..others_needed)
+        .unwrap_or(&known)
+        .last()
+        .copied()
+        .unwrap_or_default()
 }
 
 /// Returns the shortest of the recent round trips to each peer. Skips peers that were not connected at the newest
 /// measurement, the first in `measurements`.
-fn shortest(measurements: &VecDeque<BTreeMap<EndpointId, Duration>>) -> BTreeMap<EndpointId, Duration> {
+fn shortest(
+    measurements: &VecDeque<BTreeMap<EndpointId, Duration>>,
+) -> BTreeMap<EndpointId, Duration> {
     let newest = measurements.front().into_iter().flat_map(BTreeMap::keys);
     newest
         .filter_map(|peer| {
-            Some((*peer, measurements.iter().filter_map(|measurement| measurement.get(peer)).min().copied()?))
+            Some((
+                *peer,
+                measurements
+                    .iter()
+                    .filter_map(|measurement| measurement.get(peer))
+                    .min()
+                    .copied()?,
+            ))
         })
         .collect()
 }
 
 /// Adapts the clock to the round trips to the members every second, until Raft stops.
-pub(super) async fn adapt<E: Environment>(raft: OpenRaft<E>, link: Arc<dyn Link>, heartbeat: Duration) {
+pub(super) async fn adapt<E: Environment>(
+    raft: OpenRaft<E>,
+    link: Arc<dyn Link>,
+    heartbeat: Duration,
+) {
     let mut group = raft.server_metrics();
     let mut measurements = VecDeque::new();
     loop {
@@ -133,10 +176,15 @@ pub(super) async fn adapt<E: Environment>(raft: OpenRaft<E>, link: Arc<dyn Link>
             let is_large = membership.nodes().count() > LARGE_MEMBERS;
             LEADS_LARGE_GROUP.store(is_large && metrics.state.is_leader(), Ordering::Relaxed);
             let endpoint = |node: &openraft::BasicNode| node.addr.parse::<EndpointId>().ok();
-            let voters = membership.voter_ids().filter_map(|id| endpoint(membership.get_node(&id)?));
+            let voters = membership
+                .voter_ids()
+                .filter_map(|id| endpoint(membership.get_node(&id)?));
             (
                 voters.collect::<Vec<_>>(),
-                membership.nodes().filter_map(|(_, node)| endpoint(node)).collect::<std::collections::BTreeSet<_>>(),
+                membership
+                    .nodes()
+                    .filter_map(|(_, node)| endpoint(node))
+                    .collect::<std::collections::BTreeSet<_>>(),
             )
         };
         measurements.truncate(MEASUREMENTS - 1);
@@ -146,8 +194,11 @@ pub(super) async fn adapt<E: Environment>(raft: OpenRaft<E>, link: Arc<dyn Link>
         let slowness = slowness(to_majority(link.id(), &voters, &round_trips), heartbeat);
         let farthest = round_trips.values().max().copied().unwrap_or_default();
         let now = Instant::now();
-        lock_clock().get_or_insert_with(|| Clock::new(now)).set_speed(slowness, farthest, now);
-        if let Ok(Err(_)) = tokio::time::timeout(tasks::until_next_second(), group.changed()).await {
+        lock_clock()
+            .get_or_insert_with(|| Clock::new(now))
+            .set_speed(slowness, farthest, now);
+        if let Ok(Err(_)) = tokio::time::timeout(tasks::until_next_second(), group.changed()).await
+        {
             return;
         }
     }
@@ -164,7 +215,10 @@ pub struct Moment {
 impl openraft::Instant for Moment {
     fn now() -> Self {
         let at = Instant::now();
-        Self { reading: clock().read_at(at), at }
+        Self {
+            reading: clock().read_at(at),
+            at,
+        }
     }
 
     /// Real elapsed time. openraft uses it only for display.
@@ -177,7 +231,10 @@ impl Add<Duration> for Moment {
     type Output = Self;
 
     fn add(self, time: Duration) -> Self {
-        Self { reading: self.reading + time, at: self.at + time }
+        Self {
+            reading: self.reading + time,
+            at: self.at + time,
+        }
     }
 }
 
@@ -185,7 +242,10 @@ impl Sub<Duration> for Moment {
     type Output = Self;
 
     fn sub(self, time: Duration) -> Self {
-        Self { reading: self.reading.saturating_sub(time), at: self.at.checked_sub(time).unwrap_or(self.at) }
+        Self {
+            reading: self.reading.saturating_sub(time),
+            at: self.at.checked_sub(time).unwrap_or(self.at),
+        }
     }
 }
 
@@ -219,7 +279,8 @@ impl AsyncRuntime for Runtime {
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
     type Instant = Moment;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
-    type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> =
+        <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
     type Watch = <TokioRuntime as AsyncRuntime>::Watch;
@@ -243,17 +304,31 @@ impl AsyncRuntime for Runtime {
     }
 
     /// openraft uses this only to limit requests.
-    fn timeout<R, F: Future<Output = R> + OptionalSend>(time: Duration, future: F) -> Self::Timeout<R, F> {
+    fn timeout<R, F: Future<Output = R> + OptionalSend>(
+        time: Duration,
+        future: F,
+    ) -> Self::Timeout<R, F> {
         TokioRuntime::timeout(answer_timeout(time), future)
     }
 
-    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Moment, future: F) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(stretched(deadline - <Moment as openraft::Instant>::now()), future)
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
+        deadline: Moment,
+        future: F,
+    ) -> Self::Timeout<R, F> {
+        TokioRuntime::timeout(
+            stretched(deadline - <Moment as openraft::Instant>::now()),
+            future,
+        )
     }
 
     /// openraft's main loop waits here. Each of its turns copies facts about all members, so the leader of a large group
     /// lets events gather.
-    async fn select4<A, B, C, D>(a: A, b: B, c: C, d: D) -> Select4<A::Output, B::Output, C::Output, D::Output>
+    async fn select4<A, B, C, D>(
+        a: A,
+        b: B,
+        c: C,
+        d: D,
+    ) -> Select4<A::Output, B::Output, C::Output, D::Output>
     where
         A: Future + OptionalSend,
         B: Future + OptionalSend,
@@ -308,7 +383,11 @@ mod tests {
         let [a, b, c, d] = [1, 2, 3, 4].map(|byte| EndpointId([byte; 32]));
         let far_c = BTreeMap::from([(b, 2 * MS), (c, 300 * MS)]);
         assert_eq!(to_majority(a, &[a, b, c], &far_c), 2 * MS);
-        assert_eq!(to_majority(d, &[a, b, c], &far_c), 300 * MS, "a learner counts itself as a voter");
+        assert_eq!(
+            to_majority(d, &[a, b, c], &far_c),
+            300 * MS,
+            "a learner counts itself as a voter"
+        );
         assert_eq!(
             to_majority(a, &[a, b, c], &BTreeMap::from([(c, 300 * MS)])),
             300 * MS,
@@ -320,7 +399,11 @@ mod tests {
     #[test]
     fn one_late_answer_does_not_raise_the_round_trip() {
         let [near, gone] = [1, 2].map(|byte| EndpointId([byte; 32]));
-        let measurements = [vec![(near, 90 * MS)], vec![(near, 2 * MS), (gone, MS)], vec![(near, 5 * MS)]];
+        let measurements = [
+            vec![(near, 90 * MS)],
+            vec![(near, 2 * MS), (gone, MS)],
+            vec![(near, 5 * MS)],
+        ];
         let measurements = measurements.map(BTreeMap::from_iter).into();
         assert_eq!(shortest(&measurements), BTreeMap::from([(near, 2 * MS)]));
     }

@@ -64,7 +64,13 @@ mod tests {
             })
         };
         let results = futures::future::join_all([1, 2, 3].map(read)).await;
-        assert!(matches!(results[..], [Forwarded::Done(1), Forwarded::Done(2), Forwarded::Done(2)]), "{results:?}");
+        assert!(
+            matches!(
+                results[..],
+                [Forwarded::Done(1), Forwarded::Done(2), Forwarded::Done(2)]
+            ),
+            "{results:?}"
+        );
         assert!(matches!(read(4).await, Forwarded::Done(4)));
     }
 }

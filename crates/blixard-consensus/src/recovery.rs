@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use blixard_core::{Actor, Change, Command, EndpointId, Generation, LogStatus, RecoveryPlan, State, UnixMs};
+use blixard_core::{
+    Actor, Change, Command, EndpointId, Generation, LogStatus, RecoveryPlan, State, UnixMs,
+};
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{EntryPayload, Membership};
@@ -27,8 +29,19 @@ impl<E: Environment> Raft<E> {
     pub fn log_status(&self) -> LogStatus {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let sets = metrics.membership_config.membership().get_joint_config().iter();
-        let voters = sets.map(|set| set.iter().copied().map(blixard_core::NodeId).collect::<BTreeSet<_>>()).collect();
+        let sets = metrics
+            .membership_config
+            .membership()
+            .get_joint_config()
+            .iter();
+        let voters = sets
+            .map(|set| {
+                set.iter()
+                    .copied()
+                    .map(blixard_core::NodeId)
+                    .collect::<BTreeSet<_>>()
+            })
+            .collect();
         let (committed, tail) = self.log_view.ends(metrics.last_applied);
         LogStatus {
             leader: self.leading(&metrics).map(blixard_core::NodeId),
@@ -42,16 +55,22 @@ impl<E: Environment> Raft<E> {
 
     /// Generation of the last entry in this node's log.
     pub fn generation(&self) -> Generation {
-        self.log_view.last().map(|last| Generation::of(last.leader_id.term)).unwrap_or_default()
+        self.log_view
+            .last()
+            .map(|last| Generation::of(last.leader_id.term))
+            .unwrap_or_default()
     }
 
     /// Returns the state after all entries of the log, committed or not: the state of the cluster if it continues
     /// with this node alone.
     pub fn state_at_log_end(&self) -> anyhow::Result<State> {
-        let (mut state, applied) = self.machine.read_with_index(|state, applied| (state.clone(), applied));
+        let (mut state, applied) = self
+            .machine
+            .read_with_index(|state, applied| (state.clone(), applied));
         for entry in self.log_view.after(applied) {
             if let EntryPayload::Normal(logged) = entry.payload {
-                let command = Command::decode(&logged.0).context("read a command that no leader has committed")?;
+                let command = Command::decode(&logged.0)
+                    .context("read a command that no leader has committed")?;
                 // A rejected command is a valid result, as in apply.
                 let _ = state.apply(&command);
             }
@@ -64,7 +83,12 @@ impl<E: Environment> Raft<E> {
     ///
     /// # Errors
     /// When the plan does not fit this node's current log.
-    pub fn order_recovery(&self, plan: &RecoveryPlan, client: EndpointId, at: UnixMs) -> anyhow::Result<()> {
+    pub fn order_recovery(
+        &self,
+        plan: &RecoveryPlan,
+        client: EndpointId,
+        at: UnixMs,
+    ) -> anyhow::Result<()> {
         let mut state = self.state_at_log_end()?;
         let last = self.log_view.last().context("this node's log is empty")?;
         ensure!(
@@ -72,30 +96,59 @@ impl<E: Environment> Raft<E> {
             "this node's log has changed since the plan was made"
         );
         // Raft may still count nodes that were removed from the cluster but could not be removed from the group.
-        let lost = plan.lost.iter().copied().filter(|node| state.nodes.contains_key(node)).collect();
-        let change = Change::Recover { node: self.node, client, lost, after: plan.after };
-        let command = Command { request: None, at, by: Actor::Node(self.node), change };
-        state.apply(&command).context("remove the lost nodes from the state")?;
+        let lost = plan
+            .lost
+            .iter()
+            .copied()
+            .filter(|node| state.nodes.contains_key(node))
+            .collect();
+        let change = Change::Recover {
+            node: self.node,
+            client,
+            lost,
+            after: plan.after,
+        };
+        let command = Command {
+            request: None,
+            at,
+            by: Actor::Node(self.node),
+            change,
+        };
+        state
+            .apply(&command)
+            .context("remove the lost nodes from the state")?;
 
         let nodes = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
             let nodes = metrics.membership_config.membership().nodes();
-            let stay = nodes.filter(|(node, _)| state.nodes.contains_key(&blixard_core::NodeId(**node)));
-            stay.map(|(node, known)| (*node, known.clone())).collect::<BTreeMap<_, _>>()
+            let stay =
+                nodes.filter(|(node, _)| state.nodes.contains_key(&blixard_core::NodeId(**node)));
+            stay.map(|(node, known)| (*node, known.clone()))
+                .collect::<BTreeMap<_, _>>()
         };
-        let alone =
-            Membership::new(vec![BTreeSet::from([self.node.0])], nodes).context("make this node the only voter")?;
+        let alone = Membership::new(vec![BTreeSet::from([self.node.0])], nodes)
+            .context("make this node the only voter")?;
         let term = plan.generation.first_term();
         let leader = openraft::vote::leader_id_std::CommittedLeaderId::new(term);
-        let entry = |behind: u64, payload| Entry { log_id: LogId::new(leader, last.index + behind), payload };
+        let entry = |behind: u64, payload| Entry {
+            log_id: LogId::new(leader, last.index + behind),
+            payload,
+        };
         let entries = vec![
             entry(1, EntryPayload::Membership(alone)),
-            entry(2, EntryPayload::Normal(Logged(Bytes::from(command.encode()), None))),
+            entry(
+                2,
+                EntryPayload::Normal(Logged(Bytes::from(command.encode()), None)),
+            ),
         ];
         // The same vote as after leading in that term.
         let vote = Vote::new_committed(term, self.node.0);
-        self.rewrite.send_replace(Some(Rewrite { after: last, vote, entries }));
+        self.rewrite.send_replace(Some(Rewrite {
+            after: last,
+            vote,
+            entries,
+        }));
         Ok(())
     }
 
@@ -119,7 +172,8 @@ impl<E: Environment> Raft<E> {
 pub fn rewrite(dir: &Path, rewrite: &Rewrite) -> anyhow::Result<()> {
     let path = dir.join(LOG_FILE);
     let db = redb::Database::open(&path).map_err(|error| storage_error(&path, "open", error));
-    db.and_then(|db| log::extend(db, path, rewrite)).context("make this node the only voter")
+    db.and_then(|db| log::extend(db, path, rewrite))
+        .context("make this node the only voter")
 }
 
 #[cfg(test)]
@@ -152,20 +206,27 @@ mod tests {
 
     impl RecordedFile {
         fn holding(bytes: Vec<u8>) -> Self {
-            Self { bytes: Arc::new(Mutex::new(bytes)), steps: Arc::default() }
+            Self {
+                bytes: Arc::new(Mutex::new(bytes)),
+                steps: Arc::default(),
+            }
         }
 
         fn take(&self, step: Step) {
             let mut bytes = self.bytes.lock().unwrap();
             match &step {
                 Step::SetLen(len) => bytes.resize(*len, 0),
-                Step::Write(offset, data) => bytes[*offset..offset + data.len()].copy_from_slice(data),
+                Step::Write(offset, data) => {
+                    bytes[*offset..offset + data.len()].copy_from_slice(data)
+                }
             }
             self.steps.lock().unwrap().push(step);
         }
 
         fn database(&self) -> Database {
-            Database::builder().create_with_backend(self.clone()).unwrap()
+            Database::builder()
+                .create_with_backend(self.clone())
+                .unwrap()
         }
     }
 
@@ -206,25 +267,39 @@ mod tests {
     #[tokio::test]
     async fn a_killed_rewrite_leaves_the_old_log_or_the_new_one() {
         let id = |term, index| LogId::new(CommittedLeaderId::new(term), index);
-        let entry = |log_id| Entry { log_id, payload: EntryPayload::Blank };
-        let open = |file: &RecordedFile| LogStore::<Real>::open(file.database(), "log".into(), Arc::default()).unwrap();
+        let entry = |log_id| Entry {
+            log_id,
+            payload: EntryPayload::Blank,
+        };
+        let open = |file: &RecordedFile| {
+            LogStore::<Real>::open(file.database(), "log".into(), Arc::default()).unwrap()
+        };
         let file = RecordedFile::default();
         let mut log = open(&file);
         log.save_vote(&Vote::new(3, 2)).await.unwrap();
-        log.blocking_append((0..9).map(|index| entry(id(3, index)))).await.unwrap();
+        log.blocking_append((0..9).map(|index| entry(id(3, index))))
+            .await
+            .unwrap();
         closed(log).await;
         let before = file.bytes.lock().unwrap().clone();
 
         let vote = Vote::new_committed(1 << 32, 1);
         let entries = vec![entry(id(1 << 32, 9)), entry(id(1 << 32, 10))];
-        let rewrite = Rewrite { after: id(3, 8), vote, entries };
+        let rewrite = Rewrite {
+            after: id(3, 8),
+            vote,
+            entries,
+        };
         let file = RecordedFile::holding(before.clone());
         log::extend(file.database(), "log".into(), &rewrite).unwrap();
         let steps = file.steps.lock().unwrap().clone();
         let mut found = vec![];
         for killed_at in 0..=steps.len() {
             let left = RecordedFile::holding(before.clone());
-            steps[..killed_at].iter().cloned().for_each(|step| left.take(step));
+            steps[..killed_at]
+                .iter()
+                .cloned()
+                .for_each(|step| left.take(step));
             let mut log = open(&left);
             let last = log.get_log_state().await.unwrap().last_log_id.unwrap();
             found.push((last, log.read_vote().await.unwrap().unwrap()));

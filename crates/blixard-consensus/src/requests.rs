@@ -36,17 +36,26 @@ impl<E: Environment> Raft<E> {
             let trace = TraceContext::current();
             let request = Request::Propose(bytes.clone(), trace);
             let written = self
-                .with_leader(&request, || server::propose_locally(&self.raft, &self.gate, bytes.clone(), trace))
+                .with_leader(&request, || {
+                    server::propose_locally(&self.raft, &self.gate, bytes.clone(), trace)
+                })
                 .await?;
             let (index, outcome) = written;
-            self.caught_up(index).await.map_err(|reason| ConsensusError::Unknown { reason })?;
+            self.caught_up(index)
+                .await
+                .map_err(|reason| ConsensusError::Unknown { reason })?;
             Ok(outcome)
         };
         // On the heap, because callers nest this future deeply in their own.
         let propose: BoxFuture<'_, _> = Box::pin(propose);
-        let answer = propose.instrument(trace::here(|| info_span!(target: trace::TARGET, "propose"))).await;
+        let answer = propose
+            .instrument(trace::here(|| info_span!(target: trace::TARGET, "propose")))
+            .await;
         observe(&self.metrics.proposal_times, start.elapsed());
-        self.metrics.proposals.get_or_create(&outcome(answer.is_ok())).inc();
+        self.metrics
+            .proposals
+            .get_or_create(&outcome(answer.is_ok()))
+            .inc();
         answer
     }
 
@@ -57,7 +66,9 @@ impl<E: Environment> Raft<E> {
     pub async fn propose_all(&self, commands: &[Command]) -> Result<Vec<Outcome>, ConsensusError> {
         let is_batch = commands.len() > 1
             && self.read(|state| state.level >= blixard_core::FeatureLevel::THIRD)
-            && commands.iter().all(|command| self.gate.is_open_for(&command.change));
+            && commands
+                .iter()
+                .all(|command| self.gate.is_open_for(&command.change));
         if !is_batch {
             let mut outcomes = Vec::new();
             for command in commands {
@@ -66,15 +77,29 @@ impl<E: Environment> Raft<E> {
             return Ok(outcomes);
         }
 
-        let (start, encoded) = (E::now(), Vec::from_iter(commands.iter().map(|command| Bytes::from(command.encode()))));
+        let (start, encoded) = (
+            E::now(),
+            Vec::from_iter(commands.iter().map(|command| Bytes::from(command.encode()))),
+        );
         let propose: BoxFuture<'_, _> = Box::pin(async {
             let here = || server::propose_all_locally(&self.raft, &self.gate, encoded.clone());
-            let (index, outcomes) = self.with_leader(&Request::ProposeAll(encoded.clone()), here).await?;
-            self.caught_up(index).await.map(|()| outcomes).map_err(|reason| ConsensusError::Unknown { reason })
+            let (index, outcomes) = self
+                .with_leader(&Request::ProposeAll(encoded.clone()), here)
+                .await?;
+            self.caught_up(index)
+                .await
+                .map(|()| outcomes)
+                .map_err(|reason| ConsensusError::Unknown { reason })
         });
         let answer = propose.await;
-        observe(&self.metrics.proposal_times, E::now().saturating_duration_since(start));
-        self.metrics.proposals.get_or_create(&outcome(answer.is_ok())).inc_by(commands.len() as u64);
+        observe(
+            &self.metrics.proposal_times,
+            E::now().saturating_duration_since(start),
+        );
+        self.metrics
+            .proposals
+            .get_or_create(&outcome(answer.is_ok()))
+            .inc_by(commands.len() as u64);
         answer
     }
 
@@ -83,9 +108,13 @@ impl<E: Environment> Raft<E> {
     /// # Errors
     /// When no leader answers in time.
     pub async fn barrier(&self) -> Result<(), ConsensusError> {
-        let answer = Box::pin(self.with_leader(&Request::ReadIndex, || self.reads.read_index(&self.raft))).await;
+        let answer =
+            Box::pin(self.with_leader(&Request::ReadIndex, || self.reads.read_index(&self.raft)))
+                .await;
         let index = answer.map_err(ConsensusError::of_read)?;
-        self.caught_up(index).await.map_err(|reason| ConsensusError::NoLeader { reason })
+        self.caught_up(index)
+            .await
+            .map_err(|reason| ConsensusError::NoLeader { reason })
     }
 
     /// Waits until this node has applied the log entry at `index`. Returns the reason when that takes too long.
@@ -106,11 +135,17 @@ impl<E: Environment> Raft<E> {
         match E::timeout(ANSWER_TIMEOUT, applied).await {
             Ok(true) => Ok(()),
             Ok(false) => Err("this node's consensus has stopped".to_owned()),
-            Err(_) => Err(format!("this node has not applied log index {index} in time")),
+            Err(_) => Err(format!(
+                "this node has not applied log index {index} in time"
+            )),
         }
     }
 
-    pub(super) async fn with_leader<T, Here, Fut>(&self, request: &Request<E>, here: Here) -> Result<T, ConsensusError>
+    pub(super) async fn with_leader<T, Here, Fut>(
+        &self,
+        request: &Request<E>,
+        here: Here,
+    ) -> Result<T, ConsensusError>
     where
         T: serde::de::DeserializeOwned + Send,
         Here: Fn() -> Fut + Send + Sync,
@@ -121,20 +156,29 @@ impl<E: Environment> Raft<E> {
         let mut hint = None;
         // Nodes that have said since the last wait that they do not lead.
         let mut not_leading = Vec::new();
-        let mut reason = String::from("this node has no contact with a leader that a majority of the voters follows");
+        let mut reason = String::from(
+            "this node has no contact with a leader that a majority of the voters follows",
+        );
         loop {
             let seen = {
                 let metrics = self.raft.metrics();
                 let metrics = metrics.borrow_watched();
                 // After a restart, a learner of a large group may hear its leader only when its lease has ended.
                 let last_known = || {
-                    let is_large = E::learner_pause(metrics.membership_config.membership().nodes().count()).is_some();
+                    let is_large =
+                        E::learner_pause(metrics.membership_config.membership().nodes().count())
+                            .is_some();
                     let is_urgent = is_large && matches!(request, Request::Lease(_));
-                    metrics.current_leader.filter(|leader| is_urgent && *leader != self.node.0)
+                    metrics
+                        .current_leader
+                        .filter(|leader| is_urgent && *leader != self.node.0)
                 };
                 match self.stopped(&metrics) {
                     Some(reason) => Err(ConsensusError::Stopped { reason }),
-                    None => Ok(hint.take().or_else(|| self.leading(&metrics)).or_else(last_known)),
+                    None => Ok(hint
+                        .take()
+                        .or_else(|| self.leading(&metrics))
+                        .or_else(last_known)),
                 }
             };
             let leader = match seen {
@@ -153,14 +197,24 @@ impl<E: Environment> Raft<E> {
                         return Ok(Box::pin(here()).await);
                     }
                     let Some(peer) = self.endpoint_of(leader) else {
-                        return Err((false, format!("node {leader} leads, but this node does not know its key")));
+                        return Err((
+                            false,
+                            format!("node {leader} leads, but this node does not know its key"),
+                        ));
                     };
-                    Box::pin(network::ask::<E, Forwarded<T>>(&*self.link, peer, request, deadline)).await.map_err(
-                        |error| match error {
-                            AskError::NotSent(error) => (false, format!("node {leader} leads: {error}")),
-                            AskError::Lost(error) => (true, format!("node {leader} leads: {error}")),
-                        },
-                    )
+                    Box::pin(network::ask::<E, Forwarded<T>>(
+                        &*self.link,
+                        peer,
+                        request,
+                        deadline,
+                    ))
+                    .await
+                    .map_err(|error| match error {
+                        AskError::NotSent(error) => {
+                            (false, format!("node {leader} leads: {error}"))
+                        }
+                        AskError::Lost(error) => (true, format!("node {leader} leads: {error}")),
+                    })
                 };
                 // A dead leader does not answer, and its connection takes seconds to time out. Give up on it as soon
                 // as another leader is elected.
@@ -232,6 +286,10 @@ mod tests {
         let mut not_leading = Vec::new();
         assert_eq!(next_to_ask(&mut not_leading, 1, Some(2)), Some(2));
         assert_eq!(next_to_ask(&mut not_leading, 2, Some(1)), None);
-        assert_eq!(next_to_ask(&mut Vec::new(), 1, Some(1)), None, "a node that names itself is asked again");
+        assert_eq!(
+            next_to_ask(&mut Vec::new(), 1, Some(1)),
+            None,
+            "a node that names itself is asked again"
+        );
     }
 }

@@ -31,7 +31,8 @@ use super::network::snapshot_timeout;
 use super::partial::Partial;
 use super::read_index::ReadRounds;
 use super::wire::{
-    FRAME_BYTES_MAX, Forwarded, KIND_APPEND, KIND_UNARY, Request, decode, put_frame, read_bytes, read_frame,
+    FRAME_BYTES_MAX, Forwarded, KIND_APPEND, KIND_UNARY, Request, decode, put_frame, read_bytes,
+    read_frame,
 };
 
 /// Maximum number of received append requests that Raft has not processed. When this queue is full, the reader closes
@@ -63,9 +64,17 @@ async fn serve<E: Environment>(context: ServerContext<E>, connection: Connection
         let context = context.clone();
         let peer = connection.remote_id();
         E::spawn(async move {
-            if let Err(error) =
-                serve_stream(context, EndpointId(*peer.as_bytes()), Box::new(send), Box::new(recv)).await
-                && matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::TimedOut)
+            if let Err(error) = serve_stream(
+                context,
+                EndpointId(*peer.as_bytes()),
+                Box::new(send),
+                Box::new(recv),
+            )
+            .await
+                && matches!(
+                    error.kind(),
+                    io::ErrorKind::InvalidData | io::ErrorKind::TimedOut
+                )
             {
                 tracing::warn!(peer = %peer.fmt_short(), %error, "closed a Raft stream");
             }
@@ -83,7 +92,10 @@ pub(super) async fn serve_stream<E: Environment>(
     match in_time::<E, _>(KIND_TIMEOUT, recv.read_u8()).await? {
         KIND_APPEND => serve_appends(context, send, recv).await,
         KIND_UNARY => serve_requests(context, peer, send, recv).await,
-        other => Err(io::Error::new(io::ErrorKind::InvalidData, format!("unknown kind of stream: {other}"))),
+        other => Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("unknown kind of stream: {other}"),
+        )),
     }
 }
 
@@ -101,14 +113,21 @@ async fn serve_appends<E: Environment>(
     mut send: Outgoing,
     mut recv: Incoming,
 ) -> io::Result<()> {
-    let ServerContext { raft, detector, fence, .. } = context;
+    let ServerContext {
+        raft,
+        detector,
+        fence,
+        ..
+    } = context;
     let appending = raft.clone();
     let (queue, requests) = mpsc::channel::<AppendEntriesRequest<Group<E>>>(APPEND_QUEUE);
     let reading = async move {
         let mut buffer = BytesMut::new();
         while let Some(frame) = read_frame::<E>(&mut recv, &mut buffer).await? {
             let request = Received::<E>::decode(&frame)?.expand()?;
-            fence.admit_leader(&appending, request.vote, ids(&request)).await?;
+            fence
+                .admit_leader(&appending, request.vote, ids(&request))
+                .await?;
             detector.record_leader(request.vote, E::now());
             if queue.try_send(request).is_err() {
                 return Err(io::Error::other("Raft is too far behind its leader"));
@@ -141,7 +160,11 @@ async fn serve_appends<E: Environment>(
 /// Ids of all entries that a leader's request names.
 fn ids<E: Environment>(request: &AppendEntriesRequest<Group<E>>) -> impl Iterator<Item = LogId> {
     let sent = request.entries.iter().map(RaftEntry::log_id);
-    request.prev_log_id.into_iter().chain(sent).chain(request.leader_commit)
+    request
+        .prev_log_id
+        .into_iter()
+        .chain(sent)
+        .chain(request.leader_commit)
 }
 
 async fn serve_requests<E: Environment>(
@@ -150,8 +173,20 @@ async fn serve_requests<E: Environment>(
     mut send: Outgoing,
     mut recv: Incoming,
 ) -> io::Result<()> {
-    let ServerContext { raft, gate, grants, detector, fence, link, partial, reads } = context;
-    fn put<T: Serialize>(out: &mut BytesMut, answer: Result<T, impl std::fmt::Display>) -> io::Result<()> {
+    let ServerContext {
+        raft,
+        gate,
+        grants,
+        detector,
+        fence,
+        link,
+        partial,
+        reads,
+    } = context;
+    fn put<T: Serialize>(
+        out: &mut BytesMut,
+        answer: Result<T, impl std::fmt::Display>,
+    ) -> io::Result<()> {
         put_frame(out, &answer.map_err(|error| error.to_string()))
     }
     let mut buffer = BytesMut::new();
@@ -160,7 +195,9 @@ async fn serve_requests<E: Environment>(
         partial.forget_old(E::now());
         match decode::<Request<E>>(&frame)? {
             Request::Append(request) => {
-                fence.admit_leader(&raft, request.vote, ids(&request)).await?;
+                fence
+                    .admit_leader(&raft, request.vote, ids(&request))
+                    .await?;
                 detector.record_leader(request.vote, E::now());
                 put(&mut out, raft.append_entries(request).await)?;
             }
@@ -175,32 +212,62 @@ async fn serve_requests<E: Environment>(
             Request::Snapshot(vote, meta, len) => {
                 fence.admit_leader(&raft, vote, meta.last_log_id).await?;
                 detector.record_leader(vote, E::now());
-                let snapshot = in_time::<E, _>(snapshot_timeout(len), read_bytes(&mut recv, &mut buffer, len)).await?;
+                let snapshot = in_time::<E, _>(
+                    snapshot_timeout(len),
+                    read_bytes(&mut recv, &mut buffer, len),
+                )
+                .await?;
                 fence.admit_snapshot::<E>(&meta, &snapshot).await?;
-                put(&mut out, raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await)?;
+                put(
+                    &mut out,
+                    raft.install_full_snapshot(vote, Snapshot { meta, snapshot })
+                        .await,
+                )?;
             }
-            Request::SnapshotHeld(hash) => put_frame(&mut out, &Ok::<_, String>(partial.held(&hash)))?,
-            Request::SnapshotRest { vote, meta, hash, from, len } => {
+            Request::SnapshotHeld(hash) => {
+                put_frame(&mut out, &Ok::<_, String>(partial.held(&hash)))?
+            }
+            Request::SnapshotRest {
+                vote,
+                meta,
+                hash,
+                from,
+                len,
+            } => {
                 fence.admit_leader(&raft, vote, meta.last_log_id).await?;
                 detector.record_leader(vote, E::now());
                 let part = (hash, from, len);
-                let snapshot = partial.complete::<E>(&mut recv, &mut buffer, part, snapshot_timeout(len)).await?;
+                let snapshot = partial
+                    .complete::<E>(&mut recv, &mut buffer, part, snapshot_timeout(len))
+                    .await?;
                 fence.admit_snapshot::<E>(&meta, &snapshot).await?;
-                put(&mut out, raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await)?;
+                put(
+                    &mut out,
+                    raft.install_full_snapshot(vote, Snapshot { meta, snapshot })
+                        .await,
+                )?;
             }
             Request::Transfer(request) => {
-                fence.admit_leader(&raft, *request.from_leader(), None).await?;
+                fence
+                    .admit_leader(&raft, *request.from_leader(), None)
+                    .await?;
                 put(&mut out, raft.handle_transfer_leader(request).await)?;
             }
-            Request::Propose(command, trace) => {
-                put_frame(&mut out, &propose_locally(&raft, &gate, command, trace).await)?
+            Request::Propose(command, trace) => put_frame(
+                &mut out,
+                &propose_locally(&raft, &gate, command, trace).await,
+            )?,
+            Request::ProposeAll(commands) => {
+                put_frame(&mut out, &propose_all_locally(&raft, &gate, commands).await)?
             }
-            Request::ProposeAll(commands) => put_frame(&mut out, &propose_all_locally(&raft, &gate, commands).await)?,
             Request::ReadIndex => put_frame(&mut out, &reads.read_index(&raft).await)?,
             Request::RoundTrips => {
                 let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-                let all: BTreeMap<_, _> =
-                    link.round_trips().into_iter().map(|(peer, time)| (peer, micros(time))).collect();
+                let all: BTreeMap<_, _> = link
+                    .round_trips()
+                    .into_iter()
+                    .map(|(peer, time)| (peer, micros(time)))
+                    .collect();
                 put_frame(&mut out, &all)?;
             }
             Request::Process => put_frame(&mut out, &link.incarnation())?,
@@ -225,27 +292,36 @@ pub(super) async fn propose_locally<E: Environment>(
     // An entry that a replica cannot decode would stop it for good.
     let change = match Command::decode(&command) {
         Ok(command) => command.change,
-        Err(error) => return Forwarded::Failed(format!("the leader cannot read the command: {error}")),
+        Err(error) => {
+            return Forwarded::Failed(format!("the leader cannot read the command: {error}"));
+        }
     };
     let span = trace::under(trace, || info_span!(target: trace::TARGET, "write"));
     // A leader that exports no spans still passes on the trace context of the command.
-    let write = async { raft.client_write(Logged(command, TraceContext::current().or(trace))).await };
-    // Without a majority, openraft would wait for ever, and requests of other nodes would pile up here.
-    let written =
-        match E::timeout(super::ANSWER_TIMEOUT, Box::pin(gate.pass(raft, &change, Box::pin(write.instrument(span)))))
+    let write = async {
+        raft.client_write(Logged(command, TraceContext::current().or(trace)))
             .await
-        {
-            Ok(Ok(written)) => written,
-            // There is no entry for the caller to wait for.
-            Ok(Err(rejection)) => return Forwarded::Done((0, Err(rejection))),
-            Err(_) => return no_majority(),
-        };
+    };
+    // Without a majority, openraft would wait for ever, and requests of other nodes would pile up here.
+    let written = match E::timeout(
+        super::ANSWER_TIMEOUT,
+        Box::pin(gate.pass(raft, &change, Box::pin(write.instrument(span)))),
+    )
+    .await
+    {
+        Ok(Ok(written)) => written,
+        // There is no entry for the caller to wait for.
+        Ok(Err(rejection)) => return Forwarded::Done((0, Err(rejection))),
+        Err(_) => return no_majority(),
+    };
     match written {
         Ok(written) => match written.data.0 {
             Some(outcome) => Forwarded::Done((written.log_id.index(), outcome)),
             None => Forwarded::Failed("the command was answered without an outcome".into()),
         },
-        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(other))) => Forwarded::NotLeader(other.leader_id),
+        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(other))) => {
+            Forwarded::NotLeader(other.leader_id)
+        }
         Err(error) => Forwarded::Failed(error.to_string()),
     }
 }
@@ -257,13 +333,18 @@ pub(super) async fn propose_all_locally<E: Environment>(
     commands: Vec<Bytes>,
 ) -> Forwarded<(u64, Vec<blixard_core::Outcome>)> {
     let is_fit = |command: &Bytes| {
-        command.len() <= FRAME_BYTES_MAX / 4 && Command::decode(command).is_ok_and(|it| gate.is_open_for(&it.change))
+        command.len() <= FRAME_BYTES_MAX / 4
+            && Command::decode(command).is_ok_and(|it| gate.is_open_for(&it.change))
     };
     if !commands.iter().all(is_fit) {
-        return Forwarded::Failed("the leader cannot write one of the commands as part of a batch".into());
+        return Forwarded::Failed(
+            "the leader cannot write one of the commands as part of a batch".into(),
+        );
     }
     let write = async {
-        let mut results = raft.client_write_many(commands.into_iter().map(|command| Logged(command, None))).await?;
+        let mut results = raft
+            .client_write_many(commands.into_iter().map(|command| Logged(command, None)))
+            .await?;
         let (mut index, mut outcomes) = (0, Vec::new());
         while let Some(result) = results.next().await {
             match result? {
@@ -286,7 +367,10 @@ pub(super) async fn propose_all_locally<E: Environment>(
 }
 
 fn no_majority<T>() -> Forwarded<T> {
-    Forwarded::Failed(format!("no majority agreed within {} s", super::ANSWER_TIMEOUT.as_secs()))
+    Forwarded::Failed(format!(
+        "no majority agreed within {} s",
+        super::ANSWER_TIMEOUT.as_secs()
+    ))
 }
 
 /// Handler of the Raft protocol.
@@ -305,10 +389,27 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let transport = testing::transport().await;
         let raft = testing::single_leader(&dir.path().join("raft"), &transport).await;
-        let answer = propose_locally(&raft.raft, &raft.gate, Bytes::from_static(b"\xffno command"), None).await;
-        assert!(matches!(&answer, Forwarded::Failed(reason) if reason.contains("cannot read")), "{answer:?}");
-        let answer = propose_all_locally(&raft.raft, &raft.gate, vec![Bytes::from_static(b"\xffno command")]).await;
-        assert!(matches!(&answer, Forwarded::Failed(reason) if reason.contains("cannot write")), "{answer:?}");
+        let answer = propose_locally(
+            &raft.raft,
+            &raft.gate,
+            Bytes::from_static(b"\xffno command"),
+            None,
+        )
+        .await;
+        assert!(
+            matches!(&answer, Forwarded::Failed(reason) if reason.contains("cannot read")),
+            "{answer:?}"
+        );
+        let answer = propose_all_locally(
+            &raft.raft,
+            &raft.gate,
+            vec![Bytes::from_static(b"\xffno command")],
+        )
+        .await;
+        assert!(
+            matches!(&answer, Forwarded::Failed(reason) if reason.contains("cannot write")),
+            "{answer:?}"
+        );
         raft.barrier().await.unwrap();
     }
 
@@ -320,12 +421,31 @@ mod tests {
         let raft = testing::single_leader(&dir.path().join("raft"), &transport).await;
         testing::create_cluster(&raft, testing::node(testing::NODE, transport.id(), "0.3.0")).await;
         for level in [FeatureLevel::SECOND, FeatureLevel::THIRD] {
-            raft.propose(&testing::command(Change::RaiseLevel { level })).await.unwrap().unwrap();
+            raft.propose(&testing::command(Change::RaiseLevel { level }))
+                .await
+                .unwrap()
+                .unwrap();
         }
         // Only node 1 may report its name.
-        let name = |n: u64| testing::command(Change::ReportHostName { node: NodeId(1 + n % 2), name: n.to_string() });
-        let outcomes = raft.propose_all(&Vec::from_iter((0..100).map(name))).await.unwrap();
-        assert!(outcomes.iter().map(Result::is_ok).eq((0..100).map(|n| n % 2 == 0)));
-        assert_eq!(raft.read(|state| state.host_names[&testing::NODE].clone()), "98");
+        let name = |n: u64| {
+            testing::command(Change::ReportHostName {
+                node: NodeId(1 + n % 2),
+                name: n.to_string(),
+            })
+        };
+        let outcomes = raft
+            .propose_all(&Vec::from_iter((0..100).map(name)))
+            .await
+            .unwrap();
+        assert!(
+            outcomes
+                .iter()
+                .map(Result::is_ok)
+                .eq((0..100).map(|n| n % 2 == 0))
+        );
+        assert_eq!(
+            raft.read(|state| state.host_names[&testing::NODE].clone()),
+            "98"
+        );
     }
 }

@@ -12,7 +12,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use blixard_core::{
-    Actor, Capacity, Change, Client, ClientRole, ClusterId, Command, Node, Resources, Settings, UnixMs,
+    Actor, Capacity, Change, Client, ClientRole, ClusterId, Command, Node, Resources, Settings,
+    UnixMs,
 };
 use blixard_transport::{SecretKey, TransportConfig};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage, RaftLogStorageExt};
@@ -22,8 +23,8 @@ pub use light::LightMembers;
 
 use super::environment::{Entry, Group, LogId, Vote};
 use super::{
-    Database, EndpointId, LOG_FILE, LogStore, Machine, Metrics, NodeId, Raft, RaftConfig, Real, STATE_FILE, Stores,
-    Transport, prepare, settings,
+    Database, EndpointId, LOG_FILE, LogStore, Machine, Metrics, NodeId, Raft, RaftConfig, Real,
+    STATE_FILE, Stores, Transport, prepare, settings,
 };
 
 /// Id of the node.
@@ -34,7 +35,13 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// An endpoint on loopback.
 pub async fn transport() -> Transport {
     let bind = vec![([127, 0, 0, 1], 0).into()];
-    Transport::open(TransportConfig { key: SecretKey::generate(), bind, uses_relays: false }).await.unwrap()
+    Transport::open(TransportConfig {
+        key: SecretKey::generate(),
+        bind,
+        uses_relays: false,
+    })
+    .await
+    .unwrap()
 }
 
 async fn wait_until(mut holds: impl FnMut() -> bool) {
@@ -43,11 +50,22 @@ async fn wait_until(mut holds: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    assert!(tokio::time::timeout(TIMEOUT, waiting).await.is_ok(), "the condition did not hold in time");
+    assert!(
+        tokio::time::timeout(TIMEOUT, waiting).await.is_ok(),
+        "the condition did not hold in time"
+    );
 }
 
 async fn start(dir: &Path, transport: &Transport) -> Raft {
-    Raft::start(dir, NODE, RaftConfig::default(), transport.clone(), Arc::default()).await.unwrap()
+    Raft::start(
+        dir,
+        NODE,
+        RaftConfig::default(),
+        transport.clone(),
+        Arc::default(),
+    )
+    .await
+    .unwrap()
 }
 
 fn open_log(dir: &Path) -> LogStore<Real> {
@@ -79,7 +97,11 @@ pub fn node(id: NodeId, endpoint: EndpointId, version: &str) -> Node {
         addresses: vec![],
         relay_url: None,
         capacity: Capacity {
-            physical: Resources { vcpus: 1, memory_mib: 1, disk_mib: 1 },
+            physical: Resources {
+                vcpus: 1,
+                memory_mib: 1,
+                disk_mib: 1,
+            },
             overcommit_vcpus_percent: 100,
             overcommit_memory_percent: 100,
             overcommit_disk_percent: 100,
@@ -93,14 +115,29 @@ pub fn node(id: NodeId, endpoint: EndpointId, version: &str) -> Node {
 
 /// A command of [`NODE`].
 pub fn command(change: Change) -> Command {
-    Command { request: None, at: UnixMs(0), by: Actor::Node(NODE), change }
+    Command {
+        request: None,
+        at: UnixMs(0),
+        by: Actor::Node(NODE),
+        change,
+    }
 }
 
 /// Writes the first command of a cluster with this member, and returns the id of the cluster.
 pub async fn create_cluster(raft: &Raft, node: Node) -> ClusterId {
     let cluster = ClusterId([1; 32]);
-    let client = Client { key: absent(), name: "user".into(), added_at: UnixMs(0), role: ClientRole::Admin };
-    let change = Change::InitCluster { cluster, node, client, settings: Settings::default() };
+    let client = Client {
+        key: absent(),
+        name: "user".into(),
+        added_at: UnixMs(0),
+        role: ClientRole::Admin,
+    };
+    let change = Change::InitCluster {
+        cluster,
+        node,
+        client,
+        settings: Settings::default(),
+    };
     raft.propose(&command(change)).await.unwrap().unwrap();
     cluster
 }
@@ -116,9 +153,18 @@ pub async fn leader_with_incomplete_voter_change(dir: &Path, transport: &Transpo
 
     let mut log = open_log(dir);
     let last = log.get_log_state().await.unwrap().last_log_id.unwrap();
-    let both = Membership::new(vec![BTreeSet::from([NODE.0]); 2], BTreeMap::from([(NODE.0, member)])).unwrap();
+    let both = Membership::new(
+        vec![BTreeSet::from([NODE.0]); 2],
+        BTreeMap::from([(NODE.0, member)]),
+    )
+    .unwrap();
     let log_id = LogId::new(last.leader_id, last.index + 1);
-    log.blocking_append([Entry { log_id, payload: EntryPayload::Membership(both) }]).await.unwrap();
+    log.blocking_append([Entry {
+        log_id,
+        payload: EntryPayload::Membership(both),
+    }])
+    .await
+    .unwrap();
     let held = log.held();
     drop(log);
     wait_until(|| held.strong_count() == 0).await;
@@ -132,12 +178,20 @@ pub async fn panicking_leader(dir: &Path, transport: &Transport) -> (Raft, Arc<A
     prepare(dir, false).unwrap();
     let path = dir.join(STATE_FILE);
     let machine = Machine::open(Database::open(&path).unwrap(), path).unwrap();
-    let log = PanickingLog { log: open_log(dir), must_panic: Arc::default() };
+    let log = PanickingLog {
+        log: open_log(dir),
+        must_panic: Arc::default(),
+    };
     let must_panic = log.must_panic.clone();
-    let stores = Stores { log: log.log.clone(), machine: machine.clone() };
+    let stores = Stores {
+        log: log.log.clone(),
+        machine: machine.clone(),
+    };
     let (link, metrics) = (Arc::new(transport.clone()), Arc::new(Metrics::default()));
     let settings = settings(RaftConfig::default());
-    let raft = Raft::assemble(NODE, settings, link, stores, machine, log, metrics).await.unwrap();
+    let raft = Raft::assemble(NODE, settings, link, stores, machine, log, metrics)
+        .await
+        .unwrap();
     raft.create_group().await.unwrap();
     wait_until(|| raft.view().is_leader()).await;
     (raft, must_panic)
@@ -183,7 +237,10 @@ impl RaftLogStorage<Group<Real>> for PanickingLog {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        assert!(!self.must_panic.load(Ordering::Relaxed), "a panic that a test planted");
+        assert!(
+            !self.must_panic.load(Ordering::Relaxed),
+            "a panic that a test planted"
+        );
         self.log.append(entries, callback).await
     }
 

@@ -22,11 +22,22 @@ pub(super) struct Timing {
 
 impl Timing {
     pub(super) fn of(settings: &openraft::Config) -> Self {
-        let [heartbeat, election_min, election_max] =
-            [settings.heartbeat_interval, settings.election_timeout_min, settings.election_timeout_max]
-                .map(Duration::from_millis);
-        let at_rest = heartbeat.saturating_mul(REST_HEARTBEATS_MAX).min(election_max / 5 * 3).max(heartbeat);
-        Self { heartbeat, at_rest, election_max, silence_min: election_max.saturating_add(election_min / 4 * 3) }
+        let [heartbeat, election_min, election_max] = [
+            settings.heartbeat_interval,
+            settings.election_timeout_min,
+            settings.election_timeout_max,
+        ]
+        .map(Duration::from_millis);
+        let at_rest = heartbeat
+            .saturating_mul(REST_HEARTBEATS_MAX)
+            .min(election_max / 5 * 3)
+            .max(heartbeat);
+        Self {
+            heartbeat,
+            at_rest,
+            election_max,
+            silence_min: election_max.saturating_add(election_min / 4 * 3),
+        }
     }
 }
 
@@ -53,17 +64,29 @@ mod tests {
     #[test]
     fn heartbeats_at_rest_renew_the_lease_in_time() {
         let at_rest_ms = |(heartbeat_ms, election_min_ms, election_max_ms)| {
-            let config = RaftConfig { heartbeat_ms, election_min_ms, election_max_ms, ..RaftConfig::default() };
+            let config = RaftConfig {
+                heartbeat_ms,
+                election_min_ms,
+                election_max_ms,
+                ..RaftConfig::default()
+            };
             Timing::of(&settings(config)).at_rest.as_millis()
         };
-        assert_eq!([(50, 200, 250), (100, 200, 250), (100, 1000, 2000)].map(at_rest_ms), [150, 150, 300]);
+        assert_eq!(
+            [(50, 200, 250), (100, 200, 250), (100, 1000, 2000)].map(at_rest_ms),
+            [150, 150, 300]
+        );
     }
 
     #[test]
     fn each_change_of_the_log_ends_the_rest() {
         let (mut activity, begin) = (Activity::default(), Instant::now());
-        let rests = [(0, 7), (2, 7), (3, 7), (4, 8), (6, 8), (7, 8)]
-            .map(|(second, index)| activity.is_at_rest((1, Some(index), Some(7)), begin + Duration::from_secs(second)));
+        let rests = [(0, 7), (2, 7), (3, 7), (4, 8), (6, 8), (7, 8)].map(|(second, index)| {
+            activity.is_at_rest(
+                (1, Some(index), Some(7)),
+                begin + Duration::from_secs(second),
+            )
+        });
         assert_eq!(rests, [false, false, true, false, false, true]);
     }
 }

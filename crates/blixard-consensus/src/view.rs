@@ -63,21 +63,32 @@ impl GroupView {
     /// Milliseconds since a node last answered this leader. For a node that has not answered yet, this is
     /// `leader_ms`, the time since the leader was elected. None for a node that is not in the group.
     pub fn silent_ms(&self, node: NodeId, leader_ms: u64) -> Option<u64> {
-        self.silent_ms.get(&node).map(|silent_ms| silent_ms.unwrap_or(leader_ms))
+        self.silent_ms
+            .get(&node)
+            .map(|silent_ms| silent_ms.unwrap_or(leader_ms))
     }
 
     /// Returns true when this node leads but too few voters answer to commit anything. A voter that has not answered
     /// yet counts as answering, because the leader may have just been elected.
     pub fn lacks_majority(&self, within_ms: u64) -> bool {
-        self.is_leader() && self.heard_from(&self.voters, 0, within_ms).len() <= self.voters.len() / 2
+        self.is_leader()
+            && self.heard_from(&self.voters, 0, within_ms).len() <= self.voters.len() / 2
     }
 
     /// Returns the members that answered this leader within `within_ms`, including the leader itself. A member that
     /// has not answered since the leader was elected, `leader_ms` ago, counts while `leader_ms` is within the limit
     /// too.
-    pub fn heard_from(&self, members: &BTreeSet<NodeId>, leader_ms: u64, within_ms: u64) -> BTreeSet<NodeId> {
+    pub fn heard_from(
+        &self,
+        members: &BTreeSet<NodeId>,
+        leader_ms: u64,
+        within_ms: u64,
+    ) -> BTreeSet<NodeId> {
         let heard = |node: &NodeId| {
-            *node == self.node || self.silent_ms(*node, leader_ms).is_some_and(|silent_ms| silent_ms <= within_ms)
+            *node == self.node
+                || self
+                    .silent_ms(*node, leader_ms)
+                    .is_some_and(|silent_ms| silent_ms <= within_ms)
         };
         members.iter().copied().filter(heard).collect()
     }
@@ -103,17 +114,30 @@ impl<E: Environment> Raft<E> {
         let silence_max = E::stretched(self.silence_max);
         if leader != self.node.0 {
             // The learners of a large group get fewer heartbeats.
-            let silence_max = silence_max + self.voters.pause_for(self.node.0).unwrap_or_default() * 2;
-            return self.detector.heard_within(silence_max, E::now()).then_some(leader);
+            let silence_max =
+                silence_max + self.voters.pause_for(self.node.0).unwrap_or_default() * 2;
+            return self
+                .detector
+                .heard_within(silence_max, E::now())
+                .then_some(leader);
         }
-        let is_new = !self.detector.leads_longer_than(metrics.current_term, silence_max, E::now());
+        let is_new = !self
+            .detector
+            .leads_longer_than(metrics.current_term, silence_max, E::now());
         let answers = |voter: u64| {
-            let time = metrics.heartbeat.as_ref().and_then(|times| times.get(&voter)?.as_ref());
+            let time = metrics
+                .heartbeat
+                .as_ref()
+                .and_then(|times| times.get(&voter)?.as_ref());
             // A voter that has not answered yet counts while this node was elected only recently. The voter may have
             // ended right after its vote.
             voter == self.node.0 || time.map_or(is_new, |time| time.elapsed() <= silence_max)
         };
-        has_majority(metrics.membership_config.membership().get_joint_config(), answers).then_some(leader)
+        has_majority(
+            metrics.membership_config.membership().get_joint_config(),
+            answers,
+        )
+        .then_some(leader)
     }
 
     /// Returns the reason why Raft has stopped, if it has.
@@ -121,7 +145,9 @@ impl<E: Environment> Raft<E> {
         match &metrics.running_state {
             Err(error) => Some(error.to_string()),
             Ok(()) if self.fence.diverged().is_some() => self.fence.diverged().map(str::to_owned),
-            Ok(()) if self.runs.has_changed().is_err() => Some("its task has ended: the reason is in the log".into()),
+            Ok(()) if self.runs.has_changed().is_err() => {
+                Some("its task has ended: the reason is in the log".into())
+            }
             Ok(()) => None,
         }
     }
@@ -137,21 +163,34 @@ impl<E: Environment> Raft<E> {
     /// Round trips that nodes measure to each other. Skips nodes that do not answer in time.
     pub async fn round_trips_of(&self, nodes: &BTreeSet<NodeId>) -> RoundTrips {
         let deadline = E::now() + ANSWER_TIMEOUT;
-        let numbers: BTreeMap<EndpointId, NodeId> =
-            nodes.iter().filter_map(|node| Some((self.endpoint_of(node.0)?, *node))).collect();
+        let numbers: BTreeMap<EndpointId, NodeId> = nodes
+            .iter()
+            .filter_map(|node| Some((self.endpoint_of(node.0)?, *node)))
+            .collect();
         let all = numbers.iter().map(|(endpoint, node)| async move {
             let measured: BTreeMap<EndpointId, u64> = if *node == self.node {
                 let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-                self.link.round_trips().into_iter().map(|(peer, time)| (peer, micros(time))).collect()
+                self.link
+                    .round_trips()
+                    .into_iter()
+                    .map(|(peer, time)| (peer, micros(time)))
+                    .collect()
             } else {
-                let asking = network::ask::<E, _>(&*self.link, *endpoint, &Request::<E>::RoundTrips, deadline);
+                let asking = network::ask::<E, _>(
+                    &*self.link,
+                    *endpoint,
+                    &Request::<E>::RoundTrips,
+                    deadline,
+                );
                 E::timeout_at(deadline, asking).await.ok()?.ok()?
             };
             Some((*node, measured))
         });
         let all = futures::future::join_all(all).await.into_iter().flatten();
         let numbered = |(node, measured): (NodeId, BTreeMap<EndpointId, u64>)| {
-            let to = measured.into_iter().filter_map(|(peer, time_us)| Some((*numbers.get(&peer)?, time_us)));
+            let to = measured
+                .into_iter()
+                .filter_map(|(peer, time_us)| Some((*numbers.get(&peer)?, time_us)));
             (node, to.collect())
         };
         all.map(numbered).collect()
@@ -165,9 +204,17 @@ impl<E: Environment> Raft<E> {
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
         let leads = metrics.state == ServerState::Leader;
         let mut silent_ms = BTreeMap::new();
-        for (node, time) in metrics.heartbeat.iter().flatten().filter(|(node, _)| leads && **node != self.node.0) {
+        for (node, time) in metrics
+            .heartbeat
+            .iter()
+            .flatten()
+            .filter(|(node, _)| leads && **node != self.node.0)
+        {
             let ago = time.as_ref().map(|time| time.elapsed());
-            silent_ms.insert(NodeId(*node), ago.map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)));
+            silent_ms.insert(
+                NodeId(*node),
+                ago.map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
+            );
         }
         let committed = index(metrics.local_committed);
         let is_joint = membership.get_joint_config().len() > 1;
@@ -180,7 +227,9 @@ impl<E: Environment> Raft<E> {
             changing: is_joint || index(*metrics.membership_config.log_id()) > committed,
             learners: membership.learner_ids().map(NodeId).collect(),
             silent_ms,
-            matched: matched.filter_map(|(node, id)| Some((NodeId(*node), id.as_ref()?.index))).collect(),
+            matched: matched
+                .filter_map(|(node, id)| Some((NodeId(*node), id.as_ref()?.index)))
+                .collect(),
             last_log: metrics.last_log_index.unwrap_or(0),
             committed,
             applied: index(metrics.last_applied),
@@ -193,7 +242,13 @@ impl<E: Environment> Raft<E> {
     /// leader has to complete a change that the last one began.
     pub fn is_joint(&self) -> bool {
         let metrics = self.raft.metrics();
-        metrics.borrow_watched().membership_config.membership().get_joint_config().len() > 1
+        metrics
+            .borrow_watched()
+            .membership_config
+            .membership()
+            .get_joint_config()
+            .len()
+            > 1
     }
 
     /// Waits until the group changes: its leader, its members, or its log. Never returns after Raft has stopped.
@@ -225,14 +280,16 @@ impl<E: Environment> Raft<E> {
         let mut metrics = self.raft.server_metrics();
         let before = metrics.borrow_watched().current_leader;
         // An error means that Raft has stopped. The caller learns that from its next request.
-        while metrics.borrow_watched().current_leader == before && metrics.changed().await.is_ok() {}
+        while metrics.borrow_watched().current_leader == before && metrics.changed().await.is_ok() {
+        }
     }
 }
 
 /// Returns true when a majority of each set of voters answers. During a change of voters, there are two sets: the old
 /// voters and the new ones.
 fn has_majority(sets: &[BTreeSet<u64>], answers: impl Fn(u64) -> bool) -> bool {
-    sets.iter().all(|voters| voters.iter().filter(|voter| answers(**voter)).count() > voters.len() / 2)
+    sets.iter()
+        .all(|voters| voters.iter().filter(|voter| answers(**voter)).count() > voters.len() / 2)
 }
 
 /// Counts elections and changes of leader, and records the voters, until Raft stops. Then it drops `running`.
@@ -252,11 +309,20 @@ pub(super) fn monitor<E: Environment>(
         while seen.changed().await.is_ok() {
             let now = seen.borrow_watched();
             let membership = now.membership_config.membership();
-            voters.set_current(membership.voter_ids(), E::learner_pause(membership.nodes().count()));
+            voters.set_current(
+                membership.voter_ids(),
+                E::learner_pause(membership.nodes().count()),
+            );
             // Each generation counts its elections from zero.
             let new_term = now.vote.leader_id.term;
-            let before = if Generation::of(new_term) == Generation::of(term) { elections(term) } else { 0 };
-            metrics.elections.inc_by(elections(new_term).saturating_sub(before));
+            let before = if Generation::of(new_term) == Generation::of(term) {
+                elections(term)
+            } else {
+                0
+            };
+            metrics
+                .elections
+                .inc_by(elections(new_term).saturating_sub(before));
             term = new_term;
             if now.current_leader.is_some() && now.current_leader != leader {
                 metrics.leader_changes.inc();
@@ -273,11 +339,18 @@ mod tests {
 
     #[test]
     fn a_change_of_voters_needs_a_majority_of_the_old_and_of_the_new_ones() {
-        let answered = |sets: &[BTreeSet<u64>], by: &[u64]| has_majority(sets, |voter| by.contains(&voter));
+        let answered =
+            |sets: &[BTreeSet<u64>], by: &[u64]| has_majority(sets, |voter| by.contains(&voter));
         let replaced = [BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 2, 4])];
-        assert!(answered(&replaced, &[1, 2]), "a majority of each set is not enough");
+        assert!(
+            answered(&replaced, &[1, 2]),
+            "a majority of each set is not enough"
+        );
         assert!(!answered(&replaced, &[1, 3]));
         let demoted = [BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 2])];
-        assert!(!answered(&demoted, &[1, 3]), "the new voters lack a majority");
+        assert!(
+            !answered(&demoted, &[1, 3]),
+            "the new voters lack a majority"
+        );
     }
 }

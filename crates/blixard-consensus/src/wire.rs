@@ -85,7 +85,9 @@ pub(super) fn put_frame<T: Serialize>(buffer: &mut BytesMut, value: &T) -> io::R
     let encoded = postcard::to_extend(value, Vec::with_capacity(256)).map_err(io::Error::other)?;
     let len = encoded.len();
     if len > FRAME_BYTES_MAX {
-        return Err(io::Error::other(format!("a frame of {len} bytes is over the limit of {FRAME_BYTES_MAX}")));
+        return Err(io::Error::other(format!(
+            "a frame of {len} bytes is over the limit of {FRAME_BYTES_MAX}"
+        )));
     }
     buffer.reserve(4 + len);
     buffer.put_u32_le(u32::try_from(len).expect("the limit is below 4 GiB"));
@@ -112,16 +114,26 @@ pub(super) async fn read_frame<E: Environment>(
             }
         }
         // The buffer grows with the received data, not with the length that a peer claims.
-        buffer.reserve(if buffer.is_empty() { FIRST_READ_BYTES } else { READ_AHEAD_BYTES });
+        buffer.reserve(if buffer.is_empty() {
+            FIRST_READ_BYTES
+        } else {
+            READ_AHEAD_BYTES
+        });
         let len = if buffer.is_empty() {
             reader.read_buf(buffer).await?
         } else {
             let deadline = *deadline.get_or_insert_with(|| E::now() + FRAME_TIMEOUT);
             let slow = |_| io::Error::new(io::ErrorKind::TimedOut, "a frame arrived too slowly");
-            E::timeout_at(deadline, reader.read_buf(buffer)).await.map_err(slow)??
+            E::timeout_at(deadline, reader.read_buf(buffer))
+                .await
+                .map_err(slow)??
         };
         if len == 0 {
-            return if buffer.is_empty() { Ok(None) } else { Err(io::ErrorKind::UnexpectedEof.into()) };
+            return if buffer.is_empty() {
+                Ok(None)
+            } else {
+                Err(io::ErrorKind::UnexpectedEof.into())
+            };
         }
     }
 }
@@ -164,8 +176,12 @@ pub async fn reread_requests(mut stream: &[u8]) -> io::Result<Vec<u8>> {
 
 /// Decodes a frame.
 pub(super) fn decode<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
-    postcard::from_bytes(frame)
-        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, format!("failed to decode a frame: {error}")))
+    postcard::from_bytes(frame).map_err(|error| {
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("failed to decode a frame: {error}"),
+        )
+    })
 }
 
 #[cfg(test)]
@@ -180,24 +196,39 @@ mod tests {
             put_frame(&mut sent, &vec![n; n as usize]).unwrap();
         }
         for step in [1, 3, 1000, 1 << 20] {
-            let chunks: Vec<io::Result<Bytes>> = sent.chunks(step).map(|c| Ok(Bytes::copy_from_slice(c))).collect();
+            let chunks: Vec<io::Result<Bytes>> = sent
+                .chunks(step)
+                .map(|c| Ok(Bytes::copy_from_slice(c)))
+                .collect();
             let mut reader = tokio_util::io::StreamReader::new(futures::stream::iter(chunks));
             let mut buffer = BytesMut::new();
             for n in 0..100u64 {
-                let frame = read_frame::<Real>(&mut reader, &mut buffer).await.unwrap().unwrap();
+                let frame = read_frame::<Real>(&mut reader, &mut buffer)
+                    .await
+                    .unwrap()
+                    .unwrap();
                 assert_eq!(decode::<Vec<u64>>(&frame).unwrap(), vec![n; n as usize]);
             }
-            assert!(read_frame::<Real>(&mut reader, &mut buffer).await.unwrap().is_none());
+            assert!(
+                read_frame::<Real>(&mut reader, &mut buffer)
+                    .await
+                    .unwrap()
+                    .is_none()
+            );
         }
     }
 
     #[tokio::test]
     async fn a_frame_above_the_limit_is_refused_before_its_content_is_read() {
         let mut reader = &u32::MAX.to_le_bytes()[..];
-        let error = read_frame::<Real>(&mut reader, &mut BytesMut::new()).await.unwrap_err();
+        let error = read_frame::<Real>(&mut reader, &mut BytesMut::new())
+            .await
+            .unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         let mut cut = &[5, 0, 0, 0, 1][..];
-        let error = read_frame::<Real>(&mut cut, &mut BytesMut::new()).await.unwrap_err();
+        let error = read_frame::<Real>(&mut cut, &mut BytesMut::new())
+            .await
+            .unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof);
     }
 }

@@ -64,7 +64,10 @@ struct Hosts {
 
 impl From<BTreeMap<VmId, u16>> for Hosts {
     fn from(by_vm: BTreeMap<VmId, u16>) -> Self {
-        Self { taken: by_vm.values().copied().collect(), by_vm }
+        Self {
+            taken: by_vm.values().copied().collect(),
+            by_vm,
+        }
     }
 }
 
@@ -103,7 +106,13 @@ impl PrivateNetwork {
     }
 
     /// Places a client on a node. It keeps an address that it has. Returns none if no address is free.
-    pub(crate) fn connect(&mut self, key: EndpointId, node: NodeId, session: u32, subnet: Subnet) -> Option<()> {
+    pub(crate) fn connect(
+        &mut self,
+        key: EndpointId,
+        node: NodeId,
+        session: u32,
+        subnet: Subnet,
+    ) -> Option<()> {
         let address = match self.clients.get(&key) {
             Some(known) => known.address,
             None => {
@@ -111,7 +120,14 @@ impl PrivateNetwork {
                 self.subnet.get_or_insert(subnet).address(self.last)
             }
         };
-        self.clients.insert(key, ConnectedClient { address, node, session });
+        self.clients.insert(
+            key,
+            ConnectedClient {
+                address,
+                node,
+                session,
+            },
+        );
         Some(())
     }
 
@@ -127,7 +143,9 @@ impl PrivateNetwork {
 
     /// Gives a VM the next free address. The subnet counts only for the first VM.
     pub(crate) fn assign(&mut self, vm: VmId, subnet: Subnet) {
-        let host = self.next_free().expect("the check of the card has found a free address");
+        let host = self
+            .next_free()
+            .expect("the check of the card has found a free address");
         (self.subnet, self.last) = (self.subnet.or(Some(subnet)), host);
         self.hosts.by_vm.insert(vm, host);
         self.hosts.taken.insert(host);
@@ -139,11 +157,16 @@ impl PrivateNetwork {
     }
 
     pub(crate) fn next_free(&self) -> Option<u16> {
-        let of_clients = self.clients.values().map(|client| client.address.to_bits() as u16);
+        let of_clients = self
+            .clients
+            .values()
+            .map(|client| client.address.to_bits() as u16);
         let of_clients: BTreeSet<u16> = of_clients.collect();
         let is_taken = |host: &u16| self.hosts.taken.contains(host) || of_clients.contains(host);
         let later = self.last.saturating_add(1).max(*HOSTS.start())..=*HOSTS.end();
         // Some programs take an address that ends in 0 or 255 for that of a network.
-        later.chain(HOSTS).find(|host| !matches!(host & 0xff, 0 | 0xff) && !is_taken(host))
+        later
+            .chain(HOSTS)
+            .find(|host| !matches!(host & 0xff, 0 | 0xff) && !is_taken(host))
     }
 }

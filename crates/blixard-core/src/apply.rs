@@ -31,8 +31,8 @@ mod volumes;
 
 use crate::limits::{self, ANSWERED_MAX};
 use crate::{
-    Actor, Answer, AvailabilityChange, Change, Client, ClientRole, Command, EndpointId, NodeId, Outcome, Rejection,
-    RequestKey, State,
+    Actor, Answer, AvailabilityChange, Change, Client, ClientRole, Command, EndpointId, NodeId,
+    Outcome, Rejection, RequestKey, State,
 };
 pub use definitions::DefinitionPlan;
 
@@ -70,13 +70,27 @@ impl State {
     /// request, [`Rejection::RequestIdTaken`]. Returns `None` for a new request.
     pub fn answer_to(&self, request: RequestKey) -> Option<Outcome> {
         // A retry follows its first try closely, so the search starts with the newest.
-        let (first, outcome) = self.answered.iter().rev().find(|(answered, _)| answered.id == request.id)?;
-        Some(if first.content == request.content { outcome.clone() } else { Err(Rejection::RequestIdTaken) })
+        let (first, outcome) = self
+            .answered
+            .iter()
+            .rev()
+            .find(|(answered, _)| answered.id == request.id)?;
+        Some(if first.content == request.content {
+            outcome.clone()
+        } else {
+            Err(Rejection::RequestIdTaken)
+        })
     }
 
     fn execute(&mut self, command: &Command) -> Outcome {
         let (at, by) = (command.at, command.by);
-        if let Change::InitCluster { cluster, node, client, settings } = &command.change {
+        if let Change::InitCluster {
+            cluster,
+            node,
+            client,
+            settings,
+        } = &command.change
+        {
             return self.init_cluster(*cluster, node, client, settings, at);
         }
         if self.cluster.is_none() {
@@ -105,11 +119,20 @@ impl State {
             Change::AddImage(image) => self.add_image(image, at),
             Change::DeleteImage(id) => self.delete_image(*id),
             Change::WantCopy { image, node } => self.want_copy(*image, *node),
-            Change::ReportCopy { image, node, present } => {
+            Change::ReportCopy {
+                image,
+                node,
+                present,
+            } => {
                 check_reporter(by, *node)?;
                 self.report_copy(*image, *node, *present)
             }
-            Change::CreateVm { id, name, spec, start } => self.create_vm(*id, name, spec, *start, at),
+            Change::CreateVm {
+                id,
+                name,
+                spec,
+                start,
+            } => self.create_vm(*id, name, spec, *start, at),
             Change::StartVm(id) => self.start_vm(*id),
             Change::StopVm { id, timeout_ms } => self.stop_vm(*id, *timeout_ms),
             Change::RestartVm { id, timeout_ms } => self.restart_vm(*id, *timeout_ms),
@@ -129,23 +152,39 @@ impl State {
                 check_reporter(by, *node)?;
                 self.release_copy(*image, *node)
             }
-            Change::Prefetch { image, node, reason } => self.prefetch(*image, *node, reason, at),
-            Change::EndPrefetch { image, node, is_refused } => {
+            Change::Prefetch {
+                image,
+                node,
+                reason,
+            } => self.prefetch(*image, *node, reason, at),
+            Change::EndPrefetch {
+                image,
+                node,
+                is_refused,
+            } => {
                 if *is_refused {
                     check_reporter(by, *node)?;
                 }
                 self.end_prefetch(*image, *node, is_refused.then_some(at))
             }
-            Change::RecordDeed { node, deed, object, .. } => {
+            Change::RecordDeed {
+                node, deed, object, ..
+            } => {
                 check_reporter(by, *node)?;
                 limits::recorded_operation(*deed, object)?;
                 Ok(Answer::Done)
             }
-            Change::Recover { node, lost, after, .. } => {
+            Change::Recover {
+                node, lost, after, ..
+            } => {
                 check_reporter(by, *node)?;
                 self.recover(*node, lost, *after)
             }
-            Change::RecordBoot { image, node, record } => {
+            Change::RecordBoot {
+                image,
+                node,
+                record,
+            } => {
                 check_reporter(by, *node)?;
                 self.record_boot(*image, record)
             }
@@ -159,30 +198,58 @@ impl State {
                 Ok(answer)
             }
             Change::ChangeVm { id, change } => self.change_vm(*id, change),
-            Change::ReportGuest { id, node, run, report } => {
+            Change::ReportGuest {
+                id,
+                node,
+                run,
+                report,
+            } => {
                 check_reporter(by, *node)?;
                 self.report_guest(*id, *node, *run, report)
             }
             Change::AddRecipient { name, recipient } => self.add_recipient(name, recipient),
             Change::RemoveRecipient(name) => self.remove_recipient(name),
             Change::ReportDelivery { name, number } => self.report_delivery(name, *number),
-            Change::ReportDisk { node, is_full, free_mib } => {
+            Change::ReportDisk {
+                node,
+                is_full,
+                free_mib,
+            } => {
                 check_reporter(by, *node)?;
                 self.report_disk(*node, *is_full, *free_mib, at)
             }
             Change::DefineVm(command) => self.define_vm(command, at),
             Change::DeleteVmAt { id, revision } => self.delete_vm(*id, Some(*revision)),
-            Change::ReportVmDisk { disk, node, epoch, present } => {
+            Change::ReportVmDisk {
+                disk,
+                node,
+                epoch,
+                present,
+            } => {
                 check_reporter(by, *node)?;
                 self.report_vm_disk(*disk, *node, *epoch, *present)
             }
             Change::RotateLogins(secret) => self.rotate_logins(*secret),
-            Change::ReportLogin { id, generation, is_exclusive } => self.report_login(*id, *generation, *is_exclusive),
+            Change::ReportLogin {
+                id,
+                generation,
+                is_exclusive,
+            } => self.report_login(*id, *generation, *is_exclusive),
             Change::AddTarget { name, target } => self.add_target(name, target),
             Change::RemoveTarget(name) => self.remove_target(name),
             Change::AddJob { id, job } => self.add_job(*id, job),
-            Change::DefineVmFrom { vm, job, source, volumes } => self.define_vm_from(vm, *job, source, volumes, at),
-            Change::EndJob { id, node, job, result } => {
+            Change::DefineVmFrom {
+                vm,
+                job,
+                source,
+                volumes,
+            } => self.define_vm_from(vm, *job, source, volumes, at),
+            Change::EndJob {
+                id,
+                node,
+                job,
+                result,
+            } => {
                 check_reporter(by, *node)?;
                 self.end_job(*id, *node, *job, result, at)
             }
@@ -222,12 +289,16 @@ impl State {
         let key = match by {
             Actor::Node(id) if self.nodes.contains_key(&id) => return Ok(()),
             Actor::Node(id) => {
-                return Err(Rejection::NotAllowed(format!("node {id} is not a member of the cluster")));
+                return Err(Rejection::NotAllowed(format!(
+                    "node {id} is not a member of the cluster"
+                )));
             }
             Actor::Client(key) => key,
         };
         let Some(required) = change.least_role() else {
-            return Err(Rejection::NotAllowed("only the nodes of the cluster decide and report this".into()));
+            return Err(Rejection::NotAllowed(
+                "only the nodes of the cluster decide and report this".into(),
+            ));
         };
         self.client_may(key, required).map(drop)
     }
@@ -238,7 +309,9 @@ impl State {
     /// [`Rejection::NotAllowed`], with the role that the client has and the one that it needs.
     pub fn client_may(&self, key: EndpointId, required: ClientRole) -> Result<&Client, Rejection> {
         let Some(client) = self.clients.get(&key) else {
-            return Err(Rejection::NotAllowed(format!("the client key {key} is not known to the cluster")));
+            return Err(Rejection::NotAllowed(format!(
+                "the client key {key} is not known to the cluster"
+            )));
         };
         if client.role >= required {
             return Ok(client);
@@ -256,5 +329,7 @@ fn check_reporter(by: Actor, node: NodeId) -> Result<(), Rejection> {
     if by == Actor::Node(node) {
         return Ok(());
     }
-    Err(Rejection::NotAllowed(format!("only node {node} itself may report this")))
+    Err(Rejection::NotAllowed(format!(
+        "only node {node} itself may report this"
+    )))
 }

@@ -19,7 +19,9 @@ pub const AUDIT_MAX: usize = 1000;
 pub(crate) const OBJECT_CHARS_MAX: usize = 160;
 
 /// Operation that a client or node requested.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, JsonSchema, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, JsonSchema, Serialize, Deserialize,
+)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "Deed")]
 pub enum AuditOperation {
@@ -181,8 +183,12 @@ impl AuditEntry {
             _ if self.deed != AuditOperation::ChangeSettings => None,
             [vm, name] if vm.starts_with("vm=") && name.starts_with("name=") => Some("rename vm"),
             [vm, ..] if vm.starts_with("vm=") => Some("change vm"),
-            [recipient, "added", ..] if recipient.starts_with("recipient=") => Some("add recipient"),
-            [recipient, "removed"] if recipient.starts_with("recipient=") => Some("remove recipient"),
+            [recipient, "added", ..] if recipient.starts_with("recipient=") => {
+                Some("add recipient")
+            }
+            [recipient, "removed"] if recipient.starts_with("recipient=") => {
+                Some("remove recipient")
+            }
             ["logins", ..] => Some("rotate logins"),
             [target, "added"] if target.starts_with("target=") => Some("add target"),
             [target, "removed"] if target.starts_with("target=") => Some("remove target"),
@@ -222,7 +228,13 @@ pub struct Audit {
 impl Audit {
     /// Returns the entries after a number, at most the last `max` of them.
     pub fn after(&self, number: u64, max: usize) -> impl Iterator<Item = &AuditEntry> {
-        let fresh = self.entries.iter().rev().take(max).take_while(|entry| entry.number > number).count();
+        let fresh = self
+            .entries
+            .iter()
+            .rev()
+            .take(max)
+            .take_while(|entry| entry.number > number)
+            .count();
         self.entries.iter().skip(self.entries.len() - fresh)
     }
 }

@@ -181,14 +181,22 @@ pub enum AvailabilityEventKind {
 impl LeaseRequest {
     /// Creates a request.
     pub fn new(holder: HolderId, epoch: u64, length_ms: u64) -> Self {
-        Self { holder, epoch, length_ms }
+        Self {
+            holder,
+            epoch,
+            length_ms,
+        }
     }
 }
 
 impl Permit {
     /// Creates a permit for these VMs.
     pub fn new(holder: HolderId, end_ms: u64, vms: BTreeMap<VmId, u64>) -> Self {
-        Self { holder, end_ms, vms }
+        Self {
+            holder,
+            end_ms,
+            vms,
+        }
     }
 
     /// Returns the time until which the guest of a placement may execute, if the permit covers it.
@@ -222,17 +230,35 @@ impl fmt::Display for AvailabilityEvent {
             Unfenced => write!(f, "node {node} has its lease again"),
             Protected => write!(f, "VM {vm} is protected against the loss of node {node}"),
             Unprotected => write!(f, "VM {vm} is no longer protected"),
-            Restarted { from, point_at: None } => {
-                write!(f, "VM {vm} restarts on node {node}, after the loss of node {from}")
+            Restarted {
+                from,
+                point_at: None,
+            } => {
+                write!(
+                    f,
+                    "VM {vm} restarts on node {node}, after the loss of node {from}"
+                )
             }
-            Restarted { from, point_at: Some(at) } => {
+            Restarted {
+                from,
+                point_at: Some(at),
+            } => {
                 let time = at.time_of_day();
-                write!(f, "VM {vm} restarts on node {node} from its point of {time}, after the loss of node {from}")
+                write!(
+                    f,
+                    "VM {vm} restarts on node {node} from its point of {time}, after the loss of node {from}"
+                )
             }
             Stranded(reason) => write!(f, "VM {vm} cannot leave the lost node {node}: {reason}"),
-            Salvaged(name) => write!(f, "snapshot {name} of VM {vm} has its last writes on node {node}"),
+            Salvaged(name) => write!(
+                f,
+                "snapshot {name} of VM {vm} has its last writes on node {node}"
+            ),
             NotSalvaged(reason) => {
-                write!(f, "node {node} has made no snapshot of the last writes of VM {vm}: {reason}")
+                write!(
+                    f,
+                    "node {node} has made no snapshot of the last writes of VM {vm}: {reason}"
+                )
             }
         }
     }

@@ -31,10 +31,14 @@ impl State {
 
         // These compare for equality and distance, so that a clock that was once far ahead does not end all backups.
         let is_made = points.last_backup.as_ref().is_some_and(|last| {
-            last.target == policy.target && policy.every.period(last.point.created_at) == policy.every.period(now)
+            last.target == policy.target
+                && policy.every.period(last.point.created_at) == policy.every.period(now)
         });
         let retry_ms = policy.every.interval_ms().min(BACKUP_RETRY_MS_MAX);
-        let has_failed = points.backup_failure.as_ref().is_some_and(|failure| failure.at.0.abs_diff(now.0) < retry_ms);
+        let has_failed = points
+            .backup_failure
+            .as_ref()
+            .is_some_and(|failure| failure.at.0.abs_diff(now.0) < retry_ms);
         (!is_made && !has_failed).then(|| JobTask::ScheduledBackup(policy.target.clone()))
     }
 }

@@ -35,7 +35,14 @@ impl BackupTarget {
     /// Creates a target without credentials and without encryption.
     pub fn new(location: impl Into<String>) -> Self {
         let location = location.into();
-        Self { location, endpoint: None, region: None, access_key_id: None, secret_access_key: None, key: None }
+        Self {
+            location,
+            endpoint: None,
+            region: None,
+            access_key_id: None,
+            secret_access_key: None,
+            key: None,
+        }
     }
 
     /// Checks the form of all values. The errors repeat none of them.
@@ -51,13 +58,17 @@ impl BackupTarget {
             ("the secret access key", self.secret_access_key.as_ref()),
             ("the key", self.key.as_ref()),
         ];
-        let mut given = values.into_iter().filter_map(|(what, value)| Some((what, value?)));
+        let mut given = values
+            .into_iter()
+            .filter_map(|(what, value)| Some((what, value?)));
         given.try_for_each(|(what, value)| limits::text(what, value, TARGET_TEXT_BYTES_MAX))
     }
 }
 
 impl fmt::Debug for BackupTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BackupTarget").field("location", &self.location).finish_non_exhaustive()
+        f.debug_struct("BackupTarget")
+            .field("location", &self.location)
+            .finish_non_exhaustive()
     }
 }

@@ -43,7 +43,9 @@ pub struct BootRecord {
 impl BootRecord {
     /// Returns the total length of the ranges, in bytes.
     pub fn bytes(&self) -> u64 {
-        self.ranges.iter().fold(0, |sum, range| sum.saturating_add(range.bytes()))
+        self.ranges
+            .iter()
+            .fold(0, |sum, range| sum.saturating_add(range.bytes()))
     }
 
     /// Returns true if this record should replace another one. The first complete record is never replaced.
@@ -59,12 +61,19 @@ impl BootRecord {
 /// Rejects a record that cannot belong to this image.
 pub(crate) fn check(record: &BootRecord, image: &Image) -> Result<(), Rejection> {
     let Some(disk) = image.manifest.disk() else {
-        return limits::invalid(format!("image {} has no disk that a boot could have read", image.name));
+        return limits::invalid(format!(
+            "image {} has no disk that a boot could have read",
+            image.name
+        ));
     };
     if record.ranges.is_empty() {
         return limits::invalid("a boot that read nothing is no record".into());
     }
-    limits::at_most("ranges that a boot read", record.ranges.len(), BOOT_RANGES_MAX)?;
+    limits::at_most(
+        "ranges that a boot read",
+        record.ranges.len(),
+        BOOT_RANGES_MAX,
+    )?;
     let mut sorted = record.ranges.clone();
     sorted.sort_by_key(|range| range.start);
     let mut last_end = 0;

@@ -36,7 +36,10 @@ impl fmt::Display for KeepReason {
             Self::Pinned => f.write_str("pinned"),
             Self::Used { vms } => write!(f, "used by {vms}"),
             Self::FewCopies { others, copies } => {
-                write!(f, "{others} other nodes hold it, and {copies} copies are to be kept")
+                write!(
+                    f,
+                    "{others} other nodes hold it, and {copies} copies are to be kept"
+                )
             }
         }
     }
@@ -56,10 +59,15 @@ impl State {
     /// does not count.
     pub fn copies_elsewhere(&self, image: ImageId, node: NodeId) -> usize {
         let can_provide = |id: &&NodeId| {
-            let shares = self.nodes.get(id).is_some_and(|member| member.shares_images);
+            let shares = self
+                .nodes
+                .get(id)
+                .is_some_and(|member| member.shares_images);
             **id != node && shares && !self.history.lost.contains(id)
         };
-        self.images.get(&image).map_or(0, |image| image.holders.iter().filter(can_provide).count())
+        self.images
+            .get(&image)
+            .map_or(0, |image| image.holders.iter().filter(can_provide).count())
     }
 
     /// Checks that a node may delete its copy of an image, as far as replicas can know. Returns the number of [other
@@ -72,17 +80,30 @@ impl State {
             Some(placement) => placement.node == node,
             None => self.definition(vm).placement.node == Some(node),
         };
-        let copied = self.vms_copied_to(node).filter(|vm| self.uses_image(vm, image));
-        let candidates = self.vms_on(node).chain(self.vms_in(crate::index_tables::VmSet::On(None)));
-        let mut using: Vec<_> = candidates.filter(needed_there).filter(|vm| self.uses_image(vm, image)).collect();
+        let copied = self
+            .vms_copied_to(node)
+            .filter(|vm| self.uses_image(vm, image));
+        let candidates = self
+            .vms_on(node)
+            .chain(self.vms_in(crate::index_tables::VmSet::On(None)));
+        let mut using: Vec<_> = candidates
+            .filter(needed_there)
+            .filter(|vm| self.uses_image(vm, image))
+            .collect();
         using.sort_by_key(|vm| vm.id);
         let vms: Vec<_> = using.into_iter().chain(copied).map(|vm| &vm.name).collect();
         if !vms.is_empty() {
-            return Err(KeepReason::Used { vms: listed(vms.into_iter()) });
+            return Err(KeepReason::Used {
+                vms: listed(vms.into_iter()),
+            });
         }
         let others = self.copies_elsewhere(image, node);
         let copies = self.settings.copies;
-        if others < usize::from(copies) { Err(KeepReason::FewCopies { others, copies }) } else { Ok(others) }
+        if others < usize::from(copies) {
+            Err(KeepReason::FewCopies { others, copies })
+        } else {
+            Ok(others)
+        }
     }
 
     /// Plans the eviction of complete copies from a node. Returns the copies that it may delete, in this order, and the
@@ -100,11 +121,18 @@ impl State {
         let mut evictable = Vec::new();
         let mut kept = BTreeMap::new();
         for (id, copy) in cached {
-            let result = if copy.is_pinned { Err(KeepReason::Pinned) } else { self.may_release(*id, node) };
+            let result = if copy.is_pinned {
+                Err(KeepReason::Pinned)
+            } else {
+                self.may_release(*id, node)
+            };
             match result {
                 Ok(others) => {
                     let unused_ms = u128::from(now.since_ms(copy.used_at)).saturating_add(1);
-                    evictable.push((std::cmp::Reverse(unused_ms.saturating_mul(others as u128)), *id));
+                    evictable.push((
+                        std::cmp::Reverse(unused_ms.saturating_mul(others as u128)),
+                        *id,
+                    ));
                 }
                 Err(reason) => drop(kept.insert(*id, reason)),
             }

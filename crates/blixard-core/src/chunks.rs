@@ -119,7 +119,10 @@ impl ChunkIndex {
 
     /// Computes how much of the blob occurs in other blobs.
     pub fn compare(&self, others: &[Self]) -> Compared {
-        let known: BTreeSet<Chunk> = others.iter().flat_map(|other| other.chunks.iter().copied()).collect();
+        let known: BTreeSet<Chunk> = others
+            .iter()
+            .flat_map(|other| other.chunks.iter().copied())
+            .collect();
         let mut seen = BTreeSet::new();
         let mut compared = Compared::default();
         for chunk in &self.chunks {
@@ -141,7 +144,10 @@ impl ChunkIndex {
         write_number(&mut encoded, self.blob_bytes);
         for chunk in &self.chunks {
             // The shift loses no bit, because no chunk has 2^63 bytes.
-            write_number(&mut encoded, chunk.bytes << 1 | u64::from(chunk.print.is_none()));
+            write_number(
+                &mut encoded,
+                chunk.bytes << 1 | u64::from(chunk.print.is_none()),
+            );
             if let Some(fingerprint) = chunk.print {
                 encoded.extend_from_slice(&fingerprint.0);
             }
@@ -171,19 +177,32 @@ impl ChunkIndex {
             }
             let number = read_number(&mut rest)?;
             let (bytes, is_zero) = (number >> 1, number & 1 == 1);
-            let fingerprint = if is_zero { None } else { Some(Fingerprint(take(&mut rest)?)) };
+            let fingerprint = if is_zero {
+                None
+            } else {
+                Some(Fingerprint(take(&mut rest)?))
+            };
             let is_second_run = is_zero && chunks.last().is_some_and(|last| last.print.is_none());
             let is_too_long = !is_zero && bytes > CHUNK_BYTES_MAX as u64;
             if bytes == 0 || is_second_run || is_too_long {
                 return Err(IndexError::Chunk(end));
             }
-            end = end.checked_add(bytes).ok_or(IndexError::Length(blob_bytes))?;
-            chunks.push(Chunk { bytes, print: fingerprint });
+            end = end
+                .checked_add(bytes)
+                .ok_or(IndexError::Length(blob_bytes))?;
+            chunks.push(Chunk {
+                bytes,
+                print: fingerprint,
+            });
         }
         if end > blob_bytes || !rest.is_empty() {
             return Err(IndexError::Length(blob_bytes));
         }
-        Ok(Self { blob, blob_bytes, chunks })
+        Ok(Self {
+            blob,
+            blob_bytes,
+            chunks,
+        })
     }
 }
 

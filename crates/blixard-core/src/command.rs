@@ -11,11 +11,12 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Actor, AuditOperation, AvailabilityChange, BackupTarget, BootMode, BootRecord, Client, ClusterId, ContentHash,
-    DefineVm, Difference, DiskId, DocumentsSecret, EndpointId, Failover, FeatureLevel, GuestReport, Image, ImageId,
-    Job, JobResult, LanDefinition, LanName, LogPosition, LoginSecret, Network, Node, NodeId, Note, Observed, PointId,
-    PointVolume, PrefetchReason, Recipient, RecipientName, Rejection, RequestId, RestoreSource, Revision, SecretHash,
-    Settings, StorageReport, TargetName, Token, TokenId, UnixMs, VmChange, VmId, VmName, VolumeDefinition,
+    Actor, AuditOperation, AvailabilityChange, BackupTarget, BootMode, BootRecord, Client,
+    ClusterId, ContentHash, DefineVm, Difference, DiskId, DocumentsSecret, EndpointId, Failover,
+    FeatureLevel, GuestReport, Image, ImageId, Job, JobResult, LanDefinition, LanName, LogPosition,
+    LoginSecret, Network, Node, NodeId, Note, Observed, PointId, PointVolume, PrefetchReason,
+    Recipient, RecipientName, Rejection, RequestId, RestoreSource, Revision, SecretHash, Settings,
+    StorageReport, TargetName, Token, TokenId, UnixMs, VmChange, VmId, VmName, VolumeDefinition,
 };
 
 /// Identity of a request.
@@ -413,7 +414,11 @@ pub enum Change {
 impl Change {
     /// Returns the change that adds an image, with the lowest feature level that can express its boot mode.
     pub fn add_image(image: Image, mode: BootMode) -> Self {
-        if mode == BootMode::default() { Self::AddImage(image) } else { Self::AddImageWithMode { image, mode } }
+        if mode == BootMode::default() {
+            Self::AddImage(image)
+        } else {
+            Self::AddImageWithMode { image, mode }
+        }
     }
 }
 

@@ -15,7 +15,9 @@ pub enum ConsensusError {
     },
     /// The leader was lost while it worked on the command, or this node fell behind it. The command may have been
     /// written.
-    #[error("the outcome of the request is unknown: check the result before you try again ({reason})")]
+    #[error(
+        "the outcome of the request is unknown: check the result before you try again ({reason})"
+    )]
     Unknown {
         /// Last observed problem.
         reason: String,
@@ -31,7 +33,11 @@ pub enum ConsensusError {
 impl ConsensusError {
     /// Converts the error of a read. A read writes nothing, so its outcome is never unknown.
     pub fn of_read(self) -> Self {
-        if let Self::Unknown { reason } = self { Self::NoLeader { reason } } else { self }
+        if let Self::Unknown { reason } = self {
+            Self::NoLeader { reason }
+        } else {
+            self
+        }
     }
 }
 
@@ -41,7 +47,10 @@ mod tests {
 
     #[test]
     fn the_outcome_of_a_read_is_never_unknown() {
-        let error = ConsensusError::Unknown { reason: "no majority".into() }.of_read();
+        let error = ConsensusError::Unknown {
+            reason: "no majority".into(),
+        }
+        .of_read();
         assert!(matches!(error, ConsensusError::NoLeader { .. }), "{error}");
     }
 }

@@ -16,7 +16,10 @@ const NO_SPACE: &str = "no space";
 
 /// Returns true if the first and the last report of a lack of space are far enough apart.
 fn is_lasting(reports: &[UnixMs]) -> bool {
-    let span_ms = reports.first().zip(reports.last()).map(|(first, last)| last.since_ms(*first));
+    let span_ms = reports
+        .first()
+        .zip(reports.last())
+        .map(|(first, last)| last.since_ms(*first));
     span_ms.is_some_and(|span_ms| span_ms >= NO_SPACE_AFTER_MS)
 }
 
@@ -38,20 +41,40 @@ impl State {
         let mut held_bytes = self.held_bytes();
         let mut plan = Vec::new();
         for image in self.images_by_age() {
-            if !image.holders.iter().any(|holder| sharing_nodes.contains(holder)) {
+            if !image
+                .holders
+                .iter()
+                .any(|holder| sharing_nodes.contains(holder))
+            {
                 continue;
             }
-            let lacks_space =
-                |node: &NodeId| reports.get(&(&image.name, *node)).is_some_and(|reports| is_lasting(reports));
+            let lacks_space = |node: &NodeId| {
+                reports
+                    .get(&(&image.name, *node))
+                    .is_some_and(|reports| is_lasting(reports))
+            };
             let in_progress = image.wanted.iter().filter(|node| !lacks_space(node));
-            let counted = image.holders.iter().chain(in_progress).filter(|node| present.contains(node)).count();
+            let counted = image
+                .holders
+                .iter()
+                .chain(in_progress)
+                .filter(|node| present.contains(node))
+                .count();
             let missing = usize::from(self.settings.copies).saturating_sub(counted);
             let is_free = |id: &&NodeId| !image.holders.contains(id) && !image.wanted.contains(id);
             let mut free: Vec<NodeId> = sharing_nodes.iter().filter(is_free).copied().collect();
             // A node that prefetches the image may have part of it already.
-            let is_prefetching =
-                |id: &NodeId| self.prefetches_of(image.id).any(|(node, prefetch)| node == *id && !prefetch.is_refused);
-            free.sort_by_key(|id| (!is_prefetching(id), held_bytes.get(id).copied().unwrap_or(0), *id));
+            let is_prefetching = |id: &NodeId| {
+                self.prefetches_of(image.id)
+                    .any(|(node, prefetch)| node == *id && !prefetch.is_refused)
+            };
+            free.sort_by_key(|id| {
+                (
+                    !is_prefetching(id),
+                    held_bytes.get(id).copied().unwrap_or(0),
+                    *id,
+                )
+            });
             for node in free.into_iter().take(missing) {
                 let held = held_bytes.entry(node).or_default();
                 *held = held.saturating_add(image.manifest.bytes());
@@ -75,7 +98,10 @@ impl State {
             None | Some([]) => true,
             Some(reports) => !is_lasting(reports) && is_lasting(&[reports[0], now]),
         };
-        let wanted = self.images.values().filter(|image| image.wanted.contains(&node));
+        let wanted = self
+            .images
+            .values()
+            .filter(|image| image.wanted.contains(&node));
         wanted.filter(is_due).map(|image| image.id).collect()
     }
 
@@ -88,7 +114,12 @@ impl State {
                 EventKind::ImageWanted { image, node } => {
                     reports.remove(&(image, *node));
                 }
-                EventKind::ImageFailing { image, node, reason, .. } => {
+                EventKind::ImageFailing {
+                    image,
+                    node,
+                    reason,
+                    ..
+                } => {
                     let reports = reports.entry((image, *node)).or_default();
                     if reason.starts_with(NO_SPACE) {
                         reports.push(event.at);
@@ -102,7 +133,9 @@ impl State {
 
     /// Returns the nodes of a set that can fetch and provide images.
     pub(crate) fn sharing_nodes(&self, present: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let shares = |id: &NodeId| present.contains(id) && self.nodes.get(id).is_some_and(|node| node.shares_images);
+        let shares = |id: &NodeId| {
+            present.contains(id) && self.nodes.get(id).is_some_and(|node| node.shares_images)
+        };
         self.nodes.keys().copied().filter(shares).collect()
     }
 

@@ -24,8 +24,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::names::{LINE_PATTERN, TEXT_PATTERN};
 use crate::{
-    BlobHash, ConfigFile, ConfigSource, Firmware, GuestSize, ImageName, LanName, NodeId, PublishedPort, RestartPolicy,
-    Revision, Strategy, VmId, VmName, VolumeName, limits,
+    BlobHash, ConfigFile, ConfigSource, Firmware, GuestSize, ImageName, LanName, NodeId,
+    PublishedPort, RestartPolicy, Revision, Strategy, VmId, VmName, VolumeName, limits,
 };
 pub use backup::{BackupPolicy, Retention, Schedule};
 pub use card::{Allow, CardDefinition, Listeners, Network, Outbound, Ports, Publication};
@@ -158,7 +158,12 @@ pub struct VolumeDefinition {
 impl VolumeDefinition {
     /// Creates the definition of a volume without replicas.
     pub fn new(name: VolumeName, size: Mebibytes) -> Self {
-        Self { name, size, replicas: 0, image: None }
+        Self {
+            name,
+            size,
+            replicas: 0,
+            image: None,
+        }
     }
 }
 
@@ -280,15 +285,23 @@ impl VmDefinition {
     pub fn revision(&self) -> Revision {
         let json = serde_json::to_vec(self).expect("plain data always encodes into memory");
         let mut revision = Revision([0; 16]);
-        blake3::Hasher::new().update(&json).finalize_xof().fill(&mut revision.0);
+        blake3::Hasher::new()
+            .update(&json)
+            .finalize_xof()
+            .fill(&mut revision.0);
         revision
     }
 
     /// Returns the definition of a copy that runs beside this VM. It leaves out what two VMs cannot share, and the labels
     /// by which Blixard's own commands own a VM.
     pub fn cloned_as(&self, name: VmName) -> Self {
-        let mut clone =
-            Self { name, placement: PlacementRules::default(), protect: false, backup: None, ..self.clone() };
+        let mut clone = Self {
+            name,
+            placement: PlacementRules::default(),
+            protect: false,
+            backup: None,
+            ..self.clone()
+        };
         (clone.volumes, clone.replicas, clone.ha) = (Vec::new(), 0, false);
         for card in &mut clone.network_cards {
             (card.publish, card.ip, card.gateway, card.mac) = (Vec::new(), None, None, None);
@@ -310,12 +323,17 @@ impl VmDefinition {
 
     /// Returns the processors and the memory.
     pub fn size(&self) -> GuestSize {
-        GuestSize { vcpus: self.vcpus, memory_mib: self.memory.0 }
+        GuestSize {
+            vcpus: self.vcpus,
+            memory_mib: self.memory.0,
+        }
     }
 
     /// Returns the size of all disks together, in MiB.
     pub fn disk_mib(&self) -> u64 {
-        self.disks.iter().fold(0, |sum, disk| sum.saturating_add(disk.size.0))
+        self.disks
+            .iter()
+            .fold(0, |sum, disk| sum.saturating_add(disk.size.0))
     }
 
     /// Sets the size of the first disk. Adds that disk if there is none.
@@ -339,7 +357,10 @@ impl VmDefinition {
             mac: None,
             model: CardModel::Virtio,
         };
-        self.network_cards.iter().find(|card| card.lan().is_none()).unwrap_or(&NONE)
+        self.network_cards
+            .iter()
+            .find(|card| card.lan().is_none())
+            .unwrap_or(&NONE)
     }
 
     /// Returns that card for a change. Adds it if there is none.
@@ -347,55 +368,89 @@ impl VmDefinition {
         if self.network_cards.iter().all(|card| card.lan().is_some()) {
             self.network_cards.push(CardDefinition::default());
         }
-        self.network_cards.iter_mut().find(|card| card.lan().is_none()).expect("there is a main card now")
+        self.network_cards
+            .iter_mut()
+            .find(|card| card.lan().is_none())
+            .expect("there is a main card now")
     }
 
     /// Returns the cards in LANs.
     pub fn lan_cards(&self) -> impl Iterator<Item = (&LanName, &CardDefinition)> {
-        self.network_cards.iter().filter_map(|card| Some((card.lan()?, card)))
+        self.network_cards
+            .iter()
+            .filter_map(|card| Some((card.lan()?, card)))
     }
 
     /// Returns the ports that are published on the VM's own host.
     pub fn ports(&self) -> impl Iterator<Item = &PublishedPort> {
-        self.card().publish.iter().filter(|it| it.at.is_none()).map(|it| &it.port)
+        self.card()
+            .publish
+            .iter()
+            .filter(|it| it.at.is_none())
+            .map(|it| &it.port)
     }
 
     /// Publishes ports. Each replaces those that it collides with.
     pub fn publish<P: Clone + Into<Publication>>(&mut self, ports: &[P]) {
-        let (ports, card): (Vec<Publication>, _) = (ports.iter().cloned().map(P::into).collect(), self.card_mut());
-        card.publish.retain(|own| !ports.iter().any(|port| port.collides_with(own)));
+        let (ports, card): (Vec<Publication>, _) = (
+            ports.iter().cloned().map(P::into).collect(),
+            self.card_mut(),
+        );
+        card.publish
+            .retain(|own| !ports.iter().any(|port| port.collides_with(own)));
         card.publish.extend(ports);
     }
 
     /// Returns true if the VM boots before its node has the complete image, which has this manifest. Only disks can be
     /// read in parts.
     pub fn is_lazy(&self, manifest: &crate::Manifest) -> bool {
-        manifest.disk().is_some() && self.lazy.unwrap_or(manifest.bytes() >= crate::LAZY_BYTES_MIN)
+        manifest.disk().is_some()
+            && self
+                .lazy
+                .unwrap_or(manifest.bytes() >= crate::LAZY_BYTES_MIN)
     }
 }
 
 impl FirstBoot {
     /// Returns the BLAKE3 hash of the user data.
     pub fn user_data_hash(&self) -> Option<BlobHash> {
-        self.user_data.as_ref().map(|text| BlobHash(*blake3::hash(text.as_bytes()).as_bytes()))
+        self.user_data
+            .as_ref()
+            .map(|text| BlobHash(*blake3::hash(text.as_bytes()).as_bytes()))
     }
 }
 
 impl Default for FirstBoot {
     fn default() -> Self {
-        Self { user_data: None, ssh_keys: Vec::new(), files: Vec::new(), login: true, enabled: true }
+        Self {
+            user_data: None,
+            ssh_keys: Vec::new(),
+            files: Vec::new(),
+            login: true,
+            enabled: true,
+        }
     }
 }
 
 impl DefineVm {
     /// Returns the content of a command that creates a VM, and does not start it.
     pub fn create(id: VmId, definition: VmDefinition) -> Self {
-        Self { id, is_new: true, revision: None, definition, files: Vec::new(), start: false }
+        Self {
+            id,
+            is_new: true,
+            revision: None,
+            definition,
+            files: Vec::new(),
+            start: false,
+        }
     }
 
     /// Returns the content of a command that replaces the definition of a VM, whatever its revision.
     pub fn change(id: VmId, definition: VmDefinition) -> Self {
-        Self { is_new: false, ..Self::create(id, definition) }
+        Self {
+            is_new: false,
+            ..Self::create(id, definition)
+        }
     }
 }
 

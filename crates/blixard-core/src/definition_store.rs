@@ -3,7 +3,10 @@
 //! Snapshots store each VM in the released forms, which cannot grow. The section `definitions` adds the fields in which
 //! a definition differs from what those forms describe. So a new property is stored without a change here. In memory,
 //! each VM has its whole definition.
-#![allow(deprecated, reason = "this module keeps the deprecated fields of the state up to date")]
+#![allow(
+    deprecated,
+    reason = "this module keeps the deprecated fields of the state up to date"
+)]
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -37,15 +40,26 @@ impl State {
     /// Returns the spec of a definition, if it describes all of the definition.
     pub(crate) fn whole_spec(record: &Record) -> Option<&VmSpec> {
         let Record { vm, definition, .. } = record;
-        (VmDefinition::from_released(&vm.name, &vm.spec, &VmOptions::default()) == *definition).then_some(&vm.spec)
+        (VmDefinition::from_released(&vm.name, &vm.spec, &VmOptions::default()) == *definition)
+            .then_some(&vm.spec)
     }
 
     /// Adds or replaces a VM.
     pub(crate) fn store(&mut self, record: Record) {
-        let Record { vm, definition, resize } = record;
+        let Record {
+            vm,
+            definition,
+            resize,
+        } = record;
         self.set_options(vm.id, definition.to_options(resize));
         let additions = additions(&self.released_definition(&vm), &definition);
-        self.definitions.0.insert(vm.id, Stored { definition, additions });
+        self.definitions.0.insert(
+            vm.id,
+            Stored {
+                definition,
+                additions,
+            },
+        );
         let id = vm.id;
         self.vms.insert(id, vm);
         self.reindex(id);
@@ -53,7 +67,10 @@ impl State {
 
     /// Ends the pending change of a VM's size: the VM then reserves only its new size.
     pub(crate) fn end_resize(&mut self, id: VmId) {
-        let Some((vm, mut options)) = self.vms.get_mut(&id).zip(self.vm_options.get(&id).cloned()) else { return };
+        let Some((vm, mut options)) = self.vms.get_mut(&id).zip(self.vm_options.get(&id).cloned())
+        else {
+            return;
+        };
         if let Some(resize) = options.resize.take() {
             vm.reserve(resize.to);
             self.set_options(id, options);
@@ -70,8 +87,14 @@ impl State {
 
     /// Returns what a snapshot has to store in addition to the released forms: a JSON object by the ids of the VMs.
     pub(crate) fn definition_additions(&self) -> Option<Vec<u8>> {
-        let with_additions = self.definitions.0.iter().filter(|(_, stored)| !stored.additions.is_empty());
-        let members: Vec<_> = with_additions.map(|(id, stored)| format!("\"{id}\":{}", stored.additions)).collect();
+        let with_additions = self
+            .definitions
+            .0
+            .iter()
+            .filter(|(_, stored)| !stored.additions.is_empty());
+        let members: Vec<_> = with_additions
+            .map(|(id, stored)| format!("\"{id}\":{}", stored.additions))
+            .collect();
         (!members.is_empty()).then(|| format!("{{{}}}", members.join(",")).into_bytes())
     }
 
@@ -81,41 +104,74 @@ impl State {
     /// When an addition belongs to no VM, or this release does not know one of its fields.
     pub(crate) fn restore_additions(&mut self, all: BTreeMap<VmId, Fields>) -> Result<(), String> {
         for (id, additions) in all {
-            let vm = self.vms.get(&id).ok_or_else(|| format!("a definition of the unknown VM {id}"))?;
+            let vm = self
+                .vms
+                .get(&id)
+                .ok_or_else(|| format!("a definition of the unknown VM {id}"))?;
             let mut merged = fields(&self.released_definition(vm));
             merged.extend(additions.clone());
             merged.retain(|_, value| !value.is_null());
 
-            let definition = serde_json::from_value(Value::Object(merged)).map_err(|error| error.to_string())?;
-            self.definitions.0.insert(id, Stored { definition, additions: to_text(additions) });
+            let definition =
+                serde_json::from_value(Value::Object(merged)).map_err(|error| error.to_string())?;
+            self.definitions.0.insert(
+                id,
+                Stored {
+                    definition,
+                    additions: to_text(additions),
+                },
+            );
         }
         Ok(())
     }
 
     /// Builds the definitions of all other VMs of a snapshot.
     pub(crate) fn restore_definitions(&mut self) {
-        let missing = self.vms.values().filter(|vm| !self.definitions.0.contains_key(&vm.id));
-        let stored = |vm: &Vm| (vm.id, Stored { definition: self.released_definition(vm), additions: Box::default() });
+        let missing = self
+            .vms
+            .values()
+            .filter(|vm| !self.definitions.0.contains_key(&vm.id));
+        let stored = |vm: &Vm| {
+            (
+                vm.id,
+                Stored {
+                    definition: self.released_definition(vm),
+                    additions: Box::default(),
+                },
+            )
+        };
         let restored: Vec<_> = missing.map(stored).collect();
         self.definitions.0.extend(restored);
     }
 
     /// Checks that definitions and released forms belong to VMs, and agree.
     pub(crate) fn check_definitions(&self) -> Result<(), String> {
-        if let Some(id) = self.definitions.0.keys().chain(self.vm_options.keys()).find(|id| !self.vms.contains_key(id))
+        if let Some(id) = self
+            .definitions
+            .0
+            .keys()
+            .chain(self.vm_options.keys())
+            .find(|id| !self.vms.contains_key(id))
         {
             return Err(format!("there is a definition of the unknown VM {id}"));
         }
         let differs = |vm: &&Vm| {
             let stored = self.definitions.0.get(&vm.id);
-            stored
-                .is_some_and(|stored| additions(&self.released_definition(vm), &stored.definition) != stored.additions)
+            stored.is_some_and(|stored| {
+                additions(&self.released_definition(vm), &stored.definition) != stored.additions
+            })
         };
-        self.vms.values().find(differs).map_or(Ok(()), |vm| Err(format!("VM {} has two definitions", vm.name)))
+        self.vms.values().find(differs).map_or(Ok(()), |vm| {
+            Err(format!("VM {} has two definitions", vm.name))
+        })
     }
 
     fn released_definition(&self, vm: &Vm) -> VmDefinition {
-        VmDefinition::from_released(&vm.name, &vm.spec, self.vm_options.get(&vm.id).unwrap_or(&VmOptions::default()))
+        VmDefinition::from_released(
+            &vm.name,
+            &vm.spec,
+            self.vm_options.get(&vm.id).unwrap_or(&VmOptions::default()),
+        )
     }
 
     fn set_options(&mut self, id: VmId, options: VmOptions) {
@@ -132,12 +188,23 @@ fn additions(released: &VmDefinition, whole: &VmDefinition) -> Box<str> {
         return Box::default();
     }
     let (released, whole) = (fields(released), fields(whole));
-    let differing = released.keys().chain(whole.keys()).filter(|name| released.get(*name) != whole.get(*name));
-    to_text(differing.map(|name| (name.clone(), whole.get(name).cloned().unwrap_or_default())).collect())
+    let differing = released
+        .keys()
+        .chain(whole.keys())
+        .filter(|name| released.get(*name) != whole.get(*name));
+    to_text(
+        differing
+            .map(|name| (name.clone(), whole.get(name).cloned().unwrap_or_default()))
+            .collect(),
+    )
 }
 
 fn to_text(additions: Fields) -> Box<str> {
-    if additions.is_empty() { Box::default() } else { Value::Object(additions).to_string().into() }
+    if additions.is_empty() {
+        Box::default()
+    } else {
+        Value::Object(additions).to_string().into()
+    }
 }
 
 fn fields(definition: &VmDefinition) -> Fields {

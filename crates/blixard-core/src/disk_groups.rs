@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    BlobHash, DiskId, GroupName, Mebibytes, NodeId, PointId, Promotion, Rejection, Replica, Rpo, Salvage, State, Vm,
-    VmId, Volume, VolumeName,
+    BlobHash, DiskId, GroupName, Mebibytes, NodeId, PointId, Promotion, Rejection, Replica, Rpo,
+    Salvage, State, Vm, VmId, Volume, VolumeName,
 };
 
 /// Disks of which points are made together.
@@ -74,13 +74,19 @@ impl DiskGroup {
 
     /// Returns the size of all its disks, in MiB.
     pub fn mib(&self) -> u64 {
-        self.disks.iter().fold(0, |sum, disk| sum.saturating_add(disk.size.0))
+        self.disks
+            .iter()
+            .fold(0, |sum, disk| sum.saturating_add(disk.size.0))
     }
 }
 
 impl GroupDisk {
     fn of_volume(id: DiskId, volume: &Volume) -> Self {
-        Self { id, serial: Some(volume.serial.clone()), size: volume.definition.size }
+        Self {
+            id,
+            serial: Some(volume.serial.clone()),
+            size: volume.definition.size,
+        }
     }
 }
 
@@ -94,36 +100,60 @@ impl State {
     /// # Errors
     /// When there is none.
     pub fn volume_named(&self, name: &VolumeName) -> Result<(DiskId, &Volume), Rejection> {
-        let found = self.storage.volumes.iter().find(|(_, volume)| volume.definition.name == *name);
-        found.map(|(id, volume)| (*id, volume)).ok_or_else(|| Rejection::UnknownVolume(name.clone()))
+        let found = self
+            .storage
+            .volumes
+            .iter()
+            .find(|(_, volume)| volume.definition.name == *name);
+        found
+            .map(|(id, volume)| (*id, volume))
+            .ok_or_else(|| Rejection::UnknownVolume(name.clone()))
     }
 
     /// Returns the volumes that a VM lists, and those that its guest may still use.
     pub fn volumes_of(&self, vm: VmId) -> impl Iterator<Item = (DiskId, &Volume)> {
-        self.storage.by_vm.get(&vm).into_iter().flatten().filter_map(|id| Some((*id, self.storage.volumes.get(id)?)))
+        self.storage
+            .by_vm
+            .get(&vm)
+            .into_iter()
+            .flatten()
+            .filter_map(|id| Some((*id, self.storage.volumes.get(id)?)))
     }
 
     /// Returns true if a VM has a volume that it no longer lists.
     pub fn is_detaching(&self, volume: &Volume) -> bool {
         let vm = volume.vm.and_then(|vm| self.vms.get(&vm));
-        vm.is_some_and(|vm| !self.definition(vm).volumes.contains(&volume.definition.name))
+        vm.is_some_and(|vm| {
+            !self
+                .definition(vm)
+                .volumes
+                .contains(&volume.definition.name)
+        })
     }
 
     /// Returns true if a volume belongs to the group of its VM.
     fn is_with_vm(&self, volume: &Volume) -> bool {
-        let Some(vm) = volume.vm.and_then(|vm| self.vms.get(&vm)) else { return false };
-        volume.is_made && volume.node == node_of(vm) && (volume.node.is_some() || self.awaits_failover(vm))
+        let Some(vm) = volume.vm.and_then(|vm| self.vms.get(&vm)) else {
+            return false;
+        };
+        volume.is_made
+            && volume.node == node_of(vm)
+            && (volume.node.is_some() || self.awaits_failover(vm))
     }
 
     /// Returns the volumes whose files the guest of a VM can use.
     pub fn ready_volumes(&self, vm: VmId) -> impl Iterator<Item = (DiskId, &Volume)> {
-        self.volumes_of(vm).filter(|(id, volume)| self.is_with_vm(volume) && !self.storage.promotions.contains_key(id))
+        self.volumes_of(vm).filter(|(id, volume)| {
+            self.is_with_vm(volume) && !self.storage.promotions.contains_key(id)
+        })
     }
 
     /// Returns a volume that a VM lists, and that is not ready on its node.
     pub fn awaited_volume(&self, vm: VmId) -> Option<&Volume> {
         let is_ready = |id: DiskId| self.ready_volumes(vm).any(|(ready, _)| ready == id);
-        self.volumes_of(vm).find(|(id, volume)| !is_ready(*id) && !self.is_detaching(volume)).map(|(_, volume)| volume)
+        self.volumes_of(vm)
+            .find(|(id, volume)| !is_ready(*id) && !self.is_detaching(volume))
+            .map(|(_, volume)| volume)
     }
 
     /// Returns true if the node of a VM was removed, and another one has a whole replica of its disk. The scheduler does
@@ -134,13 +164,19 @@ impl State {
 
     /// Returns true if a node has a complete point of a disk.
     pub fn has_whole_replica(&self, disk: DiskId) -> bool {
-        self.storage.replicas.get(&disk).is_some_and(|replicas| replicas.values().any(|replica| replica.is_whole()))
+        self.storage
+            .replicas
+            .get(&disk)
+            .is_some_and(|replicas| replicas.values().any(|replica| replica.is_whole()))
     }
 
     /// Returns the group with this id. A VM that is being deleted is none, and no group has a disk that was never made.
     pub fn disk_group(&self, id: DiskId) -> Option<DiskGroup> {
         if let Some(volume) = self.storage.volumes.get(&id) {
-            let vm = volume.vm.and_then(|vm| self.vms.get(&vm)).filter(|_| !self.is_detaching(volume));
+            let vm = volume
+                .vm
+                .and_then(|vm| self.vms.get(&vm))
+                .filter(|_| !self.is_detaching(volume));
             return (volume.is_made && !self.is_with_vm(volume)).then(|| DiskGroup {
                 id,
                 name: GroupName::Volume(volume.definition.name.clone()),
@@ -154,14 +190,28 @@ impl State {
             });
         }
 
-        let vm = self.vms.get(&VmId(id.0)).filter(|vm| !vm.desired.deleting)?;
+        let vm = self
+            .vms
+            .get(&VmId(id.0))
+            .filter(|vm| !vm.desired.deleting)?;
         let definition = self.definition(vm);
-        let own = definition.disks.first().map(|disk| GroupDisk { id, serial: None, size: disk.size });
+        let own = definition.disks.first().map(|disk| GroupDisk {
+            id,
+            serial: None,
+            size: disk.size,
+        });
         let own = own.filter(|_| self.is_disk_made(vm.id));
-        let volumes = || self.volumes_of(vm.id).filter(|(_, volume)| self.is_with_vm(volume));
-        let disks: Vec<_> = own.into_iter().chain(volumes().map(|(id, it)| GroupDisk::of_volume(id, it))).collect();
-        let replicas =
-            volumes().map(|(_, volume)| volume.definition.replicas).fold(definition.replicas_wanted(), u8::max);
+        let volumes = || {
+            self.volumes_of(vm.id)
+                .filter(|(_, volume)| self.is_with_vm(volume))
+        };
+        let disks: Vec<_> = own
+            .into_iter()
+            .chain(volumes().map(|(id, it)| GroupDisk::of_volume(id, it)))
+            .collect();
+        let replicas = volumes()
+            .map(|(_, volume)| volume.definition.replicas)
+            .fold(definition.replicas_wanted(), u8::max);
         let (name, rpo) = (GroupName::Vm(vm.name.clone()), definition.rpo);
         (!disks.is_empty()).then_some(DiskGroup {
             id,
@@ -170,25 +220,42 @@ impl State {
             disks,
             replicas,
             rpo,
-            destination: self.moves.active.get(&vm.id).filter(|it| !it.is_committed()).map(|it| it.to),
+            destination: self
+                .moves
+                .active
+                .get(&vm.id)
+                .filter(|it| !it.is_committed())
+                .map(|it| it.to),
         })
     }
 
     fn volumes_on(&self, node: NodeId) -> impl Iterator<Item = (DiskId, &Volume)> {
-        let volumes = self.disks_on(node).into_iter().filter_map(|id| Some((id, self.storage.volumes.get(&id)?)));
+        let volumes = self
+            .disks_on(node)
+            .into_iter()
+            .filter_map(|id| Some((id, self.storage.volumes.get(&id)?)));
         volumes.filter(move |(_, volume)| volume.node == Some(node))
     }
 
     /// Returns the groups that a node has.
     pub fn groups_on(&self, node: NodeId) -> impl Iterator<Item = DiskGroup> {
         let volumes = self.volumes_on(node).map(|(id, _)| id);
-        self.vms_on(node).map(|vm| DiskId::of_vm(vm.id)).chain(volumes).filter_map(|id| self.disk_group(id))
+        self.vms_on(node)
+            .map(|vm| DiskId::of_vm(vm.id))
+            .chain(volumes)
+            .filter_map(|id| self.disk_group(id))
     }
 
     /// Returns the id of the group to which a disk belongs.
     pub fn group_id_of(&self, disk: DiskId) -> DiskId {
-        let volume = self.storage.volumes.get(&disk).filter(|volume| self.is_with_vm(volume));
-        volume.and_then(|volume| volume.vm).map_or(disk, DiskId::of_vm)
+        let volume = self
+            .storage
+            .volumes
+            .get(&disk)
+            .filter(|volume| self.is_with_vm(volume));
+        volume
+            .and_then(|volume| volume.vm)
+            .map_or(disk, DiskId::of_vm)
     }
 
     /// Returns the state of a node's replica of a disk.
@@ -198,18 +265,35 @@ impl State {
 
     /// Returns the replicas of a group. One is whole only if it has all disks.
     pub fn replicas_of(&self, group: &DiskGroup) -> BTreeMap<NodeId, Replica> {
-        let entries = group.disks.iter().filter_map(|disk| self.storage.replicas.get(&disk.id)).flatten();
-        let nodes = entries.filter(|(node, replica)| replica.is_wanted() && Some(**node) != group.node);
+        let entries = group
+            .disks
+            .iter()
+            .filter_map(|disk| self.storage.replicas.get(&disk.id))
+            .flatten();
+        let nodes =
+            entries.filter(|(node, replica)| replica.is_wanted() && Some(**node) != group.node);
         let combined = |node: NodeId| {
-            let all = || group.disks.iter().map(move |disk| self.replica(disk.id, node));
-            Replica::wanted(all().all(|it| it.is_some_and(Replica::is_whole)), all().flatten().any(Replica::is_behind))
+            let all = || {
+                group
+                    .disks
+                    .iter()
+                    .map(move |disk| self.replica(disk.id, node))
+            };
+            Replica::wanted(
+                all().all(|it| it.is_some_and(Replica::is_whole)),
+                all().flatten().any(Replica::is_behind),
+            )
         };
         nodes.map(|(node, _)| (*node, combined(*node))).collect()
     }
 
     /// Returns a promotion for which disks of a group wait.
     pub fn promotion_of(&self, group: &DiskGroup) -> Option<Promotion> {
-        group.disks.iter().find_map(|disk| self.storage.promotions.get(&disk.id)).copied()
+        group
+            .disks
+            .iter()
+            .find_map(|disk| self.storage.promotions.get(&disk.id))
+            .copied()
     }
 
     /// Returns a value while nothing writes to the disks of a group. Equal values mean equal content.
@@ -217,16 +301,29 @@ impl State {
         let mut facts = format!("{:?}", group.node);
         if let Some(vm) = group.vm().and_then(|vm| self.vms.get(&vm)) {
             let points = self.points_of(vm.id);
-            let stopped =
-                self.moves.active.get(&vm.id).filter(|it| it.stage == crate::MoveStage::Stopped).map(|it| it.id);
+            let stopped = self
+                .moves
+                .active
+                .get(&vm.id)
+                .filter(|it| it.stage == crate::MoveStage::Stopped)
+                .map(|it| it.id);
             facts.extend(stopped.map(|id| format!(" {id}")));
             if !vm.is_run_over() && stopped.is_none() || points.is_restoring() {
                 return None;
             }
-            facts += &format!(" {} {} {:?}", vm.epoch, vm.desired.run, points.ended.back().map(|job| job.id));
+            facts += &format!(
+                " {} {} {:?}",
+                vm.epoch,
+                vm.desired.run,
+                points.ended.back().map(|job| job.id)
+            );
         }
         for disk in &group.disks {
-            let releases = self.storage.volumes.get(&disk.id).map(|volume| volume.releases);
+            let releases = self
+                .storage
+                .volumes
+                .get(&disk.id)
+                .map(|volume| volume.releases);
             facts += &format!(" {} {} {releases:?}", disk.id, disk.size);
         }
         Some(BlobHash(*blake3::hash(facts.as_bytes()).as_bytes()))
@@ -234,24 +331,40 @@ impl State {
 
     /// Returns the VMs whose image a node needs for a replica of their disk, or for their move.
     pub fn vms_copied_to(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
-        let here =
-            self.disks_on(node).into_iter().filter(move |it| self.replica(*it, node).is_some_and(Replica::is_wanted));
-        let without_disk =
-            self.vms_moving_to(node).filter(move |vm| self.replica(DiskId::of_vm(vm.id), node).is_none());
-        here.filter_map(|disk| self.vms.get(&VmId(disk.0))).chain(without_disk)
+        let here = self
+            .disks_on(node)
+            .into_iter()
+            .filter(move |it| self.replica(*it, node).is_some_and(Replica::is_wanted));
+        let without_disk = self
+            .vms_moving_to(node)
+            .filter(move |vm| self.replica(DiskId::of_vm(vm.id), node).is_none());
+        here.filter_map(|disk| self.vms.get(&VmId(disk.0)))
+            .chain(without_disk)
     }
 
     /// Returns all work that a node has with volumes and replicas.
     pub fn disk_duties(&self, me: NodeId) -> BTreeSet<DiskDuty> {
         let mut duties = BTreeSet::new();
         for (id, volume) in self.volumes_on(me) {
-            let has_source =
-                volume.source.is_none_or(|id| self.images.get(&id).is_some_and(|it| it.holders.contains(&me)));
+            let has_source = volume.source.is_none_or(|id| {
+                self.images
+                    .get(&id)
+                    .is_some_and(|it| it.holders.contains(&me))
+            });
             duties.extend((!volume.is_made && has_source).then_some(DiskDuty::Create(id)));
-            duties.extend(volume.vm.filter(|_| self.is_detaching(volume)).map(|vm| DiskDuty::Release(id, vm)));
+            duties.extend(
+                volume
+                    .vm
+                    .filter(|_| self.is_detaching(volume))
+                    .map(|vm| DiskDuty::Release(id, vm)),
+            );
         }
 
-        for (disk, replicas) in self.disks_on(me).iter().filter_map(|disk| self.storage.replicas.get_key_value(disk)) {
+        for (disk, replicas) in self
+            .disks_on(me)
+            .iter()
+            .filter_map(|disk| self.storage.replicas.get_key_value(disk))
+        {
             let (group, own) = (self.group_id_of(*disk), replicas.get(&me));
             let node = match self.storage.volumes.get(disk) {
                 Some(volume) => volume.node,
@@ -266,7 +379,8 @@ impl State {
         }
 
         for (id, salvage) in &self.storage.salvages {
-            duties.extend((self.collector_of(salvage) == Some(me)).then_some(DiskDuty::Collect(*id)));
+            duties
+                .extend((self.collector_of(salvage) == Some(me)).then_some(DiskDuty::Collect(*id)));
             if salvage.at.node != me {
                 continue;
             }
@@ -284,7 +398,12 @@ impl State {
             duties.remove(&DiskDuty::Replicate(DiskId::of_vm(*vm)));
             duties.remove(&DiskDuty::Promote(DiskId::of_vm(*vm)));
         }
-        for (id, departure) in self.moves.departures.iter().filter(|(_, it)| it.at.node == me) {
+        for (id, departure) in self
+            .moves
+            .departures
+            .iter()
+            .filter(|(_, it)| it.at.node == me)
+        {
             duties.insert(DiskDuty::Vacate(*id));
             for disk in &departure.disks {
                 duties.remove(&DiskDuty::Delete(*disk));
@@ -297,12 +416,24 @@ impl State {
 
     /// Returns the node that has to get the snapshot of a VM's old node now.
     pub(crate) fn collector_of(&self, salvage: &Salvage) -> Option<NodeId> {
-        let is_ready = salvage.saved.is_some() && !self.storage.promotions.contains_key(&DiskId::of_vm(salvage.vm));
-        self.vms.get(&salvage.vm).filter(|vm| is_ready && !vm.desired.deleting).and_then(node_of)
+        let is_ready = salvage.saved.is_some()
+            && !self
+                .storage
+                .promotions
+                .contains_key(&DiskId::of_vm(salvage.vm));
+        self.vms
+            .get(&salvage.vm)
+            .filter(|vm| is_ready && !vm.desired.deleting)
+            .and_then(node_of)
     }
 
     /// Returns the snapshots of a VM that only this node has so far, and that the state does not list yet.
     pub fn uncollected_snapshots(&self, vm: VmId, node: NodeId) -> Vec<PointId> {
-        self.storage.salvages.iter().filter(|(_, it)| (it.vm, it.at.node) == (vm, node)).map(|(id, _)| *id).collect()
+        self.storage
+            .salvages
+            .iter()
+            .filter(|(_, it)| (it.vm, it.at.node) == (vm, node))
+            .map(|(id, _)| *id)
+            .collect()
     }
 }

@@ -68,8 +68,10 @@ impl FromStr for DocumentKey {
     type Err = DocumentKeyError;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let is_first = |c: char| c.is_ascii_alphanumeric() || c == '_';
-        let is_part =
-            |part: &str| part.starts_with(is_first) && part.chars().all(|c| is_first(c) || matches!(c, '.' | '-'));
+        let is_part = |part: &str| {
+            part.starts_with(is_first)
+                && part.chars().all(|c| is_first(c) || matches!(c, '.' | '-'))
+        };
         if text.len() <= DOCUMENT_KEY_BYTES_MAX && text.split('/').all(is_part) {
             return Ok(Self(text.to_owned()));
         }
@@ -91,7 +93,9 @@ impl JsonSchema for DocumentKey {
 
 impl<'de> Deserialize<'de> for DocumentKey {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+        String::deserialize(deserializer)?
+            .parse()
+            .map_err(serde::de::Error::custom)
     }
 }
 
@@ -125,9 +129,12 @@ pub struct GuestPathError(String);
 impl FromStr for GuestPath {
     type Err = GuestPathError;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '@' | '+');
+        let is_allowed =
+            |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '@' | '+');
         let is_part = |part: &str| part.chars().all(is_allowed) && part.chars().any(|c| c != '.');
-        let parts = text.strip_prefix('/').filter(|_| text.len() <= GUEST_PATH_BYTES_MAX);
+        let parts = text
+            .strip_prefix('/')
+            .filter(|_| text.len() <= GUEST_PATH_BYTES_MAX);
         if parts.is_some_and(|parts| parts.split('/').all(is_part)) {
             return Ok(Self(text.to_owned()));
         }
@@ -148,7 +155,9 @@ impl JsonSchema for GuestPath {
 
 impl<'de> Deserialize<'de> for GuestPath {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+        String::deserialize(deserializer)?
+            .parse()
+            .map_err(serde::de::Error::custom)
     }
 }
 
@@ -192,7 +201,11 @@ impl FromStr for ConfigSource {
         let form = || ConfigSourceError::Form(text.chars().take(80).collect());
         let (path, place) = text.split_once("=doc:").ok_or_else(form)?;
         let (document, key) = place.split_once('/').ok_or_else(form)?;
-        Ok(Self { path: path.parse()?, document: document.parse()?, key: key.parse()? })
+        Ok(Self {
+            path: path.parse()?,
+            document: document.parse()?,
+            key: key.parse()?,
+        })
     }
 }
 
@@ -225,13 +238,20 @@ mod tests {
 
     #[test]
     fn keys_are_relative_paths_without_dot_parts() {
-        for key in ["a", "app.conf", "web/nginx.conf", "_x/Y-1/z..", &"a".repeat(255)] {
+        for key in [
+            "a",
+            "app.conf",
+            "web/nginx.conf",
+            "_x/Y-1/z..",
+            &"a".repeat(255),
+        ] {
             assert_eq!(key.parse::<DocumentKey>().unwrap().as_str(), key);
         }
         let long = "a".repeat(256);
-        for key in
-            ["", "/", "a/", "/a", "a//b", ".", "..", "a/../b", "./a", "-a", "a b", "a\0", "a\n", "ä", "a\\b", &long]
-        {
+        for key in [
+            "", "/", "a/", "/a", "a//b", ".", "..", "a/../b", "./a", "-a", "a b", "a\0", "a\n",
+            "ä", "a\\b", &long,
+        ] {
             let refused = key.parse::<DocumentKey>().unwrap_err().to_string();
             assert!(refused.contains("is not a key"), "{refused}");
         }
@@ -240,7 +260,10 @@ mod tests {
     #[test]
     fn config_sources_have_a_guest_path_and_a_document_key() {
         let source: ConfigSource = "/etc/app/app.conf=doc:config/web/app.conf".parse().unwrap();
-        assert_eq!((source.path.as_str(), source.key.as_str()), ("/etc/app/app.conf", "web/app.conf"));
+        assert_eq!(
+            (source.path.as_str(), source.key.as_str()),
+            ("/etc/app/app.conf", "web/app.conf")
+        );
         assert_eq!(source.to_string().parse::<ConfigSource>().unwrap(), source);
         let long = format!("/{}=doc:config/a", "a".repeat(255));
         for text in [
@@ -264,6 +287,9 @@ mod tests {
 
     #[test]
     fn the_secret_is_not_shown() {
-        assert_eq!(format!("{:?}", DocumentsSecret([7; 32])), "DocumentsSecret(..)");
+        assert_eq!(
+            format!("{:?}", DocumentsSecret([7; 32])),
+            "DocumentsSecret(..)"
+        );
     }
 }

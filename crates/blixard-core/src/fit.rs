@@ -15,7 +15,10 @@ pub(crate) use load::{Demand, Load};
 
 use crate::definition::Record;
 use crate::index_tables::VmSet;
-use crate::{Network, Node, NodeId, PublishedPort, Rejection, Resources, State, Strategy, Vm, VmDefinition, VmName};
+use crate::{
+    Network, Node, NodeId, PublishedPort, Rejection, Resources, State, Strategy, Vm, VmDefinition,
+    VmName,
+};
 
 /// One whole, for shares in millionths.
 const WHOLE_PPM: u64 = 1_000_000;
@@ -112,17 +115,29 @@ impl RefusalReason {
     pub fn kind(&self) -> String {
         match self {
             Self::LabelMissing { key, .. }
-                if [NETWORK_LABEL, CPU_LABEL, PACKAGE_LABEL, CORDON_LABEL].contains(&key.as_str()) =>
+                if [NETWORK_LABEL, CPU_LABEL, PACKAGE_LABEL, CORDON_LABEL]
+                    .contains(&key.as_str()) =>
             {
                 self.to_string()
             }
             Self::LabelMissing { key, wanted, .. } => format!("label {key}={wanted} required"),
-            Self::AntiAffinity { group, .. } => format!("runs a vm of the same anti-affinity group {group}"),
+            Self::AntiAffinity { group, .. } => {
+                format!("runs a vm of the same anti-affinity group {group}")
+            }
             Self::PortTaken { port, .. } => format!("published port {port} is taken"),
-            Self::TooLittle { resource, needs, offered, .. } => {
+            Self::TooLittle {
+                resource,
+                needs,
+                offered,
+                ..
+            } => {
                 let unit = resource.unit();
                 // A node that is too small even when empty is a different case from a node that is full.
-                let problem = if offered < needs { "offers less" } else { "has less left" };
+                let problem = if offered < needs {
+                    "offers less"
+                } else {
+                    "has less left"
+                };
                 format!("needs {needs} {unit}, {problem}")
             }
             Self::Deleting
@@ -140,28 +155,54 @@ impl fmt::Display for RefusalReason {
             Self::Deleting => f.write_str("the vm is being deleted"),
             Self::PinnedElsewhere { node } => write!(f, "pinned to node {node}"),
             Self::NotReachable => f.write_str("not reachable"),
-            Self::LabelMissing { key, wanted, .. } if key == NETWORK_LABEL => match wanted.parse() {
-                Ok(Network::Private) => f.write_str("has no router for the rules and ports (see `blixard doctor`)"),
-                _ => write!(f, "has no usable bridge for network {wanted} (see `blixard doctor`)"),
-            },
+            Self::LabelMissing { key, wanted, .. } if key == NETWORK_LABEL => {
+                match wanted.parse() {
+                    Ok(Network::Private) => {
+                        f.write_str("has no router for the rules and ports (see `blixard doctor`)")
+                    }
+                    _ => write!(
+                        f,
+                        "has no usable bridge for network {wanted} (see `blixard doctor`)"
+                    ),
+                }
+            }
             Self::LabelMissing { key, wanted, .. } if key == CPU_LABEL => {
                 write!(f, "cannot run the CPU model {wanted}")
             }
-            Self::LabelMissing { key, wanted, .. } if key == PACKAGE_LABEL => write!(f, "lacks the package {wanted}"),
+            Self::LabelMissing { key, wanted, .. } if key == PACKAGE_LABEL => {
+                write!(f, "lacks the package {wanted}")
+            }
             Self::LabelMissing { key, .. } if key == CORDON_LABEL => f.write_str("is cordoned"),
-            Self::LabelMissing { key, wanted, found: Some(found) } => {
+            Self::LabelMissing {
+                key,
+                wanted,
+                found: Some(found),
+            } => {
                 write!(f, "label {key}={wanted} required, node has {key}={found}")
             }
-            Self::LabelMissing { key, wanted, found: None } => {
+            Self::LabelMissing {
+                key,
+                wanted,
+                found: None,
+            } => {
                 write!(f, "label {key}={wanted} required, node has no label {key}")
             }
-            Self::AntiAffinity { group, vm } => write!(f, "runs {vm} of the same anti-affinity group {group}"),
-            Self::PortTaken { port, vm } => write!(f, "published port {port} is taken by {vm}"),
-            Self::SharesNoImages => f.write_str("would have to fetch the image but shares no images"),
-            Self::ImageNowhere => {
-                f.write_str("would have to fetch the image, and no reachable node that shares images holds it")
+            Self::AntiAffinity { group, vm } => {
+                write!(f, "runs {vm} of the same anti-affinity group {group}")
             }
-            Self::TooLittle { resource, needs, free, offered } => {
+            Self::PortTaken { port, vm } => write!(f, "published port {port} is taken by {vm}"),
+            Self::SharesNoImages => {
+                f.write_str("would have to fetch the image but shares no images")
+            }
+            Self::ImageNowhere => f.write_str(
+                "would have to fetch the image, and no reachable node that shares images holds it",
+            ),
+            Self::TooLittle {
+                resource,
+                needs,
+                free,
+                offered,
+            } => {
                 let unit = resource.unit();
                 write!(f, "needs {needs} {unit}, {free} free of {offered}")
             }
@@ -185,34 +226,61 @@ impl Fit {
             Strategy::Spread => self.fullness_ppm,
             Strategy::Pack => WHOLE_PPM.saturating_sub(self.fullness_ppm),
         };
-        balance.saturating_add(if self.holds_image { 0 } else { HELD_IMAGE_WORTH_PPM })
+        balance.saturating_add(if self.holds_image {
+            0
+        } else {
+            HELD_IMAGE_WORTH_PPM
+        })
     }
 }
 
 impl fmt::Display for Fit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let image = if self.holds_image { "holds the image" } else { "would fetch the image" };
-        write!(f, "{image}, would be {} % full", self.fullness_ppm / (WHOLE_PPM / 100))
+        let image = if self.holds_image {
+            "holds the image"
+        } else {
+            "would fetch the image"
+        };
+        write!(
+            f,
+            "{image}, would be {} % full",
+            self.fullness_ppm / (WHOLE_PPM / 100)
+        )
     }
 }
 
 impl State {
     /// Returns the sum of the resources that the VMs, volumes and replicas on a node take, with those that move there.
     pub fn used_on(&self, node: NodeId) -> Resources {
-        let arriving = self.vms_moving_to(node).map(|vm| Resources { disk_mib: 0, ..vm.reserved() });
-        arriving.fold(self.reserved_on(node).plus(disk(self.storage_mib_on(node))), Resources::plus)
+        let arriving = self.vms_moving_to(node).map(|vm| Resources {
+            disk_mib: 0,
+            ..vm.reserved()
+        });
+        arriving.fold(
+            self.reserved_on(node).plus(disk(self.storage_mib_on(node))),
+            Resources::plus,
+        )
     }
 
     /// Returns the size of a VM's volumes that a node would have to make or fetch, in MiB.
     pub(crate) fn volumes_mib_for(&self, vm: &Vm, node: NodeId) -> u64 {
-        self.volumes_of(vm.id).filter(|(_, it)| it.node != Some(node)).map(|(_, it)| it.definition.size.0).sum()
+        self.volumes_of(vm.id)
+            .filter(|(_, it)| it.node != Some(node))
+            .map(|(_, it)| it.definition.size.0)
+            .sum()
     }
 
     /// Checks that a node has this much disk space left.
     pub(crate) fn check_space(&self, node: NodeId, mib: u64) -> Result<(), Rejection> {
-        let Some(member) = self.nodes.get(&node).filter(|_| mib > 0) else { return Ok(()) };
-        check_resources(member.capacity.allocatable(), self.used_on(node), disk(mib))
-            .map_err(|reason| Rejection::DoesNotFit { node, reason: reason.to_string() })
+        let Some(member) = self.nodes.get(&node).filter(|_| mib > 0) else {
+            return Ok(());
+        };
+        check_resources(member.capacity.allocatable(), self.used_on(node), disk(mib)).map_err(
+            |reason| Rejection::DoesNotFit {
+                node,
+                reason: reason.to_string(),
+            },
+        )
     }
 
     /// Checks that a node with a replica of a VM can run it. The replica has reserved the disk space, and an operator's
@@ -220,23 +288,45 @@ impl State {
     pub(crate) fn can_take_over(&self, node: &Node, vm: &Vm) -> Result<(), RefusalReason> {
         let definition = self.definition(vm);
         self.check_devices(node.id, &definition)?;
-        self.neighbours(node, vm).try_for_each(|other| check_ports(&definition, &other))?;
-        check_resources(node.capacity.allocatable(), self.used_on(node.id), Resources { disk_mib: 0, ..vm.reserved() })
+        self.neighbours(node, vm)
+            .try_for_each(|other| check_ports(&definition, &other))?;
+        check_resources(
+            node.capacity.allocatable(),
+            self.used_on(node.id),
+            Resources {
+                disk_mib: 0,
+                ..vm.reserved()
+            },
+        )
     }
 
     /// Returns the load of each node, without the vm `excluded`.
     pub(crate) fn loads(&self, excluded: Option<&Vm>) -> BTreeMap<NodeId, Load<'_>> {
-        let mut loads: BTreeMap<_, _> = self.nodes.keys().map(|id| (*id, self.load_of_vms(*id))).collect();
+        let mut loads: BTreeMap<_, _> = self
+            .nodes
+            .keys()
+            .map(|id| (*id, self.load_of_vms(*id)))
+            .collect();
         if let Some(vm) = excluded.and_then(|excluded| self.vms.get(&excluded.id))
-            && let Some(load) = vm.placement.and_then(|placement| loads.get_mut(&placement.node))
+            && let Some(load) = vm
+                .placement
+                .and_then(|placement| loads.get_mut(&placement.node))
         {
             load.remove(vm);
             load.used = load.used.minus(disk(vm.reserved().disk_mib));
         }
-        for (vm, to) in self.moves.arrivals().filter_map(|(vm, it)| Some((self.vms.get(&vm)?, it.to))) {
-            loads.entry(to).and_modify(|load| load.add_moving(self, vm, 0));
+        for (vm, to) in self
+            .moves
+            .arrivals()
+            .filter_map(|(vm, it)| Some((self.vms.get(&vm)?, it.to)))
+        {
+            loads
+                .entry(to)
+                .and_modify(|load| load.add_moving(self, vm, 0));
         }
-        loads.iter_mut().for_each(|(node, load)| load.add_disk(self.storage_mib_on(*node)));
+        loads
+            .iter_mut()
+            .for_each(|(node, load)| load.add_disk(self.storage_mib_on(*node)));
         loads
     }
 
@@ -246,18 +336,29 @@ impl State {
     }
 
     pub(crate) fn demand_of<'a>(&'a self, vm: &'a Vm) -> Demand<'a> {
-        Demand { vm, definition: self.definition(vm), images: self.images_of(vm).collect() }
+        Demand {
+            vm,
+            definition: self.definition(vm),
+            images: self.images_of(vm).collect(),
+        }
     }
 
     fn load_of_vms(&self, node: NodeId) -> Load<'_> {
-        let vms = self.vms_in(VmSet::ExclusiveOn(Some(node))).map(|vm| self.definition(vm)).collect();
-        Load { used: self.reserved_on(node), vms }
+        let vms = self
+            .vms_in(VmSet::ExclusiveOn(Some(node)))
+            .map(|vm| self.definition(vm))
+            .collect();
+        Load {
+            used: self.reserved_on(node),
+            vms,
+        }
     }
 
     pub(crate) fn load_of(&self, node: NodeId) -> Load<'_> {
         let mut load = self.load_of_vms(node);
         load.used = load.used.plus(disk(self.storage_mib_on(node)));
-        self.vms_moving_to(node).for_each(|arriving| load.add_moving(self, arriving, 0));
+        self.vms_moving_to(node)
+            .for_each(|arriving| load.add_moving(self, arriving, 0));
         load
     }
 
@@ -274,10 +375,22 @@ impl State {
         check_node(&definition, node)?;
         self.check_devices(node.id, &definition)?;
         let mut others = load.vms.iter().filter(|other| other.name != vm.name);
-        others.try_for_each(|other| check_group(&definition, other).and(check_ports(&definition, other)))?;
+        others.try_for_each(|other| {
+            check_group(&definition, other).and(check_ports(&definition, other))
+        })?;
         let holds_image = self.image_for(node, vm, is_reachable)?;
-        check_resources(node.capacity.allocatable(), load.used, Resources { disk_mib: 0, ..vm.reserved() })?;
-        Ok(Fit { fullness_ppm: load.fullness_ppm(&node.capacity, vm), holds_image })
+        check_resources(
+            node.capacity.allocatable(),
+            load.used,
+            Resources {
+                disk_mib: 0,
+                ..vm.reserved()
+            },
+        )?;
+        Ok(Fit {
+            fullness_ppm: load.fullness_ppm(&node.capacity, vm),
+            holds_image,
+        })
     }
 
     /// Checks that a VM can move to a node with this load.
@@ -290,37 +403,70 @@ impl State {
     ) -> Result<Fit, RefusalReason> {
         let fit = self.can_restart(node, vm, load, |node| open.contains(node))?;
         self.check_no_cordon(node.id)?;
-        check_resources(node.capacity.allocatable(), load.used, disk(self.mib_to_copy(vm, node.id))).map(|()| fit)
+        check_resources(
+            node.capacity.allocatable(),
+            load.used,
+            disk(self.mib_to_copy(vm, node.id)),
+        )
+        .map(|()| fit)
     }
 
     fn check_no_cordon(&self, node: NodeId) -> Result<(), RefusalReason> {
-        if self.moves.cordons.contains_key(&node) { Err(lacks(CORDON_LABEL, &"off")) } else { Ok(()) }
+        if self.moves.cordons.contains_key(&node) {
+            Err(lacks(CORDON_LABEL, &"off"))
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns the first placement rule of a VM that its own node breaks with this load.
-    pub(crate) fn breaks_rules_beside(&self, node: &Node, vm: &Vm, load: &Load<'_>) -> Option<RefusalReason> {
-        let (definition, mut others) = (self.definition(vm), load.vms.iter().filter(|other| other.name != vm.name));
-        check_node(&definition, node).and_then(|()| others.try_for_each(|other| check_group(&definition, other))).err()
+    pub(crate) fn breaks_rules_beside(
+        &self,
+        node: &Node,
+        vm: &Vm,
+        load: &Load<'_>,
+    ) -> Option<RefusalReason> {
+        let (definition, mut others) = (
+            self.definition(vm),
+            load.vms.iter().filter(|other| other.name != vm.name),
+        );
+        check_node(&definition, node)
+            .and_then(|()| others.try_for_each(|other| check_group(&definition, other)))
+            .err()
     }
 
     /// Checks that the node of a vm can carry it after a change. Only additional resources count, so that a vm on a node
     /// that has shrunk can still be changed.
-    pub(crate) fn can_grow(&self, node: &Node, before: &Vm, after: &Record) -> Result<(), RefusalReason> {
-        self.neighbours(node, before).try_for_each(|other| check_ports(&after.definition, &other))?;
+    pub(crate) fn can_grow(
+        &self,
+        node: &Node,
+        before: &Vm,
+        after: &Record,
+    ) -> Result<(), RefusalReason> {
+        self.neighbours(node, before)
+            .try_for_each(|other| check_ports(&after.definition, &other))?;
         let present = self.definition(before);
-        let mut added =
-            after.definition.lan_cards().filter(|(name, _)| present.lan_cards().all(|(own, _)| own != *name));
-        if let Some((name, _)) = added.find(|(name, _)| !self.lans.is_offered(node.id, &Network::Lan((*name).clone())))
-        {
+        let mut added = after
+            .definition
+            .lan_cards()
+            .filter(|(name, _)| present.lan_cards().all(|(own, _)| own != *name));
+        if let Some((name, _)) = added.find(|(name, _)| {
+            !self
+                .lans
+                .is_offered(node.id, &Network::Lan((*name).clone()))
+        }) {
             return Err(lacks(NETWORK_LABEL, name));
         }
-        if let Some(model) =
-            self.missing_cpu_model(node.id, &after.definition).filter(|_| present.cpu != after.definition.cpu)
+        if let Some(model) = self
+            .missing_cpu_model(node.id, &after.definition)
+            .filter(|_| present.cpu != after.definition.cpu)
         {
             return Err(lacks(CPU_LABEL, &model));
         }
         let lacked = |definition| self.missing_package(node.id, definition);
-        if let Some(package) = lacked(&after.definition).filter(|package| lacked(&present) != Some(package)) {
+        if let Some(package) =
+            lacked(&after.definition).filter(|package| lacked(&present) != Some(package))
+        {
             return Err(lacks(PACKAGE_LABEL, &package));
         }
         let more = after.vm.reserved().minus(before.reserved());
@@ -328,16 +474,32 @@ impl State {
     }
 
     /// Returns the first placement rule of a definition that the VM's own node does not meet.
-    pub(crate) fn breaks_rules(&self, node: &Node, vm: &Vm, definition: &VmDefinition) -> Option<RefusalReason> {
-        let groups = || self.neighbours(node, vm).try_for_each(|other| check_group(definition, &other));
+    pub(crate) fn breaks_rules(
+        &self,
+        node: &Node,
+        vm: &Vm,
+        definition: &VmDefinition,
+    ) -> Option<RefusalReason> {
+        let groups = || {
+            self.neighbours(node, vm)
+                .try_for_each(|other| check_group(definition, &other))
+        };
         check_node(definition, node).and_then(|()| groups()).err()
     }
 
     /// Checks that a node has the networks, the CPU model and the devices of a VM.
-    pub(crate) fn check_devices(&self, node: NodeId, vm: &VmDefinition) -> Result<(), RefusalReason> {
-        self.missing_cpu_model(node, vm).map_or(Ok(()), |model| Err(lacks(CPU_LABEL, &model)))?;
-        self.missing_package(node, vm).map_or(Ok(()), |package| Err(lacks(PACKAGE_LABEL, &package)))?;
-        self.lans.missing(node, vm).map_or(Ok(()), |network| Err(lacks(NETWORK_LABEL, network)))
+    pub(crate) fn check_devices(
+        &self,
+        node: NodeId,
+        vm: &VmDefinition,
+    ) -> Result<(), RefusalReason> {
+        self.missing_cpu_model(node, vm)
+            .map_or(Ok(()), |model| Err(lacks(CPU_LABEL, &model)))?;
+        self.missing_package(node, vm)
+            .map_or(Ok(()), |package| Err(lacks(PACKAGE_LABEL, &package)))?;
+        self.lans
+            .missing(node, vm)
+            .map_or(Ok(()), |network| Err(lacks(NETWORK_LABEL, network)))
     }
 
     /// Returns the definitions of the other VMs on a node that may collide with a VM.
@@ -358,7 +520,11 @@ impl State {
         reachable: Option<&BTreeSet<NodeId>>,
     ) -> Result<Fit, RefusalReason> {
         let is_reachable = |id: &NodeId| reachable.is_none_or(|reachable| reachable.contains(id));
-        let Demand { vm, definition, images } = demand;
+        let Demand {
+            vm,
+            definition,
+            images,
+        } = demand;
         if vm.desired.deleting {
             return Err(RefusalReason::Deleting);
         }
@@ -375,7 +541,10 @@ impl State {
         let holds_image = self.holds_images(node, images.iter().copied(), is_reachable)?;
         let needs = vm.reserved().plus(disk(self.volumes_mib_for(vm, node.id)));
         check_resources(node.capacity.allocatable(), load.used, needs)?;
-        Ok(Fit { fullness_ppm: load.fullness_ppm(&node.capacity, vm), holds_image })
+        Ok(Fit {
+            fullness_ppm: load.fullness_ppm(&node.capacity, vm),
+            holds_image,
+        })
     }
 
     /// Returns true if the node holds the vm's images, and false if it can fetch them. Refuses a node that can do neither.
@@ -394,7 +563,9 @@ impl State {
         mut images: impl Iterator<Item = crate::ImageId>,
         is_reachable: impl Fn(&NodeId) -> bool,
     ) -> Result<bool, RefusalReason> {
-        images.try_fold(true, |holds, image| Ok(self.holds_image(node, image, &is_reachable)? && holds))
+        images.try_fold(true, |holds, image| {
+            Ok(self.holds_image(node, image, &is_reachable)? && holds)
+        })
     }
 
     fn holds_image(
@@ -410,18 +581,34 @@ impl State {
         if !node.shares_images {
             return Err(RefusalReason::SharesNoImages);
         }
-        let can_provide =
-            |id: &NodeId| is_reachable(id) && self.nodes.get(id).is_some_and(|holder| holder.shares_images);
-        if image.holders.iter().any(can_provide) { Ok(false) } else { Err(RefusalReason::ImageNowhere) }
+        let can_provide = |id: &NodeId| {
+            is_reachable(id)
+                && self
+                    .nodes
+                    .get(id)
+                    .is_some_and(|holder| holder.shares_images)
+        };
+        if image.holders.iter().any(can_provide) {
+            Ok(false)
+        } else {
+            Err(RefusalReason::ImageNowhere)
+        }
     }
 }
 
 fn disk(disk_mib: u64) -> Resources {
-    Resources { disk_mib, ..Resources::default() }
+    Resources {
+        disk_mib,
+        ..Resources::default()
+    }
 }
 
 fn lacks(key: &str, wanted: &impl ToString) -> RefusalReason {
-    RefusalReason::LabelMissing { key: key.to_owned(), wanted: wanted.to_string(), found: None }
+    RefusalReason::LabelMissing {
+        key: key.to_owned(),
+        wanted: wanted.to_string(),
+        found: None,
+    }
 }
 
 fn check_node(vm: &VmDefinition, node: &Node) -> Result<(), RefusalReason> {
@@ -432,10 +619,19 @@ fn check_node(vm: &VmDefinition, node: &Node) -> Result<(), RefusalReason> {
 }
 
 pub(crate) fn check_labels(vm: &VmDefinition, node: &Node) -> Result<(), RefusalReason> {
-    match vm.placement.require.iter().find(|(key, wanted)| node.labels.get(*key) != Some(*wanted)) {
+    match vm
+        .placement
+        .require
+        .iter()
+        .find(|(key, wanted)| node.labels.get(*key) != Some(*wanted))
+    {
         Some((key, wanted)) => {
             let found = node.labels.get(key).cloned();
-            Err(RefusalReason::LabelMissing { key: key.clone(), wanted: wanted.clone(), found })
+            Err(RefusalReason::LabelMissing {
+                key: key.clone(),
+                wanted: wanted.clone(),
+                found,
+            })
         }
         None => Ok(()),
     }
@@ -444,29 +640,57 @@ pub(crate) fn check_labels(vm: &VmDefinition, node: &Node) -> Result<(), Refusal
 fn check_group(vm: &VmDefinition, other: &VmDefinition) -> Result<(), RefusalReason> {
     match &vm.placement.anti_affinity {
         Some(group) if other.placement.anti_affinity.as_ref() == Some(group) => {
-            Err(RefusalReason::AntiAffinity { group: group.clone(), vm: other.name.clone() })
+            Err(RefusalReason::AntiAffinity {
+                group: group.clone(),
+                vm: other.name.clone(),
+            })
         }
         _ => Ok(()),
     }
 }
 
 fn check_ports(vm: &VmDefinition, other: &VmDefinition) -> Result<(), RefusalReason> {
-    match vm.ports().find(|port| other.ports().any(|taken| taken.collides_with(port))) {
-        Some(port) => Err(RefusalReason::PortTaken { port: *port, vm: other.name.clone() }),
+    match vm
+        .ports()
+        .find(|port| other.ports().any(|taken| taken.collides_with(port)))
+    {
+        Some(port) => Err(RefusalReason::PortTaken {
+            port: *port,
+            vm: other.name.clone(),
+        }),
         None => Ok(()),
     }
 }
 
-fn check_resources(offered: Resources, used: Resources, needs: Resources) -> Result<(), RefusalReason> {
+fn check_resources(
+    offered: Resources,
+    used: Resources,
+    needs: Resources,
+) -> Result<(), RefusalReason> {
     let free = offered.minus(used);
     for (resource, needs, free, offered) in [
         (Resource::Vcpus, needs.vcpus, free.vcpus, offered.vcpus),
-        (Resource::Memory, needs.memory_mib, free.memory_mib, offered.memory_mib),
-        (Resource::Disk, needs.disk_mib, free.disk_mib, offered.disk_mib),
+        (
+            Resource::Memory,
+            needs.memory_mib,
+            free.memory_mib,
+            offered.memory_mib,
+        ),
+        (
+            Resource::Disk,
+            needs.disk_mib,
+            free.disk_mib,
+            offered.disk_mib,
+        ),
     ] {
         // A vm that needs none of a resource fits on any node, even where more is reserved than the node now offers.
         if needs > free {
-            return Err(RefusalReason::TooLittle { resource, needs, free, offered });
+            return Err(RefusalReason::TooLittle {
+                resource,
+                needs,
+                free,
+                offered,
+            });
         }
     }
     Ok(())

@@ -61,7 +61,11 @@ const SECTIONS: &[Section] = &[
     Section {
         name: "definitions",
         encode: State::definition_additions,
-        decode: |state, json| state.restore_additions(from_json(json)?).map_err(DecodeError::Unknown),
+        decode: |state, json| {
+            state
+                .restore_additions(from_json(json)?)
+                .map_err(DecodeError::Unknown)
+        },
     },
     Section {
         name: "disks",
@@ -114,7 +118,9 @@ const SECTIONS: &[Section] = &[
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// It was written by a version of Blixard with a format that this version does not know.
-    #[error("written in format {found}, and this version of Blixard reads up to format {known}: run the newer version")]
+    #[error(
+        "written in format {found}, and this version of Blixard reads up to format {known}: run the newer version"
+    )]
     Format {
         /// The format found.
         found: u8,
@@ -149,7 +155,11 @@ impl Command {
     /// When it was written by a newer version, or is damaged.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let (format, body) = split_format(bytes, EXTENSIBLE)?;
-        let command: Self = if format == POSTCARD { from_postcard(body)? } else { from_json(body)? };
+        let command: Self = if format == POSTCARD {
+            from_postcard(body)?
+        } else {
+            from_json(body)?
+        };
         check_format(format, command.change.level(), format_of)?;
         Ok(command)
     }
@@ -170,12 +180,16 @@ impl State {
     /// When it was written by a newer version, or is damaged.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let (format, body) = split_format(bytes, STATE_OF_LEVEL_3)?;
-        let (mut state, sections): (Self, Vec<(&str, &[u8])>) =
-            if format == POSTCARD { (from_postcard(body)?, Vec::new()) } else { from_postcard(body)? };
+        let (mut state, sections): (Self, Vec<(&str, &[u8])>) = if format == POSTCARD {
+            (from_postcard(body)?, Vec::new())
+        } else {
+            from_postcard(body)?
+        };
         let mut known = SECTIONS.iter();
         for (name, json) in sections {
             let section = known.find(|section| section.name == name);
-            let section = section.ok_or_else(|| DecodeError::Unknown(format!("unexpected section {name:?}")))?;
+            let section = section
+                .ok_or_else(|| DecodeError::Unknown(format!("unexpected section {name:?}")))?;
             (section.decode)(&mut state, json)?;
         }
         check_format(format, state.level, state_format_of)?;
@@ -201,7 +215,10 @@ impl State {
         let encode = |section: &Section| Some((section.name, (section.encode)(self)?));
         let sections: Vec<_> = SECTIONS.iter().filter_map(encode).collect();
         if format_of(self.level) == POSTCARD {
-            assert!(sections.is_empty(), "a command of feature level 1 has changed a section");
+            assert!(
+                sections.is_empty(),
+                "a command of feature level 1 has changed a section"
+            );
             return bytes;
         }
         postcard::to_extend(&sections, bytes).expect(ALWAYS_ENCODES)
@@ -209,33 +226,58 @@ impl State {
 }
 
 fn format_of(level: FeatureLevel) -> u8 {
-    if level == FeatureLevel::FIRST { POSTCARD } else { EXTENSIBLE }
+    if level == FeatureLevel::FIRST {
+        POSTCARD
+    } else {
+        EXTENSIBLE
+    }
 }
 
 fn state_format_of(level: FeatureLevel) -> u8 {
-    if level >= FeatureLevel::THIRD { STATE_OF_LEVEL_3 } else { format_of(level) }
+    if level >= FeatureLevel::THIRD {
+        STATE_OF_LEVEL_3
+    } else {
+        format_of(level)
+    }
 }
 
 /// Rejects content in another format than that of its level: some members of that level could not read it.
-fn check_format(format: u8, level: FeatureLevel, expected: fn(FeatureLevel) -> u8) -> Result<(), DecodeError> {
+fn check_format(
+    format: u8,
+    level: FeatureLevel,
+    expected: fn(FeatureLevel) -> u8,
+) -> Result<(), DecodeError> {
     if format == expected(level) {
         return Ok(());
     }
-    Err(DecodeError::Damaged(format!("content of feature level {level} in format {format}")))
+    Err(DecodeError::Damaged(format!(
+        "content of feature level {level} in format {format}"
+    )))
 }
 
 fn split_format(bytes: &[u8], known: u8) -> Result<(u8, &[u8]), DecodeError> {
     match bytes {
         [] => Err(DecodeError::Damaged("empty".into())),
         [format, body @ ..] if (POSTCARD..=known).contains(format) => Ok((*format, body)),
-        [found, ..] => Err(DecodeError::Format { found: *found, known }),
+        [found, ..] => Err(DecodeError::Format {
+            found: *found,
+            known,
+        }),
     }
 }
 
 /// Decodes a value, and rejects bytes that follow it.
 fn from_postcard<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, DecodeError> {
-    let (value, rest) = postcard::take_from_bytes(bytes).map_err(|error| DecodeError::Damaged(error.to_string()))?;
-    if rest.is_empty() { Ok(value) } else { Err(DecodeError::Damaged(format!("{} bytes too many", rest.len()))) }
+    let (value, rest) = postcard::take_from_bytes(bytes)
+        .map_err(|error| DecodeError::Damaged(error.to_string()))?;
+    if rest.is_empty() {
+        Ok(value)
+    } else {
+        Err(DecodeError::Damaged(format!(
+            "{} bytes too many",
+            rest.len()
+        )))
+    }
 }
 
 fn to_json(value: &impl Serialize) -> Vec<u8> {

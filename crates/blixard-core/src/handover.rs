@@ -15,10 +15,18 @@ pub type RoundTrips = BTreeMap<NodeId, BTreeMap<NodeId, u64>>;
 
 /// Returns the time that a voter would wait for a majority as the leader, in microseconds; the majority includes the
 /// voter itself. Returns `None` when it is connected to too few others.
-fn majority_round_trip_us(voter: NodeId, voters: &BTreeSet<NodeId>, round_trips: &RoundTrips) -> Option<u64> {
+fn majority_round_trip_us(
+    voter: NodeId,
+    voters: &BTreeSet<NodeId>,
+    round_trips: &RoundTrips,
+) -> Option<u64> {
     let measured = round_trips.get(&voter)?;
-    let mut others: Vec<u64> =
-        voters.iter().filter(|other| **other != voter).filter_map(|other| measured.get(other)).copied().collect();
+    let mut others: Vec<u64> = voters
+        .iter()
+        .filter(|other| **other != voter)
+        .filter_map(|other| measured.get(other))
+        .copied()
+        .collect();
     others.sort_unstable();
     others.get((voters.len() / 2).checked_sub(1)?).copied()
 }
@@ -27,17 +35,27 @@ impl State {
     /// Returns the voter that would be a clearly better leader than `leader`, if there is one. Witnesses run on small
     /// hosts, so they are never chosen. If the leader is a witness, any other voter that is not clearly worse replaces
     /// it.
-    pub fn better_leader(&self, leader: NodeId, voters: &BTreeSet<NodeId>, round_trips: &RoundTrips) -> Option<NodeId> {
+    pub fn better_leader(
+        &self,
+        leader: NodeId,
+        voters: &BTreeSet<NodeId>,
+        round_trips: &RoundTrips,
+    ) -> Option<NodeId> {
         let is_witness = |id: NodeId| self.nodes.get(&id).is_some_and(Node::is_witness);
         let now_us = majority_round_trip_us(leader, voters, round_trips)?;
-        let others =
-            voters.iter().copied().filter(|id| *id != leader && self.nodes.contains_key(id) && !is_witness(*id));
-        let with_times = others.filter_map(|id| Some((majority_round_trip_us(id, voters, round_trips)?, id)));
+        let others = voters
+            .iter()
+            .copied()
+            .filter(|id| *id != leader && self.nodes.contains_key(id) && !is_witness(*id));
+        let with_times =
+            others.filter_map(|id| Some((majority_round_trip_us(id, voters, round_trips)?, id)));
         let (best_us, best) = with_times.min()?;
         let is_clearly_less = |less_us: u64, more_us: u64| {
-            less_us.saturating_mul(TIMES_BETTER) <= more_us && less_us.saturating_add(BETTER_BY_US) <= more_us
+            less_us.saturating_mul(TIMES_BETTER) <= more_us
+                && less_us.saturating_add(BETTER_BY_US) <= more_us
         };
-        let is_better = is_clearly_less(best_us, now_us) || (is_witness(leader) && !is_clearly_less(now_us, best_us));
+        let is_better = is_clearly_less(best_us, now_us)
+            || (is_witness(leader) && !is_clearly_less(now_us, best_us));
         is_better.then_some(best)
     }
 }

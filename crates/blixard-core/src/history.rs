@@ -12,8 +12,8 @@ use std::collections::{BTreeSet, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Actor, AvailabilityEvent, ClientRole, FeatureLevel, ImageName, JobTask, NodeId, RecipientName, Settings,
-    StorageEvent, TargetName, TokenId, UnixMs, VmName,
+    Actor, AvailabilityEvent, ClientRole, FeatureLevel, ImageName, JobTask, NodeId, RecipientName,
+    Settings, StorageEvent, TargetName, TokenId, UnixMs, VmName,
 };
 pub use note::Note;
 
@@ -360,7 +360,9 @@ impl EventKind {
             Self::LoginsRotated => "logins rotated",
             Self::TargetAdded { .. } => "target added",
             Self::TargetRemoved { .. } => "target removed",
-            Self::JobEnded { task, failure, .. } => task.event_names()[usize::from(failure.is_some())],
+            Self::JobEnded { task, failure, .. } => {
+                task.event_names()[usize::from(failure.is_some())]
+            }
             Self::Storage(event) => event.name(),
             Self::Availability(event) => event.name(),
             Self::Move(event) => event.name(),
@@ -458,8 +460,16 @@ impl History {
         let mut found = BTreeSet::new();
         for event in &self.events {
             match event.what {
-                EventKind::PathChanged { node, to, is_direct: false } if node == me => drop(found.insert(to)),
-                EventKind::PathChanged { node, to, is_direct: true } if node == me => drop(found.remove(&to)),
+                EventKind::PathChanged {
+                    node,
+                    to,
+                    is_direct: false,
+                } if node == me => drop(found.insert(to)),
+                EventKind::PathChanged {
+                    node,
+                    to,
+                    is_direct: true,
+                } if node == me => drop(found.remove(&to)),
                 _ => {}
             }
         }

@@ -147,7 +147,9 @@ bytes_id!(
 );
 
 /// Small number that the operator gives a node (`--id 1`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema, Serialize, Deserialize,
+)]
 #[serde(transparent)]
 pub struct NodeId(pub u64);
 
@@ -165,7 +167,20 @@ impl FromStr for NodeId {
 }
 
 /// Wall-clock time in milliseconds since the Unix epoch, read once by the node that accepted a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, JsonSchema, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Default,
+    JsonSchema,
+    Serialize,
+    Deserialize,
+)]
 #[serde(transparent)]
 pub struct UnixMs(pub u64);
 
@@ -181,6 +196,11 @@ impl UnixMs {
     }
 
     pub(crate) fn time_of_day(self) -> String {
-        format!("{:02}:{:02}:{:02} UTC", self.0 / 3_600_000 % 24, self.0 / 60_000 % 60, self.0 / 1000 % 60)
+        format!(
+            "{:02}:{:02}:{:02} UTC",
+            self.0 / 3_600_000 % 24,
+            self.0 / 60_000 % 60,
+            self.0 / 1000 % 60
+        )
     }
 }

@@ -96,7 +96,10 @@ impl Manifest {
         };
         let disk = self.disk();
         let chunks = disk.and_then(|disk| disk.chunks);
-        [chunks, kernel, initrd, disk.map(|disk| disk.part)].into_iter().flatten().collect()
+        [chunks, kernel, initrd, disk.map(|disk| disk.part)]
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// Returns the disk on which a vm's own disk is based, if the image has one.
@@ -109,12 +112,15 @@ impl Manifest {
 
     /// Returns the length of all blobs, in bytes.
     pub fn bytes(&self) -> u64 {
-        self.parts().iter().fold(0, |sum, part| sum.saturating_add(part.bytes))
+        self.parts()
+            .iter()
+            .fold(0, |sum, part| sum.saturating_add(part.bytes))
     }
 
     /// Computes the image's id: the BLAKE3 hash of the manifest's encoding.
     pub fn id(&self) -> ImageId {
-        let encoded = postcard::to_stdvec(self).expect("a manifest is plain data, which always encodes");
+        let encoded =
+            postcard::to_stdvec(self).expect("a manifest is plain data, which always encodes");
         ImageId(*blake3::hash(&encoded).as_bytes())
     }
 }

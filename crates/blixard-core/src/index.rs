@@ -15,7 +15,14 @@ fn node_of(vm: &Vm) -> Option<NodeId> {
 impl VmSet {
     /// Returns the sets to which a VM with this node may belong.
     fn all(node: Option<NodeId>) -> [Self; 6] {
-        [Self::On(node), Self::ExclusiveOn(node), Self::Replicated, Self::InLan, Self::Publishing, Self::NeedingRouter]
+        [
+            Self::On(node),
+            Self::ExclusiveOn(node),
+            Self::Replicated,
+            Self::InLan,
+            Self::Publishing,
+            Self::NeedingRouter,
+        ]
     }
 
     fn contains(self, state: &State, vm: &Vm) -> bool {
@@ -42,7 +49,9 @@ impl Tables {
     fn of(state: &State) -> Self {
         let mut tables = Self::default();
         state.vms.values().for_each(|vm| tables.add(state, vm));
-        state.stored_disks().for_each(|disk| tables.update_disk(state, disk));
+        state
+            .stored_disks()
+            .for_each(|disk| tables.update_disk(state, disk));
         tables
     }
 
@@ -56,7 +65,10 @@ impl Tables {
             }
         }
         for (node, mib) in state.nodes_of_disk(disk) {
-            self.entered_disks.entry(disk).or_default().push((node, mib));
+            self.entered_disks
+                .entry(disk)
+                .or_default()
+                .push((node, mib));
             let (disks, sum) = self.disks.entry(node).or_default();
             disks.insert(disk);
             *sum = sum.saturating_add(mib);
@@ -65,9 +77,13 @@ impl Tables {
 
     fn add(&mut self, state: &State, vm: &Vm) {
         let node = node_of(vm);
-        self.entered.insert(vm.id, (vm.name.clone(), node, vm.reserved()));
+        self.entered
+            .insert(vm.id, (vm.name.clone(), node, vm.reserved()));
         self.by_name.insert(vm.name.clone(), vm.id);
-        for set in VmSet::all(node).into_iter().filter(|set| set.contains(state, vm)) {
+        for set in VmSet::all(node)
+            .into_iter()
+            .filter(|set| set.contains(state, vm))
+        {
             self.sets.entry(set).or_default().insert(vm.id);
         }
         let sum = self.reserved.entry(node).or_default();
@@ -75,14 +91,22 @@ impl Tables {
     }
 
     fn remove(&mut self, id: VmId) {
-        let Some((name, node, reserved)) = self.entered.remove(&id) else { return };
+        let Some((name, node, reserved)) = self.entered.remove(&id) else {
+            return;
+        };
         self.by_name.remove(&name);
         for set in VmSet::all(node) {
-            if self.sets.get_mut(&set).is_some_and(|ids| ids.remove(&id) && ids.is_empty()) {
+            if self
+                .sets
+                .get_mut(&set)
+                .is_some_and(|ids| ids.remove(&id) && ids.is_empty())
+            {
                 self.sets.remove(&set);
             }
         }
-        self.reserved.entry(node).and_modify(|sum| *sum = sum.minus(reserved));
+        self.reserved
+            .entry(node)
+            .and_modify(|sum| *sum = sum.minus(reserved));
         if !self.sets.contains_key(&VmSet::On(node)) {
             self.reserved.remove(&node);
         }
@@ -97,16 +121,23 @@ impl State {
 
     /// Updates the index after a VM was added or removed, or has got another node, size or definition.
     pub(crate) fn reindex(&mut self, id: VmId) {
-        let Some(mut tables) = self.index.0.take() else { return };
+        let Some(mut tables) = self.index.0.take() else {
+            return;
+        };
         tables.remove(id);
-        self.vms.get(&id).into_iter().for_each(|vm| tables.add(self, vm));
+        self.vms
+            .get(&id)
+            .into_iter()
+            .for_each(|vm| tables.add(self, vm));
         tables.update_disk(self, DiskId::of_vm(id));
         self.index.0 = Some(tables);
     }
 
     /// Updates the index after a change of a volume's node or size, or of the replicas or the promotion of a disk.
     pub(crate) fn reindex_disk(&mut self, disk: DiskId) {
-        let Some(mut tables) = self.index.0.take() else { return };
+        let Some(mut tables) = self.index.0.take() else {
+            return;
+        };
         tables.update_disk(self, disk);
         self.index.0 = Some(tables);
     }
@@ -114,32 +145,61 @@ impl State {
     /// Returns all volumes, and all other disks with replicas.
     pub(crate) fn stored_disks(&self) -> impl Iterator<Item = DiskId> {
         let (volumes, replicas) = (&self.storage.volumes, &self.storage.replicas);
-        volumes.keys().chain(replicas.keys().filter(|disk| !volumes.contains_key(disk))).copied()
+        volumes
+            .keys()
+            .chain(replicas.keys().filter(|disk| !volumes.contains_key(disk)))
+            .copied()
     }
 
     /// Returns the nodes that have one of those disks or a replica of it, with the MiB that it reserves there. A VM
     /// reserves its own disk itself.
     fn nodes_of_disk(&self, disk: DiskId) -> impl Iterator<Item = (NodeId, u64)> {
-        let (replicas, vm) = (self.storage.replicas.get(&disk), self.vms.get(&VmId(disk.0)));
+        let (replicas, vm) = (
+            self.storage.replicas.get(&disk),
+            self.vms.get(&VmId(disk.0)),
+        );
         let (own, mib) = match self.storage.volumes.get(&disk) {
-            Some(volume) => (volume.node.map(|node| (node, volume.definition.size.0)), volume.definition.size.0),
-            None => {
-                (replicas.and(vm).and_then(node_of).map(|node| (node, 0)), vm.map_or(0, |vm| vm.reserved().disk_mib))
-            }
+            Some(volume) => (
+                volume.node.map(|node| (node, volume.definition.size.0)),
+                volume.definition.size.0,
+            ),
+            None => (
+                replicas.and(vm).and_then(node_of).map(|node| (node, 0)),
+                vm.map_or(0, |vm| vm.reserved().disk_mib),
+            ),
         };
         // The disk itself reserves the space on the node that promotes it.
-        let promoter = self.storage.promotions.get(&disk).map(|promotion| promotion.node);
+        let promoter = self
+            .storage
+            .promotions
+            .get(&disk)
+            .map(|promotion| promotion.node);
         let reserved = move |(node, replica): (&NodeId, &Replica)| {
-            (*node, if replica.is_wanted() && Some(*node) != promoter { mib } else { 0 })
+            (
+                *node,
+                if replica.is_wanted() && Some(*node) != promoter {
+                    mib
+                } else {
+                    0
+                },
+            )
         };
-        own.into_iter().chain(replicas.into_iter().flatten().map(reserved))
+        own.into_iter()
+            .chain(replicas.into_iter().flatten().map(reserved))
     }
 
     /// Returns the volumes and replicated disks that a node has, or has a replica of.
     pub(crate) fn disks_on(&self, node: NodeId) -> BTreeSet<DiskId> {
         match &self.index.0 {
-            Some(tables) => tables.disks.get(&node).map(|(disks, _)| disks.clone()).unwrap_or_default(),
-            None => self.stored_disks().filter(|disk| self.nodes_of_disk(*disk).any(|(on, _)| on == node)).collect(),
+            Some(tables) => tables
+                .disks
+                .get(&node)
+                .map(|(disks, _)| disks.clone())
+                .unwrap_or_default(),
+            None => self
+                .stored_disks()
+                .filter(|disk| self.nodes_of_disk(*disk).any(|(on, _)| on == node))
+                .collect(),
         }
     }
 
@@ -148,8 +208,11 @@ impl State {
         match &self.index.0 {
             Some(tables) => tables.disks.get(&node).map_or(0, |(_, mib)| *mib),
             None => {
-                let all = self.stored_disks().flat_map(|disk| self.nodes_of_disk(disk));
-                all.filter(|(on, _)| *on == node).fold(0, |sum, (_, mib)| sum.saturating_add(mib))
+                let all = self
+                    .stored_disks()
+                    .flat_map(|disk| self.nodes_of_disk(disk));
+                all.filter(|(on, _)| *on == node)
+                    .fold(0, |sum, (_, mib)| sum.saturating_add(mib))
             }
         }
     }
@@ -164,15 +227,37 @@ impl State {
     }
 
     pub(crate) fn check_index(&self) -> Result<(), String> {
-        let is_current = self.index.0.as_ref().is_none_or(|tables| *tables == Tables::of(self));
-        if is_current { Ok(()) } else { Err("the index of the VMs is out of date".into()) }
+        let is_current = self
+            .index
+            .0
+            .as_ref()
+            .is_none_or(|tables| *tables == Tables::of(self));
+        if is_current {
+            Ok(())
+        } else {
+            Err("the index of the VMs is out of date".into())
+        }
     }
 
     /// Returns the VMs of a set, in the order of their ids.
     pub(crate) fn vms_in(&self, set: VmSet) -> impl Iterator<Item = &Vm> {
-        let listed = self.index.0.as_ref().and_then(|tables| tables.sets.get(&set)).into_iter().flatten();
-        let searched = self.index.0.is_none().then(|| self.vms.values()).into_iter().flatten();
-        listed.filter_map(|id| self.vms.get(id)).chain(searched.filter(move |vm| set.contains(self, vm)))
+        let listed = self
+            .index
+            .0
+            .as_ref()
+            .and_then(|tables| tables.sets.get(&set))
+            .into_iter()
+            .flatten();
+        let searched = self
+            .index
+            .0
+            .is_none()
+            .then(|| self.vms.values())
+            .into_iter()
+            .flatten();
+        listed
+            .filter_map(|id| self.vms.get(id))
+            .chain(searched.filter(move |vm| set.contains(self, vm)))
     }
 
     /// Returns the vms placed on a node.
@@ -183,7 +268,10 @@ impl State {
     /// Returns the number of VMs on a node.
     pub fn count_vms_on(&self, node: NodeId) -> usize {
         match &self.index.0 {
-            Some(tables) => tables.sets.get(&VmSet::On(Some(node))).map_or(0, BTreeSet::len),
+            Some(tables) => tables
+                .sets
+                .get(&VmSet::On(Some(node)))
+                .map_or(0, BTreeSet::len),
             None => self.vms_on(node).count(),
         }
     }
@@ -191,8 +279,15 @@ impl State {
     /// Returns the sum of what the VMs on a node reserve.
     pub(crate) fn reserved_on(&self, node: NodeId) -> Resources {
         match &self.index.0 {
-            Some(tables) => tables.reserved.get(&Some(node)).copied().unwrap_or_default(),
-            None => self.vms_on(node).map(Vm::reserved).fold(Resources::default(), Resources::plus),
+            Some(tables) => tables
+                .reserved
+                .get(&Some(node))
+                .copied()
+                .unwrap_or_default(),
+            None => self
+                .vms_on(node)
+                .map(Vm::reserved)
+                .fold(Resources::default(), Resources::plus),
         }
     }
 
@@ -208,11 +303,25 @@ impl State {
     pub fn vms_by_name(&self, after: Option<&VmName>) -> impl Iterator<Item = &Vm> {
         use std::ops::Bound::{Excluded, Unbounded};
         let names = (after.cloned().map_or(Unbounded, Excluded), Unbounded);
-        let listed = self.index.0.as_ref().map(|tables| tables.by_name.range(names)).into_iter().flatten();
-        let searched = self.index.0.is_none().then(|| self.vms.values()).into_iter().flatten();
+        let listed = self
+            .index
+            .0
+            .as_ref()
+            .map(|tables| tables.by_name.range(names))
+            .into_iter()
+            .flatten();
+        let searched = self
+            .index
+            .0
+            .is_none()
+            .then(|| self.vms.values())
+            .into_iter()
+            .flatten();
         let mut searched: Vec<&Vm> = searched.filter(|vm| Some(&vm.name) > after).collect();
         searched.sort_by_key(|vm| &vm.name);
-        listed.filter_map(|(_, id)| self.vms.get(id)).chain(searched)
+        listed
+            .filter_map(|(_, id)| self.vms.get(id))
+            .chain(searched)
     }
 
     /// Returns true if a VM runs only on a node with a router.

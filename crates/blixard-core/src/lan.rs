@@ -54,12 +54,19 @@ impl fmt::Display for LanDefinition {
 impl Lans {
     /// Returns true if a node has reported that it can give a network to guests.
     pub fn is_offered(&self, node: NodeId, network: &Network) -> bool {
-        self.offered.get(&node).is_some_and(|networks| networks.contains(network))
+        self.offered
+            .get(&node)
+            .is_some_and(|networks| networks.contains(network))
     }
 
     /// Returns the first network without which a VM cannot run, and that a node lacks.
     pub(crate) fn missing<'a>(&self, node: NodeId, vm: &'a VmDefinition) -> Option<&'a Network> {
-        let needed = vm.network_cards.iter().filter(|card| card.lan().is_some() || card.needs_router());
-        needed.filter_map(|card| card.network.as_ref()).find(|network| !self.is_offered(node, network))
+        let needed = vm
+            .network_cards
+            .iter()
+            .filter(|card| card.lan().is_some() || card.needs_router());
+        needed
+            .filter_map(|card| card.network.as_ref())
+            .find(|network| !self.is_offered(node, network))
     }
 }

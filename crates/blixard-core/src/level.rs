@@ -24,8 +24,16 @@ pub struct Release([u64; 3]);
 impl Release {
     /// Reads a version such as `0.2.0`, and ignores a suffix such as `-rc.1`. Returns `None` for any other text.
     pub fn of(version: &str) -> Option<Self> {
-        let numbers = version.split(['-', '+']).next()?.split('.').map(|number| number.parse().ok());
-        numbers.collect::<Option<Vec<u64>>>()?.try_into().ok().map(Self)
+        let numbers = version
+            .split(['-', '+'])
+            .next()?
+            .split('.')
+            .map(|number| number.parse().ok());
+        numbers
+            .collect::<Option<Vec<u64>>>()?
+            .try_into()
+            .ok()
+            .map(Self)
     }
 }
 
@@ -78,21 +86,33 @@ impl FeatureLevel {
     /// Returns true if a node of this version can read the level.
     pub fn is_readable_by(self, version: &str) -> bool {
         // Release 0.1.0 accepts any text as a version.
-        self == Self::FIRST || Release::of(version).is_some_and(|release| release >= self.first_release())
+        self == Self::FIRST
+            || Release::of(version).is_some_and(|release| release >= self.first_release())
     }
 
     /// Returns the reason why a node with this version and these labels prevents a rise to this level. A label that is
     /// not a number prevents every rise, because a rise cannot be undone.
-    pub fn obstacle(self, version: &str, labels: &BTreeMap<String, String>) -> Option<LevelObstacle> {
+    pub fn obstacle(
+        self,
+        version: &str,
+        labels: &BTreeMap<String, String>,
+    ) -> Option<LevelObstacle> {
         if !self.is_readable_by(version) {
             return Some(LevelObstacle::Version);
         }
-        let is_allowed = labels.get(LEVEL_LABEL)?.trim().parse().is_ok_and(|max: u64| max >= self.0.into());
+        let is_allowed = labels
+            .get(LEVEL_LABEL)?
+            .trim()
+            .parse()
+            .is_ok_and(|max: u64| max >= self.0.into());
         (!is_allowed).then_some(LevelObstacle::Label)
     }
 
     /// Returns the first of these nodes that prevents a rise to this level.
-    pub(crate) fn held_back_by<'a>(self, mut nodes: impl Iterator<Item = &'a Node>) -> Option<&'a Node> {
+    pub(crate) fn held_back_by<'a>(
+        self,
+        mut nodes: impl Iterator<Item = &'a Node>,
+    ) -> Option<&'a Node> {
         nodes.find(|node| self.obstacle(&node.version, &node.labels).is_some())
     }
 }
@@ -108,7 +128,9 @@ impl TryFrom<u8> for FeatureLevel {
 
     fn try_from(number: u8) -> Result<Self, String> {
         let is_known = (Self::FIRST.0..=Self::LATEST.0).contains(&number);
-        is_known.then_some(Self(number)).ok_or_else(|| format!("unknown feature level {number}"))
+        is_known
+            .then_some(Self(number))
+            .ok_or_else(|| format!("unknown feature level {number}"))
     }
 }
 

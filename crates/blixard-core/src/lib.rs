@@ -67,7 +67,8 @@ pub use addresses::{ConnectedClient, PrivateNetwork, Subnet};
 pub use apply::DefinitionPlan;
 pub use audit::{AUDIT_MAX, Audit, AuditEntry, AuditOperation};
 pub use availability::{
-    Availability, AvailabilityChange, AvailabilityEvent, AvailabilityEventKind, Lease, LeaseRequest, Permit, Protection,
+    Availability, AvailabilityChange, AvailabilityEvent, AvailabilityEventKind, Lease,
+    LeaseRequest, Permit, Protection,
 };
 pub use backup_target::BackupTarget;
 pub use boot::{BootRecord, ByteRange};
@@ -76,16 +77,16 @@ pub use command::{Answer, Change, Command, Outcome, RequestKey};
 pub use consensus_error::ConsensusError;
 pub use copies::COPY_LOST_AFTER_MS;
 pub use definition::{
-    Allow, Applies, BackupPolicy, BootDevice, CardDefinition, CardModel, CdDrive, CpuModel, DefineVm, Definitions,
-    Difference, DiskBus, DiskDefinition, FirstBoot, Hardware, LanAddress, Listeners, MacAddress, Mebibytes, Network,
-    OnHostShutdown, Outbound, PlacementRules, Ports, Publication, Retention, Rpo, Schedule, SystemUuid, VmDefinition,
-    VolumeDefinition,
+    Allow, Applies, BackupPolicy, BootDevice, CardDefinition, CardModel, CdDrive, CpuModel,
+    DefineVm, Definitions, Difference, DiskBus, DiskDefinition, FirstBoot, Hardware, LanAddress,
+    Listeners, MacAddress, Mebibytes, Network, OnHostShutdown, Outbound, PlacementRules, Ports,
+    Publication, Retention, Rpo, Schedule, SystemUuid, VmDefinition, VolumeDefinition,
 };
 pub use disk::Disk;
 pub use disk_groups::{DiskDuty, DiskGroup, GroupDisk};
 pub use document::{
-    ConfigFile, ConfigSource, ConfigSourceError, DocumentKey, DocumentKeyError, DocumentName, DocumentsSecret,
-    GuestPath, GuestPathError,
+    ConfigFile, ConfigSource, ConfigSourceError, DocumentKey, DocumentKeyError, DocumentName,
+    DocumentsSecret, GuestPath, GuestPathError,
 };
 pub use encoding::decode_text;
 pub use fit::{Fit, RefusalReason, Resource};
@@ -93,48 +94,62 @@ pub use format::DecodeError;
 pub use handover::RoundTrips;
 pub use history::{Event, EventKind, History, Note, VmOrder};
 pub use ids::{
-    BlobHash, ClusterId, ContentHash, DiskId, EndpointId, HolderId, ImageId, NodeId, ParseIdError, PointId, RequestId,
-    Revision, SecretHash, ShareId, TokenId, UnixMs, VmId,
+    BlobHash, ClusterId, ContentHash, DiskId, EndpointId, HolderId, ImageId, NodeId, ParseIdError,
+    PointId, RequestId, Revision, SecretHash, ShareId, TokenId, UnixMs, VmId,
 };
-pub use image::{DiskFormat, DiskPart, Image, ImageKind, ImageName, Manifest, Part, Prefetch, PrefetchReason, Starts};
+pub use image::{
+    DiskFormat, DiskPart, Image, ImageKind, ImageName, Manifest, Part, Prefetch, PrefetchReason,
+    Starts,
+};
 #[doc(hidden)]
 pub use index_tables::VmIndex;
 pub use lan::{BRIDGE_PATTERN, LanDefinition, Lans};
 pub use level::{FeatureLevel, LEVEL_LABEL, LevelObstacle, Release};
 pub use log::{Generation, LogPosition, elections};
 pub use login::{LoginGeneration, LoginSecret, Logins};
-pub use membership::{HEALTHY_WITHIN_MS, LOST_AFTER_MS, MembershipStep, RaftView, Role, STEADY_AFTER_MS};
+pub use membership::{
+    HEALTHY_WITHIN_MS, LOST_AFTER_MS, MembershipStep, RaftView, Role, STEADY_AFTER_MS,
+};
 pub use move_plan::{MoveKind, MoveMode, Obstacle, PlannedMove, RunHardware};
 pub use moves::{
-    Cordon, Departure, Drain, EndedMove, Hypervisor, Migration, MoveChange, MoveEvent, MoveEventKind, MoveStage,
-    MoveStep, Moves,
+    Cordon, Departure, Drain, EndedMove, Hypervisor, Migration, MoveChange, MoveEvent,
+    MoveEventKind, MoveStage, MoveStep, Moves,
 };
 pub use names::{LanName, NameError, TargetName, VolumeName};
 pub use network::{Grant, ListenedPort, MeshRoutes, Reachability, RoutedGuest, RouterConfig};
 pub use node::{Capacity, Node, Resources, SITE_LABEL, Settings, ZONE_LABEL};
 pub use notes::SILENT_AFTER_MS;
-pub use notification::{Notification, Notifications, Recipient, RecipientKind, RecipientName, Topic};
+pub use notification::{
+    Notification, Notifications, Recipient, RecipientKind, RecipientName, Topic,
+};
 pub use point::{
-    Backup, BackupFailure, Consistency, EndedJob, Job, JobResult, JobTask, LastBackup, Point, PointLogin, PointVolume,
-    Points, RestoreSource, Snapshot, SnapshotName, VmPoints,
+    Backup, BackupFailure, Consistency, EndedJob, Job, JobResult, JobTask, LastBackup, Point,
+    PointLogin, PointVolume, Points, RestoreSource, Snapshot, SnapshotName, VmPoints,
 };
 pub use prefetch::{FAILING_AFTER_MS, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX};
 pub use protection::{
-    CopyAge, Enforcer, Grantor, GuardOrder, GuardStep, LeaderContacts, Move, ProtectionGap, lease_ms,
+    CopyAge, Enforcer, Grantor, GuardOrder, GuardStep, LeaderContacts, Move, ProtectionGap,
+    lease_ms,
 };
-pub use reconcile::{Action, Ages, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan, reconcile};
+pub use reconcile::{
+    Action, Ages, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan,
+    reconcile,
+};
 pub use recovery::{LogStatus, RecoveryPlan, RecoveryRefusal};
 pub use rejection::Rejection;
 pub use schedule::{NodeVerdict, Verdict};
 pub use state::State;
 pub use storage::{
-    Failover, GroupName, Promotion, Replica, Salvage, Storage, StorageEvent, StorageEventKind, StorageReport, Volume,
+    Failover, GroupName, Promotion, Replica, Salvage, Storage, StorageEvent, StorageEventKind,
+    StorageReport, Volume,
 };
 pub use vm::{
-    Desired, LAZY_BYTES_MIN, Observed, Phase, Placement, Power, Protocol, PublishedPort, RestartPolicy, Seed, Strategy,
-    Vm, VmName, VmPhase,
+    Desired, LAZY_BYTES_MIN, Observed, Phase, Placement, Power, Protocol, PublishedPort,
+    RestartPolicy, Seed, Strategy, Vm, VmName, VmPhase,
 };
-pub use vm_options::{BootMode, CloudInitReport, Firmware, GuestReport, GuestSize, Resize, VmChange};
+pub use vm_options::{
+    BootMode, CloudInitReport, Firmware, GuestReport, GuestSize, Resize, VmChange,
+};
 pub use zones::Zone;
 
 // Forms of a VM in releases 0.1.0 and 0.2.0.
@@ -143,4 +158,6 @@ pub use {vm::VmSpec, vm_options::VmOptions};
 
 // Names of release 0.1.0.
 #[doc(hidden)]
-pub use {audit::AuditOperation as Deed, history::EventKind as Happening, recovery::LogStatus as Standing};
+pub use {
+    audit::AuditOperation as Deed, history::EventKind as Happening, recovery::LogStatus as Standing,
+};

@@ -8,7 +8,10 @@ use std::collections::BTreeMap;
 use crate::audit::OBJECT_CHARS_MAX;
 use crate::chunks::INDEX_BYTES_MAX;
 use crate::node::{COPIES_MAX, VOTERS_ALLOWED};
-use crate::{AuditOperation, Client, Image, Manifest, Node, Part, PrefetchReason, Rejection, Settings, Token, UnixMs};
+use crate::{
+    AuditOperation, Client, Image, Manifest, Node, Part, PrefetchReason, Rejection, Settings,
+    Token, UnixMs,
+};
 
 // Limits that a type needs for its schema or its errors are defined beside the type.
 pub use crate::document::{DOCUMENT_KEY_BYTES_MAX, GUEST_PATH_BYTES_MAX};
@@ -149,7 +152,14 @@ pub(crate) fn invalid<T>(text: String) -> Result<T, Rejection> {
 
 /// Rejects one more of `what` when `count` has reached the limit.
 pub(crate) fn check_limit(count: usize, limit: usize, what: &str) -> Checked {
-    if count < limit { Ok(()) } else { Err(Rejection::LimitReached { what: what.into(), limit: limit as u64 }) }
+    if count < limit {
+        Ok(())
+    } else {
+        Err(Rejection::LimitReached {
+            what: what.into(),
+            limit: limit as u64,
+        })
+    }
 }
 
 /// Lists the first few names, and the number of the others.
@@ -164,7 +174,11 @@ pub(crate) fn listed<T: ToString>(names: impl Iterator<Item = T>) -> String {
         }
     }
     let shown = shown.join(", ");
-    if more == 0 { shown } else { format!("{shown} and {more} more") }
+    if more == 0 {
+        shown
+    } else {
+        format!("{shown} and {more} more")
+    }
 }
 
 pub(crate) fn text(what: &str, value: &str, bytes_max: usize) -> Checked {
@@ -173,7 +187,11 @@ pub(crate) fn text(what: &str, value: &str, bytes_max: usize) -> Checked {
 
 /// Checks text written by users. The limit counts characters, as users and JSON schemas do, not bytes.
 pub(crate) fn word(what: &str, value: &str, chars_max: usize) -> Checked {
-    plain(what, value, (value.chars().count(), "characters", chars_max))
+    plain(
+        what,
+        value,
+        (value.chars().count(), "characters", chars_max),
+    )
 }
 
 fn plain(what: &str, value: &str, (length, unit, max): (usize, &str, usize)) -> Checked {
@@ -181,7 +199,9 @@ fn plain(what: &str, value: &str, (length, unit, max): (usize, &str, usize)) -> 
         return invalid(format!("{what} is empty"));
     }
     if length > max {
-        return invalid(format!("{what} is {length} {unit} long; at most {max} are allowed"));
+        return invalid(format!(
+            "{what} is {length} {unit} long; at most {max} are allowed"
+        ));
     }
     if value.chars().any(char::is_control) {
         return invalid(format!("{what} contains a control character"));
@@ -190,7 +210,13 @@ fn plain(what: &str, value: &str, (length, unit, max): (usize, &str, usize)) -> 
 }
 
 pub(crate) fn at_most(what: &str, count: usize, max: usize) -> Checked {
-    if count <= max { Ok(()) } else { invalid(format!("{count} {what} are too many; at most {max} are allowed")) }
+    if count <= max {
+        Ok(())
+    } else {
+        invalid(format!(
+            "{count} {what} are too many; at most {max} are allowed"
+        ))
+    }
 }
 
 pub(crate) fn labels(labels: &BTreeMap<String, String>) -> Checked {
@@ -201,7 +227,11 @@ pub(crate) fn labels(labels: &BTreeMap<String, String>) -> Checked {
             return invalid(format!("the label key {key:?} contains '='"));
         }
         if !value.is_empty() {
-            word(&format!("the value of label {key}"), value, LABEL_VALUE_CHARS_MAX)?;
+            word(
+                &format!("the value of label {key}"),
+                value,
+                LABEL_VALUE_CHARS_MAX,
+            )?;
         }
     }
     Ok(())
@@ -219,10 +249,16 @@ pub fn labels_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
 
 pub(crate) fn settings(settings: &Settings) -> Checked {
     if !VOTERS_ALLOWED.contains(&settings.voters) {
-        return invalid(format!("{} voters are not possible: choose 1, 3, 5 or 7", settings.voters));
+        return invalid(format!(
+            "{} voters are not possible: choose 1, 3, 5 or 7",
+            settings.voters
+        ));
     }
     if !(1..=COPIES_MAX).contains(&settings.copies) {
-        return invalid(format!("{} copies of an image are not possible: choose 1 to {COPIES_MAX}", settings.copies));
+        return invalid(format!(
+            "{} copies of an image are not possible: choose 1 to {COPIES_MAX}",
+            settings.copies
+        ));
     }
     Ok(())
 }
@@ -234,7 +270,9 @@ pub(crate) fn node(node: &Node) -> Checked {
     at_most("addresses of a node", node.addresses.len(), ADDRESSES_MAX)?;
     for address in &node.addresses {
         if address.ip().is_unspecified() || address.port() == 0 {
-            return invalid(format!("{address} is not an address that another host could reach"));
+            return invalid(format!(
+                "{address} is not an address that another host could reach"
+            ));
         }
     }
     if let Some(url) = &node.relay_url {
@@ -249,7 +287,9 @@ pub(crate) fn node(node: &Node) -> Checked {
         ("disk", capacity.overcommit_disk_percent),
     ] {
         if percent > OVERCOMMIT_PERCENT_MAX {
-            return invalid(format!("{percent} % overcommit of {what} is more than {OVERCOMMIT_PERCENT_MAX} %"));
+            return invalid(format!(
+                "{percent} % overcommit of {what} is more than {OVERCOMMIT_PERCENT_MAX} %"
+            ));
         }
     }
     Ok(())
@@ -271,7 +311,10 @@ pub(crate) fn token(token: &Token, at: UnixMs) -> Checked {
 
 pub(crate) fn image(image: &Image) -> Checked {
     if image.id != image.manifest.id() {
-        return invalid(format!("{} is not the hash of the image's manifest", image.id));
+        return invalid(format!(
+            "{} is not the hash of the image's manifest",
+            image.id
+        ));
     }
     manifest(&image.manifest)
 }
@@ -282,23 +325,41 @@ pub(crate) fn image(image: &Image) -> Checked {
 /// When a part is empty, the command line or the chunk index is too long, or the size of the disk is out of range.
 pub fn manifest(manifest: &Manifest) -> Result<(), Rejection> {
     let part = |what: &str, part: &Part| {
-        if part.bytes == 0 { invalid(format!("the image's {what} is empty")) } else { Ok(()) }
+        if part.bytes == 0 {
+            invalid(format!("the image's {what} is empty"))
+        } else {
+            Ok(())
+        }
     };
     match manifest {
         Manifest::Disk(disk) => part("disk", &disk.part)?,
-        Manifest::Kernel { kernel, initrd, root, cmdline } => {
+        Manifest::Kernel {
+            kernel,
+            initrd,
+            root,
+            cmdline,
+        } => {
             part("kernel", kernel)?;
-            initrd.iter().try_for_each(|initrd| part("initrd", initrd))?;
-            root.iter().try_for_each(|root| part("root disk", &root.part))?;
+            initrd
+                .iter()
+                .try_for_each(|initrd| part("initrd", initrd))?;
+            root.iter()
+                .try_for_each(|root| part("root disk", &root.part))?;
             if !cmdline.is_empty() {
-                text("the kernel's command line", cmdline, Manifest::CMDLINE_BYTES_MAX)?;
+                text(
+                    "the kernel's command line",
+                    cmdline,
+                    Manifest::CMDLINE_BYTES_MAX,
+                )?;
             }
         }
     }
     if let Some(disk) = manifest.disk() {
         let mib = disk.virtual_bytes.div_ceil(1 << 20);
         if mib == 0 || mib > DISK_MIB_MAX {
-            return invalid(format!("a disk of {mib} MiB is not possible; 1 to {DISK_MIB_MAX} MiB are allowed"));
+            return invalid(format!(
+                "a disk of {mib} MiB is not possible; 1 to {DISK_MIB_MAX} MiB are allowed"
+            ));
         }
         if let Some(chunks) = disk.chunks {
             part("chunk index", &chunks)?;
@@ -317,7 +378,9 @@ pub(crate) fn stop_timeout(timeout_ms: u64) -> Checked {
     if timeout_ms <= STOP_TIMEOUT_MS_MAX {
         return Ok(());
     }
-    invalid(format!("a timeout of {timeout_ms} ms is too long; at most {STOP_TIMEOUT_MS_MAX} ms are allowed"))
+    invalid(format!(
+        "a timeout of {timeout_ms} ms is too long; at most {STOP_TIMEOUT_MS_MAX} ms are allowed"
+    ))
 }
 
 /// Checks the reason for a prefetch.
@@ -340,5 +403,8 @@ pub(crate) fn reason(reason: &str) -> Checked {
     if reason.len() <= REASON_BYTES_MAX {
         return Ok(());
     }
-    invalid(format!("a reason of {} bytes is too long; at most {REASON_BYTES_MAX} are allowed", reason.len()))
+    invalid(format!(
+        "a reason of {} bytes is too long; at most {REASON_BYTES_MAX} are allowed",
+        reason.len()
+    ))
 }

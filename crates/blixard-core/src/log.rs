@@ -25,8 +25,11 @@ impl Generation {
     /// different generations, as long as the numbers of the nodes differ in the last 16 bits. Returns `None` after
     /// 65,535 recoveries.
     pub fn next(self, node: NodeId) -> Option<Self> {
-        let count = (self.0 >> NODE_BITS).checked_add(1).filter(|count| *count < 1 << (u32::BITS - NODE_BITS))?;
-        let node = u32::try_from(node.0 & ((1 << NODE_BITS) - 1)).expect("16 bits are fewer than 32");
+        let count = (self.0 >> NODE_BITS)
+            .checked_add(1)
+            .filter(|count| *count < 1 << (u32::BITS - NODE_BITS))?;
+        let node =
+            u32::try_from(node.0 & ((1 << NODE_BITS) - 1)).expect("16 bits are fewer than 32");
         Some(Self(count << NODE_BITS | node))
     }
 

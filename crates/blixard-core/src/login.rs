@@ -42,12 +42,20 @@ pub struct LoginGeneration {
 
 impl LoginGeneration {
     pub(crate) fn new(number: u64, secret: LoginSecret) -> Self {
-        Self { number, secret, is_key_of_vm: false }
+        Self {
+            number,
+            secret,
+            is_key_of_vm: false,
+        }
     }
 
     /// Returns this generation as the private key that follows from it for one VM.
     pub fn with_key_of_vm(self, key: [u8; 32]) -> Self {
-        Self { secret: LoginSecret(key), is_key_of_vm: true, ..self }
+        Self {
+            secret: LoginSecret(key),
+            is_key_of_vm: true,
+            ..self
+        }
     }
 }
 

@@ -105,11 +105,19 @@ pub enum MembershipStep {
 impl RaftView {
     /// Returns true if the node answered recently. The leader always counts as healthy.
     fn is_healthy(&self, id: NodeId) -> bool {
-        id == self.leader || self.silent_ms.get(&id).is_some_and(|silent_ms| *silent_ms <= HEALTHY_WITHIN_MS)
+        id == self.leader
+            || self
+                .silent_ms
+                .get(&id)
+                .is_some_and(|silent_ms| *silent_ms <= HEALTHY_WITHIN_MS)
     }
 
     fn is_lost(&self, id: NodeId) -> bool {
-        id != self.leader && self.silent_ms.get(&id).is_some_and(|silent_ms| *silent_ms > LOST_AFTER_MS)
+        id != self.leader
+            && self
+                .silent_ms
+                .get(&id)
+                .is_some_and(|silent_ms| *silent_ms > LOST_AFTER_MS)
     }
 
     /// Returns true if the voters after a step have a healthy majority. Steps that change no voter are always safe.
@@ -139,7 +147,10 @@ impl State {
     /// Returns the next step that brings Raft's membership closer to the members of the cluster and the desired number
     /// of voters. Returns `None` when no change is needed, or none is safe now.
     pub fn plan_membership(&self, raft: &RaftView) -> Option<MembershipStep> {
-        Plan { state: self, raft }.candidates().into_iter().find(|step| raft.is_safe(step))
+        Plan { state: self, raft }
+            .candidates()
+            .into_iter()
+            .find(|step| raft.is_safe(step))
     }
 }
 
@@ -175,17 +186,31 @@ impl Plan<'_> {
 
     /// Returns the learners that could vote from now on.
     fn ready(&self) -> impl Iterator<Item = NodeId> {
-        let is_ready =
-            |id: &NodeId| self.is_member(*id) && self.raft.caught_up.contains(id) && self.raft.is_healthy(*id);
-        self.raft.learners.difference(&self.raft.voters).copied().filter(is_ready)
+        let is_ready = |id: &NodeId| {
+            self.is_member(*id) && self.raft.caught_up.contains(id) && self.raft.is_healthy(*id)
+        };
+        self.raft
+            .learners
+            .difference(&self.raft.voters)
+            .copied()
+            .filter(is_ready)
     }
 
     /// Rates the voters as they would be if `without` lost its vote and `with` got one. The result is the number of
     /// pairs of voters in one zone, then the number of voters that are no witnesses. Lower is better.
     fn voter_cost(&self, without: Option<NodeId>, with: Option<NodeId>) -> (usize, usize) {
-        let voters = self.raft.voters.iter().copied().filter(|id| Some(*id) != without).chain(with);
+        let voters = self
+            .raft
+            .voters
+            .iter()
+            .copied()
+            .filter(|id| Some(*id) != without)
+            .chain(with);
         let is_witness = |id: &NodeId| self.state.nodes.get(id).is_some_and(Node::is_witness);
-        (self.state.pairs_in_zones(voters.clone()), voters.filter(|id| !is_witness(id)).count())
+        (
+            self.state.pairs_in_zones(voters.clone()),
+            voters.filter(|id| !is_witness(id)).count(),
+        )
     }
 
     /// Returns the steps that add one voter, the best candidate first.
@@ -196,7 +221,8 @@ impl Plan<'_> {
     }
 
     fn additions(&self) -> Option<MembershipStep> {
-        let is_new = |id: &NodeId| !self.raft.voters.contains(id) && !self.raft.learners.contains(id);
+        let is_new =
+            |id: &NodeId| !self.raft.voters.contains(id) && !self.raft.learners.contains(id);
         let new: BTreeSet<NodeId> = self.state.nodes.keys().copied().filter(is_new).collect();
         (!new.is_empty()).then_some(MembershipStep::AddLearners(new))
     }
@@ -240,7 +266,12 @@ impl Plan<'_> {
     }
 
     fn lost_voters(&self) -> Vec<NodeId> {
-        self.raft.voters.iter().copied().filter(|id| self.raft.is_lost(*id)).collect()
+        self.raft
+            .voters
+            .iter()
+            .copied()
+            .filter(|id| self.raft.is_lost(*id))
+            .collect()
     }
 
     fn replaced(&self, voters: &[NodeId]) -> Vec<MembershipStep> {
@@ -248,8 +279,13 @@ impl Plan<'_> {
             return Vec::new();
         }
         let replaced = voters.iter().filter_map(|voter| {
-            let learner = self.ready().min_by_key(|learner| self.voter_cost(Some(*voter), Some(*learner)))?;
-            Some(MembershipStep::Replace { voter: *voter, learner })
+            let learner = self
+                .ready()
+                .min_by_key(|learner| self.voter_cost(Some(*voter), Some(*learner)))?;
+            Some(MembershipStep::Replace {
+                voter: *voter,
+                learner,
+            })
         });
         replaced.collect()
     }
@@ -262,9 +298,15 @@ impl Plan<'_> {
             return None;
         }
         let learners: Vec<NodeId> = self.ready().filter(is_steady).collect();
-        let others = self.raft.voters.iter().copied().filter(|id| *id != self.raft.leader);
+        let others = self
+            .raft
+            .voters
+            .iter()
+            .copied()
+            .filter(|id| *id != self.raft.leader);
         let moves = others.flat_map(|voter| learners.iter().map(move |learner| (voter, *learner)));
-        let costs = moves.map(|(voter, learner)| (self.voter_cost(Some(voter), Some(learner)), voter, learner));
+        let costs = moves
+            .map(|(voter, learner)| (self.voter_cost(Some(voter), Some(learner)), voter, learner));
         let (least, voter, learner) = costs.min()?;
         (least < self.voter_cost(None, None)).then_some(MembershipStep::Replace { voter, learner })
     }
@@ -274,24 +316,47 @@ impl Plan<'_> {
         let voters = self.raft.voters.len();
         let ready = self.ready().count();
         let possible = voters.saturating_add(ready).min(self.voters_wanted());
-        let goal = if possible.is_multiple_of(2) { possible.saturating_sub(1) } else { possible };
+        let goal = if possible.is_multiple_of(2) {
+            possible.saturating_sub(1)
+        } else {
+            possible
+        };
         if voters < goal {
             return self.promotions();
         }
         let too_many = voters > self.voters_wanted();
         // An even number of voters waits for a learner that is still catching up. Otherwise the number would go back
         // and forth.
-        let may_grow = self.raft.learners.iter().any(|id| self.is_member(*id) && !self.raft.is_lost(*id));
-        if too_many || (voters.is_multiple_of(2) && !may_grow) { self.demotions() } else { Vec::new() }
+        let may_grow = self
+            .raft
+            .learners
+            .iter()
+            .any(|id| self.is_member(*id) && !self.raft.is_lost(*id));
+        if too_many || (voters.is_multiple_of(2) && !may_grow) {
+            self.demotions()
+        } else {
+            Vec::new()
+        }
     }
 
     /// Returns the demotions of all voters but the leader. Lost voters come first, then silent ones, then those whose
     /// demotion gives the best spread over zones, then those with the highest ids.
     fn demotions(&self) -> Vec<MembershipStep> {
-        let mut others: Vec<NodeId> = self.raft.voters.iter().copied().filter(|id| *id != self.raft.leader).collect();
+        let mut others: Vec<NodeId> = self
+            .raft
+            .voters
+            .iter()
+            .copied()
+            .filter(|id| *id != self.raft.leader)
+            .collect();
         others.sort_by_key(|id| {
             let cost_left = self.voter_cost(Some(*id), None);
-            (!self.raft.is_lost(*id), self.raft.is_healthy(*id), cost_left, std::cmp::Reverse(*id))
+            (
+                !self.raft.is_lost(*id),
+                self.raft.is_healthy(*id),
+                cost_left,
+                std::cmp::Reverse(*id),
+            )
         });
         others.into_iter().map(MembershipStep::Demote).collect()
     }

@@ -227,7 +227,13 @@ pub enum MoveEventKind {
 impl Migration {
     /// Describes a new move.
     pub fn new(id: PointId, from: Placement, to: NodeId, is_live: bool) -> Self {
-        Self { id, from, to, is_live, stage: MoveStage::Copying }
+        Self {
+            id,
+            from,
+            to,
+            is_live,
+            stage: MoveStage::Copying,
+        }
     }
 
     /// Returns true once the VM is placed on the new node.
@@ -239,7 +245,10 @@ impl Migration {
 impl Moves {
     /// Returns the VMs for which a node has reserved room.
     pub(crate) fn arrivals(&self) -> impl Iterator<Item = (VmId, &Migration)> {
-        self.active.iter().filter(|(_, it)| !it.is_committed()).map(|(vm, it)| (*vm, it))
+        self.active
+            .iter()
+            .filter(|(_, it)| !it.is_committed())
+            .map(|(vm, it)| (*vm, it))
     }
 
     /// Returns the drain of a node.
@@ -267,15 +276,21 @@ impl fmt::Display for MoveEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (node, vm) = (self.node, self.vm.as_ref().map_or("", VmName::as_str));
         match &self.what {
-            MoveEventKind::Began(to, true) => write!(f, "VM {vm} moves live from node {node} to node {to}"),
-            MoveEventKind::Began(to, false) => write!(f, "VM {vm} moves from node {node} to node {to}"),
+            MoveEventKind::Began(to, true) => {
+                write!(f, "VM {vm} moves live from node {node} to node {to}")
+            }
+            MoveEventKind::Began(to, false) => {
+                write!(f, "VM {vm} moves from node {node} to node {to}")
+            }
             MoveEventKind::Moved(from, pause_ms) => {
                 write!(f, "VM {vm} has moved from node {from} to node {node}")?;
                 pause_ms.map_or(Ok(()), |ms| write!(f, ", with a pause of {ms} ms"))
             }
             MoveEventKind::Cancelled(reason) => write!(f, "VM {vm} stays on node {node}: {reason}"),
             MoveEventKind::Suspending => write!(f, "VM {vm} is to be suspended"),
-            MoveEventKind::NotSuspended(reason) => write!(f, "VM {vm} could not be suspended: {reason}"),
+            MoveEventKind::NotSuspended(reason) => {
+                write!(f, "VM {vm} could not be suspended: {reason}")
+            }
             MoveEventKind::Cordoned => write!(f, "node {node} gets no more VMs"),
             MoveEventKind::Draining => write!(f, "node {node} is being drained"),
             MoveEventKind::Uncordoned => write!(f, "node {node} gets VMs again"),

@@ -9,7 +9,9 @@ pub const LABEL_KEY_PATTERN: &str = r"^[^=\u0000-\u001f\u007f-\u009f]+$";
 
 /// Error for a name in a form that is not accepted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is not {what}: use 1 to {max} of {allowed}, beginning and ending with a letter or digit")]
+#[error(
+    "{text:?} is not {what}: use 1 to {max} of {allowed}, beginning and ending with a letter or digit"
+)]
 pub struct NameError {
     pub(crate) what: &'static str,
     pub(crate) max: usize,

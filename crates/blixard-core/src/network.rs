@@ -15,7 +15,8 @@ use std::ops::RangeInclusive;
 use crate::index_tables::VmSet;
 use crate::limits::{self, Checked};
 use crate::{
-    CardDefinition, LanDefinition, LanName, Listeners, Publication, Rejection, State, Subnet, Vm, VmDefinition, VmId,
+    CardDefinition, LanDefinition, LanName, Listeners, Publication, Rejection, State, Subnet, Vm,
+    VmDefinition, VmId,
 };
 pub use config::{Grant, ListenedPort, MeshRoutes, RoutedGuest, RouterConfig};
 pub use reach::Reachability;
@@ -39,12 +40,15 @@ impl State {
 
     /// Returns the VMs that have a card in a LAN.
     pub fn vms_in_lan(&self, name: &LanName) -> impl Iterator<Item = &Vm> {
-        self.vms_in(VmSet::InLan).filter(move |vm| self.definition(vm).lan_cards().any(|(own, _)| own == name))
+        self.vms_in(VmSet::InLan)
+            .filter(move |vm| self.definition(vm).lan_cards().any(|(own, _)| own == name))
     }
 
     /// Checks that a VM can have its cards beside all other VMs.
     pub(crate) fn check_cards(&self, id: VmId, definition: &VmDefinition) -> Checked {
-        definition.lan_cards().try_for_each(|(name, card)| self.check_lan_card(id, name, card))?;
+        definition
+            .lan_cards()
+            .try_for_each(|(name, card)| self.check_lan_card(id, name, card))?;
         self.check_main_card(id, definition.card())
     }
 
@@ -52,9 +56,17 @@ impl State {
         self.lan(name)?;
         let (mac, ip) = (card.lan_mac(id), card.ip.map(|ip| ip.address));
         for other in self.vms_in_lan(name).filter(|vm| vm.id != id) {
-            for (_, theirs) in self.definition(other).lan_cards().filter(|(own, _)| *own == name) {
-                let same_ip = ip.filter(|_| theirs.ip.map(|ip| ip.address) == ip).map(|ip| ip.to_string());
-                if let Some(taken) = same_ip.or((theirs.lan_mac(other.id) == mac).then(|| mac.to_string())) {
+            for (_, theirs) in self
+                .definition(other)
+                .lan_cards()
+                .filter(|(own, _)| *own == name)
+            {
+                let same_ip = ip
+                    .filter(|_| theirs.ip.map(|ip| ip.address) == ip)
+                    .map(|ip| ip.to_string());
+                if let Some(taken) =
+                    same_ip.or((theirs.lan_mac(other.id) == mac).then(|| mac.to_string()))
+                {
                     let other = &other.name;
                     return limits::invalid(format!(
                         "VM {other} has {taken} in network {name}: choose another address"
@@ -67,7 +79,11 @@ impl State {
 
     fn check_main_card(&self, id: VmId, card: &CardDefinition) -> Checked {
         let before = self.vms.get(&id).map(|vm| self.definition(vm));
-        let is_new = |port: &&Publication| before.as_ref().is_none_or(|before| !before.card().publish.contains(port));
+        let is_new = |port: &&Publication| {
+            before
+                .as_ref()
+                .is_none_or(|before| !before.card().publish.contains(port))
+        };
         for port in card.publish.iter().filter(is_new) {
             if let Some(Listeners::Node(node)) = port.at
                 && !self.nodes.contains_key(&node)
@@ -76,8 +92,9 @@ impl State {
             }
             for other in self.vms_in(VmSet::Publishing).filter(|vm| vm.id != id) {
                 // The scheduler keeps two VMs apart that publish a port on their own hosts.
-                let collides =
-                    |taken: &&Publication| port.collides_with(taken) && (port.at.is_some() || taken.at.is_some());
+                let collides = |taken: &&Publication| {
+                    port.collides_with(taken) && (port.at.is_some() || taken.at.is_some())
+                };
                 if let Some(taken) = self.definition(other).card().publish.iter().find(collides) {
                     let name = &other.name;
                     return limits::invalid(format!(
@@ -88,15 +105,23 @@ impl State {
             }
         }
 
-        if card.is_private() && self.network.address(id).is_none() && self.network.next_free().is_none() {
-            return limits::invalid("the private network has no free address: delete VMs, or use --net user".into());
+        if card.is_private()
+            && self.network.address(id).is_none()
+            && self.network.next_free().is_none()
+        {
+            return limits::invalid(
+                "the private network has no free address: delete VMs, or use --net user".into(),
+            );
         }
         Ok(())
     }
 
     /// Gives a VM in the private network an address, unless it has one.
     pub(crate) fn assign_address(&mut self, id: VmId) {
-        let is_private = self.vms.get(&id).is_some_and(|vm| self.definition(vm).card().is_private());
+        let is_private = self
+            .vms
+            .get(&id)
+            .is_some_and(|vm| self.definition(vm).card().is_private());
         if is_private && self.network.address(id).is_none() {
             self.network.assign(id, self.choose_subnet());
         }
@@ -109,8 +134,15 @@ impl State {
         }
         let first = self.cluster.map_or(0, |cluster| usize::from(cluster.0[0])) % SUBNETS.len();
         let mut subnets = SUBNETS.cycle().skip(first).take(SUBNETS.len()).map(Subnet);
-        let addresses = || self.nodes.values().flat_map(|node| &node.addresses).map(|address| address.ip());
-        let is_free = |subnet: &Subnet| !addresses().any(|ip| matches!(ip, IpAddr::V4(ip) if subnet.contains(ip)));
+        let addresses = || {
+            self.nodes
+                .values()
+                .flat_map(|node| &node.addresses)
+                .map(|address| address.ip())
+        };
+        let is_free = |subnet: &Subnet| {
+            !addresses().any(|ip| matches!(ip, IpAddr::V4(ip) if subnet.contains(ip)))
+        };
         subnets.find(is_free).unwrap_or(Subnet(*SUBNETS.start()))
     }
 }

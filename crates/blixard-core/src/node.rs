@@ -45,7 +45,9 @@ impl Resources {
 
     /// Returns true if no amount exceeds that of `limit`.
     pub fn fits_in(self, limit: Self) -> bool {
-        self.vcpus <= limit.vcpus && self.memory_mib <= limit.memory_mib && self.disk_mib <= limit.disk_mib
+        self.vcpus <= limit.vcpus
+            && self.memory_mib <= limit.memory_mib
+            && self.disk_mib <= limit.disk_mib
     }
 }
 
@@ -126,6 +128,9 @@ pub struct Settings {
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { voters: 3, copies: 2 }
+        Self {
+            voters: 3,
+            copies: 2,
+        }
     }
 }

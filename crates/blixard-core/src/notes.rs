@@ -17,7 +17,11 @@ impl State {
         if self.history.voters != view.voters {
             notes.push(Note::Voters(view.voters.clone()));
         }
-        for (node, silent_ms) in view.silent_ms.iter().filter(|(node, _)| self.nodes.contains_key(node)) {
+        for (node, silent_ms) in view
+            .silent_ms
+            .iter()
+            .filter(|(node, _)| self.nodes.contains_key(node))
+        {
             let is_noted = self.history.lost.contains(node);
             if *silent_ms >= SILENT_AFTER_MS && !is_noted {
                 notes.push(Note::Lost(*node));

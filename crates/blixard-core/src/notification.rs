@@ -18,7 +18,9 @@ name_type!(
 );
 
 /// Kind of problem that a notification reports.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, JsonSchema, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, JsonSchema, Serialize, Deserialize,
+)]
 #[serde(rename_all = "kebab-case")]
 pub enum Topic {
     /// A node does not answer the leader.
@@ -33,7 +35,12 @@ pub enum Topic {
 
 impl Topic {
     /// All topics.
-    pub const ALL: [Self; 4] = [Self::NodeLost, Self::QuorumThin, Self::DiskFull, Self::VmFailed];
+    pub const ALL: [Self; 4] = [
+        Self::NodeLost,
+        Self::QuorumThin,
+        Self::DiskFull,
+        Self::VmFailed,
+    ];
 
     /// Name of the topic.
     pub fn word(self) -> &'static str {
@@ -86,7 +93,10 @@ pub struct Recipient {
 
 impl fmt::Debug for Recipient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Recipient").field("kind", &self.kind).field("topics", &self.topics).finish_non_exhaustive()
+        f.debug_struct("Recipient")
+            .field("kind", &self.kind)
+            .field("topics", &self.topics)
+            .finish_non_exhaustive()
     }
 }
 
@@ -128,16 +138,23 @@ pub struct Notifications {
 impl Notifications {
     /// Returns true if a recipient wants this topic.
     pub fn is_wanted(&self, topic: Topic) -> bool {
-        self.recipients.values().any(|(recipient, _)| recipient.topics.contains(&topic))
+        self.recipients
+            .values()
+            .any(|(recipient, _)| recipient.topics.contains(&topic))
     }
 
     /// Returns the notifications that a recipient has yet to get, oldest first.
     pub fn waiting_for(&self, name: &RecipientName) -> impl Iterator<Item = &Notification> {
         let known = self.recipients.get(name);
-        self.queue.iter().filter(move |notification| known.is_some_and(|known| awaits(known, notification)))
+        self.queue
+            .iter()
+            .filter(move |notification| known.is_some_and(|known| awaits(known, notification)))
     }
 }
 
-pub(crate) fn awaits((recipient, delivered): &(Recipient, u64), notification: &Notification) -> bool {
+pub(crate) fn awaits(
+    (recipient, delivered): &(Recipient, u64),
+    notification: &Notification,
+) -> bool {
     notification.number > *delivered && recipient.topics.contains(&notification.topic)
 }

@@ -17,7 +17,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::names::name_type;
-use crate::{BackupTarget, LoginGeneration, Mebibytes, PointId, TargetName, UnixMs, VmId, VmName, VolumeName};
+use crate::{
+    BackupTarget, LoginGeneration, Mebibytes, PointId, TargetName, UnixMs, VmId, VmName, VolumeName,
+};
 
 name_type!(
     /// Name of a snapshot: lower-case letters, digits, `.`, `_` and `-`, at most 63.
@@ -233,21 +235,39 @@ pub struct EndedJob {
 impl Point {
     /// Creates the summary of an empty point.
     pub fn new(id: PointId, created_at: UnixMs, consistency: Consistency) -> Self {
-        Self { id, created_at, consistency, disk_bytes: 0, data_bytes: 0, added_bytes: 0, volumes: Vec::new() }
+        Self {
+            id,
+            created_at,
+            consistency,
+            disk_bytes: 0,
+            data_bytes: 0,
+            added_bytes: 0,
+            volumes: Vec::new(),
+        }
     }
 }
 
 impl Backup {
     /// Describes a backup whose manifest has not been read.
     pub fn new(id: PointId, vm_id: VmId) -> Self {
-        Self { id, vm_id, vm: None, point: None, is_scheduled: false, damage: None }
+        Self {
+            id,
+            vm_id,
+            vm: None,
+            point: None,
+            is_scheduled: false,
+            damage: None,
+        }
     }
 }
 
 impl PointLogin {
     /// Describes the authority of a guest.
     pub fn new(trusted: LoginGeneration, is_exclusive: bool) -> Self {
-        Self { trusted, is_exclusive }
+        Self {
+            trusted,
+            is_exclusive,
+        }
     }
 }
 
@@ -272,7 +292,10 @@ impl JobTask {
 
     /// Returns true for a job that writes to a target. It may take hours, so other work on the VM interrupts it.
     pub fn is_background(&self) -> bool {
-        matches!(self, Self::Backup(_) | Self::ScheduledBackup(_) | Self::DeleteBackup(..))
+        matches!(
+            self,
+            Self::Backup(_) | Self::ScheduledBackup(_) | Self::DeleteBackup(..)
+        )
     }
 
     /// Returns the names of the events for its success and for its failure.
@@ -300,7 +323,9 @@ impl fmt::Display for JobTask {
             Self::DeleteBackup(target, id) => write!(f, "deletion of backup {id} on {target}"),
             Self::Restore(RestoreSource::Vm(_)) => f.write_str("copy of another VM's disk"),
             Self::Restore(RestoreSource::Snapshot(_, id)) => write!(f, "restore of snapshot {id}"),
-            Self::Restore(RestoreSource::Backup(target, id)) => write!(f, "restore of backup {id} from {target}"),
+            Self::Restore(RestoreSource::Backup(target, id)) => {
+                write!(f, "restore of backup {id} from {target}")
+            }
         }
     }
 }
@@ -319,16 +344,23 @@ impl fmt::Display for Consistency {
 impl VmPoints {
     /// Returns the snapshot with this name.
     pub fn snapshot(&self, name: &SnapshotName) -> Option<&Snapshot> {
-        self.snapshots.iter().find(|snapshot| snapshot.name == *name)
+        self.snapshots
+            .iter()
+            .find(|snapshot| snapshot.name == *name)
     }
 
     /// Returns the job on which the VM's node has to work now.
     pub fn next_job(&self) -> Option<&Job> {
-        self.jobs.iter().find(|job| !job.task.is_background()).or(self.jobs.first())
+        self.jobs
+            .iter()
+            .find(|job| !job.task.is_background())
+            .or(self.jobs.first())
     }
 
     /// Returns true until all restores of the VM have ended.
     pub fn is_restoring(&self) -> bool {
-        self.jobs.iter().any(|job| matches!(job.task, JobTask::Restore(_)))
+        self.jobs
+            .iter()
+            .any(|job| matches!(job.task, JobTask::Restore(_)))
     }
 }

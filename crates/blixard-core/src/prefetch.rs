@@ -31,8 +31,16 @@ impl Starts {
     fn at(self, now: UnixMs) -> Self {
         match now.since_ms(self.since) / STARTS_SPAN_MS {
             0 => self,
-            1 => Self { since: now, recent: 0, before: self.recent },
-            _ => Self { since: now, recent: 0, before: 0 },
+            1 => Self {
+                since: now,
+                recent: 0,
+                before: self.recent,
+            },
+            _ => Self {
+                since: now,
+                recent: 0,
+                before: 0,
+            },
         }
     }
 
@@ -49,9 +57,16 @@ impl State {
     /// counts every member as steady until then. The oldest image comes first, and the node that holds the fewest bytes
     /// of images, as in [`plan_copies`](Self::plan_copies). The plan respects the limits. It leaves out nodes that
     /// share no images, that refused the image within the last hour, or that will get it anyway.
-    pub fn plan_prefetches(&self, steady: &BTreeSet<NodeId>, now: UnixMs) -> Vec<(ImageId, NodeId, PrefetchReason)> {
+    pub fn plan_prefetches(
+        &self,
+        steady: &BTreeSet<NodeId>,
+        now: UnixMs,
+    ) -> Vec<(ImageId, NodeId, PrefetchReason)> {
         let sharing_nodes = self.sharing_nodes(steady);
-        let reasons = self.images.keys().map(|image| (*image, self.prefetch_reasons(*image, steady, now)));
+        let reasons = self
+            .images
+            .keys()
+            .map(|image| (*image, self.prefetch_reasons(*image, steady, now)));
         let reasons: BTreeMap<ImageId, Vec<PrefetchReason>> =
             reasons.filter(|(_, reasons)| !reasons.is_empty()).collect();
         if reasons.is_empty() {
@@ -62,26 +77,49 @@ impl State {
         let mut room = PREFETCHES_MAX.saturating_sub(in_progress.values().sum());
         let mut plan = Vec::new();
         for image in self.images_by_age() {
-            let Some(reasons) = reasons.get(&image.id) else { continue };
-            if !image.holders.iter().any(|holder| sharing_nodes.contains(holder)) {
+            let Some(reasons) = reasons.get(&image.id) else {
+                continue;
+            };
+            if !image
+                .holders
+                .iter()
+                .any(|holder| sharing_nodes.contains(holder))
+            {
                 continue;
             }
             let mut has: BTreeSet<NodeId> = image.holders.union(&image.wanted).copied().collect();
-            let is_needed_on = |node: &&NodeId| self.vms_on(**node).any(|vm| self.uses_image(vm, image.id));
-            has.extend(sharing_nodes.difference(&image.holders).filter(is_needed_on));
-            has.extend(self.prefetches_of(image.id).filter(|(_, prefetch)| !prefetch.is_refused).map(|(node, _)| node));
-            let assigned: BTreeSet<NodeId> = self.prefetches_of(image.id).map(|(node, _)| node).collect();
+            let is_needed_on =
+                |node: &&NodeId| self.vms_on(**node).any(|vm| self.uses_image(vm, image.id));
+            has.extend(
+                sharing_nodes
+                    .difference(&image.holders)
+                    .filter(is_needed_on),
+            );
+            has.extend(
+                self.prefetches_of(image.id)
+                    .filter(|(_, prefetch)| !prefetch.is_refused)
+                    .map(|(node, _)| node),
+            );
+            let assigned: BTreeSet<NodeId> =
+                self.prefetches_of(image.id).map(|(node, _)| node).collect();
             for reason in reasons {
                 let (nodes, target): (BTreeSet<NodeId>, usize) = match reason {
-                    PrefetchReason::Failing(_) => (sharing_nodes.clone(), self.settings.copies.into()),
+                    PrefetchReason::Failing(_) => {
+                        (sharing_nodes.clone(), self.settings.copies.into())
+                    }
                     PrefetchReason::Site(site) => {
                         let at_site = |node: &NodeId| self.site_of(*node) == Some(site.as_str());
-                        (sharing_nodes.iter().copied().filter(at_site).collect(), SITE_COPIES)
+                        (
+                            sharing_nodes.iter().copied().filter(at_site).collect(),
+                            SITE_COPIES,
+                        )
                     }
                 };
                 let missing = target.saturating_sub(has.intersection(&nodes).count());
                 let is_free = |node: &NodeId| {
-                    let is_busy = in_progress.get(node).is_some_and(|count| *count >= PREFETCHES_PER_NODE_MAX);
+                    let is_busy = in_progress
+                        .get(node)
+                        .is_some_and(|count| *count >= PREFETCHES_PER_NODE_MAX);
                     !has.contains(node) && !assigned.contains(node) && !is_busy
                 };
                 let mut free: Vec<NodeId> = nodes.iter().copied().filter(is_free).collect();
@@ -101,7 +139,11 @@ impl State {
 
     /// Returns the prefetches to end, because their reason no longer holds or because their node does not answer, so
     /// that another node may take over. Refusals that are old enough to be forgotten are also included.
-    pub fn plan_prefetch_ends(&self, steady: &BTreeSet<NodeId>, now: UnixMs) -> Vec<(ImageId, NodeId)> {
+    pub fn plan_prefetch_ends(
+        &self,
+        steady: &BTreeSet<NodeId>,
+        now: UnixMs,
+    ) -> Vec<(ImageId, NodeId)> {
         let mut ends = Vec::new();
         for image in self.prefetches.keys().copied() {
             let reasons = self.prefetch_reasons(image, steady, now);
@@ -120,7 +162,11 @@ impl State {
 
     /// Returns the prefetches of an image, by node. Refused ones are included.
     pub fn prefetches_of(&self, image: ImageId) -> impl Iterator<Item = (NodeId, &Prefetch)> {
-        self.prefetches.get(&image).into_iter().flatten().map(|(node, prefetch)| (*node, prefetch))
+        self.prefetches
+            .get(&image)
+            .into_iter()
+            .flatten()
+            .map(|(node, prefetch)| (*node, prefetch))
     }
 
     /// Counts the prefetches in progress on each node.
@@ -135,13 +181,27 @@ impl State {
     }
 
     /// Returns all reasons for more copies of an image.
-    fn prefetch_reasons(&self, image: ImageId, steady: &BTreeSet<NodeId>, now: UnixMs) -> Vec<PrefetchReason> {
-        let Some(record) = self.images.get(&image) else { return Vec::new() };
+    fn prefetch_reasons(
+        &self,
+        image: ImageId,
+        steady: &BTreeSet<NodeId>,
+        now: UnixMs,
+    ) -> Vec<PrefetchReason> {
+        let Some(record) = self.images.get(&image) else {
+            return Vec::new();
+        };
         let mut reasons = Vec::new();
         let is_failing = |node: &&NodeId| self.nodes.contains_key(node) && !steady.contains(node);
         let answering = record.holders.intersection(steady).count();
         if answering < usize::from(self.settings.copies) {
-            reasons.extend(record.holders.iter().filter(is_failing).copied().map(PrefetchReason::Failing));
+            reasons.extend(
+                record
+                    .holders
+                    .iter()
+                    .filter(is_failing)
+                    .copied()
+                    .map(PrefetchReason::Failing),
+            );
         }
         for (site, starts) in self.starts.get(&image).into_iter().flatten() {
             // Apply rejects a reason with an empty site, and the leader would propose it again in every round.
@@ -153,20 +213,32 @@ impl State {
     }
 
     fn site_of(&self, node: NodeId) -> Option<&str> {
-        self.nodes.get(&node)?.labels.get(SITE_LABEL).map(String::as_str)
+        self.nodes
+            .get(&node)?
+            .labels
+            .get(SITE_LABEL)
+            .map(String::as_str)
     }
 
     /// Counts a start of a guest with this image on a node, for the node's site.
     pub(crate) fn count_start(&mut self, image: ImageId, node: NodeId, at: UnixMs) {
-        let Some(site) = self.site_of(node).map(str::to_owned) else { return };
+        let Some(site) = self.site_of(node).map(str::to_owned) else {
+            return;
+        };
         let sites = self.starts.entry(image).or_default();
         if !sites.contains_key(&site) && sites.len() >= SITES_MAX {
-            let oldest = sites.iter().min_by_key(|(_, starts)| starts.since).map(|(site, _)| site.clone());
+            let oldest = sites
+                .iter()
+                .min_by_key(|(_, starts)| starts.since)
+                .map(|(site, _)| site.clone());
             if let Some(site) = oldest {
                 sites.remove(&site);
             }
         }
-        let starts = sites.entry(site).or_insert(Starts { since: at, ..Starts::default() });
+        let starts = sites.entry(site).or_insert(Starts {
+            since: at,
+            ..Starts::default()
+        });
         *starts = starts.at(at);
         starts.recent = starts.recent.saturating_add(1);
     }

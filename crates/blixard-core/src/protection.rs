@@ -13,7 +13,8 @@ mod plan;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    Availability, AvailabilityChange, NodeId, Placement, PointId, Promotion, Protection, State, UnixMs, Vm, VmId,
+    Availability, AvailabilityChange, NodeId, Placement, PointId, Promotion, Protection, State,
+    UnixMs, Vm, VmId,
 };
 pub use enforcer::{Enforcer, GuardStep};
 pub use grantor::{Grantor, LeaderContacts, lease_ms};
@@ -32,8 +33,14 @@ pub enum GuardOrder {
 impl AvailabilityChange {
     /// Returns the command that carries out a planned move, or records why there is none.
     pub fn of_move(planned: Move, now: UnixMs) -> Self {
-        let (facts, mut promotion) = (format!("{} {} {}", planned.vm, planned.from.epoch, now.0), PointId([0; 8]));
-        blake3::Hasher::new().update(facts.as_bytes()).finalize_xof().fill(&mut promotion.0);
+        let (facts, mut promotion) = (
+            format!("{} {} {}", planned.vm, planned.from.epoch, now.0),
+            PointId([0; 8]),
+        );
+        blake3::Hasher::new()
+            .update(facts.as_bytes())
+            .finalize_xof()
+            .fill(&mut promotion.0);
         match planned.to {
             Ok(node) => Self::MoveVm {
                 vm: planned.vm,
@@ -41,7 +48,10 @@ impl AvailabilityChange {
                 to: Promotion::new(promotion, node),
                 point_at: planned.copy.map(|copy| copy.point_at),
             },
-            Err(reason) => Self::Strand { vm: planned.vm, reason },
+            Err(reason) => Self::Strand {
+                vm: planned.vm,
+                reason,
+            },
         }
     }
 }
@@ -49,20 +59,31 @@ impl AvailabilityChange {
 impl State {
     /// Returns the VMs with a protection, each with its placement.
     pub fn protected_vms(&self) -> impl Iterator<Item = (&Vm, Placement, &Protection)> {
-        self.availability.protections.iter().filter_map(|(id, protection)| {
-            let vm = self.vms.get(id)?;
-            Some((vm, vm.placement?, protection))
-        })
+        self.availability
+            .protections
+            .iter()
+            .filter_map(|(id, protection)| {
+                let vm = self.vms.get(id)?;
+                Some((vm, vm.placement?, protection))
+            })
     }
 
     /// Returns true if a node is fenced.
     pub fn is_fenced(&self, node: NodeId) -> bool {
-        self.availability.leases.get(&node).is_some_and(|lease| lease.fenced_at.is_some())
+        self.availability
+            .leases
+            .get(&node)
+            .is_some_and(|lease| lease.fenced_at.is_some())
     }
 
     /// Returns the fenced nodes.
     pub fn fenced_nodes(&self) -> BTreeSet<NodeId> {
-        self.availability.leases.keys().copied().filter(|node| self.is_fenced(*node)).collect()
+        self.availability
+            .leases
+            .keys()
+            .copied()
+            .filter(|node| self.is_fenced(*node))
+            .collect()
     }
 
     /// Returns true if a node has to ask for its lease: for its guests, or to show that it is back.
@@ -77,10 +98,16 @@ impl State {
 
     /// Returns the orders that the guards of a node have to get once.
     pub fn guard_orders(&self, node: NodeId) -> BTreeMap<VmId, GuardOrder> {
-        let Availability { leases, protections, last_number } = &self.availability;
+        let Availability {
+            leases,
+            protections,
+            last_number,
+        } = &self.availability;
         let order = |vm: &Vm| match protections.get(&vm.id) {
             Some(protection) if protection.is_enforced => None,
-            Some(protection) => Some((vm.id, GuardOrder::Enforce(vm.placement?, protection.number))),
+            Some(protection) => {
+                Some((vm.id, GuardOrder::Enforce(vm.placement?, protection.number)))
+            }
             None => Some((vm.id, GuardOrder::Release(*last_number))),
         };
         self.vms_on(node)
@@ -96,8 +123,16 @@ impl State {
     /// guest. A grant also covers the next placement of a VM that moves here, so that its guest need not wait for one.
     /// The guard holds that guest until the move is committed.
     pub fn covered_vms(&self, node: NodeId, epoch: u64) -> Option<BTreeMap<VmId, u64>> {
-        self.availability.leases.get(&node).filter(|lease| lease.epoch == epoch)?;
+        self.availability
+            .leases
+            .get(&node)
+            .filter(|lease| lease.epoch == epoch)?;
         let arriving = self.vms_moving_to(node).map(|vm| (vm.id, vm.epoch + 1));
-        Some(self.vms_on(node).map(|vm| (vm.id, vm.epoch)).chain(arriving).collect())
+        Some(
+            self.vms_on(node)
+                .map(|vm| (vm.id, vm.epoch))
+                .chain(arriving)
+                .collect(),
+        )
     }
 }

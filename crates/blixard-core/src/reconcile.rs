@@ -64,7 +64,10 @@ pub struct Halted {
 impl Halted {
     /// Creates the condition. A temporary one ends without a request of a user.
     pub fn new(reason: String, is_temporary: bool) -> Self {
-        Self { reason, is_temporary }
+        Self {
+            reason,
+            is_temporary,
+        }
     }
 }
 
@@ -176,7 +179,10 @@ pub enum Need {
 
 /// Action of an agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "a plan is short and short-lived, so a box would gain nothing")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a plan is short and short-lived, so a box would gain nothing"
+)]
 pub enum Action {
     /// Fetch an image from other nodes. If the image is already being fetched, this changes its need.
     FetchImage {

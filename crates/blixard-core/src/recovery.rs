@@ -104,7 +104,9 @@ pub enum RecoveryRefusal {
     #[error("there is no node {0} in the cluster")]
     Unknown(NodeId),
     /// No node that answers has all the entries that others know to be committed.
-    #[error("no node that answers has all committed log entries: retry when all remaining nodes run")]
+    #[error(
+        "no node that answers has all committed log entries: retry when all remaining nodes run"
+    )]
     IncompleteLogs,
     /// No further generation exists.
     #[error("the cluster has reached the maximum number of recoveries")]
@@ -113,7 +115,9 @@ pub enum RecoveryRefusal {
 
 /// Returns true if the nodes `of` contain a majority of each set of voters.
 fn is_majority(voters: &[BTreeSet<NodeId>], of: &BTreeSet<NodeId>) -> bool {
-    voters.iter().all(|set| set.intersection(of).count() * 2 > set.len())
+    voters
+        .iter()
+        .all(|set| set.intersection(of).count() * 2 > set.len())
 }
 
 impl State {
@@ -129,16 +133,29 @@ impl State {
     ) -> Result<RecoveryPlan, RecoveryRefusal> {
         // Learners may still hear from a leader that has lost its majority. If that node answers and no longer counts
         // itself as the leader, it does not count here either.
-        let leads = |leader: &NodeId| statuses.get(leader).is_none_or(|own| own.leader == Some(*leader));
-        let mut led = statuses.iter().filter_map(|(by, status)| Some((*by, status.leader.filter(leads)?)));
+        let leads = |leader: &NodeId| {
+            statuses
+                .get(leader)
+                .is_none_or(|own| own.leader == Some(*leader))
+        };
+        let mut led = statuses
+            .iter()
+            .filter_map(|(by, status)| Some((*by, status.leader.filter(leads)?)));
         if let Some((by, leader)) = led.next() {
             return Err(RecoveryRefusal::Led { leader, by });
         }
         let survivors: BTreeSet<NodeId> = statuses.keys().copied().collect();
         // Nodes that are no longer members may still be voters in Raft.
-        let voters = statuses.values().flat_map(|status| status.voters.iter().flatten());
-        let silent: BTreeSet<NodeId> =
-            self.nodes.keys().chain(voters).copied().filter(|node| !survivors.contains(node)).collect();
+        let voters = statuses
+            .values()
+            .flat_map(|status| status.voters.iter().flatten());
+        let silent: BTreeSet<NodeId> = self
+            .nodes
+            .keys()
+            .chain(voters)
+            .copied()
+            .filter(|node| !survivors.contains(node))
+            .collect();
         if let Some(node) = lost.and_then(|lost| lost.intersection(&survivors).next()) {
             return Err(RecoveryRefusal::Answers(*node));
         }
@@ -152,9 +169,9 @@ impl State {
         // generation does not count, even if its log is longer.
         let last_committed = statuses.values().map(|status| status.committed);
         let last_committed = last_committed.max_by_key(|at| (Generation::of(at.term), at.index));
-        let complete = statuses
-            .iter()
-            .filter(|(_, status)| last_committed.is_some_and(|last_committed| status.contains_entry(last_committed)));
+        let complete = statuses.iter().filter(|(_, status)| {
+            last_committed.is_some_and(|last_committed| status.contains_entry(last_committed))
+        });
         let most_advanced = complete.max_by_key(|(node, status)| {
             let votes = status.voters.iter().any(|set| set.contains(node));
             (status.last(), votes, Reverse(**node))
@@ -163,14 +180,24 @@ impl State {
         if is_majority(&best.voters, &survivors) {
             let voters: BTreeSet<NodeId> = best.voters.iter().flatten().copied().collect();
             let answering = listed(voters.intersection(&survivors));
-            return Err(RecoveryRefusal::Majority { voters: listed(voters.iter()), answering });
+            return Err(RecoveryRefusal::Majority {
+                voters: listed(voters.iter()),
+                answering,
+            });
         }
         if is_majority(&best.voters, &survivors.union(&away).copied().collect()) {
             return Err(RecoveryRefusal::Enough(listed(away.iter())));
         }
-        let could_commit = |set: &BTreeSet<NodeId>| set.difference(&survivors).count() * 2 > set.len();
-        let known = statuses.values().map(|status| Generation::of(status.term.max(status.last().term))).max();
-        let generation = known.unwrap_or_default().next(*node).ok_or(RecoveryRefusal::Exhausted)?;
+        let could_commit =
+            |set: &BTreeSet<NodeId>| set.difference(&survivors).count() * 2 > set.len();
+        let known = statuses
+            .values()
+            .map(|status| Generation::of(status.term.max(status.last().term)))
+            .max();
+        let generation = known
+            .unwrap_or_default()
+            .next(*node)
+            .ok_or(RecoveryRefusal::Exhausted)?;
         Ok(RecoveryPlan {
             node: *node,
             lost,
@@ -201,7 +228,10 @@ impl State {
     /// it lost contact, which may be one or more recoveries ago.
     pub fn follows_from(&self, applied: LogPosition) -> bool {
         let generation = Generation::of(applied.term);
-        let end = self.recoveries.iter().find(|after| Generation::of(after.term) == generation);
+        let end = self
+            .recoveries
+            .iter()
+            .find(|after| Generation::of(after.term) == generation);
         end.is_some_and(|end| applied.index <= end.index && applied.term <= end.term)
     }
 }

@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ClusterId, ImageName, NodeId, RecipientName, Revision, TargetName, TokenId, VmName, VolumeName};
+use crate::{
+    ClusterId, ImageName, NodeId, RecipientName, Revision, TargetName, TokenId, VmName, VolumeName,
+};
 
 /// Reason why a command was rejected, with advice for the user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -33,7 +35,9 @@ pub enum Rejection {
     #[error("the ticket was revoked: make a new one with `blixard cluster token create`")]
     TokenRevoked,
     /// A new node presented no token.
-    #[error("a node that is not a member needs a ticket: make one with `blixard cluster token create`")]
+    #[error(
+        "a node that is not a member needs a ticket: make one with `blixard cluster token create`"
+    )]
     TokenMissing,
     /// The node's number belongs to a node with another key.
     #[error("node {0} is already in the cluster with another key: choose another --id")]
@@ -42,7 +46,9 @@ pub enum Rejection {
     #[error("this node is already in the cluster as node {0}: start it with --id {0}")]
     NodeKnownAs(NodeId),
     /// The key belongs to a node that was removed.
-    #[error("this node was removed from the cluster: start it with an empty data directory to join anew")]
+    #[error(
+        "this node was removed from the cluster: start it with an empty data directory to join anew"
+    )]
     NodeRemoved,
     /// The node does not exist.
     #[error("there is no node {0} in the cluster")]
@@ -51,7 +57,9 @@ pub enum Rejection {
     #[error("node {0} is the only node of the cluster")]
     LastNode(NodeId),
     /// Vms are placed on the node.
-    #[error("node {node} has vms placed on it ({vms}): delete them, or use --force to give up their disks")]
+    #[error(
+        "node {node} has vms placed on it ({vms}): delete them, or use --force to give up their disks"
+    )]
     NodeHasVms {
         /// The node.
         node: NodeId,
@@ -59,7 +67,9 @@ pub enum Rejection {
         vms: String,
     },
     /// The node holds the last copy of an image.
-    #[error("node {node} holds the last copy of {images}: wait for the copy elsewhere, or use --force to give it up")]
+    #[error(
+        "node {node} holds the last copy of {images}: wait for the copy elsewhere, or use --force to give it up"
+    )]
     NodeHasLastCopy {
         /// The node.
         node: NodeId,
@@ -81,7 +91,9 @@ pub enum Rejection {
     #[error("no such client key")]
     UnknownClient,
     /// An image with this name and other content exists.
-    #[error("an image named {0} exists with other content: choose another name, or delete it first")]
+    #[error(
+        "an image named {0} exists with other content: choose another name, or delete it first"
+    )]
     ImageNameTaken(ImageName),
     /// The catalog has the same content under another name.
     #[error("the same image is in the catalog as {0}")]
@@ -140,7 +152,9 @@ pub enum Rejection {
         reason: String,
     },
     /// Another recipient of notifications has the name.
-    #[error("a recipient named {0} exists already: choose another name with --name, or remove it first")]
+    #[error(
+        "a recipient named {0} exists already: choose another name with --name, or remove it first"
+    )]
     RecipientNameTaken(RecipientName),
     /// No recipient of notifications has the name.
     #[error("there is no recipient named {0}: see `blixard notify list`")]

@@ -1,11 +1,16 @@
 //! Names that public items had in release 0.1.0. Programs that use them still compile.
 
-#![allow(missing_docs, non_upper_case_globals, reason = "each item stands for the one that its note names")]
+#![allow(
+    missing_docs,
+    non_upper_case_globals,
+    reason = "each item stands for the one that its note names"
+)]
 
 use std::collections::BTreeSet;
 
 use crate::{
-    Capacity, EventKind, History, ImageId, LocalImage, NodeId, RecoveryRefusal, RefusalReason, Resources, State,
+    Capacity, EventKind, History, ImageId, LocalImage, NodeId, RecoveryRefusal, RefusalReason,
+    Resources, State,
 };
 
 impl Capacity {

@@ -25,26 +25,56 @@ impl State {
         present: &BTreeSet<NodeId>,
         reachable: &BTreeSet<NodeId>,
     ) -> Vec<(DiskId, BTreeSet<NodeId>)> {
-        let wanting = self.vms_in(VmSet::Replicated).filter(|vm| self.definition(vm).replicas_wanted() > 0);
-        let of_vms = wanting.map(|vm| vm.id).chain(self.moves.active.keys().copied()).map(DiskId::of_vm);
-        let others = self.storage.volumes.keys().chain(self.storage.replicas.keys());
-        let ids: BTreeSet<DiskId> = of_vms.chain(others.map(|disk| self.group_id_of(*disk))).collect();
+        let wanting = self
+            .vms_in(VmSet::Replicated)
+            .filter(|vm| self.definition(vm).replicas_wanted() > 0);
+        let of_vms = wanting
+            .map(|vm| vm.id)
+            .chain(self.moves.active.keys().copied())
+            .map(DiskId::of_vm);
+        let others = self
+            .storage
+            .volumes
+            .keys()
+            .chain(self.storage.replicas.keys());
+        let ids: BTreeSet<DiskId> = of_vms
+            .chain(others.map(|disk| self.group_id_of(*disk)))
+            .collect();
         if ids.is_empty() {
             return Vec::new();
         }
 
         // A node that is being drained keeps a replica until another one has it.
-        let present = &present.iter().copied().filter(|node| self.moves.drain_of(*node).is_none()).collect();
-        let reachable = &reachable.iter().copied().filter(|node| !self.moves.cordons.contains_key(node)).collect();
-        let mut choice = Choice { present, reachable, free_mib: self.free_disk_mib() };
+        let present = &present
+            .iter()
+            .copied()
+            .filter(|node| self.moves.drain_of(*node).is_none())
+            .collect();
+        let reachable = &reachable
+            .iter()
+            .copied()
+            .filter(|node| !self.moves.cordons.contains_key(node))
+            .collect();
+        let mut choice = Choice {
+            present,
+            reachable,
+            free_mib: self.free_disk_mib(),
+        };
 
         let groups = ids.into_iter().filter_map(|id| self.disk_group(id));
-        let settled = groups.filter(|group| group.node.is_some() && self.promotion_of(group).is_none());
+        let settled =
+            groups.filter(|group| group.node.is_some() && self.promotion_of(group).is_none());
         let change = |group: DiskGroup| {
             let nodes = self.replica_nodes(&group, &mut choice);
             // A node first deletes a dropped replica, and gets a new one afterwards.
-            let is_listed = |node: &NodeId| group.disks.iter().all(|disk| self.replica(disk.id, *node).is_some());
-            let is_done = nodes.iter().all(is_listed) && self.replicas_of(&group).keys().all(|it| nodes.contains(it));
+            let is_listed = |node: &NodeId| {
+                group
+                    .disks
+                    .iter()
+                    .all(|disk| self.replica(disk.id, *node).is_some())
+            };
+            let is_done = nodes.iter().all(is_listed)
+                && self.replicas_of(&group).keys().all(|it| nodes.contains(it));
             (!is_done).then_some((group.id, nodes))
         };
         settled.filter_map(change).collect()
@@ -52,24 +82,58 @@ impl State {
 
     fn free_disk_mib(&self) -> BTreeMap<NodeId, u64> {
         let loads = self.loads(None);
-        let free = |node: &Node| node.capacity.allocatable().minus(loads[&node.id].used()).disk_mib;
-        self.nodes.values().map(|node| (node.id, free(node))).collect()
+        let free = |node: &Node| {
+            node.capacity
+                .allocatable()
+                .minus(loads[&node.id].used())
+                .disk_mib
+        };
+        self.nodes
+            .values()
+            .map(|node| (node.id, free(node)))
+            .collect()
     }
 
     /// Returns the nodes that would have the replicas of a group if only these counted.
-    pub(crate) fn replica_nodes_among(&self, group: &DiskGroup, nodes: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        self.replica_nodes(group, &mut Choice { present: nodes, reachable: nodes, free_mib: self.free_disk_mib() })
+    pub(crate) fn replica_nodes_among(
+        &self,
+        group: &DiskGroup,
+        nodes: &BTreeSet<NodeId>,
+    ) -> BTreeSet<NodeId> {
+        self.replica_nodes(
+            group,
+            &mut Choice {
+                present: nodes,
+                reachable: nodes,
+                free_mib: self.free_disk_mib(),
+            },
+        )
     }
 
     fn replica_nodes(&self, group: &DiskGroup, choice: &mut Choice<'_>) -> BTreeSet<NodeId> {
         let (existing, wanted) = (self.replicas_of(group), usize::from(group.replicas));
-        let mut ranked: Vec<NodeId> = existing.keys().copied().filter(|node| choice.present.contains(node)).collect();
-        let has_first_disk = |node| self.replica(group.disks[0].id, node).is_some_and(Replica::is_whole);
-        ranked.sort_by_key(|node| (!existing[node].is_whole(), !has_first_disk(*node), existing[node].is_behind()));
+        let mut ranked: Vec<NodeId> = existing
+            .keys()
+            .copied()
+            .filter(|node| choice.present.contains(node))
+            .collect();
+        let has_first_disk = |node| {
+            self.replica(group.disks[0].id, node)
+                .is_some_and(Replica::is_whole)
+        };
+        ranked.sort_by_key(|node| {
+            (
+                !existing[node].is_whole(),
+                !has_first_disk(*node),
+                existing[node].is_behind(),
+            )
+        });
         let mut chosen: BTreeSet<NodeId> = ranked.into_iter().take(wanted).collect();
 
         while chosen.len() < wanted {
-            let pairs = |node: NodeId| self.pairs_in_zones(chosen.iter().copied().chain(group.node).chain([node]));
+            let pairs = |node: NodeId| {
+                self.pairs_in_zones(chosen.iter().copied().chain(group.node).chain([node]))
+            };
             let fitting = choice.free_mib.iter().filter(|(node, free_mib)| {
                 let is_new = Some(**node) != group.node && !chosen.contains(node);
                 is_new
@@ -77,8 +141,12 @@ impl State {
                     && choice.reachable.contains(node)
                     && self.may_copy_to(group, **node)
             });
-            let best = fitting.map(|(node, free_mib)| (pairs(*node), Reverse(*free_mib), *node)).min();
-            let Some((_, Reverse(free_mib), node)) = best else { break };
+            let best = fitting
+                .map(|(node, free_mib)| (pairs(*node), Reverse(*free_mib), *node))
+                .min();
+            let Some((_, Reverse(free_mib), node)) = best else {
+                break;
+            };
             choice.free_mib.insert(node, free_mib - group.mib());
             chosen.insert(node);
         }
@@ -93,9 +161,13 @@ impl State {
 
     /// Returns true if a node has the labels and networks that a VM requires, and has its image or can get it.
     fn may_copy_to(&self, group: &DiskGroup, node: NodeId) -> bool {
-        let Some((vm, node)) = self.vms.get(&VmId(group.id.0)).zip(self.nodes.get(&node)) else { return true };
+        let Some((vm, node)) = self.vms.get(&VmId(group.id.0)).zip(self.nodes.get(&node)) else {
+            return true;
+        };
         let definition = self.definition(vm);
-        check_labels(&definition, node).and(self.check_devices(node.id, &definition)).is_ok()
+        check_labels(&definition, node)
+            .and(self.check_devices(node.id, &definition))
+            .is_ok()
             && self.image_for(node, vm, |_| true).is_ok()
     }
 }

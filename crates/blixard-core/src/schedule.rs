@@ -83,10 +83,23 @@ impl State {
     }
 
     /// Returns the decisions of [`schedule`](Self::schedule) one by one, so that only those are made that are used.
-    pub fn placements<'a>(&'a self, reachable: &'a BTreeSet<NodeId>) -> impl Iterator<Item = (VmId, NodeId, u64)> {
+    pub fn placements<'a>(
+        &'a self,
+        reachable: &'a BTreeSet<NodeId>,
+    ) -> impl Iterator<Item = (VmId, NodeId, u64)> {
         let waiting = self.waiting();
-        let mut loads = if waiting.is_empty() { Loads::new() } else { self.loads(None) };
-        let place = move |vm: &'a Vm| Some((vm.id, self.choose(vm, &mut loads, reachable)?, vm.epoch.checked_add(1)?));
+        let mut loads = if waiting.is_empty() {
+            Loads::new()
+        } else {
+            self.loads(None)
+        };
+        let place = move |vm: &'a Vm| {
+            Some((
+                vm.id,
+                self.choose(vm, &mut loads, reachable)?,
+                vm.epoch.checked_add(1)?,
+            ))
+        };
         waiting.into_iter().filter_map(place)
     }
 
@@ -97,7 +110,11 @@ impl State {
     pub fn explain(&self, vm: &Vm, reachable: &BTreeSet<NodeId>) -> Vec<NodeVerdict> {
         let mut loads = self.loads(Some(vm));
         if vm.placement.is_none() {
-            for older in self.waiting().into_iter().take_while(|older| older.id != vm.id) {
+            for older in self
+                .waiting()
+                .into_iter()
+                .take_while(|older| older.id != vm.id)
+            {
                 self.choose(older, &mut loads, reachable);
             }
         }
@@ -107,8 +124,13 @@ impl State {
     /// Calls `report` with each waiting vm and its verdicts, oldest vm first. The verdicts are those of
     /// [`explain`](Self::explain). All vms together cost about as much as one [`schedule`](Self::schedule), because
     /// many vms may wait.
-    pub fn explain_waiting(&self, reachable: &BTreeSet<NodeId>, mut report: impl FnMut(&Vm, Vec<NodeVerdict>)) {
-        self.explanations(reachable).for_each(|(vm, verdicts)| report(vm, verdicts));
+    pub fn explain_waiting(
+        &self,
+        reachable: &BTreeSet<NodeId>,
+        mut report: impl FnMut(&Vm, Vec<NodeVerdict>),
+    ) {
+        self.explanations(reachable)
+            .for_each(|(vm, verdicts)| report(vm, verdicts));
     }
 
     /// Returns the reports of [`explain_waiting`](Self::explain_waiting) one by one.
@@ -125,17 +147,34 @@ impl State {
     }
 
     /// Returns the verdicts on all nodes with these loads, in the order of the nodes' ids.
-    fn verdicts(&self, vm: &Vm, loads: &Loads<'_>, reachable: &BTreeSet<NodeId>) -> Vec<NodeVerdict> {
+    fn verdicts(
+        &self,
+        vm: &Vm,
+        loads: &Loads<'_>,
+        reachable: &BTreeSet<NodeId>,
+    ) -> Vec<NodeVerdict> {
         let Ranking { fits, mut refused } = self.ranking(vm, loads, reachable);
-        let ranks = fits.into_iter().zip(1_u32..).map(|((_, node, fit), rank)| (node, (rank, fit)));
+        let ranks = fits
+            .into_iter()
+            .zip(1_u32..)
+            .map(|((_, node, fit), rank)| (node, (rank, fit)));
         let ranks: BTreeMap<NodeId, (u32, Fit)> = ranks.collect();
         let mut verdict = |id: &NodeId| match ranks.get(id) {
             _ if vm.placement.is_some_and(|placement| placement.node == *id) => Verdict::Placed,
             Some((1, fit)) if vm.placement.is_none() => Verdict::Chosen(*fit),
-            Some((rank, fit)) => Verdict::Fits { rank: *rank, fit: *fit },
+            Some((rank, fit)) => Verdict::Fits {
+                rank: *rank,
+                fit: *fit,
+            },
             None => Verdict::Refused(refused.remove(id).unwrap_or(RefusalReason::NotReachable)),
         };
-        self.nodes.keys().map(|id| NodeVerdict { node: *id, verdict: verdict(id) }).collect()
+        self.nodes
+            .keys()
+            .map(|id| NodeVerdict {
+                node: *id,
+                verdict: verdict(id),
+            })
+            .collect()
     }
 
     /// Returns the vms to be placed, oldest first. The id decides ties.
@@ -148,15 +187,28 @@ impl State {
 
     /// Chooses the node for a vm and adds the vm to its load. This is the first node of the [`ranking`](Self::ranking),
     /// found without storing the others: many vms may wait for long, and each is examined in every round.
-    fn choose<'a>(&'a self, vm: &'a Vm, loads: &mut Loads<'a>, reachable: &BTreeSet<NodeId>) -> Option<NodeId> {
+    fn choose<'a>(
+        &'a self,
+        vm: &'a Vm,
+        loads: &mut Loads<'a>,
+        reachable: &BTreeSet<NodeId>,
+    ) -> Option<NodeId> {
         let demand = self.demand_of(vm);
         let strategy = demand.definition.placement.strategy;
         let cost = |(node, load): (&crate::Node, &Load<'_>)| {
             let fit = self.fit(node, &demand, load, Some(reachable)).ok()?;
-            Some(((self.volumes_mib_for(demand.vm, node.id), fit.cost(strategy)), node.id))
+            Some((
+                (self.volumes_mib_for(demand.vm, node.id), fit.cost(strategy)),
+                node.id,
+            ))
         };
         // Both maps have the same keys.
-        let (_, node) = self.nodes.values().zip(loads.values()).filter_map(cost).min()?;
+        let (_, node) = self
+            .nodes
+            .values()
+            .zip(loads.values())
+            .filter_map(cost)
+            .min()?;
         loads.get_mut(&node)?.add(self, vm);
         Some(node)
     }
@@ -164,11 +216,20 @@ impl State {
     fn ranking(&self, vm: &Vm, loads: &Loads<'_>, reachable: &BTreeSet<NodeId>) -> Ranking {
         let demand = self.demand_of(vm);
         let strategy = demand.definition.placement.strategy;
-        let mut ranking = Ranking { fits: Vec::new(), refused: BTreeMap::new() };
+        let mut ranking = Ranking {
+            fits: Vec::new(),
+            refused: BTreeMap::new(),
+        };
         for (id, load) in loads {
-            let Some(node) = self.nodes.get(id) else { continue };
+            let Some(node) = self.nodes.get(id) else {
+                continue;
+            };
             match self.fit(node, &demand, load, Some(reachable)) {
-                Ok(fit) => ranking.fits.push(((self.volumes_mib_for(vm, *id), fit.cost(strategy)), *id, fit)),
+                Ok(fit) => ranking.fits.push((
+                    (self.volumes_mib_for(vm, *id), fit.cost(strategy)),
+                    *id,
+                    fit,
+                )),
                 Err(reason) => {
                     ranking.refused.insert(*id, reason);
                 }

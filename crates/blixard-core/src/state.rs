@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Audit, Availability, BootMode, BootRecord, Client, ClusterId, Definitions, Disk, DiskId, DocumentsSecret,
-    EndpointId, FeatureLevel, GuestReport, GuestSize, History, Image, ImageId, ImageName, LogPosition, Logins, Node,
-    NodeId, Notifications, Outcome, Points, Prefetch, PrivateNetwork, RequestKey, Settings, Starts, Storage, Token,
-    TokenId, Vm, VmId,
+    Audit, Availability, BootMode, BootRecord, Client, ClusterId, Definitions, Disk, DiskId,
+    DocumentsSecret, EndpointId, FeatureLevel, GuestReport, GuestSize, History, Image, ImageId,
+    ImageName, LogPosition, Logins, Node, NodeId, Notifications, Outcome, Points, Prefetch,
+    PrivateNetwork, RequestKey, Settings, Starts, Storage, Token, TokenId, Vm, VmId,
 };
 
 /// State that all members of the cluster have agreed on.
@@ -113,7 +113,9 @@ impl State {
 
     /// Returns the vms that need an image.
     pub fn vms_using(&self, image: ImageId) -> impl Iterator<Item = &Vm> {
-        self.vms.values().filter(move |vm| self.uses_image(vm, image))
+        self.vms
+            .values()
+            .filter(move |vm| self.uses_image(vm, image))
     }
 
     /// Returns true if a VM needs an image.
@@ -123,14 +125,25 @@ impl State {
 
     /// Returns the images that the node of a VM needs: its own, its CDs, and the content of its new volumes.
     pub fn images_of(&self, vm: &Vm) -> impl Iterator<Item = ImageId> {
-        let drives = self.definitions.0.get(&vm.id).into_iter().flat_map(|it| it.definition.hardware.cd_images());
+        let drives = self
+            .definitions
+            .0
+            .get(&vm.id)
+            .into_iter()
+            .flat_map(|it| it.definition.hardware.cd_images());
         let cds = drives.filter_map(|name| Some(self.image_named(name)?.id));
-        [vm.image()].into_iter().chain(cds).chain(self.volumes_of(vm.id).filter_map(|(_, volume)| volume.source))
+        [vm.image()].into_iter().chain(cds).chain(
+            self.volumes_of(vm.id)
+                .filter_map(|(_, volume)| volume.source),
+        )
     }
 
     /// Returns the volumes that still have to be copied from an image.
     pub(crate) fn volumes_awaiting(&self, image: ImageId) -> impl Iterator<Item = &crate::Volume> {
-        self.storage.volumes.values().filter(move |volume| volume.source == Some(image))
+        self.storage
+            .volumes
+            .values()
+            .filter(move |volume| volume.source == Some(image))
     }
 
     /// Returns an image that can be a CD, or the content of a volume.
@@ -138,7 +151,9 @@ impl State {
         let problem = match self.image_named(name) {
             Some(image) if image.manifest.kind() == crate::ImageKind::Disk => return Ok(image),
             Some(_) => format!("image {name} is a kernel: name a disk or CD"),
-            None => format!("there is no image named {name}: add it with `blixard image import --data`"),
+            None => {
+                format!("there is no image named {name}: add it with `blixard image import --data`")
+            }
         };
         Err(crate::Rejection::Impossible(problem))
     }
@@ -151,8 +166,15 @@ impl State {
     /// Returns the way in which a vm boots: as its user has chosen, otherwise as its image does.
     pub fn boot_mode(&self, vm: &Vm) -> BootMode {
         let (image, definition) = (self.boot_mode_of_image(vm.image()), self.definition(vm));
-        let needed = if definition.hardware.secure_boot == Some(true) { crate::Firmware::Uefi } else { image.firmware };
-        BootMode { firmware: definition.firmware.unwrap_or(needed), cdrom: image.cdrom || definition.cdrom }
+        let needed = if definition.hardware.secure_boot == Some(true) {
+            crate::Firmware::Uefi
+        } else {
+            image.firmware
+        };
+        BootMode {
+            firmware: definition.firmware.unwrap_or(needed),
+            cdrom: image.cdrom || definition.cdrom,
+        }
     }
 
     /// Returns the size with which a vm's guest starts in a run.

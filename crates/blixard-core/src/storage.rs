@@ -19,8 +19,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    DiskId, NodeId, Placement, Point, PointId, PointLogin, PointVolume, UnixMs, VmId, VmName, VolumeDefinition,
-    VolumeName,
+    DiskId, NodeId, Placement, Point, PointId, PointLogin, PointVolume, UnixMs, VmId, VmName,
+    VolumeDefinition, VolumeName,
 };
 
 /// Volumes, and the replicas of all disks.
@@ -271,7 +271,12 @@ impl Promotion {
 impl Failover {
     /// Creates the content of the command.
     pub fn new(group: DiskId, from: Option<NodeId>, to: Promotion, point_at: UnixMs) -> Self {
-        Self { group, from, to, point_at }
+        Self {
+            group,
+            from,
+            to,
+            point_at,
+        }
     }
 }
 
@@ -286,7 +291,11 @@ impl GroupName {
 
     /// Returns the name of the VM, if it is one.
     pub fn vm(&self) -> Option<&VmName> {
-        if let Self::Vm(name) = self { Some(name) } else { None }
+        if let Self::Vm(name) = self {
+            Some(name)
+        } else {
+            None
+        }
     }
 }
 
@@ -329,17 +338,28 @@ impl fmt::Display for GroupName {
 
 impl fmt::Display for StorageEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (of, node) = (&self.of, self.node.map(|node| node.to_string()).unwrap_or_default());
+        let (of, node) = (
+            &self.of,
+            self.node.map(|node| node.to_string()).unwrap_or_default(),
+        );
         match self.what {
             StorageEventKind::VolumeCreated => write!(f, "{of} was created"),
             StorageEventKind::VolumeChanged => write!(f, "{of} was changed"),
             StorageEventKind::VolumeDeleted => write!(f, "{of} was deleted"),
             StorageEventKind::VolumeMoved => write!(f, "{of} has moved to node {node}"),
             StorageEventKind::ReplicaWhole => write!(f, "node {node} has a whole replica of {of}"),
-            StorageEventKind::ReplicaBehind => write!(f, "the replica of {of} on node {node} has fallen behind"),
-            StorageEventKind::ReplicaCaughtUp => write!(f, "the replica of {of} on node {node} has caught up"),
+            StorageEventKind::ReplicaBehind => {
+                write!(f, "the replica of {of} on node {node} has fallen behind")
+            }
+            StorageEventKind::ReplicaCaughtUp => {
+                write!(f, "the replica of {of} on node {node} has caught up")
+            }
             StorageEventKind::FailedOver(at) => {
-                write!(f, "{of} continues on node {node}, from its point of {}", at.time_of_day())
+                write!(
+                    f,
+                    "{of} continues on node {node}, from its point of {}",
+                    at.time_of_day()
+                )
             }
         }
     }

@@ -28,7 +28,9 @@ name_type!(
 );
 
 /// Transport protocol of a published port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema, Serialize, Deserialize,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
     /// TCP.
@@ -48,7 +50,9 @@ impl Protocol {
 }
 
 /// Port of the guest that is reachable at a port of its host (`--publish 8080:80/tcp`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, JsonSchema, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, JsonSchema, Serialize, Deserialize,
+)]
 pub struct PublishedPort {
     /// Address of the host to listen on; without one, all of them.
     pub host_address: Option<IpAddr>,
@@ -65,9 +69,11 @@ pub struct PublishedPort {
 impl PublishedPort {
     /// Returns true if the two cannot both listen on one host: same port and protocol, and addresses that overlap.
     pub fn collides_with(&self, other: &Self) -> bool {
-        let is_any = |address: Option<IpAddr>| address.is_none_or(|address| address.is_unspecified());
-        let overlap =
-            is_any(self.host_address) || is_any(other.host_address) || self.host_address == other.host_address;
+        let is_any =
+            |address: Option<IpAddr>| address.is_none_or(|address| address.is_unspecified());
+        let overlap = is_any(self.host_address)
+            || is_any(other.host_address)
+            || self.host_address == other.host_address;
         overlap && self.host_port == other.host_port && self.protocol == other.protocol
     }
 
@@ -83,16 +89,26 @@ impl PublishedPort {
         let (host_address, host) = match host.rsplit_once(':') {
             None => (None, host),
             Some((address, host)) => {
-                let address = address.strip_prefix('[').and_then(|a| a.strip_suffix(']')).unwrap_or(address);
+                let address = address
+                    .strip_prefix('[')
+                    .and_then(|a| a.strip_suffix(']'))
+                    .unwrap_or(address);
                 (Some(address.parse().ok()?), host)
             }
         };
-        Some(Self { host_address, host_port: host.parse().ok()?, guest_port: guest.parse().ok()?, protocol })
+        Some(Self {
+            host_address,
+            host_port: host.parse().ok()?,
+            guest_port: guest.parse().ok()?,
+            protocol,
+        })
     }
 
     /// Returns the error for text that is no published port.
     pub(crate) fn refusal(text: &str) -> String {
-        format!("{text:?} is not a published port: expected [ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]")
+        format!(
+            "{text:?} is not a published port: expected [ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]"
+        )
     }
 }
 
@@ -103,14 +119,21 @@ impl fmt::Display for PublishedPort {
             Some(IpAddr::V4(address)) => write!(f, "{address}:")?,
             None => {}
         }
-        write!(f, "{}:{}/{}", self.host_port, self.guest_port, self.protocol.word())
+        write!(
+            f,
+            "{}:{}/{}",
+            self.host_port,
+            self.guest_port,
+            self.protocol.word()
+        )
     }
 }
 
 impl FromStr for PublishedPort {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        let port = Self::with_any_ports(text).filter(|port| port.host_port != 0 && port.guest_port != 0);
+        let port =
+            Self::with_any_ports(text).filter(|port| port.host_port != 0 && port.guest_port != 0);
         port.ok_or_else(|| Self::refusal(text))
     }
 }
@@ -181,9 +204,16 @@ impl FromStr for RestartPolicy {
             "never" => Ok(Self::Never),
             "on-failure" => Ok(Self::default()),
             text => {
-                let limit = text.strip_prefix("on-failure:").and_then(|limit| limit.parse().ok());
-                let expected = || "expected always, never, on-failure or on-failure:LIMIT, such as on-failure:3".into();
-                limit.map(|limit| Self::OnFailure { limit }).ok_or_else(expected)
+                let limit = text
+                    .strip_prefix("on-failure:")
+                    .and_then(|limit| limit.parse().ok());
+                let expected = || {
+                    "expected always, never, on-failure or on-failure:LIMIT, such as on-failure:3"
+                        .into()
+                };
+                limit
+                    .map(|limit| Self::OnFailure { limit })
+                    .ok_or_else(expected)
             }
         }
     }
@@ -230,7 +260,11 @@ pub const LAZY_BYTES_MIN: u64 = 256 << 20;
 impl VmSpec {
     /// Returns the resources that the vm takes from its node's capacity.
     pub fn resources(&self) -> Resources {
-        Resources { vcpus: u64::from(self.vcpus), memory_mib: self.memory_mib, disk_mib: self.disk_mib }
+        Resources {
+            vcpus: u64::from(self.vcpus),
+            memory_mib: self.memory_mib,
+            disk_mib: self.disk_mib,
+        }
     }
 
     /// Returns true if the vm boots before its node has the complete image, which has this manifest. Only disks can be
@@ -318,8 +352,15 @@ pub enum VmPhase {
 
 impl VmPhase {
     /// All phases.
-    pub const ALL: [Self; 7] =
-        [Self::Pending, Self::Preparing, Self::Running, Self::Stopping, Self::Stopped, Self::Failed, Self::Deleting];
+    pub const ALL: [Self; 7] = [
+        Self::Pending,
+        Self::Preparing,
+        Self::Running,
+        Self::Stopping,
+        Self::Stopped,
+        Self::Failed,
+        Self::Deleting,
+    ];
 
     /// Returns the phase in one word, as in the API, lists and metrics.
     pub fn word(self) -> &'static str {
@@ -358,7 +399,13 @@ pub struct Observed {
 impl Observed {
     /// Returns true if both reports are about the same phase of the same start of the guest.
     pub(crate) fn is_same_phase_as(&self, other: &Self) -> bool {
-        let key = |observed: &Self| (discriminant(&observed.phase), observed.run, observed.restarts);
+        let key = |observed: &Self| {
+            (
+                discriminant(&observed.phase),
+                observed.run,
+                observed.restarts,
+            )
+        };
         key(self) == key(other)
     }
 }
@@ -371,7 +418,10 @@ pub struct Vm {
     /// Its name, unique among the vms of the cluster.
     pub name: VmName,
     /// The definition in the form of release 0.1.0. Only commands may change it.
-    #[deprecated(since = "0.3.0", note = "use `State::definition`, `Vm::image` and `Vm::reserved`")]
+    #[deprecated(
+        since = "0.3.0",
+        note = "use `State::definition`, `Vm::image` and `Vm::reserved`"
+    )]
     pub spec: VmSpec,
     /// The state that the user wants.
     pub desired: Desired,

@@ -136,10 +136,14 @@ impl VmChange {
     /// Describes the change for the audit trail.
     pub(crate) fn summary(&self) -> String {
         let fields = serde_json::to_value(self).expect("plain data always encodes into memory");
-        let words = fields.as_object().into_iter().flatten().map(|(name, value)| match name.as_str() {
-            "publish" => format!(" publish={}", limits::listed(self.publish.iter())),
-            _ => format!(" {name}={value}"),
-        });
+        let words = fields
+            .as_object()
+            .into_iter()
+            .flatten()
+            .map(|(name, value)| match name.as_str() {
+                "publish" => format!(" publish={}", limits::listed(self.publish.iter())),
+                _ => format!(" {name}={value}"),
+            });
         words.collect()
     }
 }

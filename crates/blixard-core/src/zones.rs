@@ -22,7 +22,11 @@ pub struct Zone<'a> {
 
 impl State {
     fn zone_of(&self, node: NodeId) -> Option<&str> {
-        self.nodes.get(&node)?.labels.get(ZONE_LABEL).map(String::as_str)
+        self.nodes
+            .get(&node)?
+            .labels
+            .get(ZONE_LABEL)
+            .map(String::as_str)
     }
 
     /// Counts the pairs of nodes that would be lost together. The number is 0 when each node is in its own zone, and
@@ -45,9 +49,17 @@ impl State {
             zones.entry(self.zone_of(*id)).or_default().insert(*id);
         }
         let zones = zones.into_iter().map(|(name, nodes)| {
-            let left = voters.iter().filter(|id| reachable.contains(id) && !nodes.contains(id)).count();
+            let left = voters
+                .iter()
+                .filter(|id| reachable.contains(id) && !nodes.contains(id))
+                .count();
             let voting = nodes.intersection(voters).copied().collect();
-            Zone { name, nodes, voters: voting, is_spare: left * 2 > voters.len() }
+            Zone {
+                name,
+                nodes,
+                voters: voting,
+                is_spare: left * 2 > voters.len(),
+            }
         });
         zones.collect()
     }

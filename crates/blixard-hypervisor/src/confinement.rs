@@ -15,27 +15,40 @@ const SECCOMP_FILTER: &str = "2";
 pub(crate) fn observe(record: &GuardRecord) -> Confinement {
     let pid = record.hypervisor.pid;
     // The status of a process that has just ended cannot be read. The next observation then finds the exit.
-    let privileges = fs::read_to_string(format!("/proc/{pid}/status")).ok().and_then(|status| parse_status(&status));
+    let privileges = fs::read_to_string(format!("/proc/{pid}/status"))
+        .ok()
+        .and_then(|status| parse_status(&status));
     let limits = match &record.group {
         Some(group) => cgroup::limits_of(pid, group),
-        None => Err(record.unlimited.clone().unwrap_or_else(|| "the guard recorded no control group".into())),
+        None => Err(record
+            .unlimited
+            .clone()
+            .unwrap_or_else(|| "the guard recorded no control group".into())),
     };
     let (limits, unlimited) = match limits {
         Ok(limits) => (Some(limits), None),
         Err(reason) => (None, Some(reason)),
     };
-    Confinement { privileges, shared_user: record.shared_user.clone(), limits, unlimited }
+    Confinement {
+        privileges,
+        shared_user: record.shared_user.clone(),
+        limits,
+        unlimited,
+    }
 }
 
 fn parse_status(status: &str) -> Option<Privileges> {
     let field = |name: &str| {
-        let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
         Some(line.trim())
     };
     // The line lists the real, effective, saved and file system id. The effective id decides access.
     let effective = |name: &str| field(name)?.split_ascii_whitespace().nth(1)?.parse().ok();
     let groups = field("Groups")?.split_ascii_whitespace();
-    let capabilities = CapabilitySet::from_bits_retain(u64::from_str_radix(field("CapEff")?, 16).ok()?);
+    let capabilities =
+        CapabilitySet::from_bits_retain(u64::from_str_radix(field("CapEff")?, 16).ok()?);
     Some(Privileges {
         user: effective("Uid")?,
         group: effective("Gid")?,
@@ -48,9 +61,16 @@ fn parse_status(status: &str) -> Option<Privileges> {
 
 fn names(capabilities: CapabilitySet) -> Vec<String> {
     let mut named = capabilities.iter_names();
-    let mut names: Vec<String> = named.by_ref().map(|(name, _)| name.to_ascii_lowercase()).collect();
+    let mut names: Vec<String> = named
+        .by_ref()
+        .map(|(name, _)| name.to_ascii_lowercase())
+        .collect();
     let unknown = named.remaining().bits();
-    names.extend((0..u64::BITS).filter(|bit| unknown >> bit & 1 == 1).map(|bit| format!("capability {bit}")));
+    names.extend(
+        (0..u64::BITS)
+            .filter(|bit| unknown >> bit & 1 == 1)
+            .map(|bit| format!("capability {bit}")),
+    );
     names
 }
 
@@ -68,12 +88,18 @@ mod tests {
             user: 2,
             group: 6,
             groups: vec![108, 109],
-            capabilities: vec!["chown".into(), "net_bind_service".into(), "capability 63".into()],
+            capabilities: vec![
+                "chown".into(),
+                "net_bind_service".into(),
+                "capability 63".into(),
+            ],
             no_new_privileges: true,
             system_call_filter: true,
         };
         assert_eq!(seen, expected);
-        let open = status.replace("NoNewPrivs:\t1", "NoNewPrivs:\t0").replace("Seccomp:\t2", "Seccomp:\t0");
+        let open = status
+            .replace("NoNewPrivs:\t1", "NoNewPrivs:\t0")
+            .replace("Seccomp:\t2", "Seccomp:\t0");
         let open = parse_status(&open).unwrap();
         assert!(!open.no_new_privileges && !open.system_call_filter);
         assert_eq!(parse_status("Name:\tqemu\n"), None);

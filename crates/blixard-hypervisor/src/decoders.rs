@@ -22,7 +22,9 @@ fn message(flaw: Flaw) -> String {
 /// Decodes a disk image, qcow2 or raw.
 pub fn disk(bytes: &[u8]) -> Result<Vec<u8>, String> {
     boot::decode(bytes);
-    inspect::inspect_content(&mut Cursor::new(bytes), bytes.len() as u64).map(|_| vec![]).map_err(message)
+    inspect::inspect_content(&mut Cursor::new(bytes), bytes.len() as u64)
+        .map(|_| vec![])
+        .map_err(message)
 }
 
 /// Decodes the description of another hypervisor's VM.
@@ -32,12 +34,16 @@ pub fn foreign_vm(bytes: &[u8]) -> Result<Vec<u8>, String> {
 
 /// Decodes a kernel, bzImage or ELF.
 pub fn kernel(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    kernel::inspect(&mut Cursor::new(bytes)).map(|_| vec![]).map_err(message)
+    kernel::inspect(&mut Cursor::new(bytes))
+        .map(|_| vec![])
+        .map_err(message)
 }
 
 /// Decodes monitor messages of a hypervisor, which a guest may have taken over.
 pub fn monitor(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    qmp::decode(bytes).map(|()| vec![]).map_err(|error| error.to_string())
+    qmp::decode(bytes)
+        .map(|()| vec![])
+        .map_err(|error| error.to_string())
 }
 
 /// Decodes one order line for a guard.
@@ -47,10 +53,14 @@ pub fn order(bytes: &[u8]) -> Result<Vec<u8>, String> {
 
 /// Decodes the answer of a guest agent about its interfaces, and the status of cloud-init after it.
 pub fn guest_agent(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    let values: Result<Vec<_>, _> = serde_json::Deserializer::from_slice(bytes).into_iter().take(2).collect();
+    let values: Result<Vec<_>, _> = serde_json::Deserializer::from_slice(bytes)
+        .into_iter()
+        .take(2)
+        .collect();
     let values = values.map_err(|error| error.to_string())?;
     let interfaces = values.first().ok_or("there is no answer")?;
-    let interfaces: Vec<_> = serde_json::from_value(Value::clone(interfaces)).map_err(|error| error.to_string())?;
+    let interfaces: Vec<_> =
+        serde_json::from_value(Value::clone(interfaces)).map_err(|error| error.to_string())?;
     crate::qemu::guest_agent::facts_of(&interfaces, values.get(1));
     Ok(vec![])
 }

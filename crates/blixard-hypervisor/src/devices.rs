@@ -58,8 +58,17 @@ pub fn create(name: &str, kind: Kind) -> io::Result<OwnedFd> {
         Kind::Tun => libc::IFF_TUN,
         Kind::TunWithOffloads => libc::IFF_TUN | libc::IFF_VNET_HDR,
     };
-    let mut request = InterfaceRequest { name: [0; _], flags: (flags | libc::IFF_NO_PI) as u16, rest: [0; _] };
-    request.name.iter_mut().take(libc::IFNAMSIZ - 1).zip(name.bytes()).for_each(|(to, byte)| *to = byte);
+    let mut request = InterfaceRequest {
+        name: [0; _],
+        flags: (flags | libc::IFF_NO_PI) as u16,
+        rest: [0; _],
+    };
+    request
+        .name
+        .iter_mut()
+        .take(libc::IFNAMSIZ - 1)
+        .zip(name.bytes())
+        .for_each(|(to, byte)| *to = byte);
     let failed = |error: nix::Error| context(&format!("create the device {name}"), error.into());
 
     // SAFETY: the request has the size and layout of `ifreq`, and outlives the call.
@@ -82,13 +91,18 @@ pub fn ip(commands: &str) -> io::Result<()> {
 /// Returns the value of `PATH` with the folders of the system's programs, which a user's own often lacks.
 pub fn program_path() -> String {
     let own = std::env::var("PATH").unwrap_or_default();
-    format!("{own}:/usr/sbin:/sbin:/usr/bin:/bin").trim_start_matches(':').to_owned()
+    format!("{own}:/usr/sbin:/sbin:/usr/bin:/bin")
+        .trim_start_matches(':')
+        .to_owned()
 }
 
 /// Runs a program of a package, and returns its output.
 pub fn run(program: &str, package: &str, arguments: &[&str], input: &str) -> io::Result<String> {
     // `nft` opens its input again by path, which works for a file in memory whatever the user.
-    let mut file = File::from(rustix::fs::memfd_create(program, rustix::fs::MemfdFlags::CLOEXEC)?);
+    let mut file = File::from(rustix::fs::memfd_create(
+        program,
+        rustix::fs::MemfdFlags::CLOEXEC,
+    )?);
     file.write_all(input.as_bytes())?;
     file.rewind()?;
 
@@ -102,7 +116,10 @@ pub fn run(program: &str, package: &str, arguments: &[&str], input: &str) -> io:
     if !output.status.success() {
         let text = String::from_utf8_lossy(&output.stderr);
         let lines: Vec<&str> = text.lines().take(2).map(str::trim).collect();
-        return Err(io::Error::other(format!("`{program}` has failed: {}", lines.join(": "))));
+        return Err(io::Error::other(format!(
+            "`{program}` has failed: {}",
+            lines.join(": ")
+        )));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

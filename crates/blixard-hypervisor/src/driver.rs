@@ -39,13 +39,22 @@ pub trait Driver: Send + Sync {
     /// Launches like [`launch`](Driver::launch), with additions. The default is for drivers without real guests.
     #[deprecated(since = "0.3.0", note = "use `start`")]
     #[allow(deprecated)]
-    fn launch_with(&self, spec: &released::LaunchSpec, _equipment: &released::Equipment) -> Result<(), LaunchError> {
+    fn launch_with(
+        &self,
+        spec: &released::LaunchSpec,
+        _equipment: &released::Equipment,
+    ) -> Result<(), LaunchError> {
         self.launch(spec)
     }
 
     /// Publishes exactly these ports of a running vm, and grows its disk to this size. Does nothing for what already
     /// holds, so the call can be repeated after a failure.
-    fn adjust(&self, _vm: &str, _publish: &[PortForward], _disk_bytes: Option<u64>) -> Result<(), GuestError> {
+    fn adjust(
+        &self,
+        _vm: &str,
+        _publish: &[PortForward],
+        _disk_bytes: Option<u64>,
+    ) -> Result<(), GuestError> {
         Err(GuestError::Unsupported)
     }
 
@@ -99,12 +108,20 @@ pub trait Driver: Send + Sync {
     /// Puts these images into the CD drives that a running guest has, and empties its other drives. Does nothing for what
     /// already holds.
     fn change_cds(&self, _vm: &str, cds: &[Option<crate::BaseDisk>]) -> Result<(), GuestError> {
-        if cds.is_empty() { Ok(()) } else { Err(GuestError::Unsupported) }
+        if cds.is_empty() {
+            Ok(())
+        } else {
+            Err(GuestError::Unsupported)
+        }
     }
 
     /// Sets the limits for the disks that a running guest has now. Each run begins without limits.
     fn limit_disks(&self, _vm: &str, limits: crate::DiskLimits) -> Result<(), GuestError> {
-        if limits == crate::DiskLimits::default() { Ok(()) } else { Err(GuestError::Unsupported) }
+        if limits == crate::DiskLimits::default() {
+            Ok(())
+        } else {
+            Err(GuestError::Unsupported)
+        }
     }
 
     /// Gives a running guest these volumes in these sizes, and leaves its others. Does nothing for what already holds.
@@ -229,7 +246,8 @@ pub trait Driver: Send + Sync {
 
     /// Reads at most `bytes_max` bytes of the console log from a position on. Starts at the oldest stored byte when the
     /// position is older.
-    fn read_log(&self, vm: &str, from: LogPosition, bytes_max: usize) -> Result<LogChunk, LogError>;
+    fn read_log(&self, vm: &str, from: LogPosition, bytes_max: usize)
+    -> Result<LogChunk, LogError>;
 }
 
 /// Optional features of a driver. The rest of the contract holds for every driver.

@@ -29,30 +29,54 @@ pub(crate) struct ExitRecord {
 
 impl ExitRecord {
     pub(crate) fn new(epoch: u64, run: u64, reason: ExitReason, at_ms: u64, ran_ms: u64) -> Self {
-        Self { epoch, run, reason, at_ms, ran_ms, failure: None, quick_resets: 0 }
+        Self {
+            epoch,
+            run,
+            reason,
+            at_ms,
+            ran_ms,
+            failure: None,
+            quick_resets: 0,
+        }
     }
 
     /// Adds the failure that the guard has seen, or that follows from the end of the `previous` boot.
-    pub(crate) fn with_failure(mut self, failure: Option<String>, previous: Option<ExitRecord>) -> Self {
+    pub(crate) fn with_failure(
+        mut self,
+        failure: Option<String>,
+        previous: Option<ExitRecord>,
+    ) -> Self {
         if self.reason == ExitReason::GuestRebooted && self.ran_ms < QUICK_RESET_MS {
-            let previous = previous.filter(|previous| (previous.epoch, previous.run) == (self.epoch, self.run));
-            self.quick_resets = previous.map_or(0, |previous| previous.quick_resets).saturating_add(1);
+            let previous = previous
+                .filter(|previous| (previous.epoch, previous.run) == (self.epoch, self.run));
+            self.quick_resets = previous
+                .map_or(0, |previous| previous.quick_resets)
+                .saturating_add(1);
         }
 
         // Some images of Ubuntu first try to boot without their initramfs, and fall back to it by a panic and a reset.
         let failure = failure.filter(|_| self.quick_resets != 1);
         let (resets, seconds) = (self.quick_resets, QUICK_RESET_MS / 1000);
-        let reset_loop = || format!("the guest reset {resets} times in a row, each within {seconds} s of its start");
+        let reset_loop = || {
+            format!("the guest reset {resets} times in a row, each within {seconds} s of its start")
+        };
         self.failure = failure.or_else(|| (resets >= QUICK_RESETS_MAX).then(reset_loop));
         self
     }
 
     pub(crate) fn reason(&self) -> ExitReason {
-        self.failure.clone().map_or_else(|| self.reason.clone(), |detail| ExitReason::GuestFailed { detail })
+        self.failure.clone().map_or_else(
+            || self.reason.clone(),
+            |detail| ExitReason::GuestFailed { detail },
+        )
     }
 
     pub(crate) fn state(&self) -> VmState {
-        VmState::Exited { reason: self.reason(), at_ms: self.at_ms, ran_ms: self.ran_ms }
+        VmState::Exited {
+            reason: self.reason(),
+            at_ms: self.at_ms,
+            ran_ms: self.ran_ms,
+        }
     }
 }
 
@@ -73,8 +97,17 @@ mod tests {
 
     #[test]
     fn only_quick_resets_in_a_row_of_one_run_are_a_failure() {
-        assert_eq!(failures(&[(1, 29); 6]), [false, false, false, false, true, true]);
-        assert_eq!(failures(&[(1, 1), (1, 1), (1, 1), (1, 1), (1, 30), (1, 1)]), [false; 6]);
-        assert_eq!(failures(&[(1, 1), (1, 1), (1, 1), (1, 1), (2, 1)]), [false; 5]);
+        assert_eq!(
+            failures(&[(1, 29); 6]),
+            [false, false, false, false, true, true]
+        );
+        assert_eq!(
+            failures(&[(1, 1), (1, 1), (1, 1), (1, 1), (1, 30), (1, 1)]),
+            [false; 6]
+        );
+        assert_eq!(
+            failures(&[(1, 1), (1, 1), (1, 1), (1, 1), (2, 1)]),
+            [false; 5]
+        );
     }
 }

@@ -22,8 +22,8 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use crate::driver::{
-    Capabilities, ConsoleError, Driver, GuestError, LaunchError, ListError, LogError, RemoveError, SettleError,
-    StopError,
+    Capabilities, ConsoleError, Driver, GuestError, LaunchError, ListError, LogError, RemoveError,
+    SettleError, StopError,
 };
 use crate::exit::ExitRecord;
 use crate::folder::{DISK_FILE, Folder, SPEC_FILE, now_ms, read_record, write_record};
@@ -95,8 +95,17 @@ impl FakeDriver {
     /// Creates a fake driver that keeps its vms in `root`.
     pub fn new(root: &Path) -> io::Result<FakeDriver> {
         let root = Root::open(root)?;
-        let guests = Mutex::new(Guests { viewers: HashMap::new(), steady: SteadyRuns::open(root.path())? });
-        Ok(FakeDriver { shared: Arc::new(Shared { root, guests, watched: Mutex::default() }) })
+        let guests = Mutex::new(Guests {
+            viewers: HashMap::new(),
+            steady: SteadyRuns::open(root.path())?,
+        });
+        Ok(FakeDriver {
+            shared: Arc::new(Shared {
+                root,
+                guests,
+                watched: Mutex::default(),
+            }),
+        })
     }
 
     /// Replaces the script of failures.
@@ -146,11 +155,25 @@ impl Shared {
             Ok(Some(launch)) => {
                 let state = self.state(guests, &folder, &launch).unwrap_or_else(damaged);
                 has_disk = !launch.disks.is_empty();
-                (launch.name, launch.epoch, launch.run, launch.restarts, state)
+                (
+                    launch.name,
+                    launch.epoch,
+                    launch.run,
+                    launch.restarts,
+                    state,
+                )
             }
         };
         let last_exit = folder.last_exit().map(|exit| exit.reason());
-        let seen = ObservedVm { vm: vm.to_owned(), name, epoch, run, restarts, last_exit, state };
+        let seen = ObservedVm {
+            vm: vm.to_owned(),
+            name,
+            epoch,
+            run,
+            restarts,
+            last_exit,
+            state,
+        };
         guests.steady.remember(&seen, has_disk);
         Some(seen)
     }
@@ -159,8 +182,15 @@ impl Shared {
         if let Some((_, has_disk)) = guests.steady.get(vm) {
             return *has_disk;
         }
-        let has_run = |folder: &Folder| [RUN_FILE, DISK_FILE].iter().any(|file| folder.path().join(file).exists());
-        let launch = self.folder(vm).filter(has_run).and_then(|folder| folder.launch().ok()?);
+        let has_run = |folder: &Folder| {
+            [RUN_FILE, DISK_FILE]
+                .iter()
+                .any(|file| folder.path().join(file).exists())
+        };
+        let launch = self
+            .folder(vm)
+            .filter(has_run)
+            .and_then(|folder| folder.launch().ok()?);
         launch.is_some_and(|launch| !launch.disks.is_empty())
     }
 
@@ -172,18 +202,34 @@ impl Shared {
         changed
     }
 
-    fn state(&self, guests: &mut Guests, folder: &Folder, launch: &Launch) -> Result<VmState, String> {
+    fn state(
+        &self,
+        guests: &mut Guests,
+        folder: &Folder,
+        launch: &Launch,
+    ) -> Result<VmState, String> {
         let exit = folder.exit().map_err(|error| error.to_string())?;
-        if let Some(exit) = exit.filter(|exit| (exit.epoch, exit.run) == (launch.epoch, launch.run)) {
+        if let Some(exit) = exit.filter(|exit| (exit.epoch, exit.run) == (launch.epoch, launch.run))
+        {
             return Ok(exit.state());
         }
         let record = run_record(folder).map_err(|error| format!("{RUN_FILE}: {error}"))?;
-        let Some(record) = record.filter(|record| (record.epoch, record.run) == (launch.epoch, launch.run)) else {
+        let Some(record) =
+            record.filter(|record| (record.epoch, record.run) == (launch.epoch, launch.run))
+        else {
             return Ok(interrupted());
         };
-        if let Some(stop) = record.stop.as_ref().filter(|stop| stop.forced_ms <= now_ms()) {
-            let reason = ExitReason::Forced { timeout_ms: stop.forced_ms - stop.ordered_ms };
-            let exit = self.write_exit(guests, folder, launch, reason).map_err(|error| error.to_string())?;
+        if let Some(stop) = record
+            .stop
+            .as_ref()
+            .filter(|stop| stop.forced_ms <= now_ms())
+        {
+            let reason = ExitReason::Forced {
+                timeout_ms: stop.forced_ms - stop.ordered_ms,
+            };
+            let exit = self
+                .write_exit(guests, folder, launch, reason)
+                .map_err(|error| error.to_string())?;
             return Ok(exit.state());
         }
         Ok(VmState::Running(Running {
@@ -211,8 +257,8 @@ impl Shared {
         let at_ms = now_ms();
         let since_ms = run_record(folder)?.map_or(at_ms, |record| record.since_ms);
         let ran_ms = at_ms.saturating_sub(since_ms);
-        let exit =
-            ExitRecord::new(launch.epoch, launch.run, reason, at_ms, ran_ms).with_failure(None, folder.last_exit());
+        let exit = ExitRecord::new(launch.epoch, launch.run, reason, at_ms, ran_ms)
+            .with_failure(None, folder.last_exit());
         folder.write_exit(&exit)?;
         guests.steady.forget(&launch.vm);
         for viewer in guests.viewers.remove(&launch.vm).unwrap_or_default() {
@@ -223,7 +269,9 @@ impl Shared {
     }
 
     fn end_run(&self, guests: &mut Guests, vm: &str, reason: ExitReason) -> io::Result<bool> {
-        let Some(folder) = self.folder(vm) else { return Ok(false) };
+        let Some(folder) = self.folder(vm) else {
+            return Ok(false);
+        };
         let is_running = matches!(self.observe(guests, vm), Some(seen) if is_running(&seen));
         if let (true, Ok(Some(launch))) = (is_running, folder.launch()) {
             self.write_exit(guests, &folder, &launch, reason)?;
@@ -256,7 +304,11 @@ fn is_running(seen: &ObservedVm) -> bool {
 
 fn interrupted() -> VmState {
     let detail = "it was interrupted".to_owned();
-    VmState::Exited { reason: ExitReason::LaunchFailed { detail }, at_ms: 0, ran_ms: 0 }
+    VmState::Exited {
+        reason: ExitReason::LaunchFailed { detail },
+        at_ms: 0,
+        ran_ms: 0,
+    }
 }
 
 impl Driver for FakeDriver {
@@ -264,7 +316,12 @@ impl Driver for FakeDriver {
 
     fn start(&self, launch: &Launch) -> Result<(), LaunchError> {
         launch.validate()?;
-        let context = |doing: &'static str| move |source| LaunchError::Prepare { doing: doing.to_owned(), source };
+        let context = |doing: &'static str| {
+            move |source| LaunchError::Prepare {
+                doing: doing.to_owned(),
+                source,
+            }
+        };
         let shared = &self.shared;
         let mut guests = shared.lock();
         if let Some(seen) = shared.observe(&mut guests, &launch.vm) {
@@ -276,23 +333,42 @@ impl Driver for FakeDriver {
         let folder = shared
             .root
             .folder(&launch.vm)
-            .ok_or_else(|| LaunchError::Unsuitable { detail: format!("{} is not a vm id", launch.vm) })?;
-        folder.create().map_err(context("create the folder of the vm"))?;
+            .ok_or_else(|| LaunchError::Unsuitable {
+                detail: format!("{} is not a vm id", launch.vm),
+            })?;
+        folder
+            .create()
+            .map_err(context("create the folder of the vm"))?;
         write_unflushed(&folder.path().join(SPEC_FILE), &StoredLaunch::new(launch))
             .map_err(context("write spec.json"))?;
         guests.steady.forget(&launch.vm);
-        folder.clear_run().map_err(context("delete the files of the last run"))?;
-        if launch.disks.iter().any(|disk| !disk.may_create) && !shared.has_disk(&guests, &launch.vm) {
+        folder
+            .clear_run()
+            .map_err(context("delete the files of the last run"))?;
+        if launch.disks.iter().any(|disk| !disk.may_create) && !shared.has_disk(&guests, &launch.vm)
+        {
             let error = LaunchError::missing_disk(&folder.path().join(DISK_FILE));
-            let reason = ExitReason::LaunchFailed { detail: error.to_string() };
-            shared.write_exit(&mut guests, &folder, launch, reason).map_err(context("write exit.json"))?;
+            let reason = ExitReason::LaunchFailed {
+                detail: error.to_string(),
+            };
+            shared
+                .write_exit(&mut guests, &folder, launch, reason)
+                .map_err(context("write exit.json"))?;
             return Err(error);
         }
         let script = shared.script().map_err(context("read the script"))?;
-        let named = |vms: &BTreeMap<String, String>| vms.get(&launch.vm).or_else(|| vms.get(&launch.name)).cloned();
+        let named = |vms: &BTreeMap<String, String>| {
+            vms.get(&launch.vm)
+                .or_else(|| vms.get(&launch.name))
+                .cloned()
+        };
         if let Some(detail) = named(&script.launch_failures) {
-            let reason = ExitReason::LaunchFailed { detail: detail.clone() };
-            shared.write_exit(&mut guests, &folder, launch, reason).map_err(context("write exit.json"))?;
+            let reason = ExitReason::LaunchFailed {
+                detail: detail.clone(),
+            };
+            shared
+                .write_exit(&mut guests, &folder, launch, reason)
+                .map_err(context("write exit.json"))?;
             return Err(LaunchError::Hypervisor { detail });
         }
         let lazy = launch.lazy_image().and_then(|base| base.lazy.as_ref());
@@ -300,11 +376,22 @@ impl Driver for FakeDriver {
             connect_to_base(&lazy.server).map_err(context("connect to the server of the base"))?;
         }
         let (since_ms, lazy) = (now_ms(), lazy.is_some());
-        let record = RunRecord { epoch: launch.epoch, run: launch.run, since_ms, stop: None, lazy };
-        write_unflushed(&folder.path().join(RUN_FILE), &record).map_err(context("write the record of the run"))?;
-        let banner = format!("fake guest {}, epoch {}, run {}\r\n", launch.name, launch.epoch, launch.run);
+        let record = RunRecord {
+            epoch: launch.epoch,
+            run: launch.run,
+            since_ms,
+            stop: None,
+            lazy,
+        };
+        write_unflushed(&folder.path().join(RUN_FILE), &record)
+            .map_err(context("write the record of the run"))?;
+        let banner = format!(
+            "fake guest {}, epoch {}, run {}\r\n",
+            launch.name, launch.epoch, launch.run
+        );
         let banner = format!("{banner}blixard-guest: ready\r\n");
-        Shared::output(&mut guests, &folder, &launch.vm, banner.as_bytes()).map_err(context("write the console log"))
+        Shared::output(&mut guests, &folder, &launch.vm, banner.as_bytes())
+            .map_err(context("write the console log"))
     }
 
     fn has_disk(&self, vm: &str) -> bool {
@@ -313,7 +400,9 @@ impl Driver for FakeDriver {
 
     fn enforce_lease(&self, vm: &str, epoch: u64, _: &LeaseTerms) -> Result<(), GuestError> {
         let seen = self.shared.observe(&mut self.shared.lock(), vm);
-        seen.filter(|seen| is_running(seen) && seen.epoch == epoch).map(drop).ok_or(GuestError::NotRunning)
+        seen.filter(|seen| is_running(seen) && seen.epoch == epoch)
+            .map(drop)
+            .ok_or(GuestError::NotRunning)
     }
 
     fn read_point(
@@ -322,9 +411,19 @@ impl Driver for FakeDriver {
         tracking: Option<&Tracking>,
         sink: &mut dyn FnMut(Piece) -> io::Result<()>,
     ) -> Result<GuestActivity, GuestError> {
-        let tracking = tracking.filter(|tracking| tracking.is_replica).ok_or(GuestError::Unsupported)?;
-        let (bytes, is_incremental) = (launch.disks.iter().find_map(|disk| disk.bytes), !tracking.since.is_empty());
-        sink(Piece::Disk { volume: None, bytes: bytes.unwrap_or(0), chunks: 0, is_incremental })?;
+        let tracking = tracking
+            .filter(|tracking| tracking.is_replica)
+            .ok_or(GuestError::Unsupported)?;
+        let (bytes, is_incremental) = (
+            launch.disks.iter().find_map(|disk| disk.bytes),
+            !tracking.since.is_empty(),
+        );
+        sink(Piece::Disk {
+            volume: None,
+            bytes: bytes.unwrap_or(0),
+            chunks: 0,
+            is_incremental,
+        })?;
         Ok(GuestActivity::Running)
     }
 
@@ -343,16 +442,22 @@ impl Driver for FakeDriver {
         content: &mut dyn Iterator<Item = io::Result<Piece>>,
     ) -> Result<(), GuestError> {
         let folder = self.shared.root.stored(disk.place, &disk.id)?;
-        content.collect::<io::Result<Vec<_>>>().and_then(|_| folder.create())?;
+        content
+            .collect::<io::Result<Vec<_>>>()
+            .and_then(|_| folder.create())?;
         Ok(std::fs::write(folder.path().join(DISK_FILE), [])?)
     }
 
     fn promote(&self, id: &str, vm: Option<&Launch>) -> Result<(), GuestError> {
-        Ok(self.shared.change(id, || self.shared.root.promote(id, vm))?)
+        Ok(self
+            .shared
+            .change(id, || self.shared.root.promote(id, vm))?)
     }
 
     fn demote(&self, id: &str, is_vm: bool) -> Result<(), GuestError> {
-        Ok(self.shared.change(id, || self.shared.root.demote(id, is_vm))?)
+        Ok(self
+            .shared
+            .change(id, || self.shared.root.demote(id, is_vm))?)
     }
 
     fn migrator(&self) -> Option<&dyn crate::Migrator> {
@@ -368,24 +473,38 @@ impl Driver for FakeDriver {
             .ok_or_else(|| StopError::Unknown { vm: vm.to_owned() })?;
         let mut order = || -> io::Result<()> {
             let script = shared.script()?;
-            if ![vm, &seen.name].iter().any(|name| script.ignore_stop.contains(*name)) {
-                return shared.end_run(&mut guests, vm, ExitReason::Stopped).map(drop);
+            if ![vm, &seen.name]
+                .iter()
+                .any(|name| script.ignore_stop.contains(*name))
+            {
+                return shared
+                    .end_run(&mut guests, vm, ExitReason::Stopped)
+                    .map(drop);
             }
-            let Some(mut record) = run_record(&folder)?.filter(|_| is_running(&seen)) else { return Ok(()) };
+            let Some(mut record) = run_record(&folder)?.filter(|_| is_running(&seen)) else {
+                return Ok(());
+            };
             let now_ms = now_ms();
             let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-            let stop = record.stop.get_or_insert(StopRecord { ordered_ms: now_ms, forced_ms: u64::MAX });
+            let stop = record.stop.get_or_insert(StopRecord {
+                ordered_ms: now_ms,
+                forced_ms: u64::MAX,
+            });
             stop.forced_ms = stop.forced_ms.min(now_ms.saturating_add(timeout_ms));
             write_record(&folder.path().join(RUN_FILE), &record).map(|()| guests.steady.forget(vm))
         };
-        order().map_err(|source| StopError::Guard { doing: format!("stop vm {vm}"), source })
+        order().map_err(|source| StopError::Guard {
+            doing: format!("stop vm {vm}"),
+            source,
+        })
     }
 
     fn capabilities(&self) -> Capabilities {
-        let lazy_boot = match read_record::<Option<String>>(&self.shared.root.path().join(NOT_LAZY_FILE)) {
-            Ok(why) => why.flatten().map_or(Ok(()), Err),
-            Err(error) => Err(error.to_string()),
-        };
+        let lazy_boot =
+            match read_record::<Option<String>>(&self.shared.root.path().join(NOT_LAZY_FILE)) {
+                Ok(why) => why.flatten().map_or(Ok(()), Err),
+                Err(error) => Err(error.to_string()),
+            };
         Capabilities { lazy_boot }
     }
 
@@ -393,43 +512,73 @@ impl Driver for FakeDriver {
         let shared = &self.shared;
         let unknown = || SettleError::Unknown { vm: vm.to_owned() };
         let mut guests = shared.lock();
-        let (folder, seen) = shared.folder(vm).zip(shared.observe(&mut guests, vm)).ok_or_else(unknown)?;
-        let base = folder.launch().ok().flatten().and_then(|launch| launch.lazy_image().map(|base| base.path.clone()));
+        let (folder, seen) = shared
+            .folder(vm)
+            .zip(shared.observe(&mut guests, vm))
+            .ok_or_else(unknown)?;
+        let base = folder
+            .launch()
+            .ok()
+            .flatten()
+            .and_then(|launch| launch.lazy_image().map(|base| base.path.clone()));
         let settle = || -> io::Result<()> {
             let record = run_record(&folder)?.filter(|record| record.lazy && is_running(&seen));
-            let (Some(mut record), Some(base)) = (record, base) else { return Ok(()) };
+            let (Some(mut record), Some(base)) = (record, base) else {
+                return Ok(());
+            };
             drop(File::open(base)?);
             record.lazy = false;
             write_record(&folder.path().join(RUN_FILE), &record).map(|()| guests.steady.forget(vm))
         };
-        settle().map_err(|source| SettleError::Guard { doing: format!("settle vm {vm}"), source })
+        settle().map_err(|source| SettleError::Guard {
+            doing: format!("settle vm {vm}"),
+            source,
+        })
     }
 
     fn kill(&self, vm: &str) -> Result<(), StopError> {
         let shared = &self.shared;
-        shared.folder(vm).ok_or_else(|| StopError::Unknown { vm: vm.to_owned() })?;
+        shared
+            .folder(vm)
+            .ok_or_else(|| StopError::Unknown { vm: vm.to_owned() })?;
         shared
             .end_run(&mut shared.lock(), vm, ExitReason::Killed)
             .map(drop)
-            .map_err(|source| StopError::Guard { doing: format!("kill vm {vm}"), source })
+            .map_err(|source| StopError::Guard {
+                doing: format!("kill vm {vm}"),
+                source,
+            })
     }
 
     fn list(&self) -> Result<Vec<ObservedVm>, ListError> {
         let shared = &self.shared;
         let vms = shared.root.vms();
-        let vms = vms.map_err(|source| ListError { root: shared.root.path().display().to_string(), source })?;
+        let vms = vms.map_err(|source| ListError {
+            root: shared.root.path().display().to_string(),
+            source,
+        })?;
         let mut guests = shared.lock();
-        let seen: Vec<_> = vms.iter().filter_map(|vm| shared.observe(&mut guests, vm)).collect();
+        let seen: Vec<_> = vms
+            .iter()
+            .filter_map(|vm| shared.observe(&mut guests, vm))
+            .collect();
         let running = seen.iter().filter(|seen| is_running(seen));
-        let running = running.map(|seen| (seen.vm.clone(), seen.epoch, seen.run)).collect();
-        *shared.watched.lock().unwrap_or_else(PoisonError::into_inner) = running;
+        let running = running
+            .map(|seen| (seen.vm.clone(), seen.epoch, seen.run))
+            .collect();
+        *shared
+            .watched
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = running;
         Ok(seen)
     }
 
     fn remove(&self, vm: &str) -> Result<(), RemoveError> {
         let shared = &self.shared;
         let mut guests = shared.lock();
-        shared.end_run(&mut guests, vm, ExitReason::Killed).map_err(RemoveError::Files)?;
+        shared
+            .end_run(&mut guests, vm, ExitReason::Killed)
+            .map_err(RemoveError::Files)?;
         match shared.folder(vm) {
             Some(_) => shared.root.delete(vm).map_err(RemoveError::Files),
             None => Ok(()),
@@ -438,12 +587,19 @@ impl Driver for FakeDriver {
 
     fn wait_change(&self, timeout: Duration) -> bool {
         let deadline = Instant::now().checked_add(timeout);
-        let watched = self.shared.watched.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let watched = self
+            .shared
+            .watched
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
         loop {
             let mut guests = self.shared.lock();
             let has_ended = watched.iter().any(|(vm, epoch, run)| {
                 let seen = self.shared.observe(&mut guests, vm);
-                seen.is_none_or(|seen| !is_running(&seen) || (seen.epoch, seen.run) != (*epoch, *run))
+                seen.is_none_or(|seen| {
+                    !is_running(&seen) || (seen.epoch, seen.run) != (*epoch, *run)
+                })
             });
             drop(guests);
             if has_ended {
@@ -456,7 +612,11 @@ impl Driver for FakeDriver {
             let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
             // Many VMs get fewer looks.
             let poll = CHANGE_POLL.max(Duration::from_micros(100 * watched.len() as u64));
-            std::thread::sleep(if watched.is_empty() { left.unwrap_or(CHANGE_POLL) } else { poll });
+            std::thread::sleep(if watched.is_empty() {
+                left.unwrap_or(CHANGE_POLL)
+            } else {
+                poll
+            });
         }
     }
 
@@ -465,12 +625,23 @@ impl Driver for FakeDriver {
     }
 
     fn log_span(&self, vm: &str) -> Result<LogSpan, LogError> {
-        let folder = self.shared.folder(vm).ok_or_else(|| LogError::Unknown { vm: vm.to_owned() })?;
+        let folder = self
+            .shared
+            .folder(vm)
+            .ok_or_else(|| LogError::Unknown { vm: vm.to_owned() })?;
         log::span(folder.path()).map_err(LogError::Read)
     }
 
-    fn read_log(&self, vm: &str, from: LogPosition, bytes_max: usize) -> Result<LogChunk, LogError> {
-        let folder = self.shared.folder(vm).ok_or_else(|| LogError::Unknown { vm: vm.to_owned() })?;
+    fn read_log(
+        &self,
+        vm: &str,
+        from: LogPosition,
+        bytes_max: usize,
+    ) -> Result<LogChunk, LogError> {
+        let folder = self
+            .shared
+            .folder(vm)
+            .ok_or_else(|| LogError::Unknown { vm: vm.to_owned() })?;
         log::read(folder.path(), from, bytes_max).map_err(LogError::Read)
     }
 }

@@ -211,7 +211,10 @@ impl Folder {
     /// Creates the folder, accessible to its owner only. User data may hold secrets, and every process that can connect
     /// to the sockets controls the vm.
     pub(crate) fn create(&self) -> io::Result<()> {
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.path)
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.path)
     }
 
     /// Returns the last launch, with the size, disk and ports that its guest has got since. Its other hardware is only
@@ -256,8 +259,14 @@ impl Folder {
     /// Marks the folder if it has a disk, or if its last run had one. Older releases leave no mark, but their plan names
     /// the disk until [`clear_run`](Self::clear_run).
     pub(crate) fn mark_disk(&self) -> io::Result<()> {
-        let names_disk = |plan: Plan| plan.files.iter().any(|file| file.path == Path::new(DISK_FILE));
-        let has_had_disk = || self.path.join(DISK_FILE).exists() || self.plan().ok().flatten().is_some_and(names_disk);
+        let names_disk = |plan: Plan| {
+            plan.files
+                .iter()
+                .any(|file| file.path == Path::new(DISK_FILE))
+        };
+        let has_had_disk = || {
+            self.path.join(DISK_FILE).exists() || self.plan().ok().flatten().is_some_and(names_disk)
+        };
         if !self.is_disk_marked()? && has_had_disk() {
             replace_file(&self.path.join(DISK_MARK_FILE), &[])?;
         }
@@ -308,13 +317,19 @@ impl Folder {
         content.resize(HALT_BYTES, b' ');
         let mut options = OpenOptions::new();
         options.create(true).truncate(false).write(true).mode(0o600);
-        options.open(self.path.join(HALT_FILE))?.write_all_at(&content, 0)
+        options
+            .open(self.path.join(HALT_FILE))?
+            .write_all_at(&content, 0)
     }
 
     /// Takes the lock that a vm's guard holds. Returns none when another process holds it.
     pub(crate) fn lock(&self) -> io::Result<Option<Flock<File>>> {
-        let file =
-            OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(self.path.join(LOCK_FILE))?;
+        let file = OpenOptions::new()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .mode(0o600)
+            .open(self.path.join(LOCK_FILE))?;
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(lock) => Ok(Some(lock)),
             Err((_, nix::errno::Errno::EWOULDBLOCK)) => Ok(None),
@@ -335,7 +350,12 @@ impl Folder {
         let dir = File::open(&self.path)?;
         let fd = std::os::fd::AsRawFd::as_raw_fd(&dir);
         let address = UnixAddr::new(format!("/proc/self/fd/{fd}/{socket}").as_str())?;
-        let stream = nix::sys::socket::socket(AddressFamily::Unix, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
+        let stream = nix::sys::socket::socket(
+            AddressFamily::Unix,
+            SockType::Stream,
+            SockFlag::SOCK_CLOEXEC,
+            None,
+        )?;
         let stream = UnixStream::from(stream);
         // This limits the wait for a listener whose queue is full.
         stream.set_write_timeout(Some(CONNECT_TIMEOUT))?;
@@ -347,7 +367,10 @@ impl Folder {
     /// Listens on a socket in the folder, in place of an earlier one of that name.
     pub(crate) fn listen(&self, socket: &str) -> io::Result<UnixListener> {
         let dir = File::open(&self.path)?;
-        let path = format!("/proc/self/fd/{}/{socket}", std::os::fd::AsRawFd::as_raw_fd(&dir));
+        let path = format!(
+            "/proc/self/fd/{}/{socket}",
+            std::os::fd::AsRawFd::as_raw_fd(&dir)
+        );
         // If the file remains, the bind reports that.
         let _ = fs::remove_file(&path);
         UnixListener::bind(path)
@@ -355,7 +378,12 @@ impl Folder {
 
     /// Creates the file for the guard's standard error, which stays empty unless the guard panics.
     pub(crate) fn create_guard_stderr(&self) -> io::Result<File> {
-        OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(self.path.join(GUARD_STDERR_FILE))
+        OpenOptions::new()
+            .create(true)
+            .write(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(self.path.join(GUARD_STDERR_FILE))
     }
 
     /// Returns the beginning of the guard's standard error output.
@@ -369,8 +397,10 @@ impl Folder {
     }
 
     fn read<T: DeserializeOwned>(&self, file: &str) -> Result<Option<T>, RecordError> {
-        read_record(&self.path.join(file))
-            .map_err(|error| RecordError { file: file.to_owned(), detail: error.to_string() })
+        read_record(&self.path.join(file)).map_err(|error| RecordError {
+            file: file.to_owned(),
+            detail: error.to_string(),
+        })
     }
 
     fn write<T: Serialize>(&self, file: &str, record: &T) -> io::Result<()> {
@@ -380,9 +410,13 @@ impl Folder {
 
 /// Removes a file. Returns false if there was none.
 pub(crate) fn remove_file(path: &Path) -> io::Result<bool> {
-    fs::remove_file(path)
-        .map(|()| true)
-        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(false) } else { Err(error) })
+    fs::remove_file(path).map(|()| true).or_else(|error| {
+        if error.kind() == io::ErrorKind::NotFound {
+            Ok(false)
+        } else {
+            Err(error)
+        }
+    })
 }
 
 /// Reads a JSON record; returns none when the file does not exist.
@@ -395,7 +429,9 @@ pub(crate) fn read_record<T: DeserializeOwned>(path: &Path) -> io::Result<Option
     let mut bytes = vec![];
     file.take(RECORD_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > RECORD_BYTES_MAX {
-        return Err(io::Error::other(format!("larger than {RECORD_BYTES_MAX} bytes")));
+        return Err(io::Error::other(format!(
+            "larger than {RECORD_BYTES_MAX} bytes"
+        )));
     }
     Ok(Some(serde_json::from_slice(&bytes)?))
 }
@@ -409,15 +445,25 @@ pub(crate) fn write_record<T: Serialize>(path: &Path, record: &T) -> io::Result<
 /// Replaces a file's content atomically and durably.
 pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("new");
-    let mut file = OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&temporary)?;
+    let mut file = OpenOptions::new()
+        .create(true)
+        .write(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&temporary)?;
     file.write_all(content)?;
     file.sync_all()?;
     fs::rename(&temporary, path)?;
-    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let parent = path
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+        .unwrap_or(Path::new("."));
     File::open(parent)?.sync_all()
 }
 
 /// Returns the time in milliseconds since 1970. It is only for display, never for decisions.
 pub(crate) fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |since| since.as_millis() as u64)
 }

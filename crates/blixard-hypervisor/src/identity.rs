@@ -27,8 +27,13 @@ impl ProcessIdentity {
     /// Returns the identity of an existing process.
     pub(crate) fn of(pid: u32) -> io::Result<ProcessIdentity> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-        let (start_ticks, _) = parse_stat(&stat).ok_or_else(|| io::Error::other("cannot read /proc/PID/stat"))?;
-        Ok(ProcessIdentity { pid, start_ticks, boot_id: boot_id()? })
+        let (start_ticks, _) =
+            parse_stat(&stat).ok_or_else(|| io::Error::other("cannot read /proc/PID/stat"))?;
+        Ok(ProcessIdentity {
+            pid,
+            start_ticks,
+            boot_id: boot_id()?,
+        })
     }
 
     /// Opens a handle of the process; none when it has ended.
@@ -49,8 +54,12 @@ impl ProcessIdentity {
     /// Does the same as [`Self::is_alive`], and fails when this cannot be found out.
     fn check(&self) -> io::Result<bool> {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid))?;
-        let Some((start_ticks, state)) = parse_stat(&stat) else { return Ok(false) };
-        Ok(start_ticks == self.start_ticks && !matches!(state, 'Z' | 'X') && boot_id()? == self.boot_id)
+        let Some((start_ticks, state)) = parse_stat(&stat) else {
+            return Ok(false);
+        };
+        Ok(start_ticks == self.start_ticks
+            && !matches!(state, 'Z' | 'X')
+            && boot_id()? == self.boot_id)
     }
 }
 
@@ -79,12 +88,17 @@ impl AsFd for ProcessHandle {
 
 /// Returns the kernel's id of the current boot.
 pub(crate) fn boot_id() -> io::Result<String> {
-    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
+    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?
+        .trim()
+        .to_owned())
 }
 
 /// Returns true for an error that does not concern the process that is checked: no descriptors or memory are left.
 fn is_shortage(error: &io::Error) -> bool {
-    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM))
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM)
+    )
 }
 
 /// Returns the start time in ticks and the state letter. The command name stands in brackets and can itself contain
@@ -106,9 +120,15 @@ mod tests {
     fn a_reused_pid_is_not_the_same_process() {
         let me = ProcessIdentity::of(std::process::id()).unwrap();
         assert!(me.is_alive() && me.open().is_some());
-        let earlier = ProcessIdentity { start_ticks: me.start_ticks - 1, ..me.clone() };
+        let earlier = ProcessIdentity {
+            start_ticks: me.start_ticks - 1,
+            ..me.clone()
+        };
         assert!(!earlier.is_alive() && earlier.open().is_none());
-        let other_boot = ProcessIdentity { boot_id: "another".into(), ..me };
+        let other_boot = ProcessIdentity {
+            boot_id: "another".into(),
+            ..me
+        };
         assert!(!other_boot.is_alive());
     }
 
@@ -124,7 +144,10 @@ mod tests {
 
     #[test]
     fn command_names_may_contain_brackets() {
-        let stat = format!("7 (a) S 1) (b) R {} 4242 0", (4..22).map(|n| n.to_string()).collect::<Vec<_>>().join(" "));
+        let stat = format!(
+            "7 (a) S 1) (b) R {} 4242 0",
+            (4..22).map(|n| n.to_string()).collect::<Vec<_>>().join(" ")
+        );
         assert_eq!(parse_stat(&stat), Some((4242, 'R')));
         assert_eq!(parse_stat("7 (a"), None);
         assert_eq!(parse_stat("7 (a) R 1 2"), None);

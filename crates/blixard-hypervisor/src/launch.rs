@@ -11,8 +11,8 @@ use crate::devices::TAP_FD;
 use crate::hardware::LaunchHardware;
 use crate::permit::LeaseTerms;
 use crate::spec::{
-    BaseDisk, CMDLINE_BYTES_MAX, DISK_BYTES_MAX, MEMORY_MIB_MIN, PORTS_MAX, PortForward, Seed, SpecError, VCPUS_MAX,
-    VM_ID_CHARS_MAX, ensure, is_vm_id,
+    BaseDisk, CMDLINE_BYTES_MAX, DISK_BYTES_MAX, MEMORY_MIB_MIN, PORTS_MAX, PortForward, Seed,
+    SpecError, VCPUS_MAX, VM_ID_CHARS_MAX, ensure, is_vm_id,
 };
 
 /// Maximum number of disks. The folder of a VM has a file name for one.
@@ -148,7 +148,12 @@ pub struct Lan {
 
 impl Launch {
     /// Describes run 1 in epoch 1 of a VM of this size. The caller adds something to boot from, and a network card.
-    pub fn new(vm: impl Into<String>, name: impl Into<String>, vcpus: u32, memory_mib: u64) -> Self {
+    pub fn new(
+        vm: impl Into<String>,
+        name: impl Into<String>,
+        vcpus: u32,
+        memory_mib: u64,
+    ) -> Self {
         Self {
             vm: vm.into(),
             name: name.into(),
@@ -180,10 +185,15 @@ impl Launch {
     /// Checks everything that does not depend on the host.
     pub fn validate(&self) -> Result<(), SpecError> {
         ensure(is_vm_id(&self.vm), "vm", || {
-            format!("`{}` is not 1 to {VM_ID_CHARS_MAX} characters of 0-9, a-f and -", self.vm.escape_debug())
+            format!(
+                "`{}` is not 1 to {VM_ID_CHARS_MAX} characters of 0-9, a-f and -",
+                self.vm.escape_debug()
+            )
         })?;
         ensure(
-            !self.name.is_empty() && self.name.len() <= 255 && !self.name.chars().any(char::is_control),
+            !self.name.is_empty()
+                && self.name.len() <= 255
+                && !self.name.chars().any(char::is_control),
             "name",
             || "must have 1 to 255 bytes and no control characters".into(),
         )?;
@@ -191,23 +201,52 @@ impl Launch {
             format!("{} is not between 1 and {VCPUS_MAX}", self.vcpus)
         })?;
         ensure(self.memory_mib >= MEMORY_MIB_MIN, "memory_mib", || {
-            format!("{} MiB is less than the {MEMORY_MIB_MIN} MiB that any guest needs", self.memory_mib)
+            format!(
+                "{} MiB is less than the {MEMORY_MIB_MIN} MiB that any guest needs",
+                self.memory_mib
+            )
         })?;
 
         ensure(self.disks.len() <= DISKS_MAX, "disks", || {
-            format!("a VM can have {DISKS_MAX} disk, and this one has {}", self.disks.len())
+            format!(
+                "a VM can have {DISKS_MAX} disk, and this one has {}",
+                self.disks.len()
+            )
         })?;
-        let outside_lans = self.network_cards.iter().filter(|card| card.lan.is_none()).count();
-        ensure(outside_lans == 1 && self.network_cards.len() <= NETWORK_CARDS_MAX, "network_cards", || {
-            format!("a VM needs exactly 1 network card outside of LANs, and can have {NETWORK_CARDS_MAX} in all")
+        let outside_lans = self
+            .network_cards
+            .iter()
+            .filter(|card| card.lan.is_none())
+            .count();
+        ensure(
+            outside_lans == 1 && self.network_cards.len() <= NETWORK_CARDS_MAX,
+            "network_cards",
+            || {
+                format!(
+                    "a VM needs exactly 1 network card outside of LANs, and can have {NETWORK_CARDS_MAX} in all"
+                )
+            },
+        )?;
+        ensure(self.volumes.len() <= VOLUMES_MAX, "volumes", || {
+            format!("a VM can have {VOLUMES_MAX}")
         })?;
-        ensure(self.volumes.len() <= VOLUMES_MAX, "volumes", || format!("a VM can have {VOLUMES_MAX}"))?;
-        ensure(self.hardware.cds.len() <= CDS_MAX, "cds", || format!("a VM can have {CDS_MAX}"))?;
-        let is_name = |name: &String| name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
-        ensure(self.cpu_model.iter().chain(&self.machine_type).all(is_name), "cpu_model", || "is not a name".into())?;
+        ensure(self.hardware.cds.len() <= CDS_MAX, "cds", || {
+            format!("a VM can have {CDS_MAX}")
+        })?;
+        let is_name = |name: &String| {
+            name.chars()
+                .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+        };
+        ensure(
+            self.cpu_model.iter().chain(&self.machine_type).all(is_name),
+            "cpu_model",
+            || "is not a name".into(),
+        )?;
         self.disks.iter().try_for_each(Disk::validate)?;
         self.volumes.iter().try_for_each(Volume::validate)?;
-        self.network_cards.iter().try_for_each(NetworkCard::validate)?;
+        self.network_cards
+            .iter()
+            .try_for_each(NetworkCard::validate)?;
 
         self.validate_boot()?;
         self.seed.iter().try_for_each(Seed::validate)
@@ -215,15 +254,29 @@ impl Launch {
 
     fn validate_boot(&self) -> Result<(), SpecError> {
         let images = self.images().count();
-        ensure(self.kernel.is_some() || images > 0, "boot", || "needs a kernel, a CD or a disk with a base".into())?;
-        ensure(self.cdrom.is_none() || images == 1, "cdrom", || "needs a disk without a base".into())?;
+        ensure(self.kernel.is_some() || images > 0, "boot", || {
+            "needs a kernel, a CD or a disk with a base".into()
+        })?;
+        ensure(self.cdrom.is_none() || images == 1, "cdrom", || {
+            "needs a disk without a base".into()
+        })?;
 
         let mut paths = vec![];
-        if let Some(Kernel { path, initrd, cmdline }) = &self.kernel {
+        if let Some(Kernel {
+            path,
+            initrd,
+            cmdline,
+        }) = &self.kernel
+        {
             ensure(cmdline.len() <= CMDLINE_BYTES_MAX, "cmdline", || {
-                format!("{} bytes are more than the {CMDLINE_BYTES_MAX} that are allowed", cmdline.len())
+                format!(
+                    "{} bytes are more than the {CMDLINE_BYTES_MAX} that are allowed",
+                    cmdline.len()
+                )
             })?;
-            ensure(!cmdline.chars().any(char::is_control), "cmdline", || "must not have control characters".into())?;
+            ensure(!cmdline.chars().any(char::is_control), "cmdline", || {
+                "must not have control characters".into()
+            })?;
             paths.push(path);
             paths.extend(initrd);
         }
@@ -234,8 +287,12 @@ impl Launch {
 
         for path in paths {
             // The hypervisor runs in another folder, where a relative path would name another file.
-            ensure(path.is_absolute(), "boot", || format!("{} is not an absolute path", path.display()))?;
-            ensure(path.to_str().is_some(), "boot", || format!("{} is not valid UTF-8", path.display()))?;
+            ensure(path.is_absolute(), "boot", || {
+                format!("{} is not an absolute path", path.display())
+            })?;
+            ensure(path.to_str().is_some(), "boot", || {
+                format!("{} is not valid UTF-8", path.display())
+            })?;
         }
         Ok(())
     }
@@ -245,17 +302,31 @@ impl Launch {
         let card = self.network_cards.get(index)?;
         let Lan { bridge, vlan, .. } = card.lan.clone()?;
         let tap = format!("blx{:.10}{index}", self.vm);
-        Some(Port { descriptor: TAP_FD + 1 + index as i32, tap, bridge, vlan, mac: card.mac })
+        Some(Port {
+            descriptor: TAP_FD + 1 + index as i32,
+            tap,
+            bridge,
+            vlan,
+            mac: card.mac,
+        })
     }
 
     /// Returns the bases of the disks, then the CD.
     pub(crate) fn images(&self) -> impl Iterator<Item = &BaseDisk> {
-        self.disks.iter().filter_map(|disk| disk.base.as_ref()).chain(&self.cdrom)
+        self.disks
+            .iter()
+            .filter_map(|disk| disk.base.as_ref())
+            .chain(&self.cdrom)
     }
 
     /// Returns the image in each CD drive.
     pub(crate) fn cd_drives(&self) -> Vec<Option<BaseDisk>> {
-        let own = self.cdrom.iter().filter(|_| self.hardware.cds.is_empty()).cloned().map(Some);
+        let own = self
+            .cdrom
+            .iter()
+            .filter(|_| self.hardware.cds.is_empty())
+            .cloned()
+            .map(Some);
         own.chain(self.hardware.cds.iter().cloned()).collect()
     }
 
@@ -267,15 +338,27 @@ impl Launch {
 
 impl Kernel {
     /// Describes a kernel.
-    pub fn new(path: impl Into<PathBuf>, initrd: Option<PathBuf>, cmdline: impl Into<String>) -> Self {
-        Self { path: path.into(), initrd, cmdline: cmdline.into() }
+    pub fn new(
+        path: impl Into<PathBuf>,
+        initrd: Option<PathBuf>,
+        cmdline: impl Into<String>,
+    ) -> Self {
+        Self {
+            path: path.into(),
+            initrd,
+            cmdline: cmdline.into(),
+        }
     }
 }
 
 impl Disk {
     /// Describes a disk that may be created. It needs a base, a size, or both.
     pub fn new(base: Option<BaseDisk>, bytes: Option<u64>) -> Self {
-        Self { base, bytes, may_create: true }
+        Self {
+            base,
+            bytes,
+            may_create: true,
+        }
     }
 
     fn validate(&self) -> Result<(), SpecError> {
@@ -283,7 +366,9 @@ impl Disk {
             Some(bytes) => ensure((1..=DISK_BYTES_MAX).contains(&bytes), "disk_bytes", || {
                 format!("{bytes} is not between 1 and {DISK_BYTES_MAX}")
             }),
-            None => ensure(self.base.is_some(), "disk_bytes", || "a disk without a base needs a size".into()),
+            None => ensure(self.base.is_some(), "disk_bytes", || {
+                "a disk without a base needs a size".into()
+            }),
         }
     }
 }
@@ -291,49 +376,83 @@ impl Disk {
 impl Volume {
     /// Describes a volume.
     pub fn new(id: impl Into<String>, serial: impl Into<String>, bytes: u64) -> Self {
-        Self { id: id.into(), serial: serial.into(), bytes }
+        Self {
+            id: id.into(),
+            serial: serial.into(),
+            bytes,
+        }
     }
 
     pub(crate) fn validate(&self) -> Result<(), SpecError> {
         let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-        let is_serial = (1..=SERIAL_CHARS_MAX).contains(&self.serial.len()) && self.serial.chars().all(is_allowed);
-        ensure(is_vm_id(&self.id) && is_serial && (1..=DISK_BYTES_MAX).contains(&self.bytes), "volumes", || {
-            format!("{self:?} has an invalid id, serial number or size")
-        })
+        let is_serial = (1..=SERIAL_CHARS_MAX).contains(&self.serial.len())
+            && self.serial.chars().all(is_allowed);
+        ensure(
+            is_vm_id(&self.id) && is_serial && (1..=DISK_BYTES_MAX).contains(&self.bytes),
+            "volumes",
+            || format!("{self:?} has an invalid id, serial number or size"),
+        )
     }
 }
 
 impl Lan {
     /// Describes the connection of a card that uses DHCP.
     pub fn new(bridge: impl Into<String>, vlan: Option<u16>) -> Self {
-        Self { bridge: bridge.into(), vlan, address: None, gateway: None }
+        Self {
+            bridge: bridge.into(),
+            vlan,
+            address: None,
+            gateway: None,
+        }
     }
 }
 
 impl NetworkCard {
     /// Describes a card without published ports.
     pub fn new(mac: [u8; 6]) -> Self {
-        Self { mac, publish: vec![], router: None, lan: None, model: CardModel::Virtio }
+        Self {
+            mac,
+            publish: vec![],
+            router: None,
+            lan: None,
+            model: CardModel::Virtio,
+        }
     }
 
     fn validate(&self) -> Result<(), SpecError> {
         ensure(self.mac[0] & 1 == 0, "mac", || {
             "is a group address: the lowest bit of its first byte must be 0".into()
         })?;
-        let is_word =
-            |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
-        ensure(self.lan.iter().all(|lan| is_word(&lan.bridge)), "bridge", || "is not the name of a device".into())?;
+        let is_word = |name: &str| {
+            !name.is_empty()
+                && name
+                    .chars()
+                    .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+        };
+        ensure(
+            self.lan.iter().all(|lan| is_word(&lan.bridge)),
+            "bridge",
+            || "is not the name of a device".into(),
+        )?;
         ensure(self.publish.len() <= PORTS_MAX, "publish", || {
-            format!("{} ports are more than the {PORTS_MAX} that are allowed", self.publish.len())
+            format!(
+                "{} ports are more than the {PORTS_MAX} that are allowed",
+                self.publish.len()
+            )
         })?;
 
         for (index, port) in self.publish.iter().enumerate() {
-            ensure(port.host_port != 0 && port.guest_port != 0, "publish", || format!("{port}: port 0 is not a port"))?;
+            ensure(
+                port.host_port != 0 && port.guest_port != 0,
+                "publish",
+                || format!("{port}: port 0 is not a port"),
+            )?;
             ensure(port.host_addr.is_ipv4(), "publish", || {
                 format!("{port}: QEMU's user network listens on IPv4 addresses only; name one")
             })?;
             let twice = self.publish[..index].iter().any(|other| {
-                (other.host_addr, other.host_port, other.protocol) == (port.host_addr, port.host_port, port.protocol)
+                (other.host_addr, other.host_port, other.protocol)
+                    == (port.host_addr, port.host_port, port.protocol)
             });
             ensure(!twice, "publish", || format!("{port} is named twice"))?;
         }
@@ -351,14 +470,22 @@ pub(crate) mod tests {
         Launch {
             epoch: 3,
             run: 2,
-            kernel: Some(Kernel::new("/images/vmlinuz", Some("/images/initrd.gz".into()), "quiet")),
+            kernel: Some(Kernel::new(
+                "/images/vmlinuz",
+                Some("/images/initrd.gz".into()),
+                "quiet",
+            )),
             network_cards: vec![NetworkCard::new([0x52, 0x54, 0, 1, 2, 3])],
             ..Launch::new("0f1e2d3c-0000-4000-8000-000000000001", "web", 2, 256)
         }
     }
 
     pub(crate) fn image(path: impl Into<PathBuf>) -> BaseDisk {
-        BaseDisk { path: path.into(), format: DiskFormat::Raw, lazy: None }
+        BaseDisk {
+            path: path.into(),
+            format: DiskFormat::Raw,
+            lazy: None,
+        }
     }
 
     fn refused(field: &str, change: impl FnOnce(&mut Launch)) {
@@ -376,38 +503,103 @@ pub(crate) mod tests {
         refused("name", |launch| launch.name = "a\nb".into());
         refused("vcpus", |launch| launch.vcpus = 0);
         refused("memory_mib", |launch| launch.memory_mib = 1);
-        refused("cmdline", |launch| launch.kernel = Some(Kernel::new("/kernel", None, "a\nb")));
+        refused("cmdline", |launch| {
+            launch.kernel = Some(Kernel::new("/kernel", None, "a\nb"))
+        });
 
         let over = |base| vec![Disk::new(Some(base), None)];
-        let lazy = Some(LazyBase { server: "relative".into(), virtual_bytes: 1, patience_s: 1 });
-        refused("disks", |launch| launch.disks = vec![Disk::new(None, Some(512)); 2]);
-        refused("disk_bytes", |launch| launch.disks = vec![Disk::new(None, Some(0))]);
-        refused("disk_bytes", |launch| launch.disks = vec![Disk::new(None, None)]);
-        refused("volumes", |launch| launch.volumes = vec![Volume::new("../a", "data", 512)]);
-        refused("volumes", |launch| launch.volumes = vec![Volume::new("a", "data,lun=1", 512)]);
+        let lazy = Some(LazyBase {
+            server: "relative".into(),
+            virtual_bytes: 1,
+            patience_s: 1,
+        });
+        refused("disks", |launch| {
+            launch.disks = vec![Disk::new(None, Some(512)); 2]
+        });
+        refused("disk_bytes", |launch| {
+            launch.disks = vec![Disk::new(None, Some(0))]
+        });
+        refused("disk_bytes", |launch| {
+            launch.disks = vec![Disk::new(None, None)]
+        });
+        refused("volumes", |launch| {
+            launch.volumes = vec![Volume::new("../a", "data", 512)]
+        });
+        refused("volumes", |launch| {
+            launch.volumes = vec![Volume::new("a", "data,lun=1", 512)]
+        });
         refused("boot", |launch| launch.kernel = None);
         refused("boot", |launch| launch.disks = over(image("relative.img")));
-        refused("boot", |launch| launch.disks = over(BaseDisk { lazy, ..image("/image") }));
-        refused("cdrom", |launch| (launch.disks, launch.cdrom) = (over(image("/image")), Some(image("/cd"))));
+        refused("boot", |launch| {
+            launch.disks = over(BaseDisk {
+                lazy,
+                ..image("/image")
+            })
+        });
+        refused("cdrom", |launch| {
+            (launch.disks, launch.cdrom) = (over(image("/image")), Some(image("/cd")))
+        });
 
         refused("network_cards", |launch| launch.network_cards.clear());
-        refused("network_cards", |launch| launch.network_cards.push(NetworkCard::new([2; 6])));
+        refused("network_cards", |launch| {
+            launch.network_cards.push(NetworkCard::new([2; 6]))
+        });
         refused("mac", |launch| launch.network_cards[0].mac[0] = 1);
-        let port =
-            PortForward { host_addr: [127, 0, 0, 1].into(), host_port: 8080, guest_port: 80, protocol: Protocol::Tcp };
+        let port = PortForward {
+            host_addr: [127, 0, 0, 1].into(),
+            host_port: 8080,
+            guest_port: 80,
+            protocol: Protocol::Tcp,
+        };
         for publish in [
-            vec![PortForward { host_port: 0, ..port }],
-            vec![port, PortForward { guest_port: 81, ..port }],
-            vec![PortForward { host_addr: std::net::Ipv6Addr::LOCALHOST.into(), ..port }],
+            vec![PortForward {
+                host_port: 0,
+                ..port
+            }],
+            vec![
+                port,
+                PortForward {
+                    guest_port: 81,
+                    ..port
+                },
+            ],
+            vec![PortForward {
+                host_addr: std::net::Ipv6Addr::LOCALHOST.into(),
+                ..port
+            }],
         ] {
-            refused("publish", |launch| launch.network_cards[0].publish = publish);
+            refused("publish", |launch| {
+                launch.network_cards[0].publish = publish
+            });
         }
 
-        let seed = Seed { hostname: "web".into(), instance_id: "i".into(), ..Seed::default() };
+        let seed = Seed {
+            hostname: "web".into(),
+            instance_id: "i".into(),
+            ..Seed::default()
+        };
         for (field, seed) in [
-            ("seed.hostname", Seed { hostname: "-web".into(), ..seed.clone() }),
-            ("seed.ssh_keys", Seed { ssh_keys: vec!["a\nb".into()], ..seed.clone() }),
-            ("seed.user_data", Seed { user_data: Some("x".repeat(USER_DATA_BYTES_MAX + 1)), ..seed }),
+            (
+                "seed.hostname",
+                Seed {
+                    hostname: "-web".into(),
+                    ..seed.clone()
+                },
+            ),
+            (
+                "seed.ssh_keys",
+                Seed {
+                    ssh_keys: vec!["a\nb".into()],
+                    ..seed.clone()
+                },
+            ),
+            (
+                "seed.user_data",
+                Seed {
+                    user_data: Some("x".repeat(USER_DATA_BYTES_MAX + 1)),
+                    ..seed
+                },
+            ),
         ] {
             refused(field, |launch| launch.seed = Some(seed));
         }

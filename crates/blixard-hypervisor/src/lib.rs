@@ -80,7 +80,9 @@
 //! `qemu.json` with the features of its QEMU.
 
 #[cfg(not(all(target_os = "linux", target_arch = "x86_64")))]
-compile_error!("blixard-hypervisor runs QEMU for x86-64 guests on x86-64 Linux; other hosts are not supported yet");
+compile_error!(
+    "blixard-hypervisor runs QEMU for x86-64 guests on x86-64 Linux; other hosts are not supported yet"
+);
 
 #[doc(hidden)]
 pub mod bridge;
@@ -120,13 +122,13 @@ mod spec;
 mod tpm;
 
 pub use disk::{
-    BootNeeds, DiskFacts, ForeignCard, ForeignDisk, ForeignFiles, ForeignVm, InspectError, KernelFormat, flatten,
-    inspect_boot, inspect_disk, inspect_kernel, raw_image, unpack_disk,
+    BootNeeds, DiskFacts, ForeignCard, ForeignDisk, ForeignFiles, ForeignVm, InspectError,
+    KernelFormat, flatten, inspect_boot, inspect_disk, inspect_kernel, raw_image, unpack_disk,
 };
 pub use driver::migrator::Migrator;
 pub use driver::{
-    Capabilities, ConsoleError, Driver, GuestError, LaunchError, ListError, LogError, RemoveError, SettleError,
-    StopError,
+    Capabilities, ConsoleError, Driver, GuestError, LaunchError, ListError, LogError, RemoveError,
+    SettleError, StopError,
 };
 pub use fake::{FakeDriver, FakeScript};
 pub use guest::{GuestFacts, TunnelEnd};
@@ -136,15 +138,19 @@ pub use host::{HostFacts, limits_advice, probe, probe_kvm, probe_limits, restore
 pub use launch::{Disk, Kernel, Lan, Launch, NetworkCard, Volume};
 pub use log::{LOG_FILE_BYTES_MAX, LogChunk, LogPosition, LogSpan};
 pub use migration::{Departure, GuestDescription};
-pub use observed::{Accelerator, Confinement, ExitReason, Halt, Limits, ObservedVm, Privileges, Running, VmState};
+pub use observed::{
+    Accelerator, Confinement, ExitReason, Halt, Limits, ObservedVm, Privileges, Running, VmState,
+};
 pub use permit::{LeaseTerms, PermitFile, boot_time_ms};
-pub use point::{CHUNK_BYTES, FirmwareFile, FirmwareFiles, GuestActivity, Piece, Place, StoredDisk, Tracking};
+pub use point::{
+    CHUNK_BYTES, FirmwareFile, FirmwareFiles, GuestActivity, Piece, Place, StoredDisk, Tracking,
+};
 pub use process::reexec;
 pub use qemu::{AcceleratorChoice, QemuDriver, QemuOptions};
 pub use spec::{
-    BaseDisk, CMDLINE_BYTES_MAX, DISK_BYTES_MAX, DiskFormat, LAZY_SOCKET, LazyBase, MEMORY_MIB_MIN, PORTS_MAX,
-    PortForward, Protocol, SEED_FILES_BYTES_MAX, SSH_KEYS_BYTES_MAX, Seed, SeedFile, SpecError, USER_DATA_BYTES_MAX,
-    VCPUS_MAX, VM_ID_CHARS_MAX, is_vm_id,
+    BaseDisk, CMDLINE_BYTES_MAX, DISK_BYTES_MAX, DiskFormat, LAZY_SOCKET, LazyBase, MEMORY_MIB_MIN,
+    PORTS_MAX, PortForward, Protocol, SEED_FILES_BYTES_MAX, SSH_KEYS_BYTES_MAX, Seed, SeedFile,
+    SpecError, USER_DATA_BYTES_MAX, VCPUS_MAX, VM_ID_CHARS_MAX, is_vm_id,
 };
 
 // Forms of a launch in releases 0.1.0 and 0.2.0.

@@ -56,10 +56,18 @@ fn segments(dir: &Path) -> io::Result<Vec<Segment>> {
     // All names are read before the first length. So every file but the newest has its final length.
     for entry in fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()? {
         let name = entry.file_name();
-        let digits = name.to_str().and_then(|name| name.strip_prefix("console-")?.strip_suffix(".log"));
-        let Some(start) = digits.and_then(|digits| digits.parse().ok()) else { continue };
+        let digits = name
+            .to_str()
+            .and_then(|name| name.strip_prefix("console-")?.strip_suffix(".log"));
+        let Some(start) = digits.and_then(|digits| digits.parse().ok()) else {
+            continue;
+        };
         match entry.metadata() {
-            Ok(meta) => found.push(Segment { start, bytes: meta.len(), path: entry.path() }),
+            Ok(meta) => found.push(Segment {
+                start,
+                bytes: meta.len(),
+                path: entry.path(),
+            }),
             // The writer can delete the oldest file at any moment.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
@@ -92,8 +100,16 @@ impl LogWriter {
     }
 
     fn open_limited(dir: &Path, file_bytes_max: u64) -> io::Result<LogWriter> {
-        let (start, bytes) = segments(dir)?.last().map_or((0, 0), |segment| (segment.start, segment.bytes));
-        Ok(LogWriter { dir: dir.to_owned(), file: open_segment(dir, start)?, start, bytes, file_bytes_max })
+        let (start, bytes) = segments(dir)?
+            .last()
+            .map_or((0, 0), |segment| (segment.start, segment.bytes));
+        Ok(LogWriter {
+            dir: dir.to_owned(),
+            file: open_segment(dir, start)?,
+            start,
+            bytes,
+            file_bytes_max,
+        })
     }
 
     /// Appends guest output. After an error (such as a full disk) the bytes are lost, and the next call tries again.
@@ -102,7 +118,9 @@ impl LogWriter {
             if self.bytes >= self.file_bytes_max {
                 self.rotate()?;
             }
-            let room = usize::try_from(self.file_bytes_max - self.bytes).unwrap_or(usize::MAX).min(output.len());
+            let room = usize::try_from(self.file_bytes_max - self.bytes)
+                .unwrap_or(usize::MAX)
+                .min(output.len());
             let written = self.file.write(&output[..room])?;
             if written == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
@@ -126,27 +144,40 @@ impl LogWriter {
 }
 
 fn open_segment(dir: &Path, start: u64) -> io::Result<File> {
-    OpenOptions::new().create(true).append(true).mode(0o600).open(segment_path(dir, start))
+    OpenOptions::new()
+        .create(true)
+        .append(true)
+        .mode(0o600)
+        .open(segment_path(dir, start))
 }
 
 /// Returns the stored range of the log in `dir`.
 pub(crate) fn span(dir: &Path) -> io::Result<LogSpan> {
     let all = segments(dir)?;
     let oldest = all.first().map_or(0, |segment| segment.start);
-    let end = all.last().map_or(0, |segment| segment.start + segment.bytes);
-    Ok(LogSpan { oldest: LogPosition(oldest), end: LogPosition(end) })
+    let end = all
+        .last()
+        .map_or(0, |segment| segment.start + segment.bytes);
+    Ok(LogSpan {
+        oldest: LogPosition(oldest),
+        end: LogPosition(end),
+    })
 }
 
 /// Reads at most `bytes_max` bytes of the log in `dir`, starting at a position.
 pub(crate) fn read(dir: &Path, from: LogPosition, bytes_max: usize) -> io::Result<LogChunk> {
     let all = segments(dir)?;
     let oldest = all.first().map_or(0, |segment| segment.start);
-    let end = all.last().map_or(0, |segment| segment.start + segment.bytes);
+    let end = all
+        .last()
+        .map_or(0, |segment| segment.start + segment.bytes);
     let start = from.0.clamp(oldest, end);
     let mut at = start;
     let mut bytes = Vec::new();
     for segment in &all {
-        let wanted = (segment.start + segment.bytes).saturating_sub(at).min((bytes_max - bytes.len()) as u64);
+        let wanted = (segment.start + segment.bytes)
+            .saturating_sub(at)
+            .min((bytes_max - bytes.len()) as u64);
         if wanted == 0 || at < segment.start {
             continue;
         }
@@ -162,7 +193,11 @@ pub(crate) fn read(dir: &Path, from: LogPosition, bytes_max: usize) -> io::Resul
         let got = file.take(wanted).read_to_end(&mut bytes)?;
         at += got as u64;
     }
-    Ok(LogChunk { start: LogPosition(start), bytes, next: LogPosition(at) })
+    Ok(LogChunk {
+        start: LogPosition(start),
+        bytes,
+        next: LogPosition(at),
+    })
 }
 
 #[cfg(test)]
@@ -228,8 +263,14 @@ mod tests {
     #[test]
     fn a_position_beyond_the_end_is_clamped() {
         let dir = tempfile::tempdir().unwrap();
-        LogWriter::open(dir.path()).unwrap().append(b"hello").unwrap();
+        LogWriter::open(dir.path())
+            .unwrap()
+            .append(b"hello")
+            .unwrap();
         let chunk = read(dir.path(), LogPosition(99), 10).unwrap();
-        assert_eq!((chunk.start, chunk.next, chunk.bytes.len()), (LogPosition(5), LogPosition(5), 0));
+        assert_eq!(
+            (chunk.start, chunk.next, chunk.bytes.len()),
+            (LogPosition(5), LogPosition(5), 0)
+        );
     }
 }

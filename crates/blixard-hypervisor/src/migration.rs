@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::folder::{
-    ARRIVAL_FILE, DEPARTURE_FILE, Folder, MACHINE_FILE, MEMORY_FILE, SAVED_FILE, SEED_FILE, read_record, remove_file,
-    write_record,
+    ARRIVAL_FILE, DEPARTURE_FILE, Folder, MACHINE_FILE, MEMORY_FILE, SAVED_FILE, SEED_FILE,
+    read_record, remove_file, write_record,
 };
 use crate::{Launch, Place};
 
@@ -65,10 +65,19 @@ pub(crate) struct SavedGuest {
 impl GuestDescription {
     /// Describes the last run in a folder.
     pub(crate) fn read(folder: &Folder) -> io::Result<Self> {
-        let launch = folder.launch().map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound)?;
-        let (plan, guard) = (folder.plan().map_err(io::Error::other)?, folder.guard().map_err(io::Error::other)?);
+        let launch = folder
+            .launch()
+            .map_err(io::Error::other)?
+            .ok_or(io::ErrorKind::NotFound)?;
+        let (plan, guard) = (
+            folder.plan().map_err(io::Error::other)?,
+            folder.guard().map_err(io::Error::other)?,
+        );
         let seed = folder.path().join(SEED_FILE);
-        let seed = seed.exists().then(|| zstd::bulk::compress(&fs::read(seed)?, 1)).transpose()?;
+        let seed = seed
+            .exists()
+            .then(|| zstd::bulk::compress(&fs::read(seed)?, 1))
+            .transpose()?;
         Ok(Self {
             run: launch.run,
             has_tap: plan.is_some_and(|plan| plan.router.is_some()),
@@ -84,7 +93,9 @@ impl GuestDescription {
 
     /// Writes the guest's seed disk into a folder, if it has one.
     pub(crate) fn write_seed(&self, folder: &Folder) -> io::Result<()> {
-        let Some(seed) = &self.seed else { return Ok(()) };
+        let Some(seed) = &self.seed else {
+            return Ok(());
+        };
         let packed = BASE64.decode(seed.as_bytes()).map_err(io::Error::other)?;
         crate::folder::replace_file(
             &folder.path().join(SEED_FILE),
@@ -94,9 +105,16 @@ impl GuestDescription {
 
     /// Returns a launch with the sizes that the guest has.
     pub(crate) fn adapt(&self, launch: &Launch) -> Launch {
-        let mut launch = Launch { vcpus: self.vcpus, memory_mib: self.memory_mib, ..launch.clone() };
+        let mut launch = Launch {
+            vcpus: self.vcpus,
+            memory_mib: self.memory_mib,
+            ..launch.clone()
+        };
         launch.disks.retain(|_| self.disk_bytes.is_some());
-        launch.disks.iter_mut().for_each(|disk| disk.bytes = self.disk_bytes.filter(|bytes| *bytes > 0));
+        launch
+            .disks
+            .iter_mut()
+            .for_each(|disk| disk.bytes = self.disk_bytes.filter(|bytes| *bytes > 0));
         launch
     }
 }
@@ -104,19 +122,32 @@ impl GuestDescription {
 impl SavedGuest {
     /// Records that the memory in a folder is complete.
     pub(crate) fn write(folder: &Folder, epoch: u64) -> io::Result<()> {
-        let guest = GuestDescription { since_ms: None, ..GuestDescription::read(folder)? };
+        let guest = GuestDescription {
+            since_ms: None,
+            ..GuestDescription::read(folder)?
+        };
         write_record(&folder.path().join(SAVED_FILE), &Self { epoch, guest })
     }
 
     /// Returns the guest that a launch has to continue, and deletes one that it does not.
     ///
     /// A guest that was saved with its host belongs to the same start of its run. It gets one attempt.
-    pub(crate) fn for_launch(folder: &Folder, launch: &Launch) -> io::Result<Option<GuestDescription>> {
+    pub(crate) fn for_launch(
+        folder: &Folder,
+        launch: &Launch,
+    ) -> io::Result<Option<GuestDescription>> {
         let saved: Option<Self> = read_record(&folder.path().join(SAVED_FILE)).ok().flatten();
-        let was_tried = || folder.last_exit().is_some_and(|exit| !exit.reason().is_intended());
+        let was_tried = || {
+            folder
+                .last_exit()
+                .is_some_and(|exit| !exit.reason().is_intended())
+        };
         let is_wanted = |saved: &Self| match launch.resumes_run {
             Some(run) => saved.guest.run == run,
-            None => (saved.guest.run, saved.guest.restarts) == (launch.run, launch.restarts) && !was_tried(),
+            None => {
+                (saved.guest.run, saved.guest.restarts) == (launch.run, launch.restarts)
+                    && !was_tried()
+            }
         };
         match saved.filter(|saved| saved.epoch == launch.epoch && is_wanted(saved)) {
             Some(saved) => Ok(Some(saved.guest)),
@@ -136,17 +167,29 @@ impl SavedGuest {
 
 /// Returns true if a folder has the guest that a launch receives.
 pub(crate) fn has_arrived(folder: &Folder, launch: &Launch) -> bool {
-    launch.arrival.is_some() && fs::read_to_string(folder.path().join(ARRIVAL_FILE)).ok() == launch.arrival
+    launch.arrival.is_some()
+        && fs::read_to_string(folder.path().join(ARRIVAL_FILE)).ok() == launch.arrival
 }
 
 /// Implements [`Migrator::unfinished`](crate::Migrator::unfinished) for the root folder of a driver.
 pub(crate) fn unfinished(root: &Path) -> io::Result<Vec<String>> {
-    let replicas = fs::read_dir(Place::Replicas.folder(root)).into_iter().flatten().flatten();
+    let replicas = fs::read_dir(Place::Replicas.folder(root))
+        .into_iter()
+        .flatten()
+        .flatten();
     let arriving = replicas.filter(|entry| entry.path().join(ARRIVAL_FILE).exists());
-    let is_marked =
-        |entry: &fs::DirEntry| [DEPARTURE_FILE, MEMORY_FILE].iter().any(|file| entry.path().join(file).exists());
-    let all = fs::read_dir(root)?.flatten().filter(is_marked).chain(arriving);
-    Ok(all.filter_map(|entry| entry.file_name().into_string().ok()).collect())
+    let is_marked = |entry: &fs::DirEntry| {
+        [DEPARTURE_FILE, MEMORY_FILE]
+            .iter()
+            .any(|file| entry.path().join(file).exists())
+    };
+    let all = fs::read_dir(root)?
+        .flatten()
+        .filter(is_marked)
+        .chain(arriving);
+    Ok(all
+        .filter_map(|entry| entry.file_name().into_string().ok())
+        .collect())
 }
 
 /// Deletes what an arrival has added to the folder of a replica. Its guard has ended.

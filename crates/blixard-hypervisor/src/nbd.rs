@@ -69,31 +69,52 @@ impl Export {
     pub(crate) fn open(stream: UnixStream, name: &str, bitmap: Option<&str>) -> io::Result<Self> {
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_write_timeout(Some(TIMEOUT))?;
-        let mut export = Self { stream: BufReader::new(stream), bytes: 0, context_ids: Vec::new() };
+        let mut export = Self {
+            stream: BufReader::new(stream),
+            bytes: 0,
+            context_ids: Vec::new(),
+        };
         if (&export.take()?, &export.take()?) != (SERVER_MAGIC, OPTION_MAGIC) {
             return Err(invalid("greeting"));
         }
         export.take::<2>()?;
-        export.stream.get_mut().write_all(&CLIENT_FLAGS.to_be_bytes())?;
+        export
+            .stream
+            .get_mut()
+            .write_all(&CLIENT_FLAGS.to_be_bytes())?;
         export.option(OPTION_STRUCTURED_REPLY, &[])?;
 
         let counted = |text: &str| [&(text.len() as u32).to_be_bytes(), text.as_bytes()].concat();
         // The order is that of `Context`.
-        let mut names = vec!["qemu:allocation-depth".to_owned(), "base:allocation".to_owned()];
+        let mut names = vec![
+            "qemu:allocation-depth".to_owned(),
+            "base:allocation".to_owned(),
+        ];
         names.extend(bitmap.map(|bitmap| format!("qemu:dirty-bitmap:{bitmap}")));
         let count = (names.len() as u32).to_be_bytes().into();
-        let queries = [counted(name), count, names.iter().flat_map(|name| counted(name)).collect()];
+        let queries = [
+            counted(name),
+            count,
+            names.iter().flat_map(|name| counted(name)).collect(),
+        ];
         let contexts = export.option(OPTION_SET_CONTEXTS, &queries.concat())?;
         for wanted in names {
-            let mut offered = contexts.iter().filter_map(|reply| reply.split_first_chunk());
+            let mut offered = contexts
+                .iter()
+                .filter_map(|reply| reply.split_first_chunk());
             let found = offered.find(|(_, name)| *name == wanted.as_bytes());
-            export.context_ids.push(*found.ok_or_else(|| invalid("list of contexts"))?.0);
+            export
+                .context_ids
+                .push(*found.ok_or_else(|| invalid("list of contexts"))?.0);
         }
 
         // The information of kind 0 begins with the size.
         let information = export.option(OPTION_GO, &[counted(name), vec![0, 0]].concat())?;
-        let size = information.iter().find_map(|reply| reply.strip_prefix(&[0, 0])?.first_chunk());
-        export.bytes = u64::from_be_bytes(*size.ok_or_else(|| invalid("description of the export"))?);
+        let size = information
+            .iter()
+            .find_map(|reply| reply.strip_prefix(&[0, 0])?.first_chunk());
+        export.bytes =
+            u64::from_be_bytes(*size.ok_or_else(|| invalid("description of the export"))?);
         Ok(export)
     }
 
@@ -104,12 +125,20 @@ impl Export {
 
     pub(crate) fn read(&mut self, range: Range<u64>) -> io::Result<Vec<u8>> {
         let mut content = vec![0; (range.end - range.start) as usize];
-        for (start, part) in range.step_by(READ_BYTES_MAX).zip(content.chunks_mut(READ_BYTES_MAX)) {
+        for (start, part) in range
+            .step_by(READ_BYTES_MAX)
+            .zip(content.chunks_mut(READ_BYTES_MAX))
+        {
             self.send(READ, DO_NOT_FRAGMENT, start..start + part.len() as u64)?;
             let mut unfilled = Some(part);
             self.receive(|export, kind| {
-                let part = unfilled.take().filter(|_| kind == REPLY_DATA).ok_or_else(|| invalid("data"))?;
-                if (export.take()?, export.take()?) != ((part.len() as u32 + 8).to_be_bytes(), start.to_be_bytes()) {
+                let part = unfilled
+                    .take()
+                    .filter(|_| kind == REPLY_DATA)
+                    .ok_or_else(|| invalid("data"))?;
+                if (export.take()?, export.take()?)
+                    != ((part.len() as u32 + 8).to_be_bytes(), start.to_be_bytes())
+                {
                     return Err(invalid("data"));
                 }
                 export.stream.read_exact(part).map_err(ended)
@@ -150,13 +179,20 @@ impl Export {
             let mut extents = Vec::new();
             self.receive(|export, kind| {
                 let payload = export.payload()?;
-                extents.extend(payload.strip_prefix(&id).filter(|_| kind == REPLY_STATUS).unwrap_or_default());
+                extents.extend(
+                    payload
+                        .strip_prefix(&id)
+                        .filter(|_| kind == REPLY_STATUS)
+                        .unwrap_or_default(),
+                );
                 Ok(())
             })?;
 
             let asked_from = range.start;
             for [length, value] in extents.as_chunks::<4>().0.as_chunks::<2>().0 {
-                let end = range.end.min(range.start + u64::from(u32::from_be_bytes(*length)));
+                let end = range
+                    .end
+                    .min(range.start + u64::from(u32::from_be_bytes(*length)));
                 if end > range.start {
                     each(range.start..end, u32::from_be_bytes(*value));
                 }
@@ -172,17 +208,23 @@ impl Export {
     /// Sends an option. Returns the content of the replies before the last one.
     fn option(&mut self, option: u32, data: &[u8]) -> io::Result<Vec<Vec<u8>>> {
         let head = [option.to_be_bytes(), (data.len() as u32).to_be_bytes()];
-        self.stream.get_mut().write_all(&[OPTION_MAGIC, head.as_flattened(), data].concat())?;
+        self.stream
+            .get_mut()
+            .write_all(&[OPTION_MAGIC, head.as_flattened(), data].concat())?;
         let mut replies = Vec::new();
         while replies.len() < REPLY_PARTS_MAX {
-            if (self.take()?, self.take()?) != (OPTION_REPLY_MAGIC.to_be_bytes(), option.to_be_bytes()) {
+            if (self.take()?, self.take()?)
+                != (OPTION_REPLY_MAGIC.to_be_bytes(), option.to_be_bytes())
+            {
                 break;
             }
             match (u32::from_be_bytes(self.take()?), self.payload()?) {
                 (OPTION_REPLY_DONE, _) => return Ok(replies),
                 (OPTION_REPLY_ERROR_FROM.., text) => {
                     let text = String::from_utf8_lossy(&text);
-                    return Err(io::Error::other(format!("QEMU refuses to export the disk: {text}")));
+                    return Err(io::Error::other(format!(
+                        "QEMU refuses to export the disk: {text}"
+                    )));
                 }
                 (_, reply) => replies.push(reply),
             }
@@ -193,14 +235,35 @@ impl Export {
     fn send(&mut self, kind: u16, flags: u16, range: Range<u64>) -> io::Result<()> {
         let length = u32::try_from(range.end - range.start).map_err(io::Error::other)?;
         let (magic, cookie) = (REQUEST_MAGIC.to_be_bytes(), [0; 8]);
-        let (flags, kind, start) = (flags.to_be_bytes(), kind.to_be_bytes(), range.start.to_be_bytes());
-        self.stream.get_mut().write_all(&[&magic[..], &flags, &kind, &cookie, &start, &length.to_be_bytes()].concat())
+        let (flags, kind, start) = (
+            flags.to_be_bytes(),
+            kind.to_be_bytes(),
+            range.start.to_be_bytes(),
+        );
+        self.stream.get_mut().write_all(
+            &[
+                &magic[..],
+                &flags,
+                &kind,
+                &cookie,
+                &start,
+                &length.to_be_bytes(),
+            ]
+            .concat(),
+        )
     }
 
     /// Receives a reply. `read_part` gets the kind of each part with content, and reads its length and that content.
-    fn receive(&mut self, mut read_part: impl FnMut(&mut Self, u16) -> io::Result<()>) -> io::Result<()> {
+    fn receive(
+        &mut self,
+        mut read_part: impl FnMut(&mut Self, u16) -> io::Result<()>,
+    ) -> io::Result<()> {
         for _ in 0..REPLY_PARTS_MAX {
-            let (magic, word, _cookie) = (u32::from_be_bytes(self.take()?), self.take::<4>()?, self.take::<8>()?);
+            let (magic, word, _cookie) = (
+                u32::from_be_bytes(self.take()?),
+                self.take::<4>()?,
+                self.take::<8>()?,
+            );
             match magic {
                 SIMPLE_REPLY_MAGIC if word == [0; 4] => return Ok(()),
                 SIMPLE_REPLY_MAGIC => return Err(error_of(&word)),
@@ -208,7 +271,10 @@ impl Export {
                 _ => break,
             }
 
-            let (flags, kind) = (u16::from_be_bytes([word[0], word[1]]), u16::from_be_bytes([word[2], word[3]]));
+            let (flags, kind) = (
+                u16::from_be_bytes([word[0], word[1]]),
+                u16::from_be_bytes([word[2], word[3]]),
+            );
             match kind {
                 REPLY_NONE => drop(self.payload()?),
                 REPLY_ERROR_FROM.. => return Err(error_of(&self.payload()?)),
@@ -244,20 +310,26 @@ impl Export {
 }
 
 fn invalid(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("QEMU's export of the disk has sent an invalid {what}"))
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("QEMU's export of the disk has sent an invalid {what}"),
+    )
 }
 
 fn ended(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::UnexpectedEof => io::Error::new(error.kind(), "QEMU has ended"),
-        io::ErrorKind::WouldBlock => io::Error::new(io::ErrorKind::TimedOut, "QEMU does not answer"),
+        io::ErrorKind::WouldBlock => {
+            io::Error::new(io::ErrorKind::TimedOut, "QEMU does not answer")
+        }
         _ => error,
     }
 }
 
 /// Decodes an error. NBD uses the numbers of Linux.
 fn error_of(payload: &[u8]) -> io::Error {
-    payload
-        .first_chunk()
-        .map_or_else(|| invalid("error"), |code| io::Error::from_raw_os_error(i32::from_be_bytes(*code)))
+    payload.first_chunk().map_or_else(
+        || invalid("error"),
+        |code| io::Error::from_raw_os_error(i32::from_be_bytes(*code)),
+    )
 }

@@ -23,23 +23,49 @@ pub(crate) fn observe(folder: &Folder, id: &str, is_locked: bool) -> Option<Obse
     let (name, epoch, run, restarts, result) = match folder.launch() {
         Ok(Some(launch)) => {
             let result = state(folder, launch.epoch, launch.run, is_locked);
-            (launch.name, launch.epoch, launch.run, launch.restarts, result)
+            (
+                launch.name,
+                launch.epoch,
+                launch.run,
+                launch.restarts,
+                result,
+            )
         }
         // The disk is created after the first record, so this record was lost. The disk may still be intact, and a vm
         // without a record would be removed.
-        Ok(None) if folder.path().join(DISK_FILE).exists() => {
-            (String::new(), 0, 0, 0, Err("spec.json: the file is missing".to_owned()))
-        }
+        Ok(None) if folder.path().join(DISK_FILE).exists() => (
+            String::new(),
+            0,
+            0,
+            0,
+            Err("spec.json: the file is missing".to_owned()),
+        ),
         // The folder is created before its first record.
         Ok(None) => (String::new(), 0, 0, 0, Ok((without_guard(is_locked), None))),
         Err(error) => (String::new(), 0, 0, 0, Err(error.to_string())),
     };
     let (state, guard) = result.unwrap_or_else(|detail| (VmState::Damaged { detail }, None));
     let last_exit = folder.last_exit().map(|exit| exit.reason());
-    Some(Observation { vm: ObservedVm { vm: id.to_owned(), name, epoch, run, restarts, last_exit, state }, guard })
+    Some(Observation {
+        vm: ObservedVm {
+            vm: id.to_owned(),
+            name,
+            epoch,
+            run,
+            restarts,
+            last_exit,
+            state,
+        },
+        guard,
+    })
 }
 
-fn state(folder: &Folder, epoch: u64, run: u64, is_locked: bool) -> Result<(VmState, Option<GuardRecord>), String> {
+fn state(
+    folder: &Folder,
+    epoch: u64,
+    run: u64,
+    is_locked: bool,
+) -> Result<(VmState, Option<GuardRecord>), String> {
     if let Some(state) = ended(folder, epoch, run)? {
         return Ok((state, None));
     }
@@ -48,7 +74,11 @@ fn state(folder: &Folder, epoch: u64, run: u64, is_locked: bool) -> Result<(VmSt
         return Ok((without_guard(is_locked), None));
     };
     if record.guard.is_alive() {
-        let state = if record.ready { VmState::Running(running(&record)) } else { VmState::Starting };
+        let state = if record.ready {
+            VmState::Running(running(&record))
+        } else {
+            VmState::Starting
+        };
         return Ok((state, Some(record)));
     }
     // The guard may have written its exit record between the two checks above.
@@ -56,9 +86,19 @@ fn state(folder: &Folder, epoch: u64, run: u64, is_locked: bool) -> Result<(VmSt
         return Ok((state, None));
     }
     let has_restarted = boot_id().is_ok_and(|boot_id| boot_id != record.guard.boot_id);
-    let reason = if has_restarted { ExitReason::HostRestarted } else { ExitReason::GuardDied };
+    let reason = if has_restarted {
+        ExitReason::HostRestarted
+    } else {
+        ExitReason::GuardDied
+    };
     let at_ms = now_ms();
-    let exit = ExitRecord::new(epoch, run, reason, at_ms, at_ms.saturating_sub(record.since_ms));
+    let exit = ExitRecord::new(
+        epoch,
+        run,
+        reason,
+        at_ms,
+        at_ms.saturating_sub(record.since_ms),
+    );
     if is_locked {
         // If the record cannot be written (full disk), the next observation returns the same state with a later time.
         let _ = folder.write_exit(&exit);
@@ -88,7 +128,11 @@ fn without_guard(is_locked: bool) -> VmState {
         return VmState::Starting;
     }
     let detail = "it was interrupted before its guard started".to_owned();
-    VmState::Exited { reason: ExitReason::LaunchFailed { detail }, at_ms: 0, ran_ms: 0 }
+    VmState::Exited {
+        reason: ExitReason::LaunchFailed { detail },
+        at_ms: 0,
+        ran_ms: 0,
+    }
 }
 
 #[cfg(test)]
@@ -103,7 +147,9 @@ mod tests {
         let state = || observe(&folder, "a", true).unwrap().vm.state;
         assert!(matches!(state(), VmState::Exited { .. }));
         std::fs::write(dir.path().join(DISK_FILE), "").unwrap();
-        let VmState::Damaged { detail } = state() else { panic!("the vm would be removed, with its disk") };
+        let VmState::Damaged { detail } = state() else {
+            panic!("the vm would be removed, with its disk")
+        };
         assert!(detail.contains("spec.json"), "{detail}");
     }
 }

@@ -185,7 +185,13 @@ impl ExitReason {
     /// Returns true when the guest or a caller requested the end. The `on-failure` restart policy does not restart
     /// after such an end.
     pub fn is_intended(&self) -> bool {
-        matches!(self, ExitReason::GuestShutdown | ExitReason::Stopped | ExitReason::Forced { .. } | ExitReason::Killed)
+        matches!(
+            self,
+            ExitReason::GuestShutdown
+                | ExitReason::Stopped
+                | ExitReason::Forced { .. }
+                | ExitReason::Killed
+        )
     }
 }
 
@@ -196,14 +202,21 @@ impl fmt::Display for ExitReason {
             ExitReason::GuestRebooted => f.write_str("the guest rebooted"),
             ExitReason::Stopped => f.write_str("stopped on request"),
             ExitReason::Forced { timeout_ms } => {
-                write!(f, "forced off: the guest did not shut down within {timeout_ms} ms")
+                write!(
+                    f,
+                    "forced off: the guest did not shut down within {timeout_ms} ms"
+                )
             }
             ExitReason::Killed => f.write_str("killed on request"),
-            ExitReason::Signal { signal } => write!(f, "the hypervisor was ended by signal {signal}"),
+            ExitReason::Signal { signal } => {
+                write!(f, "the hypervisor was ended by signal {signal}")
+            }
             ExitReason::Code { code, stderr } if stderr.is_empty() => {
                 write!(f, "the hypervisor exited with code {code}")
             }
-            ExitReason::Code { code, stderr } => write!(f, "the hypervisor exited with code {code}: {stderr}"),
+            ExitReason::Code { code, stderr } => {
+                write!(f, "the hypervisor exited with code {code}: {stderr}")
+            }
             ExitReason::GuardDied => f.write_str("the guard died"),
             ExitReason::HostRestarted => f.write_str("the host was restarted"),
             ExitReason::LaunchFailed { detail } => write!(f, "the launch failed: {detail}"),

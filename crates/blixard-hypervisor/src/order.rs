@@ -22,7 +22,9 @@ pub(crate) fn check_launch(seen: &ObservedVm, launch: &Launch) -> Result<LaunchC
     let is_same = (epoch, run) == (launch.epoch, launch.run);
     match &seen.state {
         VmState::Damaged { detail } => Err(LaunchError::Unsuitable {
-            detail: format!("a record of the vm is damaged ({detail}); delete the vm and create it anew"),
+            detail: format!(
+                "a record of the vm is damaged ({detail}); delete the vm and create it anew"
+            ),
         }),
         _ if (epoch, run) > (launch.epoch, launch.run) => Err(LaunchError::Stale { epoch, run }),
         VmState::Running(_) if is_same => Ok(LaunchCheck::RunsAlready),

@@ -46,11 +46,28 @@ pub fn boot_time_ms() -> u64 {
 impl PermitFile {
     /// Names the file of a data directory. It creates nothing.
     pub fn of(data_dir: &Path) -> io::Result<Self> {
-        let (path, facts, user) = (fs::canonicalize(data_dir)?, fs::metadata(data_dir)?, geteuid());
-        let hash = Sha256::digest(format!("{} {} {} {path:?}", boot_id()?, facts.dev(), facts.ino()));
-        let has_run = user.is_root() && statfs("/run").is_ok_and(|run| run.filesystem_type() == TMPFS_MAGIC);
-        let folder = if has_run { ROOT_FOLDER.to_owned() } else { format!("/dev/shm/blixard-{user}") };
-        Ok(Self(Path::new(&folder).join(format!("lease-{}.json", HEXLOWER.encode(&hash[..16])))))
+        let (path, facts, user) = (
+            fs::canonicalize(data_dir)?,
+            fs::metadata(data_dir)?,
+            geteuid(),
+        );
+        let hash = Sha256::digest(format!(
+            "{} {} {} {path:?}",
+            boot_id()?,
+            facts.dev(),
+            facts.ino()
+        ));
+        let has_run =
+            user.is_root() && statfs("/run").is_ok_and(|run| run.filesystem_type() == TMPFS_MAGIC);
+        let folder = if has_run {
+            ROOT_FOLDER.to_owned()
+        } else {
+            format!("/dev/shm/blixard-{user}")
+        };
+        Ok(Self(Path::new(&folder).join(format!(
+            "lease-{}.json",
+            HEXLOWER.encode(&hash[..16])
+        ))))
     }
 
     /// Returns the path of the file.
@@ -60,7 +77,10 @@ impl PermitFile {
 
     /// Returns the terms for a protection with this number.
     pub fn terms(&self, number: u64) -> LeaseTerms {
-        LeaseTerms { file: self.clone(), number }
+        LeaseTerms {
+            file: self.clone(),
+            number,
+        }
     }
 
     /// Checks that no other user can write to the folder.
@@ -69,7 +89,10 @@ impl PermitFile {
         if facts.is_dir() && facts.uid() == geteuid().as_raw() && facts.mode() & 0o022 == 0 {
             return Ok(());
         }
-        Err(io::Error::new(io::ErrorKind::PermissionDenied, "other users can write to its folder: delete the folder"))
+        Err(io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            "other users can write to its folder: delete the folder",
+        ))
     }
 
     /// Returns the permit, if there is a valid one.
@@ -79,10 +102,17 @@ impl PermitFile {
 
     /// Replaces the permit at one instant.
     pub fn write(&self, permit: &Permit) -> io::Result<()> {
-        self.0.parent().map_or(Ok(()), |folder| DirBuilder::new().recursive(true).mode(0o700).create(folder))?;
+        self.0.parent().map_or(Ok(()), |folder| {
+            DirBuilder::new().recursive(true).mode(0o700).create(folder)
+        })?;
         self.check_folder()?;
         let temporary = self.0.with_extension("new");
-        let mut file = OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&temporary)?;
+        let mut file = OpenOptions::new()
+            .create(true)
+            .write(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(&temporary)?;
         file.write_all(&serde_json::to_vec(permit)?)?;
         fs::rename(&temporary, &self.0)
     }
@@ -103,7 +133,10 @@ mod tests {
         let data = dir.path().join("data");
         fs::create_dir(&data).unwrap();
         let first = PermitFile::of(&data).unwrap();
-        assert_eq!(PermitFile::of(&dir.path().join("data/../data")).unwrap(), first);
+        assert_eq!(
+            PermitFile::of(&dir.path().join("data/../data")).unwrap(),
+            first
+        );
 
         fs::rename(&data, dir.path().join("original")).unwrap();
         fs::create_dir(&data).unwrap();
@@ -113,13 +146,18 @@ mod tests {
     #[test]
     fn a_permit_that_other_users_could_have_written_does_not_count() {
         let dir = tempfile::tempdir().unwrap();
-        let (file, permit) =
-            (PermitFile(dir.path().join("run/lease.json")), Permit::new(HolderId([1; 16]), 7, [].into()));
+        let (file, permit) = (
+            PermitFile(dir.path().join("run/lease.json")),
+            Permit::new(HolderId([1; 16]), 7, [].into()),
+        );
         file.write(&permit).unwrap();
         assert_eq!(file.read().as_ref(), Some(&permit));
 
         fs::set_permissions(dir.path().join("run"), fs::Permissions::from_mode(0o777)).unwrap();
         assert_eq!(file.read(), None);
-        assert_eq!(file.write(&permit).unwrap_err().kind(), io::ErrorKind::PermissionDenied);
+        assert_eq!(
+            file.write(&permit).unwrap_err().kind(),
+            io::ErrorKind::PermissionDenied
+        );
     }
 }

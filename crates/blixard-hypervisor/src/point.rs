@@ -62,11 +62,15 @@ impl FirmwareFile {
     }
 
     /// Reads the first pieces of a point. Returns its firmware files, and the piece after them.
-    pub fn take_all(next: &mut dyn FnMut() -> io::Result<Option<Piece>>) -> io::Result<(FirmwareFiles, Option<Piece>)> {
+    pub fn take_all(
+        next: &mut dyn FnMut() -> io::Result<Option<Piece>>,
+    ) -> io::Result<(FirmwareFiles, Option<Piece>)> {
         let mut files = FirmwareFiles::new();
         loop {
             match next()? {
-                Some(Piece::Firmware(file, content)) if !files.contains_key(&file) => drop(files.insert(file, content)),
+                Some(Piece::Firmware(file, content)) if !files.contains_key(&file) => {
+                    drop(files.insert(file, content))
+                }
                 other => return Ok((files, other)),
             }
         }
@@ -97,7 +101,11 @@ pub struct Tracking {
 impl Tracking {
     /// Creates the request for a first point.
     pub fn new(receiver: impl Into<String>, mark: String) -> Self {
-        Self { receiver: receiver.into(), mark, ..Self::default() }
+        Self {
+            receiver: receiver.into(),
+            mark,
+            ..Self::default()
+        }
     }
 }
 
@@ -155,7 +163,13 @@ pub struct StoredDisk {
 impl StoredDisk {
     /// Describes a disk without a base.
     pub fn new(place: Place, id: String, volume: Option<String>, bytes: u64) -> Self {
-        Self { place, id, volume, base: None, bytes }
+        Self {
+            place,
+            id,
+            volume,
+            base: None,
+            bytes,
+        }
     }
 }
 
@@ -163,5 +177,7 @@ impl StoredDisk {
 pub(crate) fn is_zeros(content: &[u8]) -> bool {
     // A comparison of slices is fast even in a build without optimisation.
     static ZEROS: [u8; 4096] = [0; 4096];
-    content.chunks(ZEROS.len()).all(|block| *block == ZEROS[..block.len()])
+    content
+        .chunks(ZEROS.len())
+        .all(|block| *block == ZEROS[..block.len()])
 }

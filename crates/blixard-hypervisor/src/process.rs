@@ -28,7 +28,12 @@ const UNPRIVILEGED_ID: u32 = 65_534;
 pub(crate) fn spawn_guard(command: &[OsString], dir: &Path, stderr: File) -> io::Result<Child> {
     let (program, arguments) = split(command)?;
     let mut guard = Command::new(program);
-    guard.args(arguments).arg(dir).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(stderr);
+    guard
+        .args(arguments)
+        .arg(dir)
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(stderr);
     // SAFETY: setsid is a plain system call; nothing allocates or locks between fork and exec. The call happens there
     // instead of in the guard's `main`, so that a signal to this process's group can never reach the guard.
     unsafe {
@@ -47,13 +52,21 @@ pub(crate) fn output_with_input(
     path: &str,
     input: File,
 ) -> io::Result<std::process::Output> {
-    Command::new(program).args(arguments).env("PATH", path).stdin(input).output()
+    Command::new(program)
+        .args(arguments)
+        .env("PATH", path)
+        .stdin(input)
+        .output()
 }
 
 /// Replaces this process with a new run of the same program, with the same process id and arguments. Guards and their
 /// guests keep running. Returns only on failure, with the error.
 pub fn reexec() -> io::Error {
-    let replace = |program| Command::new(program).args(std::env::args_os().skip(1)).exec();
+    let replace = |program| {
+        Command::new(program)
+            .args(std::env::args_os().skip(1))
+            .exec()
+    };
     std::env::current_exe().map_or_else(|error| error, replace)
 }
 
@@ -84,7 +97,12 @@ pub(crate) fn spawn_hypervisor(
     files: Vec<OwnedFd>,
     rights: &Rights,
 ) -> io::Result<Child> {
-    confined(program, files, rights).args(argv).stdin(monitor).stdout(serial).stderr(Stdio::piped()).spawn()
+    confined(program, files, rights)
+        .args(argv)
+        .stdin(monitor)
+        .stdout(serial)
+        .stderr(Stdio::piped())
+        .spawn()
 }
 
 /// Starts the emulator of a device, confined like a hypervisor.
@@ -151,10 +169,16 @@ pub(crate) fn termination_signals() -> SigSet {
 /// thread: only one exists between fork and exec, and the functions of the C library would take locks.
 fn apply_rights(rights: &Rights) -> io::Result<()> {
     let bind = CapabilitySet::NET_BIND_SERVICE;
-    let kept = if rights.keeps_bind { bind } else { CapabilitySet::empty() };
+    let kept = if rights.keeps_bind {
+        bind
+    } else {
+        CapabilitySet::empty()
+    };
     if let Some(Account { id, groups }) = &rights.account {
         let mut list = [Gid::ROOT; ACCOUNT_GROUPS_MAX];
-        let list = list.get_mut(..groups.len()).ok_or(nix::errno::Errno::EINVAL)?;
+        let list = list
+            .get_mut(..groups.len())
+            .ok_or(nix::errno::Errno::EINVAL)?;
         for (slot, group) in list.iter_mut().zip(groups) {
             *slot = Gid::from_raw(*group);
         }
@@ -165,7 +189,11 @@ fn apply_rights(rights: &Rights) -> io::Result<()> {
         rustix::thread::set_keep_capabilities(rights.keeps_bind)?;
         rustix::thread::set_thread_res_uid(user, user, user)?;
     }
-    let sets = CapabilitySets { effective: kept, permitted: kept, inheritable: kept };
+    let sets = CapabilitySets {
+        effective: kept,
+        permitted: kept,
+        inheritable: kept,
+    };
     rustix::thread::set_capabilities(None, sets)?;
     rustix::thread::clear_ambient_capability_set()?;
     if rights.keeps_bind {
@@ -183,11 +211,18 @@ pub(crate) struct ToolOutput {
 
 /// Runs a tool to its end, or kills it after the time limit. `input` must be short, because it is written before the
 /// output is read.
-pub(crate) fn run_tool(command: &[OsString], input: &[u8], limit: Duration) -> io::Result<ToolOutput> {
+pub(crate) fn run_tool(
+    command: &[OsString],
+    input: &[u8],
+    limit: Duration,
+) -> io::Result<ToolOutput> {
     let deadline = Instant::now() + limit;
     let (program, arguments) = split(command)?;
     // When QEMU quits, it drops the answers that a pipe has not taken yet. A file takes all at once.
-    let mut stdout = File::from(rustix::fs::memfd_create("output", rustix::fs::MemfdFlags::CLOEXEC)?);
+    let mut stdout = File::from(rustix::fs::memfd_create(
+        "output",
+        rustix::fs::MemfdFlags::CLOEXEC,
+    )?);
     let mut child = Command::new(program)
         .args(arguments)
         .env("LC_ALL", "C")
@@ -210,15 +245,25 @@ pub(crate) fn run_tool(command: &[OsString], input: &[u8], limit: Duration) -> i
             child.wait()?;
             return Err(io::Error::new(
                 io::ErrorKind::TimedOut,
-                format!("{} did not end within {} ms", program.display(), limit.as_millis()),
+                format!(
+                    "{} did not end within {} ms",
+                    program.display(),
+                    limit.as_millis()
+                ),
             ));
         }
         std::thread::sleep(TOOL_POLL);
     };
     let (mut printed, stderr) = (Vec::new(), stderr.join().unwrap_or_default());
     io::Seek::rewind(&mut stdout)?;
-    stdout.take(TOOL_OUTPUT_BYTES_MAX).read_to_end(&mut printed)?;
-    Ok(ToolOutput { status, stdout: printed, stderr: String::from_utf8_lossy(&stderr).trim().to_owned() })
+    stdout
+        .take(TOOL_OUTPUT_BYTES_MAX)
+        .read_to_end(&mut printed)?;
+    Ok(ToolOutput {
+        status,
+        stdout: printed,
+        stderr: String::from_utf8_lossy(&stderr).trim().to_owned(),
+    })
 }
 
 /// A tool that reads a file of unknown origin. It is killed when this value is dropped.
@@ -235,16 +280,42 @@ impl Converter {
 
     /// Starts a tool without privileges and, where the kernel allows a new namespace, without a network.
     #[allow(unsafe_code)]
-    pub(crate) fn start(program: &str, arguments: &[&str], input: File, output: OwnedFd) -> io::Result<Self> {
-        let account = Self::changes_user().then(|| Account { id: UNPRIVILEGED_ID, groups: vec![] });
-        let namespaces =
-            UnshareFlags::NEWNET | if account.is_some() { UnshareFlags::empty() } else { UnshareFlags::NEWUSER };
-        let rights = Rights { account, keeps_bind: false };
+    pub(crate) fn start(
+        program: &str,
+        arguments: &[&str],
+        input: File,
+        output: OwnedFd,
+    ) -> io::Result<Self> {
+        let account = Self::changes_user().then(|| Account {
+            id: UNPRIVILEGED_ID,
+            groups: vec![],
+        });
+        let namespaces = UnshareFlags::NEWNET
+            | if account.is_some() {
+                UnshareFlags::empty()
+            } else {
+                UnshareFlags::NEWUSER
+            };
+        let rights = Rights {
+            account,
+            keeps_bind: false,
+        };
         let mut command = Command::new(program);
-        command.args(arguments).current_dir("/").stdin(input).stdout(output).stderr(Stdio::piped());
-        command.env_clear().env("LC_ALL", "C").envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        command
+            .args(arguments)
+            .current_dir("/")
+            .stdin(input)
+            .stdout(output)
+            .stderr(Stdio::piped());
+        command
+            .env_clear()
+            .env("LC_ALL", "C")
+            .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         // QEMU allocates a buffer for each request. By default, glibc would return its pages to the kernel each time.
-        command.env("GLIBC_TUNABLES", "glibc.malloc.mmap_threshold=4194304:glibc.malloc.trim_threshold=16777216");
+        command.env(
+            "GLIBC_TUNABLES",
+            "glibc.malloc.mmap_threshold=4194304:glibc.malloc.trim_threshold=16777216",
+        );
         // SAFETY: between fork and exec the closure makes only plain system calls, in a process of one thread.
         unsafe {
             command.pre_exec(move || {
@@ -255,9 +326,13 @@ impl Converter {
                 Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?)
             });
         }
-        let failed = |error| io::Error::other(format!("start {program}: {error}; install it on this host"));
+        let failed =
+            |error| io::Error::other(format!("start {program}: {error}; install it on this host"));
         let mut child = command.spawn().map_err(failed)?;
-        Ok(Self { stderr: Some(drain(child.stderr.take())), child })
+        Ok(Self {
+            stderr: Some(drain(child.stderr.take())),
+            child,
+        })
     }
 
     pub(crate) fn is_running(&mut self) -> io::Result<bool> {
@@ -267,9 +342,21 @@ impl Converter {
     /// Waits for the end of the tool. The inner error is the first line of its messages.
     pub(crate) fn finish(mut self) -> io::Result<Result<(), String>> {
         let status = self.child.wait()?;
-        let stderr = self.stderr.take().and_then(|reader| reader.join().ok()).unwrap_or_default();
-        let first = String::from_utf8_lossy(&stderr).trim().lines().next().map(str::to_owned);
-        Ok(if status.success() { Ok(()) } else { Err(first.unwrap_or_else(|| status.to_string())) })
+        let stderr = self
+            .stderr
+            .take()
+            .and_then(|reader| reader.join().ok())
+            .unwrap_or_default();
+        let first = String::from_utf8_lossy(&stderr)
+            .trim()
+            .lines()
+            .next()
+            .map(str::to_owned);
+        Ok(if status.success() {
+            Ok(())
+        } else {
+            Err(first.unwrap_or_else(|| status.to_string()))
+        })
     }
 }
 
@@ -286,7 +373,10 @@ fn drain(pipe: Option<impl Read + Send + 'static>) -> std::thread::JoinHandle<Ve
         let mut kept = vec![];
         if let Some(mut pipe) = pipe {
             // A pipe breaks only when the tool dies, and the exit status reports that better.
-            let _ = pipe.by_ref().take(TOOL_OUTPUT_BYTES_MAX).read_to_end(&mut kept);
+            let _ = pipe
+                .by_ref()
+                .take(TOOL_OUTPUT_BYTES_MAX)
+                .read_to_end(&mut kept);
             let _ = io::copy(&mut pipe, &mut io::sink());
         }
         kept
@@ -294,8 +384,9 @@ fn drain(pipe: Option<impl Read + Send + 'static>) -> std::thread::JoinHandle<Ve
 }
 
 fn split(command: &[OsString]) -> io::Result<(&Path, &[OsString])> {
-    let (program, arguments) =
-        command.split_first().ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the command is empty"))?;
+    let (program, arguments) = command
+        .split_first()
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the command is empty"))?;
     Ok((Path::new(program), arguments))
 }
 
@@ -306,18 +397,37 @@ mod tests {
 
     #[test]
     fn a_tool_that_does_not_wait_for_its_reader_loses_no_output() {
-        let command = ["dd", "if=/dev/zero", "bs=1M", "count=1", "oflag=nonblock"].map(OsString::from);
-        assert_eq!(run_tool(&command, &[], Duration::from_secs(60)).unwrap().stdout.len(), 1 << 20);
+        let command =
+            ["dd", "if=/dev/zero", "bs=1M", "count=1", "oflag=nonblock"].map(OsString::from);
+        assert_eq!(
+            run_tool(&command, &[], Duration::from_secs(60))
+                .unwrap()
+                .stdout
+                .len(),
+            1 << 20
+        );
     }
 
     #[test]
     fn converters_have_no_privileges_and_no_network() {
         let (shown, output) = io::pipe().unwrap();
         let files = ["/proc/self/status", "/proc/self/net/fib_trie"];
-        let tool = Converter::start("cat", &files, File::open("/dev/null").unwrap(), output.into()).unwrap();
+        let tool = Converter::start(
+            "cat",
+            &files,
+            File::open("/dev/null").unwrap(),
+            output.into(),
+        )
+        .unwrap();
         let shown = io::read_to_string(shown).unwrap();
         tool.finish().unwrap().unwrap();
-        assert!(shown.contains("CapEff:\t0000000000000000") && shown.contains("NoNewPrivs:\t1"), "{shown}");
-        assert!(!shown.contains("Uid:\t0") && !shown.contains("127.0.0.1"), "{shown}");
+        assert!(
+            shown.contains("CapEff:\t0000000000000000") && shown.contains("NoNewPrivs:\t1"),
+            "{shown}"
+        );
+        assert!(
+            !shown.contains("Uid:\t0") && !shown.contains("127.0.0.1"),
+            "{shown}"
+        );
     }
 }

@@ -109,10 +109,19 @@ impl From<&LaunchSpec> for Launch {
 /// Converts the released forms into a launch.
 pub(crate) fn join(spec: &LaunchSpec, equipment: &Equipment) -> Launch {
     let image = spec.boot.base().cloned();
-    let (base, cdrom) = if equipment.cdrom { (None, image) } else { (image, None) };
+    let (base, cdrom) = if equipment.cdrom {
+        (None, image)
+    } else {
+        (image, None)
+    };
     let has_disk = base.is_some() || spec.disk_bytes.is_some();
     let kernel = match &spec.boot {
-        Boot::Kernel { kernel, initrd, cmdline, .. } => Some(Kernel::new(kernel, initrd.clone(), cmdline)),
+        Boot::Kernel {
+            kernel,
+            initrd,
+            cmdline,
+            ..
+        } => Some(Kernel::new(kernel, initrd.clone(), cmdline)),
         Boot::Disk(_) => None,
     };
 
@@ -122,9 +131,15 @@ pub(crate) fn join(spec: &LaunchSpec, equipment: &Equipment) -> Launch {
         restarts: spec.restarts,
         kernel,
         uefi: equipment.uefi,
-        disks: has_disk.then(|| Disk::new(base, spec.disk_bytes)).into_iter().collect(),
+        disks: has_disk
+            .then(|| Disk::new(base, spec.disk_bytes))
+            .into_iter()
+            .collect(),
         cdrom,
-        network_cards: vec![NetworkCard { publish: spec.publish.clone(), ..NetworkCard::new(spec.mac) }],
+        network_cards: vec![NetworkCard {
+            publish: spec.publish.clone(),
+            ..NetworkCard::new(spec.mac)
+        }],
         screen: equipment.screen,
         uuid: equipment.uuid,
         seed: spec.seed.clone(),
@@ -137,10 +152,23 @@ pub(crate) fn join(spec: &LaunchSpec, equipment: &Equipment) -> Launch {
 pub(crate) fn split(launch: &Launch) -> (LaunchSpec, Equipment) {
     let image = launch.images().next().cloned();
     let boot = match launch.kernel.clone() {
-        Some(Kernel { path, initrd, cmdline }) => Boot::Kernel { kernel: path, initrd, cmdline, root: image },
+        Some(Kernel {
+            path,
+            initrd,
+            cmdline,
+        }) => Boot::Kernel {
+            kernel: path,
+            initrd,
+            cmdline,
+            root: image,
+        },
         None => Boot::Disk(image.expect("a valid launch without a kernel has an image")),
     };
-    let card = launch.network_cards.iter().find(|card| card.lan.is_none()).expect("a valid launch has such a card");
+    let card = launch
+        .network_cards
+        .iter()
+        .find(|card| card.lan.is_none())
+        .expect("a valid launch has such a card");
 
     let spec = LaunchSpec {
         vm: launch.vm.clone(),

@@ -31,11 +31,18 @@ impl Root {
         let path = fs::canonicalize(path)?;
         for entry in fs::read_dir(&path)? {
             let entry = entry?;
-            if entry.file_name().to_string_lossy().starts_with(REMOVED_PREFIX) {
+            if entry
+                .file_name()
+                .to_string_lossy()
+                .starts_with(REMOVED_PREFIX)
+            {
                 fs::remove_dir_all(entry.path())?;
             }
         }
-        Ok(Root { path, locks: Mutex::new(HashMap::new()) })
+        Ok(Root {
+            path,
+            locks: Mutex::new(HashMap::new()),
+        })
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -50,7 +57,9 @@ impl Root {
     /// Returns the folder of a volume or replica, which need not exist.
     pub(crate) fn stored(&self, place: Place, id: &str) -> io::Result<Folder> {
         let folder = is_vm_id(id).then(|| Folder::new(place.folder(&self.path).join(id)));
-        folder.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the id of the disk is invalid"))
+        folder.ok_or_else(|| {
+            io::Error::new(io::ErrorKind::InvalidInput, "the id of the disk is invalid")
+        })
     }
 
     /// Returns the ids of all vms that have a folder, sorted.
@@ -79,13 +88,21 @@ impl Root {
     pub(crate) fn promote(&self, id: &str, vm: Option<&Launch>) -> io::Result<()> {
         let vm_lock = self.vm_lock(id);
         let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let (replica, target) = (self.stored(Place::Replicas, id)?, self.idle_folder(id, vm.is_some())?);
+        let (replica, target) = (
+            self.stored(Place::Replicas, id)?,
+            self.idle_folder(id, vm.is_some())?,
+        );
         if let Some(launch) = vm.filter(|launch| !crate::migration::has_arrived(&replica, launch)) {
             write_as_stopped(&replica, launch)?;
             replica.mark_disk()?;
         }
         if target.exists() {
-            rename(target.path(), &Place::SetAside.folder(&self.path).join(format!("{id}-{}", now_ms())))?;
+            rename(
+                target.path(),
+                &Place::SetAside
+                    .folder(&self.path)
+                    .join(format!("{id}-{}", now_ms())),
+            )?;
         }
         rename(replica.path(), target.path())
     }
@@ -94,7 +111,10 @@ impl Root {
     pub(crate) fn demote(&self, id: &str, is_vm: bool) -> io::Result<()> {
         let vm_lock = self.vm_lock(id);
         let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let (replica, source) = (self.stored(Place::Replicas, id)?, self.idle_folder(id, is_vm)?);
+        let (replica, source) = (
+            self.stored(Place::Replicas, id)?,
+            self.idle_folder(id, is_vm)?,
+        );
         if !source.exists() {
             return Ok(());
         }
@@ -107,9 +127,13 @@ impl Root {
 
     /// Returns the folder of a volume, or that of a VM without a guard. It need not exist.
     fn idle_folder(&self, id: &str, is_vm: bool) -> io::Result<Folder> {
-        let Some(folder) = self.folder(id).filter(|_| is_vm) else { return self.stored(Place::Volumes, id) };
+        let Some(folder) = self.folder(id).filter(|_| is_vm) else {
+            return self.stored(Place::Volumes, id);
+        };
         if folder.exists() && folder.lock()?.is_none() {
-            return Err(io::Error::other("the guest of an earlier placement still runs"));
+            return Err(io::Error::other(
+                "the guest of an earlier placement still runs",
+            ));
         }
         Ok(folder)
     }
@@ -128,14 +152,27 @@ impl Root {
 
 /// Renames durably, and creates the folder that gets the new name.
 pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    let parents = [to.parent(), from.parent(), to.parent().and_then(Path::parent)];
+    let parents = [
+        to.parent(),
+        from.parent(),
+        to.parent().and_then(Path::parent),
+    ];
     parents[0].map_or(Ok(()), |parent| Folder::new(parent.to_owned()).create())?;
     fs::rename(from, to)?;
-    parents.into_iter().flatten().try_for_each(|parent| File::open(parent)?.sync_all())
+    parents
+        .into_iter()
+        .flatten()
+        .try_for_each(|parent| File::open(parent)?.sync_all())
 }
 
 /// Writes the records of a VM whose run has not begun.
 pub(crate) fn write_as_stopped(folder: &Folder, launch: &Launch) -> io::Result<()> {
-    folder.write_exit(&ExitRecord::new(launch.epoch, launch.run, ExitReason::Stopped, now_ms(), 0))?;
+    folder.write_exit(&ExitRecord::new(
+        launch.epoch,
+        launch.run,
+        ExitReason::Stopped,
+        now_ms(),
+        0,
+    ))?;
     folder.write_launch(launch)
 }

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use blixard_core::VmId;
 use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -49,9 +50,15 @@ pub fn connect(folder: &Path, socket: &str) -> io::Result<UnixStream> {
 }
 
 /// Sends one message.
-pub fn send(mut stream: &UnixStream, message: &impl Serialize, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
+pub fn send(
+    mut stream: &UnixStream,
+    message: &impl Serialize,
+    descriptors: &[BorrowedFd<'_>],
+) -> io::Result<()> {
     let json = serde_json::to_vec(message)?;
-    let length = u32::try_from(json.len()).map_err(io::Error::other)?.to_be_bytes();
+    let length = u32::try_from(json.len())
+        .map_err(io::Error::other)?
+        .to_be_bytes();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     if !descriptors.is_empty() && !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
@@ -59,17 +66,27 @@ pub fn send(mut stream: &UnixStream, message: &impl Serialize, descriptors: &[Bo
     }
 
     let parts = [IoSlice::new(&length)];
-    let sent = rustix::io::retry_on_intr(|| rustix::net::sendmsg(stream, &parts, &mut control, SendFlags::NOSIGNAL))?;
+    let sent = rustix::io::retry_on_intr(|| {
+        rustix::net::sendmsg(stream, &parts, &mut control, SendFlags::NOSIGNAL)
+    })?;
     stream.write_all(&length[sent..])?;
     stream.write_all(&json)
 }
 
 /// Receives one message.
 pub fn receive<T: DeserializeOwned>(mut stream: &UnixStream) -> io::Result<(T, Vec<OwnedFd>)> {
-    let (mut length, mut space) = ([0; 4], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))]);
+    let (mut length, mut space) = (
+        [0; 4],
+        [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))],
+    );
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let received = rustix::io::retry_on_intr(|| {
-        rustix::net::recvmsg(stream, &mut [IoSliceMut::new(&mut length)], &mut control, RecvFlags::CMSG_CLOEXEC)
+        rustix::net::recvmsg(
+            stream,
+            &mut [IoSliceMut::new(&mut length)],
+            &mut control,
+            RecvFlags::CMSG_CLOEXEC,
+        )
     })?;
     let mut descriptors = Vec::new();
     for message in control.drain() {
@@ -81,7 +98,9 @@ pub fn receive<T: DeserializeOwned>(mut stream: &UnixStream) -> io::Result<(T, V
     stream.read_exact(&mut length[received.bytes..])?;
     let length = u32::from_be_bytes(length) as usize;
     if length > MESSAGE_BYTES_MAX {
-        return Err(io::Error::other(format!("a message of {length} bytes is too long")));
+        return Err(io::Error::other(format!(
+            "a message of {length} bytes is too long"
+        )));
     }
     let mut json = vec![0; length];
     stream.read_exact(&mut json)?;
@@ -89,12 +108,17 @@ pub fn receive<T: DeserializeOwned>(mut stream: &UnixStream) -> io::Result<(T, V
 }
 
 /// Sends a request to the router in a folder, and returns the descriptors of its answer.
-pub(crate) fn request<const N: usize>(folder: &Path, request: &GuestRequest) -> io::Result<[OwnedFd; N]> {
+pub(crate) fn request<const N: usize>(
+    folder: &Path,
+    request: &GuestRequest,
+) -> io::Result<[OwnedFd; N]> {
     let stream = connect(folder, GUESTS_SOCKET)?;
     send(&stream, request, &[])?;
     let (answer, descriptors): (Result<(), String>, _) = receive(&stream)?;
     answer.map_err(io::Error::other)?;
-    descriptors.try_into().map_err(|_| io::Error::other("the answer lacks a descriptor: too many files are open"))
+    descriptors
+        .try_into()
+        .map_err(|_| io::Error::other("the answer lacks a descriptor: too many files are open"))
 }
 
 /// Opens the network namespace that the guard of a running VM in this folder holds, if there is one. A new router joins it.
@@ -107,17 +131,23 @@ pub fn held_namespace(vms: &Path) -> io::Result<Option<OwnedFd>> {
         // The process id may have been reused before the file was opened.
         guard.is_alive().then(|| namespace.into())
     };
-    let arriving = fs::read_dir(crate::Place::Replicas.folder(vms)).into_iter().flatten();
+    let arriving = fs::read_dir(crate::Place::Replicas.folder(vms))
+        .into_iter()
+        .flatten();
     Ok(fs::read_dir(vms)?.chain(arriving).flatten().find_map(open))
 }
 
 /// Returns true if the last run of a VM in this folder was started without a router.
 pub fn lacks_tap(vms: &Path, vm: VmId) -> bool {
-    Folder::new(vms.join(vm.to_string())).plan().is_ok_and(|plan| plan.is_some_and(|plan| plan.router.is_none()))
+    Folder::new(vms.join(vm.to_string()))
+        .plan()
+        .is_ok_and(|plan| plan.is_some_and(|plan| plan.router.is_none()))
 }
 
 /// Returns the taps that the last run of a VM in this folder has on bridges.
 pub fn bridge_ports(vms: &Path, vm: VmId) -> io::Result<Vec<Port>> {
-    let plan = Folder::new(vms.join(vm.to_string())).plan().map_err(io::Error::other)?;
+    let plan = Folder::new(vms.join(vm.to_string()))
+        .plan()
+        .map_err(io::Error::other)?;
     Ok(plan.map(|plan| plan.bridge_ports).unwrap_or_default())
 }

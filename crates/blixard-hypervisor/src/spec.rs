@@ -156,47 +156,92 @@ pub struct SpecError {
 
 /// Returns true when `vm` is a valid vm id. Such a name cannot lead out of the driver's root folder.
 pub fn is_vm_id(vm: &str) -> bool {
-    (1..=VM_ID_CHARS_MAX).contains(&vm.len()) && vm.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f' | b'-'))
+    (1..=VM_ID_CHARS_MAX).contains(&vm.len())
+        && vm
+            .bytes()
+            .all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f' | b'-'))
 }
 
 impl Seed {
     pub(crate) fn validate(&self) -> Result<(), SpecError> {
         let is_label = |label: &str| {
             (1..=63).contains(&label.len())
-                && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
+                && label
+                    .bytes()
+                    .all(|b| b.is_ascii_alphanumeric() || b == b'-')
                 && !label.starts_with('-')
                 && !label.ends_with('-')
         };
-        ensure(self.hostname.len() <= 253 && self.hostname.split('.').all(is_label), "seed.hostname", || {
-            format!("`{}` is not a host name", self.hostname.escape_debug())
-        })?;
+        ensure(
+            self.hostname.len() <= 253 && self.hostname.split('.').all(is_label),
+            "seed.hostname",
+            || format!("`{}` is not a host name", self.hostname.escape_debug()),
+        )?;
         let user_data_bytes = self.user_data.as_ref().map_or(0, String::len);
-        ensure(user_data_bytes <= USER_DATA_BYTES_MAX, "seed.user_data", || {
-            format!("{user_data_bytes} bytes are more than the {USER_DATA_BYTES_MAX} that are allowed")
-        })?;
+        ensure(
+            user_data_bytes <= USER_DATA_BYTES_MAX,
+            "seed.user_data",
+            || {
+                format!(
+                    "{user_data_bytes} bytes are more than the {USER_DATA_BYTES_MAX} that are allowed"
+                )
+            },
+        )?;
         let key_bytes: usize = self.ssh_keys.iter().map(String::len).sum();
         ensure(key_bytes <= SSH_KEYS_BYTES_MAX, "seed.ssh_keys", || {
             format!("{key_bytes} bytes are more than the {SSH_KEYS_BYTES_MAX} that are allowed")
         })?;
-        ensure(self.ssh_keys.iter().all(|key| !key.chars().any(char::is_control)), "seed.ssh_keys", || {
-            "each key must be one line".into()
-        })?;
-        for SeedFile { path, content_base64 } in &self.files {
-            let is_path = path.starts_with('/') && path.len() <= 255 && !path.chars().any(char::is_control);
-            ensure(is_path, "seed.files", || format!("`{}` is not an absolute path", path.escape_debug()))?;
-            let is_base64 = content_base64.bytes().all(|b| b.is_ascii_alphanumeric() || b"+/=".contains(&b));
-            ensure(is_base64, "seed.files", || format!("the content of {path} is not base64"))?;
+        ensure(
+            self.ssh_keys
+                .iter()
+                .all(|key| !key.chars().any(char::is_control)),
+            "seed.ssh_keys",
+            || "each key must be one line".into(),
+        )?;
+        for SeedFile {
+            path,
+            content_base64,
+        } in &self.files
+        {
+            let is_path =
+                path.starts_with('/') && path.len() <= 255 && !path.chars().any(char::is_control);
+            ensure(is_path, "seed.files", || {
+                format!("`{}` is not an absolute path", path.escape_debug())
+            })?;
+            let is_base64 = content_base64
+                .bytes()
+                .all(|b| b.is_ascii_alphanumeric() || b"+/=".contains(&b));
+            ensure(is_base64, "seed.files", || {
+                format!("the content of {path} is not base64")
+            })?;
         }
-        let file_bytes: usize = self.files.iter().map(|file| file.path.len() + file.content_base64.len()).sum();
+        let file_bytes: usize = self
+            .files
+            .iter()
+            .map(|file| file.path.len() + file.content_base64.len())
+            .sum();
         ensure(file_bytes <= SEED_FILES_BYTES_MAX, "seed.files", || {
             format!("{file_bytes} bytes are more than the {SEED_FILES_BYTES_MAX} that are allowed")
         })?;
-        ensure(!self.instance_id.is_empty() && self.instance_id.len() <= 255, "seed.instance_id", || {
-            "must have 1 to 255 bytes".into()
-        })
+        ensure(
+            !self.instance_id.is_empty() && self.instance_id.len() <= 255,
+            "seed.instance_id",
+            || "must have 1 to 255 bytes".into(),
+        )
     }
 }
 
-pub(crate) fn ensure(holds: bool, field: &'static str, problem: impl FnOnce() -> String) -> Result<(), SpecError> {
-    if holds { Ok(()) } else { Err(SpecError { field, problem: problem() }) }
+pub(crate) fn ensure(
+    holds: bool,
+    field: &'static str,
+    problem: impl FnOnce() -> String,
+) -> Result<(), SpecError> {
+    if holds {
+        Ok(())
+    } else {
+        Err(SpecError {
+            field,
+            problem: problem(),
+        })
+    }
 }

@@ -51,14 +51,25 @@ struct StateCopy {
 
 impl Tpm {
     /// Starts `swtpm` for the VM in a folder. Returns the connection for the hypervisor.
-    pub(crate) fn start(program: &Path, folder: &Path, rights: &Rights) -> io::Result<(Self, OwnedFd)> {
-        let (work, account) = (folder.join(WORK_FOLDER), rights.account.as_ref().map(|account| account.id));
+    pub(crate) fn start(
+        program: &Path,
+        folder: &Path,
+        rights: &Rights,
+    ) -> io::Result<(Self, OwnedFd)> {
+        let (work, account) = (
+            folder.join(WORK_FOLDER),
+            rights.account.as_ref().map(|account| account.id),
+        );
         if work.exists() {
             fs::remove_dir_all(&work)?;
         }
         DirBuilder::new().mode(0o700).create(&work)?;
         let durable = folder.join(TPM_FILE);
-        let saved = if durable.try_exists()? { fs::read(durable)? } else { Vec::new() };
+        let saved = if durable.try_exists()? {
+            fs::read(durable)?
+        } else {
+            Vec::new()
+        };
         if !saved.is_empty() {
             fs::write(work.join(WORK_FILE), &saved)?;
             chown(work.join(WORK_FILE), account, account)?;
@@ -69,16 +80,38 @@ impl Tpm {
         // `swtpm` writes another file, and renames it.
         inotify::add_watch(&changes, &work, inotify::WatchFlags::MOVED_TO)?;
         let user = work.metadata()?.uid();
-        let state = Arc::new(Mutex::new(StateCopy { folder: folder.to_owned(), user, saved }));
+        let state = Arc::new(Mutex::new(StateCopy {
+            folder: folder.to_owned(),
+            user,
+            saved,
+        }));
 
         let ((ours, theirs), opened) = (UnixStream::pair()?, File::open(&work)?);
         let directory = format!("dir=/proc/self/fd/{},mode=0600", opened.as_raw_fd());
         let control = format!("type=unixio,clientfd={}", theirs.as_raw_fd());
-        let arguments = ["socket", "--tpm2", "--terminate", "--tpmstate", &directory, "--ctrl", &control];
-        let child = process::spawn_emulator(program, &arguments, vec![opened.into(), theirs.into()], rights)?;
+        let arguments = [
+            "socket",
+            "--tpm2",
+            "--terminate",
+            "--tpmstate",
+            &directory,
+            "--ctrl",
+            &control,
+        ];
+        let child = process::spawn_emulator(
+            program,
+            &arguments,
+            vec![opened.into(), theirs.into()],
+            rights,
+        )?;
 
-        let tpm = Self { child, state: state.clone() };
-        std::thread::Builder::new().name("tpm".into()).spawn(move || copy_changes(&changes, &state))?;
+        let tpm = Self {
+            child,
+            state: state.clone(),
+        };
+        std::thread::Builder::new()
+            .name("tpm".into())
+            .spawn(move || copy_changes(&changes, &state))?;
         Ok((tpm, ours.into()))
     }
 }
@@ -96,8 +129,16 @@ impl Drop for Tpm {
 
 fn copy_changes(changes: &OwnedFd, state: &Mutex<StateCopy>) {
     let mut buffer = [MaybeUninit::uninit(); 1024];
-    while matches!(rustix::io::read(changes, &mut buffer), Ok(_) | Err(rustix::io::Errno::INTR)) {
-        while state.lock().unwrap_or_else(PoisonError::into_inner).save().is_err() {
+    while matches!(
+        rustix::io::read(changes, &mut buffer),
+        Ok(_) | Err(rustix::io::Errno::INTR)
+    ) {
+        while state
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .save()
+            .is_err()
+        {
             std::thread::sleep(RETRY_WAIT);
         }
     }
@@ -107,12 +148,17 @@ impl StateCopy {
     fn save(&mut self) -> io::Result<()> {
         // A guest may have taken over its `swtpm`, and linked to a file of the host.
         let path = self.folder.join(WORK_FOLDER).join(WORK_FILE);
-        let file = match OpenOptions::new().read(true).custom_flags(O_NOFOLLOW | O_NONBLOCK).open(path) {
+        let file = match OpenOptions::new()
+            .read(true)
+            .custom_flags(O_NOFOLLOW | O_NONBLOCK)
+            .open(path)
+        {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             file => file?,
         };
         let facts = file.metadata()?;
-        if !facts.is_file() || facts.uid() != self.user || !(1..=CHUNK_BYTES).contains(&facts.len()) {
+        if !facts.is_file() || facts.uid() != self.user || !(1..=CHUNK_BYTES).contains(&facts.len())
+        {
             return Err(io::ErrorKind::InvalidData.into());
         }
 
@@ -135,10 +181,17 @@ mod tests {
     #[test]
     fn only_a_small_file_of_the_guest_becomes_the_state() {
         let dir = tempfile::tempdir().unwrap();
-        let (work, secret) = (dir.path().join(WORK_FOLDER).join(WORK_FILE), dir.path().join("secret"));
+        let (work, secret) = (
+            dir.path().join(WORK_FOLDER).join(WORK_FILE),
+            dir.path().join("secret"),
+        );
         fs::create_dir(dir.path().join(WORK_FOLDER)).unwrap();
         let user = dir.path().metadata().unwrap().uid();
-        let mut state = StateCopy { folder: dir.path().into(), user, saved: vec![] };
+        let mut state = StateCopy {
+            folder: dir.path().into(),
+            user,
+            saved: vec![],
+        };
         fs::write(&work, "state").unwrap();
         state.save().unwrap();
 

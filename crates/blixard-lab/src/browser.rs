@@ -31,7 +31,9 @@ impl BrowserResponse {
     /// Returns the value of a header.
     pub fn header(&self, name: &str) -> Option<&str> {
         let mut headers = self.head.lines().filter_map(|line| line.split_once(':'));
-        headers.find(|(found, _)| found.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
+        headers
+            .find(|(found, _)| found.eq_ignore_ascii_case(name))
+            .map(|(_, value)| value.trim())
     }
 }
 
@@ -49,15 +51,37 @@ pub fn connect(address: &str) -> Result<TcpStream> {
 ///
 /// # Errors
 /// When the server sends no answer.
-pub fn request(mut stream: impl Read + Write, line: &str, headers: &[&str], body: &str) -> Result<BrowserResponse> {
+pub fn request(
+    mut stream: impl Read + Write,
+    line: &str,
+    headers: &[&str],
+    body: &str,
+) -> Result<BrowserResponse> {
     let headers: String = headers.iter().flat_map(|header| [header, "\r\n"]).collect();
-    stream.write_all(format!("{line} HTTP/1.1\r\n{headers}Content-Length: {}\r\n\r\n{body}", body.len()).as_bytes())?;
+    stream.write_all(
+        format!(
+            "{line} HTTP/1.1\r\n{headers}Content-Length: {}\r\n\r\n{body}",
+            body.len()
+        )
+        .as_bytes(),
+    )?;
     let (mut stream, mut head) = (BufReader::new(stream), String::new());
     while !head.ends_with("\r\n\r\n") {
-        ensure!(stream.read_line(&mut head)? > 0, "the answer to {line} ends after {head:?}");
+        ensure!(
+            stream.read_line(&mut head)? > 0,
+            "the answer to {line} ends after {head:?}"
+        );
     }
-    let status = head.split(' ').nth(1).context("the answer has no status")?.parse()?;
-    let mut answer = BrowserResponse { status, head, body: String::new() };
+    let status = head
+        .split(' ')
+        .nth(1)
+        .context("the answer has no status")?
+        .parse()?;
+    let mut answer = BrowserResponse {
+        status,
+        head,
+        body: String::new(),
+    };
     let length = answer.header("content-length").map_or(Ok(0), str::parse)?;
     stream.take(length).read_to_string(&mut answer.body)?;
     Ok(answer)
@@ -80,16 +104,36 @@ impl Chromium {
     /// When one of them is missing, or does not start.
     pub fn start(port: u16) -> Result<Self> {
         let (home, mut driver) = (tempfile::tempdir()?, Command::new("chromedriver"));
-        driver.arg(format!("--port={port}")).env("HOME", home.path()).env("TMPDIR", home.path()).process_group(0);
-        driver.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        let driver = driver.spawn().context("start chromedriver, which `cargo xtask setup` installs")?;
-        let mut browser = Self { driver, address: format!("127.0.0.1:{port}"), session: "/session".to_owned(), home };
+        driver
+            .arg(format!("--port={port}"))
+            .env("HOME", home.path())
+            .env("TMPDIR", home.path())
+            .process_group(0);
+        driver
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
+        let driver = driver
+            .spawn()
+            .context("start chromedriver, which `cargo xtask setup` installs")?;
+        let mut browser = Self {
+            driver,
+            address: format!("127.0.0.1:{port}"),
+            session: "/session".to_owned(),
+            home,
+        };
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         while let Err(error) = connect(&browser.address) {
-            ensure!(Instant::now() < deadline && browser.driver.try_wait()?.is_none(), "chromedriver: {error:#}");
+            ensure!(
+                Instant::now() < deadline && browser.driver.try_wait()?.is_none(),
+                "chromedriver: {error:#}"
+            );
             std::thread::sleep(START_POLL);
         }
-        let profile = format!("--user-data-dir={}", browser.home.path().join("profile").display());
+        let profile = format!(
+            "--user-data-dir={}",
+            browser.home.path().join("profile").display()
+        );
         let mut arguments = vec![
             "--headless",
             "--window-size=1280,920",
@@ -111,8 +155,17 @@ impl Chromium {
             "goog:loggingPrefs": { "browser": "SEVERE" },
             "acceptInsecureCerts": true,
         });
-        let session = browser.send("POST", "", &json!({ "capabilities": { "alwaysMatch": options } }))?;
-        browser.session = format!("/session/{}", session["sessionId"].as_str().context("the session has no id")?);
+        let session = browser.send(
+            "POST",
+            "",
+            &json!({ "capabilities": { "alwaysMatch": options } }),
+        )?;
+        browser.session = format!(
+            "/session/{}",
+            session["sessionId"]
+                .as_str()
+                .context("the session has no id")?
+        );
         Ok(browser)
     }
 
@@ -121,8 +174,15 @@ impl Chromium {
     /// # Errors
     /// With the driver's message.
     pub fn send(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
-        let body = if body.is_null() { String::new() } else { body.to_string() };
-        let (line, host) = (format!("{method} {}{path}", self.session), format!("Host: {}", self.address));
+        let body = if body.is_null() {
+            String::new()
+        } else {
+            body.to_string()
+        };
+        let (line, host) = (
+            format!("{method} {}{path}", self.session),
+            format!("Host: {}", self.address),
+        );
         let answer = request(connect(&self.address)?, &line, &[&host], &body)?;
         let value = serde_json::from_str::<Value>(&answer.body)?["value"].take();
         ensure!(answer.status == 200, "{}", value["message"]);
@@ -142,7 +202,11 @@ impl Chromium {
     /// # Errors
     /// When it throws.
     pub fn evaluate(&self, expression: &str) -> Result<Value> {
-        self.send("POST", "/execute/sync", &json!({ "script": format!("return {expression}"), "args": [] }))
+        self.send(
+            "POST",
+            "/execute/sync",
+            &json!({ "script": format!("return {expression}"), "args": [] }),
+        )
     }
 
     /// Sends a command of Chromium's DevTools protocol, and returns its result.
@@ -150,14 +214,21 @@ impl Chromium {
     /// # Errors
     /// With the driver's message.
     pub fn devtools(&self, command: &str, parameters: &Value) -> Result<Value> {
-        self.send("POST", "/goog/cdp/execute", &json!({ "cmd": command, "params": parameters }))
+        self.send(
+            "POST",
+            "/goog/cdp/execute",
+            &json!({ "cmd": command, "params": parameters }),
+        )
     }
 }
 
 impl Drop for Chromium {
     fn drop(&mut self) {
         // The driver's process group contains the browser. The driver may have ended already.
-        let _ = killpg(Pid::from_raw(self.driver.id().cast_signed()), Signal::SIGKILL);
+        let _ = killpg(
+            Pid::from_raw(self.driver.id().cast_signed()),
+            Signal::SIGKILL,
+        );
         let _ = self.driver.wait();
     }
 }

@@ -34,11 +34,24 @@ impl Lab {
     /// Fails when the packet filter rejects the rules.
     pub fn cut(&self, host: Host, way: Cut) -> Result<()> {
         let port = format!("p{}", host.0);
-        let outgoing = if way == Cut::Incoming { String::new() } else { format!("iifname {port} drop;") };
-        let incoming = if way == Cut::Outgoing { String::new() } else { format!("oifname {port} drop;") };
+        let outgoing = if way == Cut::Incoming {
+            String::new()
+        } else {
+            format!("iifname {port} drop;")
+        };
+        let incoming = if way == Cut::Outgoing {
+            String::new()
+        } else {
+            format!("oifname {port} drop;")
+        };
         self.heal(host)?;
-        let chain = format!("chain forward {{ type filter hook forward priority 0; {outgoing} {incoming} }}");
-        load(&self.hub(), &format!("table bridge cut{} {{\n{chain}\n}}", host.0))
+        let chain = format!(
+            "chain forward {{ type filter hook forward priority 0; {outgoing} {incoming} }}"
+        );
+        load(
+            &self.hub(),
+            &format!("table bridge cut{} {{\n{chain}\n}}", host.0),
+        )
     }
 
     /// Removes the cut of a host.
@@ -59,7 +72,10 @@ impl Lab {
         let drop = |from: Host, to: Host| format!("iifname p{} oifname p{} drop;", from.0, to.0);
         let rules = format!("{} {}", drop(one, other), drop(other, one));
         let chain = format!("chain forward {{ type filter hook forward priority 0; {rules} }}");
-        load(&self.hub(), &format!("table bridge block{}_{} {{\n{chain}\n}}", one.0, other.0))
+        load(
+            &self.hub(),
+            &format!("table bridge block{}_{} {{\n{chain}\n}}", one.0, other.0),
+        )
     }
 
     /// Adds a firewall to a host, and replaces an earlier one.
@@ -96,7 +112,12 @@ impl Lab {
     /// # Errors
     /// Fails when the state of the link cannot be changed.
     pub fn set_link_up(&self, host: Host, is_up: bool) -> Result<()> {
-        ip(&format!("-n {} link set p{} {}", self.hub(), host.0, if is_up { "up" } else { "down" }))
+        ip(&format!(
+            "-n {} link set p{} {}",
+            self.hub(),
+            host.0,
+            if is_up { "up" } else { "down" }
+        ))
     }
 
     pub(super) fn load_rules(&self, host: Host, rules: &str) -> Result<()> {
@@ -108,10 +129,22 @@ impl Lab {
 fn load(namespace: &str, rules: &str) -> Result<()> {
     let mut command = Command::new("ip");
     command.args(["netns", "exec", namespace, "nft", "-f", "-"]);
-    let mut nft = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().context("start nft")?;
-    nft.stdin.take().context("write to nft")?.write_all(rules.as_bytes()).context("write to nft")?;
+    let mut nft = command
+        .stdin(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .context("start nft")?;
+    nft.stdin
+        .take()
+        .context("write to nft")?
+        .write_all(rules.as_bytes())
+        .context("write to nft")?;
     let output = nft.wait_with_output().context("wait for nft")?;
     let error_output = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "nft rejected {rules}: {}", error_output.trim());
+    ensure!(
+        output.status.success(),
+        "nft rejected {rules}: {}",
+        error_output.trim()
+    );
     Ok(())
 }

@@ -13,7 +13,8 @@ use super::{Host, Lab, NAMESPACES, PREFIX, ip};
 
 /// Runs a function in a namespace. Threads and processes that it starts stay there.
 pub(super) fn in_namespace<T: Send>(namespace: &str, act: impl FnOnce() -> T + Send) -> Result<T> {
-    let file = File::open(format!("{NAMESPACES}/{namespace}")).with_context(|| format!("open {namespace}"))?;
+    let file = File::open(format!("{NAMESPACES}/{namespace}"))
+        .with_context(|| format!("open {namespace}"))?;
     let run = move || {
         // This moves only the current thread, which ends after the function.
         setns(file, CloneFlags::CLONE_NEWNET).context("enter a network namespace")?;
@@ -37,7 +38,9 @@ impl Lab {
     /// Returns a command that runs a program on a host.
     pub fn command(&self, host: Host, program: &Path) -> Command {
         let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.namespace(host)]).arg(program);
+        command
+            .args(["netns", "exec", &self.namespace(host)])
+            .arg(program);
         command
     }
 
@@ -59,16 +62,25 @@ impl Lab {
     }
 
     fn statistic(&self, host: Host, column: usize) -> Result<u64> {
-        let text = self.on(host, || fs::read_to_string("/proc/thread-self/net/dev"))?.context("read net/dev")?;
-        let line = text.lines().find_map(|line| line.trim_start().strip_prefix("eth0:"));
-        let found = line.and_then(|line| line.split_whitespace().nth(column)).context("find eth0 in net/dev")?;
-        found.parse().with_context(|| format!("read {found:?} as a number of bytes"))
+        let text = self
+            .on(host, || fs::read_to_string("/proc/thread-self/net/dev"))?
+            .context("read net/dev")?;
+        let line = text
+            .lines()
+            .find_map(|line| line.trim_start().strip_prefix("eth0:"));
+        let found = line
+            .and_then(|line| line.split_whitespace().nth(column))
+            .context("find eth0 in net/dev")?;
+        found
+            .parse()
+            .with_context(|| format!("read {found:?} as a number of bytes"))
     }
 
     /// Writes a network setting of a host; `setting` is its path below `/proc/sys/net`.
     pub(super) fn set(&self, host: Host, setting: &str, value: &str) -> Result<()> {
         let path = format!("/proc/sys/net/{setting}");
-        self.on(host, || fs::write(&path, value))?.with_context(|| format!("write {value} to {path}"))
+        self.on(host, || fs::write(&path, value))?
+            .with_context(|| format!("write {value} to {path}"))
     }
 }
 
@@ -86,9 +98,17 @@ pub(super) fn disable_bridge_filters(namespace: &str) -> Result<()> {
 /// Kills the processes in a namespace and removes it. The namespace may be missing: a lab whose creation failed lacks
 /// some, and another process may be cleaning up at the same time.
 pub(super) fn remove(namespace: &str) {
-    let listed = Command::new("ip").args(["netns", "pids", namespace]).output();
-    let listed = listed.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
-    for process in listed.lines().filter_map(|line| line.trim().parse().ok()).map(Pid::from_raw) {
+    let listed = Command::new("ip")
+        .args(["netns", "pids", namespace])
+        .output();
+    let listed = listed
+        .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
+        .unwrap_or_default();
+    for process in listed
+        .lines()
+        .filter_map(|line| line.trim().parse().ok())
+        .map(Pid::from_raw)
+    {
         if process != Pid::this() {
             // The process may have ended already.
             let _ = kill(process, Signal::SIGKILL);
@@ -101,7 +121,9 @@ pub(super) fn remove(namespace: &str) {
 pub(super) fn remove_leftovers() {
     for entry in fs::read_dir(NAMESPACES).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        let process = name.strip_prefix(PREFIX).and_then(|rest| rest.split('-').next());
+        let process = name
+            .strip_prefix(PREFIX)
+            .and_then(|rest| rest.split('-').next());
         if process.is_some_and(|process| !Path::new("/proc").join(process).exists()) {
             remove(&name);
         }

@@ -116,8 +116,13 @@ impl Lab {
         host::remove_leftovers();
         let number = LABS.fetch_add(1, Ordering::Relaxed);
         let name = format!("{PREFIX}{}-{number}", std::process::id());
-        let lab =
-            Self { name, segments: Vec::new(), hosts: Vec::new(), emulated_links: Vec::new(), daemons: Vec::new() };
+        let lab = Self {
+            name,
+            segments: Vec::new(),
+            hosts: Vec::new(),
+            emulated_links: Vec::new(),
+            daemons: Vec::new(),
+        };
         ip(&format!("netns add {}", lab.hub()))?;
         host::disable_bridge_filters(&lab.hub())?;
         Ok(lab)
@@ -130,11 +135,19 @@ impl Lab {
     pub fn segment(&mut self, family: Family) -> Result<Segment> {
         // Range that is reserved for network benchmarks.
         let number = self.next_segment()?;
-        self.add_segment(SegmentState { family, v4: [198, 18, number], addresses_used: 1, gateway: None })
+        self.add_segment(SegmentState {
+            family,
+            v4: [198, 18, number],
+            addresses_used: 1,
+            gateway: None,
+        })
     }
 
     fn next_segment(&self) -> Result<u8> {
-        ensure!(self.segments.len() < SEGMENTS_MAX, "a lab has at most {SEGMENTS_MAX} segments");
+        ensure!(
+            self.segments.len() < SEGMENTS_MAX,
+            "a lab has at most {SEGMENTS_MAX} segments"
+        );
         Ok(u8::try_from(self.segments.len())?)
     }
 
@@ -152,7 +165,10 @@ impl Lab {
     /// Fails when the host cannot be created.
     pub fn host(&mut self, segment: Segment, link: Link) -> Result<Host> {
         let state = &mut self.segments[segment.0];
-        ensure!(state.addresses_used < HOSTS_MAX, "a segment has at most {HOSTS_MAX} hosts");
+        ensure!(
+            state.addresses_used < HOSTS_MAX,
+            "a segment has at most {HOSTS_MAX} hosts"
+        );
         state.addresses_used += 1;
         let (number, host) = (state.addresses_used, Host(self.hosts.len()));
         // Recorded before its creation, so that a partly created host is removed too.
@@ -166,19 +182,39 @@ impl Lab {
     }
 
     /// Creates a network device of a host, with a link to a segment.
-    fn connect(&mut self, host: Host, device: &str, port: &str, segment: Segment, link: Link) -> Result<()> {
+    fn connect(
+        &mut self,
+        host: Host,
+        device: &str,
+        port: &str,
+        segment: Segment,
+        link: Link,
+    ) -> Result<()> {
         let (hub, namespace) = (self.hub(), self.namespace(host));
         if link.is_emulated() {
             let seed = u64::try_from(self.emulated_links.len())?;
-            self.emulated_links.push(EmulatedLink::start((&namespace, device), (&hub, port), link, seed)?);
+            self.emulated_links.push(EmulatedLink::start(
+                (&namespace, device),
+                (&hub, port),
+                link,
+                seed,
+            )?);
         } else {
-            ip(&format!("-n {hub} link add {port} type veth peer name {device} netns {namespace}"))?;
+            ip(&format!(
+                "-n {hub} link add {port} type veth peer name {device} netns {namespace}"
+            ))?;
         }
-        ip(&format!("-n {hub} link set {port} master s{} up", segment.0))?;
+        ip(&format!(
+            "-n {hub} link set {port} master s{} up",
+            segment.0
+        ))?;
         ip(&format!("-n {namespace} link set {device} up"))?;
         if let Some(limit) = link.rate_limit() {
             for (namespace, device) in [(&namespace, device), (&hub, port)] {
-                call("ip", &format!("netns exec {namespace} tc qdisc add dev {device} root tbf {limit}"))?;
+                call(
+                    "ip",
+                    &format!("netns exec {namespace} tc qdisc add dev {device} root tbf {limit}"),
+                )?;
             }
         }
         Ok(())
@@ -186,16 +222,23 @@ impl Lab {
 
     /// Sets the addresses of a host, and its default route if the segment has a gateway.
     fn add_addresses(&self, host: Host) -> Result<()> {
-        let (namespace, gateway) = (self.namespace(host), self.segments[self.hosts[host.0].segment.0].gateway);
+        let (namespace, gateway) = (
+            self.namespace(host),
+            self.segments[self.hosts[host.0].segment.0].gateway,
+        );
         if let Ok(address) = self.ipv4(host) {
             ip(&format!("-n {namespace} addr add {address}/24 dev eth0"))?;
         }
         if let Ok(address) = self.ipv6(host) {
             // The address is unique, so duplicate address detection is not needed.
-            ip(&format!("-n {namespace} addr add {address}/64 dev eth0 nodad"))?;
+            ip(&format!(
+                "-n {namespace} addr add {address}/64 dev eth0 nodad"
+            ))?;
         }
         if let Some(gateway) = gateway {
-            ip(&format!("-n {namespace} route replace default via {gateway}"))?;
+            ip(&format!(
+                "-n {namespace} route replace default via {gateway}"
+            ))?;
         }
         Ok(())
     }
@@ -219,7 +262,16 @@ impl Lab {
         let (position, state) = self.locate(host);
         ensure!(state.family != Family::V4, "this host has no IPv6 address");
         // Range that is reserved for documentation.
-        Ok(Ipv6Addr::new(0x2001, 0xdb8, 0, u16::from(state.v4[2]), 0, 0, 0, u16::try_from(position.number)?))
+        Ok(Ipv6Addr::new(
+            0x2001,
+            0xdb8,
+            0,
+            u16::from(state.v4[2]),
+            0,
+            0,
+            0,
+            u16::try_from(position.number)?,
+        ))
     }
 
     fn locate(&self, host: Host) -> (&HostPosition, &SegmentState) {
@@ -228,7 +280,9 @@ impl Lab {
     }
 
     fn hosts_of(&self, segment: Segment) -> impl Iterator<Item = Host> {
-        (0..self.hosts.len()).filter(move |host| self.hosts[*host].segment == segment).map(Host)
+        (0..self.hosts.len())
+            .filter(move |host| self.hosts[*host].segment == segment)
+            .map(Host)
     }
 
     /// Replaces all addresses of a host by new ones, as when the host moves to another network port.
@@ -238,10 +292,16 @@ impl Lab {
     pub fn renumber(&mut self, host: Host) -> Result<()> {
         let segment = self.hosts[host.0].segment;
         let state = &mut self.segments[segment.0];
-        ensure!(state.addresses_used < HOSTS_MAX, "a segment has at most {HOSTS_MAX} hosts");
+        ensure!(
+            state.addresses_used < HOSTS_MAX,
+            "a segment has at most {HOSTS_MAX} hosts"
+        );
         state.addresses_used += 1;
         let number = state.addresses_used;
-        ip(&format!("-n {} addr flush dev eth0 scope global", self.namespace(host)))?;
+        ip(&format!(
+            "-n {} addr flush dev eth0 scope global",
+            self.namespace(host)
+        ))?;
         self.hosts[host.0].number = number;
         self.add_addresses(host)
     }
@@ -272,7 +332,12 @@ fn call(program: &str, arguments: &str) -> Result<()> {
     let output = Command::new(program).args(arguments.split(' ')).output();
     let output = output.with_context(|| format!("start `{program}`, which labs need"))?;
     let error_output = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "`{program} {arguments}` ended with {}: {}", output.status, error_output.trim());
+    ensure!(
+        output.status.success(),
+        "`{program} {arguments}` ended with {}: {}",
+        output.status,
+        error_output.trim()
+    );
     Ok(())
 }
 

@@ -59,7 +59,8 @@ impl Link {
     /// Returns the rate limit as arguments for `tc`.
     pub(super) fn rate_limit(self) -> Option<String> {
         let queue_ms = self.queue.unwrap_or(QUEUE).as_millis();
-        self.rate_mbit.map(|rate| format!("rate {rate}mbit burst {BURST} latency {queue_ms}ms"))
+        self.rate_mbit
+            .map(|rate| format!("rate {rate}mbit burst {BURST} latency {queue_ms}ms"))
     }
 }
 
@@ -72,18 +73,31 @@ pub(super) struct EmulatedLink {
 
 impl EmulatedLink {
     /// Creates a device in each of two namespaces, and starts a thread that copies frames between them.
-    pub(super) fn start(one: (&str, &str), other: (&str, &str), link: Link, seed: u64) -> Result<Self> {
+    pub(super) fn start(
+        one: (&str, &str),
+        other: (&str, &str),
+        link: Link,
+        seed: u64,
+    ) -> Result<Self> {
         let mut ends = Vec::new();
         for (namespace, device) in [one, other] {
             ends.push(in_namespace(namespace, || tap(device))??);
-            ip(&format!("-n {namespace} link set {device} txqueuelen {DEVICE_QUEUE_FRAMES_MAX}"))?;
+            ip(&format!(
+                "-n {namespace} link set {device} txqueuelen {DEVICE_QUEUE_FRAMES_MAX}"
+            ))?;
         }
         let ends: [File; 2] = ends.try_into().ok().context("two ends")?;
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
         let run = move || forward_frames(&ends, link, seed, &stopped);
-        let thread = std::thread::Builder::new().name("emulated link".into()).spawn(run).context("start a thread")?;
-        Ok(Self { stop, thread: Some(thread) })
+        let thread = std::thread::Builder::new()
+            .name("emulated link".into())
+            .spawn(run)
+            .context("start a thread")?;
+        Ok(Self {
+            stop,
+            thread: Some(thread),
+        })
     }
 }
 
@@ -98,7 +112,10 @@ impl Drop for EmulatedLink {
 }
 
 mod tap_ioctl {
-    #![allow(unsafe_code, reason = "an ioctl is the only way to create a TAP device whose frames this process handles")]
+    #![allow(
+        unsafe_code,
+        reason = "an ioctl is the only way to create a TAP device whose frames this process handles"
+    )]
     use super::libc;
 
     nix::ioctl_write_ptr_bad!(set_interface, libc::TUNSETIFF, libc::ifreq);
@@ -112,17 +129,29 @@ mod tap_ioctl {
 
 /// Creates a TAP device in the namespace of this thread. The device disappears when the file is closed.
 fn tap(device: &str) -> Result<File> {
-    let driver = File::options().read(true).write(true).open("/dev/net/tun").context("open /dev/net/tun")?;
+    let driver = File::options()
+        .read(true)
+        .write(true)
+        .open("/dev/net/tun")
+        .context("open /dev/net/tun")?;
     let mut name = [0; libc::IFNAMSIZ];
-    ensure!(device.len() < name.len(), "the device name {device} is too long");
+    ensure!(
+        device.len() < name.len(),
+        "the device name {device} is too long"
+    );
     for (to, from) in name.iter_mut().zip(device.bytes()) {
         *to = libc::c_char::try_from(from)?;
     }
     let flags = libc::c_short::try_from(libc::IFF_TAP | libc::IFF_NO_PI)?;
-    let request = libc::ifreq { ifr_name: name, ifr_ifru: libc::__c_anonymous_ifr_ifru { ifru_flags: flags } };
-    tap_ioctl::attach(driver.as_raw_fd(), &request).with_context(|| format!("create the TAP device {device}"))?;
+    let request = libc::ifreq {
+        ifr_name: name,
+        ifr_ifru: libc::__c_anonymous_ifr_ifru { ifru_flags: flags },
+    };
+    tap_ioctl::attach(driver.as_raw_fd(), &request)
+        .with_context(|| format!("create the TAP device {device}"))?;
     let flags = nix::fcntl::OFlag::O_NONBLOCK;
-    nix::fcntl::fcntl(&driver, nix::fcntl::FcntlArg::F_SETFL(flags)).context("make a TAP device non-blocking")?;
+    nix::fcntl::fcntl(&driver, nix::fcntl::FcntlArg::F_SETFL(flags))
+        .context("make a TAP device non-blocking")?;
     Ok(driver)
 }
 
@@ -137,14 +166,16 @@ impl Direction {
     fn enqueue(&mut self, frame: &[u8], now: Instant) {
         let is_lost = self.next_random() % 1000 < u64::from(self.link.loss_per_mille);
         if !is_lost && self.frames.len() < FRAMES_MAX {
-            self.frames.push_back((now + self.link.delay, frame.to_vec()));
+            self.frames
+                .push_back((now + self.link.delay, frame.to_vec()));
         }
     }
 
     /// Returns the next random number of the seeded SplitMix64 sequence.
     fn next_random(&mut self) -> u64 {
         self.random_state = self.random_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.random_state ^ (self.random_state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed =
+            (self.random_state ^ (self.random_state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         mixed ^ (mixed >> 31)
     }
@@ -155,26 +186,38 @@ impl Direction {
 }
 
 fn forward_frames(ends: &[File; 2], link: Link, seed: u64, stop: &AtomicBool) {
-    let direction = |seed| Direction { link, random_state: seed, frames: VecDeque::new() };
+    let direction = |seed| Direction {
+        link,
+        random_state: seed,
+        frames: VecDeque::new(),
+    };
     let mut directions = [direction(seed * 2), direction(seed * 2 + 1)];
     let mut frame = [0; FRAME_BYTES_MAX];
     while !stop.load(Ordering::Relaxed) {
         for (from, direction) in directions.iter_mut().enumerate() {
             for _ in 0..BATCH_FRAMES_MAX {
                 // No frame is waiting, or the device is down.
-                let Ok(length) = (&ends[from]).read(&mut frame) else { break };
+                let Ok(length) = (&ends[from]).read(&mut frame) else {
+                    break;
+                };
                 direction.enqueue(&frame[..length], Instant::now());
             }
             while direction.next_at().is_some_and(|at| at <= Instant::now()) {
-                let Some((_, frame)) = direction.frames.pop_front() else { break };
+                let Some((_, frame)) = direction.frames.pop_front() else {
+                    break;
+                };
                 // A device that is down rejects the frame, which is then lost as with an unplugged cable.
                 let _ = (&ends[1 - from]).write(&frame);
             }
         }
         let next = directions.iter().filter_map(Direction::next_at).min();
-        let wait = next
-            .map_or(STOP_CHECK_INTERVAL, |at| at.saturating_duration_since(Instant::now()).min(STOP_CHECK_INTERVAL));
-        let mut seen = ends.each_ref().map(|end| PollFd::new(end.as_fd(), PollFlags::POLLIN));
+        let wait = next.map_or(STOP_CHECK_INTERVAL, |at| {
+            at.saturating_duration_since(Instant::now())
+                .min(STOP_CHECK_INTERVAL)
+        });
+        let mut seen = ends
+            .each_ref()
+            .map(|end| PollFd::new(end.as_fd(), PollFlags::POLLIN));
         // Both ends are checked again in any case.
         let _ = ppoll(&mut seen, Some(TimeSpec::from_duration(wait)), None);
     }

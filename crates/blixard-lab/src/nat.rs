@@ -49,8 +49,17 @@ impl Lab {
             addresses_used: 1,
             gateway: Some(gateway),
         })?;
-        self.connect(router, "eth1", &format!("i{}", router.0), inside, Link::default())?;
-        ip(&format!("-n {} addr add {gateway}/24 dev eth1", self.namespace(router)))?;
+        self.connect(
+            router,
+            "eth1",
+            &format!("i{}", router.0),
+            inside,
+            Link::default(),
+        )?;
+        ip(&format!(
+            "-n {} addr add {gateway}/24 dev eth1",
+            self.namespace(router)
+        ))?;
         self.set(router, "ipv4/ip_forward", "1")?;
         self.load_rules(router, &rules(nat))?;
         Ok(Home { inside, router })
@@ -58,14 +67,20 @@ impl Lab {
 }
 
 fn rules(nat: Nat) -> String {
-    let masquerade = if nat == Nat::Symmetric { "masquerade fully-random" } else { "masquerade" };
+    let masquerade = if nat == Nat::Symmetric {
+        "masquerade fully-random"
+    } else {
+        "masquerade"
+    };
     // Drops unsolicited packets from outside before the kernel records a connection for them. Such a record would
     // reserve the port for the sender, and the host inside could not send to it from that port.
     let filter = "chain input { type filter hook input priority filter; iifname eth0 ct state new drop; }
                 chain forward { type filter hook forward priority filter; ct status dnat accept; iifname eth0 ct state new drop; }";
     let open = match nat {
         Nat::PortDependent | Nat::Symmetric => return table(masquerade, filter, "", ""),
-        Nat::EndpointIndependent => "iifname eth0 meta l4proto udp dnat ip to udp dport map @owners",
+        Nat::EndpointIndependent => {
+            "iifname eth0 meta l4proto udp dnat ip to udp dport map @owners"
+        }
         Nat::AddressDependent => {
             "iifname eth0 meta l4proto udp udp dport . ip saddr @met dnat ip to udp dport map @owners"
         }

@@ -35,10 +35,19 @@ impl Lab {
     pub fn enable_port_mapping(&mut self, home: Home) -> Result<Ipv4Addr> {
         let [a, b, c] = OUTSIDE;
         let (position, _) = self.locate(home.router);
-        let (segment, outside) = (position.segment, Ipv4Addr::new(a, b, c, u8::try_from(position.number)?));
-        ip(&format!("-n {} addr add {outside}/32 dev eth0", self.namespace(home.router)))?;
+        let (segment, outside) = (
+            position.segment,
+            Ipv4Addr::new(a, b, c, u8::try_from(position.number)?),
+        );
+        ip(&format!(
+            "-n {} addr add {outside}/32 dev eth0",
+            self.namespace(home.router)
+        ))?;
         for host in self.hosts_of(segment).filter(|host| *host != home.router) {
-            ip(&format!("-n {} route add {outside}/32 dev eth0", self.namespace(host)))?;
+            ip(&format!(
+                "-n {} route add {outside}/32 dev eth0",
+                self.namespace(host)
+            ))?;
         }
         self.load_rules(
             home.router,
@@ -59,11 +68,19 @@ impl Lab {
         let mut command = self.command(home.router, Path::new("miniupnpd"));
         // Runs in the foreground, reads its settings from standard input, and writes no process id file.
         command.args(["-d", "-f", "/dev/stdin", "-P", "/dev/null/none"]);
-        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-        let mut child = command.spawn().context("start miniupnpd, which `cargo xtask setup` installs")?;
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
+        let mut child = command
+            .spawn()
+            .context("start miniupnpd, which `cargo xtask setup` installs")?;
         let input = child.stdin.take();
         self.daemons.push(Daemon(child));
-        input.context("write to miniupnpd")?.write_all(settings.as_bytes()).context("write to miniupnpd")?;
+        input
+            .context("write to miniupnpd")?
+            .write_all(settings.as_bytes())
+            .context("write to miniupnpd")?;
         Ok(outside)
     }
 }

@@ -1,6 +1,10 @@
 //! Tests of the lab: checks each kind of NAT, firewall and link by sending packets through it. Needs root.
 
-#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test fails by panicking, and says what it measured")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::print_stdout,
+    reason = "a test fails by panicking, and says what it measured"
+)]
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -31,7 +35,12 @@ fn socket(lab: &Lab, host: Host, port: u16) -> UdpSocket {
 
 /// Sends a message repeatedly until the other socket receives it. Returns the sender's address as the receiver sees it.
 #[track_caller]
-fn send_until_received(from: &UdpSocket, to: &UdpSocket, at: SocketAddr, message: &str) -> SocketAddr {
+fn send_until_received(
+    from: &UdpSocket,
+    to: &UdpSocket,
+    at: SocketAddr,
+    message: &str,
+) -> SocketAddr {
     let deadline = Instant::now() + TIMEOUT;
     let mut received = [0; 64];
     loop {
@@ -47,7 +56,13 @@ fn send_until_received(from: &UdpSocket, to: &UdpSocket, at: SocketAddr, message
 
 /// Sends a message three times and returns true if it arrives. The wait ends when three marker packets from the `known`
 /// socket have arrived, which is allowed to send.
-fn is_received(message: &str, from: &UdpSocket, to: &UdpSocket, at: SocketAddr, known: &UdpSocket) -> bool {
+fn is_received(
+    message: &str,
+    from: &UdpSocket,
+    to: &UdpSocket,
+    at: SocketAddr,
+    known: &UdpSocket,
+) -> bool {
     for _ in 0..3 {
         from.send_to(message.as_bytes(), at).unwrap();
     }
@@ -79,16 +94,37 @@ fn probe(nat: Nat) -> (bool, bool, bool) {
     let home = lab.home(internet, nat).unwrap();
     let guest = lab.host(home.inside, Link::default()).unwrap();
     let addresses = [(one, 1000), (one, 2000), (other, 1000)];
-    let servers = addresses.map(|(host, port)| (socket(&lab, host, port), SocketAddr::new(v4(&lab, host), port)));
+    let servers = addresses.map(|(host, port)| {
+        (
+            socket(&lab, host, port),
+            SocketAddr::new(v4(&lab, host), port),
+        )
+    });
 
     // Before the first outgoing packet, the NAT accepts none. The attempt must not block the port for later.
     let client = socket(&lab, guest, 7001);
     let early = SocketAddr::new(v4(&lab, home.router), 7001);
     servers[2].0.send_to(b"too early", early).unwrap();
     let seen = send_until_received(&client, &servers[0].0, servers[0].1, "hello");
-    assert_eq!(seen.ip(), v4(&lab, home.router), "the NAT did not replace the private address");
-    let another_port = is_received("from another port", &servers[1].0, &client, seen, &servers[0].0);
-    let another_address = is_received("from another address", &servers[2].0, &client, seen, &servers[0].0);
+    assert_eq!(
+        seen.ip(),
+        v4(&lab, home.router),
+        "the NAT did not replace the private address"
+    );
+    let another_port = is_received(
+        "from another port",
+        &servers[1].0,
+        &client,
+        seen,
+        &servers[0].0,
+    );
+    let another_address = is_received(
+        "from another address",
+        &servers[2].0,
+        &client,
+        seen,
+        &servers[0].0,
+    );
     let seen_by_others = [1, 2].map(|server: usize| {
         let (socket, address) = &servers[server];
         let seen = send_until_received(&client, socket, *address, "hello");
@@ -120,9 +156,14 @@ fn symmetric_nat_uses_a_different_port_for_each_destination() {
 
 /// Opens a TCP connection from one host to another.
 fn tcp(lab: &Lab, from: Host, to: Host, port: u16) -> std::io::Result<TcpStream> {
-    let _listener = lab.on(to, || TcpListener::bind(("0.0.0.0", port)).unwrap()).unwrap();
+    let _listener = lab
+        .on(to, || TcpListener::bind(("0.0.0.0", port)).unwrap())
+        .unwrap();
     let at = SocketAddr::new(v4(lab, to), port);
-    lab.on(from, || TcpStream::connect_timeout(&at, Duration::from_secs(2))).unwrap()
+    lab.on(from, || {
+        TcpStream::connect_timeout(&at, Duration::from_secs(2))
+    })
+    .unwrap()
 }
 
 #[test]
@@ -137,19 +178,39 @@ fn firewalls_drop_only_the_configured_packets() {
     lab.set_firewall(one, Firewall::NoUdp).unwrap();
     tcp(&lab, one, other, 4000).unwrap();
     tcp(&lab, other, one, 4001).unwrap();
-    for (from, to, at) in [(&here, &there, address_of(other)), (&there, &here, address_of(one))] {
+    for (from, to, at) in [
+        (&here, &there, address_of(other)),
+        (&there, &here, address_of(one)),
+    ] {
         // The firewall may report an error to its own host.
         let _ = from.send_to(b"lost", at);
-        assert!(to.recv(&mut [0; 64]).is_err(), "the firewall did not drop UDP");
+        assert!(
+            to.recv(&mut [0; 64]).is_err(),
+            "the firewall did not drop UDP"
+        );
     }
 
     lab.set_firewall(one, Firewall::OutgoingOnly).unwrap();
     tcp(&lab, one, other, 4002).unwrap();
-    assert!(tcp(&lab, other, one, 4003).is_err(), "the firewall accepted an incoming connection");
+    assert!(
+        tcp(&lab, other, one, 4003).is_err(),
+        "the firewall accepted an incoming connection"
+    );
     let (client, server) = (socket(&lab, one, 1001), socket(&lab, other, 1001));
-    let client_address = send_until_received(&client, &server, SocketAddr::new(v4(&lab, other), 1001), "request");
+    let client_address = send_until_received(
+        &client,
+        &server,
+        SocketAddr::new(v4(&lab, other), 1001),
+        "request",
+    );
     send_until_received(&server, &client, client_address, "answer");
-    assert!(!is_received("unsolicited", &there, &client, client_address, &server));
+    assert!(!is_received(
+        "unsolicited",
+        &there,
+        &client,
+        client_address,
+        &server
+    ));
 }
 
 #[test]
@@ -157,7 +218,12 @@ fn blocked_hosts_reach_a_third_host_but_not_each_other() {
     let mut lab = Lab::new().unwrap();
     let lan = lab.segment(Family::V4).unwrap();
     let hosts = [(); 3].map(|()| lab.host(lan, Link::default()).unwrap());
-    let sockets = hosts.map(|host| (socket(&lab, host, 1000), SocketAddr::new(v4(&lab, host), 1000)));
+    let sockets = hosts.map(|host| {
+        (
+            socket(&lab, host, 1000),
+            SocketAddr::new(v4(&lab, host), 1000),
+        )
+    });
     let [(one, at_one), (other, at_other), (third, at_third)] = &sockets;
     // Each host must know the others' hardware addresses before the block.
     send_until_received(one, other, *at_other, "here");
@@ -175,17 +241,23 @@ fn cuts_block_one_or_both_directions_until_healed() {
     let lan = lab.segment(Family::V4).unwrap();
     let [one, other] = [(); 2].map(|()| lab.host(lan, Link::default()).unwrap());
     let (here, there) = (socket(&lab, one, 1000), socket(&lab, other, 1000));
-    let (at_one, at_other) = (SocketAddr::new(v4(&lab, one), 1000), SocketAddr::new(v4(&lab, other), 1000));
+    let (at_one, at_other) = (
+        SocketAddr::new(v4(&lab, one), 1000),
+        SocketAddr::new(v4(&lab, other), 1000),
+    );
     // Both hosts must know the other's hardware address before the cut.
     send_until_received(&there, &here, at_one, "there");
     send_until_received(&here, &there, at_other, "here");
-    for (way, is_outgoing_allowed, is_incoming_allowed) in
-        [(Cut::Outgoing, false, true), (Cut::Incoming, true, false), (Cut::BothWays, false, false)]
-    {
+    for (way, is_outgoing_allowed, is_incoming_allowed) in [
+        (Cut::Outgoing, false, true),
+        (Cut::Incoming, true, false),
+        (Cut::BothWays, false, false),
+    ] {
         lab.cut(one, way).unwrap();
-        for (from, to, at, passes) in
-            [(&here, &there, at_other, is_outgoing_allowed), (&there, &here, at_one, is_incoming_allowed)]
-        {
+        for (from, to, at, passes) in [
+            (&here, &there, at_other, is_outgoing_allowed),
+            (&there, &here, at_one, is_incoming_allowed),
+        ] {
             if passes {
                 send_until_received(from, to, at, "passes");
             } else {
@@ -220,8 +292,24 @@ fn emulated_links_delay_packets_and_lose_the_configured_share() {
     let delay = Duration::from_millis(60);
     let mut lab = Lab::new().unwrap();
     let lan = lab.segment(Family::V4).unwrap();
-    let far = lab.host(lan, Link { delay, ..Link::default() }).unwrap();
-    let poor = lab.host(lan, Link { loss_per_mille: LOSS_PER_MILLE, ..Link::default() }).unwrap();
+    let far = lab
+        .host(
+            lan,
+            Link {
+                delay,
+                ..Link::default()
+            },
+        )
+        .unwrap();
+    let poor = lab
+        .host(
+            lan,
+            Link {
+                loss_per_mille: LOSS_PER_MILLE,
+                ..Link::default()
+            },
+        )
+        .unwrap();
     let near = lab.host(lan, Link::default()).unwrap();
     let at = SocketAddr::new(v4(&lab, near), 1000);
     let server = socket(&lab, near, 1000);
@@ -239,9 +327,15 @@ fn emulated_links_delay_packets_and_lose_the_configured_share() {
         })
         .collect();
     let shortest = *trips.iter().min().unwrap();
-    println!("a link of {delay:?}: the shortest round trip of {} took {shortest:?}", trips.len());
+    println!(
+        "a link of {delay:?}: the shortest round trip of {} took {shortest:?}",
+        trips.len()
+    );
     assert!(shortest >= delay * 2, "{shortest:?}");
-    assert!(shortest < delay * 4, "a round trip of {shortest:?} is not that of the link");
+    assert!(
+        shortest < delay * 4,
+        "a round trip of {shortest:?} is not that of the link"
+    );
 
     // Each batch is small enough for all queues, and has arrived before the next one starts.
     let client = socket(&lab, poor, 1001);
@@ -266,7 +360,10 @@ fn emulated_links_delay_packets_and_lose_the_configured_share() {
     let lost_per_mille = (SENT - received_count) * 1000 / SENT;
     println!("a link that loses {LOSS_PER_MILLE} of 1000: {lost_per_mille} of {SENT} packets");
     // The range is five standard deviations wide on each side.
-    assert!((150..=250).contains(&lost_per_mille), "{lost_per_mille} of 1000 were lost");
+    assert!(
+        (150..=250).contains(&lost_per_mille),
+        "{lost_per_mille} of 1000 were lost"
+    );
 }
 
 #[test]
@@ -275,16 +372,32 @@ fn links_keep_their_rate_limit() {
     for delay in [Duration::ZERO, Duration::from_millis(5)] {
         let mut lab = Lab::new().unwrap();
         let lan = lab.segment(Family::V4).unwrap();
-        let slow = lab.host(lan, Link { delay, rate_mbit: Some(20), ..Link::default() }).unwrap();
+        let slow = lab
+            .host(
+                lan,
+                Link {
+                    delay,
+                    rate_mbit: Some(20),
+                    ..Link::default()
+                },
+            )
+            .unwrap();
         let near = lab.host(lan, Link::default()).unwrap();
-        let listener = lab.on(near, || TcpListener::bind(("0.0.0.0", 1000)).unwrap()).unwrap();
+        let listener = lab
+            .on(near, || TcpListener::bind(("0.0.0.0", 1000)).unwrap())
+            .unwrap();
         let before = lab.sent_bytes(slow).unwrap();
         let at = SocketAddr::new(v4(&lab, near), 1000);
         let begun = Instant::now();
         let mut client = lab.on(slow, || TcpStream::connect(at).unwrap()).unwrap();
         let receive = std::thread::spawn(move || {
             let mut received = Vec::new();
-            listener.accept().unwrap().0.read_to_end(&mut received).unwrap();
+            listener
+                .accept()
+                .unwrap()
+                .0
+                .read_to_end(&mut received)
+                .unwrap();
             received.len()
         });
         client.write_all(&vec![7; BYTES]).unwrap();
@@ -315,28 +428,51 @@ fn hosts_have_addresses_of_their_family_only_and_can_be_renumbered() {
     };
     let (here, there) = (socket(one), socket(other));
     let address_of = |lab: &Lab, host| SocketAddr::new(lab.ipv6(host).unwrap().into(), 1000);
-    assert_eq!(send_until_received(&here, &there, address_of(&lab, other), "over IPv6"), address_of(&lab, one));
+    assert_eq!(
+        send_until_received(&here, &there, address_of(&lab, other), "over IPv6"),
+        address_of(&lab, one)
+    );
     let before = address_of(&lab, one);
     lab.renumber(one).unwrap();
     assert_ne!(address_of(&lab, one), before);
-    assert_eq!(send_until_received(&here, &there, address_of(&lab, other), "from elsewhere"), address_of(&lab, one));
+    assert_eq!(
+        send_until_received(&here, &there, address_of(&lab, other), "from elsewhere"),
+        address_of(&lab, one)
+    );
 
     let internet = lab.segment(Family::V4).unwrap();
     let server = lab.host(internet, Link::default()).unwrap();
     let home = lab.home(internet, Nat::PortDependent).unwrap();
     let guest = lab.host(home.inside, Link::default()).unwrap();
-    let listening = lab.on(server, || UdpSocket::bind("0.0.0.0:1000").unwrap()).unwrap();
+    let listening = lab
+        .on(server, || UdpSocket::bind("0.0.0.0:1000").unwrap())
+        .unwrap();
     listening.set_read_timeout(Some(RETRY_INTERVAL)).unwrap();
-    let client = lab.on(guest, || UdpSocket::bind("0.0.0.0:1000").unwrap()).unwrap();
+    let client = lab
+        .on(guest, || UdpSocket::bind("0.0.0.0:1000").unwrap())
+        .unwrap();
     let at = SocketAddr::new(v4(&lab, server), 1000);
-    assert_eq!(send_until_received(&client, &listening, at, "at home").ip(), v4(&lab, home.router));
+    assert_eq!(
+        send_until_received(&client, &listening, at, "at home").ip(),
+        v4(&lab, home.router)
+    );
     lab.renumber(guest).unwrap();
     lab.renumber(home.router).unwrap();
-    assert_eq!(send_until_received(&client, &listening, at, "elsewhere").ip(), v4(&lab, home.router));
+    assert_eq!(
+        send_until_received(&client, &listening, at, "elsewhere").ip(),
+        v4(&lab, home.router)
+    );
 }
 
 fn namespaces() -> String {
-    String::from_utf8(Command::new("ip").args(["netns", "list"]).output().unwrap().stdout).unwrap()
+    String::from_utf8(
+        Command::new("ip")
+            .args(["netns", "list"])
+            .output()
+            .unwrap()
+            .stdout,
+    )
+    .unwrap()
 }
 
 #[test]
@@ -344,10 +480,17 @@ fn namespaces_are_removed_even_after_a_kill() {
     let mut lab = Lab::new().unwrap();
     let lan = lab.segment(Family::Both).unwrap();
     let host = lab.host(lan, Link::default()).unwrap();
-    let mut process = lab.command(host, Path::new("sleep")).arg("600").spawn().unwrap();
+    let mut process = lab
+        .command(host, Path::new("sleep"))
+        .arg("600")
+        .spawn()
+        .unwrap();
     let own = format!("blixard-lab-{}-", std::process::id());
-    let names: Vec<String> =
-        namespaces().split_whitespace().filter(|name| name.starts_with(&own)).map(str::to_owned).collect();
+    let names: Vec<String> = namespaces()
+        .split_whitespace()
+        .filter(|name| name.starts_with(&own))
+        .map(str::to_owned)
+        .collect();
     assert!(names.len() >= 2, "{names:?}");
     drop(lab);
     process.wait().unwrap();
@@ -355,14 +498,26 @@ fn namespaces_are_removed_even_after_a_kill() {
     // Simulates a killed process: a namespace with its process id, and a process that still runs there.
     let mut owner = Command::new("sleep").arg("600").spawn().unwrap();
     let name = format!("blixard-lab-{}-0-0", owner.id());
-    assert!(Command::new("ip").args(["netns", "add", &name]).status().unwrap().success());
-    let mut process = Command::new("ip").args(["netns", "exec", &name, "sleep", "600"]).spawn().unwrap();
+    assert!(
+        Command::new("ip")
+            .args(["netns", "add", &name])
+            .status()
+            .unwrap()
+            .success()
+    );
+    let mut process = Command::new("ip")
+        .args(["netns", "exec", &name, "sleep", "600"])
+        .spawn()
+        .unwrap();
     // The process must be inside before the owner ends, because each new lab then removes the namespace.
     let namespace = |process: u32| std::fs::read_link(format!("/proc/{process}/ns/net")).ok();
     let outside = namespace(std::process::id());
     let deadline = Instant::now() + TIMEOUT;
     while namespace(process.id()) == outside {
-        assert!(Instant::now() < deadline, "the process did not enter {name}");
+        assert!(
+            Instant::now() < deadline,
+            "the process did not enter {name}"
+        );
         std::thread::yield_now();
     }
     owner.kill().unwrap();
@@ -387,14 +542,25 @@ fn routers_open_ports_requested_by_hosts_inside() {
     let deadline = Instant::now() + TIMEOUT;
     let mut answer = [0; 16];
     loop {
-        client.send_to(&request, SocketAddr::from(([a, b, c, 1], 5351))).unwrap();
+        client
+            .send_to(&request, SocketAddr::from(([a, b, c, 1], 5351)))
+            .unwrap();
         match client.recv(&mut answer) {
             Ok(16) => break,
             _ => assert!(Instant::now() < deadline, "the router does not answer"),
         }
     }
-    assert_eq!(answer[..4], [0, 129, 0, 0], "the router opens no port: {answer:?}");
+    assert_eq!(
+        answer[..4],
+        [0, 129, 0, 0],
+        "the router opens no port: {answer:?}"
+    );
     let port = u16::from_be_bytes([answer[10], answer[11]]);
-    let from = send_until_received(&socket(&lab, outside_host, 7000), &listening, (outside, port).into(), "hello");
+    let from = send_until_received(
+        &socket(&lab, outside_host, 7000),
+        &listening,
+        (outside, port).into(),
+        "hello",
+    );
     assert_eq!(from.ip(), v4(&lab, outside_host));
 }

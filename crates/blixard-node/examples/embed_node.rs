@@ -29,7 +29,10 @@ async fn main() -> Result<()> {
     let address = Registry::read(node.registry())?.address();
     let client = Client::open(user.client_key()?, vec![address]).await?;
     for member in client.cluster(false).await?.nodes {
-        println!("node {}: {:?}, {} processors", member.id, member.state, member.capacity.vcpus);
+        println!(
+            "node {}: {:?}, {} processors",
+            member.id, member.state, member.capacity.vcpus
+        );
     }
 
     // A program that runs for long also waits for `node.ended()`: the cluster can remove the node.

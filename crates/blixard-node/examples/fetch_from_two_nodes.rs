@@ -28,18 +28,38 @@ async fn main() -> Result<()> {
     let first = Node::start(settings(1, dir.path())?, user.clone()).await?;
     let second = Node::start(settings(2, dir.path())?, user.clone()).await?;
     let third = Node::start(settings(3, dir.path())?, user.clone()).await?;
-    let client = Client::open(user.client_key()?, vec![Registry::read(first.registry())?.address()]).await?;
+    let client = Client::open(
+        user.client_key()?,
+        vec![Registry::read(first.registry())?.address()],
+    )
+    .await?;
 
     // A disk of 8 MiB with a boot sector. Its content is random, because zeros are not sent.
     let mut disk = vec![0_u8; 8 << 20];
     getrandom::fill(&mut disk[512..])?;
     disk[510..512].copy_from_slice(&[0x55, 0xaa]);
-    let blob = client.upload(futures::stream::iter([Ok(Bytes::from(disk))])).await?;
+    let blob = client
+        .upload(futures::stream::iter([Ok(Bytes::from(disk))]))
+        .await?;
     let source = ImageSource::Disk { disk: blob.hash };
-    let image = client.add_image(&AddImage { name: "disk".parse()?, source }).await?.name;
+    let image = client
+        .add_image(&AddImage {
+            name: "disk".parse()?,
+            source,
+        })
+        .await?
+        .name;
 
     // The limit makes the transfer to node 3 slow enough to watch.
-    client.set_limits(Some(NodeId(3)), &SetLimits { down_bytes_per_s: Some(4 << 20), ..SetLimits::default() }).await?;
+    client
+        .set_limits(
+            Some(NodeId(3)),
+            &SetLimits {
+                down_bytes_per_s: Some(4 << 20),
+                ..SetLimits::default()
+            },
+        )
+        .await?;
     for receiver in [NodeId(2), NodeId(3)] {
         client.fetch_image(&image, Some(receiver), None).await?;
         while !client.image(&image).await?.holders.contains(&receiver) {
@@ -57,8 +77,19 @@ async fn main() -> Result<()> {
 
 /// Prints how much image content a node has received from each other node.
 async fn print_sources(client: &Client, receiver: NodeId) -> Result<()> {
-    for view in client.transfers().await?.into_iter().filter(|view| view.node == receiver) {
-        let shown = |from: &PeerBytesView| Some(format!("{} KiB from node {}", from.received_bytes >> 10, from.peer?));
+    for view in client
+        .transfers()
+        .await?
+        .into_iter()
+        .filter(|view| view.node == receiver)
+    {
+        let shown = |from: &PeerBytesView| {
+            Some(format!(
+                "{} KiB from node {}",
+                from.received_bytes >> 10,
+                from.peer?
+            ))
+        };
         let sources: Vec<String> = view.stats.peers.iter().filter_map(shown).collect();
         println!("node {receiver} has {}", sources.join(", "));
     }
@@ -68,8 +99,15 @@ async fn print_sources(client: &Client, receiver: NodeId) -> Result<()> {
 /// Returns the settings of a node. It joins the earlier ones; the first one creates the cluster.
 fn settings(number: u16, dir: &Path) -> Result<NodeConfig> {
     // Each process has its own ports, so that several examples can run at the same time.
-    let address = |number: u16| format!("127.0.0.1:{}", 10_000 + (std::process::id() % 500) as u16 * 4 + number);
-    let mut config = Layers::defaults().flag("--id", "id", &number.to_string())?.config()?;
+    let address = |number: u16| {
+        format!(
+            "127.0.0.1:{}",
+            10_000 + (std::process::id() % 500) as u16 * 4 + number
+        )
+    };
+    let mut config = Layers::defaults()
+        .flag("--id", "id", &number.to_string())?
+        .config()?;
     config.bind = address(number).parse()?;
     config.peers = (1..number).map(address).collect();
     config.data_dir = dir.join(format!("node{number}"));

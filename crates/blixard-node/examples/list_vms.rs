@@ -28,7 +28,11 @@ async fn main() -> Result<()> {
     let user = UserState::at(dir.path().join("user"));
     let mut config = Layers::defaults().flag("--id", "id", "1")?.config()?;
     // Each process has its own port, so that several examples can run at the same time.
-    config.bind = ([127, 0, 0, 1], 10_000 + (std::process::id() % 500) as u16 * 4).into();
+    config.bind = (
+        [127, 0, 0, 1],
+        10_000 + (std::process::id() % 500) as u16 * 4,
+    )
+        .into();
     config.data_dir = dir.path().join("node");
     config.hypervisor = HypervisorKind::Fake;
     let address = config.bind.to_string();
@@ -50,7 +54,10 @@ async fn connect(user: &UserState, address: &str) -> Result<Client> {
 /// Prints the VMs, and closes the client.
 async fn list(client: &Client) -> Result<()> {
     for vm in client.vms(false).await? {
-        println!("{}: {}, {} MiB of memory, image {}", vm.name, vm.phase, vm.memory_mib, vm.image);
+        println!(
+            "{}: {}, {} MiB of memory, image {}",
+            vm.name, vm.phase, vm.memory_mib, vm.image
+        );
     }
     client.close().await;
     Ok(())
@@ -61,10 +68,20 @@ async fn create_vm(client: &Client) -> Result<()> {
     let mut disk = vec![0_u8; 1 << 20];
     // Signature of a boot sector, without which the node refuses the disk.
     disk[510..512].copy_from_slice(&[0x55, 0xaa]);
-    let blob = client.upload(futures::stream::iter([Ok(Bytes::from(disk))])).await?;
-    client.add_image(&AddImage { name: "empty".parse()?, source: ImageSource::Disk { disk: blob.hash } }).await?;
-    let request = serde_json::json!({ "name": "web", "image": "empty", "vcpus": 1, "memory_mib": 64 });
-    let mut vm = client.create_vm(&serde_json::from_value::<CreateVm>(request)?).await?;
+    let blob = client
+        .upload(futures::stream::iter([Ok(Bytes::from(disk))]))
+        .await?;
+    client
+        .add_image(&AddImage {
+            name: "empty".parse()?,
+            source: ImageSource::Disk { disk: blob.hash },
+        })
+        .await?;
+    let request =
+        serde_json::json!({ "name": "web", "image": "empty", "vcpus": 1, "memory_mib": 64 });
+    let mut vm = client
+        .create_vm(&serde_json::from_value::<CreateVm>(request)?)
+        .await?;
     while vm.settled().is_none() {
         tokio::time::sleep(Duration::from_millis(100)).await;
         vm = client.vm(&vm.name).await?;

@@ -29,13 +29,23 @@ async fn main() -> Result<()> {
 
     // Every cluster has its own document `config`, so the second cluster follows this one under another name.
     let (config, theirs) = ("config".parse()?, "theirs".parse()?);
-    let share = first.share_document(&config, CreateDocumentShare { write: false, ttl_ms: None }).await?;
+    let share = first
+        .share_document(
+            &config,
+            CreateDocumentShare {
+                write: false,
+                ttl_ms: None,
+            },
+        )
+        .await?;
     println!("ticket: {}", share.ticket);
     second.join_document(&theirs, &share.ticket).await?;
 
     let changes = second.watch_document(&theirs, "").await?;
     let mut changes = pin!(changes);
-    first.set_value(&config, &"web/motd".parse()?, Bytes::from_static(b"hello")).await?;
+    first
+        .set_value(&config, &"web/motd".parse()?, Bytes::from_static(b"hello"))
+        .await?;
     let entry = changes.next().await.context("the node stopped")??;
     let value = second.value(&theirs, &entry.key).await?;
     println!("{}: {}", entry.key, String::from_utf8_lossy(&value));
@@ -49,9 +59,15 @@ async fn main() -> Result<()> {
 
 /// Starts a node with a cluster of its own, and opens a client of it.
 async fn start(number: u16, dir: &Path) -> Result<(Node, Client)> {
-    let mut config = Layers::defaults().flag("--id", "id", &number.to_string())?.config()?;
+    let mut config = Layers::defaults()
+        .flag("--id", "id", &number.to_string())?
+        .config()?;
     // Each process has its own ports, so that several examples can run at the same time.
-    config.bind = ([127, 0, 0, 1], 10_000 + (std::process::id() % 500) as u16 * 4 + number).into();
+    config.bind = (
+        [127, 0, 0, 1],
+        10_000 + (std::process::id() % 500) as u16 * 4 + number,
+    )
+        .into();
     config.data_dir = dir.join(format!("node{number}"));
     config.hypervisor = HypervisorKind::Fake;
     let user = UserState::at(dir.join(format!("user{number}")));

@@ -260,7 +260,10 @@ pub struct Layers {
 }
 
 fn setting(key: &str) -> Option<(&'static str, Kind)> {
-    SETTINGS.iter().find(|(name, ..)| *name == key).map(|(name, kind, _)| (*name, *kind))
+    SETTINGS
+        .iter()
+        .find(|(name, ..)| *name == key)
+        .map(|(name, kind, _)| (*name, *kind))
 }
 
 impl Layers {
@@ -268,7 +271,9 @@ impl Layers {
     pub fn defaults() -> Self {
         let mut values = BTreeMap::new();
         for (key, _, default) in SETTINGS.iter().filter(|(.., default)| !default.is_empty()) {
-            let mut table: toml::Table = format!("v = {default}").parse().expect("the defaults above are TOML");
+            let mut table: toml::Table = format!("v = {default}")
+                .parse()
+                .expect("the defaults above are TOML");
             let value = table.remove("v").expect("just parsed");
             values.insert(*key, (Redacted(value), Origin::Default));
         }
@@ -280,7 +285,10 @@ impl Layers {
     /// # Errors
     /// When the file cannot be read, is not TOML, or has an unknown setting.
     pub fn file(self, path: &Path) -> anyhow::Result<Self> {
-        let read = || decode_text(&read_bounded(path, FILE_BYTES_MAX)?).context("it is not text: save it as UTF-8");
+        let read = || {
+            decode_text(&read_bounded(path, FILE_BYTES_MAX)?)
+                .context("it is not text: save it as UTF-8")
+        };
         let text = read().with_context(|| format!("read configuration file {}", path.display()))?;
         self.text(&text, path)
     }
@@ -291,7 +299,11 @@ impl Layers {
     /// When the text is not TOML, or has an unknown setting.
     pub fn text(mut self, text: &str, path: &Path) -> anyhow::Result<Self> {
         let table: toml::Table = text.parse().map_err(|error| {
-            anyhow::anyhow!("read configuration file {}: {}", path.display(), describe_syntax_error(text, &error))
+            anyhow::anyhow!(
+                "read configuration file {}: {}",
+                path.display(),
+                describe_syntax_error(text, &error)
+            )
         })?;
         for (key, value) in table {
             match value {
@@ -308,10 +320,19 @@ impl Layers {
 
     fn set_from_file(&mut self, key: &str, value: Value, path: &Path) -> anyhow::Result<()> {
         let Some((name, _)) = setting(key) else {
-            let known = SETTINGS.iter().map(|(name, ..)| *name).collect::<Vec<_>>().join(", ");
-            bail!("{}: unknown setting {:?}; the settings are: {known}", path.display(), Redacted(key));
+            let known = SETTINGS
+                .iter()
+                .map(|(name, ..)| *name)
+                .collect::<Vec<_>>()
+                .join(", ");
+            bail!(
+                "{}: unknown setting {:?}; the settings are: {known}",
+                path.display(),
+                Redacted(key)
+            );
         };
-        self.values.insert(name, (Redacted(value), Origin::File(path.to_owned())));
+        self.values
+            .insert(name, (Redacted(value), Origin::File(path.to_owned())));
         Ok(())
     }
 
@@ -320,15 +341,20 @@ impl Layers {
     ///
     /// # Errors
     /// When a value has the wrong type.
-    pub fn environment(mut self, variables: impl Fn(&str) -> Option<String>) -> anyhow::Result<Self> {
+    pub fn environment(
+        mut self,
+        variables: impl Fn(&str) -> Option<String>,
+    ) -> anyhow::Result<Self> {
         for (key, kind, _) in SETTINGS {
             let name = format!("BLIXARD_{}", key.to_ascii_uppercase().replace('.', "_"));
             // An empty list replaces that of the file. Other empty variables count as unset.
-            if let Some(text) =
-                variables(&name).filter(|text| !text.is_empty() || matches!(kind, Kind::List | Kind::Map))
+            if let Some(text) = variables(&name)
+                .filter(|text| !text.is_empty() || matches!(kind, Kind::List | Kind::Map))
             {
-                let value = parse(*kind, &text).with_context(|| format!("read environment variable {name}"))?;
-                self.values.insert(key, (Redacted(value), Origin::Environment(name)));
+                let value = parse(*kind, &text)
+                    .with_context(|| format!("read environment variable {name}"))?;
+                self.values
+                    .insert(key, (Redacted(value), Origin::Environment(name)));
             }
         }
         Ok(self)
@@ -341,13 +367,16 @@ impl Layers {
     pub fn flag(mut self, flag: &str, key: &str, text: &str) -> anyhow::Result<Self> {
         let (name, kind) = setting(key).with_context(|| format!("unknown setting {key:?}"))?;
         let value = parse(kind, text).with_context(|| format!("read flag {flag}"))?;
-        self.values.insert(name, (Redacted(value), Origin::Flag(flag.to_owned())));
+        self.values
+            .insert(name, (Redacted(value), Origin::Flag(flag.to_owned())));
         Ok(self)
     }
 
     /// Returns each setting that has a value, with the value as TOML and its origin.
     pub fn effective(&self) -> impl Iterator<Item = (&'static str, &Value, &Origin)> {
-        self.values.iter().map(|(key, (value, origin))| (*key, &value.0, origin))
+        self.values
+            .iter()
+            .map(|(key, (value, origin))| (*key, &value.0, origin))
     }
 
     /// Returns the resulting configuration.
@@ -356,11 +385,16 @@ impl Layers {
     /// When a value is missing or not valid. The error names the origin of the value.
     pub fn config(&self) -> anyhow::Result<NodeConfig> {
         if !self.values.contains_key("id") {
-            bail!("the node id is missing: give --id N, set BLIXARD_ID, or write id = N in the configuration file");
+            bail!(
+                "the node id is missing: give --id N, set BLIXARD_ID, or write id = N in the configuration file"
+            );
         }
         let mut config: NodeConfig = match Value::Table(self.table()).try_into() {
             Ok(config) => config,
-            Err(error) => bail!("the configuration cannot be read: {}", self.invalid_settings(&error)),
+            Err(error) => bail!(
+                "the configuration cannot be read: {}",
+                self.invalid_settings(&error)
+            ),
         };
         config.data_dir = expand_home(config.data_dir);
         config.check()?;
@@ -374,7 +408,9 @@ impl Layers {
             match key.split_once('.') {
                 None => drop(table.insert(key.to_owned(), value.clone())),
                 Some((section, inner)) => {
-                    let section = table.entry(section).or_insert_with(|| Value::Table(toml::Table::new()));
+                    let section = table
+                        .entry(section)
+                        .or_insert_with(|| Value::Table(toml::Table::new()));
                     if let Value::Table(section) = section {
                         section.insert(inner.to_owned(), value.clone());
                     }
@@ -411,7 +447,9 @@ impl NodeConfig {
             bail!("transfers.running_max must be at least 1, or no image could be fetched");
         }
         if self.lazy.patience_s == 0 {
-            bail!("lazy.patience_s must be at least 1, or no guest could boot before its image is complete");
+            bail!(
+                "lazy.patience_s must be at least 1, or no guest could boot before its image is complete"
+            );
         }
         if raft.snapshot_entries == 0 {
             bail!("raft.snapshot_entries must be at least 1");
@@ -436,31 +474,63 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("blixard.toml");
         std::fs::write(&path, "id = 1\nbind = '127.0.0.1:1'\nvoters_typo = 1\n").unwrap();
-        assert!(Layers::defaults().file(&path).unwrap_err().to_string().contains("voters_typo"));
-        std::fs::write(&path, "id = 1\nbind = '127.0.0.1:7009'\n[raft]\nheartbeat_ms = 70\n[labels]\nzone = 'a'\n")
-            .unwrap();
+        assert!(
+            Layers::defaults()
+                .file(&path)
+                .unwrap_err()
+                .to_string()
+                .contains("voters_typo")
+        );
+        std::fs::write(
+            &path,
+            "id = 1\nbind = '127.0.0.1:7009'\n[raft]\nheartbeat_ms = 70\n[labels]\nzone = 'a'\n",
+        )
+        .unwrap();
         let env = |name: &str| match name {
             "BLIXARD_ID" => Some("2".to_owned()),
             "BLIXARD_RAFT_HEARTBEAT_MS" => Some("80".to_owned()),
             "BLIXARD_P2P_ENABLED" => Some("false".to_owned()),
             _ => None,
         };
-        let layers = Layers::defaults().file(&path).unwrap().environment(env).unwrap().flag("--id", "id", "3").unwrap();
+        let layers = Layers::defaults()
+            .file(&path)
+            .unwrap()
+            .environment(env)
+            .unwrap()
+            .flag("--id", "id", "3")
+            .unwrap();
         let config = layers.config().unwrap();
-        assert_eq!((config.id, config.bind.port(), config.raft.heartbeat_ms), (NodeId(3), 7009, 80));
+        assert_eq!(
+            (config.id, config.bind.port(), config.raft.heartbeat_ms),
+            (NodeId(3), 7009, 80)
+        );
         assert!(!config.p2p_enabled);
         assert_eq!(config.labels["zone"], "a");
         assert_eq!(config.raft.keep_entries, RaftConfig::default().keep_entries);
-        let origin = |key| layers.effective().find(|(name, ..)| *name == key).unwrap().2.to_string();
+        let origin = |key| {
+            layers
+                .effective()
+                .find(|(name, ..)| *name == key)
+                .unwrap()
+                .2
+                .to_string()
+        };
         assert_eq!(origin("id"), "flag --id");
-        assert_eq!(origin("raft.heartbeat_ms"), "environment BLIXARD_RAFT_HEARTBEAT_MS");
+        assert_eq!(
+            origin("raft.heartbeat_ms"),
+            "environment BLIXARD_RAFT_HEARTBEAT_MS"
+        );
         assert_eq!(origin("bind"), format!("file {}", path.display()));
         assert_eq!(origin("cluster.voters"), "default");
     }
 
     #[test]
     fn defaults_equal_those_of_the_types() {
-        let config = Layers::defaults().flag("--id", "id", "1").unwrap().config().unwrap();
+        let config = Layers::defaults()
+            .flag("--id", "id", "1")
+            .unwrap()
+            .config()
+            .unwrap();
         assert_eq!(config.raft, RaftConfig::default());
         assert_eq!(config.cluster, Settings::default());
         assert_eq!(config.transfers, TransfersConfig::default());
@@ -474,16 +544,34 @@ mod tests {
     fn errors_name_the_invalid_setting() {
         let error = |key: &str, text: &str| {
             let layers = Layers::defaults().flag("--id", "id", "1").unwrap();
-            layers.flag("--x", key, text).and_then(|layers| layers.config()).unwrap_err().to_string()
+            layers
+                .flag("--x", key, text)
+                .and_then(|layers| layers.config())
+                .unwrap_err()
+                .to_string()
         };
-        assert!(Layers::defaults().config().unwrap_err().to_string().contains("--id"));
+        assert!(
+            Layers::defaults()
+                .config()
+                .unwrap_err()
+                .to_string()
+                .contains("--id")
+        );
         assert!(error("bind", "nonsense").contains("nonsense"));
         assert!(error("bind", "127.0.0.1:65000").contains("HTTP port"));
         assert!(error("hypervisor", "xen").contains("xen"));
         assert!(error("raft.election_min_ms", "99").contains("heartbeat"));
         assert!(error("transfers.running_max", "0").contains("at least 1"));
         assert!(error("lazy.patience_s", "0").contains("at least 1"));
-        for text in ["", "0%", "101%", "0GiB", "5", "-1GiB", "18446744073709551615TiB"] {
+        for text in [
+            "",
+            "0%",
+            "101%",
+            "0GiB",
+            "5",
+            "-1GiB",
+            "18446744073709551615TiB",
+        ] {
             assert!(error("cache.max", text).contains("200GiB"), "{text}");
         }
         assert!(error("relay.mode", "on").contains("custom"));

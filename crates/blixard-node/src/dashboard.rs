@@ -54,12 +54,21 @@ fn own_certificate(path: &Path, node: NodeId) -> anyhow::Result<String> {
         // Browsers do not support the algorithm of the node's key, so this one is separate.
         let key = rcgen::KeyPair::generate().context("generate a key")?;
         let mut parameters = rcgen::CertificateParams::new([format!("blixard-node-{node}")])?;
-        parameters.distinguished_name.push(rcgen::DnType::CommonName, format!("Blixard node {node}"));
-        let certificate = parameters.self_signed(&key).context("sign the certificate")?;
+        parameters
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, format!("Blixard node {node}"));
+        let certificate = parameters
+            .self_signed(&key)
+            .context("sign the certificate")?;
         write_private(path, (certificate.pem() + &key.serialize_pem()).as_bytes())?;
     }
-    let certificate = CertificateDer::from_pem_file(path).with_context(|| format!("read {}", path.display()))?;
-    Ok(Sha256::digest(&certificate).iter().map(|byte| format!("{byte:02X}")).collect::<Vec<_>>().join(":"))
+    let certificate =
+        CertificateDer::from_pem_file(path).with_context(|| format!("read {}", path.display()))?;
+    Ok(Sha256::digest(&certificate)
+        .iter()
+        .map(|byte| format!("{byte:02X}"))
+        .collect::<Vec<_>>()
+        .join(":"))
 }
 
 impl Dashboard {
@@ -71,20 +80,35 @@ impl Dashboard {
         node: NodeId,
         tools: Option<ImageTools>,
     ) -> anyhow::Result<Option<Self>> {
-        let Some(address) = config.address()? else { return Ok(None) };
+        let Some(address) = config.address()? else {
+            return Ok(None);
+        };
         let (certificate, fingerprint) = match config.certificate.clone().zip(config.key.clone()) {
-            Some((chain, key)) => (Certificate::read(chain, key).await.context("use ui.certificate")?, None),
+            Some((chain, key)) => (
+                Certificate::read(chain, key)
+                    .await
+                    .context("use ui.certificate")?,
+                None,
+            ),
             None => {
                 let read = async {
                     let fingerprint = own_certificate(own, node)?;
-                    anyhow::Ok((Certificate::read(own.to_owned(), own.to_owned()).await?, Some(fingerprint)))
+                    anyhow::Ok((
+                        Certificate::read(own.to_owned(), own.to_owned()).await?,
+                        Some(fingerprint),
+                    ))
                 };
                 read.await
                     .context("use the certificate of the dashboard; without its file, the node makes a new one")?
             }
         };
-        let listener = listener::bind(address).await.with_context(|| format!("bind TCP {address} for ui.listen"))?;
-        let address = SocketAddr::new(address.ip(), listener.local_addr().context("read the port")?.port());
+        let listener = listener::bind(address)
+            .await
+            .with_context(|| format!("bind TCP {address} for ui.listen"))?;
+        let address = SocketAddr::new(
+            address.ip(),
+            listener.local_addr().context("read the port")?.port(),
+        );
         let (listener, tls) = (Arc::new(listener), certificate.server_config().into());
         Ok(Some(Self {
             listener,
@@ -98,24 +122,44 @@ impl Dashboard {
     }
 
     /// Returns a link that logs in as `client`. `own` has the addresses of this node.
-    pub(crate) fn link(&self, client: EndpointId, own: &[SocketAddr]) -> anyhow::Result<DashboardLinkView> {
-        let other = own.iter().min_by_key(|address| (address.ip().is_loopback(), address.is_ipv6()));
-        let host = other.filter(|_| self.address.ip().is_unspecified()).unwrap_or(&self.address).ip();
-        let url = self.url.clone().unwrap_or_else(|| format!("https://{}", SocketAddr::new(host, self.address.port())));
+    pub(crate) fn link(
+        &self,
+        client: EndpointId,
+        own: &[SocketAddr],
+    ) -> anyhow::Result<DashboardLinkView> {
+        let other = own
+            .iter()
+            .min_by_key(|address| (address.ip().is_loopback(), address.is_ipv6()));
+        let host = other
+            .filter(|_| self.address.ip().is_unspecified())
+            .unwrap_or(&self.address)
+            .ip();
+        let url = self
+            .url
+            .clone()
+            .unwrap_or_else(|| format!("https://{}", SocketAddr::new(host, self.address.port())));
         let link = self.logins.link(&url, client, LINK_VALID_FOR)?;
-        Ok(DashboardLinkView { link, valid_s: LINK_VALID_FOR.as_secs(), fingerprint: self.fingerprint.clone() })
+        Ok(DashboardLinkView {
+            link,
+            valid_s: LINK_VALID_FOR.as_secs(),
+            fingerprint: self.fingerprint.clone(),
+        })
     }
 
     /// Serves browsers until this future is dropped.
     pub(crate) async fn run(self, api: LocalApi, node: NodeId) {
         let _serving = Serving(self.logins.clone());
         let pages =
-            blixard_ui::Dashboard::of_node(api, self.logins.clone(), self.address.port(), node).with_tools(self.tools);
+            blixard_ui::Dashboard::of_node(api, self.logins.clone(), self.address.port(), node)
+                .with_tools(self.tools);
         tracing::info!(address = %self.address, "serving the dashboard; `blixard ui --node {node}` prints a link to it");
         let serve = |stream: TcpStream, from| {
             // Without the option, keystrokes of a console are only slower.
             let _ = stream.set_nodelay(true);
-            let (handshake, pages) = (tokio::time::timeout(HANDSHAKE_TIMEOUT, self.tls.accept(stream)), pages.clone());
+            let (handshake, pages) = (
+                tokio::time::timeout(HANDSHAKE_TIMEOUT, self.tls.accept(stream)),
+                pages.clone(),
+            );
             async move {
                 // A handshake fails when a browser distrusts the certificate, which it tells its user.
                 if let Ok(Ok(stream)) = handshake.await {

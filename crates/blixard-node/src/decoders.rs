@@ -16,7 +16,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::api::join::{JoinReply, JoinRequest};
 use crate::api::server::router;
 use crate::api::{
-    ClusterView, DocumentView, EntryView, EventView, ExplainView, Fault, ImageView, LiveView, TokenView, VmView,
+    ClusterView, DocumentView, EntryView, EventView, ExplainView, Fault, ImageView, LiveView,
+    TokenView, VmView,
 };
 use crate::catalogs::PublishedImage;
 use crate::config::Layers;
@@ -54,7 +55,9 @@ fn block_on<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
 
 /// Decodes the text of a ticket.
 pub fn ticket(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    let ticket: Ticket = String::from_utf8_lossy(bytes).parse().map_err(|error| message(anyhow::Error::from(error)))?;
+    let ticket: Ticket = String::from_utf8_lossy(bytes)
+        .parse()
+        .map_err(|error| message(anyhow::Error::from(error)))?;
     Ok(ticket.to_string().into_bytes())
 }
 
@@ -73,20 +76,28 @@ pub fn trace(bytes: &[u8]) -> Result<Vec<u8>, String> {
 
 /// Decodes a registry file.
 pub fn registry(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    Registry::decode(bytes).map(|registry| json(&registry)).map_err(message)
+    Registry::decode(bytes)
+        .map(|registry| json(&registry))
+        .map_err(message)
 }
 
 /// Decodes a response of `/bootstrap`.
 pub fn bootstrap(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    Bootstrap::decode(bytes).map(|bootstrap| json(&bootstrap)).map_err(message)
+    Bootstrap::decode(bytes)
+        .map(|bootstrap| json(&bootstrap))
+        .map_err(message)
 }
 
 /// Decodes a configuration file.
 pub fn config(bytes: &[u8]) -> Result<Vec<u8>, String> {
     let text = std::str::from_utf8(bytes).map_err(|error| error.to_string())?;
-    let layers = Layers::defaults().text(text, Path::new("blixard.toml")).map_err(message)?;
+    let layers = Layers::defaults()
+        .text(text, Path::new("blixard.toml"))
+        .map_err(message)?;
     let config = layers.config().map_err(message)?;
-    toml::to_string(&config).map(String::into_bytes).map_err(|error| error.to_string())
+    toml::to_string(&config)
+        .map(String::into_bytes)
+        .map_err(|error| error.to_string())
 }
 
 /// Decodes a stream of Raft requests.
@@ -113,7 +124,11 @@ pub fn disk_client(bytes: &[u8]) -> Result<Vec<u8>, String> {
             let _ = client_write.shutdown().await;
         };
         // Reads the answers. Otherwise the server would block on a full buffer.
-        let drained = async { tokio::io::copy(&mut client_read, &mut tokio::io::sink()).await.map(drop) };
+        let drained = async {
+            tokio::io::copy(&mut client_read, &mut tokio::io::sink())
+                .await
+                .map(drop)
+        };
         let served = async {
             let served = crate::lazy::answer_with_errors(&mut server).await;
             drop(server);
@@ -122,7 +137,9 @@ pub fn disk_client(bytes: &[u8]) -> Result<Vec<u8>, String> {
         let ((), served, _) = tokio::join!(sent, served, drained);
         served
     };
-    block_on(exchange).map(|()| vec![]).map_err(|error| error.to_string())
+    block_on(exchange)
+        .map(|()| vec![])
+        .map_err(|error| error.to_string())
 }
 
 /// Decodes a document's key, as another member stored it.
@@ -145,12 +162,16 @@ pub fn document_ticket(bytes: &[u8]) -> Result<Vec<u8>, String> {
 
 /// Decodes a member's request to forward packets.
 pub fn hop_request(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    hop::Request::decode(bytes).map(|request| postcard(&request)).map_err(message)
+    hop::Request::decode(bytes)
+        .map(|request| postcard(&request))
+        .map_err(message)
 }
 
 /// Decodes a member's list of the nodes that it reaches.
 pub fn hop_answer(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    hop::ReachResponse::decode(bytes).map(|answer| postcard(&answer)).map_err(message)
+    hop::ReachResponse::decode(bytes)
+        .map(|answer| postcard(&answer))
+        .map_err(message)
 }
 
 /// Decodes a stream of forwarded packets.
@@ -170,7 +191,8 @@ pub fn document_request(bytes: &[u8]) -> Result<Vec<u8>, String> {
 
 /// Decodes the answer of another cluster's node about a document.
 pub fn document_answer(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    let answer = documents::DocumentResponse::decode(bytes).ok_or("not an answer about a shared document")?;
+    let answer = documents::DocumentResponse::decode(bytes)
+        .ok_or("not an answer about a shared document")?;
     Ok(answer.encode())
 }
 
@@ -194,41 +216,58 @@ pub fn share_request(bytes: &[u8]) -> Result<Vec<u8>, String> {
 
 /// Decodes the index of a blob's chunks, as another member stores it.
 pub fn chunk_index(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    ChunkIndex::decode(bytes).map(|index| index.encode()).map_err(|error| error.to_string())
+    ChunkIndex::decode(bytes)
+        .map(|index| index.encode())
+        .map_err(|error| error.to_string())
 }
 
 /// Decodes a command in the log.
 pub fn command(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    Command::decode(bytes).map(|command| command.encode()).map_err(|error| error.to_string())
+    Command::decode(bytes)
+        .map(|command| command.encode())
+        .map_err(|error| error.to_string())
 }
 
 /// Decodes a state in a snapshot.
 pub fn state(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    State::decode(bytes).map(|state| state.encode()).map_err(|error| error.to_string())
+    State::decode(bytes)
+        .map(|state| state.encode())
+        .map_err(|error| error.to_string())
 }
 
 /// Decodes an mDNS packet from the local network.
 pub fn neighbours(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    read_neighbours(bytes).map(|_| vec![]).ok_or_else(|| "not about nodes".to_owned())
+    read_neighbours(bytes)
+        .map(|_| vec![])
+        .ok_or_else(|| "not about nodes".to_owned())
 }
 
 /// Decodes the join request of an unknown node.
 pub fn join_request(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    JoinRequest::decode(bytes).map(|request| postcard(&request)).map_err(message)
+    JoinRequest::decode(bytes)
+        .map(|request| postcard(&request))
+        .map_err(message)
 }
 
 /// Decodes a member's answer to a join request.
 pub fn join_answer(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    JoinReply::decode(bytes).map(|answer| postcard(&answer)).map_err(message)
+    JoinReply::decode(bytes)
+        .map(|answer| postcard(&answer))
+        .map_err(message)
 }
 
 /// Decodes an answer of a node to a node or client. The first byte selects the type of the answer.
 pub fn answer(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    fn reencode<T: Serialize + DeserializeOwned>(kind: u8, bytes: &[u8]) -> Result<Vec<u8>, String> {
+    fn reencode<T: Serialize + DeserializeOwned>(
+        kind: u8,
+        bytes: &[u8],
+    ) -> Result<Vec<u8>, String> {
         let value: T = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
         Ok([&[kind][..], &json(&value)].concat())
     }
-    let Some((kind, bytes)) = bytes.split_first() else { return Err("the input is empty".to_owned()) };
+    let Some((kind, bytes)) = bytes.split_first() else {
+        return Err("the input is empty".to_owned());
+    };
     match kind {
         b'c' => reencode::<ClusterView>(*kind, bytes),
         b'd' => reencode::<DocumentView>(*kind, bytes),
@@ -258,11 +297,17 @@ pub fn request(bytes: &[u8]) -> Result<Vec<u8>, String> {
         ours.shutdown().await?;
         let mut answer = vec![];
         // The response shows the result, so the server's own result is not needed.
-        let (_, got) =
-            tokio::join!(serve_stream(theirs, Caller(EndpointId([0; 32])), app), ours.read_to_end(&mut answer));
+        let (_, got) = tokio::join!(
+            serve_stream(theirs, Caller(EndpointId([0; 32])), app),
+            ours.read_to_end(&mut answer)
+        );
         got.map(|_| answer)
     };
     let answer = block_on(exchange).map_err(|error| error.to_string())?;
     let answer = String::from_utf8_lossy(&answer).into_owned();
-    if answer.starts_with("HTTP/1.1 200") { Ok(vec![]) } else { Err(format!("answer: {answer}")) }
+    if answer.starts_with("HTTP/1.1 200") {
+        Ok(vec![])
+    } else {
+        Err(format!("answer: {answer}"))
+    }
 }

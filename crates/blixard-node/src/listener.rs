@@ -41,7 +41,9 @@ where
     loop {
         // Forgets the connections that have ended.
         while connections.try_join_next().is_some() {}
-        let Ok(slot) = slots.clone().acquire_owned().await else { return };
+        let Ok(slot) = slots.clone().acquire_owned().await else {
+            return;
+        };
         let (stream, client_slot) = match listener.accept().await {
             // Connections beyond the limit of one client are closed at once, so that it cannot block the others.
             Ok((stream, address)) => match client_slots.take(address.ip()) {
@@ -78,7 +80,9 @@ struct ClientSlot {
 
 fn client_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
-        IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() & (u128::MAX << (128 - IPV6_PREFIX_BITS))).into(),
+        IpAddr::V6(v6) => {
+            Ipv6Addr::from_bits(v6.to_bits() & (u128::MAX << (128 - IPV6_PREFIX_BITS))).into()
+        }
         v4 => v4,
     }
 }
@@ -93,7 +97,10 @@ impl ClientSlots {
             return None;
         }
         *count += 1;
-        Some(ClientSlot { open: self.open.clone(), client })
+        Some(ClientSlot {
+            open: self.open.clone(),
+            client,
+        })
     }
 }
 
@@ -119,14 +126,18 @@ mod tests {
         let slots = ClientSlots::default();
         let address = |text: &str| text.parse::<IpAddr>().unwrap();
         let taken = |first: &str, again: &str| {
-            let held: Vec<ClientSlot> =
-                (0..CONNECTIONS_PER_CLIENT_MAX).map(|_| slots.take(address(first)).unwrap()).collect();
+            let held: Vec<ClientSlot> = (0..CONNECTIONS_PER_CLIENT_MAX)
+                .map(|_| slots.take(address(first)).unwrap())
+                .collect();
             let is_full = slots.take(address(again)).is_none();
             drop(held);
             is_full
         };
         assert!(taken("192.0.2.1", "192.0.2.1") && taken("192.0.2.1", "::ffff:192.0.2.1"));
-        assert!(taken("2001:db8::1", "2001:db8::ffff"), "one host, many addresses");
+        assert!(
+            taken("2001:db8::1", "2001:db8::ffff"),
+            "one host, many addresses"
+        );
         assert!(!taken("192.0.2.1", "192.0.2.2") && !taken("2001:db8::1", "2001:db8:0:1::1"));
         assert!(slots.open.lock().unwrap().is_empty());
     }

@@ -5,12 +5,16 @@ use blixard_core::{LoginGeneration, PointLogin, State, Vm, VmId};
 
 /// Returns the secret that signs logins to a VM's guest, unless its user has turned them off.
 pub(crate) fn trusted(state: &State, vm: &Vm) -> Option<LoginGeneration> {
-    state.trusted_login(vm.id).filter(|_| state.definition(vm).first_boot.login)
+    state
+        .trusted_login(vm.id)
+        .filter(|_| state.definition(vm).first_boot.login)
 }
 
 /// Returns the private key of a VM's authority.
 pub(crate) fn key(login: LoginGeneration, vm: VmId) -> ssh::Key {
-    let given = Some(&login.secret.0).filter(|_| login.is_key_of_vm).and_then(ssh::Key::from_private);
+    let given = Some(&login.secret.0)
+        .filter(|_| login.is_key_of_vm)
+        .and_then(ssh::Key::from_private);
     given.unwrap_or_else(|| ssh::Key::of_authority(&[&login.secret.0[..], &vm.0].concat()))
 }
 
@@ -18,13 +22,17 @@ pub(crate) fn key(login: LoginGeneration, vm: VmId) -> ssh::Key {
 pub(crate) fn for_point(state: &State, vm: &Vm) -> Option<PointLogin> {
     let login = trusted(state, vm)?;
     let is_exclusive = !state.logins.unfinished.contains_key(&vm.id);
-    Some(PointLogin::new(login.with_key_of_vm(key(login, vm.id).to_private()), is_exclusive))
+    Some(PointLogin::new(
+        login.with_key_of_vm(key(login, vm.id).to_private()),
+        is_exclusive,
+    ))
 }
 
 /// Returns the authority of a point as the cluster's current secret, if it follows from that.
 pub(crate) fn from_point(state: &State, vm: VmId, stored: PointLogin) -> PointLogin {
-    let current =
-        state.current_login().filter(|current| key(*current, vm).public_key() == key(stored.trusted, vm).public_key());
+    let current = state
+        .current_login()
+        .filter(|current| key(*current, vm).public_key() == key(stored.trusted, vm).public_key());
     PointLogin::new(current.unwrap_or(stored.trusted), stored.is_exclusive)
 }
 

@@ -71,7 +71,9 @@ pub enum StartError {
     #[error("{0}")]
     OtherOwner(String),
     /// The cluster has removed this node.
-    #[error("node {0} was removed from its cluster: start it with an empty data directory to join anew")]
+    #[error(
+        "node {0} was removed from its cluster: start it with an empty data directory to join anew"
+    )]
     Removed(NodeId),
     /// A file in the data directory is damaged or missing.
     #[error(transparent)]
@@ -156,7 +158,15 @@ impl Node {
         logs.capture();
         // On the heap, because these futures are large, and callers put them into their own.
         let core = Box::pin(CoreServices::open(&config, &data, key, is_in_use)).await?;
-        let starting = Self::start_with(core.clone(), config, data, logs, claim, (user, tools), ticket);
+        let starting = Self::start_with(
+            core.clone(),
+            config,
+            data,
+            logs,
+            claim,
+            (user, tools),
+            ticket,
+        );
         match Box::pin(starting).await {
             Ok(node) => Ok(node),
             Err(error) => {
@@ -195,10 +205,30 @@ impl Node {
 
         let registry = become_ready(&services, &me, &user).await?;
         if let Some(limit) = sd_notify::watchdog_enabled() {
-            tasks.keep("watchdog", &services.core.metrics, move |metrics| watchdog::feed(metrics, limit));
+            tasks.keep("watchdog", &services.core.metrics, move |metrics| {
+                watchdog::feed(metrics, limit)
+            });
         }
-        let Services { core, transfers, availability, signals, logs, data, .. } = services;
-        Ok(Self { tasks, core, transfers, availability, signals, registry, cluster: me.cluster, logs, data })
+        let Services {
+            core,
+            transfers,
+            availability,
+            signals,
+            logs,
+            data,
+            ..
+        } = services;
+        Ok(Self {
+            tasks,
+            core,
+            transfers,
+            availability,
+            signals,
+            registry,
+            cluster: me.cluster,
+            logs,
+            data,
+        })
     }
 
     /// Returns the path of the registry file, by which tools on this host find the node.
@@ -220,7 +250,15 @@ impl Node {
     /// returns, the next process can use the port and the files.
     pub async fn shutdown(self) {
         tracing::info!("stopping");
-        let Self { mut tasks, core, transfers, availability, logs, data, .. } = self;
+        let Self {
+            mut tasks,
+            core,
+            transfers,
+            availability,
+            logs,
+            data,
+            ..
+        } = self;
         // The process that recovers its cluster keeps running, and systemd would end it after this message.
         if core.raft.pending_rewrite().is_none() {
             // Without systemd this call does nothing.
@@ -243,18 +281,43 @@ impl Node {
 }
 
 /// Makes this node a member of its cluster, and returns its identity there.
-async fn enter_cluster(services: &Services, user: &UserState, ticket: Option<&Ticket>) -> Result<ThisNode, StartError> {
-    let Services { config, data, core: CoreServices { transport, raft, .. }, signals, .. } = services;
+async fn enter_cluster(
+    services: &Services,
+    user: &UserState,
+    ticket: Option<&Ticket>,
+) -> Result<ThisNode, StartError> {
+    let Services {
+        config,
+        data,
+        core: CoreServices {
+            transport, raft, ..
+        },
+        signals,
+        ..
+    } = services;
     let record = record(config, data, transport)?;
     let is_new = data.membership()?.is_none();
-    let context = JoinContext { config, data, user, transport, raft, record: record.clone(), signals };
+    let context = JoinContext {
+        config,
+        data,
+        user,
+        transport,
+        raft,
+        record: record.clone(),
+        signals,
+    };
     let cluster = context.enter(ticket).await?;
     transport.introduce(cluster, config.id);
     if is_new {
         // The key of a new node is in use nowhere else, so the node may start guests at once.
         guests::start_from(&signals.begin, Instant::now());
     }
-    Ok(ThisNode { record, cluster, transport: transport.clone(), raft: raft.clone() })
+    Ok(ThisNode {
+        record,
+        cluster,
+        transport: transport.clone(),
+        raft: raft.clone(),
+    })
 }
 
 /// Waits until this node's own replica shows it as a member. Fails when the node has to end before that.
@@ -271,19 +334,33 @@ fn start_error(end: Ended) -> StartError {
     match end {
         Ended::Removed(node) => StartError::Removed(node),
         Ended::Failed(reason) => StartError::Failed(anyhow!(reason)),
-        Ended::Recovers => StartError::Failed(anyhow!("restart the node, because its cluster is being recovered")),
+        Ended::Recovers => StartError::Failed(anyhow!(
+            "restart the node, because its cluster is being recovered"
+        )),
     }
 }
 
 /// Publishes the addresses of this member, waits for a leader, and reports that the node is ready. Returns the path of
 /// the registry file.
-async fn become_ready(services: &Services, me: &ThisNode, user: &UserState) -> anyhow::Result<PathBuf> {
-    let Services { config, data, signals, .. } = services;
+async fn become_ready(
+    services: &Services,
+    me: &ThisNode,
+    user: &UserState,
+) -> anyhow::Result<PathBuf> {
+    let Services {
+        config,
+        data,
+        signals,
+        ..
+    } = services;
     let facts = me.bootstrap();
     me.registry().write(data.path())?;
     let registry = Registry::path(data.path(), config.id);
     if let Err(error) = user.remember_node(&registry) {
-        tracing::warn!(error = format!("{error:#}"), "failed to register this node for its user: commands need --addr");
+        tracing::warn!(
+            error = format!("{error:#}"),
+            "failed to register this node for its user: commands need --addr"
+        );
     }
     signals.stage.send_replace(Stage::Member(facts));
     // The wait for a leader is limited. When most members are down, each node must keep running, so that they can find
@@ -314,13 +391,15 @@ pub fn restore_limits(config: &NodeConfig) {
 
 /// Returns the command that starts a router, or none for a node without real guests.
 fn router_command(config: &NodeConfig) -> anyhow::Result<Option<Vec<OsString>>> {
-    let this = std::env::current_exe().context("find the path of this program, which also runs the router")?;
+    let this = std::env::current_exe()
+        .context("find the path of this program, which also runs the router")?;
     Ok((config.hypervisor == HypervisorKind::Qemu).then(|| vec![this.into(), "router".into()]))
 }
 
 /// Returns the command that starts a guard.
 fn guard_command() -> anyhow::Result<Vec<OsString>> {
-    let this = std::env::current_exe().context("find the path of this program, which also runs the guards of vms")?;
+    let this = std::env::current_exe()
+        .context("find the path of this program, which also runs the guards of vms")?;
     Ok(vec![this.into(), "guard".into()])
 }
 
@@ -329,7 +408,11 @@ fn host_checks(config: &NodeConfig) -> anyhow::Result<HostChecks> {
         HypervisorKind::Qemu => (Some(guard_command()?), Some(qemu_options(config))),
         HypervisorKind::Fake => (None, None),
     };
-    Ok(HostChecks { data_dir: config.data_dir.clone(), guard, qemu })
+    Ok(HostChecks {
+        data_dir: config.data_dir.clone(),
+        guard,
+        qemu,
+    })
 }
 
 fn qemu_options(config: &NodeConfig) -> QemuOptions {
@@ -343,9 +426,10 @@ fn qemu_options(config: &NodeConfig) -> QemuOptions {
 fn driver(config: &NodeConfig, data: &DataDir) -> anyhow::Result<Arc<dyn Driver>> {
     let root = data.join(VMS_DIR);
     Ok(match config.hypervisor {
-        HypervisorKind::Qemu => {
-            Arc::new(QemuDriver::new(&root, guard_command()?, qemu_options(config)).context("set up QEMU")?)
-        }
+        HypervisorKind::Qemu => Arc::new(
+            QemuDriver::new(&root, guard_command()?, qemu_options(config))
+                .context("set up QEMU")?,
+        ),
         HypervisorKind::Fake => Arc::new(FakeDriver::new(&root)?),
     })
 }

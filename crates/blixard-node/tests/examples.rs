@@ -13,7 +13,13 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// Runs an example, which has to succeed, and returns its output.
 async fn run(name: &str) -> String {
     // Cargo puts this test into `deps/`, and examples into the folder beside that.
-    let program = std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("examples").join(name);
+    let program = std::env::current_exe()
+        .unwrap()
+        .ancestors()
+        .nth(2)
+        .unwrap()
+        .join("examples")
+        .join(name);
     let ran = timeout(TIMEOUT, Command::new(&program).kill_on_drop(true).output()).await;
     let output = ran.expect("the example did not end in time");
     let output = output.unwrap_or_else(|error| panic!("start {}: {error}", program.display()));
@@ -29,14 +35,28 @@ async fn an_example_embeds_a_node() {
 
 #[tokio::test]
 async fn an_example_lists_the_vms() {
-    assert_eq!(run("list_vms").await, "web: running, 64 MiB of memory, image empty\n");
+    assert_eq!(
+        run("list_vms").await,
+        "web: running, 64 MiB of memory, image empty\n"
+    );
 }
 
 #[tokio::test]
 async fn an_example_fetches_an_image_from_two_nodes() {
     let shown = run("fetch_from_two_nodes").await;
-    let sources = shown.lines().last().and_then(|line| line.strip_prefix("node 3 has ")).unwrap().split(", ");
-    assert_eq!(sources.filter(|source| !source.starts_with("0 KiB")).count(), 2, "{shown}");
+    let sources = shown
+        .lines()
+        .last()
+        .and_then(|line| line.strip_prefix("node 3 has "))
+        .unwrap()
+        .split(", ");
+    assert_eq!(
+        sources
+            .filter(|source| !source.starts_with("0 KiB"))
+            .count(),
+        2,
+        "{shown}"
+    );
 }
 
 #[tokio::test]

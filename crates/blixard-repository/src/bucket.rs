@@ -52,47 +52,80 @@ impl Bucket {
     /// Prepares the client for `BUCKET[/PATH]`. Sends no request.
     pub(crate) fn open(location: &str, target: &BackupTarget) -> io::Result<Self> {
         let (bucket, root) = location.split_once('/').unwrap_or((location, ""));
-        if bucket.is_empty() || !bucket.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c)) {
+        if bucket.is_empty()
+            || !bucket
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+        {
             return Err(invalid(
                 "the name of a bucket has only letters, digits, `.`, `_` and `-`: use s3://BUCKET/PATH",
             ));
         }
-        let root = Path::parse(root).map_err(|_| invalid("the path in the bucket has an empty part, `.` or `..`"))?;
-        let Some((id, secret)) = target.access_key_id.clone().zip(target.secret_access_key.clone()) else {
-            return Err(invalid("a bucket needs credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"));
+        let root = Path::parse(root)
+            .map_err(|_| invalid("the path in the bucket has an empty part, `.` or `..`"))?;
+        let Some((id, secret)) = target
+            .access_key_id
+            .clone()
+            .zip(target.secret_access_key.clone())
+        else {
+            return Err(invalid(
+                "a bucket needs credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+            ));
         };
         // These become parts of a header and of a host name.
         let region = target.region.as_deref().unwrap_or(DEFAULT_REGION);
         if !id.chars().all(|c| c.is_ascii_graphic())
-            || !region.chars().all(|c| c.is_ascii_alphanumeric() || "_-".contains(c))
+            || !region
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "_-".contains(c))
         {
-            return Err(invalid("the id of the access key or the region has a space or an unusual character"));
+            return Err(invalid(
+                "the id of the access key or the region has a space or an unusual character",
+            ));
         }
         let endpoint = target.endpoint.as_deref().map(parse_endpoint).transpose()?;
 
-        let backoff = BackoffConfig { init_backoff: RETRY_WAIT_MIN, max_backoff: RETRY_WAIT_MAX, base: 2.0 };
+        let backoff = BackoffConfig {
+            init_backoff: RETRY_WAIT_MIN,
+            max_backoff: RETRY_WAIT_MAX,
+            base: 2.0,
+        };
         let mut builder = AmazonS3Builder::new()
             .with_bucket_name(bucket)
             .with_region(region)
             .with_access_key_id(&id)
             .with_secret_access_key(&secret)
-            .with_retry(RetryConfig { backoff, max_retries: RETRIES_MAX, retry_timeout: REQUEST_TIMEOUT })
+            .with_retry(RetryConfig {
+                backoff,
+                max_retries: RETRIES_MAX,
+                retry_timeout: REQUEST_TIMEOUT,
+            })
             // Some servers lack the request that deletes several objects.
             .with_disable_bulk_delete(true)
             .with_http_connector(Connector(http_client(endpoint.as_ref())?));
         if let Some(endpoint) = &endpoint {
             builder = builder.with_endpoint(endpoint.as_str().trim_end_matches('/'));
         }
-        Ok(Self { client: builder.build().map_err(io::Error::other)?, root, secrets: [secret, id] })
+        Ok(Self {
+            client: builder.build().map_err(io::Error::other)?,
+            root,
+            secrets: [secret, id],
+        })
     }
 
     fn path(&self, name: &str) -> Path {
-        self.root.parts().chain(name.split('/').map(Into::into)).collect()
+        self.root
+            .parts()
+            .chain(name.split('/').map(Into::into))
+            .collect()
     }
 
     pub(crate) fn get(&self, name: &str, bytes_max: u64) -> io::Result<Vec<u8>> {
         self.run(async {
-            let (mut body, mut content) = (self.client.get(&self.path(name)).await?.into_stream(), Vec::new());
+            let (mut body, mut content) = (
+                self.client.get(&self.path(name)).await?.into_stream(),
+                Vec::new(),
+            );
             while let Some(piece) = body.next().await {
                 content.extend_from_slice(&piece?);
                 if content.len() as u64 > bytes_max {
@@ -104,7 +137,8 @@ impl Bucket {
     }
 
     pub(crate) fn put(&self, name: &str, content: Vec<u8>) -> io::Result<()> {
-        self.run(self.client.put(&self.path(name), content.into())).map(drop)
+        self.run(self.client.put(&self.path(name), content.into()))
+            .map(drop)
     }
 
     pub(crate) fn delete(&self, name: &str) -> io::Result<()> {
@@ -117,7 +151,10 @@ impl Bucket {
             let mut objects = self.client.list(Some(&prefix));
             while let Some(object) = objects.next().await {
                 let location = object?.location;
-                let rest = location.as_ref().strip_prefix(prefix.as_ref()).and_then(|rest| rest.strip_prefix('/'));
+                let rest = location
+                    .as_ref()
+                    .strip_prefix(prefix.as_ref())
+                    .and_then(|rest| rest.strip_prefix('/'));
                 rest.into_iter().for_each(&mut *each);
             }
             Ok(())
@@ -126,11 +163,18 @@ impl Bucket {
 
     fn run<T>(&self, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
         tasks::bulk().block_on(request).map_err(|error| {
-            let cause = std::iter::successors(Some(&error as &dyn Error), |error| (*error).source()).last();
+            let cause =
+                std::iter::successors(Some(&error as &dyn Error), |error| (*error).source()).last();
             let cause = cause.map(ToString::to_string).unwrap_or_default();
-            let reason = reason_in(&self.secrets.iter().fold(cause, |text, secret| text.replace(secret, "***")));
+            let reason = reason_in(
+                &self
+                    .secrets
+                    .iter()
+                    .fold(cause, |text, secret| text.replace(secret, "***")),
+            );
             // A bucket that is gone is no reason to call its objects damaged.
-            let is_missing = matches!(error, object_store::Error::NotFound { .. }) && !reason.contains("NoSuchBucket");
+            let is_missing = matches!(error, object_store::Error::NotFound { .. })
+                && !reason.contains("NoSuchBucket");
             if is_missing {
                 io::Error::new(io::ErrorKind::NotFound, "it does not exist")
             } else {
@@ -144,17 +188,33 @@ impl Bucket {
 fn reason_in(text: &str) -> String {
     let element = |name: &str| Some(text.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
     let reason = match element("Code") {
-        Some(code) => format!("the server answered {code}: {}", element("Message").unwrap_or("no reason was given")),
+        Some(code) => format!(
+            "the server answered {code}: {}",
+            element("Message").unwrap_or("no reason was given")
+        ),
         None => text.to_owned(),
     };
-    reason.chars().take(REASON_CHARS_MAX).collect::<String>().replace(char::is_control, " ")
+    reason
+        .chars()
+        .take(REASON_CHARS_MAX)
+        .collect::<String>()
+        .replace(char::is_control, " ")
 }
 
 fn parse_endpoint(text: &str) -> io::Result<Url> {
-    let is_plain =
-        |url: &Url| url.username().is_empty() && url.password().is_none() && url.query().or(url.fragment()).is_none();
-    let url = Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https") && is_plain(url));
-    url.ok_or_else(|| invalid("the endpoint must be a URL such as https://s3.example.org, without a user or a query"))
+    let is_plain = |url: &Url| {
+        url.username().is_empty()
+            && url.password().is_none()
+            && url.query().or(url.fragment()).is_none()
+    };
+    let url = Url::parse(text)
+        .ok()
+        .filter(|url| matches!(url.scheme(), "http" | "https") && is_plain(url));
+    url.ok_or_else(|| {
+        invalid(
+            "the endpoint must be a URL such as https://s3.example.org, without a user or a query",
+        )
+    })
 }
 
 fn http_client(endpoint: Option<&Url>) -> io::Result<reqwest::Client> {
@@ -167,12 +227,16 @@ fn http_client(endpoint: Option<&Url>) -> io::Result<reqwest::Client> {
         .connect_timeout(CONNECT_TIMEOUT)
         .timeout(REQUEST_TIMEOUT)
         .user_agent(concat!("blixard/", env!("CARGO_PKG_VERSION")));
-    if endpoint.is_some_and(|url| matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]"))) {
+    if endpoint
+        .is_some_and(|url| matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]")))
+    {
         builder = builder.no_proxy();
     }
     if endpoint.is_some_and(|url| url.scheme() == "http") {
         // This works on a host without certificates.
         builder = builder.tls_certs_only([]);
     }
-    builder.build().map_err(|error| io::Error::other(format!("prepare HTTPS: {error}")))
+    builder
+        .build()
+        .map_err(|error| io::Error::other(format!("prepare HTTPS: {error}")))
 }

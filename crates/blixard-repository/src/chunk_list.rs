@@ -48,9 +48,16 @@ pub(crate) fn disk_name(volume: Option<&str>) -> String {
 impl ChunkList {
     /// Returns the own disk and then the volumes, each with its serial number.
     pub(crate) fn disks(&self) -> impl Iterator<Item = (Option<&str>, &ListedFile)> {
-        self.0
-            .iter()
-            .filter_map(|(name, file)| Some((if name == DISK { None } else { Some(name.strip_prefix(VOLUME)?) }, file)))
+        self.0.iter().filter_map(|(name, file)| {
+            Some((
+                if name == DISK {
+                    None
+                } else {
+                    Some(name.strip_prefix(VOLUME)?)
+                },
+                file,
+            ))
+        })
     }
 
     pub(crate) fn hashes(&self) -> impl Iterator<Item = Hash> {
@@ -79,16 +86,25 @@ impl ChunkList {
                 let (first, rest) = line.split_once(' ')?;
                 if first == "file" {
                     let (name, bytes) = rest.split_once(' ')?;
-                    open = Some(
-                        list.0
-                            .entry(name.to_owned())
-                            .or_insert(ListedFile { bytes: bytes.parse().ok()?, ..Default::default() }),
-                    );
+                    open = Some(list.0.entry(name.to_owned()).or_insert(ListedFile {
+                        bytes: bytes.parse().ok()?,
+                        ..Default::default()
+                    }));
                     continue;
                 }
                 let file = open.as_mut()?;
-                let number = first.parse().ok().filter(|number| *number < file.bytes.div_ceil(CHUNK_BYTES))?;
-                file.chunks.insert(number, if rest == "zeros" { None } else { Some(rest.parse().ok()?) });
+                let number = first
+                    .parse()
+                    .ok()
+                    .filter(|number| *number < file.bytes.div_ceil(CHUNK_BYTES))?;
+                file.chunks.insert(
+                    number,
+                    if rest == "zeros" {
+                        None
+                    } else {
+                        Some(rest.parse().ok()?)
+                    },
+                );
             }
             list.0.contains_key(DISK).then_some(list)
         };

@@ -25,6 +25,9 @@ pub(crate) fn compress(content: &[u8]) -> io::Result<Vec<u8>> {
 
 /// Returns the content of a frame, unless the frame is damaged or the content is too long.
 pub(crate) fn decompress(frame: &[u8], bytes_max: u64) -> Option<Vec<u8>> {
-    let bytes = zstd::zstd_safe::get_frame_content_size(frame).ok()?.unwrap_or(bytes_max).min(bytes_max);
+    let bytes = zstd::zstd_safe::get_frame_content_size(frame)
+        .ok()?
+        .unwrap_or(bytes_max)
+        .min(bytes_max);
     DECOMPRESSOR.with_borrow_mut(|decompressor| decompressor.decompress(frame, bytes as usize).ok())
 }

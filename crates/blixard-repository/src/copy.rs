@@ -29,7 +29,8 @@ pub enum Object {
 }
 
 /// Function that calls its second argument with the stored bytes of each object, in order.
-pub type Fetch<'a> = &'a mut dyn FnMut(&[Object], &mut dyn FnMut(Vec<u8>) -> io::Result<()>) -> io::Result<()>;
+pub type Fetch<'a> =
+    &'a mut dyn FnMut(&[Object], &mut dyn FnMut(Vec<u8>) -> io::Result<()>) -> io::Result<()>;
 
 impl Object {
     /// Returns the most bytes that it can take in a store.
@@ -60,7 +61,9 @@ impl VmStore {
     /// # Errors
     /// When it is missing, or the storage fails.
     pub fn stored(&self, object: Object) -> io::Result<Vec<u8>> {
-        self.objects.storage.get(&self.name_of(object), object.stored_bytes_max())
+        self.objects
+            .storage
+            .get(&self.name_of(object), object.stored_bytes_max())
     }
 
     /// Copies a point, and verifies each object. An interrupted copy continues with the chunks that it lacks.
@@ -73,21 +76,33 @@ impl VmStore {
             described.push(stored);
             Ok(())
         })?;
-        let [stored_manifest, list] = described.try_into().map_err(|_| damaged("the answer lacks an object"))?;
+        let [stored_manifest, list] = described
+            .try_into()
+            .map_err(|_| damaged("the answer lacks an object"))?;
         let manifest = self.decode_manifest(id, stored_manifest.clone())?;
         let storage = &self.objects.storage;
         storage.put(&self.name_of(Object::List(id)), list)?;
 
         let marked: HashSet<Hash> = self.listed(DAMAGED, |name| name.parse::<Hash>().ok())?;
-        let present: HashSet<Hash> = self.listed(CHUNKS, |name| name.parse().ok().filter(|it| !marked.contains(it)))?;
+        let present: HashSet<Hash> = self.listed(CHUNKS, |name| {
+            name.parse().ok().filter(|it| !marked.contains(it))
+        })?;
         let list = self.chunk_list(&manifest)?;
-        let missing: BTreeSet<[u8; 32]> =
-            list.hashes().filter(|hash| !present.contains(hash)).map(Into::into).collect();
+        let missing: BTreeSet<[u8; 32]> = list
+            .hashes()
+            .filter(|hash| !present.contains(hash))
+            .map(Into::into)
+            .collect();
         for batch in Vec::from_iter(missing).chunks(BATCH_CHUNKS) {
-            let objects: Vec<Object> = batch.iter().map(|hash| Object::Chunk(BlobHash(*hash))).collect();
+            let objects: Vec<Object> = batch
+                .iter()
+                .map(|hash| Object::Chunk(BlobHash(*hash)))
+                .collect();
             let mut expected = objects.iter().zip(batch);
             fetch(&objects, &mut |stored| {
-                let (object, hash) = expected.next().ok_or_else(|| damaged("the answer has too many objects"))?;
+                let (object, hash) = expected
+                    .next()
+                    .ok_or_else(|| damaged("the answer has too many objects"))?;
                 let name = self.name_of(*object);
                 self.decode(&name, stored.clone(), CHUNK_BYTES, Some((*hash).into()))?;
                 storage.put(&name, stored)
@@ -97,7 +112,9 @@ impl VmStore {
             }
         }
 
-        [CHUNKS, POINTS].iter().try_for_each(|kind| storage.sync(&self.prefix(kind)))?;
+        [CHUNKS, POINTS]
+            .iter()
+            .try_for_each(|kind| storage.sync(&self.prefix(kind)))?;
         storage.put(&self.name_of(Object::Manifest(id)), stored_manifest)?;
         storage.sync(&self.prefix(POINTS))
     }

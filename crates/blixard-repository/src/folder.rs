@@ -38,11 +38,18 @@ impl Folder {
         let mut file = tempfile::NamedTempFile::new_in(parent)?;
         file.as_file_mut().write_all(content)?;
         file.as_file().sync_all()?;
-        file.persist(&path).map(drop).map_err(|failure| failure.error)
+        file.persist(&path)
+            .map(drop)
+            .map_err(|failure| failure.error)
     }
 
     fn create(&self, folder: &Path) -> io::Result<()> {
-        let Some(parent) = folder.parent().filter(|_| folder != self.base && !folder.exists()) else { return Ok(()) };
+        let Some(parent) = folder
+            .parent()
+            .filter(|_| folder != self.base && !folder.exists())
+        else {
+            return Ok(());
+        };
         self.create(parent)?;
         match DirBuilder::new().mode(0o700).create(folder) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
@@ -63,10 +70,21 @@ impl Folder {
     }
 }
 
-fn list_below(folder: &Path, before: &str, depth: usize, each: &mut dyn FnMut(&str)) -> io::Result<()> {
+fn list_below(
+    folder: &Path,
+    before: &str,
+    depth: usize,
+    each: &mut dyn FnMut(&str),
+) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
-        let Some(name) = entry.file_name().to_str().map(|name| format!("{before}{name}")) else { continue };
+        let Some(name) = entry
+            .file_name()
+            .to_str()
+            .map(|name| format!("{before}{name}"))
+        else {
+            continue;
+        };
         if !entry.file_type()?.is_dir() {
             each(&name);
         } else if depth > 0 {

@@ -55,5 +55,8 @@ fn damaged(text: impl Display) -> io::Error {
 
 /// Returns true if an object is missing or wrong, and false if it could not be read for now.
 pub fn is_damage(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData)
+    matches!(
+        error.kind(),
+        io::ErrorKind::NotFound | io::ErrorKind::InvalidData
+    )
 }

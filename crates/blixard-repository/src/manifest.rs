@@ -3,8 +3,8 @@
 use std::io;
 
 use blixard_core::{
-    BlobHash, BootMode, ConfigFile, DiskFormat, Manifest, Part, Point, PointId, PointLogin, State, Vm, VmDefinition,
-    VmId, VmName,
+    BlobHash, BootMode, ConfigFile, DiskFormat, Manifest, Part, Point, PointId, PointLogin, State,
+    Vm, VmDefinition, VmId, VmName,
 };
 use serde::{Deserialize, Serialize};
 
@@ -61,7 +61,14 @@ pub struct ImageFile {
 impl PointManifest {
     /// Creates the manifest of a point whose chunks were just read. The store adds the sizes.
     pub fn new(point: Point, mark: PointId, vm: Subject) -> Self {
-        Self { format: FORMAT, point, is_scheduled: false, mark, vm, list_hash: BlobHash([0; 32]) }
+        Self {
+            format: FORMAT,
+            point,
+            is_scheduled: false,
+            mark,
+            vm,
+            list_hash: BlobHash([0; 32]),
+        }
     }
 }
 
@@ -84,8 +91,11 @@ impl Subject {
     /// # Errors
     /// When it has a property that this release does not know.
     pub fn definition(&self) -> io::Result<VmDefinition> {
-        let newer =
-            |error| io::Error::other(format!("a newer release of Blixard has defined the VM ({error}): run that one"));
+        let newer = |error| {
+            io::Error::other(format!(
+                "a newer release of Blixard has defined the VM ({error}): run that one"
+            ))
+        };
         VmDefinition::deserialize(&self.definition).map_err(newer)
     }
 
@@ -100,7 +110,8 @@ impl Subject {
             Manifest::Kernel { cmdline, .. } => Some(cmdline.clone()),
             Manifest::Disk(_) => None,
         };
-        image_files(image, self.boot_mode.cdrom) == self.image_files() && cmdline(image) == cmdline(&self.image)
+        image_files(image, self.boot_mode.cdrom) == self.image_files()
+            && cmdline(image) == cmdline(&self.image)
     }
 }
 
@@ -113,8 +124,15 @@ fn image_files(image: &Manifest, is_cdrom: bool) -> Vec<ImageFile> {
         (true, DiskFormat::Qcow2) => ("cdrom.qcow2", disk.part),
     });
     let (kernel, initrd) = match image {
-        Manifest::Kernel { kernel, initrd, .. } => (Some(("kernel", *kernel)), initrd.map(|initrd| ("initrd", initrd))),
+        Manifest::Kernel { kernel, initrd, .. } => (
+            Some(("kernel", *kernel)),
+            initrd.map(|initrd| ("initrd", initrd)),
+        ),
         Manifest::Disk(_) => (None, None),
     };
-    [kernel, initrd, disk].into_iter().flatten().map(|(name, part)| ImageFile { name, part }).collect()
+    [kernel, initrd, disk]
+        .into_iter()
+        .flatten()
+        .map(|(name, part)| ImageFile { name, part })
+        .collect()
 }

@@ -19,12 +19,19 @@ struct Inner {
 impl Progress {
     /// Creates the counter. The work calls `check` after each chunk and while it waits, and ends at its first error.
     pub fn new(check: impl Fn() -> io::Result<()> + Send + Sync + 'static) -> Self {
-        Self(Arc::new(Inner { bytes_done: AtomicU64::new(0), bytes_total: AtomicU64::new(0), check: Box::new(check) }))
+        Self(Arc::new(Inner {
+            bytes_done: AtomicU64::new(0),
+            bytes_total: AtomicU64::new(0),
+            check: Box::new(check),
+        }))
     }
 
     /// Returns the bytes that are done, and all that are known to be needed.
     pub fn bytes(&self) -> (u64, u64) {
-        (self.0.bytes_done.load(Ordering::Relaxed), self.0.bytes_total.load(Ordering::Relaxed))
+        (
+            self.0.bytes_done.load(Ordering::Relaxed),
+            self.0.bytes_total.load(Ordering::Relaxed),
+        )
     }
 
     /// Adds work to do.

@@ -24,28 +24,54 @@ impl VmStore {
     ) -> io::Result<impl Iterator<Item = io::Result<Piece>> + use<>> {
         let mut list = self.chunk_list(manifest)?;
         let mut firmware = Vec::new();
-        for file in blixard_hypervisor::FirmwareFile::ALL.iter().filter(|_| is_wanted(None)) {
-            if let Some(hash) = list.0.get(file.name()).and_then(|listed| listed.hashes().next()) {
+        for file in blixard_hypervisor::FirmwareFile::ALL
+            .iter()
+            .filter(|_| is_wanted(None))
+        {
+            if let Some(hash) = list
+                .0
+                .get(file.name())
+                .and_then(|listed| listed.hashes().next())
+            {
                 firmware.push(Piece::Firmware(*file, self.chunk(hash)?));
             }
         }
-        let volumes: Vec<_> =
-            list.disks().filter(|(volume, _)| is_wanted(*volume)).map(|(it, _)| it.map(str::to_owned)).collect();
+        let volumes: Vec<_> = list
+            .disks()
+            .filter(|(volume, _)| is_wanted(*volume))
+            .map(|(it, _)| it.map(str::to_owned))
+            .collect();
 
         let (store, progress) = (self.clone(), progress.clone());
         let counter = progress.clone();
         let disk = move |volume: Option<String>| {
-            let disk = list.0.remove(&disk_name(volume.as_deref())).unwrap_or_default();
-            let head =
-                Piece::Disk { volume, bytes: disk.bytes, chunks: disk.chunks.len() as u64, is_incremental: false };
+            let disk = list
+                .0
+                .remove(&disk_name(volume.as_deref()))
+                .unwrap_or_default();
+            let head = Piece::Disk {
+                volume,
+                bytes: disk.bytes,
+                chunks: disk.chunks.len() as u64,
+                is_incremental: false,
+            };
             let store = store.clone();
             let read = move |(number, hash): (u64, Option<Hash>)| {
                 let store = store.clone();
-                move || hash.map_or(Ok(Piece::Zeros(number)), |hash| Ok(Piece::Data(number, store.chunk(hash)?)))
+                move || {
+                    hash.map_or(Ok(Piece::Zeros(number)), |hash| {
+                        Ok(Piece::Data(number, store.chunk(hash)?))
+                    })
+                }
             };
-            [Ok(head)].into_iter().chain(in_order(disk.chunks.into_iter().map(read), &progress))
+            [Ok(head)]
+                .into_iter()
+                .chain(in_order(disk.chunks.into_iter().map(read), &progress))
         };
-        let pieces = firmware.into_iter().map(Ok).chain(volumes.into_iter().flat_map(disk));
+        let pieces = firmware
+            .into_iter()
+            .map(Ok)
+            .chain(volumes.into_iter().flat_map(disk));
         Ok(pieces.map(move |piece| piece.and_then(|piece| counter.count(&piece).map(|()| piece))))
     }
 
@@ -59,7 +85,11 @@ impl VmStore {
         file: &ImageFile,
         progress: &Progress,
     ) -> io::Result<impl Iterator<Item = io::Result<Vec<u8>>> + use<>> {
-        let listed = self.chunk_list(manifest)?.0.remove(file.name).unwrap_or_default();
+        let listed = self
+            .chunk_list(manifest)?
+            .0
+            .remove(file.name)
+            .unwrap_or_default();
         let hashes: Vec<Hash> = listed.hashes().collect();
         if hashes.len() as u64 != file.part.bytes.div_ceil(CHUNK_BYTES) {
             return Err(damaged(format!("the point lacks the file {}", file.name)));
@@ -71,12 +101,18 @@ impl VmStore {
             let store = store.clone();
             move || store.chunk(hash)
         };
-        let counted = move |content: Vec<u8>| counter.advance(content.len() as u64).map(|()| content);
-        Ok(in_order(hashes.into_iter().map(read), progress).map(move |content| content.and_then(&counted)))
+        let counted =
+            move |content: Vec<u8>| counter.advance(content.len() as u64).map(|()| content);
+        Ok(in_order(hashes.into_iter().map(read), progress)
+            .map(move |content| content.and_then(&counted)))
     }
 
     /// Reads all chunks of some points, each only once. Returns for each point what is damaged, if anything.
-    pub(crate) fn verify(&self, manifests: &[PointManifest], progress: &Progress) -> io::Result<Vec<Option<String>>> {
+    pub(crate) fn verify(
+        &self,
+        manifests: &[PointManifest],
+        progress: &Progress,
+    ) -> io::Result<Vec<Option<String>>> {
         let (mut seen, mut broken) = (HashSet::new(), HashSet::new());
         let mut verify_one = |manifest| {
             let list = match self.chunk_list(manifest) {
@@ -98,7 +134,10 @@ impl VmStore {
                 progress.advance(CHUNK_BYTES)?;
             }
 
-            let (count, all) = (list.hashes().filter(|hash| broken.contains(hash)).count(), list.hashes().count());
+            let (count, all) = (
+                list.hashes().filter(|hash| broken.contains(hash)).count(),
+                list.hashes().count(),
+            );
             Ok((count > 0).then(|| format!("damaged or missing: {count} of {all} chunks")))
         };
         manifests.iter().map(&mut verify_one).collect()

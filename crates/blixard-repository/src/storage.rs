@@ -51,12 +51,20 @@ impl Storage {
     /// Makes all changes directly below a prefix durable.
     pub(crate) fn sync(&self, prefix: &str) -> io::Result<()> {
         match self {
-            Self::Folder(folder) => unless_missing(folder.sync(prefix)).map_err(context(format!("flush {prefix}"))),
+            Self::Folder(folder) => {
+                unless_missing(folder.sync(prefix)).map_err(context(format!("flush {prefix}")))
+            }
             Self::Bucket(_) => Ok(()),
         }
     }
 }
 
 fn unless_missing(result: io::Result<()>) -> io::Result<()> {
-    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    result.or_else(|error| {
+        if error.kind() == io::ErrorKind::NotFound {
+            Ok(())
+        } else {
+            Err(error)
+        }
+    })
 }

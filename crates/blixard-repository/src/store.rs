@@ -47,9 +47,19 @@ pub struct VmStore {
 impl VmStore {
     /// Returns the snapshots in the folder of a VM. They are deleted with that folder.
     pub fn of_snapshots(vm_folder: &Path) -> Self {
-        let storage = Storage::Folder(Folder { base: vm_folder.to_owned(), root: vm_folder.join(SNAPSHOTS) });
-        let objects = Objects { storage, codec: Codec::default(), is_read_only: false };
-        Self { objects: Arc::new(objects), owner: SNAPSHOT_OWNER.to_owned() }
+        let storage = Storage::Folder(Folder {
+            base: vm_folder.to_owned(),
+            root: vm_folder.join(SNAPSHOTS),
+        });
+        let objects = Objects {
+            storage,
+            codec: Codec::default(),
+            is_read_only: false,
+        };
+        Self {
+            objects: Arc::new(objects),
+            owner: SNAPSHOT_OWNER.to_owned(),
+        }
     }
 
     pub(crate) fn prefix(&self, kind: &str) -> String {
@@ -61,17 +71,30 @@ impl VmStore {
     }
 
     /// Returns the objects of one kind whose names have a value.
-    pub(crate) fn listed<T, All>(&self, kind: &str, value_of: impl Fn(&str) -> Option<T>) -> io::Result<All>
+    pub(crate) fn listed<T, All>(
+        &self,
+        kind: &str,
+        value_of: impl Fn(&str) -> Option<T>,
+    ) -> io::Result<All>
     where
         All: Default + Extend<T>,
     {
         let mut all = All::default();
-        self.objects.storage.list(&self.prefix(kind), &mut |name| all.extend(value_of(name)))?;
+        self.objects
+            .storage
+            .list(&self.prefix(kind), &mut |name| all.extend(value_of(name)))?;
         Ok(all)
     }
 
     fn get(&self, name: &str, bytes_max: u64, hash: Option<Hash>) -> io::Result<Vec<u8>> {
-        self.decode(name, self.objects.storage.get(name, stored_bytes_max(bytes_max))?, bytes_max, hash)
+        self.decode(
+            name,
+            self.objects
+                .storage
+                .get(name, stored_bytes_max(bytes_max))?,
+            bytes_max,
+            hash,
+        )
     }
 
     pub(crate) fn decode(
@@ -81,7 +104,11 @@ impl VmStore {
         bytes_max: u64,
         hash: Option<Hash>,
     ) -> io::Result<Vec<u8>> {
-        let content = self.objects.codec.decode(stored, bytes_max).map_err(context(format!("{name} is damaged")))?;
+        let content = self
+            .objects
+            .codec
+            .decode(stored, bytes_max)
+            .map_err(context(format!("{name} is damaged")))?;
         if hash.is_some_and(|hash| hash != self.objects.codec.hash(&content)) {
             return Err(damaged(format!("{name} is damaged: it has another hash")));
         }
@@ -97,12 +124,16 @@ impl VmStore {
 
     /// Reads and verifies a chunk. Marks a damaged one, so that no new point relies on it.
     pub(crate) fn chunk(&self, hash: Hash) -> io::Result<Vec<u8>> {
-        self.get(&self.name(CHUNKS, hash), CHUNK_BYTES, Some(hash)).inspect_err(|error| {
-            if error.kind() == io::ErrorKind::InvalidData && !self.objects.is_read_only {
-                // The caller reports the damage, which matters more than a missing mark.
-                let _ = self.objects.storage.put(&self.name(DAMAGED, hash), Vec::new());
-            }
-        })
+        self.get(&self.name(CHUNKS, hash), CHUNK_BYTES, Some(hash))
+            .inspect_err(|error| {
+                if error.kind() == io::ErrorKind::InvalidData && !self.objects.is_read_only {
+                    // The caller reports the damage, which matters more than a missing mark.
+                    let _ = self
+                        .objects
+                        .storage
+                        .put(&self.name(DAMAGED, hash), Vec::new());
+                }
+            })
     }
 
     /// Returns the ids of the complete points.
@@ -118,7 +149,9 @@ impl VmStore {
     /// # Errors
     /// When the storage fails.
     pub fn points_with_lists(&self) -> io::Result<Vec<PointId>> {
-        self.listed(POINTS, |name| name.strip_suffix(".list")?.parse::<PointId>().ok())
+        self.listed(POINTS, |name| {
+            name.strip_suffix(".list")?.parse::<PointId>().ok()
+        })
     }
 
     /// Reads the manifest of a point.
@@ -126,12 +159,18 @@ impl VmStore {
     /// # Errors
     /// When it is missing or damaged, has a newer format, or the storage fails.
     pub fn manifest(&self, id: PointId) -> io::Result<PointManifest> {
-        let stored =
-            self.objects.storage.get(&self.name(POINTS, format!("{id}.json")), stored_bytes_max(MANIFEST_BYTES_MAX))?;
+        let stored = self.objects.storage.get(
+            &self.name(POINTS, format!("{id}.json")),
+            stored_bytes_max(MANIFEST_BYTES_MAX),
+        )?;
         self.decode_manifest(id, stored)
     }
 
-    pub(crate) fn decode_manifest(&self, id: PointId, stored: Vec<u8>) -> io::Result<PointManifest> {
+    pub(crate) fn decode_manifest(
+        &self,
+        id: PointId,
+        stored: Vec<u8>,
+    ) -> io::Result<PointManifest> {
         #[derive(Deserialize)]
         struct Versioned {
             format: u32,
@@ -142,11 +181,19 @@ impl VmStore {
         if let Ok(Versioned { format }) = serde_json::from_slice(&json)
             && format > FORMAT
         {
-            return Err(damaged(format!("{name} has format {format}: run a newer release of Blixard")));
+            return Err(damaged(format!(
+                "{name} has format {format}: run a newer release of Blixard"
+            )));
         }
-        let is_valid = |manifest: &PointManifest| manifest.point.id == id && manifest.point.created_at < TIME_MAX;
+        let is_valid = |manifest: &PointManifest| {
+            manifest.point.id == id && manifest.point.created_at < TIME_MAX
+        };
         let manifest = serde_json::from_slice(&json).ok().filter(is_valid);
-        manifest.ok_or_else(|| damaged(format!("{name} is damaged: it is not the manifest of this point")))
+        manifest.ok_or_else(|| {
+            damaged(format!(
+                "{name} is damaged: it is not the manifest of this point"
+            ))
+        })
     }
 
     /// Returns the manifests that are not damaged, the newest first.
@@ -157,13 +204,17 @@ impl VmStore {
         let read = |id| {
             let store = self.clone();
             move || {
-                store
-                    .manifest(id)
-                    .map(Some)
-                    .or_else(|error| if crate::is_damage(&error) { Ok(None) } else { Err(error) })
+                store.manifest(id).map(Some).or_else(|error| {
+                    if crate::is_damage(&error) {
+                        Ok(None)
+                    } else {
+                        Err(error)
+                    }
+                })
             }
         };
-        let all = in_order(self.points()?.into_iter().map(read), progress).filter_map(Result::transpose);
+        let all =
+            in_order(self.points()?.into_iter().map(read), progress).filter_map(Result::transpose);
         let mut all: Vec<PointManifest> = all.collect::<io::Result<_>>()?;
         all.sort_by_key(|manifest| std::cmp::Reverse(manifest.point.created_at));
         Ok(all)
@@ -180,7 +231,11 @@ impl VmStore {
     /// # Errors
     /// When the storage fails.
     pub fn delete(&self, points: &[PointId]) -> io::Result<()> {
-        points.iter().try_for_each(|id| self.objects.storage.delete(&self.name(POINTS, format!("{id}.json"))))?;
+        points.iter().try_for_each(|id| {
+            self.objects
+                .storage
+                .delete(&self.name(POINTS, format!("{id}.json")))
+        })?;
         // A manifest that came back after a power loss would lack its chunks.
         self.objects.storage.sync(&self.prefix(POINTS))
     }
@@ -192,8 +247,15 @@ impl VmStore {
     pub fn free_space(&self, progress: &Progress) -> io::Result<()> {
         let (points, mut needed) = (self.points()?, HashSet::new());
         for id in &points {
-            let list = self.manifest(*id).and_then(|manifest| self.chunk_list(&manifest));
-            needed.extend(list.map_err(context(format!("no space is freed while {id} cannot be read")))?.hashes());
+            let list = self
+                .manifest(*id)
+                .and_then(|manifest| self.chunk_list(&manifest));
+            needed.extend(
+                list.map_err(context(format!(
+                    "no space is freed while {id} cannot be read"
+                )))?
+                .hashes(),
+            );
             progress.advance(0)?;
         }
 
@@ -207,9 +269,15 @@ impl VmStore {
         for kind in [CHUNKS, DAMAGED, POINTS] {
             let is_unused = |name: &str| match name.strip_suffix(".list") {
                 Some(id) => id.parse().is_ok_and(|id| !points.contains(&id)),
-                None => is_temporary(name) || name.parse::<Hash>().is_ok_and(|hash| !needed.contains(&hash)),
+                None => {
+                    is_temporary(name)
+                        || name
+                            .parse::<Hash>()
+                            .is_ok_and(|hash| !needed.contains(&hash))
+                }
             };
-            let unused: Vec<_> = self.listed(kind, |name| is_unused(name).then(|| self.name(kind, name)))?;
+            let unused: Vec<_> =
+                self.listed(kind, |name| is_unused(name).then(|| self.name(kind, name)))?;
             in_order(unused.into_iter().map(delete), progress).collect::<io::Result<()>>()?;
         }
         Ok(())

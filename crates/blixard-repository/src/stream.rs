@@ -23,7 +23,13 @@ const TPM: u8 = 8;
 const COMPRESSED: u8 = 0x80;
 
 fn frame(kind: u8, number: u64, content: &[u8]) -> Vec<u8> {
-    [&[kind][..], &number.to_be_bytes(), &(content.len() as u32).to_be_bytes(), content].concat()
+    [
+        &[kind][..],
+        &number.to_be_bytes(),
+        &(content.len() as u32).to_be_bytes(),
+        content,
+    ]
+    .concat()
 }
 
 /// Encodes a piece. Its content is compressed if that saves space.
@@ -32,15 +38,33 @@ fn frame(kind: u8, number: u64, content: &[u8]) -> Vec<u8> {
 /// For a kind of piece that this release does not know.
 pub fn encode(piece: &Piece) -> io::Result<Vec<u8>> {
     let compressed = |kind, number, content: &[u8]| {
-        let smaller = compress(content).ok().filter(|packed| packed.len() < content.len());
-        smaller.map_or_else(|| frame(kind, number, content), |packed| frame(kind | COMPRESSED, number, &packed))
+        let smaller = compress(content)
+            .ok()
+            .filter(|packed| packed.len() < content.len());
+        smaller.map_or_else(
+            || frame(kind, number, content),
+            |packed| frame(kind | COMPRESSED, number, &packed),
+        )
     };
     Ok(match piece {
         Piece::Firmware(FirmwareFile::Variables, content) => compressed(VARIABLES, 0, content),
         Piece::Firmware(FirmwareFile::Tpm, content) => compressed(TPM, 0, content),
-        Piece::Disk { volume, bytes, chunks, is_incremental } => {
-            let content = [&chunks.to_be_bytes(), volume.as_deref().unwrap_or_default().as_bytes()].concat();
-            frame(if *is_incremental { CHANGED_DISK } else { DISK }, *bytes, &content)
+        Piece::Disk {
+            volume,
+            bytes,
+            chunks,
+            is_incremental,
+        } => {
+            let content = [
+                &chunks.to_be_bytes(),
+                volume.as_deref().unwrap_or_default().as_bytes(),
+            ]
+            .concat();
+            frame(
+                if *is_incremental { CHANGED_DISK } else { DISK },
+                *bytes,
+                &content,
+            )
         }
         Piece::Data(number, content) => compressed(DATA, *number, content),
         Piece::Zeros(number) => frame(ZEROS, *number, &[]),
@@ -61,9 +85,13 @@ pub fn encode_end(result: &io::Result<()>) -> Vec<u8> {
 ///
 /// # Errors
 /// When the sender reports a failure, or the stream is cut off or malformed.
-pub fn decode(read_exact: &mut dyn FnMut(&mut [u8]) -> io::Result<()>) -> io::Result<Option<Piece>> {
+pub fn decode(
+    read_exact: &mut dyn FnMut(&mut [u8]) -> io::Result<()>,
+) -> io::Result<Option<Piece>> {
     let (mut kind, mut number, mut length) = ([0; 1], [0; 8], [0; 4]);
-    [&mut kind[..], &mut number, &mut length].into_iter().try_for_each(&mut *read_exact)?;
+    [&mut kind[..], &mut number, &mut length]
+        .into_iter()
+        .try_for_each(&mut *read_exact)?;
     let (number, length) = (u64::from_be_bytes(number), u32::from_be_bytes(length));
     let malformed = || damaged("the stream of the disk is malformed");
     if u64::from(length) > CHUNK_BYTES {
@@ -82,7 +110,8 @@ pub fn decode(read_exact: &mut dyn FnMut(&mut [u8]) -> io::Result<()>) -> io::Re
         TPM => Piece::Firmware(FirmwareFile::Tpm, content),
         kind @ (DISK | CHANGED_DISK) => {
             let (chunks, serial) = content.split_first_chunk().ok_or_else(malformed)?;
-            let volume = Some(String::from_utf8_lossy(serial).into_owned()).filter(|serial| !serial.is_empty());
+            let volume = Some(String::from_utf8_lossy(serial).into_owned())
+                .filter(|serial| !serial.is_empty());
             Piece::Disk {
                 volume,
                 bytes: number,

@@ -52,7 +52,8 @@ impl Entry {
         let mut backup = Backup::new(self.id, self.vm);
         match self.store.manifest(self.id) {
             Ok(manifest) => {
-                (backup.vm, backup.point) = (Some(manifest.vm.name.clone()), Some(manifest.point.clone()));
+                (backup.vm, backup.point) =
+                    (Some(manifest.vm.name.clone()), Some(manifest.point.clone()));
                 backup.is_scheduled = manifest.is_scheduled;
                 Ok(Some((backup, Some(manifest))))
             }
@@ -91,9 +92,16 @@ impl Repository {
         let storage = match target.location.strip_prefix("s3://") {
             Some(location) => Storage::Bucket(Bucket::open(location, target)?),
             None if !target.location.starts_with('/') => {
-                return Err(refused("a location is s3://BUCKET/PATH, or the absolute path of a folder"));
+                return Err(refused(
+                    "a location is s3://BUCKET/PATH, or the absolute path of a folder",
+                ));
             }
-            None if target.endpoint.as_ref().or(target.region.as_ref()).is_some() => {
+            None if target
+                .endpoint
+                .as_ref()
+                .or(target.region.as_ref())
+                .is_some() =>
+            {
                 return Err(refused("only a bucket has an endpoint or a region"));
             }
             None => {
@@ -104,10 +112,17 @@ impl Repository {
                         target.location
                     )));
                 }
-                Storage::Folder(Folder { base: root.clone(), root })
+                Storage::Folder(Folder {
+                    base: root.clone(),
+                    root,
+                })
             }
         };
-        Ok(Self(Arc::new(Objects { storage, codec: Codec::new(target.key.as_deref())?, is_read_only })))
+        Ok(Self(Arc::new(Objects {
+            storage,
+            codec: Codec::new(target.key.as_deref())?,
+            is_read_only,
+        })))
     }
 
     /// Opens a repository. It must have a header, so that nothing is written to an empty mount point.
@@ -148,11 +163,23 @@ impl Repository {
 
         // The header may have been lost. A new one with another key would lock out the backups.
         let entries = repository.entries()?;
-        if !entries.is_empty() && !entries.iter().any(|entry| entry.store.manifest(entry.id).is_ok()) {
-            return Err(refused("the location has backups that this key cannot read: give their key with --key-file"));
+        if !entries.is_empty()
+            && !entries
+                .iter()
+                .any(|entry| entry.store.manifest(entry.id).is_ok())
+        {
+            return Err(refused(
+                "the location has backups that this key cannot read: give their key with --key-file",
+            ));
         }
-        let header = Header { format: FORMAT, key_check: repository.0.codec.key_check() };
-        repository.0.storage.put(HEADER, serde_json::to_vec(&header)?)?;
+        let header = Header {
+            format: FORMAT,
+            key_check: repository.0.codec.key_check(),
+        };
+        repository
+            .0
+            .storage
+            .put(HEADER, serde_json::to_vec(&header)?)?;
         repository.0.storage.sync("")
     }
 
@@ -163,34 +190,52 @@ impl Repository {
             json => json?,
         };
         let advice = "delete it, and add the target again with its key";
-        let header: Header =
-            serde_json::from_slice(&json).map_err(|_| damaged(format!("{HEADER} is damaged: {advice}")))?;
+        let header: Header = serde_json::from_slice(&json)
+            .map_err(|_| damaged(format!("{HEADER} is damaged: {advice}")))?;
 
         match (header.key_check, self.0.codec.key_check()) {
-            _ if header.format > FORMAT => {
-                Err(refused("the repository has a newer format: run a newer release of Blixard"))
-            }
+            _ if header.format > FORMAT => Err(refused(
+                "the repository has a newer format: run a newer release of Blixard",
+            )),
             (stored, own) if stored == own => Ok(true),
-            (None, _) => Err(refused("the repository is not encrypted: use --no-encryption, or another location")),
-            (Some(_), None) => Err(refused("the repository is encrypted: give its key with --key-file")),
-            (Some(_), Some(_)) => Err(refused("the repository has another key: give that with --key-file")),
+            (None, _) => Err(refused(
+                "the repository is not encrypted: use --no-encryption, or another location",
+            )),
+            (Some(_), None) => Err(refused(
+                "the repository is encrypted: give its key with --key-file",
+            )),
+            (Some(_), Some(_)) => Err(refused(
+                "the repository has another key: give that with --key-file",
+            )),
         }
     }
 
     /// Returns the backups that a cluster makes of a VM. Each cluster has its own, because a restored VM keeps its id.
     pub fn store(&self, cluster: ClusterId, vm: VmId) -> VmStore {
-        VmStore { objects: self.0.clone(), owner: owner(cluster, vm) }
+        VmStore {
+            objects: self.0.clone(),
+            owner: owner(cluster, vm),
+        }
     }
 
     /// Lists all backups. Those of one store follow each other.
     fn entries(&self) -> io::Result<Vec<Entry>> {
         let entry = |name: &str| {
             let (owner, file) = name.split_once('/')?;
-            let store = VmStore { objects: self.0.clone(), owner: owner.to_owned() };
-            Some(Entry { id: point_of(file)?, vm: owner.split_once('.')?.0.parse().ok()?, store })
+            let store = VmStore {
+                objects: self.0.clone(),
+                owner: owner.to_owned(),
+            };
+            Some(Entry {
+                id: point_of(file)?,
+                vm: owner.split_once('.')?.0.parse().ok()?,
+                store,
+            })
         };
         let mut entries = Vec::new();
-        self.0.storage.list(POINTS, &mut |name| entries.extend(entry(name)))?;
+        self.0
+            .storage
+            .list(POINTS, &mut |name| entries.extend(entry(name)))?;
         entries.sort_by(|a, b| (&a.store.owner, a.id).cmp(&(&b.store.owner, b.id)));
         Ok(entries)
     }
@@ -218,18 +263,27 @@ impl Repository {
         entries.retain(|entry| selection.backup.is_none_or(|id| id == entry.id));
         for of_one_store in entries.chunk_by(|a, b| a.store.owner == b.store.owner) {
             let read = |entry: Entry| move || entry.describe();
-            let described = in_order(of_one_store.iter().cloned().map(read), progress).filter_map(Result::transpose);
-            let (mut backups, manifests): (Vec<_>, Vec<_>) = described.collect::<io::Result<_>>()?;
-            let is_selected = |backup: &Backup| backup.vm == selection.vm || Some(backup.vm_id) == selection.vm_id;
+            let described = in_order(of_one_store.iter().cloned().map(read), progress)
+                .filter_map(Result::transpose);
+            let (mut backups, manifests): (Vec<_>, Vec<_>) =
+                described.collect::<io::Result<_>>()?;
+            let is_selected = |backup: &Backup| {
+                backup.vm == selection.vm || Some(backup.vm_id) == selection.vm_id
+            };
             if selection.vm.is_some() && !backups.iter().any(is_selected) {
                 continue;
             }
 
             if reads_chunks {
                 let store = &of_one_store[0].store;
-                let found = store.verify(&manifests.into_iter().flatten().collect::<Vec<_>>(), progress)?;
+                let found = store.verify(
+                    &manifests.into_iter().flatten().collect::<Vec<_>>(),
+                    progress,
+                )?;
                 let readable = backups.iter_mut().filter(|backup| backup.point.is_some());
-                readable.zip(found).for_each(|(backup, damage)| backup.damage = damage);
+                readable
+                    .zip(found)
+                    .for_each(|(backup, damage)| backup.damage = damage);
                 // A retention may have deleted a backup and its chunks meanwhile.
                 let remaining = store.points()?;
                 backups.retain(|backup| remaining.contains(&backup.id));

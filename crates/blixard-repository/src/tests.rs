@@ -10,7 +10,9 @@ use blixard_core::{Backup, BackupTarget, ClusterId, Consistency, Point, PointId,
 use blixard_hypervisor::Piece;
 use serde_json::json;
 
-use crate::{PointManifest, Progress, Repository, Selection, Subject, VmStore, key_in, new_key_file, stream};
+use crate::{
+    PointManifest, Progress, Repository, Selection, Subject, VmStore, key_in, new_key_file, stream,
+};
 
 const MIB: usize = 1 << 20;
 const IMAGE: &[u8] = b"the bytes of a kernel";
@@ -52,26 +54,43 @@ impl Bench {
         let mut target = BackupTarget::new(folder.path().to_str().unwrap());
         target.key = Some(key_in(&new_key_file()).unwrap());
         Repository::create(&target).unwrap();
-        let store = Repository::open(&target).unwrap().store(ClusterId([2; 32]), VM);
-        Self { folder, target, store, disk: vec![0; 12 * MIB + 512], changes: None, read: 0 }
+        let store = Repository::open(&target)
+            .unwrap()
+            .store(ClusterId([2; 32]), VM);
+        Self {
+            folder,
+            target,
+            store,
+            disk: vec![0; 12 * MIB + 512],
+            changes: None,
+            read: 0,
+        }
     }
 
     fn fill(&mut self, chunk: usize, byte: u8) {
         self.disk.chunks_mut(MIB).nth(chunk).unwrap().fill(byte);
-        self.changes.iter_mut().for_each(|(_, changed)| changed.extend([chunk]));
+        self.changes
+            .iter_mut()
+            .for_each(|(_, changed)| changed.extend([chunk]));
     }
 
     /// Writes a point, whose reader fails after some chunks.
     fn write(&mut self, number: u8, chunks_max: usize) -> io::Result<PointManifest> {
-        let image: Vec<_> =
-            subject().image_files().into_iter().map(|file| (file, self.folder.path().join("kernel"))).collect();
+        let image: Vec<_> = subject()
+            .image_files()
+            .into_iter()
+            .map(|file| (file, self.folder.path().join("kernel")))
+            .collect();
         let manifest = self.store.write(&image, &unlimited(), |since, sink| {
             let changed = self
                 .changes
                 .clone()
                 .filter(|(mark, _)| since.get(&None) == Some(&mark.to_string()))
                 .map(|(_, changed)| changed);
-            sink(Piece::Firmware(blixard_hypervisor::FirmwareFile::Tpm, vec![number; 100]))?;
+            sink(Piece::Firmware(
+                blixard_hypervisor::FirmwareFile::Tpm,
+                vec![number; 100],
+            ))?;
             sink(Piece::Disk {
                 volume: None,
                 bytes: self.disk.len() as u64,
@@ -80,7 +99,10 @@ impl Bench {
             })?;
             self.read = 0;
             for (chunk, content) in self.disk.chunks(MIB).enumerate() {
-                if changed.as_ref().is_some_and(|changed| !changed.contains(&chunk)) {
+                if changed
+                    .as_ref()
+                    .is_some_and(|changed| !changed.contains(&chunk))
+                {
                     continue;
                 }
                 if self.read == chunks_max {
@@ -105,11 +127,18 @@ impl Bench {
 
     fn restore(&self, number: u8) -> io::Result<Vec<u8>> {
         let mut disk = Vec::new();
-        for piece in self.store.pieces(&self.store.manifest(id(number))?, &|_| true, &unlimited())? {
+        for piece in
+            self.store
+                .pieces(&self.store.manifest(id(number))?, &|_| true, &unlimited())?
+        {
             match piece? {
-                Piece::Firmware(blixard_hypervisor::FirmwareFile::Tpm, content) => assert_eq!(content, [number; 100]),
+                Piece::Firmware(blixard_hypervisor::FirmwareFile::Tpm, content) => {
+                    assert_eq!(content, [number; 100])
+                }
                 Piece::Disk { bytes, .. } => disk = vec![0; bytes as usize],
-                Piece::Data(chunk, content) => disk[chunk as usize * MIB..][..content.len()].copy_from_slice(&content),
+                Piece::Data(chunk, content) => {
+                    disk[chunk as usize * MIB..][..content.len()].copy_from_slice(&content)
+                }
                 _ => {}
             }
         }
@@ -125,7 +154,11 @@ impl Bench {
     }
 
     fn chunk_file(&self, byte: u8) -> PathBuf {
-        self.path(&self.store.name("chunks", self.store.objects.codec.hash(&vec![byte; MIB])))
+        self.path(
+            &self
+                .store
+                .name("chunks", self.store.objects.codec.hash(&vec![byte; MIB])),
+        )
     }
 
     /// Returns the points that a verification finds damaged.
@@ -135,7 +168,10 @@ impl Bench {
             found.extend(backup.damage.map(|_| backup.id.0[0]));
             Ok(())
         };
-        Repository::open(&self.target).unwrap().survey(&Selection::default(), true, &unlimited(), &mut note).unwrap();
+        Repository::open(&self.target)
+            .unwrap()
+            .survey(&Selection::default(), true, &unlimited(), &mut note)
+            .unwrap();
         found
     }
 }
@@ -152,7 +188,10 @@ fn each_point_restores_alone_after_any_changes_interruptions_and_deletions() {
 
     for number in 1..=16 {
         (0..below(5)).for_each(|_| bench.fill(below(13), below(9) as u8));
-        if bench.write(number, if below(4) == 0 { below(3) } else { usize::MAX }).is_ok() {
+        if bench
+            .write(number, if below(4) == 0 { below(3) } else { usize::MAX })
+            .is_ok()
+        {
             kept.push((number, bench.disk.clone()));
         }
         if kept.len() > 3 {
@@ -160,8 +199,12 @@ fn each_point_restores_alone_after_any_changes_interruptions_and_deletions() {
             bench.store.free_space(&unlimited()).unwrap();
         }
         assert_eq!(bench.store.points().unwrap().len(), kept.len());
-        kept.iter()
-            .for_each(|(number, disk)| assert!(bench.restore(*number).unwrap() == *disk, "point {number} differs"));
+        kept.iter().for_each(|(number, disk)| {
+            assert!(
+                bench.restore(*number).unwrap() == *disk,
+                "point {number} differs"
+            )
+        });
     }
 
     bench.store.delete(&bench.store.points().unwrap()).unwrap();
@@ -172,16 +215,24 @@ fn each_point_restores_alone_after_any_changes_interruptions_and_deletions() {
 #[test]
 fn only_changes_are_read_and_only_new_content_is_stored() {
     let mut bench = Bench::new();
-    [(0, 1), (1, 1), (2, 2)].into_iter().for_each(|(chunk, byte)| bench.fill(chunk, byte));
+    [(0, 1), (1, 1), (2, 2)]
+        .into_iter()
+        .for_each(|(chunk, byte)| bench.fill(chunk, byte));
     let first = bench.write(1, usize::MAX).unwrap();
     // The image, the TPM's state, and two chunks of the disk.
-    assert_eq!((first.point.data_bytes, bench.count("chunks")), (3 << 20, 4));
+    assert_eq!(
+        (first.point.data_bytes, bench.count("chunks")),
+        (3 << 20, 4)
+    );
 
     bench.fill(5, 3);
     fs::remove_file(bench.path("kernel")).unwrap();
     let second = bench.write(2, usize::MAX).unwrap();
     assert_eq!((bench.read, bench.count("chunks")), (1, 6));
-    let image = bench.store.image_file(&second, &second.vm.image_files()[0], &unlimited()).unwrap();
+    let image = bench
+        .store
+        .image_file(&second, &second.vm.image_files()[0], &unlimited())
+        .unwrap();
     assert_eq!(image.map(Result::unwrap).collect::<Vec<_>>(), [IMAGE]);
 }
 
@@ -195,10 +246,20 @@ fn a_damaged_or_missing_chunk_is_found_and_written_again() {
 
     // Another chunk decrypts well, so only the hash shows the damage.
     fs::copy(bench.chunk_file(1), bench.chunk_file(2)).unwrap();
-    assert!(bench.restore(2).unwrap_err().to_string().contains("is damaged: it has another hash"));
+    assert!(
+        bench
+            .restore(2)
+            .unwrap_err()
+            .to_string()
+            .contains("is damaged: it has another hash")
+    );
     assert!(bench.damaged() == [2] && bench.restore(1).is_ok());
     bench.write(3, usize::MAX).unwrap();
-    assert!(bench.damaged().is_empty() && bench.count("damaged") == 0 && bench.restore(2).unwrap() == bench.disk);
+    assert!(
+        bench.damaged().is_empty()
+            && bench.count("damaged") == 0
+            && bench.restore(2).unwrap() == bench.disk
+    );
 
     fs::remove_file(bench.chunk_file(1)).unwrap();
     assert_eq!(bench.damaged(), [1, 2, 3]);
@@ -217,7 +278,14 @@ fn a_damaged_manifest_keeps_all_chunks_and_prevents_no_backup() {
 
     bench.fill(0, 2);
     bench.write(2, usize::MAX).unwrap();
-    assert!(bench.store.free_space(&unlimited()).unwrap_err().to_string().starts_with("no space is freed"));
+    assert!(
+        bench
+            .store
+            .free_space(&unlimited())
+            .unwrap_err()
+            .to_string()
+            .starts_with("no space is freed")
+    );
     assert_eq!(bench.damaged(), [1]);
     fs::write(&manifest, intact).unwrap();
     assert_eq!(bench.restore(1).unwrap()[0], 1);
@@ -227,7 +295,13 @@ fn a_damaged_manifest_keeps_all_chunks_and_prevents_no_backup() {
 fn a_damaged_image_is_not_backed_up() {
     let mut bench = Bench::new();
     fs::write(bench.path("kernel"), IMAGE.to_ascii_uppercase()).unwrap();
-    assert!(bench.write(1, usize::MAX).unwrap_err().to_string().contains("image verify"));
+    assert!(
+        bench
+            .write(1, usize::MAX)
+            .unwrap_err()
+            .to_string()
+            .contains("image verify")
+    );
 }
 
 #[test]
@@ -242,7 +316,13 @@ fn a_repository_needs_its_header_and_its_key() {
     assert!(refusal(&other).contains("another key"));
 
     fs::remove_file(bench.path("repository.json")).unwrap();
-    assert!(Repository::open(&bench.target).err().unwrap().to_string().contains("that it is mounted"));
+    assert!(
+        Repository::open(&bench.target)
+            .err()
+            .unwrap()
+            .to_string()
+            .contains("that it is mounted")
+    );
     assert!(refusal(&other).contains("this key cannot read"));
     Repository::create(&bench.target).unwrap();
     assert!(bench.damaged().is_empty());
@@ -252,11 +332,23 @@ fn a_repository_needs_its_header_and_its_key() {
 fn key_files_are_read_as_people_save_them() {
     let file = new_key_file();
     let key = key_in(&file).unwrap();
-    for text in [file.replace('\n', "\r\n"), format!("  {} ", key.to_lowercase())] {
+    for text in [
+        file.replace('\n', "\r\n"),
+        format!("  {} ", key.to_lowercase()),
+    ] {
         assert_eq!(key_in(&text).unwrap(), key);
     }
-    for text in [String::new(), key[..key.len() - 1].to_owned(), file.repeat(2)] {
-        assert!(!key_in(&text).unwrap_err().to_string().contains(&key[20..40]));
+    for text in [
+        String::new(),
+        key[..key.len() - 1].to_owned(),
+        file.repeat(2),
+    ] {
+        assert!(
+            !key_in(&text)
+                .unwrap_err()
+                .to_string()
+                .contains(&key[20..40])
+        );
     }
 }
 
@@ -270,11 +362,19 @@ fn snapshots_do_not_bring_back_the_folder_of_a_deleted_vm() {
 #[test]
 fn a_stream_that_is_cut_off_or_has_failed_has_no_end() {
     let pieces = [
-        Piece::Disk { volume: None, bytes: 9, chunks: 2, is_incremental: false },
+        Piece::Disk {
+            volume: None,
+            bytes: 9,
+            chunks: 2,
+            is_incremental: false,
+        },
         Piece::Data(0, vec![7; 9]),
         Piece::Zeros(1),
     ];
-    let body: Vec<u8> = pieces.iter().flat_map(|piece| stream::encode(piece).unwrap()).collect();
+    let body: Vec<u8> = pieces
+        .iter()
+        .flat_map(|piece| stream::encode(piece).unwrap())
+        .collect();
     let decode = |mut bytes: &[u8]| {
         let mut read = |buffer: &mut [u8]| io::Read::read_exact(&mut bytes, buffer);
         std::iter::from_fn(|| stream::decode(&mut read).transpose()).collect::<io::Result<Vec<_>>>()
@@ -285,5 +385,8 @@ fn a_stream_that_is_cut_off_or_has_failed_has_no_end() {
     assert!((0..whole.len()).all(|length| decode(&whole[..length]).is_err()));
     let failed = [body, stream::encode_end(&Err(io::Error::other("no space")))].concat();
     assert_eq!(decode(&failed).unwrap_err().to_string(), "no space");
-    assert_eq!(decode(&[0xff; 13]).unwrap_err().kind(), io::ErrorKind::InvalidData);
+    assert_eq!(
+        decode(&[0xff; 13]).unwrap_err().kind(),
+        io::ErrorKind::InvalidData
+    );
 }

@@ -46,10 +46,19 @@ impl<T: Send + 'static> Workers<T> {
         self.pending.len() >= WORKERS_MAX
     }
 
-    pub(crate) fn push(&mut self, task: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<()> {
+    pub(crate) fn push(
+        &mut self,
+        task: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<()> {
         if self.threads <= self.pending.len() {
             let queue = self.queue.clone();
-            let next = move || queue.lock().unwrap_or_else(PoisonError::into_inner).recv().ok();
+            let next = move || {
+                queue
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .recv()
+                    .ok()
+            };
             std::thread::Builder::new()
                 .name("repository".into())
                 .spawn(move || std::iter::from_fn(next).for_each(|task| task()))?;
@@ -76,9 +85,14 @@ impl<T: Send + 'static> Workers<T> {
                 }
                 Err(RecvTimeoutError::Timeout) if Instant::now() < deadline => {}
                 Err(RecvTimeoutError::Timeout) => {
-                    return Err(io::Error::new(io::ErrorKind::TimedOut, "the storage does not answer"));
+                    return Err(io::Error::new(
+                        io::ErrorKind::TimedOut,
+                        "the storage does not answer",
+                    ));
                 }
-                Err(RecvTimeoutError::Disconnected) => return Err(io::Error::other("a worker has panicked")),
+                Err(RecvTimeoutError::Disconnected) => {
+                    return Err(io::Error::other("a worker has panicked"));
+                }
             }
         }
         Ok(None)

@@ -51,16 +51,21 @@ impl VmStore {
         read: impl FnOnce(BTreeMap<Option<String>, String>, Sink<'_>) -> io::Result<PointManifest>,
     ) -> io::Result<PointManifest> {
         let marked: HashSet<Hash> = self.listed(DAMAGED, |name| name.parse::<Hash>().ok())?;
-        let present: HashSet<Hash> =
-            self.listed(CHUNKS, |name| name.parse::<Hash>().ok().filter(|hash| !marked.contains(hash)))?;
+        let present: HashSet<Hash> = self.listed(CHUNKS, |name| {
+            name.parse::<Hash>()
+                .ok()
+                .filter(|hash| !marked.contains(hash))
+        })?;
         let newest = self.manifests(progress)?.into_iter().next();
         let mut base = match newest.as_ref().map(|newest| self.chunk_list(newest)) {
             Some(Err(error)) if !is_damage(&error) => return Err(error),
             list => list.and_then(Result::ok).unwrap_or_default(),
         };
-        base.0.retain(|_, file| file.hashes().all(|hash| present.contains(&hash)));
-        let mark_of =
-            |(volume, _): (Option<&str>, _)| Some((volume.map(str::to_owned), newest.as_ref()?.mark.to_string()));
+        base.0
+            .retain(|_, file| file.hashes().all(|hash| present.contains(&hash)));
+        let mark_of = |(volume, _): (Option<&str>, _)| {
+            Some((volume.map(str::to_owned), newest.as_ref()?.mark.to_string()))
+        };
         let since = base.disks().filter_map(mark_of).collect();
 
         let (workers, present) = (Workers::new(progress), Arc::new(Mutex::new(present)));
@@ -91,18 +96,30 @@ impl Writer<'_> {
             return Ok(());
         }
 
-        self.list.0.insert(name.to_owned(), ListedFile { bytes: part.bytes, ..ListedFile::default() });
+        self.list.0.insert(
+            name.to_owned(),
+            ListedFile {
+                bytes: part.bytes,
+                ..ListedFile::default()
+            },
+        );
         self.progress.expect(part.bytes);
-        let (mut file, mut hasher) = (File::open(path).map_err(context("open the image"))?, blake3::Hasher::new());
+        let (mut file, mut hasher) = (
+            File::open(path).map_err(context("open the image"))?,
+            blake3::Hasher::new(),
+        );
         for number in 0..part.bytes.div_ceil(CHUNK_BYTES) {
             let mut content = vec![0; CHUNK_BYTES.min(part.bytes - number * CHUNK_BYTES) as usize];
-            file.read_exact(&mut content).map_err(context("read the image"))?;
+            file.read_exact(&mut content)
+                .map_err(context("read the image"))?;
             hasher.update(&content);
             self.progress.advance(content.len() as u64)?;
             self.add_chunk(name, number, content)?;
         }
         if hasher.finalize() != part.hash.0 {
-            return Err(io::Error::other("the node's copy of the image is damaged: run `blixard image verify`"));
+            return Err(io::Error::other(
+                "the node's copy of the image is damaged: run `blixard image verify`",
+            ));
         }
         Ok(())
     }
@@ -112,14 +129,33 @@ impl Writer<'_> {
         match piece {
             Piece::Firmware(file, content) => {
                 self.file(file.name()).bytes = content.len() as u64;
-                if content.is_empty() { Ok(()) } else { self.add_chunk(file.name(), 0, content) }
+                if content.is_empty() {
+                    Ok(())
+                } else {
+                    self.add_chunk(file.name(), 0, content)
+                }
             }
-            Piece::Disk { volume, bytes, chunks, is_incremental } => {
+            Piece::Disk {
+                volume,
+                bytes,
+                chunks,
+                is_incremental,
+            } => {
                 let name = disk_name(volume.as_deref());
-                let earlier = self.base.0.remove(&name).filter(|earlier| earlier.bytes <= bytes);
-                let earlier = if is_incremental { earlier } else { Some(ListedFile::default()) };
-                *self.file(&name) =
-                    ListedFile { bytes, ..earlier.ok_or_else(|| io::Error::other("the changes have no base"))? };
+                let earlier = self
+                    .base
+                    .0
+                    .remove(&name)
+                    .filter(|earlier| earlier.bytes <= bytes);
+                let earlier = if is_incremental {
+                    earlier
+                } else {
+                    Some(ListedFile::default())
+                };
+                *self.file(&name) = ListedFile {
+                    bytes,
+                    ..earlier.ok_or_else(|| io::Error::other("the changes have no base"))?
+                };
                 self.disk = name;
                 check_size(chunks)
             }
@@ -143,52 +179,91 @@ impl Writer<'_> {
         let (store, present, file) = (self.store.clone(), self.present.clone(), file.to_owned());
         self.workers.push(move || {
             let hash = store.objects.codec.hash(&content);
-            let is_new = present.lock().unwrap_or_else(PoisonError::into_inner).insert(hash);
-            let bytes = if is_new { store.put(&store.name(CHUNKS, hash), &content)? } else { 0 };
+            let is_new = present
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .insert(hash);
+            let bytes = if is_new {
+                store.put(&store.name(CHUNKS, hash), &content)?
+            } else {
+                0
+            };
             Ok((file, number, hash, bytes))
         })
     }
 
     /// Waits for the oldest chunk. Returns false if none is in progress.
     fn record_next(&mut self) -> io::Result<bool> {
-        let Some((file, number, hash, bytes)) = self.workers.pop()? else { return Ok(false) };
+        let Some((file, number, hash, bytes)) = self.workers.pop()? else {
+            return Ok(false);
+        };
         self.file(&file).chunks.insert(number, Some(hash));
         self.added_bytes += bytes;
         Ok(true)
     }
 
-    fn finish(mut self, mut manifest: PointManifest, marked: &HashSet<Hash>) -> io::Result<PointManifest> {
+    fn finish(
+        mut self,
+        mut manifest: PointManifest,
+        marked: &HashSet<Hash>,
+    ) -> io::Result<PointManifest> {
         while self.record_next()? {}
-        let Self { store, list, added_bytes, progress, .. } = self;
+        let Self {
+            store,
+            list,
+            added_bytes,
+            progress,
+            ..
+        } = self;
         let (storage, id) = (&store.objects.storage, manifest.point.id);
-        let disk = list.0.get(DISK).ok_or_else(|| io::Error::other("the point has no disk"))?;
+        let disk = list
+            .0
+            .get(DISK)
+            .ok_or_else(|| io::Error::other("the point has no disk"))?;
         check_size(list.0.values().map(|file| file.chunks.len() as u64).sum())?;
 
         storage.sync(&store.prefix(CHUNKS))?;
         let mut missing: HashSet<Hash> = list.hashes().collect();
         let repaired: Vec<Hash> = marked.intersection(&missing).copied().collect();
-        storage
-            .list(&store.prefix(CHUNKS), &mut |name| drop(name.parse::<Hash>().map(|hash| missing.remove(&hash))))?;
+        storage.list(&store.prefix(CHUNKS), &mut |name| {
+            drop(name.parse::<Hash>().map(|hash| missing.remove(&hash)))
+        })?;
         if !missing.is_empty() {
-            return Err(io::Error::other(format!("the storage has lost {} of the chunks", missing.len())));
+            return Err(io::Error::other(format!(
+                "the storage has lost {} of the chunks",
+                missing.len()
+            )));
         }
-        repaired.into_iter().try_for_each(|hash| storage.delete(&store.name(DAMAGED, hash)))?;
+        repaired
+            .into_iter()
+            .try_for_each(|hash| storage.delete(&store.name(DAMAGED, hash)))?;
 
         let text = list.text();
         manifest.list_hash = BlobHash(store.objects.codec.hash(text.as_bytes()).into());
         manifest.point.added_bytes =
             added_bytes + store.put(&store.name(POINTS, format!("{id}.list")), text.as_bytes())?;
         manifest.point.disk_bytes = disk.bytes;
-        manifest.point.data_bytes =
-            list.disks().map(|(_, it)| it.bytes.min(it.hashes().count() as u64 * CHUNK_BYTES)).sum();
-        for (serial, volume) in list.disks().filter_map(|(volume, file)| Some((volume?, file))) {
+        manifest.point.data_bytes = list
+            .disks()
+            .map(|(_, it)| it.bytes.min(it.hashes().count() as u64 * CHUNK_BYTES))
+            .sum();
+        for (serial, volume) in list
+            .disks()
+            .filter_map(|(volume, file)| Some((volume?, file)))
+        {
             let size = Mebibytes(volume.bytes.div_ceil(1 << 20));
-            manifest.point.volumes.push(PointVolume::new(serial.parse().map_err(io::Error::other)?, size));
+            manifest.point.volumes.push(PointVolume::new(
+                serial.parse().map_err(io::Error::other)?,
+                size,
+            ));
         }
         storage.sync(&store.prefix(POINTS))?;
 
         progress.advance(0)?;
-        store.put(&store.name(POINTS, format!("{id}.json")), &serde_json::to_vec(&manifest)?)?;
+        store.put(
+            &store.name(POINTS, format!("{id}.json")),
+            &serde_json::to_vec(&manifest)?,
+        )?;
         storage.sync(&store.prefix(POINTS))?;
         Ok(manifest)
     }
@@ -198,5 +273,7 @@ fn check_size(chunks: u64) -> io::Result<()> {
     if chunks <= CHUNKS_MAX {
         return Ok(());
     }
-    Err(io::Error::other(format!("the VM has {chunks} MiB of data, and a point holds at most {CHUNKS_MAX} MiB")))
+    Err(io::Error::other(format!(
+        "the VM has {chunks} MiB of data, and a point holds at most {CHUNKS_MAX} MiB"
+    )))
 }

@@ -28,13 +28,29 @@ pub(crate) fn guest_of(address: Ipv6Addr) -> Ipv4Addr {
 /// Advertises on a raw ICMPv6 socket, at intervals and on request. Never returns.
 pub(crate) async fn serve(socket: UdpSocket, interface: u32, guest: Ipv4Addr) {
     // The kernel fills in the checksum.
-    let header = [&[ADVERTISEMENT, 0, 0, 0, 64, 0][..], &LIFETIME_S.to_be_bytes(), &[0; 8]].concat();
+    let header = [
+        &[ADVERTISEMENT, 0, 0, 0, 64, 0][..],
+        &LIFETIME_S.to_be_bytes(),
+        &[0; 8],
+    ]
+    .concat();
     // The prefix is for the guest's own addresses, is not on the link, and is valid forever.
-    let option = [&[3, 4, 64, 0x40][..], &[0xff; 8], &[0; 4], &prefix(guest).octets()].concat();
+    let option = [
+        &[3, 4, 64, 0x40][..],
+        &[0xff; 8],
+        &[0; 4],
+        &prefix(guest).octets(),
+    ]
+    .concat();
     let advertisement = [header, option].concat();
     loop {
         // A guest that has missed it asks for one.
-        let _ = socket.send_to(&advertisement, SocketAddrV6::new(ALL_NODES, 0, 0, interface)).await;
+        let _ = socket
+            .send_to(
+                &advertisement,
+                SocketAddrV6::new(ALL_NODES, 0, 0, interface),
+            )
+            .await;
         let solicited = async {
             let mut kind = [0];
             while socket.recv(&mut kind).await.is_err() || kind != [SOLICITATION] {}

@@ -84,7 +84,10 @@ impl Connection {
         namespace: Option<OwnedFd>,
     ) -> Result<Self, StartError> {
         let started = || {
-            DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+            DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(folder)?;
             let (report, theirs) = UnixStream::pair()?;
             report.set_read_timeout(Some(START_TIMEOUT))?;
             let (program, arguments) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
@@ -98,14 +101,18 @@ impl Connection {
                 .stdin(namespace.map_or_else(Stdio::null, Stdio::from))
                 .stdout(OwnedFd::from(theirs))
                 // The router works without its log, such as on a full disk.
-                .stderr(File::create(folder.join(LOG_FILE)).map_or_else(|_| Stdio::null(), Stdio::from))
+                .stderr(
+                    File::create(folder.join(LOG_FILE)).map_or_else(|_| Stdio::null(), Stdio::from),
+                )
                 .spawn()?;
 
             let result = receive::<Result<(), StartError>>(&report);
             if result.is_err() {
                 router.kill()?;
             }
-            std::thread::Builder::new().name("router".into()).spawn(move || router.wait())?;
+            std::thread::Builder::new()
+                .name("router".into())
+                .spawn(move || router.wait())?;
             io::Result::Ok(result?.0)
         };
         let failed = |error| StartError::Failed(format!("start the router: {error}"));
@@ -120,7 +127,8 @@ impl Connection {
 
     /// Passes the socket of a published port.
     pub fn listen(&self, port: ListenedPort, socket: impl AsFd) -> io::Result<()> {
-        self.call(&NodeRequest::Listen(port), &[socket.as_fd()]).map(drop)
+        self.call(&NodeRequest::Listen(port), &[socket.as_fd()])
+            .map(drop)
     }
 
     /// Returns the tun device with the packets from and to other hosts. Each begins with a virtio-net header.
@@ -134,7 +142,10 @@ impl Connection {
     }
 
     fn device(&self, request: &NodeRequest) -> io::Result<OwnedFd> {
-        self.call(request, &[])?.1.pop().ok_or_else(|| io::Error::other("the answer lacks a descriptor"))
+        self.call(request, &[])?
+            .1
+            .pop()
+            .ok_or_else(|| io::Error::other("the answer lacks a descriptor"))
     }
 
     /// Ends the router, and returns when it has ended.
@@ -145,7 +156,11 @@ impl Connection {
         }
     }
 
-    fn call(&self, request: &NodeRequest, files: &[BorrowedFd<'_>]) -> io::Result<(Vec<ListenedPort>, Vec<OwnedFd>)> {
+    fn call(
+        &self,
+        request: &NodeRequest,
+        files: &[BorrowedFd<'_>],
+    ) -> io::Result<(Vec<ListenedPort>, Vec<OwnedFd>)> {
         send(&self.0, request, files)?;
         let (response, descriptors): (NodeResponse, _) = receive(&self.0)?;
         Ok((response.map_err(io::Error::other)?, descriptors))

@@ -8,13 +8,22 @@ use crate::packet::Packet;
 /// Decodes a DHCP request.
 pub fn dhcp(bytes: &[u8]) -> Result<Vec<u8>, String> {
     let subnet = Subnet::default();
-    let lease = crate::dhcp::Lease { subnet, address: subnet.address(2), has_lan: false, has_default_route: true };
+    let lease = crate::dhcp::Lease {
+        subnet,
+        address: subnet.address(2),
+        has_lan: false,
+        has_default_route: true,
+    };
     crate::dhcp::reply(bytes, lease).ok_or_else(|| "no request".to_owned())
 }
 
 /// Decodes a DNS query.
 pub fn dns(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    match dns::decide(&RouterConfig::sample(Subnet::default()), Outbound::All, bytes) {
+    match dns::decide(
+        &RouterConfig::sample(Subnet::default()),
+        Outbound::All,
+        bytes,
+    ) {
         Some(Decision::Answer(answer) | Decision::Forward(answer)) => Ok(answer),
         None => Err("no query".to_owned()),
     }
@@ -23,5 +32,9 @@ pub fn dns(bytes: &[u8]) -> Result<Vec<u8>, String> {
 /// Decodes an IP packet.
 pub fn packet(bytes: &[u8]) -> Result<Vec<u8>, String> {
     let packet = Packet::parse(bytes).ok_or("no packet")?;
-    packet.reset().or_else(|| packet.echo_reply()).or_else(|| packet.unreachable()).ok_or_else(|| "no reply".to_owned())
+    packet
+        .reset()
+        .or_else(|| packet.echo_reply())
+        .or_else(|| packet.unreachable())
+        .ok_or_else(|| "no reply".to_owned())
 }

@@ -21,7 +21,13 @@ const METADATA_V4: [Ipv4Addr; 4] = [
     Ipv4Addr::new(192, 0, 0, 192),
 ];
 /// First 32 bits of such services: AWS, Google, Akamai, Scaleway and Oracle.
-const METADATA_V6: [[u16; 2]; 5] = [[0xfd00, 0xec2], [0xfd20, 0xce], [0xfd00, 0xa9fe], [0xfd00, 0x42], [0xfd00, 0xc1]];
+const METADATA_V6: [[u16; 2]; 5] = [
+    [0xfd00, 0xec2],
+    [0xfd20, 0xce],
+    [0xfd00, 0xa9fe],
+    [0xfd00, 0x42],
+    [0xfd00, 0xc1],
+];
 
 /// Returns the address that the host connects to for a guest, or none if it refuses. `protocol` is none for a ping.
 pub(crate) fn resolve(
@@ -30,22 +36,27 @@ pub(crate) fn resolve(
     (wanted, protocol): (SocketAddr, Option<Protocol>),
     is_own: impl FnOnce(IpAddr) -> bool,
 ) -> Option<SocketAddr> {
-    let to =
-        if wanted.ip() == HOST_IN_GUEST { SocketAddr::new(Ipv4Addr::LOCALHOST.into(), wanted.port()) } else { wanted };
+    let to = if wanted.ip() == HOST_IN_GUEST {
+        SocketAddr::new(Ipv4Addr::LOCALHOST.into(), wanted.port())
+    } else {
+        wanted
+    };
     if !permits(outbound, wanted.ip()) {
         return None;
     }
     if setup.exceptions.contains(&to) {
         return Some(to);
     }
-    if is_reserved(to.ip()) || matches!(to.ip(), IpAddr::V4(ip) if setup.config.subnet.contains(ip)) {
+    if is_reserved(to.ip()) || matches!(to.ip(), IpAddr::V4(ip) if setup.config.subnet.contains(ip))
+    {
         return None;
     }
 
     let mut ports = setup.config.ports.iter().map(|listened| listened.port);
     let is_published = ports.any(|port| {
-        let is_at_address =
-            port.host_address.is_none_or(|own| own == to.ip() || own.is_unspecified() && own.is_ipv4() == to.is_ipv4());
+        let is_at_address = port.host_address.is_none_or(|own| {
+            own == to.ip() || own.is_unspecified() && own.is_ipv4() == to.is_ipv4()
+        });
         Some(port.protocol) == protocol && port.host_port == to.port() && is_at_address
     });
     (is_published || !is_own(to.ip())).then_some(to)
@@ -54,7 +65,9 @@ pub(crate) fn resolve(
 /// Returns true if a VM's own rule allows an address.
 pub(crate) fn permits(outbound: Outbound, address: IpAddr) -> bool {
     let is_private = match embedded(address) {
-        IpAddr::V4(ip) => ip.is_private() || matches!(ip.octets(), [100, 64..128, ..] | [192, 0, 0, _]),
+        IpAddr::V4(ip) => {
+            ip.is_private() || matches!(ip.octets(), [100, 64..128, ..] | [192, 0, 0, _])
+        }
         IpAddr::V6(ip) => ip.segments()[0] >> 13 != 1,
     };
     outbound == Outbound::All || outbound == Outbound::Internet && !is_private
@@ -62,7 +75,10 @@ pub(crate) fn permits(outbound: Outbound, address: IpAddr) -> bool {
 
 fn is_reserved(address: IpAddr) -> bool {
     match embedded(address) {
-        IpAddr::V4(ip) => matches!(ip.octets(), [0 | 127 | 224.., ..] | [169, 254, ..]) || METADATA_V4.contains(&ip),
+        IpAddr::V4(ip) => {
+            matches!(ip.octets(), [0 | 127 | 224.., ..] | [169, 254, ..])
+                || METADATA_V4.contains(&ip)
+        }
         IpAddr::V6(ip) => {
             let [first, second, ..] = ip.segments();
             // Only global and unique local addresses remain.
@@ -89,14 +105,23 @@ mod tests {
 
     /// Decides for a host with the address 198.51.100.7, which publishes TCP port 443. Nothing is sent.
     fn decide(outbound: Outbound, address: &str) -> Option<String> {
-        let port = r#"{"host_address": null, "host_port": 443, "guest_port": 443, "protocol": "tcp"}"#;
+        let port =
+            r#"{"host_address": null, "host_port": 443, "guest_port": 443, "protocol": "tcp"}"#;
         let config = format!(
             r#"{{"subnet": 200, "guests": [], "names": {{}}, "ports": [{{"port": {port}, "guest": "10.200.0.2"}}]}}"#
         );
-        let setup = format!(r#"{{"config": {config}, "exceptions": ["127.0.0.1:5432", "198.51.100.7:25"]}}"#);
+        let setup = format!(
+            r#"{{"config": {config}, "exceptions": ["127.0.0.1:5432", "198.51.100.7:25"]}}"#
+        );
         let wanted = (address.parse().unwrap(), Some(Protocol::Tcp));
         let is_own = |ip: IpAddr| ip.to_string() == "198.51.100.7";
-        resolve(&serde_json::from_str(&setup).unwrap(), outbound, wanted, is_own).map(|to| to.to_string())
+        resolve(
+            &serde_json::from_str(&setup).unwrap(),
+            outbound,
+            wanted,
+            is_own,
+        )
+        .map(|to| to.to_string())
     }
 
     #[test]
@@ -106,7 +131,11 @@ mod tests {
             [fe80::a9fe:a9fe] [ff02::1] [fd00:ec2::254] [fd00:ec2::23] [fd20:ce::254] [fd00:a9fe:a9fe::1] [fd00:42::42] \
             [fd00:c1::a9fe:a9fe] [::ffff:127.0.0.1] [::ffff:198.51.100.7] [::ffff:169.254.169.254] [64:ff9b::a9fe:a9fe]";
         for address in refused.split_whitespace() {
-            assert_eq!(decide(Outbound::All, &format!("{address}:80")), None, "{address}");
+            assert_eq!(
+                decide(Outbound::All, &format!("{address}:80")),
+                None,
+                "{address}"
+            );
         }
     }
 
@@ -127,10 +156,17 @@ mod tests {
             ("[64:ff9b::c0a8:101]:80", false),
         ] {
             assert_eq!(decide(Outbound::All, address).as_deref(), Some(address));
-            assert_eq!(decide(Outbound::Internet, address).is_some(), is_public, "{address}");
+            assert_eq!(
+                decide(Outbound::Internet, address).is_some(),
+                is_public,
+                "{address}"
+            );
             assert_eq!(decide(Outbound::None, address), None);
         }
-        assert_eq!(decide(Outbound::All, "10.0.2.2:5432").as_deref(), Some("127.0.0.1:5432"));
+        assert_eq!(
+            decide(Outbound::All, "10.0.2.2:5432").as_deref(),
+            Some("127.0.0.1:5432")
+        );
         assert_eq!(decide(Outbound::Internet, "10.0.2.2:5432"), None);
     }
 }

@@ -49,7 +49,12 @@ pub(crate) struct Lease {
 
 impl Lease {
     pub(crate) fn of(subnet: Subnet, guest: &RoutedGuest) -> Self {
-        Self { subnet, address: guest.address, has_lan: guest.has_lan, has_default_route: !guest.has_lan_gateway }
+        Self {
+            subnet,
+            address: guest.address,
+            has_lan: guest.has_lan,
+            has_default_route: !guest.has_lan_gateway,
+        }
     }
 }
 
@@ -57,19 +62,31 @@ impl Lease {
 pub(crate) async fn serve(socket: UdpSocket, lease: Lease) {
     let mut request = [0; 1500];
     loop {
-        let Ok(length) = socket.recv(&mut request).await else { continue };
+        let Ok(length) = socket.recv(&mut request).await else {
+            continue;
+        };
         if let Some(reply) = reply(&request[..length], lease) {
             // The client repeats its request after a loss.
-            let _ = socket.send_to(&reply, (Ipv4Addr::BROADCAST, CLIENT_PORT)).await;
+            let _ = socket
+                .send_to(&reply, (Ipv4Addr::BROADCAST, CLIENT_PORT))
+                .await;
         }
     }
 }
 
 pub(crate) fn reply(request: &[u8], lease: Lease) -> Option<Vec<u8>> {
-    let Lease { subnet, address, has_lan, has_default_route } = lease;
-    let is_ethernet_request = array(request, 0)? == [1, 1, 6] && array(request, OPTIONS_AT - 4)? == COOKIE;
+    let Lease {
+        subnet,
+        address,
+        has_lan,
+        has_default_route,
+    } = lease;
+    let is_ethernet_request =
+        array(request, 0)? == [1, 1, 6] && array(request, OPTIONS_AT - 4)? == COOKIE;
     let options = request.get(OPTIONS_AT..).filter(|_| is_ethernet_request)?;
-    let wanted = option(options, REQUESTED_ADDRESS).and_then(|value| array(value, 0)).or(array(request, 12))?;
+    let wanted = option(options, REQUESTED_ADDRESS)
+        .and_then(|value| array(value, 0))
+        .or(array(request, 12))?;
     let kind = match option(options, MESSAGE_TYPE)? {
         [DISCOVER] => OFFER,
         [REQUEST] if wanted == address.octets() => ACK,
@@ -89,10 +106,13 @@ pub(crate) fn reply(request: &[u8], lease: Lease) -> Option<Vec<u8>> {
     reply.extend(COOKIE);
 
     let gateway = subnet.gateway().octets();
-    let mut add = |code: u8, value: &[u8]| reply.extend([code, value.len() as u8].iter().chain(value));
+    let mut add =
+        |code: u8, value: &[u8]| reply.extend([code, value.len() as u8].iter().chain(value));
     add(MESSAGE_TYPE, &[kind]);
     add(SERVER_ID, &gateway);
-    option(options, CLIENT_ID).into_iter().for_each(|id| add(CLIENT_ID, id));
+    option(options, CLIENT_ID)
+        .into_iter()
+        .for_each(|id| add(CLIENT_ID, id));
     if kind != NAK {
         // The lease never ends.
         add(LEASE_TIME, &[0xff; 4]);
@@ -102,9 +122,25 @@ pub(crate) fn reply(request: &[u8], lease: Lease) -> Option<Vec<u8>> {
         }
         if has_lan {
             // A client that reads this option ignores the last one.
-            let default = if has_default_route { [&[0][..], &gateway].concat() } else { Vec::new() };
+            let default = if has_default_route {
+                [&[0][..], &gateway].concat()
+            } else {
+                Vec::new()
+            };
             let (host, nodes) = (HOST_IN_GUEST.octets(), NODES_IN_GUEST.octets());
-            add(CLASSLESS_ROUTES, &[&[32][..], &host, &gateway, &[16], &nodes[..2], &gateway, &default].concat());
+            add(
+                CLASSLESS_ROUTES,
+                &[
+                    &[32][..],
+                    &host,
+                    &gateway,
+                    &[16],
+                    &nodes[..2],
+                    &gateway,
+                    &default,
+                ]
+                .concat(),
+            );
         }
         add(NAME_SERVER, &gateway);
         add(DOMAIN_NAME, DOMAIN.as_bytes());

@@ -54,8 +54,15 @@ impl Guests {
             prepare_namespace(subnet, has_ipv6)?;
         }
 
-        let (out, mesh) = (devices::create("out", Kind::Tun)?, devices::create("mesh", Kind::TunWithOffloads)?);
-        let ipv6_route = if has_ipv6 { "route replace ::/0 dev out" } else { "" };
+        let (out, mesh) = (
+            devices::create("out", Kind::Tun)?,
+            devices::create("mesh", Kind::TunWithOffloads)?,
+        );
+        let ipv6_route = if has_ipv6 {
+            "route replace ::/0 dev out"
+        } else {
+            ""
+        };
         ip(&format!(
             "link set out txqueuelen 4096 up
              link set mesh txqueuelen 1024 up
@@ -67,13 +74,25 @@ impl Guests {
 
         let mut loopbacks = vec![Ipv4Addr::LOCALHOST.into()];
         loopbacks.extend(has_ipv6.then_some(IpAddr::V6(Ipv6Addr::LOCALHOST)));
-        Outbound::start(router.clone(), out, &loopbacks).context("listen for connections of guests")?;
-        Ok(Self { router, subnet, loopbacks, ruleset: None, attached: BTreeMap::new(), mesh })
+        Outbound::start(router.clone(), out, &loopbacks)
+            .context("listen for connections of guests")?;
+        Ok(Self {
+            router,
+            subnet,
+            loopbacks,
+            ruleset: None,
+            attached: BTreeMap::new(),
+            mesh,
+        })
     }
 
     /// Loads the rules, and then switches each tap on or off.
     pub(crate) fn configure(&mut self, setup: Setup) -> anyhow::Result<()> {
-        anyhow::ensure!(setup.config.subnet == self.subnet, "the router serves {}: restart its guests", self.subnet);
+        anyhow::ensure!(
+            setup.config.subnet == self.subnet,
+            "the router serves {}: restart its guests",
+            self.subnet
+        );
         self.ruleset = Some(match self.ruleset.take() {
             Some(ruleset) => ruleset.update(&setup.config)?,
             None => Ruleset::load(&setup.config)?,
@@ -82,15 +101,26 @@ impl Guests {
 
         let setup = self.router.setup();
         let is_listed = |address: &Ipv4Addr| {
-            setup.config.guests.iter().any(|guest| guest.address == *address)
+            setup
+                .config
+                .guests
+                .iter()
+                .any(|guest| guest.address == *address)
                 && !setup.config.arriving.contains(address)
         };
-        for (address, _) in self.attached.extract_if(.., |address, _| !is_listed(address)) {
+        for (address, _) in self
+            .attached
+            .extract_if(.., |address, _| !is_listed(address))
+        {
             self.router.guests().remove(&address);
             // Its VM now runs elsewhere. The command fails if the hypervisor has ended meanwhile.
             let _ = ip(&format!("link set {} down\n", tap_name(address)));
         }
-        setup.config.guests.iter().try_for_each(|guest| self.attach(guest))
+        setup
+            .config
+            .guests
+            .iter()
+            .try_for_each(|guest| self.attach(guest))
     }
 
     /// Creates the tap of a VM, and switches it on.
@@ -104,21 +134,33 @@ impl Guests {
     /// Creates the device of a client, and switches it on. It has the name, the rules and the services of a tap.
     pub(crate) fn create_tun(&mut self, address: Ipv4Addr) -> anyhow::Result<OwnedFd> {
         let setup = self.router.setup();
-        let client = setup.config.guests.iter().find(|guest| guest.address == address && guest.vm.is_none());
+        let client = setup
+            .config
+            .guests
+            .iter()
+            .find(|guest| guest.address == address && guest.vm.is_none());
         let client = client.context("the router does not know the client")?;
         let tun = devices::create(&tap_name(address), Kind::TunWithOffloads)?;
         self.attach(client).map(|()| tun)
     }
 
     pub(crate) fn guest(&self, vm: VmId) -> anyhow::Result<RoutedGuest> {
-        let found = self.router.setup().config.guests.iter().find(|guest| guest.vm == Some(vm)).cloned();
+        let found = self
+            .router
+            .setup()
+            .config
+            .guests
+            .iter()
+            .find(|guest| guest.vm == Some(vm))
+            .cloned();
         found.context("the router does not know the VM")
     }
 
     /// Ends the services of the taps whose hypervisors have ended.
     pub(crate) fn forget_ended(&mut self) {
-        let has_ended =
-            |address: &Ipv4Addr, it: &mut Attached| if_nametoindex(&*tap_name(*address)) != Ok(it.interface);
+        let has_ended = |address: &Ipv4Addr, it: &mut Attached| {
+            if_nametoindex(&*tap_name(*address)) != Ok(it.interface)
+        };
         for (address, _) in self.attached.extract_if(.., has_ended) {
             self.router.guests().remove(&address);
         }
@@ -132,33 +174,58 @@ impl Guests {
     fn attach(&mut self, guest: &RoutedGuest) -> anyhow::Result<()> {
         let (address, tap) = (guest.address, tap_name(guest.address));
         let is_here = !self.router.setup().config.arriving.contains(&address);
-        let Some(interface) = if_nametoindex(&*tap).ok().filter(|_| is_here) else { return Ok(()) };
-        if let Some(attached) = self.attached.get(&address).filter(|it| it.interface == interface) {
-            attached.rule.send_if_modified(|rule| std::mem::replace(rule, guest.outbound) != guest.outbound);
+        let Some(interface) = if_nametoindex(&*tap).ok().filter(|_| is_here) else {
+            return Ok(());
+        };
+        if let Some(attached) = self
+            .attached
+            .get(&address)
+            .filter(|it| it.interface == interface)
+        {
+            attached
+                .rule
+                .send_if_modified(|rule| std::mem::replace(rule, guest.outbound) != guest.outbound);
             return Ok(());
         }
 
         let (rule, receiver) = watch::channel(guest.outbound);
         let sockets = Arc::new(Semaphore::new(self.router.sockets_max));
-        let shared = Guest { tap: tap.as_str().into(), rule: receiver, sockets };
-        let services = match self.switch_on(guest, &tap).and_then(|()| self.serve(guest, interface, &shared)) {
+        let shared = Guest {
+            tap: tap.as_str().into(),
+            rule: receiver,
+            sockets,
+        };
+        let services = match self
+            .switch_on(guest, &tap)
+            .and_then(|()| self.serve(guest, interface, &shared))
+        {
             // The hypervisor has ended meanwhile.
             Err(_) if if_nametoindex(&*tap) != Ok(interface) => return Ok(()),
             services => services?,
         };
         self.router.guests().insert(address, shared);
-        self.attached.insert(address, Attached { interface, rule, _services: services });
+        self.attached.insert(
+            address,
+            Attached {
+                interface,
+                rule,
+                _services: services,
+            },
+        );
         Ok(())
     }
 
     fn switch_on(&self, guest: &RoutedGuest, tap: &str) -> anyhow::Result<()> {
         let address = guest.address;
         if guest.vm.is_none() {
-            return Ok(ip(&format!("link set {tap} up\nroute replace {address} dev {tap}\n"))?);
+            return Ok(ip(&format!(
+                "link set {tap} up\nroute replace {address} dev {tap}\n"
+            ))?);
         }
 
         sysctl(&format!("ipv4/neigh/{tap}/proxy_delay"), 0)?;
-        let mut commands = format!("link set {tap} address {GATEWAY_MAC} up\nroute replace {address} dev {tap}\n");
+        let mut commands =
+            format!("link set {tap} address {GATEWAY_MAC} up\nroute replace {address} dev {tap}\n");
         if self.loopbacks.iter().any(IpAddr::is_ipv6) {
             commands += &format!("address replace {GATEWAY}/64 dev {tap} nodad\n");
             commands += &format!("route replace {}/64 dev {tap}\n", prefix(address));
@@ -166,7 +233,12 @@ impl Guests {
         Ok(ip(&commands)?)
     }
 
-    fn serve(&self, routed: &RoutedGuest, interface: u32, guest: &Guest) -> anyhow::Result<JoinSet<()>> {
+    fn serve(
+        &self,
+        routed: &RoutedGuest,
+        interface: u32,
+        guest: &Guest,
+    ) -> anyhow::Result<JoinSet<()>> {
         let (mut services, router, tap) = (JoinSet::new(), &self.router, &*guest.tap);
         let name_server = SocketAddr::new(self.subnet.gateway().into(), dns::PORT);
         let socket = UdpSocket::from_std(sockets::on_tap(name_server, Protocol::Udp, tap)?.into())?;
@@ -175,22 +247,41 @@ impl Guests {
         services.spawn(dns::serve_tcp(listener, router.clone(), guest.clone()));
 
         for loopback in &self.loopbacks {
-            services.spawn(outbound::serve_udp(outbound::udp_listener(*loopback, tap)?, router.clone(), guest.clone()));
+            services.spawn(outbound::serve_udp(
+                outbound::udp_listener(*loopback, tap)?,
+                router.clone(),
+                guest.clone(),
+            ));
         }
         if routed.vm.is_none() {
             return Ok(services);
         }
 
-        let socket = sockets::on_tap((Ipv4Addr::UNSPECIFIED, dhcp::SERVER_PORT).into(), Protocol::Udp, tap)?;
+        let socket = sockets::on_tap(
+            (Ipv4Addr::UNSPECIFIED, dhcp::SERVER_PORT).into(),
+            Protocol::Udp,
+            tap,
+        )?;
         socket.set_broadcast(true)?;
-        services.spawn(dhcp::serve(UdpSocket::from_std(socket.into())?, dhcp::Lease::of(self.subnet, routed)));
+        services.spawn(dhcp::serve(
+            UdpSocket::from_std(socket.into())?,
+            dhcp::Lease::of(self.subnet, routed),
+        ));
         // A guest would choose between two routers, and this one drops the addresses of the LAN.
         if self.loopbacks.iter().any(IpAddr::is_ipv6) && !routed.has_lan {
-            let socket = Socket::new(Domain::IPV6, Type::RAW.nonblocking(), Some(socket2::Protocol::ICMPV6))?;
+            let socket = Socket::new(
+                Domain::IPV6,
+                Type::RAW.nonblocking(),
+                Some(socket2::Protocol::ICMPV6),
+            )?;
             socket.bind_device(Some(tap.as_bytes()))?;
             socket.set_multicast_hops_v6(255)?;
             socket.set_multicast_loop_v6(false)?;
-            services.spawn(advertisements::serve(UdpSocket::from_std(socket.into())?, interface, routed.address));
+            services.spawn(advertisements::serve(
+                UdpSocket::from_std(socket.into())?,
+                interface,
+                routed.address,
+            ));
         }
         Ok(services)
     }
@@ -228,17 +319,25 @@ fn prepare_namespace(subnet: Subnet, has_ipv6: bool) -> anyhow::Result<()> {
          rule add from 0.0.0.0/0 fwmark {MESH_MARK} lookup {MESH_MARK}\n"
     );
     if has_ipv6 {
-        for (name, value) in [("all/disable_ipv6", 0), ("all/forwarding", 1), ("default/addr_gen_mode", 1)] {
+        for (name, value) in [
+            ("all/disable_ipv6", 0),
+            ("all/forwarding", 1),
+            ("default/addr_gen_mode", 1),
+        ] {
             sysctl(&format!("ipv6/conf/{name}"), value)?;
         }
         commands += &format!("route add local ::/0 dev lo table {LOCAL_MARK}\n");
     }
     ip(&commands)?;
     if has_ipv6 {
-        ip_v6(&format!("rule add fwmark {LOCAL_MARK} lookup {LOCAL_MARK}\n"))?;
+        ip_v6(&format!(
+            "rule add fwmark {LOCAL_MARK} lookup {LOCAL_MARK}\n"
+        ))?;
     }
 
     // An isolated guest needs every kind of rule, so a kernel that lacks one is noticed now.
     let sample = Ruleset::load(&RouterConfig::sample(subnet));
-    sample.map(drop).context("the kernel lacks a part of nftables (tproxy, socket, conntrack or reject)")
+    sample
+        .map(drop)
+        .context("the kernel lacks a part of nftables (tproxy, socket, conntrack or reject)")
 }

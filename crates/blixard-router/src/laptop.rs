@@ -28,14 +28,20 @@ pub fn create_device(address: Ipv4Addr) -> anyhow::Result<OwnedFd> {
     );
     let configured = as_root("ip", "iproute2", &["-batch", "-"], &commands);
     // This also removes a device that is only half configured.
-    let device = nix::net::if_::if_nametoindex(&*name).is_ok().then(|| devices::create(&name, Kind::TunWithOffloads));
+    let device = nix::net::if_::if_nametoindex(&*name)
+        .is_ok()
+        .then(|| devices::create(&name, Kind::TunWithOffloads));
     configured.with_context(|| format!("create the device {name}"))?;
     Ok(device.context("the new device has vanished")??)
 }
 
 /// Has systemd-resolved send the queries for the names of VMs, and no others, to the gateway.
 pub fn resolve_names(address: Ipv4Addr, gateway: Ipv4Addr) -> io::Result<()> {
-    let (name, gateway, domain) = (device_name(address), gateway.to_string(), format!("~{DOMAIN}"));
+    let (name, gateway, domain) = (
+        device_name(address),
+        gateway.to_string(),
+        format!("~{DOMAIN}"),
+    );
     // This asks for no password where the service is missing.
     run("resolvectl", "systemd-resolved", &["dns", &name], "")?;
     for arguments in [["domain", &name, &domain], ["dns", &name, &gateway]] {
@@ -48,5 +54,10 @@ fn as_root(program: &str, package: &str, arguments: &[&str], input: &str) -> io:
     if geteuid().is_root() {
         return run(program, package, arguments, input);
     }
-    run("sudo", "sudo", &[&["--", program], arguments].concat(), input)
+    run(
+        "sudo",
+        "sudo",
+        &[&["--", program], arguments].concat(),
+        input,
+    )
 }

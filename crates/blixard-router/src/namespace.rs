@@ -25,7 +25,9 @@ impl HostThread {
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let (sender, result) = oneshot::channel();
-        self.0.send(Box::new(move || drop(sender.send(work())))).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        self.0
+            .send(Box::new(move || drop(sender.send(work()))))
+            .map_err(|_| io::ErrorKind::BrokenPipe)?;
         result.await.map_err(|_| io::ErrorKind::BrokenPipe)?
     }
 }
@@ -49,7 +51,8 @@ pub(crate) fn enter(earlier: Option<BorrowedFd<'_>>) -> anyhow::Result<HostThrea
 
     let (sender, queue) = mpsc::channel::<Work>();
     let host = std::thread::Builder::new().name("host".into());
-    host.spawn(move || queue.into_iter().for_each(|work| work())).context("start a thread")?;
+    host.spawn(move || queue.into_iter().for_each(|work| work()))
+        .context("start a thread")?;
 
     match earlier {
         Some(network) => thread::move_into_link_name_space(network, Some(LinkNameSpaceType::Network))
@@ -70,7 +73,10 @@ fn pass_on_capability() -> io::Result<()> {
     let mut sets = thread::capabilities(None)?;
     sets.inheritable = CapabilitySet::NET_ADMIN;
     thread::set_capabilities(None, sets)?;
-    Ok(thread::configure_capability_in_ambient_set(CapabilitySet::NET_ADMIN, true)?)
+    Ok(thread::configure_capability_in_ambient_set(
+        CapabilitySet::NET_ADMIN,
+        true,
+    )?)
 }
 
 #[allow(unsafe_code)]

@@ -12,7 +12,9 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use blixard_core::Protocol;
-use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, setsockopt, sockopt};
+use nix::sys::socket::{
+    ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, setsockopt, sockopt,
+};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -45,10 +47,19 @@ pub(crate) struct Outbound {
 
 impl Outbound {
     /// Starts the tasks for TCP and ping, with a listener on each of these loopback addresses.
-    pub(crate) fn start(router: Arc<Router>, device: OwnedFd, loopbacks: &[IpAddr]) -> io::Result<()> {
-        let outbound = Arc::new(Self { router, device: devices::watch(device)?, opening: Mutex::default() });
+    pub(crate) fn start(
+        router: Arc<Router>,
+        device: OwnedFd,
+        loopbacks: &[IpAddr],
+    ) -> io::Result<()> {
+        let outbound = Arc::new(Self {
+            router,
+            device: devices::watch(device)?,
+            opening: Mutex::default(),
+        });
         for address in loopbacks {
-            let socket = sockets::transparent(SocketAddr::new(*address, PROXY_PORT), Protocol::Tcp, None)?;
+            let socket =
+                sockets::transparent(SocketAddr::new(*address, PROXY_PORT), Protocol::Tcp, None)?;
             tokio::spawn(outbound.clone().accept(sockets::listener(socket)?));
         }
         tokio::spawn(outbound.read_packets());
@@ -58,10 +69,16 @@ impl Outbound {
     async fn read_packets(self: Arc<Self>) {
         let mut buffer = [0; PACKET_BYTES_MAX];
         loop {
-            let read = self.device.async_io(Interest::READABLE, |device| Ok(rustix::io::read(device, &mut buffer)?));
+            let read = self.device.async_io(Interest::READABLE, |device| {
+                Ok(rustix::io::read(device, &mut buffer)?)
+            });
             let Ok(length) = read.await else { return };
-            let Some(packet) = Packet::parse(&buffer[..length]) else { continue };
-            let Some(guest) = self.router.guest(packet.source) else { continue };
+            let Some(packet) = Packet::parse(&buffer[..length]) else {
+                continue;
+            };
+            let Some(guest) = self.router.guest(packet.source) else {
+                continue;
+            };
             let Ok(permit) = guest.sockets.clone().try_acquire_owned() else {
                 self.write(packet.reset());
                 continue;
@@ -75,7 +92,9 @@ impl Outbound {
                     tokio::spawn(async move { (this.carry(guest, ends, bytes).await, permit) });
                 }
             } else if packet.echo_request().is_some() {
-                tokio::spawn(async move { (timeout(PING_TIMEOUT, this.ping(guest, bytes)).await, permit) });
+                tokio::spawn(async move {
+                    (timeout(PING_TIMEOUT, this.ping(guest, bytes)).await, permit)
+                });
             }
         }
     }
@@ -93,16 +112,31 @@ impl Outbound {
         }
     }
 
-    async fn open(&self, guest: &Guest, ends: Ends, syn: Vec<u8>) -> Option<(TcpStream, TcpStream)> {
+    async fn open(
+        &self,
+        guest: &Guest,
+        ends: Ends,
+        syn: Vec<u8>,
+    ) -> Option<(TcpStream, TcpStream)> {
         let connect = async {
-            let (socket, to) = self.router.host_socket(guest, ends.1, Some(Protocol::Tcp)).await?;
+            let (socket, to) = self
+                .router
+                .host_socket(guest, ends.1, Some(Protocol::Tcp))
+                .await?;
             sockets::connect(socket, to).await
         };
         let outside = match timeout(CONNECT_TIMEOUT, connect).await.ok()? {
             Ok(outside) => outside,
             Err(error) => {
-                let (syn, is_refused) = (Packet::parse(&syn)?, error.kind() == io::ErrorKind::ConnectionRefused);
-                self.write(if is_refused { syn.reset() } else { syn.unreachable() });
+                let (syn, is_refused) = (
+                    Packet::parse(&syn)?,
+                    error.kind() == io::ErrorKind::ConnectionRefused,
+                );
+                self.write(if is_refused {
+                    syn.reset()
+                } else {
+                    syn.unreachable()
+                });
                 return None;
             }
         };
@@ -110,16 +144,24 @@ impl Outbound {
         let (sender, inside) = oneshot::channel();
         lock(&self.opening).insert(ends, Some(sender));
         self.write(Some(syn));
-        Some((timeout(HANDSHAKE_TIMEOUT, inside).await.ok()?.ok()?, outside))
+        Some((
+            timeout(HANDSHAKE_TIMEOUT, inside).await.ok()?.ok()?,
+            outside,
+        ))
     }
 
     async fn accept(self: Arc<Self>, listener: TcpListener) {
         loop {
             let (stream, guest) = sockets::accept(&listener).await;
-            let Ok(destination) = stream.local_addr() else { continue };
+            let Ok(destination) = stream.local_addr() else {
+                continue;
+            };
             let ends = (plain(guest), plain(destination));
             // A stream that is too late is closed.
-            let _ = lock(&self.opening).get_mut(&ends).and_then(Option::take).map(|sender| sender.send(stream));
+            let _ = lock(&self.opening)
+                .get_mut(&ends)
+                .and_then(Option::take)
+                .map(|sender| sender.send(stream));
         }
     }
 
@@ -127,12 +169,21 @@ impl Outbound {
     async fn ping(&self, guest: Guest, request: Vec<u8>) -> Option<()> {
         let packet = Packet::parse(&request)?;
         let reply = async {
-            let (socket, to) = self.router.host_socket(&guest, SocketAddr::new(packet.destination, 0), None).await?;
+            let (socket, to) = self
+                .router
+                .host_socket(&guest, SocketAddr::new(packet.destination, 0), None)
+                .await?;
             let socket = sockets::connected_udp(socket, to)?;
-            socket.send(packet.echo_request().unwrap_or_default()).await?;
+            socket
+                .send(packet.echo_request().unwrap_or_default())
+                .await?;
             relay::receive(&socket, |_, _| ()).await
         };
-        self.write(if reply.await.is_ok() { packet.echo_reply() } else { packet.unreachable() });
+        self.write(if reply.await.is_ok() {
+            packet.echo_reply()
+        } else {
+            packet.unreachable()
+        });
         Some(())
     }
 }
@@ -144,7 +195,11 @@ fn plain(address: SocketAddr) -> SocketAddr {
 
 /// Creates the socket that gets the first datagrams of a guest's flows.
 pub(crate) fn udp_listener(loopback: IpAddr, tap: &str) -> io::Result<UdpSocket> {
-    let socket = sockets::transparent(SocketAddr::new(loopback, PROXY_PORT), Protocol::Udp, Some(tap))?;
+    let socket = sockets::transparent(
+        SocketAddr::new(loopback, PROXY_PORT),
+        Protocol::Udp,
+        Some(tap),
+    )?;
     match loopback {
         IpAddr::V4(_) => setsockopt(&socket, sockopt::Ipv4OrigDstAddr, &true)?,
         IpAddr::V6(_) => setsockopt(&socket, sockopt::Ipv6OrigDstAddr, &true)?,
@@ -159,11 +214,18 @@ pub(crate) async fn serve_udp(listener: UdpSocket, router: Arc<Router>, guest: G
         receive_with_ends(&listener, buffer).map(|(length, ends)| (buffer[..length].to_vec(), ends))
     };
     loop {
-        let Ok((datagram, ends)) = listener.async_io(Interest::READABLE, || relay::with_buffer(read)).await else {
+        let Ok((datagram, ends)) = listener
+            .async_io(Interest::READABLE, || relay::with_buffer(read))
+            .await
+        else {
             continue;
         };
         let known = flows.get(&ends).and_then(Weak::upgrade);
-        let Some(outside) = (if known.is_some() { known } else { open_flow(&router, &guest, ends).await }) else {
+        let Some(outside) = (if known.is_some() {
+            known
+        } else {
+            open_flow(&router, &guest, ends).await
+        }) else {
             continue;
         };
         relay::send(&outside, &datagram);
@@ -178,8 +240,16 @@ pub(crate) async fn serve_udp(listener: UdpSocket, router: Arc<Router>, guest: G
 }
 
 fn receive_with_ends(listener: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, Ends)> {
-    let (mut parts, mut control) = ([IoSliceMut::new(buffer)], nix::cmsg_space!(nix::libc::sockaddr_in6));
-    let message = recvmsg::<SockaddrStorage>(listener.as_raw_fd(), &mut parts, Some(&mut control), MsgFlags::empty())?;
+    let (mut parts, mut control) = (
+        [IoSliceMut::new(buffer)],
+        nix::cmsg_space!(nix::libc::sockaddr_in6),
+    );
+    let message = recvmsg::<SockaddrStorage>(
+        listener.as_raw_fd(),
+        &mut parts,
+        Some(&mut control),
+        MsgFlags::empty(),
+    )?;
     let destination = message.cmsgs()?.find_map(|control| match control {
         ControlMessageOwned::Ipv4OrigDstAddr(to) => {
             Some(SocketAddrV4::from(nix::sys::socket::SockaddrIn::from(to)).into())
@@ -190,17 +260,31 @@ fn receive_with_ends(listener: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usi
         _ => None,
     });
     let source = message.address.and_then(|from| {
-        let v4 = from.as_sockaddr_in().map(|from| SocketAddrV4::from(*from).into());
-        v4.or(from.as_sockaddr_in6().map(|from| SocketAddrV6::from(*from).into()))
+        let v4 = from
+            .as_sockaddr_in()
+            .map(|from| SocketAddrV4::from(*from).into());
+        v4.or(from
+            .as_sockaddr_in6()
+            .map(|from| SocketAddrV6::from(*from).into()))
     });
-    let ends = source.map(plain).zip(destination.map(plain)).ok_or(io::ErrorKind::InvalidData)?;
+    let ends = source
+        .map(plain)
+        .zip(destination.map(plain))
+        .ok_or(io::ErrorKind::InvalidData)?;
     Ok((message.bytes, ends))
 }
 
 /// Starts the task of a flow, and returns its socket on the host.
-async fn open_flow(router: &Arc<Router>, guest: &Guest, (source, destination): Ends) -> Option<Arc<UdpSocket>> {
+async fn open_flow(
+    router: &Arc<Router>,
+    guest: &Guest,
+    (source, destination): Ends,
+) -> Option<Arc<UdpSocket>> {
     let permit = guest.sockets.clone().try_acquire_owned().ok()?;
-    let (socket, to) = router.host_socket(guest, destination, Some(Protocol::Udp)).await.ok()?;
+    let (socket, to) = router
+        .host_socket(guest, destination, Some(Protocol::Udp))
+        .await
+        .ok()?;
     let outside = Arc::new(sockets::connected_udp(socket, to).ok()?);
     let inside = sockets::transparent(destination, Protocol::Udp, Some(&guest.tap)).ok()?;
     let inside = sockets::connected_udp(inside, source).ok()?;
@@ -208,7 +292,9 @@ async fn open_flow(router: &Arc<Router>, guest: &Guest, (source, destination): E
     let (guest, result) = (guest.clone(), outside.clone());
     tokio::spawn(async move {
         // Before the socket was connected, it may have got datagrams of another flow.
-        let send_out = |datagram: &[u8], from| (plain(from) == source).then(|| relay::send(&outside, datagram));
+        let send_out = |datagram: &[u8], from| {
+            (plain(from) == source).then(|| relay::send(&outside, datagram))
+        };
         let copy_one = async || {
             tokio::select! {
                 sent = relay::receive(&inside, send_out) => sent.map(drop),

@@ -32,13 +32,20 @@ impl<'a> Packet<'a> {
     pub fn parse(bytes: &'a [u8]) -> Option<Self> {
         match bytes.first()? >> 4 {
             4 => {
-                let (header_bytes, length) = (usize::from(bytes[0] & 0xf) * 4, number(bytes, 2)?.into());
-                let payload = bytes.get(header_bytes..length).filter(|_| header_bytes >= 20)?;
+                let (header_bytes, length) =
+                    (usize::from(bytes[0] & 0xf) * 4, number(bytes, 2)?.into());
+                let payload = bytes
+                    .get(header_bytes..length)
+                    .filter(|_| header_bytes >= 20)?;
                 Some(Self {
                     source: Ipv4Addr::from(array(bytes, 12)?).into(),
                     destination: Ipv4Addr::from(array(bytes, 16)?).into(),
                     protocol: bytes[9],
-                    payload: if number(bytes, 6)? & 0x1fff == 0 { payload } else { &[] },
+                    payload: if number(bytes, 6)? & 0x1fff == 0 {
+                        payload
+                    } else {
+                        &[]
+                    },
                     bytes,
                 })
             }
@@ -64,20 +71,31 @@ impl<'a> Packet<'a> {
 
     /// Returns the ports of source and destination, if the packet has them.
     pub fn ports(&self) -> Option<(u16, u16)> {
-        self.protocol().and(number(self.payload, 0).zip(number(self.payload, 2)))
+        self.protocol()
+            .and(number(self.payload, 0).zip(number(self.payload, 2)))
     }
 
     /// Returns the ends of the connection that this packet opens, if it is a first SYN.
     pub(crate) fn opened_connection(&self) -> Option<(SocketAddr, SocketAddr)> {
-        let is_syn = self.protocol == TCP && self.payload.len() >= 20 && self.payload[13] & (SYN | ACK | RST) == SYN;
+        let is_syn = self.protocol == TCP
+            && self.payload.len() >= 20
+            && self.payload[13] & (SYN | ACK | RST) == SYN;
         let (from, to) = self.ports().filter(|_| is_syn)?;
-        Some((SocketAddr::new(self.source, from), SocketAddr::new(self.destination, to)))
+        Some((
+            SocketAddr::new(self.source, from),
+            SocketAddr::new(self.destination, to),
+        ))
     }
 
     /// Returns the ICMP message of a ping.
     pub(crate) fn echo_request(&self) -> Option<&'a [u8]> {
-        let expected = if self.source.is_ipv4() { (ICMP, 8) } else { (ICMP_V6, 128) };
-        (self.payload.len() >= 8 && (self.protocol, self.payload[0]) == expected).then_some(self.payload)
+        let expected = if self.source.is_ipv4() {
+            (ICMP, 8)
+        } else {
+            (ICMP_V6, 128)
+        };
+        (self.payload.len() >= 8 && (self.protocol, self.payload[0]) == expected)
+            .then_some(self.payload)
     }
 
     /// Builds the reply to a ping.
@@ -90,14 +108,31 @@ impl<'a> Packet<'a> {
     /// Builds the reset that refuses a SYN.
     pub(crate) fn reset(&self) -> Option<Vec<u8>> {
         let (from, to) = self.opened_connection()?;
-        let acknowledged = u32::from_be_bytes(array(self.payload, 4)?).wrapping_add(1).to_be_bytes();
+        let acknowledged = u32::from_be_bytes(array(self.payload, 4)?)
+            .wrapping_add(1)
+            .to_be_bytes();
         let ports = [to.port().to_be_bytes(), from.port().to_be_bytes()].concat();
-        self.reply(TCP, [&ports[..], &[0; 4], &acknowledged, &[5 << 4, RST | ACK], &[0; 6]].concat(), 16)
+        self.reply(
+            TCP,
+            [
+                &ports[..],
+                &[0; 4],
+                &acknowledged,
+                &[5 << 4, RST | ACK],
+                &[0; 6],
+            ]
+            .concat(),
+            16,
+        )
     }
 
     /// Builds the ICMP error for a destination that cannot be reached.
     pub(crate) fn unreachable(&self) -> Option<Vec<u8>> {
-        let (protocol, kind) = if self.source.is_ipv4() { (ICMP, [3, 1]) } else { (ICMP_V6, [1, 3]) };
+        let (protocol, kind) = if self.source.is_ipv4() {
+            (ICMP, [3, 1])
+        } else {
+            (ICMP_V6, [1, 3])
+        };
         let quoted = &self.bytes[..self.bytes.len().min(QUOTED_BYTES_MAX)];
         self.reply(protocol, [&kind[..], &[0; 6], quoted].concat(), 2)
     }
@@ -108,11 +143,17 @@ impl<'a> Packet<'a> {
         let (mut header, addresses) = match (self.destination, self.source) {
             (IpAddr::V4(from), IpAddr::V4(to)) => {
                 let [high, low] = length.checked_add(20)?.to_be_bytes();
-                (vec![0x45, 0, high, low, 0, 0, 0x40, 0, 64, protocol, 0, 0], [from.octets(), to.octets()].concat())
+                (
+                    vec![0x45, 0, high, low, 0, 0, 0x40, 0, 64, protocol, 0, 0],
+                    [from.octets(), to.octets()].concat(),
+                )
             }
             (IpAddr::V6(from), IpAddr::V6(to)) => {
                 let [high, low] = length.to_be_bytes();
-                (vec![0x60, 0, 0, 0, high, low, protocol, 64], [from.octets(), to.octets()].concat())
+                (
+                    vec![0x60, 0, 0, 0, high, low, protocol, 64],
+                    [from.octets(), to.octets()].concat(),
+                )
             }
             _ => return None,
         };
@@ -124,7 +165,17 @@ impl<'a> Packet<'a> {
 
         let pseudo_header = [&addresses[..], &[0, protocol], &length.to_be_bytes()].concat();
         payload[checksum_at..][..2].fill(0);
-        let sum = checksum(&[if protocol == ICMP { &[][..] } else { &pseudo_header }, &payload].concat());
+        let sum = checksum(
+            &[
+                if protocol == ICMP {
+                    &[][..]
+                } else {
+                    &pseudo_header
+                },
+                &payload,
+            ]
+            .concat(),
+        );
         payload[checksum_at..][..2].copy_from_slice(&sum);
         Some([header, payload].concat())
     }

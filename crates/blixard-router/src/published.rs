@@ -38,16 +38,33 @@ impl Listeners {
             task.abort();
             let _ = tokio::runtime::Handle::current().block_on(task);
         }
-        wanted.iter().filter(|port| !self.0.contains_key(port)).copied().collect()
+        wanted
+            .iter()
+            .filter(|port| !self.0.contains_key(port))
+            .copied()
+            .collect()
     }
 
     /// Serves a port on a socket that the node has bound.
-    pub(crate) fn add(&mut self, router: &Arc<Router>, listened: ListenedPort, socket: OwnedFd) -> io::Result<()> {
+    pub(crate) fn add(
+        &mut self,
+        router: &Arc<Router>,
+        listened: ListenedPort,
+        socket: OwnedFd,
+    ) -> io::Result<()> {
         let socket = Socket::from(socket);
         socket.set_nonblocking(true)?;
         let task = match listened.port.protocol {
-            Protocol::Tcp => tokio::spawn(serve_tcp(sockets::listener(socket)?, router.clone(), listened)),
-            Protocol::Udp => tokio::spawn(serve_udp(UdpSocket::from_std(socket.into())?, router.clone(), listened)),
+            Protocol::Tcp => tokio::spawn(serve_tcp(
+                sockets::listener(socket)?,
+                router.clone(),
+                listened,
+            )),
+            Protocol::Udp => tokio::spawn(serve_udp(
+                UdpSocket::from_std(socket.into())?,
+                router.clone(),
+                listened,
+            )),
         };
         self.0.insert(listened, task).inspect(JoinHandle::abort);
         Ok(())
@@ -57,13 +74,18 @@ impl Listeners {
 /// Creates a socket with the address that a guest sees for a client.
 fn socket_for(router: &Router, client: SocketAddr, listened: ListenedPort) -> io::Result<Socket> {
     let config = &router.setup().config;
-    let is_usable = |ip: Ipv4Addr| !ip.is_loopback() && !config.subnet.contains(ip) && !listened.hides_clients;
+    let is_usable =
+        |ip: Ipv4Addr| !ip.is_loopback() && !config.subnet.contains(ip) && !listened.hides_clients;
     let source = match client.ip().to_canonical() {
         IpAddr::V4(ip) if is_usable(ip) => ip,
         _ if router.guests().contains_key(&listened.guest) => HOST_IN_GUEST,
         _ => Ipv4Addr::from_bits(NODES_IN_GUEST.to_bits() | u32::from(config.node as u16)),
     };
-    sockets::transparent(SocketAddr::new(source.into(), 0), listened.port.protocol, None)
+    sockets::transparent(
+        SocketAddr::new(source.into(), 0),
+        listened.port.protocol,
+        None,
+    )
 }
 
 fn guest_end(listened: ListenedPort) -> SocketAddr {
@@ -72,7 +94,11 @@ fn guest_end(listened: ListenedPort) -> SocketAddr {
 
 /// Begins the connection of a tunnel, without waiting for the guest.
 pub(crate) fn tunnel(guest: SocketAddr) -> io::Result<OwnedFd> {
-    let socket = sockets::transparent(SocketAddr::new(HOST_IN_GUEST.into(), 0), Protocol::Tcp, None)?;
+    let socket = sockets::transparent(
+        SocketAddr::new(HOST_IN_GUEST.into(), 0),
+        Protocol::Tcp,
+        None,
+    )?;
     socket.set_tcp_nodelay(true)?;
     socket.set_tcp_keepalive(&sockets::keep_alive(TUNNEL_PROBE, TUNNEL_PROBE))?;
     match socket.connect(&guest.into()) {
@@ -82,21 +108,32 @@ pub(crate) fn tunnel(guest: SocketAddr) -> io::Result<OwnedFd> {
 }
 
 async fn serve_tcp(listener: TcpListener, router: Arc<Router>, listened: ListenedPort) {
-    let (slots, guest) = (Arc::new(Semaphore::new(router.sockets_max)), guest_end(listened));
+    let (slots, guest) = (
+        Arc::new(Semaphore::new(router.sockets_max)),
+        guest_end(listened),
+    );
     loop {
         let (client, address) = sockets::accept(&listener).await;
         // Each failure resets the client.
         let _ = SockRef::from(&client).set_linger(Some(Duration::ZERO));
-        let (Ok(permit), router) = (slots.clone().try_acquire_owned(), router.clone()) else { continue };
+        let (Ok(permit), router) = (slots.clone().try_acquire_owned(), router.clone()) else {
+            continue;
+        };
         tokio::spawn(async move {
             let carry = async {
                 let socket = socket_for(&router, address, listened)?;
-                relay::tcp(client, timeout(CONNECT_TIMEOUT, sockets::connect(socket, guest)).await??).await
+                relay::tcp(
+                    client,
+                    timeout(CONNECT_TIMEOUT, sockets::connect(socket, guest)).await??,
+                )
+                .await
             };
             // The end of a guest on this host ends its connections at once.
             let local = router.guest(guest.ip());
             let ended = async {
-                let Some(mut rule) = local.map(|local| local.rule) else { return std::future::pending().await };
+                let Some(mut rule) = local.map(|local| local.rule) else {
+                    return std::future::pending().await;
+                };
                 while rule.changed().await.is_ok() {}
             };
             tokio::select! { _ = carry => {}, () = ended => {} }
@@ -119,8 +156,13 @@ async fn serve_udp(listener: UdpSocket, router: Arc<Router>, listened: ListenedP
             let new = if flows.contains_key(&client) || flows.len() >= router.sockets_max {
                 None
             } else {
-                let inside = sockets::connected_udp(socket_for(&router, client, listened).ok()?, guest).ok()?;
-                Some(Arc::new(Flow { inside, last_used: Mutex::new(Instant::now()) }))
+                let inside =
+                    sockets::connected_udp(socket_for(&router, client, listened).ok()?, guest)
+                        .ok()?;
+                Some(Arc::new(Flow {
+                    inside,
+                    last_used: Mutex::new(Instant::now()),
+                }))
             };
             let flow = new.as_ref().or(flows.get(&client))?;
             relay::send(&flow.inside, datagram);
@@ -148,7 +190,9 @@ async fn send_replies(flow: Arc<Flow>, listener: Arc<UdpSocket>, client: SocketA
     };
     loop {
         let idle = lock(&flow.last_used).elapsed();
-        let Some(left) = UDP_IDLE.checked_sub(idle) else { return client };
+        let Some(left) = UDP_IDLE.checked_sub(idle) else {
+            return client;
+        };
         let _ = timeout(left, relay::receive(&flow.inside, reply)).await;
     }
 }

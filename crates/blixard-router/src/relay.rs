@@ -44,14 +44,20 @@ pub(crate) async fn tcp(one: TcpStream, other: TcpStream) -> io::Result<()> {
         // After one direction has ended, no call would notice the reset of its peer.
         error = failure(&one, &other) => return Err(error),
     }
-    [&one, &other].map(SockRef::from).iter().try_for_each(|stream| stream.set_linger(None))
+    [&one, &other]
+        .map(SockRef::from)
+        .iter()
+        .try_for_each(|stream| stream.set_linger(None))
 }
 
 /// Waits until a stream has failed, and has no data left that could still be passed on.
 async fn failure(one: &TcpStream, other: &TcpStream) -> io::Error {
     let failed = async |stream: &TcpStream| {
         let _ = stream.ready(Interest::ERROR).await;
-        if SockRef::from(stream).peek(&mut [MaybeUninit::uninit()]).is_ok_and(|unread| unread > 0) {
+        if SockRef::from(stream)
+            .peek(&mut [MaybeUninit::uninit()])
+            .is_ok_and(|unread| unread > 0)
+        {
             // The copy meets the error after this data.
             std::future::pending::<()>().await;
         }
@@ -84,15 +90,23 @@ async fn copy(from: &TcpStream, to: &TcpStream) -> io::Result<()> {
 }
 
 /// Waits for a datagram, and passes it to `handle` with its sender.
-pub(crate) async fn receive<T>(socket: &UdpSocket, mut handle: impl FnMut(&[u8], SocketAddr) -> T) -> io::Result<T> {
+pub(crate) async fn receive<T>(
+    socket: &UdpSocket,
+    mut handle: impl FnMut(&[u8], SocketAddr) -> T,
+) -> io::Result<T> {
     let read = || {
         with_buffer(|buffer| {
-            let (length, _, sender) = rustix::net::recvfrom(socket, &mut buffer[..], RecvFlags::empty())?;
-            let sender = sender.and_then(|sender| sender.try_into().ok()).ok_or(io::ErrorKind::InvalidData)?;
+            let (length, _, sender) =
+                rustix::net::recvfrom(socket, &mut buffer[..], RecvFlags::empty())?;
+            let sender = sender
+                .and_then(|sender| sender.try_into().ok())
+                .ok_or(io::ErrorKind::InvalidData)?;
             Ok(handle(&buffer[..length], sender))
         })
     };
-    socket.async_io(Interest::READABLE | Interest::ERROR, read).await
+    socket
+        .async_io(Interest::READABLE | Interest::ERROR, read)
+        .await
 }
 
 /// Sends a datagram on a connected socket. A full queue drops it, as any router would.

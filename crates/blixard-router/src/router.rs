@@ -42,7 +42,11 @@ impl Guest {
 
     /// Waits until the guest has ended, or may no longer reach an address.
     pub(crate) async fn loses(&self, address: IpAddr) {
-        let _ = self.rule.clone().wait_for(|rule| !destinations::permits(*rule, address)).await;
+        let _ = self
+            .rule
+            .clone()
+            .wait_for(|rule| !destinations::permits(*rule, address))
+            .await;
     }
 }
 
@@ -52,7 +56,13 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Router {
     pub(crate) fn new(host: HostThread, sockets_max: usize) -> Self {
-        Self { host, sockets_max, setup: Mutex::default(), guests: Mutex::default(), host_addresses: Mutex::default() }
+        Self {
+            host,
+            sockets_max,
+            setup: Mutex::default(),
+            guests: Mutex::default(),
+            host_addresses: Mutex::default(),
+        }
     }
 
     pub(crate) fn setup(&self) -> Arc<Setup> {
@@ -91,10 +101,18 @@ impl Router {
             let is_own = |address| router.is_host_address(address).unwrap_or(true);
             let to = destinations::resolve(&router.setup(), outbound, (wanted, protocol), is_own);
             let to = to.ok_or(io::ErrorKind::ConnectionRefused)?;
-            let icmp = if to.is_ipv4() { socket2::Protocol::ICMPV4 } else { socket2::Protocol::ICMPV6 };
+            let icmp = if to.is_ipv4() {
+                socket2::Protocol::ICMPV4
+            } else {
+                socket2::Protocol::ICMPV6
+            };
             let socket = match protocol {
                 Some(protocol) => sockets::new(to.ip(), protocol)?,
-                None => Socket::new(sockets::domain(to.ip()), Type::DGRAM.nonblocking(), Some(icmp))?,
+                None => Socket::new(
+                    sockets::domain(to.ip()),
+                    Type::DGRAM.nonblocking(),
+                    Some(icmp),
+                )?,
             };
             Ok((socket, to))
         };
@@ -106,19 +124,30 @@ impl Router {
         // This sends nothing. It finds new addresses and local routes, but not further addresses of a subnet.
         let probe = sockets::new(address, Protocol::Udp)?;
         if probe.connect(&SocketAddr::new(address, 9).into()).is_ok()
-            && probe.local_addr()?.as_socket().is_some_and(|source| source.ip() == address)
+            && probe
+                .local_addr()?
+                .as_socket()
+                .is_some_and(|source| source.ip() == address)
         {
             return Ok(true);
         }
 
         let mut known = lock(&self.host_addresses);
-        if known.as_ref().is_none_or(|(at, _)| at.elapsed() > ADDRESSES_MAX_AGE) {
+        if known
+            .as_ref()
+            .is_none_or(|(at, _)| at.elapsed() > ADDRESSES_MAX_AGE)
+        {
             let addresses = nix::ifaddrs::getifaddrs()?.filter_map(|interface| {
                 let address = interface.address?;
-                address.as_sockaddr_in().map(|it| it.ip().into()).or(address.as_sockaddr_in6().map(|it| it.ip().into()))
+                address
+                    .as_sockaddr_in()
+                    .map(|it| it.ip().into())
+                    .or(address.as_sockaddr_in6().map(|it| it.ip().into()))
             });
             *known = Some((Instant::now(), addresses.collect()));
         }
-        Ok(known.as_ref().is_some_and(|(_, addresses)| addresses.contains(&address)))
+        Ok(known
+            .as_ref()
+            .is_some_and(|(_, addresses)| addresses.contains(&address)))
     }
 }

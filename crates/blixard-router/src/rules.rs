@@ -29,13 +29,22 @@ pub(crate) fn tap_name(address: Ipv4Addr) -> String {
 }
 
 fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
-    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+    items
+        .into_iter()
+        .map(|item| item.to_string())
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Returns the script that creates the tables of a name. They have no effect without their [`hooks`].
 pub(crate) fn tables(table: &str) -> String {
-    let maps: String = KINDS.iter().map(|kind| format!("map {kind} {{ type ifname : verdict; }}\n")).collect();
-    format!("table arp {table} {{\nset senders {{ type ifname . ipv4_addr; }}\n}}\ntable inet {table} {{\n{maps}}}\n")
+    let maps: String = KINDS
+        .iter()
+        .map(|kind| format!("map {kind} {{ type ifname : verdict; }}\n"))
+        .collect();
+    format!(
+        "table arp {table} {{\nset senders {{ type ifname . ipv4_addr; }}\n}}\ntable inet {table} {{\n{maps}}}\n"
+    )
 }
 
 /// Returns the script that passes all packets through the tables of a name.
@@ -102,44 +111,72 @@ pub(crate) struct Chains {
 
 impl Chains {
     pub(crate) fn new(table: &str, guest: &RoutedGuest, version: u64) -> Self {
-        Self { guest: guest.clone(), table: table.to_owned(), suffix: format!("{}_{version}", tap_name(guest.address)) }
+        Self {
+            guest: guest.clone(),
+            table: table.to_owned(),
+            suffix: format!("{}_{version}", tap_name(guest.address)),
+        }
     }
 
     /// Returns the short scripts that create them. No packet reaches them yet.
     pub(crate) fn create(&self, subnet: Subnet) -> Vec<String> {
-        let Self { guest, table, suffix } = self;
-        let mut scripts = vec![format!("table inet {table} {{ {}\n}}\n", guest_chains(subnet, guest, suffix))];
-        let Some(grants) = &guest.grants else { return scripts };
+        let Self {
+            guest,
+            table,
+            suffix,
+        } = self;
+        let mut scripts = vec![format!(
+            "table inet {table} {{ {}\n}}\n",
+            guest_chains(subnet, guest, suffix)
+        )];
+        let Some(grants) = &guest.grants else {
+            return scripts;
+        };
 
         let admit = |rule: &str| format!("add rule inet {table} admit_{suffix} {rule}\n");
         scripts.extend(["ct direction reply accept", "ct state related accept"].map(admit));
         // These rules apply to each packet, not only to the first, so the removal of one cuts its connections.
         for (Grant { sources, ports, .. }, set) in grants.iter().zip(self.sets_of_sources()) {
-            scripts.push(format!("add set inet {table} {set} {{ type ipv4_addr; }}\n"));
+            scripts.push(format!(
+                "add set inet {table} {set} {{ type ipv4_addr; }}\n"
+            ));
             let fill = |part| format!("add element inet {table} {set} {{ {} }}\n", list(part));
             scripts.extend(sources.chunks(ELEMENTS_PER_SCRIPT).map(fill));
-            let ports = ports.map(|it| format!("{} dport {}-{}", it.protocol.word(), it.first, it.last));
+            let ports =
+                ports.map(|it| format!("{} dport {}-{}", it.protocol.word(), it.first, it.last));
             for what in ["icmp type echo-request", &ports.unwrap_or_default()] {
                 scripts.push(admit(&format!("ip saddr @{set} {what} accept")));
             }
         }
         // The guest's own connections survive when the kernel has forgotten them. These segments cannot open a connection.
-        scripts.push(admit(&format!("tcp dport >= {CLIENT_PORTS_FROM} {NO_FIRST_SYN} accept")));
+        scripts.push(admit(&format!(
+            "tcp dport >= {CLIENT_PORTS_FROM} {NO_FIRST_SYN} accept"
+        )));
         scripts.extend(["meta l4proto tcp reject with tcp reset", "reject"].map(admit));
         scripts
     }
 
     /// Returns the script that leads the guest's packets to them.
     pub(crate) fn enable(&self) -> String {
-        let Self { guest, table, suffix } = self;
+        let Self {
+            guest,
+            table,
+            suffix,
+        } = self;
         let tap = tap_name(guest.address);
-        let jump = |kind| format!("add element inet {table} {kind} {{ \"{tap}\" : jump {kind}_{suffix} }}\n");
+        let jump = |kind| {
+            format!("add element inet {table} {kind} {{ \"{tap}\" : jump {kind}_{suffix} }}\n")
+        };
         KINDS.map(jump).concat() + &format!("add {}", self.senders())
     }
 
     /// Returns the script that deletes them.
     pub(crate) fn delete(&self) -> String {
-        let Self { guest, table, suffix } = self;
+        let Self {
+            guest,
+            table,
+            suffix,
+        } = self;
         let tap = tap_name(guest.address);
         let chain = |kind| {
             format!(
@@ -148,30 +185,54 @@ impl Chains {
                  delete chain inet {table} {kind}_{suffix}\n"
             )
         };
-        let sets = self.sets_of_sources().chain([format!("addresses_{suffix}")]);
-        let sets: String = sets.map(|set| format!("delete set inet {table} {set}\n")).collect();
-        format!("{}{sets}delete {}", KINDS.map(chain).concat(), self.senders())
+        let sets = self
+            .sets_of_sources()
+            .chain([format!("addresses_{suffix}")]);
+        let sets: String = sets
+            .map(|set| format!("delete set inet {table} {set}\n"))
+            .collect();
+        format!(
+            "{}{sets}delete {}",
+            KINDS.map(chain).concat(),
+            self.senders()
+        )
     }
 
     fn sets_of_sources(&self) -> impl Iterator<Item = String> {
-        (0..self.guest.grants.as_ref().map_or(0, Vec::len)).map(|number| format!("sources_{}_{number}", self.suffix))
+        (0..self.guest.grants.as_ref().map_or(0, Vec::len))
+            .map(|number| format!("sources_{}_{number}", self.suffix))
     }
 
     fn senders(&self) -> String {
         let (tap, address) = (tap_name(self.guest.address), self.guest.address);
-        format!("element arp {} senders {{ \"{tap}\" . 0.0.0.0, \"{tap}\" . {address} }}\n", self.table)
+        format!(
+            "element arp {} senders {{ \"{tap}\" . 0.0.0.0, \"{tap}\" . {address} }}\n",
+            self.table
+        )
     }
 }
 
 fn guest_chains(subnet: Subnet, guest: &RoutedGuest, suffix: &str) -> String {
     let (gateway, address, prefix) = (subnet.gateway(), guest.address, prefix(guest.address));
     let from_remote_port = |protocol: Protocol, rest: &str| {
-        let ports = list(guest.remote_ports.iter().filter(|(own, _)| *own == protocol).map(|(_, port)| port));
-        if ports.is_empty() { String::new() } else { format!("{} sport {{ {ports} }} {rest}", protocol.word()) }
+        let ports = list(
+            guest
+                .remote_ports
+                .iter()
+                .filter(|(own, _)| *own == protocol)
+                .map(|(_, port)| port),
+        );
+        if ports.is_empty() {
+            String::new()
+        } else {
+            format!("{} sport {{ {ports} }} {rest}", protocol.word())
+        }
     };
     let tracked_udp = from_remote_port(Protocol::Udp, "accept");
     let remote_tcp = from_remote_port(Protocol::Tcp, &format!("meta mark set {MESH_MARK} accept"));
-    let flood = format!("limit rate over {CONNECTIONS_PER_S_MAX}/second burst {CONNECTIONS_PER_S_MAX} packets drop");
+    let flood = format!(
+        "limit rate over {CONNECTIONS_PER_S_MAX}/second burst {CONNECTIONS_PER_S_MAX} packets drop"
+    );
 
     format!(
         "

@@ -27,12 +27,22 @@ impl Ruleset {
     pub(crate) fn load(config: &RouterConfig) -> io::Result<Self> {
         let old_tables = run("nft", "nftables", &["list", "tables"], "")?;
         let is_free = |name: &String| !old_tables.split_whitespace().any(|word| word == name);
-        let table = (0..).map(|number| format!("blixard{number}")).find(is_free).expect("numbers do not end");
+        let table = (0..)
+            .map(|number| format!("blixard{number}"))
+            .find(is_free)
+            .expect("numbers do not end");
 
-        let mut ruleset = Self { table, guests: BTreeMap::new(), version: 0 };
+        let mut ruleset = Self {
+            table,
+            guests: BTreeMap::new(),
+            version: 0,
+        };
         let mut scripts = vec![rules::tables(&ruleset.table)];
         scripts.extend(ruleset.change_to(config));
-        let deletions: String = old_tables.lines().map(|table| format!("delete {table}\n")).collect();
+        let deletions: String = old_tables
+            .lines()
+            .map(|table| format!("delete {table}\n"))
+            .collect();
         scripts.push(rules::hooks(&ruleset.table, config.subnet) + &deletions);
         submit(scripts).map(|()| ruleset)
     }
@@ -51,7 +61,8 @@ impl Ruleset {
                 old => {
                     let new = Chains::new(&self.table, guest, self.version);
                     scripts.extend(new.create(config.subnet));
-                    scripts.push(old.as_ref().map(Chains::delete).unwrap_or_default() + &new.enable());
+                    scripts
+                        .push(old.as_ref().map(Chains::delete).unwrap_or_default() + &new.enable());
                     new
                 }
             };
@@ -66,7 +77,8 @@ impl Ruleset {
 fn submit(scripts: Vec<String>) -> io::Result<()> {
     let mut scripts = scripts.into_iter().peekable();
     while let Some(mut text) = scripts.next() {
-        while let Some(next) = scripts.next_if(|next| text.len() + next.len() <= TRANSACTION_BYTES) {
+        while let Some(next) = scripts.next_if(|next| text.len() + next.len() <= TRANSACTION_BYTES)
+        {
             text += &next;
         }
         run("nft", "nftables", &["-f", "-"], &text)?;
@@ -95,18 +107,30 @@ mod tests {
 
     /// Returns how often a text is in the kernel's rules.
     fn count(text: &str) -> usize {
-        run("nft", "nftables", &["list", "ruleset"], "").unwrap().matches(text).count()
+        run("nft", "nftables", &["list", "ruleset"], "")
+            .unwrap()
+            .matches(text)
+            .count()
     }
 
     #[test]
     fn a_full_host_fits_the_buffer_of_a_user_namespace() {
         const INSIDE: &str = "BLIXARD_TEST_IN_NAMESPACE";
         if std::env::var_os(INSIDE).is_none() {
-            let (program, name) = (std::env::current_exe().unwrap(), "a_full_host_fits_the_buffer_of_a_user_namespace");
+            let (program, name) = (
+                std::env::current_exe().unwrap(),
+                "a_full_host_fits_the_buffer_of_a_user_namespace",
+            );
             let mut inside = std::process::Command::new("unshare");
-            let output =
-                inside.args(["--map-root-user", "--net"]).arg(program).arg(name).env(INSIDE, "1").output().unwrap();
-            let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+            let output = inside
+                .args(["--map-root-user", "--net"])
+                .arg(program)
+                .arg(name)
+                .env(INSIDE, "1")
+                .output()
+                .unwrap();
+            let text =
+                String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
             return assert!(text.contains(" 1 passed"), "{text}");
         }
 
@@ -115,11 +139,26 @@ mod tests {
         let ruleset = Ruleset::load(&config).unwrap();
         assert_eq!((count("chain admit_"), count("dport 1")), (250, 250));
 
-        config.guests = vec![isolated(0, 64, 1), isolated(1, 1, 20_000), isolated(2, 1, 1)];
+        config.guests = vec![
+            isolated(0, 64, 1),
+            isolated(1, 1, 20_000),
+            isolated(2, 1, 1),
+        ];
         ruleset.update(&config).unwrap();
         let last_source = Subnet::default().address(19_999).to_string();
-        assert_eq!((count("chain admit_"), count("set sources_"), count(&last_source)), (3, 66, 1));
-        assert_eq!(count("chain admit_vm0002_1 "), 1, "an unchanged guest keeps its chains");
+        assert_eq!(
+            (
+                count("chain admit_"),
+                count("set sources_"),
+                count(&last_source)
+            ),
+            (3, 66, 1)
+        );
+        assert_eq!(
+            count("chain admit_vm0002_1 "),
+            1,
+            "an unchanged guest keeps its chains"
+        );
 
         config.guests.clear();
         Ruleset::load(&config).unwrap();

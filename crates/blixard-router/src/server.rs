@@ -55,7 +55,9 @@ pub fn run(arguments: &[OsString]) -> ExitCode {
         // The node may have ended. The next one connects by itself.
         let _ = send(&report.into(), &started.as_ref().map(drop), &[]);
     }
-    let Ok((runtime, server)) = started else { return ExitCode::FAILURE };
+    let Ok((runtime, server)) = started else {
+        return ExitCode::FAILURE;
+    };
 
     // This thread carries the traffic, and must never wait for a change of the configuration.
     std::thread::spawn(move || server.exit_when_unused());
@@ -65,23 +67,37 @@ pub fn run(arguments: &[OsString]) -> ExitCode {
 fn start(arguments: &[OsString]) -> Result<(Runtime, Arc<Server>), StartError> {
     let failed = |error: anyhow::Error| StartError::Failed(format!("start the router: {error:#}"));
     let (subnet, lock, sockets_max) = prepare_process(arguments).map_err(failed)?;
-    let builder = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let builder = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
     let runtime = builder.context("start its runtime").map_err(failed)?;
     let entered = runtime.enter();
 
     let stdin = io::stdin();
-    let earlier = fstatfs(stdin.as_fd()).is_ok_and(|it| it.filesystem_type() == NSFS_MAGIC).then(|| stdin.as_fd());
+    let earlier = fstatfs(stdin.as_fd())
+        .is_ok_and(|it| it.filesystem_type() == NSFS_MAGIC)
+        .then(|| stdin.as_fd());
     let opened = namespace::enter(earlier).and_then(|host| {
         let router = Arc::new(Router::new(host, sockets_max));
-        Ok((Guests::open(router.clone(), subnet, earlier.is_none())?, router))
+        Ok((
+            Guests::open(router.clone(), subnet, earlier.is_none())?,
+            router,
+        ))
     });
     let (guests, router) = opened.map_err(|error| {
         let is_shortage = |cause: &(dyn std::error::Error + 'static)| {
             let kind = cause.downcast_ref::<io::Error>().map(io::Error::kind);
-            matches!(kind, Some(io::ErrorKind::OutOfMemory | io::ErrorKind::WouldBlock))
+            matches!(
+                kind,
+                Some(io::ErrorKind::OutOfMemory | io::ErrorKind::WouldBlock)
+            )
         };
         let is_lasting = earlier.is_none() && !error.chain().any(is_shortage);
-        if is_lasting { StartError::Unsupported(format!("{error:#}")) } else { failed(error) }
+        if is_lasting {
+            StartError::Unsupported(format!("{error:#}"))
+        } else {
+            failed(error)
+        }
     })?;
 
     let listen = || {
@@ -105,7 +121,9 @@ fn start(arguments: &[OsString]) -> Result<(Runtime, Arc<Server>), StartError> {
 
 /// Returns the subnet, the lock of the folder, and the number of sockets for each guest.
 fn prepare_process(arguments: &[OsString]) -> anyhow::Result<(Subnet, File, usize)> {
-    let [folder, subnet] = arguments else { anyhow::bail!("it needs a folder and a subnet") };
+    let [folder, subnet] = arguments else {
+        anyhow::bail!("it needs a folder and a subnet")
+    };
     let subnet = serde_json::from_slice(subnet.as_encoded_bytes()).context("read the subnet")?;
     // Addresses of sockets are short, but the path of a data directory may be long.
     std::env::set_current_dir(folder).context("enter its folder")?;
@@ -114,9 +132,15 @@ fn prepare_process(arguments: &[OsString]) -> anyhow::Result<(Subnet, File, usiz
     // When the host shuts down, guests need their network until they have ended. The router ends after them.
     SigSet::from_iter([Signal::SIGTERM, Signal::SIGHUP]).thread_block()?;
 
-    let (lock, begun) = (File::create(LOCK_FILE).context("create its lock")?, Instant::now());
+    let (lock, begun) = (
+        File::create(LOCK_FILE).context("create its lock")?,
+        Instant::now(),
+    );
     while lock.try_lock().is_err() {
-        anyhow::ensure!(begun.elapsed() < LOCK_TIMEOUT, "another router runs in its folder");
+        anyhow::ensure!(
+            begun.elapsed() < LOCK_TIMEOUT,
+            "another router runs in its folder"
+        );
         std::thread::sleep(Duration::from_millis(10));
     }
 
@@ -129,10 +153,17 @@ fn prepare_process(arguments: &[OsString]) -> anyhow::Result<(Subnet, File, usiz
 impl Server {
     /// Serves each client of a socket on a thread of its own, in the router's namespace. Only the node's user can enter the
     /// folder.
-    fn listen(self: &Arc<Self>, name: &str, serve: fn(&Self, &UnixStream) -> io::Result<()>) -> anyhow::Result<()> {
+    fn listen(
+        self: &Arc<Self>,
+        name: &str,
+        serve: fn(&Self, &UnixStream) -> io::Result<()>,
+    ) -> anyhow::Result<()> {
         // The socket of an earlier router may be left.
         let _ = fs::remove_file(name);
-        let (listener, server) = (UnixListener::bind(name).with_context(|| format!("listen on {name}"))?, self.clone());
+        let (listener, server) = (
+            UnixListener::bind(name).with_context(|| format!("listen on {name}"))?,
+            self.clone(),
+        );
         let accept = move || {
             for client in listener.incoming() {
                 let server = server.clone();
@@ -150,7 +181,10 @@ impl Server {
                 }
             }
         };
-        std::thread::Builder::new().spawn(accept).map(drop).context("start a thread")
+        std::thread::Builder::new()
+            .spawn(accept)
+            .map(drop)
+            .context("start a thread")
     }
 
     fn serve_node(&self, node: &UnixStream) -> io::Result<()> {
@@ -159,11 +193,20 @@ impl Server {
             NodeRequest::Configure(setup) => lock(&self.guests)
                 .configure(setup)
                 .map(|()| lock(&self.listeners).retain(&self.router.setup().config.ports)),
-            NodeRequest::Listen(port) => descriptors.pop().context("the request has no socket").and_then(|socket| {
-                lock(&self.listeners).add(&self.router, port, socket)?;
-                Ok(Vec::new())
-            }),
-            NodeRequest::Mesh => return send(node, &NodeResponse::Ok(Vec::new()), &[lock(&self.guests).mesh.as_fd()]),
+            NodeRequest::Listen(port) => descriptors
+                .pop()
+                .context("the request has no socket")
+                .and_then(|socket| {
+                    lock(&self.listeners).add(&self.router, port, socket)?;
+                    Ok(Vec::new())
+                }),
+            NodeRequest::Mesh => {
+                return send(
+                    node,
+                    &NodeResponse::Ok(Vec::new()),
+                    &[lock(&self.guests).mesh.as_fd()],
+                );
+            }
             NodeRequest::Client(address) => {
                 let created = lock(&self.guests).create_tun(address);
                 match created {
@@ -179,7 +222,10 @@ impl Server {
     fn serve_guest(&self, client: &UnixStream) -> io::Result<()> {
         let handle = |request| -> anyhow::Result<Vec<OwnedFd>> {
             Ok(match request {
-                GuestRequest::Tap(vm) => vec![lock(&self.guests).create_tap(vm)?, self.namespace.try_clone()?.into()],
+                GuestRequest::Tap(vm) => vec![
+                    lock(&self.guests).create_tap(vm)?,
+                    self.namespace.try_clone()?.into(),
+                ],
                 GuestRequest::Connect(vm, port) => {
                     let address = lock(&self.guests).guest(vm)?.address;
                     vec![published::tunnel(SocketAddr::new(address.into(), port))?]
@@ -187,14 +233,21 @@ impl Server {
             })
         };
         match handle(receive(client)?.0) {
-            Ok(files) => send(client, &Ok::<(), String>(()), &Vec::from_iter(files.iter().map(OwnedFd::as_fd))),
+            Ok(files) => send(
+                client,
+                &Ok::<(), String>(()),
+                &Vec::from_iter(files.iter().map(OwnedFd::as_fd)),
+            ),
             Err(error) => send(client, &Err::<(), String>(format!("{error:#}")), &[]),
         }
     }
 
     /// Ends the process when it has neither guests nor a node, or its folder has been deleted.
     fn exit_when_unused(&self) -> ! {
-        let signals = SignalFd::with_flags(&Signal::SIGTERM.into(), SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC);
+        let signals = SignalFd::with_flags(
+            &Signal::SIGTERM.into(),
+            SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC,
+        );
         let (mut last_used, mut is_asked_to_end) = (Instant::now(), false);
         loop {
             std::thread::sleep(CHECK_INTERVAL);
@@ -205,9 +258,12 @@ impl Server {
                 last_used = Instant::now();
             }
 
-            is_asked_to_end |= signals.as_ref().is_ok_and(|signals| signals.read_signal().is_ok_and(|it| it.is_some()));
-            let awaits_node =
-                !self.router.setup().config.ports.is_empty() && last_used.elapsed() < NODE_TIMEOUT && !is_asked_to_end;
+            is_asked_to_end |= signals
+                .as_ref()
+                .is_ok_and(|signals| signals.read_signal().is_ok_and(|it| it.is_some()));
+            let awaits_node = !self.router.setup().config.ports.is_empty()
+                && last_used.elapsed() < NODE_TIMEOUT
+                && !is_asked_to_end;
             if !(is_used || awaits_node) || !Path::new(LOCK_FILE).exists() {
                 std::process::exit(0);
             }

@@ -18,12 +18,20 @@ pub(crate) fn domain(family: IpAddr) -> Domain {
 
 /// Creates a socket for the family of an address.
 pub(crate) fn new(family: IpAddr, protocol: Protocol) -> io::Result<Socket> {
-    let kind = if protocol == Protocol::Tcp { Type::STREAM } else { Type::DGRAM };
+    let kind = if protocol == Protocol::Tcp {
+        Type::STREAM
+    } else {
+        Type::DGRAM
+    };
     Socket::new(domain(family), kind.nonblocking(), None)
 }
 
 /// Creates a socket at any address, also a foreign one. With a device, it gets only the packets from there.
-pub(crate) fn transparent(address: SocketAddr, protocol: Protocol, device: Option<&str>) -> io::Result<Socket> {
+pub(crate) fn transparent(
+    address: SocketAddr,
+    protocol: Protocol,
+    device: Option<&str>,
+) -> io::Result<Socket> {
     let socket = new(address.ip(), protocol)?;
     match address {
         SocketAddr::V4(_) => socket.set_ip_transparent_v4(true)?,
@@ -71,5 +79,8 @@ pub(crate) fn connected_udp(socket: Socket, to: SocketAddr) -> io::Result<UdpSoc
 
 /// Returns the settings that end a connection whose peer has not answered for `idle` and some more probes.
 pub(crate) fn keep_alive(idle: Duration, interval: Duration) -> TcpKeepalive {
-    TcpKeepalive::new().with_time(idle).with_interval(interval).with_retries(10)
+    TcpKeepalive::new()
+        .with_time(idle)
+        .with_interval(interval)
+        .with_retries(10)
 }

@@ -16,7 +16,8 @@ pub fn spread_out(full: Duration) -> Duration {
 
 /// Returns the maximum wait after a number of consecutive failures.
 pub fn doubled(failures: u32, min: Duration, max: Duration) -> Duration {
-    min.saturating_mul(1 << failures.saturating_sub(1).min(20)).min(max)
+    min.saturating_mul(1 << failures.saturating_sub(1).min(20))
+        .min(max)
 }
 
 /// Returns half of `full`, plus `part` / 255 of the other half.
@@ -43,10 +44,16 @@ mod tests {
             for failures in 1..100 {
                 for part in [0, 1, 128, 255] {
                     let wait = spread(doubled(failures, MIN, max), part);
-                    assert!(wait >= MIN / 2 && wait <= max, "{failures} failures wait {wait:?}");
+                    assert!(
+                        wait >= MIN / 2 && wait <= max,
+                        "{failures} failures wait {wait:?}"
+                    );
                 }
                 let wait = after(failures, MIN, max);
-                assert!(wait >= MIN / 2 && wait <= max, "{failures} failures wait {wait:?}");
+                assert!(
+                    wait >= MIN / 2 && wait <= max,
+                    "{failures} failures wait {wait:?}"
+                );
             }
             assert!(after(1, MIN, max) <= MIN && after(20, MIN, max) >= max / 2);
             assert_eq!(spread(doubled(3, MIN, max), 255), MIN * 4);

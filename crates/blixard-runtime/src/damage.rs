@@ -26,12 +26,20 @@ pub struct Damage {
 impl Damage {
     /// Describes a damaged file.
     pub fn new(path: &Path, problem: impl Into<String>, next_step: impl Into<String>) -> Self {
-        Self { path: path.to_owned(), problem: problem.into(), next_step: next_step.into() }
+        Self {
+            path: path.to_owned(),
+            problem: problem.into(),
+            next_step: next_step.into(),
+        }
     }
 
     /// Describes a file that is missing, though the node has been in use.
     pub fn missing(path: &Path, next_step: impl Into<String>) -> Self {
-        Self::new(path, "is missing, though this node has been in use", next_step)
+        Self::new(
+            path,
+            "is missing, though this node has been in use",
+            next_step,
+        )
     }
 }
 
@@ -42,7 +50,9 @@ impl Damage {
 /// Fails when the file cannot be read or is larger.
 pub fn read_bounded(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let mut content = Vec::new();
-    File::open(path)?.take(bytes_max + 1).read_to_end(&mut content)?;
+    File::open(path)?
+        .take(bytes_max + 1)
+        .read_to_end(&mut content)?;
     if content.len() as u64 > bytes_max {
         let text = format!("it has more than {bytes_max} bytes, so it is not the expected file");
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
@@ -60,7 +70,9 @@ pub fn check_database(path: &Path, next_step: &str) -> anyhow::Result<()> {
     let length = match std::fs::metadata(path) {
         Ok(meta) => meta.len(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
-        Err(error) => return Err(error).with_context(|| format!("read the size of {}", path.display())),
+        Err(error) => {
+            return Err(error).with_context(|| format!("read the size of {}", path.display()));
+        }
     };
     // The library treats an empty file as a new database.
     if length == 0 {
@@ -71,9 +83,15 @@ pub fn check_database(path: &Path, next_step: &str) -> anyhow::Result<()> {
     // The database panics on some content that none of its releases has written.
     match std::panic::catch_unwind(AssertUnwindSafe(check)) {
         Ok(Ok(Ok(true))) => Ok(()),
-        Ok(Ok(Ok(false))) => Err(damaged("some of its pages do not match their checksums".into()).into()),
-        Ok(Ok(Err(error)) | Err(error)) if is_about_content(&error) => Err(damaged(error.to_string()).into()),
-        Ok(Ok(Err(error)) | Err(error)) => Err(error).with_context(|| format!("read {}", path.display())),
+        Ok(Ok(Ok(false))) => {
+            Err(damaged("some of its pages do not match their checksums".into()).into())
+        }
+        Ok(Ok(Err(error)) | Err(error)) if is_about_content(&error) => {
+            Err(damaged(error.to_string()).into())
+        }
+        Ok(Ok(Err(error)) | Err(error)) => {
+            Err(error).with_context(|| format!("read {}", path.display()))
+        }
         Err(_) => Err(damaged("it is not a valid database".into()).into()),
     }
 }
@@ -84,11 +102,15 @@ fn is_about_content(error: &DatabaseError) -> bool {
         DatabaseError::Storage(StorageError::Io(error)) => {
             matches!(
                 error.kind(),
-                io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput
+                io::ErrorKind::UnexpectedEof
+                    | io::ErrorKind::InvalidData
+                    | io::ErrorKind::InvalidInput
             )
         }
         // No release has written an older format, so a file that claims one has a damaged header.
-        DatabaseError::Storage(StorageError::Corrupted(_)) | DatabaseError::UpgradeRequired(_) => true,
+        DatabaseError::Storage(StorageError::Corrupted(_)) | DatabaseError::UpgradeRequired(_) => {
+            true
+        }
         _ => false,
     }
 }
@@ -108,7 +130,12 @@ mod tests {
         let path = dir.path().join("some.json");
         std::fs::write(&path, "12345").unwrap();
         assert_eq!(read_bounded(&path, 5).unwrap(), b"12345");
-        assert!(read_bounded(&path, 4).unwrap_err().to_string().contains("more than 4 bytes"));
+        assert!(
+            read_bounded(&path, 4)
+                .unwrap_err()
+                .to_string()
+                .contains("more than 4 bytes")
+        );
         // The file reports a size of 0, and never ends.
         assert!(read_bounded(Path::new("/dev/zero"), 1 << 20).is_err());
     }
@@ -120,7 +147,10 @@ mod tests {
         for round in 0..4 {
             let txn = db.begin_write().unwrap();
             for row in 0..64 {
-                txn.open_table(TABLE).unwrap().insert(round * 64 + row, [row as u8; 300].as_slice()).unwrap();
+                txn.open_table(TABLE)
+                    .unwrap()
+                    .insert(round * 64 + row, [row as u8; 300].as_slice())
+                    .unwrap();
             }
             txn.commit().unwrap();
         }
@@ -133,7 +163,11 @@ mod tests {
         let path = written(dir.path());
         check_database(&path, "restore it").unwrap();
         let whole = std::fs::read(&path).unwrap();
-        let rows = whole.iter().enumerate().filter(|(_, byte)| **byte == 7).map(|(at, _)| at);
+        let rows = whole
+            .iter()
+            .enumerate()
+            .filter(|(_, byte)| **byte == 7)
+            .map(|(at, _)| at);
         let mut found = 0;
         for at in rows.step_by(97) {
             let mut damaged = whole.clone();
@@ -160,11 +194,20 @@ mod tests {
             (b"something else".repeat(1000), "damaged"),
         ] {
             std::fs::write(&path, content).unwrap();
-            let damage: Damage = check_database(&path, "restore it").unwrap_err().downcast().unwrap();
-            assert!(damage.problem.contains(word) && damage.to_string().contains("some.redb"), "{damage}");
+            let damage: Damage = check_database(&path, "restore it")
+                .unwrap_err()
+                .downcast()
+                .unwrap();
+            assert!(
+                damage.problem.contains(word) && damage.to_string().contains("some.redb"),
+                "{damage}"
+            );
         }
         std::fs::remove_file(&path).unwrap();
-        let damage: Damage = check_database(&path, "restore it").unwrap_err().downcast().unwrap();
+        let damage: Damage = check_database(&path, "restore it")
+            .unwrap_err()
+            .downcast()
+            .unwrap();
         assert!(damage.problem.contains("missing"));
     }
 
@@ -179,19 +222,29 @@ mod tests {
         // The system refuses to open a folder for writing, also for root.
         let refused = check_database(dir.path(), "restore it").unwrap_err();
         for error in [in_use, refused] {
-            assert!(!error.is::<Damage>() && format!("{error:#}").starts_with("read /"), "{error:#}");
+            assert!(
+                !error.is::<Damage>() && format!("{error:#}").starts_with("read /"),
+                "{error:#}"
+            );
         }
     }
 
     #[test]
     fn only_errors_about_the_content_count_as_damage() {
         let disk = |kind: io::ErrorKind| StorageError::Io(kind.into());
-        for error in [StorageError::Corrupted("a page".into()), disk(io::ErrorKind::UnexpectedEof)] {
+        for error in [
+            StorageError::Corrupted("a page".into()),
+            disk(io::ErrorKind::UnexpectedEof),
+        ] {
             assert!(is_about_content(&DatabaseError::Storage(error)));
         }
         assert!(is_about_content(&DatabaseError::UpgradeRequired(2)));
         let poisoned = StorageError::LockPoisoned(std::panic::Location::caller());
-        for error in [StorageError::PreviousIo, poisoned, disk(io::ErrorKind::PermissionDenied)] {
+        for error in [
+            StorageError::PreviousIo,
+            poisoned,
+            disk(io::ErrorKind::PermissionDenied),
+        ] {
             assert!(!is_about_content(&DatabaseError::Storage(error)));
         }
         assert!(!is_about_content(&DatabaseError::RepairAborted));

@@ -34,7 +34,9 @@ pub struct KeptFile<T> {
     writing: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static> KeptFile<T> {
+impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static>
+    KeptFile<T>
+{
     /// Reads the file. A missing file has the default value.
     ///
     /// # Errors
@@ -43,12 +45,19 @@ impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned + Send + Sync
         let kept = match read_bounded(path, kind.bytes_max) {
             Ok(text) => {
                 let read = serde_json::from_slice(&text);
-                read.map_err(|error| Damage::new(path, format!("is damaged: {error}"), kind.next_step))?
+                read.map_err(|error| {
+                    Damage::new(path, format!("is damaged: {error}"), kind.next_step)
+                })?
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => T::default(),
             Err(error) => return Err(error).with_context(|| format!("read {}", path.display())),
         };
-        Ok(Self { path: path.to_owned(), kind, kept: watch::Sender::new(kept), writing: Default::default() })
+        Ok(Self {
+            path: path.to_owned(),
+            kind,
+            kept: watch::Sender::new(kept),
+            writing: Default::default(),
+        })
     }
 
     /// Returns the current value.
@@ -93,7 +102,9 @@ impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned + Send + Sync
         if next == *self.kept.borrow() {
             return Ok(act(&next));
         }
-        let text = serde_json::to_string_pretty(&next).with_context(|| format!("encode {}", self.kind.what))? + "\n";
+        let text = serde_json::to_string_pretty(&next)
+            .with_context(|| format!("encode {}", self.kind.what))?
+            + "\n";
         let (path, kept) = (self.path.clone(), self.kept.clone());
         // All steps run on this thread, because the caller may drop its future during the write. So the value in memory
         // always equals that in the file.
@@ -104,7 +115,11 @@ impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned + Send + Sync
             drop(write_lock);
             anyhow::Ok(acted)
         });
-        writing.await.with_context(|| format!("write {}", self.kind.what)).flatten().map_err(E::from)
+        writing
+            .await
+            .with_context(|| format!("write {}", self.kind.what))
+            .flatten()
+            .map_err(E::from)
     }
 }
 
@@ -115,7 +130,11 @@ mod tests {
 
     use super::*;
 
-    const NUMBERS: FileKind = FileKind { what: "some numbers", bytes_max: 64, next_step: "count again" };
+    const NUMBERS: FileKind = FileKind {
+        what: "some numbers",
+        bytes_max: 64,
+        next_step: "count again",
+    };
 
     fn open(path: &Path) -> anyhow::Result<KeptFile<BTreeSet<u8>>> {
         KeptFile::open(path, &NUMBERS)
@@ -135,16 +154,27 @@ mod tests {
         let mut seen = file.watch();
         assert!(file.read().is_empty());
         let acted = file.change(add(7), |kept| kept.clone()).await.unwrap();
-        assert_eq!((file.read(), open(&path).unwrap().read()), (acted.clone(), acted));
+        assert_eq!(
+            (file.read(), open(&path).unwrap().read()),
+            (acted.clone(), acted)
+        );
         assert!(seen.has_changed().unwrap());
         seen.mark_unchanged();
         file.change(add(7), |_| ()).await.unwrap();
-        assert!(!seen.has_changed().unwrap(), "an unchanged value must not notify");
+        assert!(
+            !seen.has_changed().unwrap(),
+            "an unchanged value must not notify"
+        );
         for text in ["", "{", "{}", "[256]", &format!("[{}1]", " ".repeat(64))] {
             std::fs::write(&path, text).unwrap();
             let failed = open(&path).unwrap_err();
-            let damage = failed.downcast_ref::<Damage>().map(|damage| damage.next_step.clone());
-            assert!(damage.as_deref() == Some("count again") || text.len() > 64, "{text:?}: {failed:#}");
+            let damage = failed
+                .downcast_ref::<Damage>()
+                .map(|damage| damage.next_step.clone());
+            assert!(
+                damage.as_deref() == Some("count again") || text.len() > 64,
+                "{text:?}: {failed:#}"
+            );
         }
     }
 
@@ -160,7 +190,10 @@ mod tests {
             assert!(futures::poll!(std::pin::pin!(abandoned)).is_pending());
             file.change(add(number), |_| ()).await.unwrap();
             assert_eq!(open(&path).unwrap().read(), file.read());
-            assert!(file.read().is_superset(&BTreeSet::from([number, number + 10])));
+            assert!(
+                file.read()
+                    .is_superset(&BTreeSet::from([number, number + 10]))
+            );
             assert_eq!(receiver.try_recv(), Ok(number), "`act` was not called");
             // Keeps the file below its maximum size.
             file.change(BTreeSet::clear, |_| ()).await.unwrap();
@@ -177,12 +210,18 @@ mod tests {
             kept.insert(2);
             Err(anyhow::anyhow!("not that one"))
         };
-        let refused = file.try_change(refuse, |_| panic!("the change failed")).await.unwrap_err();
+        let refused = file
+            .try_change(refuse, |_| panic!("the change failed"))
+            .await
+            .unwrap_err();
         assert_eq!(refused.to_string(), "not that one");
         // A file blocks the path of the folder.
         std::fs::remove_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(path.parent().unwrap(), "").unwrap();
-        let failed = file.change(add(3), |_| panic!("the write failed")).await.unwrap_err();
+        let failed = file
+            .change(add(3), |_| panic!("the write failed"))
+            .await
+            .unwrap_err();
         assert!(format!("{failed:#}").contains("numbers.json"), "{failed:#}");
         assert_eq!(file.read(), BTreeSet::from([1]));
     }

@@ -77,13 +77,21 @@ pub struct PeerBytes(Mutex<BTreeMap<EndpointId, Arc<AtomicU64>>>);
 impl PeerBytes {
     /// Returns the counter of a peer.
     pub fn of(&self, peer: EndpointId) -> Arc<AtomicU64> {
-        self.0.lock().expect("no holder of this lock panics").entry(peer).or_default().clone()
+        self.0
+            .lock()
+            .expect("no holder of this lock panics")
+            .entry(peer)
+            .or_default()
+            .clone()
     }
 
     /// Returns the current values.
     pub fn read(&self) -> BTreeMap<EndpointId, u64> {
         let counted = self.0.lock().expect("no holder of this lock panics");
-        counted.iter().map(|(peer, bytes)| (*peer, bytes.load(Ordering::Relaxed))).collect()
+        counted
+            .iter()
+            .map(|(peer, bytes)| (*peer, bytes.load(Ordering::Relaxed)))
+            .collect()
     }
 }
 
@@ -198,7 +206,13 @@ impl Builder {
         metric
     }
 
-    fn register_in<M: Metric + Clone>(&mut self, name: &str, unit: Unit, help: &str, metric: M) -> M {
+    fn register_in<M: Metric + Clone>(
+        &mut self,
+        name: &str,
+        unit: Unit,
+        help: &str,
+        metric: M,
+    ) -> M {
         self.0.register_with_unit(name, help, unit, metric.clone());
         metric
     }
@@ -210,7 +224,9 @@ impl Builder {
     /// Registers counters by outcome. Both exist from the start, because a rate of failures needs an initial zero.
     fn outcomes(&mut self, name: &str, help: &str) -> Counters<1> {
         let outcomes = self.register_metric(name, help, Counters::default());
-        [true, false].into_iter().for_each(|is_done| drop(outcomes.get_or_create(&outcome(is_done))));
+        [true, false]
+            .into_iter()
+            .for_each(|is_done| drop(outcomes.get_or_create(&outcome(is_done))));
         outcomes
     }
 
@@ -226,7 +242,9 @@ impl Builder {
         Family<Labels<1>, M>: Metric,
     {
         let states = self.register_metric(name, help, Family::default());
-        values.iter().for_each(|value| drop(states.get_or_create(&[(label, (*value).into())])));
+        values
+            .iter()
+            .for_each(|value| drop(states.get_or_create(&[(label, (*value).into())])));
         states
     }
 
@@ -238,7 +256,9 @@ impl Builder {
 impl Metrics {
     /// Returns the counter of one of the [`LOOPS`].
     pub fn turns_of(&self, name: &'static str) -> Counter {
-        self.loop_turns.get_or_create(&[("loop", name.into())]).clone()
+        self.loop_turns
+            .get_or_create(&[("loop", name.into())])
+            .clone()
     }
 }
 

@@ -19,12 +19,20 @@ static WRITES: AtomicU64 = AtomicU64::new(0);
 pub fn write_private(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     let write = || -> std::io::Result<()> {
         if let Some(parent) = path.parent() {
-            DirBuilder::new().recursive(true).mode(0o700).create(parent)?;
+            DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(parent)?;
         }
         // Each write has its own temporary file, because two writers may write the same file at once.
         let number = WRITES.fetch_add(1, Ordering::Relaxed);
         let fresh = path.with_extension(format!("fresh-{}-{number}", std::process::id()));
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&fresh)?;
+        let mut file = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(&fresh)?;
         let written = file.write_all(content).and_then(|()| file.sync_all());
         let written = written.and_then(|()| std::fs::rename(&fresh, path));
         if written.is_err() {
@@ -52,7 +60,10 @@ mod tests {
         // A file cannot replace a directory, so the last step fails.
         std::fs::create_dir(&path).unwrap();
         assert!(write_private(&path, b"{}").is_err());
-        let left: Vec<_> = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path()).collect();
+        let left: Vec<_> = std::fs::read_dir(dir.path())
+            .unwrap()
+            .map(|entry| entry.unwrap().path())
+            .collect();
         assert_eq!(left, [path]);
     }
 }

@@ -41,9 +41,12 @@ fn redact(value: Value) -> Value {
     match value {
         Value::String(text) => Value::String(without_tickets(&text)),
         Value::Array(items) => Value::Array(items.into_iter().map(redact).collect()),
-        Value::Object(fields) => {
-            Value::Object(fields.into_iter().map(|(name, value)| (without_tickets(&name), redact(value))).collect())
-        }
+        Value::Object(fields) => Value::Object(
+            fields
+                .into_iter()
+                .map(|(name, value)| (without_tickets(&name), redact(value)))
+                .collect(),
+        ),
         value => value,
     }
 }
@@ -88,7 +91,8 @@ fn ticket_in(word: &str, is_in_ticket: bool) -> Option<usize> {
 }
 
 fn is_base32(word: &str) -> bool {
-    word.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'A'..=b'Z' | b'2'..=b'7'))
+    word.bytes()
+        .all(|byte| matches!(byte, b'a'..=b'z' | b'A'..=b'Z' | b'2'..=b'7'))
 }
 
 #[cfg(test)]
@@ -104,7 +108,11 @@ mod tests {
             "peers = \"(a ticket)\", blixard-node"
         );
         let (hash, name) = ("0123456789abcdef".repeat(4), "name".repeat(30));
-        for text in ["`blixard vm list` of blixard", "größer: /a/b\n", &format!("{hash} {name}")] {
+        for text in [
+            "`blixard vm list` of blixard",
+            "größer: /a/b\n",
+            &format!("{hash} {name}"),
+        ] {
             assert_eq!(without_tickets(text), text);
         }
     }
@@ -125,8 +133,14 @@ mod tests {
             format!("\"{begin}\\r\\n{end}\""),
         ] {
             let shown = without_tickets(&format!("read {text} 10.0.0.1:7001"));
-            assert!(!shown.to_ascii_lowercase().contains("a2b3"), "{text}: {shown}");
-            assert!(shown.starts_with("read ") && shown.ends_with(" 10.0.0.1:7001"), "{text}: {shown}");
+            assert!(
+                !shown.to_ascii_lowercase().contains("a2b3"),
+                "{text}: {shown}"
+            );
+            assert!(
+                shown.starts_with("read ") && shown.ends_with(" 10.0.0.1:7001"),
+                "{text}: {shown}"
+            );
         }
     }
 
@@ -134,9 +148,15 @@ mod tests {
     fn no_form_of_a_redacted_value_has_a_ticket() {
         let ticket = format!("blixard{}", "a2b3c4d5".repeat(12));
         assert_eq!(Redacted(&ticket).to_string(), "(a ticket)");
-        assert_eq!(format!("{:?}", Redacted(Some(&ticket))), "Some(\"(a ticket)\")");
+        assert_eq!(
+            format!("{:?}", Redacted(Some(&ticket))),
+            "Some(\"(a ticket)\")"
+        );
         let value = serde_json::json!({ "peers": [ticket, "a:1"], "id": 1 });
         let shown = serde_json::to_value(Redacted(value)).unwrap();
-        assert_eq!(shown, serde_json::json!({ "peers": ["(a ticket)", "a:1"], "id": 1 }));
+        assert_eq!(
+            shown,
+            serde_json::json!({ "peers": ["(a ticket)", "a:1"], "id": 1 })
+        );
     }
 }

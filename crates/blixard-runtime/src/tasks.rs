@@ -35,10 +35,19 @@ pub fn bulk() -> Handle {
     static RUNTIME: Mutex<Option<Runtime>> = Mutex::new(None);
     let mut runtime = RUNTIME.lock().unwrap_or_else(PoisonError::into_inner);
     if runtime.is_none() {
-        let built = Builder::new_multi_thread().thread_name(BULK_THREAD).enable_all().build();
-        *runtime = built.inspect_err(|error| tracing::warn!(%error, "failed to start the threads for transfers")).ok();
+        let built = Builder::new_multi_thread()
+            .thread_name(BULK_THREAD)
+            .enable_all()
+            .build();
+        *runtime = built
+            .inspect_err(
+                |error| tracing::warn!(%error, "failed to start the threads for transfers"),
+            )
+            .ok();
     }
-    runtime.as_ref().map_or_else(Handle::current, |runtime| runtime.handle().clone())
+    runtime
+        .as_ref()
+        .map_or_else(Handle::current, |runtime| runtime.handle().clone())
 }
 
 /// Returns the time until the next whole second of this process. Loops that wait this long run together, and wake
@@ -52,13 +61,18 @@ pub fn until_next_second() -> Duration {
 /// the loop takes a bounded share of the processor while the state changes without a pause.
 pub async fn pause(at_least: Duration, items: usize) {
     const PER_ITEM: Duration = Duration::from_micros(200);
-    tokio::time::sleep(at_least.max(PER_ITEM.saturating_mul(items.try_into().unwrap_or(u32::MAX)))).await;
+    tokio::time::sleep(at_least.max(PER_ITEM.saturating_mul(items.try_into().unwrap_or(u32::MAX))))
+        .await;
 }
 
 /// Runs blocking work on a thread of the blocking pool.
 ///
 /// # Errors
 /// Fails when the work panics, or the runtime is shutting down.
-pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
+pub async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(io::Error::other)
 }

@@ -32,7 +32,10 @@ impl TraceContext {
     pub fn current() -> Option<Self> {
         let context = Span::current().context();
         let span = context.span().span_context().clone();
-        let ids = || Self { trace: span.trace_id().to_bytes(), span: span.span_id().to_bytes() };
+        let ids = || Self {
+            trace: span.trace_id().to_bytes(),
+            span: span.span_id().to_bytes(),
+        };
         span.is_valid().then(ids)
     }
 }
@@ -40,7 +43,12 @@ impl TraceContext {
 /// Formats the header's value: version, trace, span, and the flag for a recorded span.
 impl fmt::Display for TraceContext {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "00-{}-{}-01", TraceId::from_bytes(self.trace), SpanId::from_bytes(self.span))
+        write!(
+            f,
+            "00-{}-{}-01",
+            TraceId::from_bytes(self.trace),
+            SpanId::from_bytes(self.span)
+        )
     }
 }
 
@@ -52,9 +60,13 @@ impl FromStr for TraceContext {
     type Err = NotAContext;
     fn from_str(text: &str) -> Result<Self, NotAContext> {
         let parts: Vec<&str> = text.split('-').collect();
-        let ["00", trace, span, flags] = parts.as_slice() else { return Err(NotAContext) };
+        let ["00", trace, span, flags] = parts.as_slice() else {
+            return Err(NotAContext);
+        };
         // Accepts only hexadecimal digits. Number parsers would also accept a sign.
-        let is_hex = |text: &str, digits: usize| text.len() == digits && text.bytes().all(|b| b.is_ascii_hexdigit());
+        let is_hex = |text: &str, digits: usize| {
+            text.len() == digits && text.bytes().all(|b| b.is_ascii_hexdigit())
+        };
         if !is_hex(trace, 32) || !is_hex(span, 16) || !is_hex(flags, 2) {
             return Err(NotAContext);
         }
@@ -63,15 +75,26 @@ impl FromStr for TraceContext {
         if trace == TraceId::INVALID || span == SpanId::INVALID {
             return Err(NotAContext);
         }
-        Ok(Self { trace: trace.to_bytes(), span: span.to_bytes() })
+        Ok(Self {
+            trace: trace.to_bytes(),
+            span: span.to_bytes(),
+        })
     }
 }
 
 /// Creates a span below a parent that may be in another process. Without a parent, returns a disabled span.
 pub fn under(parent: Option<TraceContext>, make: impl FnOnce() -> Span) -> Span {
-    let Some(TraceContext { trace, span }) = parent else { return Span::none() };
+    let Some(TraceContext { trace, span }) = parent else {
+        return Span::none();
+    };
     let (trace, span_id) = (TraceId::from_bytes(trace), SpanId::from_bytes(span));
-    let parent = SpanContext::new(trace, span_id, TraceFlags::SAMPLED, true, TraceState::default());
+    let parent = SpanContext::new(
+        trace,
+        span_id,
+        TraceFlags::SAMPLED,
+        true,
+        TraceState::default(),
+    );
     let span = make();
     // This fails if no spans are exported. The parent does not matter then.
     let _ = span.set_parent(Context::new().with_remote_span_context(parent));
@@ -80,7 +103,11 @@ pub fn under(parent: Option<TraceContext>, make: impl FnOnce() -> Span) -> Span 
 
 /// Creates a span below that of the current task. If the task belongs to no trace, returns a disabled span.
 pub fn here(make: impl FnOnce() -> Span) -> Span {
-    if TraceContext::current().is_some() { make() } else { Span::none() }
+    if TraceContext::current().is_some() {
+        make()
+    } else {
+        Span::none()
+    }
 }
 
 #[cfg(test)]
@@ -90,20 +117,31 @@ mod tests {
     #[test]
     fn valid_headers_round_trip_and_invalid_ones_are_refused() {
         let text = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
-        assert_eq!(text.parse::<TraceContext>().map(|context| context.to_string()), Ok(text.to_owned()));
+        assert_eq!(
+            text.parse::<TraceContext>()
+                .map(|context| context.to_string()),
+            Ok(text.to_owned())
+        );
         for (from, to) in [
             ("00-0a", "01-0a"),
             ("-01", ""),
             ("-01", "-01-01"),
             ("0af7", "0ag7"),
             ("0af7", "+af7"),
-            ("0af7651916cd43dd8448eb211c80319c", "00000000000000000000000000000000"),
+            (
+                "0af7651916cd43dd8448eb211c80319c",
+                "00000000000000000000000000000000",
+            ),
             ("b7ad6b7169203331", "0000000000000000"),
             ("b7ad", "ü7a"),
             ("b7ad", "b7a"),
         ] {
             assert!(text.contains(from));
-            assert_eq!(text.replacen(from, to, 1).parse::<TraceContext>(), Err(NotAContext), "{from} as {to}");
+            assert_eq!(
+                text.replacen(from, to, 1).parse::<TraceContext>(),
+                Err(NotAContext),
+                "{from} as {to}"
+            );
         }
     }
 

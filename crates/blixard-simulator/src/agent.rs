@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use blixard_core::{
-    Action, Actor, Ages, Change, Command, DiskId, ImageId, LocalImage, LocalView, LocalVm, LocalVmState, Order, UnixMs,
-    VmId, reconcile,
+    Action, Actor, Ages, Change, Command, DiskId, ImageId, LocalImage, LocalView, LocalVm,
+    LocalVmState, Order, UnixMs, VmId, reconcile,
 };
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
@@ -43,7 +43,9 @@ pub(crate) fn power_lost(world: &World, number: u64) {
         }
         ended
     });
-    ended.into_iter().for_each(|vm| world.with_oracle(|oracle| oracle.guest_ends(number, vm)));
+    ended
+        .into_iter()
+        .for_each(|vm| world.with_oracle(|oracle| oracle.guest_ends(number, vm)));
 }
 
 /// Removes all guests and images, as when the host is set up again.
@@ -85,19 +87,31 @@ pub(crate) async fn run(world: Arc<World>, raft: Raft, number: u64) {
         if world.rng.percent(RELEASE_PERCENT) && !world.faults_ended() {
             release_copy(&world, &raft, number, &agent_state);
         }
-        let due = plan.look_again_at.map_or(TICK, |at| Duration::from_millis(at.since_ms(wall_clock())).min(TICK));
+        let due = plan.look_again_at.map_or(TICK, |at| {
+            Duration::from_millis(at.since_ms(wall_clock())).min(TICK)
+        });
         runtime::sleep(RECONCILE_EVERY).await;
         // Waits for a change or for the time limit. Completed orders are observed in the next reconciliation.
         let _ = runtime::timeout(due, applied.changed()).await;
     }
 }
 
-fn observe(world: &World, number: u64, agent_state: &Mutex<AgentState>, begun: HostInstant) -> LocalView {
+fn observe(
+    world: &World,
+    number: u64,
+    agent_state: &Mutex<AgentState>,
+    begun: HostInstant,
+) -> LocalView {
     let mut view = LocalView::default();
     world.with_host(number, |host| {
         view.vms.clone_from(&host.guests.vms);
         view.disks = host.guests.vms.keys().copied().map(DiskId::of_vm).collect();
-        view.images = host.guests.images.iter().map(|image| (*image, LocalImage::Complete)).collect();
+        view.images = host
+            .guests
+            .images
+            .iter()
+            .map(|image| (*image, LocalImage::Complete))
+            .collect();
     });
     view.holder = guards::holder(world, number);
     view.halted = guards::paused_guests(world, number);
@@ -108,8 +122,13 @@ fn observe(world: &World, number: u64, agent_state: &Mutex<AgentState>, begun: H
     }
     for (vm, order) in &agent_state.orders {
         let busy = LocalVmState::Busy { what: *order };
-        let found =
-            view.vms.entry(*vm).or_insert(LocalVm { epoch: 0, run: 0, restarts: 0, state: busy.clone(), for_ms: 0 });
+        let found = view.vms.entry(*vm).or_insert(LocalVm {
+            epoch: 0,
+            run: 0,
+            restarts: 0,
+            state: busy.clone(),
+            for_ms: 0,
+        });
         found.state = busy;
     }
     let steady_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -117,7 +136,13 @@ fn observe(world: &World, number: u64, agent_state: &Mutex<AgentState>, begun: H
     view
 }
 
-fn report(world: &Arc<World>, raft: &Raft, number: u64, agent_state: &Arc<Mutex<AgentState>>, reports: Vec<Change>) {
+fn report(
+    world: &Arc<World>,
+    raft: &Raft,
+    number: u64,
+    agent_state: &Arc<Mutex<AgentState>>,
+    reports: Vec<Change>,
+) {
     if reports.is_empty() || std::mem::replace(&mut lock(agent_state).is_reporting, true) {
         return;
     }
@@ -129,7 +154,12 @@ fn report(world: &Arc<World>, raft: &Raft, number: u64, agent_state: &Arc<Mutex<
                 continue;
             }
             let by = Actor::Node(id(number));
-            let command = Command { request: None, at: wall_clock(), by, change };
+            let command = Command {
+                request: None,
+                at: wall_clock(),
+                by,
+                change,
+            };
             if raft.propose(&command).await.is_err() {
                 break;
             }
@@ -139,12 +169,23 @@ fn report(world: &Arc<World>, raft: &Raft, number: u64, agent_state: &Arc<Mutex<
 }
 
 /// Gives up a copy of an image that no launch needs, if the cluster agrees.
-fn release_copy(world: &Arc<World>, raft: &Raft, number: u64, agent_state: &Arc<Mutex<AgentState>>) {
-    let held: Vec<ImageId> = world.with_host(number, |host| host.guests.images.iter().copied().collect());
-    let Some(image) = world.rng.pick(&held).copied() else { return };
+fn release_copy(
+    world: &Arc<World>,
+    raft: &Raft,
+    number: u64,
+    agent_state: &Arc<Mutex<AgentState>>,
+) {
+    let held: Vec<ImageId> =
+        world.with_host(number, |host| host.guests.images.iter().copied().collect());
+    let Some(image) = world.rng.pick(&held).copied() else {
+        return;
+    };
     {
         let mut agent_state = lock(agent_state);
-        let is_launching = agent_state.orders.values().any(|order| *order == Order::Launch);
+        let is_launching = agent_state
+            .orders
+            .values()
+            .any(|order| *order == Order::Launch);
         // A report in progress could say that the copy is here after it was given up. Other nodes would then count on
         // it.
         if is_launching || agent_state.is_reporting || !agent_state.leaving.insert(image) {
@@ -154,9 +195,18 @@ fn release_copy(world: &Arc<World>, raft: &Raft, number: u64, agent_state: &Arc<
     }
     let (world, raft, agent_state) = (world.clone(), raft.clone(), agent_state.clone());
     drop(runtime::spawn(async move {
-        let change = Change::ReleaseCopy { image, node: id(number) };
-        let command = Command { request: None, at: wall_clock(), by: Actor::Node(id(number)), change };
-        let is_allowed = world.is_planted(Planted::RemovesUnasked) || matches!(raft.propose(&command).await, Ok(Ok(_)));
+        let change = Change::ReleaseCopy {
+            image,
+            node: id(number),
+        };
+        let command = Command {
+            request: None,
+            at: wall_clock(),
+            by: Actor::Node(id(number)),
+            change,
+        };
+        let is_allowed = world.is_planted(Planted::RemovesUnasked)
+            || matches!(raft.propose(&command).await, Ok(Ok(_)));
         if is_allowed {
             world.with_oracle(|oracle| oracle.copy_removed(id(number), image));
             world.with_host(number, |host| host.guests.images.remove(&image));
@@ -171,7 +221,12 @@ fn release_copy(world: &Arc<World>, raft: &Raft, number: u64, agent_state: &Arc<
 type Act = Box<dyn FnOnce(&Arc<World>) + Send>;
 
 /// Carries out an action of a plan after a random delay, unless the process dies first.
-fn carry_out(world: &Arc<World>, number: u64, agent_state: &Arc<Mutex<AgentState>>, action: Action) {
+fn carry_out(
+    world: &Arc<World>,
+    number: u64,
+    agent_state: &Arc<Mutex<AgentState>>,
+    action: Action,
+) {
     let takes = world.rng.millis(2, 200);
     let order = |vm: VmId, order: Order, act: Act| {
         lock(agent_state).orders.insert(vm, order);
@@ -185,7 +240,10 @@ fn carry_out(world: &Arc<World>, number: u64, agent_state: &Arc<Mutex<AgentState
     match action {
         Action::FetchImage { image, .. } | Action::Prefetch { image } => {
             let fetching = match action {
-                Action::FetchImage { need, .. } => LocalImage::Fetching { need: Some(need), failure: None },
+                Action::FetchImage { need, .. } => LocalImage::Fetching {
+                    need: Some(need),
+                    failure: None,
+                },
                 _ => LocalImage::Prefetching,
             };
             if lock(agent_state).fetches.insert(image, fetching).is_some() {
@@ -202,22 +260,46 @@ fn carry_out(world: &Arc<World>, number: u64, agent_state: &Arc<Mutex<AgentState
         // The fetch continues: the image may arrive in spite of the cancellation.
         Action::CancelFetch { image } => {
             if let Some(fetching) = lock(agent_state).fetches.get_mut(&image) {
-                *fetching = LocalImage::Fetching { need: None, failure: None };
+                *fetching = LocalImage::Fetching {
+                    need: None,
+                    failure: None,
+                };
             }
         }
-        Action::DropImage { image } => drop(world.with_host(number, |host| host.guests.images.remove(&image))),
+        Action::DropImage { image } => {
+            drop(world.with_host(number, |host| host.guests.images.remove(&image)))
+        }
         // The release of a copy comes first. The next reconciliation checks whether the vm can still be launched.
         Action::Launch { .. } if !lock(agent_state).leaving.is_empty() => {}
-        Action::Launch { vm, epoch, run, restarts } => {
-            let protection = |raft: Raft| raft.read(|state| Some(state.availability.protections.get(&vm)?.number));
+        Action::Launch {
+            vm,
+            epoch,
+            run,
+            restarts,
+        } => {
+            let protection = |raft: Raft| {
+                raft.read(|state| Some(state.availability.protections.get(&vm)?.number))
+            };
             let protection = world.raft_of(number).and_then(|(raft, _)| protection(raft));
             order(
                 vm,
                 Order::Launch,
                 Box::new(move |world| {
-                    let state = LocalVmState::Running { stopping: false, since: wall_clock() };
+                    let state = LocalVmState::Running {
+                        stopping: false,
+                        since: wall_clock(),
+                    };
                     world.with_host(number, |host| {
-                        host.guests.vms.insert(vm, LocalVm { epoch, run, restarts, state, for_ms: 0 })
+                        host.guests.vms.insert(
+                            vm,
+                            LocalVm {
+                                epoch,
+                                run,
+                                restarts,
+                                state,
+                                for_ms: 0,
+                            },
+                        )
                     });
                     if world.failover.is_some() {
                         world.with_oracle(|oracle| oracle.tally.launches += 1);
@@ -254,7 +336,10 @@ fn stop(world: &Arc<World>, number: u64, vm: VmId) {
     let since = wall_clock();
     let run = world.with_host(number, |host| {
         let found = host.guests.vms.get_mut(&vm)?;
-        found.state = LocalVmState::Running { stopping: true, since };
+        found.state = LocalVmState::Running {
+            stopping: true,
+            since,
+        };
         Some(found.run)
     });
     if world.rng.percent(20) {
@@ -271,8 +356,12 @@ fn stop(world: &Arc<World>, number: u64, vm: VmId) {
 /// Ends a guest, unless another run of it has begun.
 fn end_guest(world: &World, number: u64, vm: VmId, of_run: Option<u64>, reason: &str, at: UnixMs) {
     let has_ended = world.with_host(number, |host| {
-        let Some(found) = host.guests.vms.get_mut(&vm) else { return false };
-        if of_run.is_some_and(|run| run != found.run) || !matches!(found.state, LocalVmState::Running { .. }) {
+        let Some(found) = host.guests.vms.get_mut(&vm) else {
+            return false;
+        };
+        if of_run.is_some_and(|run| run != found.run)
+            || !matches!(found.state, LocalVmState::Running { .. })
+        {
             return false;
         }
         found.state = exited(reason, true, at);

@@ -14,13 +14,17 @@ use super::world::{World, id};
 pub(crate) async fn run(world: Arc<World>) {
     while !world.faults_ended() {
         SimRuntime::sleep(world.rng.millis(100, 2_500)).await;
-        let Some(number) = world.rng.pick(&world.numbers()).copied() else { continue };
+        let Some(number) = world.rng.pick(&world.numbers()).copied() else {
+            continue;
+        };
         match world.rng.between(0, 11) {
             0 | 1 => crash_for_a_while(&world, number),
             // Several hosts lose their power at once.
-            2 => {
-                world.numbers().into_iter().filter(|_| world.rng.percent(40)).for_each(|n| crash_for_a_while(&world, n))
-            }
+            2 => world
+                .numbers()
+                .into_iter()
+                .filter(|_| world.rng.percent(40))
+                .for_each(|n| crash_for_a_while(&world, n)),
             3 => pause_for_a_while(&world, number),
             4 => isolate(&world, number),
             5 | 6 => {
@@ -47,7 +51,11 @@ pub(crate) async fn run(world: Arc<World>) {
 
 /// Cuts the power of most members at once, as when a rack loses its power.
 pub(crate) fn blackout(world: &Arc<World>) {
-    for number in world.numbers().into_iter().filter(|_| world.rng.percent(80)) {
+    for number in world
+        .numbers()
+        .into_iter()
+        .filter(|_| world.rng.percent(80))
+    {
         if world.with_host(number, |host| host.running.is_some() && host.is_member) {
             crash_with(world, number, true);
         }
@@ -63,8 +71,14 @@ fn crash_for_a_while(world: &Arc<World>, number: u64) {
 
 fn crash_with(world: &Arc<World>, number: u64, power_lost: bool) {
     node::crash(world, number, power_lost);
-    let (world, down) =
-        (world.clone(), if world.rng.percent(35) { world.rng.millis(5, 150) } else { world.rng.millis(20, 5_000) });
+    let (world, down) = (
+        world.clone(),
+        if world.rng.percent(35) {
+            world.rng.millis(5, 150)
+        } else {
+            world.rng.millis(20, 5_000)
+        },
+    );
     drop(SimRuntime::spawn(async move {
         SimRuntime::sleep(down).await;
         restart(&world, number);
@@ -76,12 +90,22 @@ pub(crate) fn restart(world: &Arc<World>, number: u64) {
     if world.with_host(number, |host| host.running.is_none() && host.is_member) {
         // When host 1 is set up again, its new node joins like any other.
         let is_founder = number == 1 && world.with_host(number, |host| host.setups == 0);
-        node::start(world, number, if is_founder { StartMode::Create } else { StartMode::Join });
+        node::start(
+            world,
+            number,
+            if is_founder {
+                StartMode::Create
+            } else {
+                StartMode::Join
+            },
+        );
     }
 }
 
 fn pause_for_a_while(world: &Arc<World>, number: u64) {
-    let Some((_, process)) = world.raft_of(number) else { return };
+    let Some((_, process)) = world.raft_of(number) else {
+        return;
+    };
     process.pause();
     world.network.stop_answering(&process);
     world.with_oracle(|oracle| {
@@ -113,9 +137,12 @@ pub(crate) fn isolate(world: &Arc<World>, number: u64) {
 /// Transfers the leadership to a node, as before a planned stop.
 pub(crate) async fn transfer_leadership_to(world: &Arc<World>, to: u64) {
     for number in world.numbers() {
-        let Some((raft, process)) = world.raft_of(number) else { continue };
+        let Some((raft, process)) = world.raft_of(number) else {
+            continue;
+        };
         if raft.view().is_leader() && number != to && raft.view().voters.contains(&id(to)) {
-            let handing = process.spawn(async move { raft.transfer_leadership(id(to)).await.is_ok() });
+            let handing =
+                process.spawn(async move { raft.transfer_leadership(id(to)).await.is_ok() });
             let _ = SimRuntime::timeout(Duration::from_secs(1), handing).await;
         }
     }

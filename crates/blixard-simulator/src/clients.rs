@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::{
-    Actor, Change, Client, ClientRole, Command, ConsensusError, ContentHash, DefineVm, EndpointId, FeatureLevel,
-    Mebibytes, Outcome, RequestId, RequestKey, RestartPolicy, Settings, UnixMs, VmDefinition, VmId, VmName,
+    Actor, Change, Client, ClientRole, Command, ConsensusError, ContentHash, DefineVm, EndpointId,
+    FeatureLevel, Mebibytes, Outcome, RequestId, RequestKey, RestartPolicy, Settings, UnixMs,
+    VmDefinition, VmId, VmName,
 };
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
@@ -32,9 +33,16 @@ pub(crate) enum Written {
 }
 
 /// Sends a command through a node.
-pub(crate) async fn write(world: &Arc<World>, from: u64, through: u64, command: Command) -> Written {
-    let (drops_forwards, reports_failures_as_done) =
-        (world.is_planted(Planted::DroppedForward), world.is_planted(Planted::FailureIsDone));
+pub(crate) async fn write(
+    world: &Arc<World>,
+    from: u64,
+    through: u64,
+    command: Command,
+) -> Written {
+    let (drops_forwards, reports_failures_as_done) = (
+        world.is_planted(Planted::DroppedForward),
+        world.is_planted(Planted::FailureIsDone),
+    );
     let asking = world.ask(from, through, move |raft: Raft| async move {
         if drops_forwards && !raft.view().is_leader() {
             return Ok(Ok(blixard_core::Answer::Done));
@@ -53,7 +61,8 @@ pub(crate) async fn write(world: &Arc<World>, from: u64, through: u64, command: 
 
 /// Returns the hosts that have a node, which may be down or already removed.
 fn nodes(world: &World) -> Vec<u64> {
-    let is_set_up = |number: &u64| world.with_host(*number, |host| host.running.is_some() || host.is_member);
+    let is_set_up =
+        |number: &u64| world.with_host(*number, |host| host.running.is_some() || host.is_member);
     world.numbers().into_iter().filter(is_set_up).collect()
 }
 
@@ -66,12 +75,20 @@ fn request(world: &World) -> Option<RequestKey> {
     bytes[..8].copy_from_slice(&world.rng.between(0, u64::MAX - 1).to_le_bytes());
     bytes[8..].copy_from_slice(&world.rng.between(0, u64::MAX - 1).to_le_bytes());
     // The simulator repeats a request only with the same command, so the content hash can be constant.
-    Some(RequestKey { id: RequestId(bytes), content: ContentHash([0; 16]) })
+    Some(RequestKey {
+        id: RequestId(bytes),
+        content: ContentHash([0; 16]),
+    })
 }
 
 /// Builds a command of the client. In the product the node sets the time; here its value does not matter.
 pub(crate) fn client_command(world: &World, change: Change) -> Command {
-    Command { request: request(world), at: UnixMs(1_800_000_000_000), by: Actor::Client(USER), change }
+    Command {
+        request: request(world),
+        at: UnixMs(1_800_000_000_000),
+        by: Actor::Client(USER),
+        change,
+    }
 }
 
 /// Writes rising numbers to the client's own registers, and reads the registers of all clients.
@@ -88,7 +105,8 @@ pub(crate) async fn registers(world: Arc<World>, client: u8) {
             continue;
         }
         let node = any_node(&world);
-        let was_removed = world.with_oracle(|oracle| oracle.was_removed(world.with_host(node, |host| host.key)));
+        let was_removed =
+            world.with_oracle(|oracle| oracle.was_removed(world.with_host(node, |host| host.key)));
         if let Some(again) = last.take_if(|_| world.rng.percent(10)) {
             // Sends an old request again. It must change nothing, and its answer does not matter.
             drop(write(&world, from, node, again).await);
@@ -96,7 +114,12 @@ pub(crate) async fn registers(world: Arc<World>, client: u8) {
         }
         number += 1;
         let name = number.to_string();
-        let holder = Client { key: register, name, added_at: UnixMs(0), role: ClientRole::Viewer };
+        let holder = Client {
+            key: register,
+            name,
+            added_at: UnixMs(0),
+            role: ClientRole::Viewer,
+        };
         let change = Change::GrantClient(holder);
         let command = client_command(&world, change);
         world.with_oracle(|oracle| {
@@ -113,14 +136,17 @@ pub(crate) async fn registers(world: Arc<World>, client: u8) {
                 oracle.write_acknowledged(register, number);
                 last = Some(command);
             }
-            Written::Done(Err(rejection)) => oracle.violation(format!("a valid write was rejected: {rejection}")),
+            Written::Done(Err(rejection)) => {
+                oracle.violation(format!("a valid write was rejected: {rejection}"))
+            }
             Written::Not => oracle.write_failed(register, number),
             Written::Unknown => {
                 oracle.tally.unknown += 1;
                 is_lost = true;
             }
         });
-        if world.rng.percent(1) && last.is_some() && !world.faults_ended() && world.rng.percent(40) {
+        if world.rng.percent(1) && last.is_some() && !world.faults_ended() && world.rng.percent(40)
+        {
             // Acknowledged writes must survive a power loss, so they may not depend on unflushed data.
             chaos::blackout(&world);
         }
@@ -136,9 +162,16 @@ pub(crate) async fn registers(world: Arc<World>, client: u8) {
 }
 
 async fn read(world: &Arc<World>, from: u64) {
-    let Some(register) = world.rng.pick(&world.with_oracle(|oracle| oracle.registers())).copied() else { return };
+    let Some(register) = world
+        .rng
+        .pick(&world.with_oracle(|oracle| oracle.registers()))
+        .copied()
+    else {
+        return;
+    };
     let node = any_node(world);
-    let was_removed = world.with_oracle(|oracle| oracle.was_removed(world.with_host(node, |host| host.key)));
+    let was_removed =
+        world.with_oracle(|oracle| oracle.was_removed(world.with_host(node, |host| host.key)));
     let floor = world.with_oracle(|oracle| oracle.floor(register));
     let is_stale = world.is_planted(Planted::StaleRead);
     let asking = world.ask(from, node, move |raft: Raft| async move {
@@ -151,7 +184,9 @@ async fn read(world: &Arc<World>, from: u64) {
         world.with_oracle(|oracle| {
             oracle.read(node, register, floor, seen);
             if was_removed && !is_stale {
-                oracle.violation(format!("node {node} was removed, but answered a linearizable read"));
+                oracle.violation(format!(
+                    "node {node} was removed, but answered a linearizable read"
+                ));
             }
         });
     }
@@ -170,7 +205,10 @@ fn definition(world: &World, name: VmName) -> VmDefinition {
 pub(crate) fn known_definition(world: &World, vm: VmId) -> Option<VmDefinition> {
     let (raft, _) = world.raft_of(any_node(world))?;
     raft.read(|state| {
-        let vm = state.vms.get(&vm).filter(|_| state.level >= FeatureLevel::THIRD)?;
+        let vm = state
+            .vms
+            .get(&vm)
+            .filter(|_| state.level >= FeatureLevel::THIRD)?;
         Some(state.definition(vm).into_owned())
     })
 }
@@ -183,23 +221,37 @@ pub(crate) async fn vms(world: Arc<World>) {
     while !world.faults_ended() {
         SimRuntime::sleep(world.rng.millis(100, 900)).await;
         let change = match world.rng.pick(&vms).copied() {
-            Some(vm) if vms.len() >= VMS_MAX || world.rng.percent(60) => match world.rng.between(0, 4) {
-                0 => Change::StopVm { id: vm, timeout_ms: 2_000 },
-                1 => Change::StartVm(vm),
-                2 => Change::RestartVm { id: vm, timeout_ms: 2_000 },
-                3 => {
-                    let Some(definition) = known_definition(&world, vm) else { continue };
-                    let mut change = DefineVm::change(vm, definition);
-                    change.revision = Some(change.definition.revision());
-                    change.definition.memory = Mebibytes(world.rng.between(1, 3) * 1024);
-                    Change::DefineVm(Box::new(change))
+            Some(vm) if vms.len() >= VMS_MAX || world.rng.percent(60) => {
+                match world.rng.between(0, 4) {
+                    0 => Change::StopVm {
+                        id: vm,
+                        timeout_ms: 2_000,
+                    },
+                    1 => Change::StartVm(vm),
+                    2 => Change::RestartVm {
+                        id: vm,
+                        timeout_ms: 2_000,
+                    },
+                    3 => {
+                        let Some(definition) = known_definition(&world, vm) else {
+                            continue;
+                        };
+                        let mut change = DefineVm::change(vm, definition);
+                        change.revision = Some(change.definition.revision());
+                        change.definition.memory = Mebibytes(world.rng.between(1, 3) * 1024);
+                        Change::DefineVm(Box::new(change))
+                    }
+                    _ => {
+                        vms.retain(|other| *other != vm);
+                        let revision =
+                            known_definition(&world, vm).map(|definition| definition.revision());
+                        revision.map_or(Change::DeleteVm(vm), |revision| Change::DeleteVmAt {
+                            id: vm,
+                            revision,
+                        })
+                    }
                 }
-                _ => {
-                    vms.retain(|other| *other != vm);
-                    let revision = known_definition(&world, vm).map(|definition| definition.revision());
-                    revision.map_or(Change::DeleteVm(vm), |revision| Change::DeleteVmAt { id: vm, revision })
-                }
-            },
+            }
             _ => {
                 count += 1;
                 let mut bytes = [0xF0; 16];
@@ -208,8 +260,12 @@ pub(crate) async fn vms(world: Arc<World>) {
                 let mut create = DefineVm::create(VmId(bytes), definition(&world, name));
                 create.start = true;
                 // As in the product, the feature level that a node knows decides the kind of the command.
-                let Some((raft, _)) = world.raft_of(any_node(&world)) else { continue };
-                let Ok(change) = raft.read(|state| state.change_for(create)) else { continue };
+                let Some((raft, _)) = world.raft_of(any_node(&world)) else {
+                    continue;
+                };
+                let Ok(change) = raft.read(|state| state.change_for(create)) else {
+                    continue;
+                };
                 vms.push(VmId(bytes));
                 change
             }
@@ -226,8 +282,11 @@ pub(crate) async fn invalid_placements(world: Arc<World>) {
     while !world.faults_ended() {
         SimRuntime::sleep(world.rng.millis(300, 1500)).await;
         let node = any_node(&world);
-        let Some((raft, _)) = world.raft_of(node) else { continue };
-        let mut vms: Vec<(VmId, u64)> = raft.read(|state| state.vms.values().map(|vm| (vm.id, vm.epoch)).collect());
+        let Some((raft, _)) = world.raft_of(node) else {
+            continue;
+        };
+        let mut vms: Vec<(VmId, u64)> =
+            raft.read(|state| state.vms.values().map(|vm| (vm.id, vm.epoch)).collect());
         if world.rng.percent(60) {
             // A wrong decision can only place vms that still wait for a node.
             vms = raft.read(|state| {
@@ -235,11 +294,34 @@ pub(crate) async fn invalid_placements(world: Arc<World>) {
                 waiting.map(|vm| (vm.id, vm.epoch)).collect()
             });
         }
-        let Some((vm, epoch)) = world.rng.pick(&vms).copied() else { continue };
-        let epoch = epoch + *world.rng.pick(&[0, 1, 1, 1, 2]).expect("the list has members");
+        let Some((vm, epoch)) = world.rng.pick(&vms).copied() else {
+            continue;
+        };
+        let epoch = epoch
+            + *world
+                .rng
+                .pick(&[0, 1, 1, 1, 2])
+                .expect("the list has members");
         let by = Actor::Node(id(any_node(&world)));
-        let change = Change::PlaceVm { id: vm, node: id(any_node(&world)), epoch };
-        drop(write(&world, from, node, Command { request: None, at: UnixMs(0), by, change }).await);
+        let change = Change::PlaceVm {
+            id: vm,
+            node: id(any_node(&world)),
+            epoch,
+        };
+        drop(
+            write(
+                &world,
+                from,
+                node,
+                Command {
+                    request: None,
+                    at: UnixMs(0),
+                    by,
+                    change,
+                },
+            )
+            .await,
+        );
     }
 }
 
@@ -248,11 +330,14 @@ pub(crate) async fn operator(world: Arc<World>, members_min: usize) {
     let from = OUTSIDE + 102;
     while !world.faults_ended() {
         SimRuntime::sleep(world.rng.millis(2_000, 8_000)).await;
-        let (members, others): (Vec<u64>, Vec<u64>) =
-            world.numbers().into_iter().partition(|number| world.with_host(*number, |host| host.is_member));
+        let (members, others): (Vec<u64>, Vec<u64>) = world
+            .numbers()
+            .into_iter()
+            .partition(|number| world.with_host(*number, |host| host.is_member));
         match world.rng.between(0, 3) {
             0 | 1 => {
-                let joining = |number: &u64| world.with_host(*number, |host| host.running.is_none());
+                let joining =
+                    |number: &u64| world.with_host(*number, |host| host.running.is_none());
                 let free: Vec<u64> = others.into_iter().filter(joining).collect();
                 if let Some(number) = world.rng.pick(&free).copied() {
                     reinstall(&world, number);
@@ -260,15 +345,22 @@ pub(crate) async fn operator(world: Arc<World>, members_min: usize) {
                 }
             }
             2 if members.len() > members_min => {
-                let Some(number) = world.rng.pick(&members).copied() else { continue };
+                let Some(number) = world.rng.pick(&members).copied() else {
+                    continue;
+                };
                 remove(&world, from, number).await;
             }
             _ => {
                 let voters = *world.rng.pick(&[1, 3, 3, 5]).expect("the list has members");
                 let settings = Settings { voters, copies: 2 };
                 drop(
-                    write(&world, from, any_node(&world), client_command(&world, Change::ChangeSettings(settings)))
-                        .await,
+                    write(
+                        &world,
+                        from,
+                        any_node(&world),
+                        client_command(&world, Change::ChangeSettings(settings)),
+                    )
+                    .await,
                 );
             }
         }
@@ -292,8 +384,16 @@ async fn remove(world: &Arc<World>, from: u64, number: u64) {
         // guests of a vm may run twice until then.
         world.with_oracle(|oracle| oracle.removed_by_force(number));
     }
-    let command = client_command(world, Change::RemoveNode { node: id(number), force });
-    let Written::Done(Ok(_)) = write(world, from, any_node(world), command).await else { return };
+    let command = client_command(
+        world,
+        Change::RemoveNode {
+            node: id(number),
+            force,
+        },
+    );
+    let Written::Done(Ok(_)) = write(world, from, any_node(world), command).await else {
+        return;
+    };
     let key = world.with_host(number, |host| {
         host.is_member = false;
         host.key
@@ -310,9 +410,14 @@ async fn remove(world: &Arc<World>, from: u64, number: u64) {
         for _ in 0..200 {
             SimRuntime::sleep(Duration::from_millis(100)).await;
             let mut others = nodes(&world).into_iter().filter(|other| *other != number);
-            let knows_removal =
-                |raft: &Raft| raft.read(|state| state.removed.contains(&key)) && !raft.members().contains(&key);
-            node_removed = others.all(|other| world.raft_of(other).is_some_and(|(raft, _)| knows_removal(&raft)));
+            let knows_removal = |raft: &Raft| {
+                raft.read(|state| state.removed.contains(&key)) && !raft.members().contains(&key)
+            };
+            node_removed = others.all(|other| {
+                world
+                    .raft_of(other)
+                    .is_some_and(|(raft, _)| knows_removal(&raft))
+            });
             if node_removed {
                 break;
             }
@@ -320,7 +425,12 @@ async fn remove(world: &Arc<World>, from: u64, number: u64) {
         if node_removed {
             world.with_oracle(|oracle| oracle.node_removed(key));
         }
-        SimRuntime::sleep(if learns_soon { Duration::from_millis(10) } else { world.rng.millis(2_000, 15_000) }).await;
+        SimRuntime::sleep(if learns_soon {
+            Duration::from_millis(10)
+        } else {
+            world.rng.millis(2_000, 15_000)
+        })
+        .await;
         node::crash(&world, number, true);
         agent::wipe(&world, number);
     }));

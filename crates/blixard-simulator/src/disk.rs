@@ -18,8 +18,16 @@ const SECTOR_BYTES: usize = 512;
 
 /// A write that is not yet durable.
 enum Change {
-    Bytes { offset: usize, before: Vec<u8>, after: Vec<u8> },
-    Length { before: usize, after: usize, cut: Vec<u8> },
+    Bytes {
+        offset: usize,
+        before: Vec<u8>,
+        after: Vec<u8>,
+    },
+    Length {
+        before: usize,
+        after: usize,
+        cut: Vec<u8>,
+    },
 }
 
 #[derive(Default)]
@@ -40,13 +48,21 @@ impl Content {
 
     fn set_len(&mut self, after: usize) {
         let before = self.bytes.len();
-        let cut = self.bytes.get(after..).map(<[u8]>::to_vec).unwrap_or_default();
+        let cut = self
+            .bytes
+            .get(after..)
+            .map(<[u8]>::to_vec)
+            .unwrap_or_default();
         self.bytes.resize(after, 0);
         self.record(Change::Length { before, after, cut });
     }
 
     fn drop_flushed(&mut self, now: u64) {
-        while self.unflushed.front().is_some_and(|(flushed, _)| flushed.is_some_and(|at| at <= now)) {
+        while self
+            .unflushed
+            .front()
+            .is_some_and(|(flushed, _)| flushed.is_some_and(|at| at <= now))
+        {
             self.unflushed.pop_front();
         }
     }
@@ -70,8 +86,13 @@ impl Content {
     fn after_power_loss(&mut self, now: u64, rng: &SeededRng) -> bool {
         self.drop_flushed(now);
         let unflushed = std::mem::take(&mut self.unflushed);
-        unflushed.iter().rev().for_each(|(_, changes)| self.undo(changes));
-        let Some((_, mut changes)) = unflushed.into_iter().next() else { return false };
+        unflushed
+            .iter()
+            .rev()
+            .for_each(|(_, changes)| self.undo(changes));
+        let Some((_, mut changes)) = unflushed.into_iter().next() else {
+            return false;
+        };
         // Only the oldest unflushed group can have reached the platter in part: a flush held back the later ones. The
         // order in which the process wrote the changes does not matter to a disk, so it must not influence the random
         // choices.
@@ -90,7 +111,8 @@ impl Content {
                 Change::Bytes { offset, after, .. } => {
                     let mut at = 0;
                     while at < after.len() {
-                        let step = (SECTOR_BYTES - (offset + at) % SECTOR_BYTES).min(after.len() - at);
+                        let step =
+                            (SECTOR_BYTES - (offset + at) % SECTOR_BYTES).min(after.len() - at);
                         let end = offset + at + step;
                         if rng.percent(chance) && end <= self.bytes.len() {
                             self.bytes[offset + at..end].copy_from_slice(&after[at..at + step]);
@@ -119,8 +141,15 @@ struct Shared {
 
 impl Disk {
     pub(crate) fn new(seed: u64, skips_flushes: bool) -> Self {
-        let shared = Shared { rng: SeededRng::new(seed), skips_flushes, busy_until: Mutex::default() };
-        Self { files: Mutex::default(), shared: Arc::new(shared) }
+        let shared = Shared {
+            rng: SeededRng::new(seed),
+            skips_flushes,
+            busy_until: Mutex::default(),
+        };
+        Self {
+            files: Mutex::default(),
+            shared: Arc::new(shared),
+        }
     }
 
     /// Returns when the last requested flush completes, in virtual nanoseconds.
@@ -136,8 +165,14 @@ impl Disk {
 
     /// Opens a file, and creates it when it is missing.
     pub(crate) fn open(&self, name: &str) -> File {
-        let content = lock(&self.files).entry(name.to_owned()).or_default().clone();
-        File { content, shared: self.shared.clone() }
+        let content = lock(&self.files)
+            .entry(name.to_owned())
+            .or_default()
+            .clone();
+        File {
+            content,
+            shared: self.shared.clone(),
+        }
     }
 
     /// Ends the process's access to its files: handles that are still open see empty files. With `power_lost`,
@@ -186,7 +221,10 @@ impl StorageBackend for File {
         let offset = index(offset)?;
         let content = lock(&self.content);
         // The handle of a dead process sees an empty file. Only destructors still read from it.
-        let bytes = content.bytes.get(offset..offset + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let bytes = content
+            .bytes
+            .get(offset..offset + out.len())
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
         out.copy_from_slice(bytes);
         Ok(())
     }
@@ -225,7 +263,11 @@ impl StorageBackend for File {
         }
         let before = content.bytes[offset..end].to_vec();
         content.bytes[offset..end].copy_from_slice(data);
-        content.record(Change::Bytes { offset, before, after: data.to_vec() });
+        content.record(Change::Bytes {
+            offset,
+            before,
+            after: data.to_vec(),
+        });
         Ok(())
     }
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::{Enforcer, GuardOrder, GuardStep, Halted, HolderId, LocalVmState, Placement, VmId};
+use blixard_core::{
+    Enforcer, GuardOrder, GuardStep, Halted, HolderId, LocalVmState, Placement, VmId,
+};
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 
@@ -20,9 +22,24 @@ const RETRY_WRITE_EVERY_MS: u64 = 500;
 /// Starts a guest, with the number of its protection.
 pub(crate) fn launch(world: &World, host: u64, vm: VmId, epoch: u64, protection: Option<u64>) {
     world.with_fleet(|fleet| {
-        fleet.guards.iter_mut().filter(|it| it.is_of(host, vm)).for_each(|it| it.has_ended = true);
-        let guard = Guard::new(Guest { vm, host, epoch, number: fleet.guards.len() }, Enforcer::new(protection));
-        fleet.guards.push(Guard { executes: protection.is_none(), ..guard });
+        fleet
+            .guards
+            .iter_mut()
+            .filter(|it| it.is_of(host, vm))
+            .for_each(|it| it.has_ended = true);
+        let guard = Guard::new(
+            Guest {
+                vm,
+                host,
+                epoch,
+                number: fleet.guards.len(),
+            },
+            Enforcer::new(protection),
+        );
+        fleet.guards.push(Guard {
+            executes: protection.is_none(),
+            ..guard
+        });
     });
 }
 
@@ -30,9 +47,18 @@ pub(crate) fn launch(world: &World, host: u64, vm: VmId, epoch: u64, protection:
 pub(crate) fn power_lost(world: &World, number: u64) {
     world.with_fleet(|fleet| {
         let replicas = std::mem::take(&mut fleet.host(number).replicas);
-        let replicas = replicas.into_iter().map(|(vm, copy)| (vm, copy.after_power_loss())).collect();
-        fleet.guards.iter_mut().for_each(|it| it.has_ended |= it.is_arriving && it.guest.host == number);
-        *fleet.host(number) = HostState { replicas, ..HostState::default() };
+        let replicas = replicas
+            .into_iter()
+            .map(|(vm, copy)| (vm, copy.after_power_loss()))
+            .collect();
+        fleet
+            .guards
+            .iter_mut()
+            .for_each(|it| it.has_ended |= it.is_arriving && it.guest.host == number);
+        *fleet.host(number) = HostState {
+            replicas,
+            ..HostState::default()
+        };
     });
 }
 
@@ -40,15 +66,20 @@ pub(crate) fn power_lost(world: &World, number: u64) {
 pub(crate) fn leave_original(world: &World, number: u64) {
     world.with_fleet(|fleet| {
         let permit = fleet.host(number).permit.take();
-        for guard in fleet.guards.iter_mut().filter(|it| it.is_of(number, it.guest.vm)) {
-            guard.of_original = permit.clone().filter(|_| fleet.oracle.is_protected(guard.guest));
+        for guard in fleet
+            .guards
+            .iter_mut()
+            .filter(|it| it.is_of(number, it.guest.vm))
+        {
+            guard.of_original = permit
+                .clone()
+                .filter(|_| fleet.oracle.is_protected(guard.guest));
         }
     });
     world.with_host(number, |host| {
-        host.guests
-            .vms
-            .values_mut()
-            .for_each(|found| found.state = exited("the guard is gone", true, blixard_core::UnixMs(0)));
+        host.guests.vms.values_mut().for_each(|found| {
+            found.state = exited("the guard is gone", true, blixard_core::UnixMs(0))
+        });
     });
 }
 
@@ -58,50 +89,83 @@ pub(crate) fn holder(world: &World, host: u64) -> Option<HolderId> {
 
 pub(crate) fn paused_guests(world: &World, host: u64) -> BTreeMap<VmId, Halted> {
     world.with_fleet(|fleet| {
-        let paused =
-            fleet.guards.iter().filter(|it| it.is_of(host, it.guest.vm) && !it.executes && it.held_for.is_none());
-        paused.map(|it| (it.guest.vm, Halted::new("it is paused".to_owned(), true))).collect()
+        let paused = fleet
+            .guards
+            .iter()
+            .filter(|it| it.is_of(host, it.guest.vm) && !it.executes && it.held_for.is_none());
+        paused
+            .map(|it| (it.guest.vm, Halted::new("it is paused".to_owned(), true)))
+            .collect()
     })
 }
 
 pub(crate) fn executes(world: &World, vm: VmId, at: Placement) -> bool {
     world.with_fleet(|fleet| {
-        fleet.guards.iter().any(|it| it.is_of(at.node.0, vm) && it.guest.epoch == at.epoch && it.executes)
+        fleet
+            .guards
+            .iter()
+            .any(|it| it.is_of(at.node.0, vm) && it.guest.epoch == at.epoch && it.executes)
     })
 }
 
 /// Gives an order to a guard. Returns true if it was carried out.
 pub(crate) fn give(world: &World, number: u64, vm: VmId, order: GuardOrder) -> bool {
     let now_ms = world.with_host(number, |host| host.hardware.boot_ms());
-    world.with_fleet(|Fleet { hosts, guards, oracle, is_gentle }| {
-        let host = hosts.entry(number).or_default();
-        let Some(guard) = guards.iter_mut().find(|it| it.is_of(number, vm)) else { return false };
-        if true_ms() < host.guards_stopped_until_ms {
-            return false;
-        }
-        guard.read_permit(host);
-        let is_done = match order {
-            GuardOrder::Enforce(at, number) => at.epoch == guard.guest.epoch && guard.enforcer.enforce(number, now_ms),
-            GuardOrder::Release(number) => {
-                guard.enforcer.release(number);
-                true
+    world.with_fleet(
+        |Fleet {
+             hosts,
+             guards,
+             oracle,
+             is_gentle,
+         }| {
+            let host = hosts.entry(number).or_default();
+            let Some(guard) = guards.iter_mut().find(|it| it.is_of(number, vm)) else {
+                return false;
+            };
+            if true_ms() < host.guards_stopped_until_ms {
+                return false;
             }
-            _ => false,
-        };
-        guard.run_steps(world, now_ms, oracle, *is_gentle);
-        is_done
-    })
+            guard.read_permit(host);
+            let is_done = match order {
+                GuardOrder::Enforce(at, number) => {
+                    at.epoch == guard.guest.epoch && guard.enforcer.enforce(number, now_ms)
+                }
+                GuardOrder::Release(number) => {
+                    guard.enforcer.release(number);
+                    true
+                }
+                _ => false,
+            };
+            guard.run_steps(world, now_ms, oracle, *is_gentle);
+            is_done
+        },
+    )
 }
 
 /// Never returns.
 pub(crate) async fn run(world: Arc<World>) {
     loop {
         SimRuntime::sleep(TICK).await;
-        world.with_fleet(|Fleet { hosts, guards, oracle, is_gentle }| {
-            for guard in guards.iter_mut().filter(|guard| !guard.has_ended && !guard.is_arriving) {
-                guard.tick(&world, hosts.entry(guard.guest.host).or_default(), oracle, *is_gentle);
-            }
-        });
+        world.with_fleet(
+            |Fleet {
+                 hosts,
+                 guards,
+                 oracle,
+                 is_gentle,
+             }| {
+                for guard in guards
+                    .iter_mut()
+                    .filter(|guard| !guard.has_ended && !guard.is_arriving)
+                {
+                    guard.tick(
+                        &world,
+                        hosts.entry(guard.guest.host).or_default(),
+                        oracle,
+                        *is_gentle,
+                    );
+                }
+            },
+        );
     }
 }
 
@@ -138,7 +202,11 @@ impl Guard {
 
     fn read_permit(&mut self, host: &HostState) {
         let permit = self.of_original.as_ref().or(host.permit.as_ref());
-        self.enforcer.renew(permit.and_then(|it| it.end_for(self.guest.vm, self.guest.epoch)).unwrap_or(0));
+        self.enforcer.renew(
+            permit
+                .and_then(|it| it.end_for(self.guest.vm, self.guest.epoch))
+                .unwrap_or(0),
+        );
     }
 
     /// Returns the time of the host's clock, unless the guest has ended.
@@ -146,7 +214,11 @@ impl Guard {
         world.with_host(self.guest.host, |host| {
             let now_ms = host.hardware.boot_ms();
             let is_due = self.timer_ms.is_some_and(|end_ms| now_ms >= end_ms);
-            let found = host.guests.vms.get_mut(&self.guest.vm).filter(|_| self.of_original.is_none());
+            let found = host
+                .guests
+                .vms
+                .get_mut(&self.guest.vm)
+                .filter(|_| self.of_original.is_none());
             let running = found.filter(|found| matches!(found.state, LocalVmState::Running { .. }));
             self.has_ended = is_due || running.is_none() && self.of_original.is_none();
             if let Some(found) = running.filter(|_| is_due) {
@@ -158,7 +230,10 @@ impl Guard {
 
     fn tick(&mut self, world: &World, host: &HostState, oracle: &mut Oracle, is_gentle: bool) {
         let true_ms = true_ms();
-        let Some(now_ms) = (true_ms >= host.suspended_until_ms).then(|| self.run_kernel(world)).flatten() else {
+        let Some(now_ms) = (true_ms >= host.suspended_until_ms)
+            .then(|| self.run_kernel(world))
+            .flatten()
+        else {
             return;
         };
         let is_paused = self.pause_ms.is_some_and(|at_ms| true_ms >= at_ms);
@@ -191,16 +266,23 @@ impl Guard {
     fn run_steps(&mut self, world: &World, now_ms: u64, oracle: &Oracle, is_gentle: bool) {
         for step in self.enforcer.steps(now_ms) {
             match step {
-                GuardStep::SetTimer(end_ms) => self.timer_ms = end_ms.filter(|_| !world.is_planted(Planted::NoTimer)),
+                GuardStep::SetTimer(end_ms) => {
+                    self.timer_ms = end_ms.filter(|_| !world.is_planted(Planted::NoTimer))
+                }
                 GuardStep::Resume => (self.executes, self.retry_ms) = (true, None),
                 _ => {
                     // A hypervisor that waits for a disk pauses late.
-                    let delay_ms = world.rng.between(0, if world.rng.percent(10) { 3_000 } else { 100 });
+                    let delay_ms = world
+                        .rng
+                        .between(0, if world.rng.percent(10) { 3_000 } else { 100 });
                     self.pause_ms = Some(true_ms() + delay_ms);
                     judge(world, oracle.pauses(self.guest, is_gentle));
                 }
             }
         }
-        self.look_ms = self.enforcer.next_look_ms(now_ms).map(|wait_ms| now_ms + wait_ms);
+        self.look_ms = self
+            .enforcer
+            .next_look_ms(now_ms)
+            .map(|wait_ms| now_ms + wait_ms);
     }
 }

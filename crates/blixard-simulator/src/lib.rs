@@ -77,7 +77,12 @@ pub fn run(seed: u64, seconds: u64, planted: Option<Planted>) -> Report {
 
 async fn simulate(seed: u64, seconds: u64, planted: Option<Planted>) -> Report {
     let has_failover = planted.map_or(seed.is_multiple_of(3), Planted::concerns_failover);
-    let world = World::new(seed, HOSTS, planted, has_failover.then_some(failover::HOOKS));
+    let world = World::new(
+        seed,
+        HOSTS,
+        planted,
+        has_failover.then_some(failover::HOOKS),
+    );
     world.with_host(1, |host| host.guests.hold(node::image().id));
     node::start(&world, 1, StartMode::Create);
     let first = *world.rng.pick(&[3, 3, 4, 5]).expect("the list has members");
@@ -119,7 +124,9 @@ async fn run_clients(world: &Arc<World>, members_min: usize, seconds: u64) {
     world.end_faults();
     for task in tasks {
         if let Err(error) = task.await {
-            world.with_oracle(|oracle| oracle.violation(format!("the simulator itself failed: {error}")));
+            world.with_oracle(|oracle| {
+                oracle.violation(format!("the simulator itself failed: {error}"))
+            });
         }
     }
 }
@@ -146,17 +153,25 @@ async fn recover(world: &Arc<World>) {
             Err(why) => last = why,
         }
     }
-    world.with_oracle(|oracle| oracle.violation(format!("after {RECOVERY_S} s without faults: {last}")));
+    world.with_oracle(|oracle| {
+        oracle.violation(format!("after {RECOVERY_S} s without faults: {last}"))
+    });
 }
 
 /// Ends the process of a node that was removed although the operator never received the answer. The product does the
 /// same.
 fn stop_removed_nodes(world: &Arc<World>) {
     let numbers = world.numbers();
-    let running: Vec<_> = numbers.iter().filter_map(|number| Some(world.raft_of(*number)?.0)).collect();
+    let running: Vec<_> = numbers
+        .iter()
+        .filter_map(|number| Some(world.raft_of(*number)?.0))
+        .collect();
     for number in numbers {
         let key = world.with_host(number, |host| host.key);
-        if running.iter().any(|raft| raft.read(|state| state.removed.contains(&key))) {
+        if running
+            .iter()
+            .any(|raft| raft.read(|state| state.removed.contains(&key)))
+        {
             let is_counted = running.iter().any(|raft| raft.members().contains(&key));
             world.with_host(number, |host| host.is_member = false);
             if !is_counted {
@@ -169,37 +184,57 @@ fn stop_removed_nodes(world: &Arc<World>) {
 /// Returns `Ok` when the cluster works and all members have the same state, otherwise the reason.
 async fn check_recovered(world: &Arc<World>) -> Result<(), String> {
     let numbers = world.numbers();
-    let members: Vec<u64> =
-        numbers.into_iter().filter(|number| world.with_host(*number, |host| host.is_member)).collect();
+    let members: Vec<u64> = numbers
+        .into_iter()
+        .filter(|number| world.with_host(*number, |host| host.is_member))
+        .collect();
     let mut digests = BTreeSet::new();
     for number in &members {
-        let current = world.ask(node::OUTSIDE, *number, |raft| async move { raft.barrier().await.is_ok() });
+        let current = world.ask(node::OUTSIDE, *number, |raft| async move {
+            raft.barrier().await.is_ok()
+        });
         if within(Duration::from_secs(5), current).await != Ok(true) {
             return Err(format!("node {number} does not catch up"));
         }
     }
     for number in &members {
-        let Some((raft, _)) = world.raft_of(*number) else { return Err(format!("node {number} is not running")) };
+        let Some((raft, _)) = world.raft_of(*number) else {
+            return Err(format!("node {number} is not running"));
+        };
         digests.insert(raft.read_with_index(|state, index| (index, state.digest())));
         let view = raft.view();
         let voters = view.voters.len();
         let unknown: Vec<_> = raft.read(|state| {
             let counted = view.voters.union(&view.learners);
-            counted.filter(|node| !state.nodes.contains_key(node)).copied().collect()
+            counted
+                .filter(|node| !state.nodes.contains_key(node))
+                .copied()
+                .collect()
         });
         if !unknown.is_empty() || raft.is_joint() {
-            return Err(format!("node {number} still counts {unknown:?} in its group of {voters} voters"));
+            return Err(format!(
+                "node {number} still counts {unknown:?} in its group of {voters} voters"
+            ));
         }
     }
     if digests.len() != 1 {
-        return Err(format!("{} members have {} different states", members.len(), digests.len()));
+        return Err(format!(
+            "{} members have {} different states",
+            members.len(),
+            digests.len()
+        ));
     }
     if let Some((raft, _)) = members.first().and_then(|number| world.raft_of(*number)) {
         let few = raft.read(|state| {
             let due = usize::from(state.settings.copies).min(state.nodes.len());
             // An image without any holder left cannot be copied again.
-            let has_too_few = |image: &&blixard_core::Image| (1..due).contains(&image.holders.len());
-            state.images.values().find(has_too_few).map(|image| image.holders.len())
+            let has_too_few =
+                |image: &&blixard_core::Image| (1..due).contains(&image.holders.len());
+            state
+                .images
+                .values()
+                .find(has_too_few)
+                .map(|image| image.holders.len())
         });
         if let Some(few) = few {
             return Err(format!("an image has {few} copies, fewer than configured"));

@@ -72,7 +72,9 @@ fn on_all_processors(numbers: std::ops::Range<u64>, work: impl Fn(u64) -> bool +
 /// Returns the processor time that this program has used.
 fn processor_time() -> Duration {
     let usage = getrusage(UsageWho::RUSAGE_SELF).expect("a process can read its own usage");
-    let seconds = |time: TimeVal| Duration::from_micros(u64::try_from(time.num_microseconds()).unwrap_or_default());
+    let seconds = |time: TimeVal| {
+        Duration::from_micros(u64::try_from(time.num_microseconds()).unwrap_or_default())
+    };
     seconds(usage.user_time()) + seconds(usage.system_time())
 }
 
@@ -102,7 +104,10 @@ fn find(bug: Planted, seeds: std::ops::Range<u64>, seconds: u64) -> Option<(u64,
     let found = Mutex::new(None);
     on_all_processors(seeds, |seed| {
         if let Some(violation) = run(seed, seconds, Some(bug)).violations.first() {
-            found.lock().expect("no holder panics").get_or_insert((seed, violation.clone()));
+            found
+                .lock()
+                .expect("no holder panics")
+                .get_or_insert((seed, violation.clone()));
             return false;
         }
         true
@@ -138,15 +143,24 @@ fn sample(number: u64, seconds: u64) -> bool {
         SAMPLE_TIME.as_secs()
     );
     let begin = usize::try_from(number).expect("a number of commits") * SAMPLE_PLANTED;
-    let chosen = std::array::from_fn::<_, SAMPLE_PLANTED, _>(|next| Planted::ALL[(begin + next) % Planted::ALL.len()]);
+    let chosen = std::array::from_fn::<_, SAMPLE_PLANTED, _>(|next| {
+        Planted::ALL[(begin + next) % Planted::ALL.len()]
+    });
     let is_all_found = find_all(&chosen, seconds);
     broken.is_empty() && is_all_found
 }
 
 fn find_all(bugs: &[Planted], seconds: u64) -> bool {
     let begun = Instant::now();
-    let missed = bugs.iter().filter(|bug| !show_found(**bug, find(**bug, 1..PLANTED_SEEDS_MAX + 1, seconds))).count();
-    println!("{} planted bugs, {missed} not found, in {} s", bugs.len(), begun.elapsed().as_secs());
+    let missed = bugs
+        .iter()
+        .filter(|bug| !show_found(**bug, find(**bug, 1..PLANTED_SEEDS_MAX + 1, seconds)))
+        .count();
+    println!(
+        "{} planted bugs, {missed} not found, in {} s",
+        bugs.len(),
+        begun.elapsed().as_secs()
+    );
     missed == 0
 }
 
@@ -156,11 +170,20 @@ fn main() -> ExitCode {
         let at = arguments.iter().position(|argument| argument == name)?;
         arguments.get(at + 1).cloned()
     };
-    let number = |name: &str, default: u64| of(name).map_or(default, |text| text.parse().expect("a number"));
+    let number =
+        |name: &str, default: u64| of(name).map_or(default, |text| text.parse().expect("a number"));
     if let Ok(filter) = std::env::var("BLIXARD_SIM_TRACE") {
-        tracing_subscriber::fmt().without_time().with_ansi(false).with_env_filter(filter).init();
+        tracing_subscriber::fmt()
+            .without_time()
+            .with_ansi(false)
+            .with_env_filter(filter)
+            .init();
     }
-    let (seed, seeds, seconds) = (number("--seed", 1), number("--seeds", 1), number("--seconds", 30));
+    let (seed, seeds, seconds) = (
+        number("--seed", 1),
+        number("--seeds", 1),
+        number("--seconds", 30),
+    );
     let seeds = seed..seed + seeds;
     let passed = match of("--planted") {
         _ if arguments.iter().any(|argument| argument == "--check") => check(seconds),
@@ -174,10 +197,16 @@ fn main() -> ExitCode {
             Some(bug) => show_found(*bug, find(*bug, seeds, seconds)),
             None => {
                 println!("available planted bugs:");
-                Planted::ALL.iter().for_each(|bug| println!("    {}", bug.name()));
+                Planted::ALL
+                    .iter()
+                    .for_each(|bug| println!("    {}", bug.name()));
                 name == "list"
             }
         },
     };
-    if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if passed {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }

@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_consensus::{
-    Entry, Environment, Group, Link, LogId, LogStore, Logged, Machine, RaftConfig, Snapshot, SnapshotMeta,
-    StoredMembership, Stores, Vote, settings,
+    Entry, Environment, Group, Link, LogId, LogStore, Logged, Machine, RaftConfig, Snapshot,
+    SnapshotMeta, StoredMembership, Stores, Vote, settings,
 };
 use blixard_core::{Actor, Capacity, Change, Command, Node, NodeId, State, UnixMs};
 use blixard_runtime::metrics::Metrics;
@@ -61,18 +61,43 @@ pub(crate) async fn start(
     let ([log, journal, state], log_metrics) = (files, metrics.clone());
     let open = move || {
         let db = Database::builder().create_with_backend(log)?;
-        anyhow::Ok(LogStore::open_with_journal(db, journal, JOURNAL_BYTES, log_metrics)?)
+        anyhow::Ok(LogStore::open_with_journal(
+            db,
+            journal,
+            JOURNAL_BYTES,
+            log_metrics,
+        )?)
     };
     // A real process waits for these flushes before it writes to the journal.
     let log = Simulated::blocking(open).await??;
-    let machine = Machine::open(Database::builder().create_with_backend(state)?, PathBuf::from("state"))?;
+    let machine = Machine::open(
+        Database::builder().create_with_backend(state)?,
+        PathBuf::from("state"),
+    )?;
     let mut settings = settings(config);
     if hooks.planted == Some(Planted::LeaderRestore) {
         settings.enable_leader_restore = None;
     }
-    let stores = Stores { log: log.clone(), machine: machine.clone() };
-    let log = FaultyLog { log, planted: hooks.planted, on_append: hooks.on_append.clone(), vote: Arc::default() };
-    Raft::assemble(node, settings, link, stores, Applier { machine, hooks }, log, metrics).await
+    let stores = Stores {
+        log: log.clone(),
+        machine: machine.clone(),
+    };
+    let log = FaultyLog {
+        log,
+        planted: hooks.planted,
+        on_append: hooks.on_append.clone(),
+        vote: Arc::default(),
+    };
+    Raft::assemble(
+        node,
+        settings,
+        link,
+        stores,
+        Applier { machine, hooks },
+        log,
+        metrics,
+    )
+    .await
 }
 
 /// The log, with an optional bug.
@@ -133,14 +158,20 @@ impl RaftLogStorage<Group<Simulated>> for FaultyLog {
         self.log.read_committed().await
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Group<Simulated>>) -> io::Result<()>
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: IOFlushed<Group<Simulated>>,
+    ) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let entries = entries.into_iter().inspect(|entry| {
             if let EntryPayload::Normal(logged) = &entry.payload {
-                Command::decode(&logged.0).into_iter().for_each(&*self.on_append);
+                Command::decode(&logged.0)
+                    .into_iter()
+                    .for_each(&*self.on_append);
             }
         });
         let entries = Vec::from_iter(entries);
@@ -166,16 +197,25 @@ pub(crate) struct Applier {
 impl Applier {
     /// Returns the entries to apply instead of this one.
     fn distort(&self, entry: Entry) -> Vec<Entry> {
-        let EntryPayload::Normal(logged) = &entry.payload else { return vec![entry] };
-        let Ok(command) = Command::decode(&logged.0) else { return vec![entry] };
+        let EntryPayload::Normal(logged) = &entry.payload else {
+            return vec![entry];
+        };
+        let Ok(command) = Command::decode(&logged.0) else {
+            return vec![entry];
+        };
         let with = |command: Command| {
             let payload = EntryPayload::Normal(Logged(Bytes::from(command.encode()), None));
             Entry::new(entry.log_id, payload)
         };
         match (self.hooks.planted, &command.change) {
-            (Some(Planted::LocalClock), _) => vec![with(Command { at: wall_clock(), ..command })],
+            (Some(Planted::LocalClock), _) => vec![with(Command {
+                at: wall_clock(),
+                ..command
+            })],
             (Some(Planted::NoCapacityCheck), Change::PlaceVm { node, .. }) => {
-                let Some(known) = self.machine.read(|state| state.nodes.get(node).cloned()) else { return vec![entry] };
+                let Some(known) = self.machine.read(|state| state.nodes.get(node).cloned()) else {
+                    return vec![entry];
+                };
                 let mut endless = known.capacity;
                 endless.overcommit_vcpus_percent = 10_000;
                 endless.overcommit_memory_percent = 10_000;
@@ -183,13 +223,24 @@ impl Applier {
                 let offering = |capacity: Capacity| Command {
                     request: None,
                     by: Actor::Node(*node),
-                    change: Change::UpdateNode(Node { capacity, ..known.clone() }),
+                    change: Change::UpdateNode(Node {
+                        capacity,
+                        ..known.clone()
+                    }),
                     ..command.clone()
                 };
-                vec![with(offering(endless)), with(command.clone()), with(offering(known.capacity))]
+                vec![
+                    with(offering(endless)),
+                    with(command.clone()),
+                    with(offering(known.capacity)),
+                ]
             }
             (Some(Planted::NoCopiesCheck), Change::ReleaseCopy { image, node }) => {
-                let change = Change::ReportCopy { image: *image, node: *node, present: false };
+                let change = Change::ReportCopy {
+                    image: *image,
+                    node: *node,
+                    present: false,
+                };
                 vec![with(Command { change, ..command })]
             }
             _ => vec![entry],
@@ -200,9 +251,14 @@ impl Applier {
         if self.hooks.planted != Some(Planted::SnapshotLosesField) {
             return snapshot;
         }
-        let Ok(mut state) = State::decode(&snapshot.snapshot) else { return snapshot };
+        let Ok(mut state) = State::decode(&snapshot.snapshot) else {
+            return snapshot;
+        };
         state.answered.clear();
-        Snapshot { snapshot: Bytes::from(state.encode()), ..snapshot }
+        Snapshot {
+            snapshot: Bytes::from(state.encode()),
+            ..snapshot
+        }
     }
 }
 
@@ -235,11 +291,18 @@ impl RaftStateMachine<Group<Simulated>> for Applier {
             // middle.
             let middle = entries.len() / 2;
             for (position, entry) in entries.into_iter().enumerate() {
-                let responder = if position == middle { responder.take() } else { None };
-                self.machine.apply(futures::stream::iter([Ok((entry, responder))])).await?;
+                let responder = if position == middle {
+                    responder.take()
+                } else {
+                    None
+                };
+                self.machine
+                    .apply(futures::stream::iter([Ok((entry, responder))]))
+                    .await?;
             }
             let hash = *blake3::hash(&content).as_bytes();
-            self.machine.read(|state| (self.hooks.observer)(index, hash, state));
+            self.machine
+                .read(|state| (self.hooks.observer)(index, hash, state));
         }
         Ok(())
     }
@@ -296,9 +359,15 @@ impl Environment for Simulated {
     }
 
     /// Does the work at once, then waits as long as the disk needs for it.
-    async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    async fn blocking<T: Send + 'static>(
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> io::Result<T> {
         let process = current();
-        let busy_until = || process.as_ref().map(|process| process.hardware.disk.busy_until());
+        let busy_until = || {
+            process
+                .as_ref()
+                .map(|process| process.hardware.disk.busy_until())
+        };
         let (before, done) = (busy_until(), work());
         // Work without a flush, such as the encoding of a snapshot, does not wait for a disk that hangs.
         flushed(process.clone().filter(|_| busy_until() != before)).await;

@@ -39,7 +39,11 @@ pub(crate) struct NetworkConditions {
 }
 
 impl NetworkConditions {
-    pub(crate) const FAIR: Self = Self { loss_percent: 0, detour_percent: 1, micros_max: 1_000 };
+    pub(crate) const FAIR: Self = Self {
+        loss_percent: 0,
+        detour_percent: 1,
+        micros_max: 1_000,
+    };
 }
 
 #[derive(Default)]
@@ -73,11 +77,17 @@ struct Stream {
 
 impl Stream {
     fn is_of(&self, process: &Arc<Process>) -> bool {
-        self.ends.iter().any(|end| std::ptr::eq(end.as_ptr(), Arc::as_ptr(process)))
+        self.ends
+            .iter()
+            .any(|end| std::ptr::eq(end.as_ptr(), Arc::as_ptr(process)))
     }
 
     fn is_between(&self, a: u64, b: u64) -> bool {
-        let hosts: BTreeSet<u64> = self.ends.iter().filter_map(|end| Some(end.upgrade()?.hardware.number)).collect();
+        let hosts: BTreeSet<u64> = self
+            .ends
+            .iter()
+            .filter_map(|end| Some(end.upgrade()?.hardware.number))
+            .collect();
         hosts == BTreeSet::from([a, b])
     }
 
@@ -158,7 +168,11 @@ impl Network {
     /// time, those of a paused one after it, if it is still paused.
     pub(crate) fn stop_answering(self: &Arc<Self>, process: &Arc<Process>) {
         let (network, process) = (self.clone(), process.clone());
-        let after = if process.has_ended() { self.rng.millis(0, 3_000) } else { IDLE };
+        let after = if process.has_ended() {
+            self.rng.millis(0, 3_000)
+        } else {
+            IDLE
+        };
         drop(SimRuntime::spawn(async move {
             SimRuntime::sleep(after).await;
             if process.has_ended() || process.is_paused() {
@@ -170,23 +184,37 @@ impl Network {
     fn end_streams(&self, which: impl Fn(&Stream) -> bool) {
         let mut streams = lock(&self.streams);
         streams.retain(|stream| !stream.is_gone());
-        let ending: Vec<Shared> = streams.iter().filter(|stream| which(stream)).flat_map(|s| s.flows.clone()).collect();
+        let ending: Vec<Shared> = streams
+            .iter()
+            .filter(|stream| which(stream))
+            .flat_map(|s| s.flows.clone())
+            .collect();
         drop(streams);
         ending.iter().for_each(break_flow);
     }
 
     /// Opens a stream between two processes, and returns both of its ends.
-    pub(crate) fn stream(self: &Arc<Self>, from: &Arc<Process>, to: &Arc<Process>) -> [(Sending, Receiving); 2] {
+    pub(crate) fn stream(
+        self: &Arc<Self>,
+        from: &Arc<Process>,
+        to: &Arc<Process>,
+    ) -> [(Sending, Receiving); 2] {
         let (there, back) = (Shared::default(), Shared::default());
         let ends = [Arc::downgrade(from), Arc::downgrade(to)];
         let mut streams = lock(&self.streams);
         if streams.len() % 64 == 63 {
             streams.retain(|stream| !stream.is_gone());
         }
-        streams.push(Stream { ends, flows: [there.clone(), back.clone()] });
+        streams.push(Stream {
+            ends,
+            flows: [there.clone(), back.clone()],
+        });
         drop(streams);
         let (a, b) = (from.hardware.number, to.hardware.number);
-        let (send_there, send_back) = (self.spawn_carrier(a, b, there.clone()), self.spawn_carrier(b, a, back.clone()));
+        let (send_there, send_back) = (
+            self.spawn_carrier(a, b, there.clone()),
+            self.spawn_carrier(b, a, back.clone()),
+        );
         [(send_there, Receiving(back)), (send_back, Receiving(there))]
     }
 
@@ -196,7 +224,10 @@ impl Network {
         let (network, carried) = (self.clone(), flow.clone());
         drop(SimRuntime::spawn(async move {
             while let Some((arrives_at, bytes)) = queue.recv().await {
-                SimRuntime::sleep(Duration::from_nanos(arrives_at.saturating_sub(virtual_ns()))).await;
+                SimRuntime::sleep(Duration::from_nanos(
+                    arrives_at.saturating_sub(virtual_ns()),
+                ))
+                .await;
                 while network.is_cut(from, to) {
                     SimRuntime::sleep(RESEND).await;
                     if lock(&carried).is_broken {
@@ -212,7 +243,12 @@ impl Network {
             }
             wake(&carried);
         }));
-        Sending { network: self.clone(), flow, packets, last_arrival: 0 }
+        Sending {
+            network: self.clone(),
+            flow,
+            packets,
+            last_arrival: 0,
+        }
     }
 }
 
@@ -236,7 +272,11 @@ fn is_dying() -> bool {
 }
 
 impl AsyncWrite for Sending {
-    fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         if lock(&self.flow).is_broken {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
@@ -270,7 +310,11 @@ impl Drop for Receiving {
 }
 
 impl AsyncRead for Receiving {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let mut flow = lock(&self.0);
         if flow.is_broken {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use blixard_consensus::{RaftConfig, leader};
 use blixard_core::{
-    Actor, BlobHash, Capacity, Change, Client, ClientRole, ClusterId, Command, DiskFormat, DiskPart, EndpointId, Image,
-    Manifest, Node, Part, Resources, SITE_LABEL, SecretHash, Settings, Token, TokenId, UnixMs,
+    Actor, BlobHash, Capacity, Change, Client, ClientRole, ClusterId, Command, DiskFormat,
+    DiskPart, EndpointId, Image, Manifest, Node, Part, Resources, SITE_LABEL, SecretHash, Settings,
+    Token, TokenId, UnixMs,
 };
 use blixard_runtime::metrics::Metrics;
 
@@ -45,15 +46,34 @@ pub(crate) enum StartMode {
 
 /// Returns the only image of the cluster.
 pub(crate) fn image() -> Image {
-    let part = Part { hash: BlobHash([7; 32]), bytes: 1000 };
-    let manifest = Manifest::Disk(DiskPart { part, format: DiskFormat::Qcow2, virtual_bytes: 1 << 30, chunks: None });
+    let part = Part {
+        hash: BlobHash([7; 32]),
+        bytes: 1000,
+    };
+    let manifest = Manifest::Disk(DiskPart {
+        part,
+        format: DiskFormat::Qcow2,
+        virtual_bytes: 1 << 30,
+        chunks: None,
+    });
     let name = "tiny".parse().expect("an image name");
     let holders = [id(1)].into();
-    Image { id: manifest.id(), name, manifest, added_at: UnixMs(0), holders, wanted: [].into() }
+    Image {
+        id: manifest.id(),
+        name,
+        manifest,
+        added_at: UnixMs(0),
+        holders,
+        wanted: [].into(),
+    }
 }
 
 fn record(number: u64, key: EndpointId) -> Node {
-    let physical = Resources { vcpus: 4, memory_mib: 4096, disk_mib: 20_000 };
+    let physical = Resources {
+        vcpus: 4,
+        memory_mib: 4096,
+        disk_mib: 20_000,
+    };
     let overcommit = 100;
     Node {
         id: id(number),
@@ -66,7 +86,16 @@ fn record(number: u64, key: EndpointId) -> Node {
             overcommit_memory_percent: overcommit,
             overcommit_disk_percent: overcommit,
         },
-        labels: [(SITE_LABEL.to_owned(), if number.is_multiple_of(2) { "even" } else { "odd" }.to_owned())].into(),
+        labels: [(
+            SITE_LABEL.to_owned(),
+            if number.is_multiple_of(2) {
+                "even"
+            } else {
+                "odd"
+            }
+            .to_owned(),
+        )]
+        .into(),
         shares_images: true,
         version: env!("CARGO_PKG_VERSION").into(),
         joined_at: UnixMs(0),
@@ -75,24 +104,40 @@ fn record(number: u64, key: EndpointId) -> Node {
 
 /// Differs from the product's defaults only in the number of kept entries, so that snapshots matter in a short run.
 fn raft_config() -> RaftConfig {
-    RaftConfig { snapshot_entries: 120, keep_entries: 20, ..RaftConfig::default() }
+    RaftConfig {
+        snapshot_entries: 120,
+        keep_entries: 20,
+        ..RaftConfig::default()
+    }
 }
 
 /// Starts the process of a host.
 pub(crate) fn start(world: &Arc<World>, number: u64, start_mode: StartMode) {
     let (process, key) = world.with_host(number, |host| {
         let process = Process::begin(host.hardware.clone());
-        host.running = Some(Running { process: process.clone(), raft: None, known_members: [].into() });
+        host.running = Some(Running {
+            process: process.clone(),
+            raft: None,
+            known_members: [].into(),
+        });
         (process, host.key)
     });
     world.with_oracle(|oracle| oracle.note(&format!("node {number} starts")));
-    drop(process.clone().spawn(run(world.clone(), number, key, process, start_mode)));
+    drop(
+        process
+            .clone()
+            .spawn(run(world.clone(), number, key, process, start_mode)),
+    );
 }
 
 /// Ends the process of a host, with `power_lost` together with the host's power.
 pub(crate) fn crash(world: &Arc<World>, number: u64, power_lost: bool) {
-    let Some(running) = world.with_host(number, |host| host.running.take()) else { return };
-    let lost = world.with_host(number, |host| host.hardware.disk.crash(power_lost, &world.rng));
+    let Some(running) = world.with_host(number, |host| host.running.take()) else {
+        return;
+    };
+    let lost = world.with_host(number, |host| {
+        host.hardware.disk.crash(power_lost, &world.rng)
+    });
     running.process.end();
     world.network.stop_answering(&running.process);
     gather_panics(world, number, &running.process);
@@ -102,7 +147,9 @@ pub(crate) fn crash(world: &Arc<World>, number: u64, power_lost: bool) {
     world.with_oracle(|oracle| {
         oracle.tally.crashes += 1;
         oracle.tally.torn += u64::from(lost);
-        oracle.note(&format!("node {number} crashed, power lost: {power_lost}, torn: {lost}"));
+        oracle.note(&format!(
+            "node {number} crashed, power lost: {power_lost}, torn: {lost}"
+        ));
     });
 }
 
@@ -113,27 +160,50 @@ pub(crate) fn gather_panics(world: &World, number: u64, process: &Process) {
     }
 }
 
-async fn run(world: Arc<World>, number: u64, key: EndpointId, process: Arc<Process>, start_mode: StartMode) {
-    let link = SimLink { world: Arc::downgrade(&world), process: Arc::downgrade(&process), key };
-    let files = world.with_host(number, |host| ["log", "journal", "state"].map(|name| host.hardware.disk.open(name)));
-    let weak_world = Arc::downgrade(&world);
-    let observer = Arc::new(move |index: u64, entry: [u8; 32], state: &blixard_core::State| {
-        if let Some(world) = weak_world.upgrade() {
-            world.with_oracle(|oracle| oracle.applied(id(number), index, entry, state));
-            world.with_fleet(|fleet| fleet.applied(index, state));
-        }
+async fn run(
+    world: Arc<World>,
+    number: u64,
+    key: EndpointId,
+    process: Arc<Process>,
+    start_mode: StartMode,
+) {
+    let link = SimLink {
+        world: Arc::downgrade(&world),
+        process: Arc::downgrade(&process),
+        key,
+    };
+    let files = world.with_host(number, |host| {
+        ["log", "journal", "state"].map(|name| host.hardware.disk.open(name))
     });
     let weak_world = Arc::downgrade(&world);
+    let observer = Arc::new(
+        move |index: u64, entry: [u8; 32], state: &blixard_core::State| {
+            if let Some(world) = weak_world.upgrade() {
+                world.with_oracle(|oracle| oracle.applied(id(number), index, entry, state));
+                world.with_fleet(|fleet| fleet.applied(index, state));
+            }
+        },
+    );
+    let weak_world = Arc::downgrade(&world);
     let on_append = Arc::new(move |command| {
-        if let Some((hooks, world)) = weak_world.upgrade().and_then(|world| Some((world.failover?, world))) {
+        if let Some((hooks, world)) = weak_world
+            .upgrade()
+            .and_then(|world| Some((world.failover?, world)))
+        {
             (hooks.on_append)(&world, number, command);
         }
     });
-    let hooks = Hooks { planted: world.planted, observer, on_append };
+    let hooks = Hooks {
+        planted: world.planted,
+        observer,
+        on_append,
+    };
     let raft = match member::start(id(number), raft_config(), Arc::new(link), files, hooks).await {
         Ok(raft) => raft,
         Err(error) => {
-            world.with_oracle(|oracle| oracle.violation(format!("node {number} failed to start: {error:#}")));
+            world.with_oracle(|oracle| {
+                oracle.violation(format!("node {number} failed to start: {error:#}"))
+            });
             return;
         }
     };
@@ -160,36 +230,98 @@ async fn run(world: Arc<World>, number: u64, key: EndpointId, process: Arc<Proce
 }
 
 async fn propose(raft: &Raft, by: Actor, change: Change) {
-    let command = Command { request: None, at: wall_clock(), by, change };
+    let command = Command {
+        request: None,
+        at: wall_clock(),
+        by,
+        change,
+    };
     while raft.propose(&command).await.is_err() {}
 }
 
 /// Proposes a change in the name of a node. Returns true if it was applied or rejected.
 pub(crate) async fn propose_once(raft: &Raft, change: Change) -> bool {
-    raft.propose(&Command { request: None, at: wall_clock(), by: Actor::Node(raft.view().node), change }).await.is_ok()
+    raft.propose(&Command {
+        request: None,
+        at: wall_clock(),
+        by: Actor::Node(raft.view().node),
+        change,
+    })
+    .await
+    .is_ok()
 }
 
 async fn create_cluster(world: &Arc<World>, raft: &Raft, number: u64, key: EndpointId) {
     if let Err(error) = raft.create_group().await {
-        world.with_oracle(|oracle| oracle.note(&format!("node {number} did not create the cluster: {error:#}")));
+        world.with_oracle(|oracle| {
+            oracle.note(&format!(
+                "node {number} did not create the cluster: {error:#}"
+            ))
+        });
         return;
     }
-    let client = Client { key: USER, name: "0".into(), added_at: UnixMs(0), role: ClientRole::Admin };
-    let settings = Settings { voters: if world.rng.percent(30) { 5 } else { 3 }, copies: 2 };
+    let client = Client {
+        key: USER,
+        name: "0".into(),
+        added_at: UnixMs(0),
+        role: ClientRole::Admin,
+    };
+    let settings = Settings {
+        voters: if world.rng.percent(30) { 5 } else { 3 },
+        copies: 2,
+    };
     let by = Actor::Node(id(number));
     let cluster = ClusterId(key.0);
-    propose(raft, by, Change::InitCluster { cluster, node: record(number, key), client, settings }).await;
+    propose(
+        raft,
+        by,
+        Change::InitCluster {
+            cluster,
+            node: record(number, key),
+            client,
+            settings,
+        },
+    )
+    .await;
     let (token, secret_hash) = TOKEN;
     let created_at = wall_clock();
-    let token = Token { id: token, secret_hash, uses_left: None, expires_at: None, revoked: false, created_at };
+    let token = Token {
+        id: token,
+        secret_hash,
+        uses_left: None,
+        expires_at: None,
+        revoked: false,
+        created_at,
+    };
     propose(raft, by, Change::CreateToken(token)).await;
-    propose(raft, by, Change::AddImage(Image { holders: [id(number)].into(), ..image() })).await;
+    propose(
+        raft,
+        by,
+        Change::AddImage(Image {
+            holders: [id(number)].into(),
+            ..image()
+        }),
+    )
+    .await;
 }
 
 /// Admits a node by the product's rules, and returns the members. Returns `None` when the node is refused.
 async fn admit(raft: Raft, node: Node) -> Option<Vec<EndpointId>> {
-    let members = |raft: &Raft| raft.read(|state| state.nodes.values().map(|node| node.endpoint).collect::<Vec<_>>());
-    if raft.read(|state| state.nodes.get(&node.id).is_some_and(|known| known.endpoint == node.endpoint)) {
+    let members = |raft: &Raft| {
+        raft.read(|state| {
+            state
+                .nodes
+                .values()
+                .map(|node| node.endpoint)
+                .collect::<Vec<_>>()
+        })
+    };
+    if raft.read(|state| {
+        state
+            .nodes
+            .get(&node.id)
+            .is_some_and(|known| known.endpoint == node.endpoint)
+    }) {
         return Some(members(&raft));
     }
     raft.barrier().await.ok()?;
@@ -198,8 +330,19 @@ async fn admit(raft: Raft, node: Node) -> Option<Vec<EndpointId>> {
         return None;
     }
     let by = Actor::Node(raft.view().node);
-    let change = Change::AdmitNode { node, token: Some(TOKEN) };
-    let outcome = raft.propose(&Command { request: None, at: wall_clock(), by, change }).await.ok()?;
+    let change = Change::AdmitNode {
+        node,
+        token: Some(TOKEN),
+    };
+    let outcome = raft
+        .propose(&Command {
+            request: None,
+            at: wall_clock(),
+            by,
+            change,
+        })
+        .await
+        .ok()?;
     outcome.ok()?;
     raft.barrier().await.ok()?;
     Some(members(&raft))
@@ -212,9 +355,15 @@ async fn join(world: &Arc<World>, raft: &Raft, number: u64, key: EndpointId) {
         if raft.read(|state| state.node_of(&key).is_some()) {
             return;
         }
-        let others: Vec<u64> = world.numbers().into_iter().filter(|other| *other != number).collect();
-        let members: Vec<u64> =
-            others.into_iter().filter(|other| world.with_host(*other, |host| host.is_member)).collect();
+        let others: Vec<u64> = world
+            .numbers()
+            .into_iter()
+            .filter(|other| *other != number)
+            .collect();
+        let members: Vec<u64> = others
+            .into_iter()
+            .filter(|other| world.with_host(*other, |host| host.is_member))
+            .collect();
         if let Some(peer) = world.rng.pick(&members).copied() {
             let node = record(number, key);
             let asking = world.ask(number, peer, |raft| admit(raft, node));
@@ -253,13 +402,27 @@ async fn discover_members(world: Arc<World>, raft: Raft, number: u64) {
             continue;
         }
         let own = world.with_host(number, |host| host.key);
-        let peers: Vec<u64> =
-            raft.members().into_iter().filter(|key| *key != own).filter_map(|key| world.number_of(key)).collect();
-        let Some(peer) = world.rng.pick(&peers).copied() else { continue };
+        let peers: Vec<u64> = raft
+            .members()
+            .into_iter()
+            .filter(|key| *key != own)
+            .filter_map(|key| world.number_of(key))
+            .collect();
+        let Some(peer) = world.rng.pick(&peers).copied() else {
+            continue;
+        };
         let asking = world.ask(number, peer, |raft| async move {
             // Only members get an answer.
             let is_known = raft.read(|state| state.node_of(&own).is_some());
-            is_known.then(|| raft.read(|state| state.nodes.values().map(|node| node.endpoint).collect::<Vec<_>>()))
+            is_known.then(|| {
+                raft.read(|state| {
+                    state
+                        .nodes
+                        .values()
+                        .map(|node| node.endpoint)
+                        .collect::<Vec<_>>()
+                })
+            })
         });
         if let Ok(Ok(Some(members))) = runtime::timeout(HELLO_WAIT, asking).await {
             add_known_members(&world, number, members);
@@ -282,7 +445,9 @@ async fn watch_terms(world: Arc<World>, raft: Raft, number: u64, key: EndpointId
         let _ = runtime::timeout(CHECK_EVERY, raft.group_changed()).await;
         if let Some(reason) = view.stopped {
             world.with_oracle(|oracle| {
-                oracle.violation(format!("the consensus of node {number} has stopped: {reason}"))
+                oracle.violation(format!(
+                    "the consensus of node {number} has stopped: {reason}"
+                ))
             });
             return;
         }

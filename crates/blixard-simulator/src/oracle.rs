@@ -108,7 +108,11 @@ impl Oracle {
     pub(crate) fn violation(&mut self, what: String) {
         self.note(&what);
         let seconds = virtual_ns() / 1_000_000;
-        self.violations.push(format!("at {}.{:03} s: {what}", seconds / 1000, seconds % 1000));
+        self.violations.push(format!(
+            "at {}.{:03} s: {what}",
+            seconds / 1000,
+            seconds % 1000
+        ));
     }
 
     /// Records that a node has applied an entry.
@@ -120,17 +124,26 @@ impl Oracle {
                 self.tally.entries += 1;
                 self.check_state(state);
                 let mut outside = self.outside.iter();
-                let written = outside.find(|(register, (number, _))| number_of(state, **register) == *number);
-                if let Some((register, (_, through))) = written.map(|(register, written)| (*register, *written)) {
+                let written =
+                    outside.find(|(register, (number, _))| number_of(state, **register) == *number);
+                if let Some((register, (_, through))) =
+                    written.map(|(register, written)| (*register, *written))
+                {
                     self.outside.remove(&register);
-                    self.violation(format!("node {through} was removed, but a write through it took effect"));
+                    self.violation(format!(
+                        "node {through} was removed, but a write through it took effect"
+                    ));
                 }
             }
             Some((known, _)) if *known != entry => {
-                self.violation(format!("node {node} applied another entry at index {index} than the first node"));
+                self.violation(format!(
+                    "node {node} applied another entry at index {index} than the first node"
+                ));
             }
             Some((_, known)) if *known != digest => {
-                self.violation(format!("node {node} has another state at index {index} than the first node"));
+                self.violation(format!(
+                    "node {node} has another state at index {index} than the first node"
+                ));
             }
             Some(_) => {}
         }
@@ -142,7 +155,11 @@ impl Oracle {
         for (id, node) in &state.nodes {
             let mut sum = Resources::default();
             let mut count = 0;
-            for vm in state.vms.values().filter(|vm| vm.placement.is_some_and(|placement| placement.node == *id)) {
+            for vm in state
+                .vms
+                .values()
+                .filter(|vm| vm.placement.is_some_and(|placement| placement.node == *id))
+            {
                 sum.vcpus += vm.reserved().vcpus;
                 sum.memory_mib += vm.reserved().memory_mib;
                 sum.disk_mib += vm.reserved().disk_mib;
@@ -150,34 +167,56 @@ impl Oracle {
             }
             let percent = |amount: u64, percent: u32| amount * u64::from(percent) / 100;
             let offered = &node.capacity;
-            let over = sum.vcpus > percent(offered.physical.vcpus, offered.overcommit_vcpus_percent)
-                || sum.memory_mib > percent(offered.physical.memory_mib, offered.overcommit_memory_percent)
-                || sum.disk_mib > percent(offered.physical.disk_mib, offered.overcommit_disk_percent);
+            let over = sum.vcpus
+                > percent(offered.physical.vcpus, offered.overcommit_vcpus_percent)
+                || sum.memory_mib
+                    > percent(
+                        offered.physical.memory_mib,
+                        offered.overcommit_memory_percent,
+                    )
+                || sum.disk_mib
+                    > percent(offered.physical.disk_mib, offered.overcommit_disk_percent);
             let before = self.placed.insert(*id, (count, sum));
             // A node that restarted with a smaller capacity keeps its vms.
             let has_grown = before.is_none_or(|(_, before)| before != sum);
             if over && has_grown && before.is_none_or(|(before, _)| count > before) {
-                wrong.push(format!("the vms on node {id} need {sum:?}, more than its capacity"));
+                wrong.push(format!(
+                    "the vms on node {id} need {sum:?}, more than its capacity"
+                ));
             }
         }
         let is_kept = |vm: &&blixard_core::Vm| !vm.desired.deleting;
         let kept = state.vms.values().filter(is_kept);
-        self.belongs = kept.filter_map(|vm| Some((vm.id, vm.placement?.node))).collect();
+        self.belongs = kept
+            .filter_map(|vm| Some((vm.id, vm.placement?.node)))
+            .collect();
         for (id, vm) in &state.vms {
             let before = self.epochs.insert(*id, vm.epoch).unwrap_or(0);
             if vm.epoch < before {
-                wrong.push(format!("the epoch of vm {} fell from {before} to {}", vm.name, vm.epoch));
+                wrong.push(format!(
+                    "the epoch of vm {} fell from {before} to {}",
+                    vm.name, vm.epoch
+                ));
             }
         }
         for (id, image) in &state.images {
-            let before = self.holders.insert(*id, image.holders.clone()).unwrap_or_default();
+            let before = self
+                .holders
+                .insert(*id, image.holders.clone())
+                .unwrap_or_default();
             let gives = |node: &&NodeId| {
                 let shares = state.nodes.get(node).is_some_and(|node| node.shares_images);
                 shares && !state.history.lost.contains(node)
             };
-            let (left, copies) = (image.holders.iter().filter(gives).count(), state.settings.copies);
+            let (left, copies) = (
+                image.holders.iter().filter(gives).count(),
+                state.settings.copies,
+            );
             // Only a release takes a copy from a member here, because the simulated disks never lose an image.
-            for node in before.difference(&image.holders).filter(|node| state.nodes.contains_key(node)) {
+            for node in before
+                .difference(&image.holders)
+                .filter(|node| state.nodes.contains_key(node))
+            {
                 self.tally.releases += 1;
                 if left < usize::from(copies) {
                     wrong.push(format!(
@@ -191,7 +230,11 @@ impl Oracle {
 
     /// Records that a node removed its copy of an image.
     pub(crate) fn copy_removed(&mut self, node: NodeId, image: ImageId) {
-        if self.holders.get(&image).is_some_and(|holders| holders.contains(&node)) {
+        if self
+            .holders
+            .get(&image)
+            .is_some_and(|holders| holders.contains(&node))
+        {
             self.violation(format!(
                 "node {node} removed its copy of an image while the cluster still lists it as a holder"
             ));
@@ -205,7 +248,9 @@ impl Oracle {
             self.violation(format!("nodes {first} and {node} both lead in term {term}"));
         }
         if self.removed.contains(&key) {
-            self.violation(format!("node {node} leads in term {term} although it was removed"));
+            self.violation(format!(
+                "node {node} leads in term {term} although it was removed"
+            ));
         }
     }
 
@@ -223,7 +268,12 @@ impl Oracle {
     }
 
     /// Records a write through a removed node, which must not take effect.
-    pub(crate) fn write_to_removed_node(&mut self, register: EndpointId, number: u64, through: u64) {
+    pub(crate) fn write_to_removed_node(
+        &mut self,
+        register: EndpointId,
+        number: u64,
+        through: u64,
+    ) {
         self.outside.insert(register, (number, through));
     }
 
@@ -235,7 +285,11 @@ impl Oracle {
 
     pub(crate) fn write_failed(&mut self, register: EndpointId, number: u64) {
         self.tally.failed += 1;
-        self.registers.entry(register).or_default().failed.insert(number);
+        self.registers
+            .entry(register)
+            .or_default()
+            .failed
+            .insert(number);
     }
 
     pub(crate) fn registers(&self) -> Vec<EndpointId> {
@@ -244,13 +298,17 @@ impl Oracle {
 
     /// Returns the lowest number that a read beginning at this moment may see.
     pub(crate) fn floor(&self, register: EndpointId) -> u64 {
-        self.registers.get(&register).map_or(0, |register| register.floor)
+        self.registers
+            .get(&register)
+            .map_or(0, |register| register.floor)
     }
 
     /// Records the result of a current read. `floor` is the lowest allowed number when the read began.
     pub(crate) fn read(&mut self, node: u64, register: EndpointId, floor: u64, seen: u64) {
         self.tally.reads += 1;
-        let Some(known) = self.registers.get_mut(&register) else { return };
+        let Some(known) = self.registers.get_mut(&register) else {
+            return;
+        };
         let (ceiling, has_failed) = (known.ceiling, known.failed.contains(&seen));
         known.floor = known.floor.max(seen);
         let name = register.short();
@@ -260,10 +318,14 @@ impl Oracle {
             ));
         }
         if seen > ceiling {
-            self.violation(format!("a read of {name} on node {node} saw {seen}, which no client wrote"));
+            self.violation(format!(
+                "a read of {name} on node {node} saw {seen}, which no client wrote"
+            ));
         }
         if has_failed {
-            self.violation(format!("a read of {name} on node {node} saw {seen}, whose write had failed"));
+            self.violation(format!(
+                "a read of {name} on node {node} saw {seen}, whose write had failed"
+            ));
         }
     }
 
@@ -280,7 +342,9 @@ impl Oracle {
     /// Records the forced removal of a host, on which guests may still run.
     pub(crate) fn removed_by_force(&mut self, host: u64) {
         self.given_up.insert(host);
-        self.guests.values_mut().for_each(|hosts| hosts.retain(|other| *other != host));
+        self.guests
+            .values_mut()
+            .for_each(|hosts| hosts.retain(|other| *other != host));
     }
 
     /// Records that a host was set up again and runs no guests.
@@ -304,7 +368,10 @@ impl Oracle {
     /// Records that a node removed the files of a vm.
     pub(crate) fn files_removed(&mut self, node: NodeId, vm: VmId) {
         if self.belongs.get(&vm) == Some(&node) {
-            self.violation(format!("node {node} removed the disk of vm {}, which is placed there", vm.short()));
+            self.violation(format!(
+                "node {node} removed the disk of vm {}, which is placed there",
+                vm.short()
+            ));
         }
     }
 
@@ -315,5 +382,9 @@ impl Oracle {
 
 /// Returns the number in a register. The name of the client that stands for the register holds it.
 pub(crate) fn number_of(state: &State, register: EndpointId) -> u64 {
-    state.clients.get(&register).and_then(|client| client.name.parse().ok()).unwrap_or(0)
+    state
+        .clients
+        .get(&register)
+        .and_then(|client| client.name.parse().ok())
+        .unwrap_or(0)
 }

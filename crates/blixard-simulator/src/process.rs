@@ -39,7 +39,8 @@ pub(crate) struct Hardware {
 impl Hardware {
     /// Returns the reading of its monotonic clock at a virtual time.
     fn shown_ns(&self, virtual_ns: u64) -> u64 {
-        u64::try_from(u128::from(virtual_ns) * u128::from(self.rate_ppm) / u128::from(RIGHT_PPM)).unwrap_or(u64::MAX)
+        u64::try_from(u128::from(virtual_ns) * u128::from(self.rate_ppm) / u128::from(RIGHT_PPM))
+            .unwrap_or(u64::MAX)
     }
 
     /// Returns the milliseconds since the host has booted.
@@ -49,7 +50,8 @@ impl Hardware {
 
     /// Returns the first virtual time at which its monotonic clock shows at least `shown_ns`.
     fn virtual_ns(&self, shown_ns: u64) -> u64 {
-        let exact = (u128::from(shown_ns) * u128::from(RIGHT_PPM)).div_ceil(u128::from(self.rate_ppm));
+        let exact =
+            (u128::from(shown_ns) * u128::from(RIGHT_PPM)).div_ceil(u128::from(self.rate_ppm));
         u64::try_from(exact).unwrap_or(u64::MAX)
     }
 }
@@ -101,7 +103,10 @@ impl Drop for CurrentGuard {
 
 impl Process {
     pub(crate) fn begin(hardware: Arc<Hardware>) -> Arc<Self> {
-        Arc::new(Self { hardware, inner: Mutex::default() })
+        Arc::new(Self {
+            hardware,
+            inner: Mutex::default(),
+        })
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -135,7 +140,10 @@ impl Process {
         inner.next_task += 1;
         inner.tasks.insert(number, Some(work));
         drop(inner);
-        drop(SimRuntime::spawn(Step { process: self.clone(), number }));
+        drop(SimRuntime::spawn(Step {
+            process: self.clone(),
+            number,
+        }));
         answer
     }
 
@@ -145,7 +153,10 @@ impl Process {
         let (tasks, paused_wakers) = {
             let mut inner = lock(&self.inner);
             inner.has_ended = true;
-            (std::mem::take(&mut inner.tasks), std::mem::take(&mut inner.paused_wakers))
+            (
+                std::mem::take(&mut inner.tasks),
+                std::mem::take(&mut inner.paused_wakers),
+            )
         };
         let _entered = CurrentGuard::new(self.clone());
         drop(tasks);
@@ -210,8 +221,11 @@ impl Future for Step {
             Err(panic) => {
                 inner.tasks.remove(&self.number);
                 let text = panic.downcast_ref::<String>().cloned();
-                let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-                inner.panics.push(text.unwrap_or_else(|| "a panic without a message".into()));
+                let text =
+                    text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
+                inner
+                    .panics
+                    .push(text.unwrap_or_else(|| "a panic without a message".into()));
             }
         }
         drop(inner);

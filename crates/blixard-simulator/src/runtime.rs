@@ -25,7 +25,9 @@ impl<T> Future for JoinHandle<T> {
     type Output = Result<T, SimJoinError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.0).poll(context).map(|answer| answer.map_err(|_| SimJoinError::Cancelled))
+        Pin::new(&mut self.0)
+            .poll(context)
+            .map(|answer| answer.map_err(|_| SimJoinError::Cancelled))
     }
 }
 
@@ -58,11 +60,17 @@ impl AsyncRuntime for Runtime {
         SimRuntime::sleep(deadline.wait())
     }
 
-    fn timeout<R, F: Future<Output = R> + OptionalSend>(time: Duration, future: F) -> SimTimeout<F> {
+    fn timeout<R, F: Future<Output = R> + OptionalSend>(
+        time: Duration,
+        future: F,
+    ) -> SimTimeout<F> {
         Self::timeout_at(HostInstant::now() + time, future)
     }
 
-    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: HostInstant, future: F) -> SimTimeout<F> {
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
+        deadline: HostInstant,
+        future: F,
+    ) -> SimTimeout<F> {
         SimRuntime::timeout(deadline.wait(), future)
     }
 

@@ -58,7 +58,13 @@ impl Guests {
 
 /// Returns the state of a guest that has ended.
 pub(crate) fn exited(reason: &str, requested: bool, at: UnixMs) -> LocalVmState {
-    LocalVmState::Exited { clean: requested, requested, reason: reason.into(), at, ran_ms: 60_000 }
+    LocalVmState::Exited {
+        clean: requested,
+        requested,
+        reason: reason.into(),
+        at,
+        ran_ms: 60_000,
+    }
 }
 
 /// A host and everything on it.
@@ -101,19 +107,46 @@ fn key(number: u64, setups: u8) -> EndpointId {
 
 impl World {
     /// Creates the hosts, on which nothing runs yet.
-    pub(crate) fn new(seed: u64, hosts: u64, planted: Option<Planted>, failover: Option<FailoverHooks>) -> Arc<Self> {
+    pub(crate) fn new(
+        seed: u64,
+        hosts: u64,
+        planted: Option<Planted>,
+        failover: Option<FailoverHooks>,
+    ) -> Arc<Self> {
         let rng = SeededRng::new(seed);
         let network = Network::new(rng.between(0, u64::MAX - 1));
         let host = |number: u64| {
             let rate_ppm = rng.between(RIGHT_PPM - SKEW_PPM, RIGHT_PPM + SKEW_PPM);
             let is_extreme = failover.is_some() && rng.percent(80);
-            let extreme_ppm = if rate_ppm < RIGHT_PPM { RIGHT_PPM - 2 * SKEW_PPM } else { RIGHT_PPM + 2 * SKEW_PPM };
+            let extreme_ppm = if rate_ppm < RIGHT_PPM {
+                RIGHT_PPM - 2 * SKEW_PPM
+            } else {
+                RIGHT_PPM + 2 * SKEW_PPM
+            };
             let rate_ppm = if is_extreme { extreme_ppm } else { rate_ppm };
             let ahead_ms = rng.between(0, WALL_ERROR_MS);
-            let disk = Disk::new(rng.between(0, u64::MAX - 1), planted == Some(Planted::NoFsync));
-            let hardware = Arc::new(Hardware { number, rate_ppm, ahead_ms, disk });
+            let disk = Disk::new(
+                rng.between(0, u64::MAX - 1),
+                planted == Some(Planted::NoFsync),
+            );
+            let hardware = Arc::new(Hardware {
+                number,
+                rate_ppm,
+                ahead_ms,
+                disk,
+            });
             let guests = Guests::default();
-            (number, Host { hardware, key: key(number, 0), setups: 0, running: None, is_member: false, guests })
+            (
+                number,
+                Host {
+                    hardware,
+                    key: key(number, 0),
+                    setups: 0,
+                    running: None,
+                    is_member: false,
+                    guests,
+                },
+            )
         };
         let hosts = (1..=hosts).map(host).collect();
         Arc::new(Self {
@@ -142,7 +175,11 @@ impl World {
     }
 
     pub(crate) fn with_host<T>(&self, number: u64, action: impl FnOnce(&mut Host) -> T) -> T {
-        action(lock(&self.hosts).get_mut(&number).expect("hosts are numbered from 1"))
+        action(
+            lock(&self.hosts)
+                .get_mut(&number)
+                .expect("hosts are numbered from 1"),
+        )
     }
 
     pub(crate) fn numbers(&self) -> Vec<u64> {
@@ -167,7 +204,10 @@ impl World {
     }
 
     pub(crate) fn number_of(&self, key: EndpointId) -> Option<u64> {
-        lock(&self.hosts).iter().find(|(_, host)| host.key == key).map(|(number, _)| *number)
+        lock(&self.hosts)
+            .iter()
+            .find(|(_, host)| host.key == key)
+            .map(|(number, _)| *number)
     }
 
     /// Sends a request to a node over the network. There is no answer when a packet is lost or the process dies
@@ -186,8 +226,15 @@ impl World {
             return Err(NoAnswer::NotSent);
         }
         let (raft, process) = self.raft_of(to).ok_or(NoAnswer::NotSent)?;
-        let answer = process.spawn(question(raft)).await.map_err(|_| NoAnswer::Lost)?;
-        if self.network.deliver(to, from).await { Ok(answer) } else { Err(NoAnswer::Lost) }
+        let answer = process
+            .spawn(question(raft))
+            .await
+            .map_err(|_| NoAnswer::Lost)?;
+        if self.network.deliver(to, from).await {
+            Ok(answer)
+        } else {
+            Err(NoAnswer::Lost)
+        }
     }
 
     /// Returns whether a node accepts a connection from this key. As in the product's access list, it accepts the
@@ -196,11 +243,18 @@ impl World {
         if self.is_planted(Planted::RemovedNodeLetIn) {
             return true;
         }
-        let Some((raft, _)) = self.raft_of(number) else { return false };
-        let is_named =
-            self.with_host(number, |host| host.running.as_ref().is_some_and(|r| r.known_members.contains(&key)));
+        let Some((raft, _)) = self.raft_of(number) else {
+            return false;
+        };
+        let is_named = self.with_host(number, |host| {
+            host.running
+                .as_ref()
+                .is_some_and(|r| r.known_members.contains(&key))
+        });
         let is_removed = raft.read(|state| state.removed.contains(&key));
-        raft.read(|state| state.node_of(&key).is_some()) || raft.members().contains(&key) || (is_named && !is_removed)
+        raft.read(|state| state.node_of(&key).is_some())
+            || raft.members().contains(&key)
+            || (is_named && !is_removed)
     }
 }
 
@@ -237,26 +291,41 @@ impl Link for SimLink {
     fn open(&self, peer: EndpointId, kind: u8) -> BoxFuture<'_, io::Result<(Outgoing, Incoming)>> {
         let (world, process) = (self.world.upgrade(), self.process.upgrade());
         let opening = async move {
-            let (Some(world), Some(process)) = (world, process) else { return Err(io::ErrorKind::NotConnected.into()) };
+            let (Some(world), Some(process)) = (world, process) else {
+                return Err(io::ErrorKind::NotConnected.into());
+            };
             let own = process.hardware.number;
             let unreachable = async |world: &World| {
                 SimRuntime::sleep(world.rng.millis(50, DIAL_MS_MAX)).await;
                 Err(io::ErrorKind::TimedOut.into())
             };
-            let Some(number) = world.number_of(peer) else { return unreachable(&world).await };
-            if !world.network.deliver(own, number).await || !world.network.deliver(number, own).await {
+            let Some(number) = world.number_of(peer) else {
+                return unreachable(&world).await;
+            };
+            if !world.network.deliver(own, number).await
+                || !world.network.deliver(number, own).await
+            {
                 return unreachable(&world).await;
             }
-            let Some((raft, there)) = world.raft_of(number).filter(|(_, there)| !there.is_paused()) else {
+            let Some((raft, there)) = world
+                .raft_of(number)
+                .filter(|(_, there)| !there.is_paused())
+            else {
                 return unreachable(&world).await;
             };
             if !world.admits(number, self.key) {
-                return Err(io::Error::new(io::ErrorKind::PermissionDenied, "not a member of this cluster"));
+                return Err(io::Error::new(
+                    io::ErrorKind::PermissionDenied,
+                    "not a member of this cluster",
+                ));
             }
             let [(mut send, receive), (answer, request)] = world.network.stream(&process, &there);
             send.write_u8(kind).await?;
             let key = self.key;
-            drop(there.spawn(async move { raft.serve_stream_of(key, Box::new(answer), Box::new(request)).await }));
+            drop(there.spawn(async move {
+                raft.serve_stream_of(key, Box::new(answer), Box::new(request))
+                    .await
+            }));
             Ok((Box::new(send) as Outgoing, Box::new(receive) as Incoming))
         };
         opening.boxed()
@@ -268,7 +337,9 @@ pub(crate) async fn within<T>(
     time: Duration,
     answer: impl Future<Output = Result<T, NoAnswer>> + Send,
 ) -> Result<T, NoAnswer> {
-    SimRuntime::timeout(time, answer).await.unwrap_or(Err(NoAnswer::Lost))
+    SimRuntime::timeout(time, answer)
+        .await
+        .unwrap_or(Err(NoAnswer::Lost))
 }
 
 /// Converts a node's number to the product's type.

@@ -34,38 +34,57 @@ struct Keys {
 impl Keys {
     /// Keys of members, of nodes that Raft still counts, and of clients.
     fn known(&self) -> impl Iterator<Item = &EndpointId> {
-        self.members.iter().chain(&self.group).chain(self.clients.keys())
+        self.members
+            .iter()
+            .chain(&self.group)
+            .chain(self.clients.keys())
     }
 }
 
 impl AccessList {
     /// Replaces the members.
     pub fn set_members(&self, members: impl IntoIterator<Item = EndpointId>) {
-        self.keys.write().expect("no holder of this lock panics").members = members.into_iter().collect();
+        self.keys
+            .write()
+            .expect("no holder of this lock panics")
+            .members = members.into_iter().collect();
         self.changes.send_modify(|changes| *changes += 1);
     }
 
     /// Adds members that another member confirmed, before the replicated state names them.
     pub fn add_members(&self, members: impl IntoIterator<Item = EndpointId>) {
-        self.keys.write().expect("no holder of this lock panics").members.extend(members);
+        self.keys
+            .write()
+            .expect("no holder of this lock panics")
+            .members
+            .extend(members);
     }
 
     /// Replaces the members of the Raft group. A node that was removed from the cluster may use the Raft protocol
     /// until it is out of the group: if it leads, it has to remove itself.
     pub fn set_group(&self, group: impl IntoIterator<Item = EndpointId>) {
-        self.keys.write().expect("no holder of this lock panics").group = group.into_iter().collect();
+        self.keys
+            .write()
+            .expect("no holder of this lock panics")
+            .group = group.into_iter().collect();
         self.changes.send_modify(|changes| *changes += 1);
     }
 
     /// Replaces the clients that may use the control API, and their roles.
     pub fn set_clients(&self, clients: impl IntoIterator<Item = (EndpointId, ClientRole)>) {
-        self.keys.write().expect("no holder of this lock panics").clients = clients.into_iter().collect();
+        self.keys
+            .write()
+            .expect("no holder of this lock panics")
+            .clients = clients.into_iter().collect();
         self.changes.send_modify(|changes| *changes += 1);
     }
 
     /// Replaces the relay passes and their expiry.
     pub fn set_passes(&self, passes: impl IntoIterator<Item = (String, Option<UnixMs>)>) {
-        self.keys.write().expect("no holder of this lock panics").passes = passes.into_iter().collect();
+        self.keys
+            .write()
+            .expect("no holder of this lock panics")
+            .passes = passes.into_iter().collect();
         self.changes.send_modify(|changes| *changes += 1);
     }
 
@@ -75,44 +94,83 @@ impl AccessList {
     }
 
     /// Returns the reason why a key may not use this cluster's relays, if there is one. A joining node needs a pass.
-    pub(super) fn refuse_relaying(&self, key: &EndpointId, pass: Option<&str>) -> Option<&'static str> {
+    pub(super) fn refuse_relaying(
+        &self,
+        key: &EndpointId,
+        pass: Option<&str>,
+    ) -> Option<&'static str> {
         let keys = self.keys.read().expect("no holder of this lock panics");
         if keys.known().any(|known| known == key) {
             return None;
         }
-        let Some(pass) = pass else { return Some("the relay's cluster does not know this key") };
-        let is_valid = keys.passes.get(pass).is_some_and(|end| end.is_none_or(|end| end > clock::now()));
-        (!is_valid).then_some("the relay's cluster does not accept this ticket: it is invalid or has expired")
+        let Some(pass) = pass else {
+            return Some("the relay's cluster does not know this key");
+        };
+        let is_valid = keys
+            .passes
+            .get(pass)
+            .is_some_and(|end| end.is_none_or(|end| end > clock::now()));
+        (!is_valid).then_some(
+            "the relay's cluster does not accept this ticket: it is invalid or has expired",
+        )
     }
 
     /// Returns everything that may use this cluster's relays: the known keys, and the passes with their expiry.
     pub fn relayed(&self) -> (Vec<EndpointId>, Vec<(String, Option<UnixMs>)>) {
         let keys = self.keys.read().expect("no holder of this lock panics");
         let known: HashSet<EndpointId> = keys.known().copied().collect();
-        (known.into_iter().collect(), keys.passes.iter().map(|(pass, end)| (pass.clone(), *end)).collect())
+        (
+            known.into_iter().collect(),
+            keys.passes
+                .iter()
+                .map(|(pass, end)| (pass.clone(), *end))
+                .collect(),
+        )
     }
 
     /// Returns true for the key of a member.
     pub fn is_member(&self, key: &EndpointId) -> bool {
-        self.keys.read().expect("no holder of this lock panics").members.contains(key)
+        self.keys
+            .read()
+            .expect("no holder of this lock panics")
+            .members
+            .contains(key)
     }
 
     /// Keys of all members.
     pub(super) fn members(&self) -> HashSet<EndpointId> {
-        self.keys.read().expect("no holder of this lock panics").members.clone()
+        self.keys
+            .read()
+            .expect("no holder of this lock panics")
+            .members
+            .clone()
     }
 
     /// Role of a client's key.
     fn role(&self, key: &EndpointId) -> Option<ClientRole> {
-        self.keys.read().expect("no holder of this lock panics").clients.get(key).copied()
+        self.keys
+            .read()
+            .expect("no holder of this lock panics")
+            .clients
+            .get(key)
+            .copied()
     }
 
     /// Returns the reason why a key may not use a protocol, if there is one.
     pub(super) fn refuse(&self, key: &EndpointId, alpn: &[u8]) -> Option<&'static str> {
         match Protocol::of_alpn(alpn) {
             // These protocols check a secret themselves.
-            Some(Protocol::Join | Protocol::Share | Protocol::SharedDocuments | Protocol::Published) => None,
-            Some(Protocol::Raft) if self.keys.read().expect("no holder of this lock panics").group.contains(key) => {
+            Some(
+                Protocol::Join | Protocol::Share | Protocol::SharedDocuments | Protocol::Published,
+            ) => None,
+            Some(Protocol::Raft)
+                if self
+                    .keys
+                    .read()
+                    .expect("no holder of this lock panics")
+                    .group
+                    .contains(key) =>
+            {
                 None
             }
             Some(
@@ -125,7 +183,10 @@ impl AccessList {
                 | Protocol::Replicas
                 | Protocol::Guests,
             ) => (!self.is_member(key)).then_some("this key is not a member of the cluster"),
-            Some(Protocol::Api) => self.role(key).is_none().then_some("this client key is not known to the cluster"),
+            Some(Protocol::Api) => self
+                .role(key)
+                .is_none()
+                .then_some("this client key is not known to the cluster"),
             None => Some("unknown protocol"),
         }
     }
@@ -170,7 +231,10 @@ mod tests {
         let access = AccessList::default();
         access.set_members([member]);
         let alpn = Protocol::Raft.alpn();
-        let (_, reason) = tokio::join!(async { access.set_members([]) }, access.revoked(&member, alpn));
+        let (_, reason) = tokio::join!(
+            async { access.set_members([]) },
+            access.revoked(&member, alpn)
+        );
         assert!(reason.contains("not a member"));
     }
 
@@ -189,11 +253,18 @@ mod tests {
 
     #[test]
     fn relays_admit_known_keys_and_valid_passes() {
-        let (member, client, unknown_key) = (EndpointId([1; 32]), EndpointId([2; 32]), EndpointId([3; 32]));
+        let (member, client, unknown_key) = (
+            EndpointId([1; 32]),
+            EndpointId([2; 32]),
+            EndpointId([3; 32]),
+        );
         let access = AccessList::default();
         access.set_members([member]);
         access.set_clients([(client, ClientRole::Viewer)]);
-        access.set_passes([("good".to_owned(), None), ("over".to_owned(), Some(UnixMs(1)))]);
+        access.set_passes([
+            ("good".to_owned(), None),
+            ("over".to_owned(), Some(UnixMs(1))),
+        ]);
         let relayed = |key, pass| access.refuse_relaying(key, pass).is_none();
         assert!(relayed(&member, None) && relayed(&client, None) && !relayed(&unknown_key, None));
         assert!(
@@ -218,11 +289,16 @@ mod tests {
 
     #[test]
     fn unknown_keys_may_use_only_protocols_that_check_a_secret() {
-        let (member, client, unknown_key) = (EndpointId([1; 32]), EndpointId([2; 32]), EndpointId([3; 32]));
+        let (member, client, unknown_key) = (
+            EndpointId([1; 32]),
+            EndpointId([2; 32]),
+            EndpointId([3; 32]),
+        );
         let access = AccessList::default();
         access.set_members([member]);
         access.set_clients([(client, ClientRole::Viewer)]);
-        let allowed = |key: &EndpointId, protocol: Protocol| access.refuse(key, protocol.alpn()).is_none();
+        let allowed =
+            |key: &EndpointId, protocol: Protocol| access.refuse(key, protocol.alpn()).is_none();
         let for_members = [
             Protocol::Raft,
             Protocol::Peer,
@@ -234,11 +310,23 @@ mod tests {
             Protocol::Guests,
         ];
         for protocol in for_members {
-            assert!(allowed(&member, protocol) && !allowed(&client, protocol) && !allowed(&unknown_key, protocol));
+            assert!(
+                allowed(&member, protocol)
+                    && !allowed(&client, protocol)
+                    && !allowed(&unknown_key, protocol)
+            );
         }
         assert!(allowed(&client, Protocol::Api) && !allowed(&unknown_key, Protocol::Api));
-        assert!(!allowed(&member, Protocol::Api), "a node key gives no access to the control API");
-        for protocol in [Protocol::Join, Protocol::Share, Protocol::SharedDocuments, Protocol::Published] {
+        assert!(
+            !allowed(&member, Protocol::Api),
+            "a node key gives no access to the control API"
+        );
+        for protocol in [
+            Protocol::Join,
+            Protocol::Share,
+            Protocol::SharedDocuments,
+            Protocol::Published,
+        ] {
             assert!(allowed(&unknown_key, protocol));
         }
         assert!(access.refuse(&member, b"other/1").is_some());

@@ -34,7 +34,9 @@ fn is_private_v6(v6: Ipv6Addr) -> bool {
         // Protocol assignments, such as Teredo, benchmarks and ORCHID.
         [0x2001, 0..0x200, ..] => true,
         // An address of 6to4 is reached through the IPv4 address that it contains.
-        [0x2002, high, low, ..] => is_private_v4(Ipv4Addr::from_bits(u32::from(high) << 16 | u32::from(low))),
+        [0x2002, high, low, ..] => {
+            is_private_v4(Ipv4Addr::from_bits(u32::from(high) << 16 | u32::from(low)))
+        }
         // Global unicast.
         [0x2000..0x4000, ..] => false,
         // Unique local, link-local, site-local, NAT64, multicast, and unassigned ranges that overlay networks use.

@@ -73,14 +73,21 @@ impl ConnectionSlots {
             return Err("this key has too many connections open: close some");
         }
         let all = || {
-            let counted = taken.iter().filter(|((other, _, is_limited), _)| *other == protocol && *is_limited);
+            let counted = taken
+                .iter()
+                .filter(|((other, _, is_limited), _)| *other == protocol && *is_limited);
             counted.map(|(_, count)| count).sum::<usize>()
         };
         if all_max < usize::MAX && all() >= all_max {
-            return Err("too many connections are open at this node: try again, or use another node");
+            return Err(
+                "too many connections are open at this node: try again, or use another node",
+            );
         }
         *taken.entry(of).or_default() += 1;
-        Ok(ConnectionSlot { taken: self.taken.clone(), of })
+        Ok(ConnectionSlot {
+            taken: self.taken.clone(),
+            of,
+        })
     }
 }
 
@@ -110,9 +117,15 @@ mod tests {
     #[test]
     fn connections_of_unknown_keys_do_not_block_members_and_clients() {
         let slots = ConnectionSlots::default();
-        let unknown_keys: Vec<ConnectionSlot> =
-            (0..UNKNOWN_KEYS_MAX).map(|n| slots.take(Protocol::Join, key(n), false).unwrap()).collect();
-        assert!(slots.take(Protocol::Join, key(9_999), false).unwrap_err().contains("at this node"));
+        let unknown_keys: Vec<ConnectionSlot> = (0..UNKNOWN_KEYS_MAX)
+            .map(|n| slots.take(Protocol::Join, key(n), false).unwrap())
+            .collect();
+        assert!(
+            slots
+                .take(Protocol::Join, key(9_999), false)
+                .unwrap_err()
+                .contains("at this node")
+        );
         let _member = slots.take(Protocol::Join, key(10_000), true).unwrap();
         let _client = slots.take(Protocol::Api, key(0), false).unwrap();
         drop(unknown_keys);
@@ -122,8 +135,9 @@ mod tests {
     #[test]
     fn connections_of_members_do_not_block_unknown_keys() {
         let slots = ConnectionSlots::default();
-        let _members: Vec<ConnectionSlot> =
-            (0..UNKNOWN_KEYS_MAX).map(|n| slots.take(Protocol::Join, key(n), true).unwrap()).collect();
+        let _members: Vec<ConnectionSlot> = (0..UNKNOWN_KEYS_MAX)
+            .map(|n| slots.take(Protocol::Join, key(n), true).unwrap())
+            .collect();
         assert!(slots.take(Protocol::Join, key(9_999), false).is_ok());
     }
 
@@ -140,12 +154,23 @@ mod tests {
             (Protocol::Documents, 64),
             (Protocol::Values, 64),
         ] {
-            let held: Vec<ConnectionSlot> = (0..max).map(|_| slots.take(protocol, key(1), false).unwrap()).collect();
-            assert!(slots.take(protocol, key(1), false).unwrap_err().contains("this key"), "{protocol:?}");
+            let held: Vec<ConnectionSlot> = (0..max)
+                .map(|_| slots.take(protocol, key(1), false).unwrap())
+                .collect();
+            assert!(
+                slots
+                    .take(protocol, key(1), false)
+                    .unwrap_err()
+                    .contains("this key"),
+                "{protocol:?}"
+            );
             assert!(slots.take(protocol, key(2), false).is_ok());
             drop(held);
             assert!(slots.take(protocol, key(1), false).is_ok());
         }
-        assert!(slots.taken.lock().unwrap().is_empty(), "closed connections are still counted");
+        assert!(
+            slots.taken.lock().unwrap().is_empty(),
+            "closed connections are still counted"
+        );
     }
 }

@@ -82,14 +82,17 @@ async fn end_when_unused(slot: Weak<tokio::sync::Mutex<Slot>>, every: Duration) 
     let mut before = None;
     while let Some(shared) = slot.upgrade() {
         let mut slot = shared.lock_owned().await;
-        let Some(connection) = slot.connection.take() else { return };
+        let Some(connection) = slot.connection.take() else {
+            return;
+        };
         let stats = connection.stats();
         let now = Some((slot.uses, stats.frame_tx.stream, stats.frame_rx.stream));
         slot.connection = if std::mem::replace(&mut before, now) == now {
             // QUIC closes a connection with its last handle. Open streams count as handles.
             let weak = connection.weak_handle();
             drop(connection);
-            weak.upgrade().filter(|connection| connection.close_reason().is_none())
+            weak.upgrade()
+                .filter(|connection| connection.close_reason().is_none())
         } else {
             Some(connection)
         };
@@ -132,20 +135,29 @@ impl PeerDials {
             true => Some(self.peer_backoff.lock().await),
             false => None,
         };
-        if let Some(peer_backoff) =
-            peer_backoff.as_ref().filter(|peer_backoff| peer_backoff.not_before > Some(Instant::now()))
+        if let Some(peer_backoff) = peer_backoff
+            .as_ref()
+            .filter(|peer_backoff| peer_backoff.not_before > Some(Instant::now()))
         {
-            return Err(ConnectError::BackingOff { peer: peer.short(), reason: peer_backoff.reason.clone() });
+            return Err(ConnectError::BackingOff {
+                peer: peer.short(),
+                reason: peer_backoff.reason.clone(),
+            });
         }
         let dialled = dial(endpoint, address, peer, protocol).await;
         let unanswered = match &dialled {
             Err(ConnectError::Unreachable { reason, .. }) => Some(reason.clone()),
             _ => None,
         };
-        self.is_silent.store(unanswered.is_some(), Ordering::Relaxed);
+        self.is_silent
+            .store(unanswered.is_some(), Ordering::Relaxed);
         self.set_last_failure(dialled.as_ref().err().map(DialFailure::of));
         if let Some(peer_backoff) = &mut peer_backoff {
-            peer_backoff.failures = if unanswered.is_some() { peer_backoff.failures + 1 } else { 0 };
+            peer_backoff.failures = if unanswered.is_some() {
+                peer_backoff.failures + 1
+            } else {
+                0
+            };
             let wait = || backoff::after(peer_backoff.failures, BACKOFF_MIN, BACKOFF_MAX);
             peer_backoff.not_before = unanswered.is_some().then(|| Instant::now() + wait());
             peer_backoff.reason = unanswered.unwrap_or_default();
@@ -154,7 +166,10 @@ impl PeerDials {
     }
 
     fn set_last_failure(&self, failure: Option<DialFailure>) {
-        *self.last_failure.lock().expect("no holder of this lock panics") = failure;
+        *self
+            .last_failure
+            .lock()
+            .expect("no holder of this lock panics") = failure;
     }
 
     /// Ends the backoff.
@@ -180,7 +195,12 @@ pub(super) struct Connections {
 impl Connections {
     /// Ends the backoff of a peer that did not answer.
     fn reset_peer_backoff(&self, peer: EndpointId) {
-        if let Some(peer_dials) = self.dials.lock().expect("no holder of this lock panics").get(&peer) {
+        if let Some(peer_dials) = self
+            .dials
+            .lock()
+            .expect("no holder of this lock panics")
+            .get(&peer)
+        {
             peer_dials.reset_backoff();
         }
     }
@@ -200,28 +220,48 @@ impl Connections {
     /// Returns the result of the last failed dial of a peer, on any protocol.
     pub(super) fn last_failure(&self, peer: EndpointId) -> Option<DialFailure> {
         let dials = self.dials.lock().expect("no holder of this lock panics");
-        dials.get(&peer)?.last_failure.lock().expect("no holder of this lock panics").clone()
+        dials
+            .get(&peer)?
+            .last_failure
+            .lock()
+            .expect("no holder of this lock panics")
+            .clone()
     }
 
     /// Returns true when the last known process of the peer has this number.
     pub(super) fn is_met(&self, peer: EndpointId, incarnation: u64) -> bool {
-        self.incarnations.lock().expect("no holder of this lock panics").get(&peer) == Some(&incarnation)
+        self.incarnations
+            .lock()
+            .expect("no holder of this lock panics")
+            .get(&peer)
+            == Some(&incarnation)
     }
 
     /// Returns true when the peer's process before the last known one had this number.
     pub(super) fn was_replaced(&self, peer: EndpointId, incarnation: u64) -> bool {
-        self.replaced.lock().expect("no holder of this lock panics").get(&peer) == Some(&incarnation)
+        self.replaced
+            .lock()
+            .expect("no holder of this lock panics")
+            .get(&peer)
+            == Some(&incarnation)
     }
 
     /// Drops connections to an earlier process of a peer. When the peer's first process is recorded, the existing
     /// connections may belong to it or to an earlier one: only those that receive nothing are closed.
     pub(super) fn met(&self, peer: EndpointId, incarnation: u64) {
-        let before = self.incarnations.lock().expect("no holder of this lock panics").insert(peer, incarnation);
+        let before = self
+            .incarnations
+            .lock()
+            .expect("no holder of this lock panics")
+            .insert(peer, incarnation);
         if before == Some(incarnation) {
             return;
         }
         if let Some(before) = before {
-            self.replaced.lock().expect("no holder of this lock panics").insert(peer, before);
+            self.replaced
+                .lock()
+                .expect("no holder of this lock panics")
+                .insert(peer, before);
         }
         self.reset_peer_backoff(peer);
         let slots = self.slots.lock().expect("no holder of this lock panics");
@@ -246,7 +286,10 @@ impl Connections {
 
     /// Drops all connections. They hold the endpoint, and the endpoint holds them, so neither would be freed.
     pub(super) fn clear(&self) {
-        self.slots.lock().expect("no holder of this lock panics").clear();
+        self.slots
+            .lock()
+            .expect("no holder of this lock panics")
+            .clear();
     }
 
     pub(super) async fn get(
@@ -257,12 +300,23 @@ impl Connections {
         peer: EndpointId,
         protocol: Protocol,
     ) -> Result<Connection, ConnectError> {
-        let slot =
-            self.slots.lock().expect("no holder of this lock panics").entry((peer, protocol)).or_default().clone();
+        let slot = self
+            .slots
+            .lock()
+            .expect("no holder of this lock panics")
+            .entry((peer, protocol))
+            .or_default()
+            .clone();
         // Each peer and protocol has its own lock, so dialling a dead peer never delays a request to a live one.
         let (weak_slot, mut slot) = (Arc::downgrade(&slot), slot.lock_owned().await);
         slot.uses += 1;
-        let peer_dials = self.dials.lock().expect("no holder of this lock panics").entry(peer).or_default().clone();
+        let peer_dials = self
+            .dials
+            .lock()
+            .expect("no holder of this lock panics")
+            .entry(peer)
+            .or_default()
+            .clone();
         if let Some(connection) = &slot.connection {
             if connection.close_reason().is_none() {
                 return Ok(connection.clone());
@@ -271,7 +325,8 @@ impl Connections {
                 slot.last_failure = Some(DialFailure::Refused(reason));
                 peer_dials.set_last_failure(slot.last_failure.clone());
                 slot.failures += 1;
-                slot.not_before = Some(Instant::now() + backoff::after(slot.failures, BACKOFF_MIN, BACKOFF_MAX));
+                slot.not_before =
+                    Some(Instant::now() + backoff::after(slot.failures, BACKOFF_MIN, BACKOFF_MAX));
             }
             slot.connection = None;
         }
@@ -280,17 +335,24 @@ impl Connections {
             return Err(match slot.last_failure.clone() {
                 Some(DialFailure::Refused(reason)) => ConnectError::Refused { peer, reason },
                 Some(DialFailure::Unanswered(reason)) => ConnectError::BackingOff { peer, reason },
-                None => ConnectError::BackingOff { peer, reason: String::new() },
+                None => ConnectError::BackingOff {
+                    peer,
+                    reason: String::new(),
+                },
             });
         }
         let id = iroh::EndpointId::from_bytes(&peer.0).map_err(|_| ConnectError::BadKey(peer))?;
         // Pass the known addresses here: while an earlier lookup of another kind runs, the endpoint starts no new
         // one.
         let known = address_book.get_endpoint_info(id);
-        let mut address = known.map_or_else(|| EndpointAddr::new(id), |known| known.to_endpoint_addr());
+        let mut address =
+            known.map_or_else(|| EndpointAddr::new(id), |known| known.to_endpoint_addr());
         if slot.failures > 0 {
             // The peer's relay may be gone. Also try the relays at which the peer may be now.
-            address = relays.alternatives().into_iter().fold(address, EndpointAddr::with_relay_url);
+            address = relays
+                .alternatives()
+                .into_iter()
+                .fold(address, EndpointAddr::with_relay_url);
         }
         let endpoint = endpoint.clone();
         // The dial runs in its own task and continues when the caller gives up. Otherwise a caller with a short time
@@ -308,11 +370,16 @@ impl Connections {
                     slot.last_failure = None;
                     slot.connection = Some(connection.clone());
                     slot.dialled_at = Some(Instant::now());
-                    slot.expiry = Some(AbortOnDropHandle::new(tokio::spawn(end_when_unused(weak_slot, UNUSED_EVERY))));
+                    slot.expiry = Some(AbortOnDropHandle::new(tokio::spawn(end_when_unused(
+                        weak_slot,
+                        UNUSED_EVERY,
+                    ))));
                 }
                 Err(error) => {
                     slot.failures += 1;
-                    slot.not_before = Some(Instant::now() + backoff::after(slot.failures, BACKOFF_MIN, BACKOFF_MAX));
+                    slot.not_before = Some(
+                        Instant::now() + backoff::after(slot.failures, BACKOFF_MIN, BACKOFF_MAX),
+                    );
                     slot.last_failure = Some(DialFailure::of(error));
                 }
             }
@@ -335,17 +402,36 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn an_unanswering_peer_is_dialled_for_one_protocol_at_a_time() {
         let bind = vec![(Ipv4Addr::LOCALHOST, 0).into()];
-        let config = TransportConfig { key: SecretKey::generate(), bind, uses_relays: false };
+        let config = TransportConfig {
+            key: SecretKey::generate(),
+            bind,
+            uses_relays: false,
+        };
         let caller = Transport::open(config).await.unwrap();
         let silent = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         silent.set_nonblocking(true).unwrap();
         let peer = SecretKey::generate().id();
         let addresses = vec![silent.local_addr().unwrap()];
-        caller.learn(&PeerAddress { endpoint: peer, addresses, relay_url: None });
-        let protocols = [Protocol::Raft, Protocol::Peer, Protocol::Blobs, Protocol::Documents, Protocol::Values];
+        caller.learn(&PeerAddress {
+            endpoint: peer,
+            addresses,
+            relay_url: None,
+        });
+        let protocols = [
+            Protocol::Raft,
+            Protocol::Peer,
+            Protocol::Blobs,
+            Protocol::Documents,
+            Protocol::Values,
+        ];
         let packets_of_a_round = async || {
             let calls = protocols.map(|protocol| caller.connect(peer, protocol));
-            assert!(futures::future::join_all(calls).await.iter().all(Result::is_err));
+            assert!(
+                futures::future::join_all(calls)
+                    .await
+                    .iter()
+                    .all(Result::is_err)
+            );
             std::iter::from_fn(|| silent.recv(&mut [0; 2048]).ok()).count()
         };
         let first = packets_of_a_round().await;
@@ -354,12 +440,26 @@ mod tests {
         while second == 0 {
             second = packets_of_a_round().await;
         }
-        assert!(second * 2 <= first, "{first} packets in the first round, {second} with one dial at a time");
+        assert!(
+            second * 2 <= first,
+            "{first} packets in the first round, {second} with one dial at a time"
+        );
 
         // The reason stays known while the next dials are under way.
-        let slots: Vec<_> = caller.inner.connections.slots.lock().unwrap().values().cloned().collect();
+        let slots: Vec<_> = caller
+            .inner
+            .connections
+            .slots
+            .lock()
+            .unwrap()
+            .values()
+            .cloned()
+            .collect();
         let _dialling = futures::future::join_all(slots.iter().map(|slot| slot.lock())).await;
-        assert!(matches!(caller.inner.connections.last_failure(peer), Some(DialFailure::Unanswered(_))));
+        assert!(matches!(
+            caller.inner.connections.last_failure(peer),
+            Some(DialFailure::Unanswered(_))
+        ));
         caller.close().await;
     }
 
@@ -367,7 +467,13 @@ mod tests {
     async fn with_echoing_peer(protocol: Protocol) -> (Transport, Transport) {
         let open = async || {
             let bind = vec![(Ipv4Addr::LOCALHOST, 0).into()];
-            Transport::open(TransportConfig { key: SecretKey::generate(), bind, uses_relays: false }).await.unwrap()
+            Transport::open(TransportConfig {
+                key: SecretKey::generate(),
+                bind,
+                uses_relays: false,
+            })
+            .await
+            .unwrap()
         };
         let (caller, peer) = (open().await, open().await);
         let echo = super::super::handler(async |connection: Connection| {
@@ -388,17 +494,34 @@ mod tests {
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
         let weak = connection.weak_handle();
         drop(connection);
-        let slot = caller.inner.connections.slots.lock().unwrap()[&(peer.id(), Protocol::Peer)].clone();
+        let slot =
+            caller.inner.connections.slots.lock().unwrap()[&(peer.id(), Protocol::Peer)].clone();
         assert!(slot.lock().await.expiry.is_some());
-        let checks = |limit| tokio::time::timeout(limit, end_when_unused(Arc::downgrade(&slot), FRESH / 50));
-        assert!(checks(FRESH / 2).await.is_err(), "the connection of an open stream has ended");
+        let checks =
+            |limit| tokio::time::timeout(limit, end_when_unused(Arc::downgrade(&slot), FRESH / 50));
+        assert!(
+            checks(FRESH / 2).await.is_err(),
+            "the connection of an open stream has ended"
+        );
         send.write_all(b"late").await.unwrap();
         send.finish().unwrap();
         assert_eq!(recv.read_to_end(4).await.unwrap(), b"late");
         drop((send, recv));
-        checks(FRESH * 60).await.expect("the unused connection stays");
-        assert!(weak.upgrade().is_none_or(|connection| connection.close_reason().is_some()));
-        assert_eq!(caller.connect(peer.id(), Protocol::Peer).await.unwrap().close_reason(), None);
+        checks(FRESH * 60)
+            .await
+            .expect("the unused connection stays");
+        assert!(
+            weak.upgrade()
+                .is_none_or(|connection| connection.close_reason().is_some())
+        );
+        assert_eq!(
+            caller
+                .connect(peer.id(), Protocol::Peer)
+                .await
+                .unwrap()
+                .close_reason(),
+            None
+        );
         caller.close().await;
         peer.close().await;
     }
@@ -407,10 +530,17 @@ mod tests {
     async fn a_restarted_peer_loses_its_old_connections_and_a_new_peer_keeps_them() {
         let open = async || {
             let bind = vec![(Ipv4Addr::LOCALHOST, 0).into()];
-            Transport::open(TransportConfig { key: SecretKey::generate(), bind, uses_relays: false }).await.unwrap()
+            Transport::open(TransportConfig {
+                key: SecretKey::generate(),
+                bind,
+                uses_relays: false,
+            })
+            .await
+            .unwrap()
         };
         let (caller, peer) = (open().await, open().await);
-        let keep = super::super::handler(async |connection: Connection| drop(connection.closed().await));
+        let keep =
+            super::super::handler(async |connection: Connection| drop(connection.closed().await));
         peer.serve(vec![(Protocol::Join, keep)]);
         caller.learn(&peer.address());
         let connection = caller.connect(peer.id(), Protocol::Join).await.unwrap();

@@ -15,7 +15,9 @@ use blixard_core::EndpointId;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use iroh::TransportAddr;
-use iroh::address_lookup::{AddrFilter, AddressLookup, EndpointData, EndpointInfo, Error, Item, MemoryLookup};
+use iroh::address_lookup::{
+    AddrFilter, AddressLookup, EndpointData, EndpointInfo, Error, Item, MemoryLookup,
+};
 use iroh_mainline_address_lookup::DhtAddressLookup;
 use n0_mainline::DhtBuilder;
 
@@ -33,8 +35,14 @@ fn worth_publishing(known: &EndpointData, interfaces: &BTreeMap<IpAddr, bool>) -
     let mut direct: Vec<SocketAddr> = known.ip_addrs().copied().collect();
     host_addresses::sort_by_reach(&mut direct, interfaces);
     direct.truncate(PUBLISHED_MAX);
-    let relay = known.relay_urls().take(1).cloned().map(TransportAddr::Relay);
-    relay.chain(direct.into_iter().map(TransportAddr::Ip)).collect()
+    let relay = known
+        .relay_urls()
+        .take(1)
+        .cloned()
+        .map(TransportAddr::Relay);
+    relay
+        .chain(direct.into_iter().map(TransportAddr::Ip))
+        .collect()
 }
 
 /// For each key, the time of the last lookup and its result.
@@ -63,7 +71,9 @@ impl RecordCheck {
         let info = EndpointInfo::from_parts(self.key.public(), data.clone());
         let failure = info.to_pkarr_signed_packet(&self.key, 0).err();
         let had_failed = self.has_failed.swap(failure.is_some(), Ordering::Relaxed);
-        failure.filter(|_| !had_failed).map(|error| format!("{error:#}"))
+        failure
+            .filter(|_| !had_failed)
+            .map(|error| format!("{error:#}"))
     }
 }
 
@@ -73,7 +83,10 @@ impl AddressLookup for Lookup {
         let data = worth_publishing(data, &host_addresses::interfaces());
         if let Some(error) = record.new_problem(&data) {
             // The number of addresses is limited, so only the URL can be too long.
-            tracing::warn!(error, "failed to publish this node's addresses in the DHT: use a relay with a shorter URL");
+            tracing::warn!(
+                error,
+                "failed to publish this node's addresses in the DHT: use a relay with a shorter URL"
+            );
         }
         self.dht.publish(&data);
     }
@@ -83,7 +96,9 @@ impl AddressLookup for Lookup {
             let mut outcomes = self.outcomes.lock().unwrap_or_else(PoisonError::into_inner);
             outcomes.retain(|_, (at, _)| at.elapsed() < LOOKUP_KEPT);
             if let Some((_, found)) = outcomes.get(&id) {
-                return found.clone().map(|item| futures::stream::iter([Ok(item)]).boxed());
+                return found
+                    .clone()
+                    .map(|item| futures::stream::iter([Ok(item)]).boxed());
             }
             outcomes.insert(id, (Instant::now(), None));
         }
@@ -110,30 +125,60 @@ impl Transport {
             dht.bootstrap(bootstrap);
         }
         // `Lookup` selects the addresses.
-        let mut lookup = DhtAddressLookup::builder().dht_builder(dht).addr_filter(AddrFilter::unfiltered());
+        let mut lookup = DhtAddressLookup::builder()
+            .dht_builder(dht)
+            .addr_filter(AddrFilter::unfiltered());
         let key = is_published.then(|| self.inner.endpoint.secret_key().clone());
         if let Some(key) = &key {
             lookup = lookup.secret_key(key.clone());
         }
         let dht = lookup.build().context("open a socket for the DHT")?;
-        let lookups = self.inner.endpoint.address_lookup().context("look up addresses in the DHT")?;
-        let record = key.map(|key| RecordCheck { key, has_failed: AtomicBool::new(false) });
-        lookups.add(Lookup { dht, outcomes: Arc::default(), record });
+        let lookups = self
+            .inner
+            .endpoint
+            .address_lookup()
+            .context("look up addresses in the DHT")?;
+        let record = key.map(|key| RecordCheck {
+            key,
+            has_failed: AtomicBool::new(false),
+        });
+        lookups.add(Lookup {
+            dht,
+            outcomes: Arc::default(),
+            record,
+        });
         Ok(())
     }
 
     /// Looks up the addresses of a key by mDNS and in the DHT, and returns them with the source, `mdns` or `dht`.
     /// Leaves out the addresses that were stored by [`Self::learn`].
-    pub async fn looked_up(&self, key: EndpointId, time_limit: Duration) -> Vec<(&'static str, Vec<SocketAddr>)> {
-        let (Ok(lookups), Ok(id)) = (self.inner.endpoint.address_lookup(), iroh::EndpointId::from_bytes(&key.0)) else {
+    pub async fn looked_up(
+        &self,
+        key: EndpointId,
+        time_limit: Duration,
+    ) -> Vec<(&'static str, Vec<SocketAddr>)> {
+        let (Ok(lookups), Ok(id)) = (
+            self.inner.endpoint.address_lookup(),
+            iroh::EndpointId::from_bytes(&key.0),
+        ) else {
             return vec![];
         };
-        let found = lookups.resolve(id).take_until(tokio::time::sleep(time_limit)).filter_map(|found| async {
-            let item = found.ok()?.ok().filter(|item| item.provenance() != MemoryLookup::PROVENANCE)?;
-            // The library names this source after the format of its records.
-            let by = if item.provenance() == "pkarr" { "dht" } else { item.provenance() };
-            Some((by, item.ip_addrs().copied().collect()))
-        });
+        let found = lookups
+            .resolve(id)
+            .take_until(tokio::time::sleep(time_limit))
+            .filter_map(|found| async {
+                let item = found
+                    .ok()?
+                    .ok()
+                    .filter(|item| item.provenance() != MemoryLookup::PROVENANCE)?;
+                // The library names this source after the format of its records.
+                let by = if item.provenance() == "pkarr" {
+                    "dht"
+                } else {
+                    item.provenance()
+                };
+                Some((by, item.ip_addrs().copied().collect()))
+            });
         found.collect().await
     }
 }
@@ -144,26 +189,48 @@ mod tests {
     use super::*;
 
     fn known(addresses: impl IntoIterator<Item = String>, relay: &str) -> EndpointData {
-        let direct = addresses.into_iter().map(|text| TransportAddr::Ip(text.parse().unwrap()));
-        direct.chain([TransportAddr::Relay(relay.parse().unwrap())]).collect()
+        let direct = addresses
+            .into_iter()
+            .map(|text| TransportAddr::Ip(text.parse().unwrap()));
+        direct
+            .chain([TransportAddr::Relay(relay.parse().unwrap())])
+            .collect()
     }
 
     #[test]
     fn a_host_with_many_addresses_publishes_the_most_useful_ones() {
         let bridges = (0..28).map(|number| format!("10.{number}.0.1:7001"));
-        let useful = ["192.0.2.1:7001", "[2001:db8::1]:7001", "192.168.1.2:7001"].map(str::to_owned);
+        let useful =
+            ["192.0.2.1:7001", "[2001:db8::1]:7001", "192.168.1.2:7001"].map(str::to_owned);
         let known = known(bridges.chain(useful.clone()), "https://relay.example.org");
-        let interfaces = known.ip_addrs().map(|address| (address.ip(), address.to_string() == useful[2])).collect();
+        let interfaces = known
+            .ip_addrs()
+            .map(|address| (address.ip(), address.to_string() == useful[2]))
+            .collect();
         let published = worth_publishing(&known, &interfaces);
-        assert_eq!((published.relay_urls().count(), published.ip_addrs().count()), (1, PUBLISHED_MAX));
-        assert_eq!(published.ip_addrs().take(3).map(ToString::to_string).collect::<Vec<_>>(), useful);
+        assert_eq!(
+            (published.relay_urls().count(), published.ip_addrs().count()),
+            (1, PUBLISHED_MAX)
+        );
+        assert_eq!(
+            published
+                .ip_addrs()
+                .take(3)
+                .map(ToString::to_string)
+                .collect::<Vec<_>>(),
+            useful
+        );
     }
 
     #[test]
     fn a_record_fits_the_longest_addresses_and_a_too_long_url_is_reported_once() {
-        let check = RecordCheck { key: iroh::SecretKey::from_bytes(&[1; 32]), has_failed: AtomicBool::new(false) };
+        let check = RecordCheck {
+            key: iroh::SecretKey::from_bytes(&[1; 32]),
+            has_failed: AtomicBool::new(false),
+        };
         let problem = |relay: &str| {
-            let longest = (10..38).map(|number| format!("[2001:db8:1111:2222:3333:4444:5555:66{number}]:65535"));
+            let longest = (10..38)
+                .map(|number| format!("[2001:db8:1111:2222:3333:4444:5555:66{number}]:65535"));
             check.new_problem(&worth_publishing(&known(longest, relay), &BTreeMap::new()))
         };
         let too_long = format!("https://relay.example.org/{}", "a".repeat(300));
@@ -171,6 +238,9 @@ mod tests {
         assert!(problem(&too_long).is_some());
         assert_eq!(problem(&too_long), None);
         assert_eq!(problem("https://relay.example.org"), None);
-        assert!(problem(&too_long).is_some(), "a new problem was not reported");
+        assert!(
+            problem(&too_long).is_some(),
+            "a new problem was not reported"
+        );
     }
 }

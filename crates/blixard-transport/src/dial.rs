@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use blixard_core::EndpointId;
 use blixard_runtime::tasks;
-use iroh::endpoint::{ConnectError as DialError, ConnectOptions, ConnectingError, Connection, ConnectionError, Side};
+use iroh::endpoint::{
+    ConnectError as DialError, ConnectOptions, ConnectingError, Connection, ConnectionError, Side,
+};
 use iroh::{Endpoint, EndpointAddr};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -79,12 +81,20 @@ pub(super) async fn dial(
         return handshake(endpoint.clone(), address, peer, protocol).await;
     }
     // QUIC runs a connection on the runtime that dials it.
-    let dialling = AbortOnDropHandle::new(tasks::bulk().spawn(handshake(endpoint.clone(), address, peer, protocol)));
+    let dialling = AbortOnDropHandle::new(tasks::bulk().spawn(handshake(
+        endpoint.clone(),
+        address,
+        peer,
+        protocol,
+    )));
     dialling.await.map_err(|error| interrupted(peer, &error))?
 }
 
 pub(super) fn interrupted(peer: EndpointId, error: &tokio::task::JoinError) -> ConnectError {
-    ConnectError::Unreachable { peer: peer.short(), reason: format!("the dial was interrupted: {error}") }
+    ConnectError::Unreachable {
+        peer: peer.short(),
+        reason: format!("the dial was interrupted: {error}"),
+    }
 }
 
 async fn handshake(
@@ -94,13 +104,25 @@ async fn handshake(
     protocol: Protocol,
 ) -> Result<Connection, ConnectError> {
     let options = match protocol {
-        Protocol::Raft => ConnectOptions::new().with_transport_config(quic_settings::for_raft(Side::Client)),
-        Protocol::Guests => ConnectOptions::new().with_transport_config(quic_settings::for_guests()),
-        _ if protocol.is_bulk() => ConnectOptions::new().with_transport_config(quic_settings::for_bulk().build()),
+        Protocol::Raft => {
+            ConnectOptions::new().with_transport_config(quic_settings::for_raft(Side::Client))
+        }
+        Protocol::Guests => {
+            ConnectOptions::new().with_transport_config(quic_settings::for_guests())
+        }
+        _ if protocol.is_bulk() => {
+            ConnectOptions::new().with_transport_config(quic_settings::for_bulk().build())
+        }
         _ => ConnectOptions::new(),
     };
-    let connecting =
-        async { Ok::<_, DialError>(endpoint.connect_with_opts(address, protocol.alpn(), options).await?.await?) };
+    let connecting = async {
+        Ok::<_, DialError>(
+            endpoint
+                .connect_with_opts(address, protocol.alpn(), options)
+                .await?
+                .await?,
+        )
+    };
     let reason = match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => {
             // This endpoint chose the peer, so the peer may send more than an unknown peer.
@@ -110,17 +132,26 @@ async fn handshake(
         Ok(Err(error)) => {
             let closed = match &error {
                 DialError::Connection { source, .. } => Some(source),
-                DialError::Connecting { source: ConnectingError::ConnectionError { source, .. }, .. } => Some(source),
+                DialError::Connecting {
+                    source: ConnectingError::ConnectionError { source, .. },
+                    ..
+                } => Some(source),
                 _ => None,
             };
             if let Some(reason) = closed.and_then(refused) {
-                return Err(ConnectError::Refused { peer: peer.short(), reason });
+                return Err(ConnectError::Refused {
+                    peer: peer.short(),
+                    reason,
+                });
             }
             format!("{error:#}")
         }
         Err(_) => format!("no answer within {} s", CONNECT_TIMEOUT.as_secs()),
     };
-    Err(ConnectError::Unreachable { peer: peer.short(), reason })
+    Err(ConnectError::Unreachable {
+        peer: peer.short(),
+        reason,
+    })
 }
 
 #[cfg(test)]
@@ -134,18 +165,29 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_lost_handshake_for_bulk_data_is_repeated_sooner() {
         let bind = vec![(Ipv4Addr::LOCALHOST, 0).into()];
-        let config = TransportConfig { key: SecretKey::generate(), bind, uses_relays: false };
+        let config = TransportConfig {
+            key: SecretKey::generate(),
+            bind,
+            uses_relays: false,
+        };
         let caller = Transport::open(config).await.unwrap();
         let packets = async |protocol| {
             let silent = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
             silent.set_nonblocking(true).unwrap();
             let addresses = vec![silent.local_addr().unwrap()];
-            let peer = PeerAddress { endpoint: SecretKey::generate().id(), addresses, relay_url: None };
+            let peer = PeerAddress {
+                endpoint: SecretKey::generate().id(),
+                addresses,
+                relay_url: None,
+            };
             caller.dial(&peer, protocol).await.unwrap_err();
             std::iter::from_fn(|| silent.recv(&mut [0; 2048]).ok()).count()
         };
         let (bulk, other) = tokio::join!(packets(Protocol::Blobs), packets(Protocol::Peer));
-        assert!(bulk > other, "{bulk} packets for bulk data, {other} for requests");
+        assert!(
+            bulk > other,
+            "{bulk} packets for bulk data, {other} for requests"
+        );
         caller.close().await;
     }
 }

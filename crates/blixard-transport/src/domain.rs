@@ -33,7 +33,9 @@ const PEERS_MAX: usize = 16;
 /// Configures a resolver with the name servers of this host. It does not fall back to public ones, because the names
 /// of relays and clusters may be private.
 pub(super) fn host_resolver() -> Builder {
-    DnsResolver::builder().with_system_defaults().disable_fallback()
+    DnsResolver::builder()
+        .with_system_defaults()
+        .disable_fallback()
 }
 
 /// A DNS name that publishes the nodes of a cluster, written `dns:cluster.example.org`. With `@ADDRESS` after it,
@@ -65,7 +67,14 @@ impl FromStr for Domain {
             None => (rest, None),
             Some((name, server)) => {
                 let with_port = server.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PORT));
-                (name, Some(with_port.or_else(|_| server.parse()).with_context(expected)?))
+                (
+                    name,
+                    Some(
+                        with_port
+                            .or_else(|_| server.parse())
+                            .with_context(expected)?,
+                    ),
+                )
             }
         };
         let is_label = |label: &str| {
@@ -73,8 +82,14 @@ impl FromStr for Domain {
             (1..=LABEL_BYTES_MAX).contains(&label.len()) && label.chars().all(is_letter)
         };
         let name = name.strip_suffix('.').unwrap_or(name);
-        ensure!(name.len() <= NAME_BYTES_MAX && name.split('.').all(is_label), expected());
-        Ok(Self { name: name.to_owned(), server })
+        ensure!(
+            name.len() <= NAME_BYTES_MAX && name.split('.').all(is_label),
+            expected()
+        );
+        Ok(Self {
+            name: name.to_owned(),
+            server,
+        })
     }
 }
 
@@ -104,15 +119,26 @@ impl Domain {
         let resolver = resolver.build();
         let records = resolver.lookup_txt(&name, LOOK_UP_TIMEOUT).await;
         let records = records.with_context(|| format!("look up the TXT records of {name}"))?;
-        let tickets: Vec<Ticket> = records.filter_map(|record| record.to_string().parse().ok()).collect();
+        let tickets: Vec<Ticket> = records
+            .filter_map(|record| record.to_string().parse().ok())
+            .collect();
         let Some(cluster) = tickets.first().map(|ticket| ticket.cluster) else {
-            bail!("no TXT record of {name} names a cluster: publish what `blixard cluster dns-record` prints");
+            bail!(
+                "no TXT record of {name} names a cluster: publish what `blixard cluster dns-record` prints"
+            );
         };
         ensure!(
             tickets.iter().all(|ticket| ticket.cluster == cluster),
             "the TXT records of {name} belong to several clusters: keep only those of one cluster"
         );
-        Ok((cluster, tickets.into_iter().flat_map(|ticket| ticket.peers).take(PEERS_MAX).collect()))
+        Ok((
+            cluster,
+            tickets
+                .into_iter()
+                .flat_map(|ticket| ticket.peers)
+                .take(PEERS_MAX)
+                .collect(),
+        ))
     }
 }
 
@@ -124,8 +150,14 @@ pub fn dns_record(cluster: ClusterId, mut node: PeerAddress) -> String {
         node.addresses.retain(is_public);
     }
     loop {
-        let value = Ticket { cluster, peers: vec![node.clone()], secret: None }.to_string();
-        if value.len() <= VALUE_BYTES_MAX || (node.addresses.is_empty() && node.relay_url.is_none()) {
+        let value = Ticket {
+            cluster,
+            peers: vec![node.clone()],
+            secret: None,
+        }
+        .to_string();
+        if value.len() <= VALUE_BYTES_MAX || (node.addresses.is_empty() && node.relay_url.is_none())
+        {
             return value;
         }
         // A long relay URL may leave no space for even one address. Drop the URL then, because most peers use an
@@ -147,15 +179,33 @@ mod tests {
 
     #[test]
     fn names_round_trip_and_invalid_names_are_refused() {
-        for text in ["dns:cluster.example.org", "dns:cluster.example.org@192.0.2.53:5300", "dns:lab@[2001:db8::1]:53"] {
+        for text in [
+            "dns:cluster.example.org",
+            "dns:cluster.example.org@192.0.2.53:5300",
+            "dns:lab@[2001:db8::1]:53",
+        ] {
             assert_eq!(text.parse::<Domain>().unwrap().to_string(), text);
         }
         let domain: Domain = "dns:cluster.example.org.@192.0.2.53".parse().unwrap();
         assert_eq!(domain.to_string(), "dns:cluster.example.org@192.0.2.53:53");
         assert_eq!(domain.record_name(), "_blixard.cluster.example.org.");
         let long = format!("dns:{}", "a.".repeat(121));
-        for text in ["cluster.example.org", "dns:", "dns:a..b", "dns:a b", "dns:a@", "dns:a@ns.example.org", &long] {
-            assert!(text.parse::<Domain>().unwrap_err().to_string().contains("dns:cluster.example.org"), "{text}");
+        for text in [
+            "cluster.example.org",
+            "dns:",
+            "dns:a..b",
+            "dns:a b",
+            "dns:a@",
+            "dns:a@ns.example.org",
+            &long,
+        ] {
+            assert!(
+                text.parse::<Domain>()
+                    .unwrap_err()
+                    .to_string()
+                    .contains("dns:cluster.example.org"),
+                "{text}"
+            );
         }
     }
 
@@ -163,7 +213,10 @@ mod tests {
     fn a_record_fits_into_one_string_and_prefers_public_addresses() {
         let node = |addresses: &[String], relay_url: Option<String>| PeerAddress {
             endpoint: EndpointId([7; 32]),
-            addresses: addresses.iter().map(|address| address.parse().unwrap()).collect(),
+            addresses: addresses
+                .iter()
+                .map(|address| address.parse().unwrap())
+                .collect(),
             relay_url,
         };
         let published = |node| {
@@ -171,13 +224,29 @@ mod tests {
             assert!(value.len() <= VALUE_BYTES_MAX, "{} bytes", value.len());
             value.parse::<Ticket>().unwrap().peers.pop().unwrap()
         };
-        let private: Vec<String> = ["10.0.0.1:7001", "100.64.0.1:7001", "[fd00::1]:7001"].map(str::to_owned).into();
+        let private: Vec<String> = ["10.0.0.1:7001", "100.64.0.1:7001", "[fd00::1]:7001"]
+            .map(str::to_owned)
+            .into();
         let relay = Some("https://relay.example.org".to_owned());
-        assert_eq!(published(node(&private, relay.clone())), node(&private, relay.clone()));
-        let public: Vec<String> = (1..=16).map(|host| format!("[2001:db8::{host}]:7001")).collect();
+        assert_eq!(
+            published(node(&private, relay.clone())),
+            node(&private, relay.clone())
+        );
+        let public: Vec<String> = (1..=16)
+            .map(|host| format!("[2001:db8::{host}]:7001"))
+            .collect();
         let found = published(node(&[private, public.clone()].concat(), relay.clone()));
-        assert!(found.addresses.len() > 1 && found == node(&public[..found.addresses.len()], relay), "{found:?}");
-        let found = published(node(&public, Some(format!("https://{}.example.org", "a".repeat(200)))));
-        assert!(!found.addresses.is_empty() && found.relay_url.is_none(), "{found:?}");
+        assert!(
+            found.addresses.len() > 1 && found == node(&public[..found.addresses.len()], relay),
+            "{found:?}"
+        );
+        let found = published(node(
+            &public,
+            Some(format!("https://{}.example.org", "a".repeat(200))),
+        ));
+        assert!(
+            !found.addresses.is_empty() && found.relay_url.is_none(),
+            "{found:?}"
+        );
     }
 }

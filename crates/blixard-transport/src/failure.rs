@@ -26,7 +26,9 @@ impl EndedTasks {
     /// Returns the path selector of the endpoint. Only iroh's main task and its children hold the selector, so they
     /// drop it when they end.
     pub(super) fn path_selector(&self) -> impl PathSelector + use<> {
-        GuardedSelector { _guard: self.main.clone().drop_guard() }
+        GuardedSelector {
+            _guard: self.main.clone().drop_guard(),
+        }
     }
 }
 
@@ -45,7 +47,11 @@ impl Transport {
     /// Waits until the endpoint has stopped working for good, and returns the reason. [`Transport::close`] is no such
     /// failure.
     pub async fn failed(&self) -> &'static str {
-        let EndedTasks { main, acceptor, closing } = &self.inner.ended_tasks;
+        let EndedTasks {
+            main,
+            acceptor,
+            closing,
+        } = &self.inner.ended_tasks;
         let reason = tokio::select! {
             () = main.cancelled() => "the main task of iroh has ended",
             () = acceptor.cancelled() => "it no longer accepts connections",
@@ -64,14 +70,24 @@ pub fn endpoint_panic() -> impl Future<Output = String> {
     let previous = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         previous(panic);
-        if let Some(location) = panic.location().filter(|location| is_endpoint_source(location.file())) {
-            let text = format!("{} at {location}", panic.payload_as_str().unwrap_or("a panic"));
+        if let Some(location) = panic
+            .location()
+            .filter(|location| is_endpoint_source(location.file()))
+        {
+            let text = format!(
+                "{} at {location}",
+                panic.payload_as_str().unwrap_or("a panic")
+            );
             report.send_if_modified(|first| first.is_none() && first.replace(text).is_none());
         }
     }));
 
     async move {
-        let first = reported.wait_for(Option::is_some).await.ok().and_then(|first| first.clone());
+        let first = reported
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|first| first.clone());
         match first {
             Some(text) => text,
             // Another hook has replaced this one.
@@ -82,8 +98,12 @@ pub fn endpoint_panic() -> impl Future<Output = String> {
 
 /// Returns true for a file of one of [`ENDPOINT_PACKAGES`]. Cargo unpacks a package into the folder `NAME-VERSION`.
 fn is_endpoint_source(file: &str) -> bool {
-    let folder = file.rsplit_once("/src/").and_then(|(package, _)| package.rsplit('/').next());
-    let name = folder.and_then(|folder| folder.rsplit_once('-')).map(|(name, _)| name);
+    let folder = file
+        .rsplit_once("/src/")
+        .and_then(|(package, _)| package.rsplit('/').next());
+    let name = folder
+        .and_then(|folder| folder.rsplit_once('-'))
+        .map(|(name, _)| name);
     name.is_some_and(|name| ENDPOINT_PACKAGES.contains(&name))
 }
 
@@ -93,9 +113,16 @@ mod tests {
 
     #[test]
     fn only_packages_of_the_endpoint_count() {
-        let counts = |file: &str| is_endpoint_source(&format!("/home/iroh-1/.cargo/registry/src/index/{file}"));
-        assert!(counts("iroh-1.4.1/src/socket/transports/relay/actor.rs") && counts("noq-proto-1.4.0/src/lib.rs"));
-        assert!(!counts("iroh-blobs-0.103.1/src/lib.rs") && !counts("iroh-relay-1.4.1/src/server.rs"));
+        let counts = |file: &str| {
+            is_endpoint_source(&format!("/home/iroh-1/.cargo/registry/src/index/{file}"))
+        };
+        assert!(
+            counts("iroh-1.4.1/src/socket/transports/relay/actor.rs")
+                && counts("noq-proto-1.4.0/src/lib.rs")
+        );
+        assert!(
+            !counts("iroh-blobs-0.103.1/src/lib.rs") && !counts("iroh-relay-1.4.1/src/server.rs")
+        );
         assert!(!is_endpoint_source("crates/blixard-transport/src/lib.rs"));
     }
 }

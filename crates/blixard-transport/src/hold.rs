@@ -15,13 +15,20 @@ impl Hold {
     /// Returns true when all clones of the transport are dropped and its sockets are closed. The endpoint closes them
     /// in the background, so this tries to bind them.
     pub fn is_free(&self) -> bool {
-        self.held.strong_count() == 0 && self.sockets.iter().all(|socket| UdpSocket::bind(socket).is_ok())
+        self.held.strong_count() == 0
+            && self
+                .sockets
+                .iter()
+                .all(|socket| UdpSocket::bind(socket).is_ok())
     }
 }
 
 impl Transport {
     /// Returns a handle that tells when the port is free again.
     pub fn hold(&self) -> Hold {
-        Hold { held: Arc::downgrade(&self.held), sockets: self.inner.endpoint.bound_sockets() }
+        Hold {
+            held: Arc::downgrade(&self.held),
+            sockets: self.inner.endpoint.bound_sockets(),
+        }
     }
 }

@@ -23,10 +23,19 @@ pub(super) struct Recent(Mutex<Option<(Instant, Vec<SocketAddr>, Interfaces)>>);
 
 impl Recent {
     /// Returns the interfaces. Calls `read` if the endpoint has `found` other addresses, or the last result is old.
-    pub(super) fn get(&self, found: &[SocketAddr], now: Instant, read: impl FnOnce() -> Interfaces) -> Interfaces {
+    pub(super) fn get(
+        &self,
+        found: &[SocketAddr],
+        now: Instant,
+        read: impl FnOnce() -> Interfaces,
+    ) -> Interfaces {
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        last.take_if(|(at, known, _)| known != found || now.saturating_duration_since(*at) >= READ_EVERY);
-        last.get_or_insert_with(|| (now, found.to_vec(), read())).2.clone()
+        last.take_if(|(at, known, _)| {
+            known != found || now.saturating_duration_since(*at) >= READ_EVERY
+        });
+        last.get_or_insert_with(|| (now, found.to_vec(), read()))
+            .2
+            .clone()
     }
 }
 
@@ -34,9 +43,12 @@ impl Recent {
 /// read.
 pub(super) fn interfaces() -> BTreeMap<IpAddr, bool> {
     let devices = devices_with_router();
-    let addresses =
-        getifaddrs().inspect_err(|error| tracing::debug!(%error, "failed to read the addresses of this host"));
-    let up = addresses.into_iter().flatten().filter(|interface| interface.flags.contains(InterfaceFlags::IFF_UP));
+    let addresses = getifaddrs()
+        .inspect_err(|error| tracing::debug!(%error, "failed to read the addresses of this host"));
+    let up = addresses
+        .into_iter()
+        .flatten()
+        .filter(|interface| interface.flags.contains(InterfaceFlags::IFF_UP));
     let named = up.filter_map(|interface| {
         let address = interface.address?;
         let ip = match (address.as_sockaddr_in(), address.as_sockaddr_in6()) {
@@ -60,7 +72,9 @@ pub(super) fn usable(
     let mut addresses = found;
     addresses.extend(unique_local(interfaces, &bound));
     addresses.extend(bound);
-    addresses.retain(|address| !address.ip().is_unspecified() && address.port() != 0 && !outside.contains(address));
+    addresses.retain(|address| {
+        !address.ip().is_unspecified() && address.port() != 0 && !outside.contains(address)
+    });
     if addresses.iter().any(|address| !address.ip().is_loopback()) {
         addresses.retain(|address| !address.ip().is_loopback());
     }
@@ -72,11 +86,15 @@ pub(super) fn usable(
 /// Returns the unique local IPv6 addresses of a socket that is bound to all addresses. iroh leaves them out when
 /// there are others, but some networks have no other common addresses.
 fn unique_local(interfaces: &BTreeMap<IpAddr, bool>, bound: &[SocketAddr]) -> Vec<SocketAddr> {
-    let open = bound.iter().filter(|bound| bound.is_ipv6() && bound.ip().is_unspecified() && bound.port() != 0);
+    let open = bound
+        .iter()
+        .filter(|bound| bound.is_ipv6() && bound.ip().is_unspecified() && bound.port() != 0);
     let ports: Vec<u16> = open.map(SocketAddr::port).collect();
     let is_unique_local = |ip: &&IpAddr| matches!(ip, IpAddr::V6(v6) if v6.is_unique_local());
     let found = interfaces.keys().filter(is_unique_local);
-    found.flat_map(|ip| ports.iter().map(|port| SocketAddr::new(*ip, *port))).collect()
+    found
+        .flat_map(|ip| ports.iter().map(|port| SocketAddr::new(*ip, *port)))
+        .collect()
 }
 
 /// Sorts the addresses that most hosts can reach to the front, because only a limited number is announced: first
@@ -98,10 +116,14 @@ mod tests {
         let (recent, begin) = (Recent::default(), Instant::now());
         let reads = [(0, 1), (4, 1), (4, 2), (8, 2), (9, 2)].map(|(second, host)| {
             let mut has_read = false;
-            recent.get(&[([192, 0, 2, host], 7001).into()], begin + Duration::from_secs(second), || {
-                has_read = true;
-                Interfaces::new()
-            });
+            recent.get(
+                &[([192, 0, 2, host], 7001).into()],
+                begin + Duration::from_secs(second),
+                || {
+                    has_read = true;
+                    Interfaces::new()
+                },
+            );
             has_read
         });
         assert_eq!(reads, [true, false, true, false, true]);
@@ -109,7 +131,8 @@ mod tests {
 
     #[test]
     fn unique_local_addresses_are_listed_for_a_socket_bound_to_all_addresses() {
-        let interfaces = ["fd00::1", "2001:db8::1", "fe80::1", "192.168.1.2"].map(|ip| (ip.parse().unwrap(), true));
+        let interfaces = ["fd00::1", "2001:db8::1", "fe80::1", "192.168.1.2"]
+            .map(|ip| (ip.parse().unwrap(), true));
         let all = |bound: &str| unique_local(&interfaces.into(), &[bound.parse().unwrap()]);
         assert_eq!(all("[::]:7001"), ["[fd00::1]:7001".parse().unwrap()]);
         assert!(all("0.0.0.0:7001").is_empty() && all("[fd00::9]:7001").is_empty());
@@ -120,16 +143,29 @@ mod tests {
         let at = |text: &str| text.parse::<SocketAddr>().unwrap();
         let (v4, v6) = (at("192.168.1.2:7001"), at("[fd00::1]:7001"));
         let interfaces = BTreeMap::from([v4, v6].map(|address| (address.ip(), true)));
-        let announced = usable(vec![v4], vec![at("0.0.0.0:7001"), at("[::]:7001")], &BTreeSet::new(), &interfaces);
+        let announced = usable(
+            vec![v4],
+            vec![at("0.0.0.0:7001"), at("[::]:7001")],
+            &BTreeSet::new(),
+            &interfaces,
+        );
         assert_eq!(announced, [v4, v6]);
     }
 
     #[test]
     fn public_addresses_come_before_private_ones() {
-        let mut addresses =
-            ["172.17.0.1:1", "192.0.2.1:1", "[fd00::1]:1", "[2001:db8::1]:1"].map(|text| text.parse().unwrap());
+        let mut addresses = [
+            "172.17.0.1:1",
+            "192.0.2.1:1",
+            "[fd00::1]:1",
+            "[2001:db8::1]:1",
+        ]
+        .map(|text| text.parse().unwrap());
         sort_by_reach(&mut addresses, &BTreeMap::new());
-        let public: Vec<bool> = addresses.iter().map(|address| is_private(address.ip())).collect();
+        let public: Vec<bool> = addresses
+            .iter()
+            .map(|address| is_private(address.ip()))
+            .collect();
         assert_eq!(public, [false, false, true, true]);
     }
 }

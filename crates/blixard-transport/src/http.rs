@@ -40,7 +40,10 @@ pub struct Requests {
 impl Requests {
     /// Creates a limit of `per_key_max` requests for each key.
     pub fn new(per_key_max: usize) -> Arc<Self> {
-        Arc::new(Self { per_key_max, keys: Mutex::default() })
+        Arc::new(Self {
+            per_key_max,
+            keys: Mutex::default(),
+        })
     }
 
     fn of(&self, key: EndpointId) -> Arc<Semaphore> {
@@ -61,7 +64,9 @@ pub async fn serve(requests: Arc<Requests>, connection: Connection, app: axum::R
     let permits = requests.of(caller.0);
     while let Ok((send, recv)) = connection.accept_bi().await {
         let app = app.clone();
-        let Ok(permit) = permits.clone().acquire_owned().await else { return };
+        let Ok(permit) = permits.clone().acquire_owned().await else {
+            return;
+        };
         let stream: Halves = tokio::io::join(recv, TimedSend::new(send, connection.clone()));
         tokio::spawn(async move {
             if let Err(error) = serve_stream(stream, caller, app).await {
@@ -79,7 +84,9 @@ where
 {
     let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(caller);
-        let answer = app.clone().oneshot(request.map(|body| Body::new(TimedBody::new(body))));
+        let answer = app
+            .clone()
+            .oneshot(request.map(|body| Body::new(TimedBody::new(body))));
         async move { answer.await.map_err(|never: Infallible| never) }
     });
     hyper::server::conn::http1::Builder::new()
@@ -97,7 +104,10 @@ where
 ///
 /// # Errors
 /// When the peer refuses the connection, or the connection ends first.
-pub async fn send(connection: &Connection, request: Request<Body>) -> anyhow::Result<Response<Incoming>> {
+pub async fn send(
+    connection: &Connection,
+    request: Request<Body>,
+) -> anyhow::Result<Response<Incoming>> {
     let is_upgrade = request.headers().contains_key(http::header::UPGRADE);
     let join = |recv, send: SendStream| {
         if is_upgrade {
@@ -118,7 +128,10 @@ pub async fn send_for_tunnel(
     connection: &PooledConnection,
     request: Request<Body>,
 ) -> anyhow::Result<Response<Incoming>> {
-    send_on(connection, request, |recv, send| RawStream::new(recv, send, Some(connection.clone()))).await
+    send_on(connection, request, |recv, send| {
+        RawStream::new(recv, send, Some(connection.clone()))
+    })
+    .await
 }
 
 async fn send_on<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
@@ -140,7 +153,10 @@ async fn send_on<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
                 tracing::debug!(%error, "a response failed");
             }
         });
-        sender.send_request(request).await.context("exchange request and answer")
+        sender
+            .send_request(request)
+            .await
+            .context("exchange request and answer")
     };
     match exchange.await {
         Ok(answer) => Ok(answer),
@@ -168,11 +184,21 @@ mod tests {
     async fn closing_an_idle_response_frees_its_request() {
         let open = async || {
             let bind = vec![(Ipv4Addr::LOCALHOST, 0).into()];
-            Transport::open(TransportConfig { key: SecretKey::generate(), bind, uses_relays: false }).await.unwrap()
+            Transport::open(TransportConfig {
+                key: SecretKey::generate(),
+                bind,
+                uses_relays: false,
+            })
+            .await
+            .unwrap()
         };
         let (reader, node) = (open().await, open().await);
-        let endless = async || Body::from_stream(futures::stream::pending::<std::io::Result<Bytes>>());
-        let (requests, app) = (Requests::new(1), axum::Router::new().route("/", axum::routing::get(endless)));
+        let endless =
+            async || Body::from_stream(futures::stream::pending::<std::io::Result<Bytes>>());
+        let (requests, app) = (
+            Requests::new(1),
+            axum::Router::new().route("/", axum::routing::get(endless)),
+        );
         let serving = handler(move |connection| serve(requests.clone(), connection, app.clone()));
         node.serve(vec![(Protocol::Join, serving)]);
         reader.learn(&node.address());
@@ -180,7 +206,13 @@ mod tests {
         for _ in 0..2 {
             let request = Request::get("/").body(Body::empty()).unwrap();
             let answer = tokio::time::timeout(TIMEOUT, send(&connection, request)).await;
-            assert!(answer.expect("the earlier request still counts").unwrap().status().is_success());
+            assert!(
+                answer
+                    .expect("the earlier request still counts")
+                    .unwrap()
+                    .status()
+                    .is_success()
+            );
         }
         reader.close().await;
         node.close().await;
@@ -197,7 +229,10 @@ mod tests {
         drop(taken);
         drop((first, second));
         assert!(requests.of(one).try_acquire().is_ok());
-        assert!(requests.keys.lock().is_ok_and(|keys| keys.len() <= 2), "keys without connections are still stored");
+        assert!(
+            requests.keys.lock().is_ok_and(|keys| keys.len() <= 2),
+            "keys without connections are still stored"
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -206,7 +241,13 @@ mod tests {
         const BYTES: usize = 1 << 20;
         let open = async || {
             let bind = vec![(Ipv4Addr::LOCALHOST, 0).into()];
-            Transport::open(TransportConfig { key: SecretKey::generate(), bind, uses_relays: false }).await.unwrap()
+            Transport::open(TransportConfig {
+                key: SecretKey::generate(),
+                bind,
+                uses_relays: false,
+            })
+            .await
+            .unwrap()
         };
         let (client, node) = (open().await, open().await);
         node.access().set_members([client.id()]);
@@ -214,14 +255,27 @@ mod tests {
         let app = axum::Router::new().fallback(async move |request: Request<Body>| {
             tokio::spawn(async move {
                 let mut stream = TokioIo::new(hyper::upgrade::on(request).await.unwrap());
-                report.send(stream.read_to_end(&mut Vec::new()).await.ok()).await.unwrap();
+                report
+                    .send(stream.read_to_end(&mut Vec::new()).await.ok())
+                    .await
+                    .unwrap();
             });
-            (http::StatusCode::SWITCHING_PROTOCOLS, [("connection", "upgrade"), ("upgrade", "test")])
+            (
+                http::StatusCode::SWITCHING_PROTOCOLS,
+                [("connection", "upgrade"), ("upgrade", "test")],
+            )
         });
-        node.serve(vec![(Protocol::Peer, handler(move |connection| serve(Requests::new(1), connection, app.clone())))]);
+        node.serve(vec![(
+            Protocol::Peer,
+            handler(move |connection| serve(Requests::new(1), connection, app.clone())),
+        )]);
         let connection = client.dial(&node.address(), Protocol::Peer).await.unwrap();
-        let request = Request::get("/").header("connection", "upgrade").header("upgrade", "test");
-        let answer = send(&connection, request.body(Body::empty()).unwrap()).await.unwrap();
+        let request = Request::get("/")
+            .header("connection", "upgrade")
+            .header("upgrade", "test");
+        let answer = send(&connection, request.body(Body::empty()).unwrap())
+            .await
+            .unwrap();
         let mut stream = TokioIo::new(hyper::upgrade::on(answer).await.unwrap());
         stream.write_all(&vec![7; BYTES]).await.unwrap();
         stream.shutdown().await.unwrap();

@@ -64,9 +64,12 @@ pub fn load_or_create_key(path: &Path) -> anyhow::Result<SecretKey> {
                     path.display()
                 );
             }
-            let text =
-                read_bounded(path, KEY_FILE_BYTES_MAX).with_context(|| format!("read key {}", path.display()))?;
-            let bytes = HEXLOWER.decode(text.trim_ascii()).ok().and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
+            let text = read_bounded(path, KEY_FILE_BYTES_MAX)
+                .with_context(|| format!("read key {}", path.display()))?;
+            let bytes = HEXLOWER
+                .decode(text.trim_ascii())
+                .ok()
+                .and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
             let Some(bytes) = bytes else {
                 let problem = "is damaged: expected 64 hexadecimal digits";
                 return Err(Damage::new(path, problem, KEY_LOST).into());
@@ -75,7 +78,10 @@ pub fn load_or_create_key(path: &Path) -> anyhow::Result<SecretKey> {
         }
         Err(error) if error.kind() == ErrorKind::NotFound => {
             let key = SecretKey::generate();
-            write_private(path, format!("{}\n", HEXLOWER.encode(&key.0.to_bytes())).as_bytes())?;
+            write_private(
+                path,
+                format!("{}\n", HEXLOWER.encode(&key.0.to_bytes())).as_bytes(),
+            )?;
             Ok(key)
         }
         Err(error) => Err(error).with_context(|| format!("read key {}", path.display())),
@@ -103,11 +109,21 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("node.key");
         write_private(&path, b"not a key").unwrap();
-        assert!(load_or_create_key(&path).unwrap_err().to_string().contains("damaged"));
+        assert!(
+            load_or_create_key(&path)
+                .unwrap_err()
+                .to_string()
+                .contains("damaged")
+        );
         assert_eq!(std::fs::read(&path).unwrap(), b"not a key");
         std::fs::remove_file(&path).unwrap();
         load_or_create_key(&path).unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).unwrap();
-        assert!(load_or_create_key(&path).unwrap_err().to_string().contains("chmod 600"));
+        assert!(
+            load_or_create_key(&path)
+                .unwrap_err()
+                .to_string()
+                .contains("chmod 600")
+        );
     }
 }

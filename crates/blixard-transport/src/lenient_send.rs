@@ -18,12 +18,19 @@ pub(super) struct LenientSend<S> {
 
 impl<S> LenientSend<S> {
     pub(super) fn new(stream: S) -> Self {
-        Self { stream, is_stopped: false }
+        Self {
+            stream,
+            is_stopped: false,
+        }
     }
 
     /// Returns the result of a write, or `discarded` when the peer has stopped reading. The error `ConnectionReset`
     /// says that the peer stopped this stream; a lost connection has another error.
-    fn ignore_stop<T>(&mut self, written: Poll<io::Result<T>>, discarded: T) -> Poll<io::Result<T>> {
+    fn ignore_stop<T>(
+        &mut self,
+        written: Poll<io::Result<T>>,
+        discarded: T,
+    ) -> Poll<io::Result<T>> {
         match written {
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::ConnectionReset => {
                 self.is_stopped = true;
@@ -35,7 +42,11 @@ impl<S> LenientSend<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for LenientSend<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         if self.is_stopped {
             return Poll::Ready(Ok(bytes.len()));
         }

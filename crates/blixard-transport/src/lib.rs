@@ -159,26 +159,49 @@ impl Transport {
             .path_selector(Arc::new(ended_tasks.path_selector()))
             .transport_config(quic_settings::for_requests())
             .dns_resolver(domain::host_resolver().build())
-            .relay_mode(if config.uses_relays { RelayMode::Custom(RelayMap::empty()) } else { RelayMode::Disabled })
+            .relay_mode(if config.uses_relays {
+                RelayMode::Custom(RelayMap::empty())
+            } else {
+                RelayMode::Disabled
+            })
             // A server cannot do anything about a captive portal.
             .net_report_config(net_report)
-            .hooks(Hook { access: access.clone(), connections: connections.clone(), monitor: monitor.clone() });
+            .hooks(Hook {
+                access: access.clone(),
+                connections: connections.clone(),
+                monitor: monitor.clone(),
+            });
         if let Some(proxy_url) = relays.proxy_url() {
-            builder = builder.proxy_url(proxy_url.parse()?).ca_tls_config(relay::authorities());
+            builder = builder
+                .proxy_url(proxy_url.parse()?)
+                .ca_tls_config(relay::authorities());
         }
         for address in &config.bind {
             // Binding all IPv6 addresses may fail: a host can be without IPv6.
-            let options = BindOpts::default().set_is_required(!(address.is_ipv6() && address.ip().is_unspecified()));
+            let options = BindOpts::default()
+                .set_is_required(!(address.is_ipv6() && address.ip().is_unspecified()));
             let with = builder.bind_addr_with_opts(*address, options);
             builder = with.with_context(|| format!("bind to {address}"))?;
         }
-        let bound = config.bind.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        let endpoint = builder.bind().await.with_context(|| format!("bind UDP {bound}"))?;
+        let bound = config
+            .bind
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(", ");
+        let endpoint = builder
+            .bind()
+            .await
+            .with_context(|| format!("bind UDP {bound}"))?;
         let mut incarnation = [0; 8];
         getrandom::fill(&mut incarnation).context("generate a random number for this process")?;
         let incarnation = u64::from_le_bytes(incarnation);
         let acceptor = std::sync::Mutex::new(None);
-        let (slots, observed, neighbours) = (ConnectionSlots::default(), ObservedAddresses::default(), OnceLock::new());
+        let (slots, observed, neighbours) = (
+            ConnectionSlots::default(),
+            ObservedAddresses::default(),
+            OnceLock::new(),
+        );
         let inner = Inner {
             endpoint,
             address_book,
@@ -199,16 +222,36 @@ impl Transport {
         };
         let inner = Arc::new(inner);
         inner.hops.attach(&inner);
-        Ok(Self { inner, held: Arc::default() })
+        Ok(Self {
+            inner,
+            held: Arc::default(),
+        })
     }
 
     /// Starts to accept connections, with one handler per protocol. The transport itself handles forwarded packets of
     /// other members.
     pub fn serve(&self, handlers: Vec<(Protocol, Handler)>) {
-        let Inner { endpoint, access, slots, hops, acceptor, ended_tasks, .. } = &*self.inner;
-        let handlers = handlers.into_iter().chain([(Protocol::Hop, hops.handler(endpoint))]).collect();
+        let Inner {
+            endpoint,
+            access,
+            slots,
+            hops,
+            acceptor,
+            ended_tasks,
+            ..
+        } = &*self.inner;
+        let handlers = handlers
+            .into_iter()
+            .chain([(Protocol::Hop, hops.handler(endpoint))])
+            .collect();
         let ended = ended_tasks.acceptor.clone();
-        let started = Acceptor::start(endpoint.clone(), handlers, access.clone(), slots.clone(), ended);
+        let started = Acceptor::start(
+            endpoint.clone(),
+            handlers,
+            access.clone(),
+            slots.clone(),
+            ended,
+        );
         *acceptor.lock().expect("no holder of this lock panics") = Some(started);
     }
 
@@ -231,7 +274,11 @@ impl Transport {
         let mut addresses: Vec<SocketAddr> = outside.into_iter().collect();
         addresses.extend(self.own_addresses());
         addresses.truncate(ADDRESSES_MAX);
-        PeerAddress { endpoint: self.id(), addresses, relay_url: self.home_relay() }
+        PeerAddress {
+            endpoint: self.id(),
+            addresses,
+            relay_url: self.home_relay(),
+        }
     }
 
     /// Stores the addresses of a peer and replaces the known ones. Uses only the first [`ADDRESSES_MAX`].
@@ -255,7 +302,11 @@ impl Transport {
     ///
     /// # Errors
     /// When the peer cannot be reached in time.
-    pub async fn dial_known(&self, peer: EndpointId, protocol: Protocol) -> Result<Connection, ConnectError> {
+    pub async fn dial_known(
+        &self,
+        peer: EndpointId,
+        protocol: Protocol,
+    ) -> Result<Connection, ConnectError> {
         let (endpoint, address) = self.dialled(peer).ok_or(ConnectError::BadKey(peer))?;
         dial::dial(endpoint, address, peer, protocol).await
     }
@@ -265,9 +316,22 @@ impl Transport {
     ///
     /// # Errors
     /// When the peer cannot be reached in time, or was unreachable a moment ago.
-    pub async fn connect(&self, peer: EndpointId, protocol: Protocol) -> Result<Connection, ConnectError> {
-        let Inner { endpoint, address_book, relays, .. } = &*self.inner;
-        let connected = self.inner.connections.get(endpoint, address_book, relays, peer, protocol).await;
+    pub async fn connect(
+        &self,
+        peer: EndpointId,
+        protocol: Protocol,
+    ) -> Result<Connection, ConnectError> {
+        let Inner {
+            endpoint,
+            address_book,
+            relays,
+            ..
+        } = &*self.inner;
+        let connected = self
+            .inner
+            .connections
+            .get(endpoint, address_book, relays, peer, protocol)
+            .await;
         if matches!(connected, Err(ConnectError::Unreachable { .. })) {
             self.inner.monitor.close_if_misrouted(peer);
         }
@@ -279,7 +343,11 @@ impl Transport {
     ///
     /// # Errors
     /// When the peer cannot be reached in time.
-    pub async fn dial(&self, peer: &PeerAddress, protocol: Protocol) -> Result<Connection, ConnectError> {
+    pub async fn dial(
+        &self,
+        peer: &PeerAddress,
+        protocol: Protocol,
+    ) -> Result<Connection, ConnectError> {
         let address = endpoint_address(peer).ok_or(ConnectError::BadKey(peer.endpoint))?;
         dial::dial(&self.inner.endpoint, address, peer.endpoint, protocol).await
     }
@@ -315,9 +383,18 @@ impl Transport {
     /// Stops all handlers, then closes the endpoint, which notifies the peers at once.
     pub async fn close(&self) {
         self.inner.ended_tasks.closing.cancel();
-        self.inner.neighbours.get().into_iter().for_each(Neighbours::stop);
+        self.inner
+            .neighbours
+            .get()
+            .into_iter()
+            .for_each(Neighbours::stop);
         self.inner.mapping.close();
-        let acceptor = self.inner.acceptor.lock().expect("no holder of this lock panics").take();
+        let acceptor = self
+            .inner
+            .acceptor
+            .lock()
+            .expect("no holder of this lock panics")
+            .take();
         if let Some(acceptor) = acceptor {
             acceptor.stop().await;
         }
@@ -330,8 +407,16 @@ impl Transport {
 fn endpoint_address(peer: &PeerAddress) -> Option<EndpointAddr> {
     let id = iroh::EndpointId::from_bytes(&peer.endpoint.0).ok()?;
     // Dialling sends packets to each address. Some may belong to other hosts, so their number is limited.
-    let direct = peer.addresses.iter().take(ADDRESSES_MAX).map(|address| TransportAddr::Ip(*address));
-    let relay = peer.relay_url.as_ref().and_then(|url| url.parse().ok()).map(TransportAddr::Relay);
+    let direct = peer
+        .addresses
+        .iter()
+        .take(ADDRESSES_MAX)
+        .map(|address| TransportAddr::Ip(*address));
+    let relay = peer
+        .relay_url
+        .as_ref()
+        .and_then(|url| url.parse().ok())
+        .map(TransportAddr::Relay);
     Some(EndpointAddr::from_parts(id, direct.chain(relay)))
 }
 
@@ -345,8 +430,15 @@ mod tests {
     #[test]
     fn a_peer_is_dialled_at_a_limited_number_of_addresses() {
         let endpoint = SecretKey::generate().id();
-        let addresses: Vec<SocketAddr> = (1..=3000_u16).map(|port| ([192, 0, 2, 1], port).into()).collect();
-        let known = endpoint_address(&PeerAddress { endpoint, addresses, relay_url: None }).unwrap();
+        let addresses: Vec<SocketAddr> = (1..=3000_u16)
+            .map(|port| ([192, 0, 2, 1], port).into())
+            .collect();
+        let known = endpoint_address(&PeerAddress {
+            endpoint,
+            addresses,
+            relay_url: None,
+        })
+        .unwrap();
         let ports: Vec<u16> = known.ip_addrs().map(SocketAddr::port).collect();
         assert_eq!(ports, (1..=16).collect::<Vec<_>>());
     }
@@ -354,14 +446,25 @@ mod tests {
     #[tokio::test]
     async fn the_endpoint_uses_no_public_name_server() {
         let bind = vec![([127, 0, 0, 1], 0).into()];
-        let config = TransportConfig { key: SecretKey::generate(), bind, uses_relays: false };
+        let config = TransportConfig {
+            key: SecretKey::generate(),
+            bind,
+            uses_relays: false,
+        };
         let transport = Transport::open(config).await.unwrap();
         // Only the debug output of a resolver shows its name servers.
         let public = |resolver: &DnsResolver| {
             let shown = format!("{resolver:?}");
-            ["1.1.1.1:53", "8.8.8.8:53", "9.9.9.9:53"].into_iter().filter(|server| shown.contains(server)).count()
+            ["1.1.1.1:53", "8.8.8.8:53", "9.9.9.9:53"]
+                .into_iter()
+                .filter(|server| shown.contains(server))
+                .count()
         };
-        assert_eq!(public(&DnsResolver::new()), 3, "the output shows no servers");
+        assert_eq!(
+            public(&DnsResolver::new()),
+            3,
+            "the output shows no servers"
+        );
         assert_eq!(public(transport.inner.endpoint.dns_resolver().unwrap()), 0);
         transport.close().await;
     }

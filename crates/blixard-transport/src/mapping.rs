@@ -100,7 +100,10 @@ impl Inner {
     fn active_mapping(&self) -> Option<PortMapping> {
         let (client, protocol) = self.active.as_ref()?;
         let outside = (*client.watch_external_address().borrow())?;
-        Some(PortMapping::Open { outside, by: protocol.word() })
+        Some(PortMapping::Open {
+            outside,
+            by: protocol.word(),
+        })
     }
 }
 
@@ -117,7 +120,9 @@ impl Mapping {
     /// Public address of the mapped port. None behind a second NAT, where others cannot use it.
     pub(super) fn outside(&self) -> Option<SocketAddr> {
         match self.now() {
-            PortMapping::Open { outside, .. } if !is_private((*outside.ip()).into()) => Some(outside.into()),
+            PortMapping::Open { outside, .. } if !is_private((*outside.ip()).into()) => {
+                Some(outside.into())
+            }
             _ => None,
         }
     }
@@ -134,7 +139,11 @@ impl Mapping {
 /// Asks for a port by the protocols that the router supports, the simplest first.
 async fn ask(port: NonZeroU16) -> Option<(Client, MappingProtocol)> {
     let supported = Client::default().probe().await.ok()?.ok()?;
-    for protocol in [MappingProtocol::Pcp, MappingProtocol::NatPmp, MappingProtocol::Upnp] {
+    for protocol in [
+        MappingProtocol::Pcp,
+        MappingProtocol::NatPmp,
+        MappingProtocol::Upnp,
+    ] {
         if !protocol.is_supported(&supported) {
             continue;
         }
@@ -155,14 +164,19 @@ impl Shared {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
         // Selects a route and sends nothing.
         socket.connect(FAR).ok()?;
-        let SocketAddr::V4(source) = socket.local_addr().ok()? else { return None };
+        let SocketAddr::V4(source) = socket.local_addr().ok()? else {
+            return None;
+        };
         let ip = *source.ip();
         let mut bound = self.endpoint.bound_sockets().into_iter();
         let port = bound.find_map(|bound| match bound {
-            SocketAddr::V4(bound) if bound.ip().is_unspecified() || *bound.ip() == ip => Some(bound.port()),
+            SocketAddr::V4(bound) if bound.ip().is_unspecified() || *bound.ip() == ip => {
+                Some(bound.port())
+            }
             _ => None,
         });
-        port.filter(|_| is_private(ip.into()) && !ip.is_loopback()).map(|port| SocketAddrV4::new(ip, port))
+        port.filter(|_| is_private(ip.into()) && !ip.is_loopback())
+            .map(|port| SocketAddrV4::new(ip, port))
     }
 }
 
@@ -190,7 +204,11 @@ impl Transport {
                         };
                         self.inner.mapping.inner().active = active;
                     }
-                    self.inner.mapping.inner().active_mapping().unwrap_or(PortMapping::Refused)
+                    self.inner
+                        .mapping
+                        .inner()
+                        .active_mapping()
+                        .unwrap_or(PortMapping::Refused)
                 }
             };
             self.announce_port(now).await;
@@ -211,7 +229,9 @@ impl Transport {
             PortMapping::Open { outside, by } => {
                 tracing::info!(%outside, by, "the router opened a port for this node");
             }
-            _ if before.is_some() => tracing::info!("the router no longer keeps a port open for this node"),
+            _ if before.is_some() => {
+                tracing::info!("the router no longer keeps a port open for this node")
+            }
             _ => {}
         }
         if let Some(outside) = self.inner.mapping.outside() {

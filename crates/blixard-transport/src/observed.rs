@@ -34,11 +34,20 @@ struct Inner {
 impl ObservedAddresses {
     /// Announced addresses.
     pub(super) fn announced(&self) -> BTreeSet<SocketAddr> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner).announced.clone()
+        self.inner
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .announced
+            .clone()
     }
 
     /// Records a member's report. Returns the addresses to withdraw and the addresses to announce.
-    fn record(&self, by: EndpointId, address: SocketAddr, own: &[SocketAddr]) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
+    fn record(
+        &self,
+        by: EndpointId,
+        address: SocketAddr,
+        own: &[SocketAddr],
+    ) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         inner.reports.retain(|(other, ..)| *other != by);
         inner.reports.push_back((by, address, Instant::now()));
@@ -58,31 +67,56 @@ impl ObservedAddresses {
 /// Selects the addresses to announce: for each address family, the newest reported one that does not belong to this
 /// host. Skips it when another member has lately seen a different port. Such a NAT uses yet another port for the next
 /// peer, so the address is useless.
-fn external(reports: &[(EndpointId, SocketAddr, Instant)], own: &[SocketAddr]) -> BTreeSet<SocketAddr> {
-    let foreign =
-        || reports.iter().map(|(_, address, at)| (*address, *at)).filter(|(address, _)| !own.contains(address));
-    let latest = |is_v4: bool| foreign().map(|(address, _)| address).rfind(|address| address.is_ipv4() == is_v4);
+fn external(
+    reports: &[(EndpointId, SocketAddr, Instant)],
+    own: &[SocketAddr],
+) -> BTreeSet<SocketAddr> {
+    let foreign = || {
+        reports
+            .iter()
+            .map(|(_, address, at)| (*address, *at))
+            .filter(|(address, _)| !own.contains(address))
+    };
+    let latest = |is_v4: bool| {
+        foreign()
+            .map(|(address, _)| address)
+            .rfind(|address| address.is_ipv4() == is_v4)
+    };
     let one_port = |latest: &SocketAddr| {
         let mut recent = foreign().filter(|(_, at)| at.elapsed() < CONTRADICTS_FOR);
         recent.all(|(other, _)| other.ip() != latest.ip() || other == *latest)
     };
-    [true, false].into_iter().filter_map(latest).filter(one_port).collect()
+    [true, false]
+        .into_iter()
+        .filter_map(latest)
+        .filter(one_port)
+        .collect()
 }
 
 /// Returns true for a host that reaches the internet over IPv4 only through a NAT, judged by its own addresses.
 fn needs_nat(own: &[SocketAddr]) -> bool {
-    let v4 = || own.iter().map(SocketAddr::ip).filter(|ip| ip.is_ipv4() && !ip.is_loopback());
+    let v4 = || {
+        own.iter()
+            .map(SocketAddr::ip)
+            .filter(|ip| ip.is_ipv4() && !ip.is_loopback())
+    };
     v4().next().is_some() && v4().all(is_private)
 }
 
 /// Returns the address from which the peer's packets arrive. None when they come through a relay.
 pub fn address_of_peer(connection: &Connection) -> Option<SocketAddr> {
     let paths = connection.paths();
-    let chosen = paths.iter().find(|path| path.is_selected()).or_else(|| paths.iter().next())?;
-    let TransportAddr::Ip(address) = chosen.remote_addr() else { return None };
+    let chosen = paths
+        .iter()
+        .find(|path| path.is_selected())
+        .or_else(|| paths.iter().next())?;
+    let TransportAddr::Ip(address) = chosen.remote_addr() else {
+        return None;
+    };
     let address = SocketAddr::new(address.ip().to_canonical(), address.port());
     let is_link_local = matches!(address, SocketAddr::V6(v6) if v6.ip().is_unicast_link_local());
-    (!address.ip().is_loopback() && !address.ip().is_unspecified() && !is_link_local).then_some(address)
+    (!address.ip().is_loopback() && !address.ip().is_unspecified() && !is_link_local)
+        .then_some(address)
 }
 
 impl Shared {
@@ -91,14 +125,19 @@ impl Shared {
         let mut outside = self.observed.announced();
         outside.extend(self.mapping.outside());
         let found: Vec<SocketAddr> = self.endpoint.addr().ip_addrs().copied().collect();
-        let interfaces = self.interfaces.get(&found, Instant::now(), host_addresses::interfaces);
+        let interfaces = self
+            .interfaces
+            .get(&found, Instant::now(), host_addresses::interfaces);
         host_addresses::usable(found, self.endpoint.bound_sockets(), &outside, &interfaces)
     }
 
     /// Own addresses, and the port that a router keeps open. Members that see this endpoint there see no port that a
     /// NAT has chosen.
     fn known_addresses(&self) -> Vec<SocketAddr> {
-        self.own_addresses().into_iter().chain(self.mapping.outside()).collect()
+        self.own_addresses()
+            .into_iter()
+            .chain(self.mapping.outside())
+            .collect()
     }
 }
 
@@ -110,7 +149,10 @@ impl Transport {
 
     /// Records at which address a member sees this endpoint, and announces the result to other nodes.
     pub async fn seen_as(&self, by: EndpointId, address: SocketAddr) {
-        let (gone, new) = self.inner.observed.record(by, address, &self.inner.known_addresses());
+        let (gone, new) = self
+            .inner
+            .observed
+            .record(by, address, &self.inner.known_addresses());
         let mapped = self.inner.mapping.outside();
         for address in gone.into_iter().filter(|address| Some(*address) != mapped) {
             tracing::info!(%address, "stopped announcing an external address of this node");
@@ -125,9 +167,20 @@ impl Transport {
     /// Addresses at which members see this endpoint and that do not belong to this host.
     pub(super) fn seen_outside(&self) -> Vec<SocketAddr> {
         let own = self.inner.known_addresses();
-        let inner = self.inner.observed.inner.lock().unwrap_or_else(PoisonError::into_inner);
-        let seen: BTreeSet<SocketAddr> = inner.reports.iter().map(|(_, address, _)| *address).collect();
-        seen.into_iter().filter(|address| !own.contains(address)).collect()
+        let inner = self
+            .inner
+            .observed
+            .inner
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let seen: BTreeSet<SocketAddr> = inner
+            .reports
+            .iter()
+            .map(|(_, address, _)| *address)
+            .collect();
+        seen.into_iter()
+            .filter(|address| !own.contains(address))
+            .collect()
     }
 
     /// Returns true when members may see this endpoint at an address that does not belong to this host. They have to be
@@ -140,13 +193,20 @@ impl Transport {
     /// peer.
     pub(super) fn has_many_ports(&self) -> bool {
         // The addresses are sorted, so those with the same IP are next to each other.
-        self.seen_outside().windows(2).any(|pair| pair[0].ip() == pair[1].ip())
+        self.seen_outside()
+            .windows(2)
+            .any(|pair| pair[0].ip() == pair[1].ip())
     }
 
     /// Drops all reports, because the host has moved to another network.
     pub async fn forget_seen(&self) {
         let announced = {
-            let mut inner = self.inner.observed.inner.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut inner = self
+                .inner
+                .observed
+                .inner
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
             inner.reports.clear();
             std::mem::take(&mut inner.announced)
         };
@@ -172,9 +232,16 @@ mod tests {
     #[test]
     fn an_external_address_is_announced_while_all_members_see_the_same_port() {
         let (observed, own) = (ObservedAddresses::default(), [at("192.168.1.2:7001")]);
-        assert_eq!(observed.record(key(1), own[0], &own), (vec![], vec![]), "an own address counts as external");
+        assert_eq!(
+            observed.record(key(1), own[0], &own),
+            (vec![], vec![]),
+            "an own address counts as external"
+        );
         let outside = at("198.18.0.4:7001");
-        assert_eq!(observed.record(key(2), outside, &own), (vec![], vec![outside]));
+        assert_eq!(
+            observed.record(key(2), outside, &own),
+            (vec![], vec![outside])
+        );
         assert_eq!(observed.record(key(3), outside, &own), (vec![], vec![]));
         let sixth = at("[2001:db8::4]:7001");
         assert_eq!(
@@ -187,7 +254,11 @@ mod tests {
             (vec![outside], vec![]),
             "different ports mean a NAT with one port per peer"
         );
-        assert_eq!(observed.record(key(5), outside, &own), (vec![], vec![outside]), "a corrected report is accepted");
+        assert_eq!(
+            observed.record(key(5), outside, &own),
+            (vec![], vec![outside]),
+            "a corrected report is accepted"
+        );
         let elsewhere = at("198.18.0.9:7001");
         assert_eq!(
             observed.record(key(3), elsewhere, &own),
@@ -199,7 +270,11 @@ mod tests {
 
     #[test]
     fn a_host_with_only_private_addresses_needs_a_nat() {
-        assert!(needs_nat(&[at("192.168.1.2:7001"), at("172.17.0.1:7001"), at("[2001:db8::4]:7001")]));
+        assert!(needs_nat(&[
+            at("192.168.1.2:7001"),
+            at("172.17.0.1:7001"),
+            at("[2001:db8::4]:7001")
+        ]));
         assert!(!needs_nat(&[at("198.18.0.4:7001"), at("172.17.0.1:7001")]));
         assert!(!needs_nat(&[at("127.0.0.1:7001")]) && !needs_nat(&[at("[2001:db8::4]:7001")]));
     }
@@ -210,8 +285,17 @@ mod tests {
         let (before, after) = (at("198.18.0.4:40001"), at("198.18.0.4:40002"));
         observed.record(key(1), before, &own);
         observed.record(key(2), before, &own);
-        observed.inner.lock().unwrap().reports.iter_mut().for_each(|(_, _, at)| *at -= CONTRADICTS_FOR);
-        assert_eq!(observed.record(key(2), after, &own), (vec![before], vec![after]));
+        observed
+            .inner
+            .lock()
+            .unwrap()
+            .reports
+            .iter_mut()
+            .for_each(|(_, _, at)| *at -= CONTRADICTS_FOR);
+        assert_eq!(
+            observed.record(key(2), after, &own),
+            (vec![before], vec![after])
+        );
     }
 
     #[test]

@@ -21,7 +21,9 @@ const DEVICES_WITH_NEIGHBOURS: [&str; 3] = ["1", "32", "772"];
 const REJECTS: u32 = 0x200;
 
 /// Path of packets between two nodes. Better kinds come first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema, Serialize, Deserialize,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum PathKind {
     /// Direct, within a local network of both hosts.
@@ -40,7 +42,14 @@ pub enum PathKind {
 
 impl PathKind {
     /// All kinds, so that metrics have a sample for each, even when it is 0.
-    pub const ALL: [Self; 6] = [Self::Lan, Self::DirectV6, Self::DirectV4, Self::PeerRelay, Self::Relay, Self::None];
+    pub const ALL: [Self; 6] = [
+        Self::Lan,
+        Self::DirectV6,
+        Self::DirectV4,
+        Self::PeerRelay,
+        Self::Relay,
+        Self::None,
+    ];
 
     /// Name in metrics and in the API.
     pub fn word(self) -> &'static str {
@@ -85,24 +94,35 @@ struct Route {
 impl HostRoutes {
     /// Reads the current routes. Skips those that cannot be read.
     pub(super) fn read() -> Self {
-        let devices = std::fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
+        let devices = std::fs::read_dir("/sys/class/net")
+            .into_iter()
+            .flatten()
+            .flatten();
         let with_neighbours = devices.filter(|device| {
             let kind = std::fs::read_to_string(device.path().join("type")).unwrap_or_default();
             DEVICES_WITH_NEIGHBOURS.contains(&kind.trim())
         });
-        let with_neighbours: HashSet<OsString> = with_neighbours.map(|device| device.file_name()).collect();
+        let with_neighbours: HashSet<OsString> =
+            with_neighbours.map(|device| device.file_name()).collect();
         let has_neighbours = |device: &str| with_neighbours.contains(OsStr::new(device));
         let routes = ROUTES.iter().flat_map(|path| {
             let mut text = String::new();
             let read = std::fs::File::open(path).and_then(|file| {
-                std::io::Read::read_to_string(&mut std::io::Read::take(file, ROUTES_BYTES_MAX), &mut text)
+                std::io::Read::read_to_string(
+                    &mut std::io::Read::take(file, ROUTES_BYTES_MAX),
+                    &mut text,
+                )
             });
             if let Err(error) = read {
                 tracing::debug!(path, %error, "failed to read the routes of this host");
             }
-            text.lines().filter_map(|line| route(line, &has_neighbours)).collect::<Vec<_>>()
+            text.lines()
+                .filter_map(|line| route(line, &has_neighbours))
+                .collect::<Vec<_>>()
         });
-        Self { routes: routes.collect() }
+        Self {
+            routes: routes.collect(),
+        }
     }
 
     /// Returns true when a direct neighbour has this address. Public IPv4 addresses never count: they may belong to a
@@ -114,7 +134,9 @@ impl HostRoutes {
             IpAddr::V6(v6) if v6.is_unicast_link_local() => true,
             _ => {
                 let reaching = self.routes.iter().filter(|route| contains(route, ip));
-                reaching.max_by_key(|route| route.prefix).is_some_and(|route| route.has_neighbours)
+                reaching
+                    .max_by_key(|route| route.prefix)
+                    .is_some_and(|route| route.has_neighbours)
             }
         }
     }
@@ -122,7 +144,10 @@ impl HostRoutes {
 
 /// Returns the devices that lead to a router, and so beyond their own network.
 pub(super) fn devices_with_router() -> HashSet<String> {
-    let texts = ROUTES.iter().filter_map(|path| std::fs::read_to_string(path).ok()).collect::<Vec<_>>();
+    let texts = ROUTES
+        .iter()
+        .filter_map(|path| std::fs::read_to_string(path).ok())
+        .collect::<Vec<_>>();
     let lines = texts.iter().flat_map(|text| text.lines());
     let devices = lines.filter_map(|line| {
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -131,7 +156,8 @@ pub(super) fn devices_with_router() -> HashSet<String> {
             10 => (words[9], words[4]),
             _ => return None,
         };
-        (router.bytes().any(|digit| digit != b'0') && router != "Gateway").then(|| device.to_owned())
+        (router.bytes().any(|digit| digit != b'0') && router != "Gateway")
+            .then(|| device.to_owned())
     });
     devices.collect()
 }
@@ -155,19 +181,36 @@ fn route(line: &str, has_neighbours: &dyn Fn(&str) -> bool) -> Option<Route> {
     let hex = |at: usize| u32::from_str_radix(words.get(at)?, 16).ok();
     // An IPv4 line begins with the device and has numbers in the byte order of the host. An IPv6 line ends with the
     // device.
-    let (network, prefix, is_behind_router, flags, device): (IpAddr, _, _, _, _) = match words.len() {
+    let (network, prefix, is_behind_router, flags, device): (IpAddr, _, _, _, _) = match words.len()
+    {
         11 => {
             let network = Ipv4Addr::from(hex(1)?.to_ne_bytes());
-            (network.into(), hex(7)?.count_ones(), hex(2)? != 0, hex(3)?, words[0])
+            (
+                network.into(),
+                hex(7)?.count_ones(),
+                hex(2)? != 0,
+                hex(3)?,
+                words[0],
+            )
         }
         10 => {
             let network = Ipv6Addr::from_bits(u128::from_str_radix(words[0], 16).ok()?);
-            (network.into(), hex(1)?, words[4].bytes().any(|digit| digit != b'0'), hex(8)?, words[9])
+            (
+                network.into(),
+                hex(1)?,
+                words[4].bytes().any(|digit| digit != b'0'),
+                hex(8)?,
+                words[9],
+            )
         }
         _ => return None,
     };
     let is_useful = flags & REJECTS == 0;
-    is_useful.then(|| Route { network, prefix, has_neighbours: !is_behind_router && has_neighbours(device) })
+    is_useful.then(|| Route {
+        network,
+        prefix,
+        has_neighbours: !is_behind_router && has_neighbours(device),
+    })
 }
 
 #[cfg(test)]
@@ -190,8 +233,11 @@ eth0 000012C6 00000000 0001 0 0 0 00FFFFFF 0 0 0";
     #[test]
     fn the_kind_of_a_path_follows_from_the_routes() {
         let lines = V4.lines().chain(V6.lines());
-        let host_routes =
-            HostRoutes { routes: lines.filter_map(|line| route(line, &|device| device != "wg0")).collect() };
+        let host_routes = HostRoutes {
+            routes: lines
+                .filter_map(|line| route(line, &|device| device != "wg0"))
+                .collect(),
+        };
         assert_eq!(host_routes.routes.len(), 8, "{host_routes:?}");
         for (address, kind) in [
             ("127.0.0.1:7001", PathKind::Lan),
@@ -206,7 +252,11 @@ eth0 000012C6 00000000 0001 0 0 0 00FFFFFF 0 0 0";
             ("[2001:db8:0:2::9]:7001", PathKind::DirectV6),
             ("[fe80::9]:7001", PathKind::Lan),
         ] {
-            assert_eq!(PathKind::to(&TransportAddr::Ip(address.parse().unwrap()), &host_routes), kind, "{address}");
+            assert_eq!(
+                PathKind::to(&TransportAddr::Ip(address.parse().unwrap()), &host_routes),
+                kind,
+                "{address}"
+            );
         }
         let relay = TransportAddr::Relay("https://relay.example.org".parse().unwrap());
         assert_eq!(PathKind::to(&relay, &host_routes), PathKind::Relay);

@@ -75,7 +75,10 @@ impl Protocol {
 
     /// Returns true when one side sends large amounts of data, which must not delay Raft.
     pub(super) fn is_bulk(self) -> bool {
-        matches!(self, Self::Blobs | Self::Share | Self::Published | Self::Replicas | Self::Guests)
+        matches!(
+            self,
+            Self::Blobs | Self::Share | Self::Published | Self::Replicas | Self::Guests
+        )
     }
 
     pub(super) fn of_alpn(alpn: &[u8]) -> Option<Self> {
@@ -89,8 +92,13 @@ impl Protocol {
             Self::Replicas,
             Self::Guests,
         ];
-        let mut all =
-            members.into_iter().chain([Self::Api, Self::Join, Self::Share, Self::SharedDocuments, Self::Published]);
+        let mut all = members.into_iter().chain([
+            Self::Api,
+            Self::Join,
+            Self::Share,
+            Self::SharedDocuments,
+            Self::Published,
+        ]);
         all.find(|protocol| protocol.alpn() == alpn)
     }
 }

@@ -91,10 +91,18 @@ impl PathHistory {
         let (mut all, mut new_totals) = (BTreeMap::new(), HashMap::<EndpointId, PathTotals>::new());
         for connection in open {
             for path in connection.paths().iter() {
-                let (key, now) = ((connection.stable_id(), path.id()), PathTotals::of(&path.stats()));
+                let (key, now) = (
+                    (connection.stable_id(), path.id()),
+                    PathTotals::of(&path.stats()),
+                );
                 if path.is_selected() {
-                    let new = now.with(self.carried.get(&key).copied().unwrap_or_default(), u64::saturating_sub);
-                    let sum = new_totals.entry(EndpointId(*connection.remote_id().as_bytes())).or_default();
+                    let new = now.with(
+                        self.carried.get(&key).copied().unwrap_or_default(),
+                        u64::saturating_sub,
+                    );
+                    let sum = new_totals
+                        .entry(EndpointId(*connection.remote_id().as_bytes()))
+                        .or_default();
                     *sum = sum.with(new, u64::saturating_add);
                 }
                 all.insert(key, now);
@@ -113,7 +121,13 @@ impl PathHistory {
         new: PathTotals,
         at: Instant,
     ) -> (UnixMs, Recent) {
-        let first = || PeerPath { path, since: clock::now(), begun: at, now: PathTotals::default(), before: None };
+        let first = || PeerPath {
+            path,
+            since: clock::now(),
+            begun: at,
+            now: PathTotals::default(),
+            before: None,
+        };
         let known = self.peers.entry(peer).or_insert_with(first);
         if known.path != path {
             *self.changes.entry(path).or_default() += 1;
@@ -125,8 +139,15 @@ impl PathHistory {
             known.begun = at;
         }
         known.now = known.now.with(new, u64::saturating_add);
-        let sum = known.now.with(known.before.unwrap_or_default(), u64::saturating_add);
-        let time = at.duration_since(known.begun) + if known.before.is_some() { RECENT } else { Duration::ZERO };
+        let sum = known
+            .now
+            .with(known.before.unwrap_or_default(), u64::saturating_add);
+        let time = at.duration_since(known.begun)
+            + if known.before.is_some() {
+                RECENT
+            } else {
+                Duration::ZERO
+            };
         let a_second = |bytes: u64| bytes / time.as_secs().max(1);
         let lost_permille = (sum.sent_packets >= LOSS_PACKETS_MIN)
             .then(|| (sum.lost_packets.saturating_mul(1000) / sum.sent_packets).min(1000) as u32);
@@ -164,8 +185,18 @@ struct PathFacts {
 fn why_no_better(path: PathKind, known: &PathFacts) -> Option<String> {
     let addresses = || {
         let more = known.addresses.len().saturating_sub(NAMED_MAX);
-        let named = known.addresses.iter().take(NAMED_MAX).map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        if more == 0 { named } else { format!("{named} and {more} more") }
+        let named = known
+            .addresses
+            .iter()
+            .take(NAMED_MAX)
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(", ");
+        if more == 0 {
+            named
+        } else {
+            format!("{named} and {more} more")
+        }
     };
     let reason = match (path, &known.last_failure) {
         (PathKind::Lan | PathKind::DirectV6 | PathKind::DirectV4, _) => return None,
@@ -173,19 +204,29 @@ fn why_no_better(path: PathKind, known: &PathFacts) -> Option<String> {
             "no direct address of it is known".to_owned()
         }
         (PathKind::PeerRelay | PathKind::Relay, _) if known.has_many_ports => {
-            "this node's NAT uses a different port for each peer, so peers cannot reach it directly".to_owned()
+            "this node's NAT uses a different port for each peer, so peers cannot reach it directly"
+                .to_owned()
         }
         (PathKind::PeerRelay | PathKind::Relay, _)
-            if known.addresses.iter().all(|address| is_private(address.ip())) =>
+            if known
+                .addresses
+                .iter()
+                .all(|address| is_private(address.ip())) =>
         {
             format!(
                 "only its private addresses are known ({}): its NAT uses a different port for each peer, or no peer outside its network has connected to it",
                 addresses()
             )
         }
-        (PathKind::PeerRelay | PathKind::Relay, _) => format!("it has not answered at {}", addresses()),
-        (PathKind::None, Some(DialFailure::Refused(reason))) => format!("it refuses this node: {reason}"),
-        (PathKind::None, _) if known.addresses.is_empty() && !known.has_relay => "no address of it is known".to_owned(),
+        (PathKind::PeerRelay | PathKind::Relay, _) => {
+            format!("it has not answered at {}", addresses())
+        }
+        (PathKind::None, Some(DialFailure::Refused(reason))) => {
+            format!("it refuses this node: {reason}")
+        }
+        (PathKind::None, _) if known.addresses.is_empty() && !known.has_relay => {
+            "no address of it is known".to_owned()
+        }
         (PathKind::None, Some(DialFailure::Unanswered(reason))) if known.addresses.is_empty() => {
             format!("it has not answered through its relay: {reason}")
         }
@@ -201,10 +242,14 @@ impl Transport {
     /// Explains in one sentence why there is no better path to a peer. None for a direct path.
     pub fn why_no_better(&self, peer: EndpointId, path: PathKind) -> Option<String> {
         let id = iroh::EndpointId::from_bytes(&peer.0).ok();
-        let info =
-            id.and_then(|id| self.inner.address_book.get_endpoint_info(id)).map(|info| info.into_endpoint_addr());
+        let info = id
+            .and_then(|id| self.inner.address_book.get_endpoint_info(id))
+            .map(|info| info.into_endpoint_addr());
         let known = PathFacts {
-            addresses: info.iter().flat_map(|info| info.ip_addrs().copied()).collect(),
+            addresses: info
+                .iter()
+                .flat_map(|info| info.ip_addrs().copied())
+                .collect(),
             has_relay: info.is_some_and(|info| info.relay_urls().next().is_some()),
             has_many_ports: self.has_many_ports() && self.inner.mapping.outside().is_none(),
             last_failure: self.inner.connections.last_failure(peer),
@@ -221,7 +266,12 @@ mod tests {
     const PEER: EndpointId = EndpointId([7; 32]);
 
     fn carried(sent_packets: u64, lost_packets: u64) -> PathTotals {
-        PathTotals { sent_packets, lost_packets, sent_bytes: sent_packets * 1200, received_bytes: 0 }
+        PathTotals {
+            sent_packets,
+            lost_packets,
+            sent_bytes: sent_packets * 1200,
+            received_bytes: 0,
+        }
     }
 
     #[test]
@@ -229,14 +279,34 @@ mod tests {
         let (mut history, start) = (PathHistory::default(), Instant::now());
         let after = |seconds: u64| start + Duration::from_secs(seconds);
         let (since, first) = history.record(PEER, PathKind::Relay, carried(10, 5), after(0));
-        assert_eq!(first.lost_permille, None, "ten packets are too few for a loss rate");
+        assert_eq!(
+            first.lost_permille, None,
+            "ten packets are too few for a loss rate"
+        );
         let (still, second) = history.record(PEER, PathKind::Relay, carried(90, 5), after(10));
-        assert_eq!((still, second.lost_permille, second.sent_bytes_per_s), (since, Some(100), 12_000));
-        let third = history.record(PEER, PathKind::Relay, carried(100, 0), after(70)).1;
-        assert_eq!(third.lost_permille, Some(50), "the previous period does not count");
-        let fourth = history.record(PEER, PathKind::Relay, carried(100, 0), after(131)).1;
-        assert_eq!(fourth.lost_permille, Some(0), "an older period still counts");
-        let other = history.record(PEER, PathKind::DirectV4, carried(20, 0), after(140)).1;
+        assert_eq!(
+            (still, second.lost_permille, second.sent_bytes_per_s),
+            (since, Some(100), 12_000)
+        );
+        let third = history
+            .record(PEER, PathKind::Relay, carried(100, 0), after(70))
+            .1;
+        assert_eq!(
+            third.lost_permille,
+            Some(50),
+            "the previous period does not count"
+        );
+        let fourth = history
+            .record(PEER, PathKind::Relay, carried(100, 0), after(131))
+            .1;
+        assert_eq!(
+            fourth.lost_permille,
+            Some(0),
+            "an older period still counts"
+        );
+        let other = history
+            .record(PEER, PathKind::DirectV4, carried(20, 0), after(140))
+            .1;
         assert_eq!(other.lost_permille, Some(0));
         assert_eq!(history.changes(), [(PathKind::DirectV4, 1)].into());
         history.keep(&HashSet::new());
@@ -245,27 +315,64 @@ mod tests {
 
     #[test]
     fn the_reason_for_an_indirect_path_is_explained() {
-        let at = |addresses: &[&str]| addresses.iter().map(|text| text.parse().unwrap()).collect::<Vec<_>>();
-        let public = PathFacts { addresses: at(&["198.18.0.4:7001"]), has_relay: true, ..PathFacts::default() };
+        let at = |addresses: &[&str]| {
+            addresses
+                .iter()
+                .map(|text| text.parse().unwrap())
+                .collect::<Vec<_>>()
+        };
+        let public = PathFacts {
+            addresses: at(&["198.18.0.4:7001"]),
+            has_relay: true,
+            ..PathFacts::default()
+        };
         let why = |path, known: &PathFacts| why_no_better(path, known).unwrap();
         assert_eq!(why_no_better(PathKind::DirectV4, &public), None);
-        assert_eq!(why(PathKind::Relay, &public), "it has not answered at 198.18.0.4:7001");
+        assert_eq!(
+            why(PathKind::Relay, &public),
+            "it has not answered at 198.18.0.4:7001"
+        );
         assert_eq!(why(PathKind::None, &public), "no connection is open");
-        let own = PathFacts { has_many_ports: true, ..public };
-        assert!(why(PathKind::Relay, &own).contains("this node's NAT uses a different port for each peer"));
-        let inside = PathFacts { addresses: at(&["192.168.0.2:7001", "[fd00::2]:7001"]), ..PathFacts::default() };
-        assert!(why(PathKind::Relay, &inside).contains("(192.168.0.2:7001, [fd00::2]:7001): its NAT"));
-        let unknown = PathFacts { has_relay: true, ..PathFacts::default() };
-        assert_eq!(why(PathKind::Relay, &unknown), "no direct address of it is known");
-        assert_eq!(why(PathKind::None, &PathFacts::default()), "no address of it is known");
+        let own = PathFacts {
+            has_many_ports: true,
+            ..public
+        };
+        assert!(
+            why(PathKind::Relay, &own)
+                .contains("this node's NAT uses a different port for each peer")
+        );
+        let inside = PathFacts {
+            addresses: at(&["192.168.0.2:7001", "[fd00::2]:7001"]),
+            ..PathFacts::default()
+        };
+        assert!(
+            why(PathKind::Relay, &inside).contains("(192.168.0.2:7001, [fd00::2]:7001): its NAT")
+        );
+        let unknown = PathFacts {
+            has_relay: true,
+            ..PathFacts::default()
+        };
+        assert_eq!(
+            why(PathKind::Relay, &unknown),
+            "no direct address of it is known"
+        );
+        assert_eq!(
+            why(PathKind::None, &PathFacts::default()),
+            "no address of it is known"
+        );
         let called = |last_failure| PathFacts {
             addresses: at(&["198.18.0.4:7001"]),
             last_failure: Some(last_failure),
             ..PathFacts::default()
         };
         let silent = called(DialFailure::Unanswered("no answer within 4 s".into()));
-        assert_eq!(why(PathKind::None, &silent), "it has not answered at 198.18.0.4:7001: no answer within 4 s");
-        let refused = called(DialFailure::Refused("this key is not a member of the cluster".into()));
+        assert_eq!(
+            why(PathKind::None, &silent),
+            "it has not answered at 198.18.0.4:7001: no answer within 4 s"
+        );
+        let refused = called(DialFailure::Refused(
+            "this key is not a member of the cluster".into(),
+        ));
         assert!(why(PathKind::None, &refused).starts_with("it refuses this node: this key"));
     }
 }

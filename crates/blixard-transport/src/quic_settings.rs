@@ -34,7 +34,11 @@ const SEND_BYTES_MAX: u64 = 2_500_000;
 /// Settings of connections: keep-alive, and the limits that hold until the peer's key is checked.
 pub(super) fn common(idle_timeout: Duration, keep_alive: Duration) -> QuicTransportConfigBuilder {
     QuicTransportConfig::builder()
-        .max_idle_timeout(Some(idle_timeout.try_into().expect("some seconds are a valid idle time-out")))
+        .max_idle_timeout(Some(
+            idle_timeout
+                .try_into()
+                .expect("some seconds are a valid idle time-out"),
+        ))
         .keep_alive_interval(keep_alive)
         .default_path_max_idle_timeout(idle_timeout)
         .default_path_keep_alive_interval(keep_alive)
@@ -49,7 +53,9 @@ pub(super) fn common(idle_timeout: Duration, keep_alive: Duration) -> QuicTransp
 
 /// Settings of connections that have no others.
 pub(super) fn for_requests() -> QuicTransportConfig {
-    common(IDLE_TIMEOUT, KEEP_ALIVE).send_window(SEND_BYTES_MAX).build()
+    common(IDLE_TIMEOUT, KEEP_ALIVE)
+        .send_window(SEND_BYTES_MAX)
+        .build()
 }
 
 /// Settings of connections with bulk data.
@@ -74,6 +80,12 @@ pub(super) fn for_guests() -> QuicTransportConfig {
 /// to 1.6) aborts the process when a peer abandons the last path: <https://github.com/n0-computer/noq/issues/807>.
 pub(super) fn for_raft(side: Side) -> QuicTransportConfig {
     // With equal intervals, both sides would send their keep-alive packets at the same moment.
-    let keep_alive = if side == Side::Server { RAFT_KEEP_ALIVE } else { RAFT_KEEP_ALIVE + KEEP_ALIVE / 2 };
-    common(IDLE_TIMEOUT, keep_alive).send_window(SEND_BYTES_MAX).build()
+    let keep_alive = if side == Side::Server {
+        RAFT_KEEP_ALIVE
+    } else {
+        RAFT_KEEP_ALIVE + KEEP_ALIVE / 2
+    };
+    common(IDLE_TIMEOUT, keep_alive)
+        .send_window(SEND_BYTES_MAX)
+        .build()
 }

@@ -39,7 +39,10 @@ impl Registry {
     /// When it cannot be written.
     pub fn write(&self, data_dir: &Path) -> anyhow::Result<()> {
         let text = serde_json::to_string_pretty(self).context("encode registry")?;
-        write_private(&Self::path(data_dir, self.cluster_node_id), format!("{text}\n").as_bytes())
+        write_private(
+            &Self::path(data_dir, self.cluster_node_id),
+            format!("{text}\n").as_bytes(),
+        )
     }
 
     /// Reads a file.
@@ -47,7 +50,8 @@ impl Registry {
     /// # Errors
     /// When it cannot be read, or is not a registry file.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
-        let read = || -> anyhow::Result<Self> { Self::decode(&read_bounded(path, REGISTRY_BYTES_MAX)?) };
+        let read =
+            || -> anyhow::Result<Self> { Self::decode(&read_bounded(path, REGISTRY_BYTES_MAX)?) };
         read().with_context(|| format!("read registry file {}", path.display()))
     }
 
@@ -56,7 +60,8 @@ impl Registry {
     /// # Errors
     /// When it is not the content of a registry file.
     pub fn decode(content: &[u8]) -> anyhow::Result<Self> {
-        serde_json::from_slice(content).context("not a registry file: restart the node, which writes the file again")
+        serde_json::from_slice(content)
+            .context("not a registry file: restart the node, which writes the file again")
     }
 
     /// Returns the address of the node.

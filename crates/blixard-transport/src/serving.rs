@@ -9,7 +9,9 @@ use blixard_core::EndpointId;
 use blixard_runtime::tasks;
 use futures::FutureExt;
 use iroh::Endpoint;
-use iroh::endpoint::{AfterHandshakeOutcome, Connection, EndpointHooks, Incoming, ServerConfig, Side, VarInt};
+use iroh::endpoint::{
+    AfterHandshakeOutcome, Connection, EndpointHooks, Incoming, ServerConfig, Side, VarInt,
+};
 use iroh::protocol::{AcceptError, DynProtocolHandler, ProtocolHandler};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -46,7 +48,10 @@ impl EndpointHooks for Hook {
             Some(reason) => {
                 self.monitor.refused();
                 tracing::debug!(peer = %key.short(), reason, "connection refused");
-                AfterHandshakeOutcome::Reject { error_code: REFUSED.into(), reason: reason.as_bytes().to_vec() }
+                AfterHandshakeOutcome::Reject {
+                    error_code: REFUSED.into(),
+                    reason: reason.as_bytes().to_vec(),
+                }
             }
         }
     }
@@ -86,7 +91,9 @@ where
 /// Raises the limits of a connection to what its protocol needs.
 fn raise_limits(connection: &Connection, protocol: Protocol) {
     let receive_bytes_max = match protocol {
-        Protocol::Join | Protocol::Share | Protocol::SharedDocuments | Protocol::Published => return,
+        Protocol::Join | Protocol::Share | Protocol::SharedDocuments | Protocol::Published => {
+            return;
+        }
         Protocol::Api => CLIENT_RECEIVE_BYTES_MAX,
         Protocol::Raft
         | Protocol::Peer
@@ -119,12 +126,28 @@ impl Acceptor {
     ) -> Self {
         let alpn = |protocol: &Protocol| protocol.alpn().to_vec();
         endpoint.set_alpns(handlers.keys().map(alpn).collect());
-        let bulk_alpns = handlers.keys().filter(|protocol| protocol.is_bulk()).map(alpn).collect();
+        let bulk_alpns = handlers
+            .keys()
+            .filter(|protocol| protocol.is_bulk())
+            .map(alpn)
+            .collect();
         let bulk = quic_settings::for_sending_bulk();
-        let bulk = endpoint.create_server_config_builder(bulk_alpns).set_transport_config(bulk.build()).build();
+        let bulk = endpoint
+            .create_server_config_builder(bulk_alpns)
+            .set_transport_config(bulk.build())
+            .build();
         let raft = endpoint.create_server_config_builder(vec![alpn(&Protocol::Raft)]);
-        let raft = Arc::new(raft.set_transport_config(quic_settings::for_raft(Side::Server)).build());
-        let server = Arc::new(Server { handlers, access, slots, bulk: Arc::new(bulk), raft });
+        let raft = Arc::new(
+            raft.set_transport_config(quic_settings::for_raft(Side::Server))
+                .build(),
+        );
+        let server = Arc::new(Server {
+            handlers,
+            access,
+            slots,
+            bulk: Arc::new(bulk),
+            raft,
+        });
         let stopping = CancellationToken::new();
         let running = AssertUnwindSafe(server.run(endpoint, stopping.clone())).catch_unwind();
         let task = AbortOnDropHandle::new(tokio::spawn(running.map(move |_| ended.cancel())));
@@ -163,10 +186,13 @@ impl Server {
             let Some(incoming) = incoming else { break };
             // QUIC runs a connection on the runtime that accepts it, so the choice comes before the handshake.
             match offered(&incoming).filter(|protocol| self.handlers.contains_key(protocol)) {
-                Some(protocol) if protocol.is_bulk() => {
-                    connections.spawn_on(self.clone().accept(incoming, Some(self.bulk.clone())), &tasks::bulk())
+                Some(protocol) if protocol.is_bulk() => connections.spawn_on(
+                    self.clone().accept(incoming, Some(self.bulk.clone())),
+                    &tasks::bulk(),
+                ),
+                Some(Protocol::Raft) => {
+                    connections.spawn(self.clone().accept(incoming, Some(self.raft.clone())))
                 }
-                Some(Protocol::Raft) => connections.spawn(self.clone().accept(incoming, Some(self.raft.clone()))),
                 _ => connections.spawn(self.clone().accept(incoming, None)),
             };
         }
@@ -181,8 +207,8 @@ impl Server {
         };
         let serving = async {
             let mut accepting = accepting?;
-            let protocol =
-                Protocol::of_alpn(&accepting.alpn().await?).filter(|known| self.handlers.contains_key(known));
+            let protocol = Protocol::of_alpn(&accepting.alpn().await?)
+                .filter(|known| self.handlers.contains_key(known));
             let protocol = protocol.ok_or_else(|| anyhow::anyhow!("its protocol is not served"))?;
             anyhow::Ok(self.serve(protocol, accepting.await?).await?)
         };
@@ -193,7 +219,11 @@ impl Server {
 
     /// Runs a handler in its own task, so that a panic ends only its connection. Rejects connections above the limits,
     /// and closes a connection when its key loses access.
-    async fn serve(self: &Arc<Self>, protocol: Protocol, connection: Connection) -> Result<(), AcceptError> {
+    async fn serve(
+        self: &Arc<Self>,
+        protocol: Protocol,
+        connection: Connection,
+    ) -> Result<(), AcceptError> {
         let key = EndpointId(*connection.remote_id().as_bytes());
         let _slot = match self.slots.take(protocol, key, self.access.is_member(&key)) {
             Ok(slot) => slot,
@@ -205,7 +235,8 @@ impl Server {
         };
         raise_limits(&connection, protocol);
         let (weak, server) = (connection.weak_handle(), self.clone());
-        let mut serving = tokio::spawn(async move { server.handlers[&protocol].accept(connection).await });
+        let mut serving =
+            tokio::spawn(async move { server.handlers[&protocol].accept(connection).await });
         let served = tokio::select! {
             served = &mut serving => served,
             reason = self.access.revoked(&key, protocol.alpn()) => {
@@ -240,26 +271,47 @@ mod tests {
     async fn only_bulk_protocols_are_served_on_the_bulk_threads() {
         let open = async || {
             let bind = vec![([127, 0, 0, 1], 0).into()];
-            Transport::open(TransportConfig { key: SecretKey::generate(), bind, uses_relays: false }).await.unwrap()
+            Transport::open(TransportConfig {
+                key: SecretKey::generate(),
+                bind,
+                uses_relays: false,
+            })
+            .await
+            .unwrap()
         };
         let (caller, peer) = (open().await, open().await);
         let name_thread = async |connection: Connection| {
             let (mut send, _) = connection.accept_bi().await.unwrap();
             let thread = std::thread::current();
-            send.write_all(thread.name().unwrap().as_bytes()).await.unwrap();
+            send.write_all(thread.name().unwrap().as_bytes())
+                .await
+                .unwrap();
             drop(send);
             connection.closed().await;
         };
-        let cases =
-            [(Protocol::Raft, false), (Protocol::Peer, false), (Protocol::Blobs, true), (Protocol::Share, true)];
+        let cases = [
+            (Protocol::Raft, false),
+            (Protocol::Peer, false),
+            (Protocol::Blobs, true),
+            (Protocol::Share, true),
+        ];
         peer.access().set_members([caller.id()]);
-        peer.serve(cases.iter().map(|(protocol, _)| (*protocol, handler(name_thread))).collect());
+        peer.serve(
+            cases
+                .iter()
+                .map(|(protocol, _)| (*protocol, handler(name_thread)))
+                .collect(),
+        );
         for (protocol, is_bulk) in cases {
             let connection = caller.dial(&peer.address(), protocol).await.unwrap();
             let (send, mut recv) = connection.open_bi().await.unwrap();
             drop(send);
             let thread = String::from_utf8(recv.read_to_end(200).await.unwrap()).unwrap();
-            assert_eq!(thread == tasks::BULK_THREAD, is_bulk, "{protocol:?} ran on {thread}");
+            assert_eq!(
+                thread == tasks::BULK_THREAD,
+                is_bulk,
+                "{protocol:?} ran on {thread}"
+            );
         }
         caller.close().await;
         peer.close().await;

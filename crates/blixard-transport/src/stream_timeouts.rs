@@ -38,7 +38,13 @@ pub(super) struct TimedBody {
 
 impl TimedBody {
     pub(super) fn new(inner: Incoming) -> Self {
-        Self { inner, received: 0, waited: Duration::ZERO, waiting: None, timer: Box::pin(sleep(STALL_MAX)) }
+        Self {
+            inner,
+            received: 0,
+            waited: Duration::ZERO,
+            waiting: None,
+            timer: Box::pin(sleep(STALL_MAX)),
+        }
     }
 
     /// Returns how much longer to wait for data.
@@ -52,12 +58,18 @@ impl Body for TimedBody {
     type Data = Bytes;
     type Error = Box<dyn std::error::Error + Send + Sync>;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         if let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(cx) {
             if let Some(since) = self.waiting.take() {
                 self.waited += since.elapsed();
             }
-            if let Some(Ok(data)) = frame.as_ref().map(|frame| frame.as_ref().map(Frame::data_ref)) {
+            if let Some(Ok(data)) = frame
+                .as_ref()
+                .map(|frame| frame.as_ref().map(Frame::data_ref))
+            {
                 self.received += data.map_or(0, |data| data.len() as u64);
             }
             return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
@@ -98,7 +110,13 @@ pub(crate) struct TimedSend {
 impl TimedSend {
     pub(super) fn new(inner: SendStream, connection: Connection) -> Self {
         let left = Box::pin(inner.stopped());
-        Self { inner, connection, timer: None, left, has_begun: false }
+        Self {
+            inner,
+            connection,
+            timer: None,
+            left,
+            has_begun: false,
+        }
     }
 
     /// Lifts the limits for a tunnel. Its reader may pause for any time, and bytes that its guest does not read must not
@@ -108,7 +126,11 @@ impl TimedSend {
         self.inner
     }
 
-    fn with_timeout<T>(&mut self, cx: &mut Context<'_>, done: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+    fn with_timeout<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        done: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
         if done.is_ready() {
             self.timer = None;
             return done;
@@ -125,7 +147,11 @@ impl TimedSend {
 }
 
 impl AsyncWrite for TimedSend {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         // The interim answer `100 Continue` is sent while the handler still works.
         self.has_begun |= !buf.starts_with(b"HTTP/1.1 100");
         let done = AsyncWrite::poll_write(Pin::new(&mut self.inner), cx, buf);
@@ -136,7 +162,10 @@ impl AsyncWrite for TimedSend {
         // An answer that waits for new data writes nothing, so no write fails when the reader has left. But hyper
         // flushes the stream each time before it waits.
         if self.has_begun && self.left.as_mut().poll(cx).is_ready() {
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::BrokenPipe, "the reader closed the stream")));
+            return Poll::Ready(Err(io::Error::new(
+                io::ErrorKind::BrokenPipe,
+                "the reader closed the stream",
+            )));
         }
         let done = AsyncWrite::poll_flush(Pin::new(&mut self.inner), cx);
         self.with_timeout(cx, done)

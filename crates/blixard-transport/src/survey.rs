@@ -59,7 +59,8 @@ impl Candidate {
     /// Returns the largest packet size that works, in bytes, once it is known.
     pub fn found_mtu(&self) -> Option<u16> {
         let stats = self.stats.as_ref()?;
-        let is_found = stats.current_mtu > FIRST_MTU_BYTES || stats.lost_plpmtud_probes >= LOST_PROBES;
+        let is_found =
+            stats.current_mtu > FIRST_MTU_BYTES || stats.lost_plpmtud_probes >= LOST_PROBES;
         is_found.then_some(stats.current_mtu)
     }
 }
@@ -78,8 +79,12 @@ impl Transport {
     pub fn survey(&self) -> Survey {
         let endpoint = &self.inner.endpoint;
         let relays = endpoint.home_relay_status().get().into_iter().map(|relay| {
-            let failure =
-                || relay.last_error().map_or_else(|| "the connection is being opened".to_owned(), ToString::to_string);
+            let failure = || {
+                relay.last_error().map_or_else(
+                    || "the connection is being opened".to_owned(),
+                    ToString::to_string,
+                )
+            };
             RelaySeen {
                 url: relay.url().to_string(),
                 failure: (!relay.is_connected()).then(failure),
@@ -103,7 +108,12 @@ impl Transport {
     /// Returns the last measured round trip to a relay.
     pub fn round_trip_to_relay(&self, url: &str) -> Option<Duration> {
         let report = self.inner.endpoint.net_report().get()?;
-        report.relay_latency.iter().filter(|(_, relay, _)| relay.as_str() == url).map(|(.., time)| time).min()
+        report
+            .relay_latency
+            .iter()
+            .filter(|(_, relay, _)| relay.as_str() == url)
+            .map(|(.., time)| time)
+            .min()
     }
 
     /// Returns all paths to the peer of a connection: the selected one first, then the other open ones, then those
@@ -121,14 +131,33 @@ impl Transport {
             })
             .collect::<Vec<_>>();
         let mut found = open;
-        let known = self.inner.endpoint.remote_info(connection.remote_id()).await;
-        for address in known.iter().flat_map(|known| known.addrs()).map(|known| known.addr()) {
+        let known = self
+            .inner
+            .endpoint
+            .remote_info(connection.remote_id())
+            .await;
+        for address in known
+            .iter()
+            .flat_map(|known| known.addrs())
+            .map(|known| known.addr())
+        {
             let (path, address) = (PathKind::to(address, &host_routes), target(address));
             if found.iter().all(|candidate| candidate.address != address) {
-                found.push(Candidate { path, address, is_used: false, stats: None });
+                found.push(Candidate {
+                    path,
+                    address,
+                    is_used: false,
+                    stats: None,
+                });
             }
         }
-        found.sort_by_key(|candidate| (!candidate.is_used, candidate.stats.is_none(), candidate.path));
+        found.sort_by_key(|candidate| {
+            (
+                !candidate.is_used,
+                candidate.stats.is_none(),
+                candidate.path,
+            )
+        });
         found
     }
 }

@@ -53,9 +53,14 @@ impl TicketKind {
 
     /// Encodes a ticket with this content.
     pub fn seal(self, content: &impl Serialize) -> String {
-        let mut bytes = postcard::to_extend(content, vec![FORMAT]).expect("plain data always encodes into memory");
+        let mut bytes = postcard::to_extend(content, vec![FORMAT])
+            .expect("plain data always encodes into memory");
         bytes.extend(checksum(&bytes));
-        format!("{}{}", self.prefix(), BASE32_NOPAD.encode(&bytes).to_ascii_lowercase())
+        format!(
+            "{}{}",
+            self.prefix(),
+            BASE32_NOPAD.encode(&bytes).to_ascii_lowercase()
+        )
     }
 
     /// Returns true if a text begins like a ticket of any kind, and not like a host name or a path.
@@ -70,7 +75,9 @@ impl TicketKind {
     /// When it is not a ticket of this kind, or is incomplete.
     pub fn unseal(self, text: &str) -> Result<Vec<u8>, TicketError> {
         let text = as_written(text);
-        let kind = Self::ALL.into_iter().find(|kind| text.starts_with(kind.prefix()));
+        let kind = Self::ALL
+            .into_iter()
+            .find(|kind| text.starts_with(kind.prefix()));
         match kind {
             Some(kind) if kind == self => {}
             Some(other) => return Err(TicketError::Kind(other.usage())),
@@ -80,8 +87,12 @@ impl TicketKind {
         if body.len() > TICKET_CHARS_MAX {
             return Err(TicketError::Checksum);
         }
-        let bytes = BASE32_NOPAD.decode(body.to_ascii_uppercase().as_bytes()).map_err(|_| TicketError::Checksum)?;
-        let (body, sum) = bytes.split_last_chunk::<CHECKSUM_BYTES>().ok_or(TicketError::Checksum)?;
+        let bytes = BASE32_NOPAD
+            .decode(body.to_ascii_uppercase().as_bytes())
+            .map_err(|_| TicketError::Checksum)?;
+        let (body, sum) = bytes
+            .split_last_chunk::<CHECKSUM_BYTES>()
+            .ok_or(TicketError::Checksum)?;
         if *sum != checksum(body) {
             return Err(TicketError::Checksum);
         }
@@ -99,11 +110,19 @@ fn as_written(text: &str) -> String {
     let is_added = |c: char| {
         // Quotes and brackets, marks of quoted or continued lines, and invisible characters.
         c.is_whitespace()
-            || matches!(c, '"' | '\'' | '`' | '\u{2018}'..='\u{201f}' | '\u{ab}' | '\u{bb}' | '<' | '(' | ')')
+            || matches!(
+                c,
+                '"' | '\'' | '`' | '\u{2018}'..='\u{201f}' | '\u{ab}' | '\u{bb}' | '<' | '(' | ')'
+            )
             || matches!(c, '>' | '\\' | '=')
-            || matches!(c, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}')
+            || matches!(
+                c,
+                '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}'
+            )
     };
-    text.replace(is_added, "").trim_end_matches(['.', ',', ';']).to_ascii_lowercase()
+    text.replace(is_added, "")
+        .trim_end_matches(['.', ',', ';'])
+        .to_ascii_lowercase()
 }
 
 /// Maximum number of nodes in a ticket. A few are enough, because any node can admit a new one.
@@ -122,7 +141,9 @@ pub enum TicketError {
     #[error("the ticket is incomplete or mistyped: copy it again")]
     Checksum,
     /// The encoding has an unknown version.
-    #[error("the ticket has format {0}, which this version of Blixard does not support: install a newer version")]
+    #[error(
+        "the ticket has format {0}, which this version of Blixard does not support: install a newer version"
+    )]
     Format(u8),
     /// The content is invalid.
     #[error("the ticket has invalid content: ask for a new one")]
@@ -214,11 +235,21 @@ mod tests {
     fn ticket() -> Ticket {
         let peer = PeerAddress {
             endpoint: EndpointId([7; 32]),
-            addresses: vec!["127.0.0.1:7001".parse().unwrap(), "[::1]:7001".parse().unwrap()],
+            addresses: vec![
+                "127.0.0.1:7001".parse().unwrap(),
+                "[::1]:7001".parse().unwrap(),
+            ],
             relay_url: None,
         };
-        let secret = TicketSecret { token: TokenId([1; 8]), secret: [9; 32] };
-        Ticket { cluster: ClusterId([3; 32]), peers: vec![peer], secret: Some(secret) }
+        let secret = TicketSecret {
+            token: TokenId([1; 8]),
+            secret: [9; 32],
+        };
+        Ticket {
+            cluster: ClusterId([3; 32]),
+            peers: vec![peer],
+            secret: Some(secret),
+        }
     }
 
     #[test]
@@ -245,7 +276,11 @@ mod tests {
             assert!(TicketKind::is_meant(&pasted), "{pasted}");
             assert_eq!(pasted.parse::<Ticket>(), Ok(ticket()), "{pasted}");
         }
-        assert!(!["blixard.example:7001", "blixard:7001", "blixard/node.json"].into_iter().any(TicketKind::is_meant));
+        assert!(
+            !["blixard.example:7001", "blixard:7001", "blixard/node.json"]
+                .into_iter()
+                .any(TicketKind::is_meant)
+        );
     }
 
     #[test]
@@ -259,10 +294,18 @@ mod tests {
             assert!(text[..cut].parse::<Ticket>().is_err(), "cut at {cut}");
         }
         for at in prefix.len()..text.len() {
-            let other = if text.as_bytes()[at] == b'a' { "b" } else { "a" };
+            let other = if text.as_bytes()[at] == b'a' {
+                "b"
+            } else {
+                "a"
+            };
             let mut typo = text.clone();
             typo.replace_range(at..=at, other);
-            assert_eq!(typo.parse::<Ticket>(), Err(TicketError::Checksum), "typo at {at}");
+            assert_eq!(
+                typo.parse::<Ticket>(),
+                Err(TicketError::Checksum),
+                "typo at {at}"
+            );
         }
     }
 
@@ -270,16 +313,25 @@ mod tests {
     fn the_error_for_a_ticket_of_another_kind_names_its_command() {
         let (cluster, share) = (ticket().to_string(), TicketKind::Share.seal(&7_u8));
         assert_eq!(TicketKind::Share.unseal(&share), Ok(vec![7]));
-        assert_eq!(TicketKind::Cluster.unseal(&share), Err(TicketError::Kind("`blixard fetch`")));
+        assert_eq!(
+            TicketKind::Cluster.unseal(&share),
+            Err(TicketError::Kind("`blixard fetch`"))
+        );
         let error = TicketKind::Share.unseal(&cluster).unwrap_err().to_string();
         assert!(error.contains("--join"), "{error}");
     }
 
     #[test]
     fn the_number_of_nodes_in_a_ticket_is_limited() {
-        let named = |count: usize| Ticket { peers: vec![ticket().peers.swap_remove(0); count], ..ticket() };
+        let named = |count: usize| Ticket {
+            peers: vec![ticket().peers.swap_remove(0); count],
+            ..ticket()
+        };
         assert!(named(PEERS_MAX).to_string().parse::<Ticket>().is_ok());
-        assert_eq!(named(PEERS_MAX + 1).to_string().parse::<Ticket>(), Err(TicketError::Content));
+        assert_eq!(
+            named(PEERS_MAX + 1).to_string().parse::<Ticket>(),
+            Err(TicketError::Content)
+        );
     }
 
     #[test]

@@ -67,7 +67,9 @@ struct Peers {
 }
 
 fn if_open(handle: &WeakConnectionHandle) -> Option<Connection> {
-    handle.upgrade().filter(|connection| connection.close_reason().is_none())
+    handle
+        .upgrade()
+        .filter(|connection| connection.close_reason().is_none())
 }
 
 impl ConnectionMonitor {
@@ -77,10 +79,14 @@ impl ConnectionMonitor {
 
     /// Records a connection after its handshake. Drops the peers without one whenever their number has doubled.
     pub(super) fn opened(&self, connection: &Connection) {
-        let Some(protocol) = Protocol::of_alpn(connection.alpn()) else { return };
+        let Some(protocol) = Protocol::of_alpn(connection.alpn()) else {
+            return;
+        };
         let (mut peers, now) = (self.peers(), Instant::now());
         let Peers { by_key, kept } = &mut *peers;
-        let (last, open) = by_key.entry(EndpointId(*connection.remote_id().as_bytes())).or_insert((now, Vec::new()));
+        let (last, open) = by_key
+            .entry(EndpointId(*connection.remote_id().as_bytes()))
+            .or_insert((now, Vec::new()));
         *last = now;
         open.retain(|(_, handle)| if_open(handle).is_some());
         open.push((protocol, connection.weak_handle()));
@@ -102,7 +108,13 @@ impl ConnectionMonitor {
 
     /// Open connections with a peer.
     pub(super) fn with(&self, peer: EndpointId) -> Vec<Connection> {
-        self.peers().by_key.get(&peer).iter().flat_map(|(_, open)| open).filter_map(|it| if_open(&it.1)).collect()
+        self.peers()
+            .by_key
+            .get(&peer)
+            .iter()
+            .flat_map(|(_, open)| open)
+            .filter_map(|it| if_open(&it.1))
+            .collect()
     }
 
     /// All open connections.
@@ -110,7 +122,11 @@ impl ConnectionMonitor {
         let mut all = Vec::new();
         // The handle of an ended connection still holds memory.
         for (_, open) in self.peers().by_key.values_mut() {
-            open.retain(|(protocol, handle)| if_open(handle).map(|it| all.push((*protocol, it))).is_some());
+            open.retain(|(protocol, handle)| {
+                if_open(handle)
+                    .map(|it| all.push((*protocol, it)))
+                    .is_some()
+            });
         }
         all
     }
@@ -119,8 +135,13 @@ impl ConnectionMonitor {
     /// each dial only along that path, which may lead to an earlier address, and keeps it while any connection is open.
     pub(super) fn close_if_misrouted(&self, peer: EndpointId) {
         let open = self.with(peer);
-        if !open.iter().any(|connection| connection.paths().iter().any(|path| path.is_selected())) {
-            open.iter().for_each(|connection| connection.close(0u32.into(), b"the path to the peer is lost"));
+        if !open
+            .iter()
+            .any(|connection| connection.paths().iter().any(|path| path.is_selected()))
+        {
+            open.iter().for_each(|connection| {
+                connection.close(0u32.into(), b"the path to the peer is lost")
+            });
         }
     }
 
@@ -135,10 +156,17 @@ impl Transport {
     pub fn round_trips(&self) -> BTreeMap<EndpointId, Duration> {
         let mut shortest = BTreeMap::new();
         for (_, connection) in self.inner.monitor.all() {
-            let Some(time) = connection.paths().iter().find(|path| path.is_selected()).map(|path| path.rtt()) else {
+            let Some(time) = connection
+                .paths()
+                .iter()
+                .find(|path| path.is_selected())
+                .map(|path| path.rtt())
+            else {
                 continue;
             };
-            let known = shortest.entry(EndpointId(*connection.remote_id().as_bytes())).or_insert(time);
+            let known = shortest
+                .entry(EndpointId(*connection.remote_id().as_bytes()))
+                .or_insert(time);
             *known = time.min(*known);
         }
         shortest
@@ -172,12 +200,19 @@ impl Transport {
             sent_bytes: 0,
             received_bytes: 0,
         };
-        traffic.peers.extend(members.iter().filter(|member| **member != self.id()).map(|member| (*member, nothing)));
+        traffic.peers.extend(
+            members
+                .iter()
+                .filter(|member| **member != self.id())
+                .map(|member| (*member, nothing)),
+        );
         let host_routes = HostRoutes::read();
         for (protocol, connection) in &open {
             let paths = connection.paths();
             let selected = paths.iter().find(|path| path.is_selected());
-            let kind = selected.as_ref().map_or(PathKind::None, |path| PathKind::to(path.remote_addr(), &host_routes));
+            let kind = selected.as_ref().map_or(PathKind::None, |path| {
+                PathKind::to(path.remote_addr(), &host_routes)
+            });
             *traffic.connections.entry((*protocol, kind)).or_default() += 1;
             let peer = EndpointId(*connection.remote_id().as_bytes());
             let with = traffic.peers.entry(peer).or_insert(nothing);
@@ -187,12 +222,26 @@ impl Transport {
             with.sent_bytes = with.sent_bytes.saturating_add(carried.udp_tx.bytes);
             with.received_bytes = with.received_bytes.saturating_add(carried.udp_rx.bytes);
         }
-        let mut history = monitor.history.lock().unwrap_or_else(PoisonError::into_inner);
-        let (new_totals, now) = (history.totals_since(open.iter().map(|(_, connection)| connection)), Instant::now());
+        let mut history = monitor
+            .history
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let (new_totals, now) = (
+            history.totals_since(open.iter().map(|(_, connection)| connection)),
+            Instant::now(),
+        );
         history.keep(&members);
-        for (peer, with) in traffic.peers.iter_mut().filter(|(peer, _)| members.contains(peer)) {
-            let (since, recent) =
-                history.record(*peer, with.path, new_totals.get(peer).copied().unwrap_or_default(), now);
+        for (peer, with) in traffic
+            .peers
+            .iter_mut()
+            .filter(|(peer, _)| members.contains(peer))
+        {
+            let (since, recent) = history.record(
+                *peer,
+                with.path,
+                new_totals.get(peer).copied().unwrap_or_default(),
+                now,
+            );
             (with.since, with.recent) = (Some(since), recent);
         }
         traffic.path_changes = history.changes();

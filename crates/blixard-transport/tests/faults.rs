@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::EndpointId;
-use blixard_transport::{Connection, Protocol, SecretKey, Transport, TransportConfig, endpoint_panic, handler};
+use blixard_transport::{
+    Connection, Protocol, SecretKey, Transport, TransportConfig, endpoint_panic, handler,
+};
 use futures::FutureExt;
 use futures::stream::BoxStream;
 use iroh::address_lookup::{AddressLookup, Error as LookupError, Item};
@@ -22,7 +24,13 @@ const DEADLINE: Duration = Duration::from_secs(60);
 
 async fn open() -> Transport {
     let bind = vec![(Ipv4Addr::LOCALHOST, 0).into()];
-    Transport::open(TransportConfig { key: SecretKey::generate(), bind, uses_relays: false }).await.unwrap()
+    Transport::open(TransportConfig {
+        key: SecretKey::generate(),
+        bind,
+        uses_relays: false,
+    })
+    .await
+    .unwrap()
 }
 
 /// Selects no path, so that iroh does not replace an abandoned one.
@@ -37,14 +45,20 @@ impl PathSelector for NoSelection {
 
 /// Returns an endpoint that abandons a path between two keep-alive packets of its peer, if it has another one.
 async fn impatient_endpoint() -> Endpoint {
-    let settings = QuicTransportConfig::builder().default_path_max_idle_timeout(Duration::from_millis(700));
+    let settings =
+        QuicTransportConfig::builder().default_path_max_idle_timeout(Duration::from_millis(700));
     let builder = Endpoint::builder(presets::Minimal)
         .clear_ip_transports()
         .portmapper_config(PortmapperConfig::Disabled)
         .relay_mode(RelayMode::Custom(RelayMap::empty()))
         .path_selector(Arc::new(NoSelection))
         .transport_config(settings.build());
-    builder.bind_addr((Ipv4Addr::LOCALHOST, 0)).unwrap().bind().await.unwrap()
+    builder
+        .bind_addr((Ipv4Addr::LOCALHOST, 0))
+        .unwrap()
+        .bind()
+        .await
+        .unwrap()
 }
 
 /// A peer whose address has changed may abandon the old path before its new one works. Here the other path leads to a
@@ -57,13 +71,21 @@ async fn a_peer_that_abandons_the_last_path_ends_only_its_connection() {
         let report = report.clone();
         async move { drop(report.send(connection.closed().await)) }
     });
-    node.access().set_members([EndpointId(*peer.id().as_bytes())]);
+    node.access()
+        .set_members([EndpointId(*peer.id().as_bytes())]);
     node.serve(vec![(Protocol::Raft, report_end)]);
 
     let silent_relay = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    let relay = TransportAddr::Relay(format!("http://{}", silent_relay.local_addr().unwrap()).parse().unwrap());
+    let relay = TransportAddr::Relay(
+        format!("http://{}", silent_relay.local_addr().unwrap())
+            .parse()
+            .unwrap(),
+    );
     let direct = TransportAddr::Ip(node.address().addresses[0]);
-    let address = EndpointAddr::from_parts(iroh::EndpointId::from_bytes(&node.id().0).unwrap(), [direct, relay]);
+    let address = EndpointAddr::from_parts(
+        iroh::EndpointId::from_bytes(&node.id().0).unwrap(),
+        [direct, relay],
+    );
     let lose_last_path = async {
         // On a busy host, a connection may time out instead.
         loop {
@@ -74,11 +96,17 @@ async fn a_peer_that_abandons_the_last_path_ends_only_its_connection() {
             }
         }
     };
-    let end = timeout(DEADLINE, lose_last_path).await.expect("the peer keeps its path");
-    let ConnectionError::TransportError(error) = &end else { panic!("{end:?}") };
+    let end = timeout(DEADLINE, lose_last_path)
+        .await
+        .expect("the peer keeps its path");
+    let ConnectionError::TransportError(error) = &end else {
+        panic!("{end:?}")
+    };
     assert_eq!(error.code, TransportErrorCode::NO_VIABLE_PATH);
 
-    peer.connect(address, Protocol::Raft.alpn()).await.expect("the node accepts no more connections");
+    peer.connect(address, Protocol::Raft.alpn())
+        .await
+        .expect("the node accepts no more connections");
     tokio::join!(node.close(), peer.close());
 }
 
@@ -87,7 +115,10 @@ async fn a_peer_that_abandons_the_last_path_ends_only_its_connection() {
 struct PanickingLookup;
 
 impl AddressLookup for PanickingLookup {
-    fn resolve(&self, _: iroh::EndpointId) -> Option<BoxStream<'static, Result<Item, LookupError>>> {
+    fn resolve(
+        &self,
+        _: iroh::EndpointId,
+    ) -> Option<BoxStream<'static, Result<Item, LookupError>>> {
         panic!("a planted fault");
     }
 }
@@ -98,10 +129,20 @@ async fn a_panic_in_a_task_of_iroh_is_a_failure_of_the_endpoint() {
     node.serve(Vec::new());
     assert_eq!(node.failed().now_or_never(), None);
 
-    node.dialled(peer).unwrap().0.address_lookup().unwrap().add(PanickingLookup);
+    node.dialled(peer)
+        .unwrap()
+        .0
+        .address_lookup()
+        .unwrap()
+        .add(PanickingLookup);
     node.connect(peer, Protocol::Raft).await.unwrap_err();
-    assert_eq!(timeout(DEADLINE, node.failed()).await, Ok("the main task of iroh has ended"));
-    timeout(DEADLINE, node.close()).await.expect("a failed endpoint cannot be closed");
+    assert_eq!(
+        timeout(DEADLINE, node.failed()).await,
+        Ok("the main task of iroh has ended")
+    );
+    timeout(DEADLINE, node.close())
+        .await
+        .expect("a failed endpoint cannot be closed");
 }
 
 #[tokio::test(flavor = "multi_thread")]

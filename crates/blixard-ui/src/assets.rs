@@ -70,8 +70,12 @@ const LATER: &str = "guest/";
 
 /// The page, with the names of its scripts. A browser would otherwise learn of each from the one that imports it.
 static PAGE: LazyLock<String> = LazyLock::new(|| {
-    let scripts = FILES.iter().filter(|(name, _)| name.ends_with(".js") && !name.starts_with(LATER));
-    let links: String = scripts.map(|(name, _)| format!("<link rel=\"modulepreload\" href=\"{name}\">\n")).collect();
+    let scripts = FILES
+        .iter()
+        .filter(|(name, _)| name.ends_with(".js") && !name.starts_with(LATER));
+    let links: String = scripts
+        .map(|(name, _)| format!("<link rel=\"modulepreload\" href=\"{name}\">\n"))
+        .collect();
     include_str!("../assets/index.html").replace("</head>", &(links + "</head>"))
 });
 
@@ -99,17 +103,47 @@ mod tests {
 
     /// Requests that change something and that no page sends, with the reason.
     const LEFT_OUT: &[(&str, &str)] = &[
-        ("POST /v1/blobs", "the dashboard's server sends it for an import"),
-        ("POST /v1/blobs/local", "it needs a process on the host of the node"),
-        ("POST /v1/images", "the dashboard's server sends it for an import"),
-        ("POST /v1/vms/{name}/login", "the dashboard's server sends it for a shell"),
-        ("DELETE /v1/definitions/{name}", "it is the form of the deletion of a VM that `apply` uses"),
-        ("POST /v1/cluster/leave", "the page of a host removes it, whichever node answers"),
-        ("POST /v1/cluster/recovery", "it can split a cluster, and has to run at the node that continues"),
-        ("POST /v1/dashboard/links", "a login must not be able to renew itself"),
-        ("POST /v1/logins/rotate", "the command then changes each running guest through ssh"),
+        (
+            "POST /v1/blobs",
+            "the dashboard's server sends it for an import",
+        ),
+        (
+            "POST /v1/blobs/local",
+            "it needs a process on the host of the node",
+        ),
+        (
+            "POST /v1/images",
+            "the dashboard's server sends it for an import",
+        ),
+        (
+            "POST /v1/vms/{name}/login",
+            "the dashboard's server sends it for a shell",
+        ),
+        (
+            "DELETE /v1/definitions/{name}",
+            "it is the form of the deletion of a VM that `apply` uses",
+        ),
+        (
+            "POST /v1/cluster/leave",
+            "the page of a host removes it, whichever node answers",
+        ),
+        (
+            "POST /v1/cluster/recovery",
+            "it can split a cluster, and has to run at the node that continues",
+        ),
+        (
+            "POST /v1/dashboard/links",
+            "a login must not be able to renew itself",
+        ),
+        (
+            "POST /v1/logins/rotate",
+            "the command then changes each running guest through ssh",
+        ),
         ("POST /v1/logins/report", "it is a part of that command"),
-        ("POST /v1/net/join", "it needs a network device on the user's computer"),
+        (
+            "POST /v1/net/join",
+            "it needs a network device on the user's computer",
+        ),
         ("PUT /v1/catalogs/catalog/images/{name}", SHARING),
         ("DELETE /v1/catalogs/catalog/images/{name}", SHARING),
         ("POST /v1/catalogs/{document}/images/{name}/pull", SHARING),
@@ -125,7 +159,8 @@ mod tests {
     const FIRST_BYTES_MAX: usize = 300 << 10;
 
     fn api() -> Value {
-        serde_json::from_str(include_str!("../../../docs/openapi.json")).expect("the document is JSON")
+        serde_json::from_str(include_str!("../../../docs/openapi.json"))
+            .expect("the document is JSON")
     }
 
     fn is_in_a_page(text: &str) -> bool {
@@ -136,7 +171,9 @@ mod tests {
     fn each_change_of_the_api_has_a_place_in_a_page_or_a_reason() {
         let (api, mut without_place) = (api(), Vec::new());
         for (path, methods) in api["paths"].as_object().into_iter().flatten() {
-            let changes = ["post", "put", "delete"].into_iter().filter(|method| methods.get(method).is_some());
+            let changes = ["post", "put", "delete"]
+                .into_iter()
+                .filter(|method| methods.get(method).is_some());
             let routes = changes.map(|method| format!("{} {path}", method.to_uppercase()));
             without_place.extend(routes.filter(|route| !is_in_a_page(&format!("\"{route}\""))));
         }
@@ -148,12 +185,19 @@ mod tests {
 
     /// Returns the paths of the values in a schema.
     fn paths(api: &Value, schema: &Value, path: &str) -> Vec<String> {
-        let referred = schema["$ref"].as_str().and_then(|target| api.pointer(&target[1..]));
+        let referred = schema["$ref"]
+            .as_str()
+            .and_then(|target| api.pointer(&target[1..]));
         if let Some(inner) = referred.or(schema.get("items")).or(schema["anyOf"].get(0)) {
             return paths(api, inner, path);
         }
-        let Some(properties) = schema["properties"].as_object() else { return vec![path[1..].to_owned()] };
-        properties.iter().flat_map(|(name, inner)| paths(api, inner, &format!("{path}.{name}"))).collect()
+        let Some(properties) = schema["properties"].as_object() else {
+            return vec![path[1..].to_owned()];
+        };
+        properties
+            .iter()
+            .flat_map(|(name, inner)| paths(api, inner, &format!("{path}.{name}")))
+            .collect()
     }
 
     #[test]
@@ -161,13 +205,18 @@ mod tests {
         let api = api();
         let mut missing = paths(&api, &api["components"]["schemas"]["VmDefinition"], "");
         missing.retain(|path| !is_in_a_page(&format!("path: \"{path}\"")));
-        assert_eq!(missing, ["image", "name"], "only these have fields of their own");
+        assert_eq!(
+            missing,
+            ["image", "name"],
+            "only these have fields of their own"
+        );
     }
 
     #[test]
     fn the_pages_stay_small() {
         let first = FILES.iter().filter(|(name, _)| !name.starts_with(LATER));
-        let bytes = PAGE.len() + STYLE.len() + first.map(|(_, content)| content.len()).sum::<usize>();
+        let bytes =
+            PAGE.len() + STYLE.len() + first.map(|(_, content)| content.len()).sum::<usize>();
         assert!(bytes <= FIRST_BYTES_MAX, "{bytes} bytes");
     }
 }

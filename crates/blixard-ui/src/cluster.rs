@@ -13,7 +13,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
 /// Both directions of a connection to a guest.
-pub(crate) type Duplex = tokio::io::Join<Box<dyn AsyncRead + Unpin + Send>, Box<dyn AsyncWrite + Unpin + Send>>;
+pub(crate) type Duplex =
+    tokio::io::Join<Box<dyn AsyncRead + Unpin + Send>, Box<dyn AsyncWrite + Unpin + Send>>;
 
 /// Control API behind a dashboard.
 pub(crate) enum Cluster {
@@ -23,7 +24,9 @@ pub(crate) enum Cluster {
     Local(LocalApi),
 }
 
-fn boxed(opened: Result<impl AsyncRead + AsyncWrite + Send + 'static, ClientError>) -> Result<Duplex, Fault> {
+fn boxed(
+    opened: Result<impl AsyncRead + AsyncWrite + Send + 'static, ClientError>,
+) -> Result<Duplex, Fault> {
     let (output, input) = tokio::io::split(opened.map_err(|error| match error {
         ClientError::Fault(fault) => fault,
         error => unavailable(error),
@@ -45,15 +48,35 @@ impl Cluster {
     }
 
     /// Sends a request of the server itself, and returns the body of a successful answer.
-    pub(crate) async fn send(&self, user: EndpointId, method: Method, path: &str, body: Body) -> Result<Body, Fault> {
-        let kind = if path == "/v1/blobs" { "application/octet-stream" } else { "application/json" };
-        let request = Request::builder().method(method).uri(path).header(CONTENT_TYPE, kind).body(body);
-        let request = request.map_err(|error| Fault::new(FaultKind::BadRequest, error.to_string()))?;
+    pub(crate) async fn send(
+        &self,
+        user: EndpointId,
+        method: Method,
+        path: &str,
+        body: Body,
+    ) -> Result<Body, Fault> {
+        let kind = if path == "/v1/blobs" {
+            "application/octet-stream"
+        } else {
+            "application/json"
+        };
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header(CONTENT_TYPE, kind)
+            .body(body);
+        let request =
+            request.map_err(|error| Fault::new(FaultKind::BadRequest, error.to_string()))?;
         let (head, body) = self.forward(user, request).await.into_parts();
         if head.status.is_success() {
             return Ok(body);
         }
-        let unknown = |_| Fault::new(FaultKind::Internal, format!("the node answered {}", head.status));
+        let unknown = |_| {
+            Fault::new(
+                FaultKind::Internal,
+                format!("the node answered {}", head.status),
+            )
+        };
         Err(json(body).await.unwrap_or_else(unknown))
     }
 
@@ -82,7 +105,12 @@ impl Cluster {
         }
     }
 
-    pub(crate) async fn port(&self, user: EndpointId, vm: &VmName, port: u16) -> Result<Duplex, Fault> {
+    pub(crate) async fn port(
+        &self,
+        user: EndpointId,
+        vm: &VmName,
+        port: u16,
+    ) -> Result<Duplex, Fault> {
         match self {
             Self::Remote(client, _) => boxed(client.tunnel_to_port(vm, port).await),
             Self::Local(api) => boxed(api.tunnel_to_port(user, vm, port).await),
@@ -100,6 +128,9 @@ impl Cluster {
 
 /// Reads a short body.
 pub(crate) async fn json<T: DeserializeOwned>(body: Body) -> Result<T, Fault> {
-    let bytes = axum::body::to_bytes(body, ANSWER_BYTES_MAX).await.map_err(unavailable)?;
-    serde_json::from_slice(&bytes).map_err(|error| Fault::new(FaultKind::BadRequest, error.to_string()))
+    let bytes = axum::body::to_bytes(body, ANSWER_BYTES_MAX)
+        .await
+        .map_err(unavailable)?;
+    serde_json::from_slice(&bytes)
+        .map_err(|error| Fault::new(FaultKind::BadRequest, error.to_string()))
 }

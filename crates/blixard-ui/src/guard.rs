@@ -37,7 +37,9 @@ pub(crate) struct Guard {
 }
 
 fn text(headers: &HeaderMap, name: impl header::AsHeaderName) -> Option<&str> {
-    headers.get(name).map(|value| value.to_str().unwrap_or_default())
+    headers
+        .get(name)
+        .map(|value| value.to_str().unwrap_or_default())
 }
 
 impl Guard {
@@ -47,54 +49,104 @@ impl Guard {
         let host = text(headers, header::HOST).unwrap_or_default();
         let authority: Authority = host.parse().map_err(|_| Refusal::Host)?;
         let name = authority.host().trim_matches(['[', ']']);
-        if !self.has_tls && name != "localhost" && !name.parse().is_ok_and(|address: IpAddr| address.is_loopback()) {
+        if !self.has_tls
+            && name != "localhost"
+            && !name
+                .parse()
+                .is_ok_and(|address: IpAddr| address.is_loopback())
+        {
             return Err(Refusal::Host);
         }
         let scheme = if self.has_tls { "https://" } else { "http://" };
         match text(headers, header::ORIGIN) {
             Some(origin) if origin.strip_prefix(scheme) == Some(host) => Ok(()),
-            None if request.method() == Method::GET && !headers.contains_key(header::UPGRADE) => Ok(()),
+            None if request.method() == Method::GET && !headers.contains_key(header::UPGRADE) => {
+                Ok(())
+            }
             _ => Err(Refusal::Origin),
         }
     }
 
     /// Returns the cookie up to its value. With the prefix, no other host of the domain can set it.
     fn cookie_start(&self) -> String {
-        format!("{}blixard-{}=", if self.has_tls { "__Host-" } else { "" }, self.port)
+        format!(
+            "{}blixard-{}=",
+            if self.has_tls { "__Host-" } else { "" },
+            self.port
+        )
     }
 
     /// Exchanges the one-time token for a session, and returns it with the response that has its secrets.
-    pub(crate) fn log_in(&self, headers: &HeaderMap, from: IpAddr) -> Result<(Arc<Session>, Response), Refusal> {
+    pub(crate) fn log_in(
+        &self,
+        headers: &HeaderMap,
+        from: IpAddr,
+    ) -> Result<(Arc<Session>, Response), Refusal> {
         let token = text(headers, TOKEN_HEADER).unwrap_or_default();
         let (session, secrets) = self.logins.log_in(token, from, Instant::now())?;
         let secure = if self.has_tls { "; Secure" } else { "" };
-        let cookie = format!("{}{}; Path=/; HttpOnly; SameSite=Strict{secure}", self.cookie_start(), secrets.cookie);
-        Ok((session, ([(header::SET_COOKIE, cookie)], Json(json!({ "csrf": secrets.csrf }))).into_response()))
+        let cookie = format!(
+            "{}{}; Path=/; HttpOnly; SameSite=Strict{secure}",
+            self.cookie_start(),
+            secrets.cookie
+        );
+        Ok((
+            session,
+            (
+                [(header::SET_COOKIE, cookie)],
+                Json(json!({ "csrf": secrets.csrf })),
+            )
+                .into_response(),
+        ))
     }
 
     /// Returns the session whose cookie and CSRF token a request has.
     pub(crate) fn session(&self, headers: &HeaderMap) -> Result<Arc<Session>, Refusal> {
         // Cookies of other programs on this host may contain any bytes.
-        let cookies = headers.get(header::COOKIE).map(|value| String::from_utf8_lossy(value.as_bytes()));
+        let cookies = headers
+            .get(header::COOKIE)
+            .map(|value| String::from_utf8_lossy(value.as_bytes()));
         let (cookies, start) = (cookies.unwrap_or_default(), self.cookie_start());
-        let csrf = text(headers, CSRF_HEADER).or_else(|| text(headers, header::SEC_WEBSOCKET_PROTOCOL));
-        let mut own = cookies.split(';').filter_map(|cookie| cookie.trim().strip_prefix(&start));
-        own.find_map(|cookie| self.logins.session(cookie, csrf.unwrap_or_default())).ok_or(Refusal::Session)
+        let csrf =
+            text(headers, CSRF_HEADER).or_else(|| text(headers, header::SEC_WEBSOCKET_PROTOCOL));
+        let mut own = cookies
+            .split(';')
+            .filter_map(|cookie| cookie.trim().strip_prefix(&start));
+        own.find_map(|cookie| self.logins.session(cookie, csrf.unwrap_or_default()))
+            .ok_or(Refusal::Session)
     }
 
     /// Returns the response for a refusal.
     pub(crate) fn refuse(&self, refusal: Refusal) -> Response {
-        let (new_link, wait_s) = (format!("open a new link from `{}`", self.command), FAILURES_COUNT_FOR.as_secs());
+        let (new_link, wait_s) = (
+            format!("open a new link from `{}`", self.command),
+            FAILURES_COUNT_FOR.as_secs(),
+        );
         let (status, message) = match refusal {
-            Refusal::Host => (StatusCode::FORBIDDEN, "the dashboard does not answer at this host name".to_owned()),
-            Refusal::Origin => (StatusCode::FORBIDDEN, "the request does not come from a page of the dashboard".into()),
-            Refusal::Token => (StatusCode::UNAUTHORIZED, format!("this link is used up, too old or wrong: {new_link}")),
-            Refusal::Session => (StatusCode::UNAUTHORIZED, format!("this browser has no session: {new_link}")),
+            Refusal::Host => (
+                StatusCode::FORBIDDEN,
+                "the dashboard does not answer at this host name".to_owned(),
+            ),
+            Refusal::Origin => (
+                StatusCode::FORBIDDEN,
+                "the request does not come from a page of the dashboard".into(),
+            ),
+            Refusal::Token => (
+                StatusCode::UNAUTHORIZED,
+                format!("this link is used up, too old or wrong: {new_link}"),
+            ),
+            Refusal::Session => (
+                StatusCode::UNAUTHORIZED,
+                format!("this browser has no session: {new_link}"),
+            ),
             Refusal::TooManyFailures => (
                 StatusCode::TOO_MANY_REQUESTS,
                 format!("too many logins from your address have failed: wait {wait_s} s"),
             ),
-            Refusal::NoRandomness => (StatusCode::INTERNAL_SERVER_ERROR, "the server has no random numbers".into()),
+            Refusal::NoRandomness => (
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "the server has no random numbers".into(),
+            ),
         };
         (status, Json(Fault::new(FaultKind::Forbidden, message))).into_response()
     }

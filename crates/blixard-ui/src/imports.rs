@@ -44,8 +44,13 @@ pub enum ImageOrigin {
 impl ImageOrigin {
     /// Returns true unless it is an upload, or a name of the catalog with the catalog's checksum or a plain hash.
     fn has_url(&self) -> bool {
-        let Self::Download { source, checksum } = self else { return false };
-        checksum.iter().chain([source]).any(|text| text.contains([':', '/']))
+        let Self::Download { source, checksum } = self else {
+            return false;
+        };
+        checksum
+            .iter()
+            .chain([source])
+            .any(|text| text.contains([':', '/']))
     }
 }
 
@@ -82,7 +87,8 @@ impl ImportProgress {
     /// Sets the current step, and how far it is.
     pub fn set(&self, step: &str, bytes_done: u64, bytes_total: Option<u64>) {
         let mut status = self.status();
-        (status.step, status.bytes_done, status.bytes_total) = (step.to_owned(), bytes_done, bytes_total);
+        (status.step, status.bytes_done, status.bytes_total) =
+            (step.to_owned(), bytes_done, bytes_total);
     }
 
     fn status(&self) -> MutexGuard<'_, Status> {
@@ -138,12 +144,17 @@ impl Imports {
                 _ => self.of_user(user),
             }));
         };
-        let name: ImageName = name.parse().map_err(|error| Fault::new(FaultKind::BadRequest, format!("{error}")))?;
+        let name: ImageName = name
+            .parse()
+            .map_err(|error| Fault::new(FaultKind::BadRequest, format!("{error}")))?;
         let received = CancellationToken::new();
         let progress = ImportProgress::default();
         let origin = match head.method {
             Method::DELETE => {
-                self.listed().remove(&(user, name)).into_iter().for_each(|(_, cancelled)| cancelled.cancel());
+                self.listed()
+                    .remove(&(user, name))
+                    .into_iter()
+                    .for_each(|(_, cancelled)| cancelled.cancel());
                 return Ok(Json(Value::Null));
             }
             Method::POST => {
@@ -152,7 +163,10 @@ impl Imports {
                 ImageOrigin::Download { source, checksum }
             }
             Method::PUT => {
-                let total = head.headers.get(header::CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
+                let total = head
+                    .headers
+                    .get(header::CONTENT_LENGTH)
+                    .and_then(|it| it.to_str().ok()?.parse().ok());
                 let guard = received.clone().drop_guard();
                 let content = body.into_data_stream().map_err(move |error| {
                     let _held_until_the_stream_is_dropped = &guard;
@@ -160,14 +174,30 @@ impl Imports {
                 });
                 ImageOrigin::Upload(progress.of("uploading", total, content).boxed())
             }
-            _ => return Err(Fault::new(FaultKind::NotFound, "the dashboard has no such request")),
+            _ => {
+                return Err(Fault::new(
+                    FaultKind::NotFound,
+                    "the dashboard has no such request",
+                ));
+            }
         };
 
         check_role(cluster, user, origin.has_url()).await?;
         let cancelled = self.add(user, &name, &progress)?;
-        let (imports, cluster, is_data) = (self.clone(), cluster.clone(), head.uri.query() == Some("data=true"));
+        let (imports, cluster, is_data) = (
+            self.clone(),
+            cluster.clone(),
+            head.uri.query() == Some("data=true"),
+        );
         tokio::spawn(async move {
-            let work = import(&cluster, user, (&name, is_data), origin, imports.tools, &progress);
+            let work = import(
+                &cluster,
+                user,
+                (&name, is_data),
+                origin,
+                imports.tools,
+                &progress,
+            );
             match cancelled.run_until_cancelled(work).await {
                 Some(Ok(())) => drop(imports.listed().remove(&(user, name))),
                 Some(Err(fault)) => progress.status().failure = Some(fault.message),
@@ -182,14 +212,25 @@ impl Imports {
     fn of_user(&self, user: EndpointId) -> Value {
         let listed = self.listed();
         let own = listed.iter().filter(|((owner, _), _)| *owner == user);
-        own.map(|((_, name), (progress, _))| json!({ "name": name, "status": *progress.status() })).collect()
+        own.map(|((_, name), (progress, _))| json!({ "name": name, "status": *progress.status() }))
+            .collect()
     }
 
-    fn add(&self, user: EndpointId, name: &ImageName, progress: &ImportProgress) -> Result<CancellationToken, Fault> {
+    fn add(
+        &self,
+        user: EndpointId,
+        name: &ImageName,
+        progress: &ImportProgress,
+    ) -> Result<CancellationToken, Fault> {
         let (mut listed, key) = (self.listed(), (user, name.clone()));
-        let runs = |(progress, _): &(ImportProgress, CancellationToken)| progress.status().failure.is_none();
+        let runs = |(progress, _): &(ImportProgress, CancellationToken)| {
+            progress.status().failure.is_none()
+        };
         if listed.get(&key).is_some_and(runs) {
-            return Err(Fault::new(FaultKind::Conflict, format!("image {name} is being imported: see the tasks")));
+            return Err(Fault::new(
+                FaultKind::Conflict,
+                format!("image {name} is being imported: see the tasks"),
+            ));
         }
         if listed.values().filter(|import| runs(import)).count() >= RUNNING_MAX {
             return Err(Fault::new(
@@ -209,14 +250,23 @@ impl Imports {
 
 /// Checks the role before the server works for a user. A node can reach servers that its operators cannot.
 async fn check_role(cluster: &Cluster, user: EndpointId, has_url: bool) -> Result<(), Fault> {
-    let Cluster::Local(_) = cluster else { return Ok(()) };
+    let Cluster::Local(_) = cluster else {
+        return Ok(());
+    };
     let (least, refusal) = if has_url {
-        (ClientRole::Admin, "a node downloads from a URL only for the role admin: upload the file, or use `blixard ui`")
+        (
+            ClientRole::Admin,
+            "a node downloads from a URL only for the role admin: upload the file, or use `blixard ui`",
+        )
     } else {
         (ClientRole::Operator, "an import needs the role operator")
     };
     let caller: ClientView = cluster.call(user, Method::GET, "/v1/caller", ()).await?;
-    if caller.role >= least { Ok(()) } else { Err(Fault::new(FaultKind::Forbidden, refusal)) }
+    if caller.role >= least {
+        Ok(())
+    } else {
+        Err(Fault::new(FaultKind::Forbidden, refusal))
+    }
 }
 
 async fn import(
@@ -229,18 +279,37 @@ async fn import(
 ) -> Result<(), Fault> {
     let content = match (tools, origin) {
         (Some(tools), origin) => {
-            let disk = (tools.prepare)(origin, progress.clone()).await.map_err(unavailable)?;
+            let disk = (tools.prepare)(origin, progress.clone())
+                .await
+                .map_err(unavailable)?;
             let total = disk.metadata().ok().map(|facts| facts.len());
             let content = ReaderStream::with_capacity(tokio::fs::File::from_std(disk), CHUNK_BYTES);
-            progress.of("sending to the cluster", total, content).boxed()
+            progress
+                .of("sending to the cluster", total, content)
+                .boxed()
         }
         (None, ImageOrigin::Upload(content)) => content,
-        (None, _) => return Err(Fault::new(FaultKind::Conflict, "this node cannot download: upload the file")),
+        (None, _) => {
+            return Err(Fault::new(
+                FaultKind::Conflict,
+                "this node cannot download: upload the file",
+            ));
+        }
     };
-    let blob: BlobView = cluster.call(user, Method::POST, "/v1/blobs", Body::from_stream(content)).await?;
+    let blob: BlobView = cluster
+        .call(user, Method::POST, "/v1/blobs", Body::from_stream(content))
+        .await?;
 
     progress.set("checking", 0, None);
-    let request = json!({ "name": name, "source": { "kind": "disk", "disk": blob.hash } }).to_string();
-    let path = if is_data { "/v1/images?data=true" } else { "/v1/images" };
-    cluster.call::<Value>(user, Method::POST, path, request).await.map(drop)
+    let request =
+        json!({ "name": name, "source": { "kind": "disk", "disk": blob.hash } }).to_string();
+    let path = if is_data {
+        "/v1/images?data=true"
+    } else {
+        "/v1/images"
+    };
+    cluster
+        .call::<Value>(user, Method::POST, path, request)
+        .await
+        .map(drop)
 }

@@ -85,13 +85,29 @@ impl Dashboard {
     /// pages append `flags` to each command that they show, so that it reaches the same cluster.
     pub fn of_client(client: Client, logins: Logins, port: u16, flags: Vec<String>) -> Self {
         let cluster = Arc::new(Cluster::Remote(client.clone(), Proxy::new(client, None)));
-        let guard = Arc::new(Guard { logins, has_tls: false, port, command: "blixard ui".to_owned() });
-        Self { cluster, guard, flags: flags.into(), session_max: Duration::MAX, imports: Imports::default() }
+        let guard = Arc::new(Guard {
+            logins,
+            has_tls: false,
+            port,
+            command: "blixard ui".to_owned(),
+        });
+        Self {
+            cluster,
+            guard,
+            flags: flags.into(),
+            session_max: Duration::MAX,
+            imports: Imports::default(),
+        }
     }
 
     /// Creates a server for browsers that connect to a node with TLS. It acts for the user of each session.
     pub fn of_node(api: LocalApi, logins: Logins, port: u16, node: NodeId) -> Self {
-        let guard = Arc::new(Guard { logins, has_tls: true, port, command: format!("blixard ui --node {node}") });
+        let guard = Arc::new(Guard {
+            logins,
+            has_tls: true,
+            port,
+            command: format!("blixard ui --node {node}"),
+        });
         Self {
             cluster: Arc::new(Cluster::Local(api)),
             guard,
@@ -109,14 +125,20 @@ impl Dashboard {
     }
 
     /// Serves one connection until it ends. Failed logins count against the address `from`.
-    pub async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, from: IpAddr) {
+    pub async fn serve(
+        self,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        from: IpAddr,
+    ) {
         let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
             let dashboard = self.clone();
             async move {
                 let answer = dashboard.answer(request.map(Body::new), from).await;
                 let mut answer = answer.unwrap_or_else(|refusal| dashboard.guard.refuse(refusal));
                 for (name, value) in HEADERS {
-                    answer.headers_mut().insert(*name, HeaderValue::from_static(value));
+                    answer
+                        .headers_mut()
+                        .insert(*name, HeaderValue::from_static(value));
                 }
                 Ok::<_, Infallible>(answer)
             }
@@ -146,28 +168,42 @@ impl Dashboard {
             return Ok(answer);
         }
         let session = self.guard.session(request.headers())?;
-        Ok(if path == "/session" && request.method() == Method::DELETE {
-            session.ended.cancel();
-            StatusCode::NO_CONTENT.into_response()
-        } else if path == "/session" {
-            Json(json!({ "flags": *self.flags })).into_response()
-        } else if path == "/catalog" || path == "/imports" || path.starts_with("/imports/") {
-            self.imports.answer(&self.cluster, session.user, request).await.into_response()
-        } else if path.starts_with("/socket/v1/") || path.starts_with("/socket/guests/") {
-            streams::accept(self.cluster.clone(), session, request).into_response()
-        } else if path.starts_with("/v1/") {
-            // Nodes must not learn the secrets of the session, or cookies of other programs on this host.
-            let headers = std::mem::take(request.headers_mut());
-            for name in [header::CONTENT_TYPE, HeaderName::from_static(REQUEST_HEADER)] {
-                request.headers_mut().extend(headers.get(&name).cloned().map(|value| (name, value)));
-            }
-            let answer = self.cluster.forward(session.user, request).await;
-            // A response may be a stream without an end.
-            let ended = session.ended.clone().cancelled_owned();
-            answer.map(|body| Body::from_stream(body.into_data_stream().take_until(ended)))
-        } else {
-            Fault::new(FaultKind::NotFound, format!("the dashboard has no page {path}")).into_response()
-        })
+        Ok(
+            if path == "/session" && request.method() == Method::DELETE {
+                session.ended.cancel();
+                StatusCode::NO_CONTENT.into_response()
+            } else if path == "/session" {
+                Json(json!({ "flags": *self.flags })).into_response()
+            } else if path == "/catalog" || path == "/imports" || path.starts_with("/imports/") {
+                self.imports
+                    .answer(&self.cluster, session.user, request)
+                    .await
+                    .into_response()
+            } else if path.starts_with("/socket/v1/") || path.starts_with("/socket/guests/") {
+                streams::accept(self.cluster.clone(), session, request).into_response()
+            } else if path.starts_with("/v1/") {
+                // Nodes must not learn the secrets of the session, or cookies of other programs on this host.
+                let headers = std::mem::take(request.headers_mut());
+                for name in [
+                    header::CONTENT_TYPE,
+                    HeaderName::from_static(REQUEST_HEADER),
+                ] {
+                    request
+                        .headers_mut()
+                        .extend(headers.get(&name).cloned().map(|value| (name, value)));
+                }
+                let answer = self.cluster.forward(session.user, request).await;
+                // A response may be a stream without an end.
+                let ended = session.ended.clone().cancelled_owned();
+                answer.map(|body| Body::from_stream(body.into_data_stream().take_until(ended)))
+            } else {
+                Fault::new(
+                    FaultKind::NotFound,
+                    format!("the dashboard has no page {path}"),
+                )
+                .into_response()
+            },
+        )
     }
 
     /// Ends a session when its time is over, or its user loses rights.

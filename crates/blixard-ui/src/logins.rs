@@ -91,12 +91,19 @@ fn hash(secret: &str) -> blake3::Hash {
 /// Returns the key of the oldest of a user's entries, if there is no room for another one.
 fn displaced(entries: impl Iterator<Item = (Instant, blake3::Hash)>) -> Option<blake3::Hash> {
     let entries: Vec<_> = entries.collect();
-    entries.iter().min_by_key(|(created, _)| *created).filter(|_| entries.len() >= PER_USER_MAX).map(|(_, key)| *key)
+    entries
+        .iter()
+        .min_by_key(|(created, _)| *created)
+        .filter(|_| entries.len() >= PER_USER_MAX)
+        .map(|(_, key)| *key)
 }
 
 impl Logins {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.inner.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner
+            .state
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns a link that logs one browser in as `user`, to the dashboard at `url`.
@@ -105,12 +112,21 @@ impl Logins {
     /// When the system has no random numbers.
     pub fn link(&self, url: &str, user: EndpointId, valid_for: Duration) -> anyhow::Result<String> {
         let (token, mut state) = (secret()?, self.state());
-        state.tokens.retain(|_, token| token.created.elapsed() < token.valid_for);
+        state
+            .tokens
+            .retain(|_, token| token.created.elapsed() < token.valid_for);
         let own = state.tokens.iter().filter(|(_, token)| token.user == user);
         if let Some(oldest) = displaced(own.map(|(key, token)| (token.created, *key))) {
             state.tokens.remove(&oldest);
         }
-        state.tokens.insert(hash(&token), Token { user, created: Instant::now(), valid_for });
+        state.tokens.insert(
+            hash(&token),
+            Token {
+                user,
+                created: Instant::now(),
+                valid_for,
+            },
+        );
         // Browsers send the fragment of a link to no server, and put it into no `Referer`.
         Ok(format!("{}/#token={token}", url.trim_end_matches('/')))
     }
@@ -122,17 +138,37 @@ impl Logins {
 
     /// Ends all sessions and their streams.
     pub fn end_sessions(&self) {
-        self.state().sessions.drain().for_each(|(_, session)| session.ended.cancel());
+        self.state()
+            .sessions
+            .drain()
+            .for_each(|(_, session)| session.ended.cancel());
     }
 
     /// Exchanges a token for a session.
-    pub(crate) fn log_in(&self, token: &str, from: IpAddr, now: Instant) -> Result<(Arc<Session>, Secrets), Refusal> {
-        let secrets = secret().and_then(|cookie| Ok(Secrets { cookie, csrf: secret()? }));
+    pub(crate) fn log_in(
+        &self,
+        token: &str,
+        from: IpAddr,
+        now: Instant,
+    ) -> Result<(Arc<Session>, Secrets), Refusal> {
+        let secrets = secret().and_then(|cookie| {
+            Ok(Secrets {
+                cookie,
+                csrf: secret()?,
+            })
+        });
         let (secrets, mut state) = (secrets.map_err(|_| Refusal::NoRandomness)?, self.state());
-        state.failures.retain(|_, (first, _)| now.duration_since(*first) < FAILURES_COUNT_FOR);
-        let has_room = state.failures.len() < ADDRESSES_MAX || state.failures.contains_key(&Some(from));
+        state
+            .failures
+            .retain(|_, (first, _)| now.duration_since(*first) < FAILURES_COUNT_FOR);
+        let has_room =
+            state.failures.len() < ADDRESSES_MAX || state.failures.contains_key(&Some(from));
         let counted = has_room.then_some(from);
-        if state.failures.get(&counted).is_some_and(|(_, count)| *count >= FAILURES_MAX) {
+        if state
+            .failures
+            .get(&counted)
+            .is_some_and(|(_, count)| *count >= FAILURES_MAX)
+        {
             return Err(Refusal::TooManyFailures);
         }
         let is_valid = |token: &Token| now.duration_since(token.created) < token.valid_for;
@@ -140,15 +176,31 @@ impl Logins {
             state.failures.entry(counted).or_insert((now, 0)).1 += 1;
             return Err(Refusal::Token);
         };
-        state.sessions.retain(|_, session| !session.ended.is_cancelled());
-        let own = state.sessions.iter().filter(|(_, session)| session.user == user);
+        state
+            .sessions
+            .retain(|_, session| !session.ended.is_cancelled());
+        let own = state
+            .sessions
+            .iter()
+            .filter(|(_, session)| session.user == user);
         let oldest = displaced(own.map(|(key, session)| (session.created, *key)));
         if let Some(oldest) = oldest.and_then(|oldest| state.sessions.remove(&oldest)) {
             oldest.ended.cancel();
         }
-        let (ended, sockets) = (CancellationToken::new(), Arc::new(Semaphore::new(SOCKETS_MAX)));
-        let session = Arc::new(Session { user, csrf: hash(&secrets.csrf), created: now, ended, sockets });
-        state.sessions.insert(hash(&secrets.cookie), session.clone());
+        let (ended, sockets) = (
+            CancellationToken::new(),
+            Arc::new(Semaphore::new(SOCKETS_MAX)),
+        );
+        let session = Arc::new(Session {
+            user,
+            csrf: hash(&secrets.csrf),
+            created: now,
+            ended,
+            sockets,
+        });
+        state
+            .sessions
+            .insert(hash(&secrets.cookie), session.clone());
         self.inner.used.notify_one();
         Ok((session, secrets))
     }
@@ -168,7 +220,12 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     fn token(logins: &Logins, user: u8) -> String {
-        logins.link("", EndpointId([user; 32]), HOUR).unwrap().strip_prefix("/#token=").unwrap().to_owned()
+        logins
+            .link("", EndpointId([user; 32]), HOUR)
+            .unwrap()
+            .strip_prefix("/#token=")
+            .unwrap()
+            .to_owned()
     }
 
     #[test]
@@ -176,9 +233,16 @@ mod tests {
         let logins = Logins::default();
         let [one, other, late] = [(); 3].map(|()| token(&logins, 1));
         let now = Instant::now();
-        let refusal = |token: &str, host: u8, at| logins.log_in(token, [192, 0, 2, host].into(), at).err();
-        assert_eq!([(); 10].map(|()| refusal("guess", 1, now)), [Some(Refusal::Token); 10]);
-        assert_eq!(refusal(&one, 1, now + Duration::from_secs(59)), Some(Refusal::TooManyFailures));
+        let refusal =
+            |token: &str, host: u8, at| logins.log_in(token, [192, 0, 2, host].into(), at).err();
+        assert_eq!(
+            [(); 10].map(|()| refusal("guess", 1, now)),
+            [Some(Refusal::Token); 10]
+        );
+        assert_eq!(
+            refusal(&one, 1, now + Duration::from_secs(59)),
+            Some(Refusal::TooManyFailures)
+        );
         assert_eq!(refusal(&other, 2, now), None);
         assert_eq!(refusal(&one, 1, now + Duration::from_secs(60)), None);
         assert_eq!(refusal(&late, 1, now + HOUR), Some(Refusal::Token));
@@ -189,11 +253,20 @@ mod tests {
         let (logins, mut at) = (Logins::default(), Instant::now());
         let mut log_in = |user| {
             at += Duration::from_millis(1);
-            logins.log_in(&token(&logins, user), [127, 0, 0, 1].into(), at).unwrap().1
+            logins
+                .log_in(&token(&logins, user), [127, 0, 0, 1].into(), at)
+                .unwrap()
+                .1
         };
         let all: Vec<Secrets> = [2].into_iter().chain([1; 17]).map(&mut log_in).collect();
         let is_open = |secrets: &Secrets| logins.session(&secrets.cookie, &secrets.csrf).is_some();
-        assert_eq!(all.iter().map(is_open).collect::<Vec<_>>(), [&[true, false][..], &[true; 16]].concat());
-        assert!(logins.session(&all[0].cookie, &all[2].csrf).is_none(), "the token belongs to another session");
+        assert_eq!(
+            all.iter().map(is_open).collect::<Vec<_>>(),
+            [&[true, false][..], &[true; 16]].concat()
+        );
+        assert!(
+            logins.session(&all[0].cookie, &all[2].csrf).is_none(),
+            "the token belongs to another session"
+        );
     }
 }

@@ -48,35 +48,82 @@ struct Picture {
 impl Picture {
     fn new(width: u16, height: u16) -> Self {
         let pixels = vec![[0, 0, 0, 255]; usize::from(width) * usize::from(height)];
-        Self { width, height, pixels, changed: Some([0, 0, width, height]) }
+        Self {
+            width,
+            height,
+            pixels,
+            changed: Some([0, 0, width, height]),
+        }
     }
 
     /// Draws a rectangle. The client has checked that it is within the screen.
-    fn draw(&mut self, Rect { x, y, width, height }: Rect, pixels: &[u8]) {
-        let rows = self.pixels.chunks_mut(self.width.max(1).into()).skip(y.into());
+    fn draw(
+        &mut self,
+        Rect {
+            x,
+            y,
+            width,
+            height,
+        }: Rect,
+        pixels: &[u8],
+    ) {
+        let rows = self
+            .pixels
+            .chunks_mut(self.width.max(1).into())
+            .skip(y.into());
         for (row, new) in rows.zip(pixels.as_chunks::<4>().0.chunks(width.max(1).into())) {
             for (pixel, [red, green, blue, _]) in row.iter_mut().skip(x.into()).zip(new) {
                 *pixel = [*red, *green, *blue, 255];
             }
         }
         let [left, top, right, bottom] = self.changed.unwrap_or([x, y, x, y]);
-        self.changed = Some([left.min(x), top.min(y), right.max(x + width), bottom.max(y + height)]);
+        self.changed = Some([
+            left.min(x),
+            top.min(y),
+            right.max(x + width),
+            bottom.max(y + height),
+        ]);
     }
 
     /// Returns the head of a message about the changes, and their pixels.
     fn take_changes(&mut self) -> (Vec<u8>, Vec<u8>) {
         let [left, top, right, bottom] = self.changed.take().unwrap_or_default();
-        let head = [self.width, self.height, left, top, right - left, bottom - top].map(u16::to_be_bytes).concat();
-        let rows = self.pixels.chunks(self.width.max(1).into()).take(bottom.into()).skip(top.into());
-        (head, Vec::from_iter(rows.map(|row| row[left.into()..right.into()].as_flattened())).concat())
+        let head = [
+            self.width,
+            self.height,
+            left,
+            top,
+            right - left,
+            bottom - top,
+        ]
+        .map(u16::to_be_bytes)
+        .concat();
+        let rows = self
+            .pixels
+            .chunks(self.width.max(1).into())
+            .take(bottom.into())
+            .skip(top.into());
+        (
+            head,
+            Vec::from_iter(rows.map(|row| row[left.into()..right.into()].as_flattened())).concat(),
+        )
     }
 }
 
 async fn connect(tunnel: DuplexStream) -> Result<VncClient, VncError> {
     // The tunnel is authenticated, so the server asks for no password.
-    let connector = VncConnector::new(tunnel).set_auth_method(async { Err(VncError::NoPassword) }).allow_shared(true);
-    let connector = connector.add_encoding(VncEncoding::Zrle).add_encoding(VncEncoding::DesktopSizePseudo);
-    connector.set_pixel_format(PixelFormat::rgba()).build()?.try_start().await?.finish()
+    let connector = VncConnector::new(tunnel)
+        .set_auth_method(async { Err(VncError::NoPassword) })
+        .allow_shared(true);
+    let connector = connector
+        .add_encoding(VncEncoding::Zrle)
+        .add_encoding(VncEncoding::DesktopSizePseudo);
+    connector
+        .set_pixel_format(PixelFormat::rgba())
+        .build()?
+        .try_start()
+        .await?
+        .finish()
 }
 
 pub(crate) async fn show(socket: &mut Socket, mut tunnel: Duplex) -> Result<(), Fault> {

@@ -33,8 +33,17 @@ impl client::Handler for Guest {
     }
 }
 
-pub(crate) async fn show(socket: &mut Socket, cluster: &Cluster, user: EndpointId, vm: &VmName) -> Result<(), Fault> {
-    let connecting = client::connect_stream(Arc::default(), cluster.port(user, vm, SSH_PORT).await?, Guest);
+pub(crate) async fn show(
+    socket: &mut Socket,
+    cluster: &Cluster,
+    user: EndpointId,
+    vm: &VmName,
+) -> Result<(), Fault> {
+    let connecting = client::connect_stream(
+        Arc::default(),
+        cluster.port(user, vm, SSH_PORT).await?,
+        Guest,
+    );
     let Ok(Ok(mut connection)) = timeout(STEP_TIMEOUT, connecting).await else {
         return Err(Fault::new(
             FaultKind::Unavailable,
@@ -43,24 +52,46 @@ pub(crate) async fn show(socket: &mut Socket, cluster: &Cluster, user: EndpointI
     };
 
     let mut secret = [0; 32];
-    getrandom::fill(&mut secret).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))?;
+    getrandom::fill(&mut secret)
+        .map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))?;
     let key = ssh::Key::of_client(&secret);
     let request = json!({ "key": key.public_key().to_string() }).to_string();
-    let login: LoginView = cluster.call(user, Method::POST, &format!("/v1/vms/{vm}/login"), request).await?;
-    let channel = timeout(STEP_TIMEOUT, log_in(&mut connection, &key, &login.certificate)).await;
-    let (mut output, input) =
-        channel.context("the guest does not answer the login").flatten().map_err(unavailable)?.split();
+    let login: LoginView = cluster
+        .call(user, Method::POST, &format!("/v1/vms/{vm}/login"), request)
+        .await?;
+    let channel = timeout(
+        STEP_TIMEOUT,
+        log_in(&mut connection, &key, &login.certificate),
+    )
+    .await;
+    let (mut output, input) = channel
+        .context("the guest does not answer the login")
+        .flatten()
+        .map_err(unavailable)?
+        .split();
 
     let (size, mut sizes) = watch::channel(Size::default());
     let resize = async {
         // The page sends its size first of all.
         sizes.changed().await?;
         let Size { columns, rows } = *sizes.borrow_and_update();
-        input.request_pty(false, "xterm-256color", columns.into(), rows.into(), 0, 0, &[]).await?;
+        input
+            .request_pty(
+                false,
+                "xterm-256color",
+                columns.into(),
+                rows.into(),
+                0,
+                0,
+                &[],
+            )
+            .await?;
         input.request_shell(false).await?;
         while sizes.changed().await.is_ok() {
             let Size { columns, rows } = *sizes.borrow_and_update();
-            input.window_change(columns.into(), rows.into(), 0, 0).await?;
+            input
+                .window_change(columns.into(), rows.into(), 0, 0)
+                .await?;
         }
         anyhow::Ok(())
     };
@@ -71,9 +102,20 @@ pub(crate) async fn show(socket: &mut Socket, cluster: &Cluster, user: EndpointI
     }
 }
 
-async fn log_in(connection: &mut Handle<Guest>, key: &ssh::Key, certificate: &str) -> anyhow::Result<Channel<Msg>> {
-    let key = PrivateKeyWithHashAlg::new(Arc::new(PrivateKey::from_openssh(key.private_file())?), None);
-    let answer = connection.authenticate_openssh_cert(ssh::USER, key, Certificate::from_openssh(certificate.trim())?);
+async fn log_in(
+    connection: &mut Handle<Guest>,
+    key: &ssh::Key,
+    certificate: &str,
+) -> anyhow::Result<Channel<Msg>> {
+    let key = PrivateKeyWithHashAlg::new(
+        Arc::new(PrivateKey::from_openssh(key.private_file())?),
+        None,
+    );
+    let answer = connection.authenticate_openssh_cert(
+        ssh::USER,
+        key,
+        Certificate::from_openssh(certificate.trim())?,
+    );
     ensure!(
         answer.await?.success(),
         "the guest refuses the login as root: it must have run cloud-init, and allow root to log in with a key"

@@ -22,13 +22,19 @@ pub(crate) struct Socket(WebSocketStream<TokioIo<Upgraded>>);
 impl Socket {
     pub(crate) fn new(connection: Upgraded) -> Self {
         let limits = Limits::default().max_payload_len(Some(MESSAGE_BYTES_MAX));
-        Self(ServerBuilder::new().limits(limits).serve(TokioIo::new(connection)))
+        Self(
+            ServerBuilder::new()
+                .limits(limits)
+                .serve(TokioIo::new(connection)),
+        )
     }
 
     /// Ends the connection, after the fault of its source.
     pub(crate) async fn close(mut self, fault: Option<Fault>) -> anyhow::Result<()> {
         if let Some(fault) = fault {
-            self.0.send(Message::text(serde_json::to_string(&fault)?)).await?;
+            self.0
+                .send(Message::text(serde_json::to_string(&fault)?))
+                .await?;
         }
         Ok(self.0.close().await?)
     }
@@ -39,7 +45,10 @@ impl Socket {
     }
 
     pub(crate) async fn send(&mut self, content: impl Into<Bytes>) -> Result<(), Fault> {
-        self.0.send(Message::binary(content.into())).await.map_err(unavailable)
+        self.0
+            .send(Message::binary(content.into()))
+            .await
+            .map_err(unavailable)
     }
 
     /// Returns the next message of the page, or `None` when it has left. It may be cancelled.

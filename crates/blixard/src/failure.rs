@@ -11,20 +11,59 @@ use blixard_node::transport::TicketError;
 pub(crate) const EXIT_CODES: &[(Exit, &str)] = &[
     (Exit::Success, "success"),
     (Exit::Failure, "any other failure"),
-    (Exit::Usage, "the command line, an environment variable or the configuration file is wrong"),
-    (Exit::Unreachable, "no node is reachable, or the only node that can answer is not"),
-    (Exit::Refused, "not permitted: the cluster does not know your key, or your role is too low"),
+    (
+        Exit::Usage,
+        "the command line, an environment variable or the configuration file is wrong",
+    ),
+    (
+        Exit::Unreachable,
+        "no node is reachable, or the only node that can answer is not",
+    ),
+    (
+        Exit::Refused,
+        "not permitted: the cluster does not know your key, or your role is too low",
+    ),
     (Exit::NotFound, "not found: the named object does not exist"),
-    (Exit::Conflict, "rejected: the state or the limits of the cluster do not allow the request"),
-    (Exit::NoLeader, "the cluster has no leader, or the outcome of the request is unknown"),
-    (Exit::WaitFailed, "the request was accepted, but it failed later or took too long"),
-    (Exit::WaitEnded, "the time limit of `--wait` has passed; the request continues"),
-    (Exit::JoinRefused, "`blixard node`: the cluster refused to let the node join"),
-    (Exit::ForeignData, "`blixard node`: the data directory belongs to another cluster or another node id"),
-    (Exit::Removed, "`blixard node`: the node was removed from the cluster"),
-    (Exit::Damaged, "a file or image that Blixard stores is damaged or missing"),
-    (Exit::Interrupted, "you interrupted the command; a request that it has sent continues"),
-    (Exit::NoLogin, "`run`, `vm ssh`, `vm exec`, `vm cp`: the connection to the guest or the login failed"),
+    (
+        Exit::Conflict,
+        "rejected: the state or the limits of the cluster do not allow the request",
+    ),
+    (
+        Exit::NoLeader,
+        "the cluster has no leader, or the outcome of the request is unknown",
+    ),
+    (
+        Exit::WaitFailed,
+        "the request was accepted, but it failed later or took too long",
+    ),
+    (
+        Exit::WaitEnded,
+        "the time limit of `--wait` has passed; the request continues",
+    ),
+    (
+        Exit::JoinRefused,
+        "`blixard node`: the cluster refused to let the node join",
+    ),
+    (
+        Exit::ForeignData,
+        "`blixard node`: the data directory belongs to another cluster or another node id",
+    ),
+    (
+        Exit::Removed,
+        "`blixard node`: the node was removed from the cluster",
+    ),
+    (
+        Exit::Damaged,
+        "a file or image that Blixard stores is damaged or missing",
+    ),
+    (
+        Exit::Interrupted,
+        "you interrupted the command; a request that it has sent continues",
+    ),
+    (
+        Exit::NoLogin,
+        "`run`, `vm ssh`, `vm exec`, `vm cp`: the connection to the guest or the login failed",
+    ),
 ];
 
 /// Exit code of the program.
@@ -68,7 +107,11 @@ pub(crate) struct Failure {
 impl Failure {
     /// Creates a failure that ends the process with `exit`.
     pub(crate) fn new(exit: Exit, message: impl ToString) -> Self {
-        Self { exit, message: message.to_string(), next_step: None }
+        Self {
+            exit,
+            message: message.to_string(),
+            next_step: None,
+        }
     }
 
     /// Creates a failure for wrong input of the user.
@@ -186,7 +229,10 @@ mod tests {
     #[test]
     fn exit_codes_are_unique() {
         let mut codes: Vec<u8> = EXIT_CODES.iter().map(|(exit, _)| *exit as u8).collect();
-        assert_eq!(codes, [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 130, 255]);
+        assert_eq!(
+            codes,
+            [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 130, 255]
+        );
         codes.dedup();
         assert_eq!(codes.len(), EXIT_CODES.len());
     }
@@ -194,7 +240,12 @@ mod tests {
     #[test]
     fn context_does_not_change_the_exit_code() {
         let code = |error: anyhow::Error| {
-            exit_of(&Err::<(), _>(error).context("do this").context("do that").expect_err("it is one"))
+            exit_of(
+                &Err::<(), _>(error)
+                    .context("do this")
+                    .context("do that")
+                    .expect_err("it is one"),
+            )
         };
         let fault = |kind| code(ClientError::Fault(Fault::new(kind, "why")).into());
         assert_eq!(fault(FaultKind::BadRequest), Exit::Conflict);
@@ -204,8 +255,14 @@ mod tests {
         assert_eq!(fault(FaultKind::NoLeader), Exit::NoLeader);
         assert_eq!(fault(FaultKind::Unknown), Exit::NoLeader);
         assert_eq!(fault(FaultKind::Internal), Exit::Failure);
-        assert_eq!(code(ClientError::Unreachable(anyhow::anyhow!("gone")).into()), Exit::Unreachable);
-        assert_eq!(code(ClientError::Refused("no".into(), EndpointId([1; 32])).into()), Exit::Refused);
+        assert_eq!(
+            code(ClientError::Unreachable(anyhow::anyhow!("gone")).into()),
+            Exit::Unreachable
+        );
+        assert_eq!(
+            code(ClientError::Refused("no".into(), EndpointId([1; 32])).into()),
+            Exit::Refused
+        );
         assert_eq!(code(Failure::usage("bad").into()), Exit::Usage);
         assert_eq!(code(OutputClosed.into()), Exit::Success);
         assert_eq!(code(anyhow::anyhow!("anything")), Exit::Failure);
@@ -215,6 +272,9 @@ mod tests {
     fn advice_for_an_unknown_key_names_its_folder() {
         let refused = ClientError::Refused("unknown key".into(), EndpointId([1; 32]));
         let step = next_step_of(&refused.into()).unwrap_or_default();
-        assert!(step.contains("state folder") && step.contains("first node"), "{step}");
+        assert!(
+            step.contains("state folder") && step.contains("first node"),
+            "{step}"
+        );
     }
 }

@@ -8,7 +8,11 @@
 #[allow(dead_code, reason = "each test program uses its own part of it")]
 mod program;
 #[path = "cli/test_node.rs"]
-#[allow(dead_code, unused_imports, reason = "each test program uses its own part of it")]
+#[allow(
+    dead_code,
+    unused_imports,
+    reason = "each test program uses its own part of it"
+)]
 mod test_node;
 
 use serde_json::json;
@@ -46,8 +50,17 @@ const PAGES: [(&str, &str); 24] = [
 /// Width and height of a phone, a laptop and a 4K screen.
 const SCREENS: [(u32, u32); 3] = [(360, 740), (1280, 920), (3840, 2160)];
 /// Roles that a screen reader cannot announce without a name.
-const NAMED_ROLES: [&str; 9] =
-    ["button", "link", "textbox", "searchbox", "combobox", "checkbox", "spinbutton", "table", "progressbar"];
+const NAMED_ROLES: [&str; 9] = [
+    "button",
+    "link",
+    "textbox",
+    "searchbox",
+    "combobox",
+    "checkbox",
+    "spinbutton",
+    "table",
+    "progressbar",
+];
 /// Lists each text whose contrast is below 4.5, the level AA of WCAG. A canvas mixes the layers of its background.
 const FAINT_TEXTS: &str = r#"(() => {
     const canvas = new OffscreenCanvas(1, 1).getContext("2d", { willReadFrequently: true });
@@ -71,45 +84,99 @@ const FAINT_TEXTS: &str = r#"(() => {
 fn cluster(env: &TestEnv) -> [Node; 3] {
     let first = env.node_with("data", &[("BLIXARD_UI_LISTEN", "127.0.0.1:0")]);
     let [second, third] = ["2", "3"].map(|id| env.join(&first, id));
-    run(env, &first, &format!("image import --name debian {}", env.disk("d.raw", 0)));
-    run(env, &first, "vm create web --image debian --memory 512M --disk 3M --node 2 --label team=shop");
+    run(
+        env,
+        &first,
+        &format!("image import --name debian {}", env.disk("d.raw", 0)),
+    );
+    run(
+        env,
+        &first,
+        "vm create web --image debian --memory 512M --disk 3M --node 2 --label team=shop",
+    );
     [first, second, third]
 }
 
 #[track_caller]
 fn run(env: &TestEnv, node: &Node, line: &str) -> String {
-    env.run(&line.split(' ').chain(["--addr", &node.address]).collect::<Vec<_>>()).ends_with(0).stdout.trim().to_owned()
+    env.run(
+        &line
+            .split(' ')
+            .chain(["--addr", &node.address])
+            .collect::<Vec<_>>(),
+    )
+    .ends_with(0)
+    .stdout
+    .trim()
+    .to_owned()
 }
 
 fn go(browser: &Browser, page: &str, text: &str) {
-    browser.evaluate(&format!("location.hash = '#/{page}'")).unwrap();
+    browser
+        .evaluate(&format!("location.hash = '#/{page}'"))
+        .unwrap();
     let title = page.strip_prefix("vms/").map_or("", |_| "web");
     browser.until(page, || {
         let section = browser.evaluate("document.querySelector('.side [aria-current]').hash")?;
-        let is_shown = format!("#/{page}").starts_with(section.as_str().unwrap()) && browser.text("h1").contains(title);
-        if is_shown { Ok(()) } else { Err(section.to_string()) }
+        let is_shown = format!("#/{page}").starts_with(section.as_str().unwrap())
+            && browser.text("h1").contains(title);
+        if is_shown {
+            Ok(())
+        } else {
+            Err(section.to_string())
+        }
     });
     browser.sees("main", text);
 }
 
 fn assert_usable(browser: &Browser, name: &str) {
-    let tree = browser.0.devtools("Accessibility.getFullAXTree", &json!({})).unwrap();
-    let has_named_role = |node: &&serde_json::Value| NAMED_ROLES.iter().any(|role| node["role"]["value"] == *role);
-    let controls: Vec<_> = tree["nodes"].as_array().unwrap().iter().filter(has_named_role).collect();
-    assert!(controls.len() > 2 && controls.iter().all(|node| node["name"]["value"] != ""), "{name}: {controls:#?}");
+    let tree = browser
+        .0
+        .devtools("Accessibility.getFullAXTree", &json!({}))
+        .unwrap();
+    let has_named_role = |node: &&serde_json::Value| {
+        NAMED_ROLES
+            .iter()
+            .any(|role| node["role"]["value"] == *role)
+    };
+    let controls: Vec<_> = tree["nodes"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter(has_named_role)
+        .collect();
+    assert!(
+        controls.len() > 2 && controls.iter().all(|node| node["name"]["value"] != ""),
+        "{name}: {controls:#?}"
+    );
     for theme in ["light", "dark"] {
         let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": theme }] });
-        browser.0.devtools("Emulation.setEmulatedMedia", &features).unwrap();
+        browser
+            .0
+            .devtools("Emulation.setEmulatedMedia", &features)
+            .unwrap();
         for (width, height) in SCREENS {
             let screen = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
-            browser.0.devtools("Emulation.setDeviceMetricsOverride", &screen).unwrap();
+            browser
+                .0
+                .devtools("Emulation.setDeviceMetricsOverride", &screen)
+                .unwrap();
             let name = format!("{}-{theme}-{width}", name.replace('/', "-"));
-            std::fs::write(format!("{}/{name}.png", env!("CARGO_TARGET_TMPDIR")), browser.screenshot()).unwrap();
-            let excess =
-                browser.evaluate("document.documentElement.scrollWidth - document.documentElement.clientWidth");
+            std::fs::write(
+                format!("{}/{name}.png", env!("CARGO_TARGET_TMPDIR")),
+                browser.screenshot(),
+            )
+            .unwrap();
+            let excess = browser.evaluate(
+                "document.documentElement.scrollWidth - document.documentElement.clientWidth",
+            );
             assert_eq!(excess.unwrap(), 0, "{name} is wider than the screen");
         }
-        assert_eq!(browser.evaluate(FAINT_TEXTS).unwrap(), json!([]), "{name} in the {theme} theme");
+        assert_eq!(
+            browser.evaluate(FAINT_TEXTS).unwrap(),
+            json!([]),
+            "{name} in the {theme} theme"
+        );
     }
 }
 
@@ -118,7 +185,11 @@ fn each_page_fits_each_screen_with_readable_text_and_named_controls() {
     let env = TestEnv::new();
     let [first, _second, _third] = cluster(&env);
     run(&env, &first, "doc create notes");
-    run(&env, &first, &format!("doc set notes motd {}", env.write("motd", "hello")));
+    run(
+        &env,
+        &first,
+        &format!("doc set notes motd {}", env.write("motd", "hello")),
+    );
     let browser = Browser::open(&run(&env, &first, "ui --node 1"));
     for (page, text) in PAGES {
         go(&browser, page, text);
@@ -135,17 +206,30 @@ fn each_page_fits_each_screen_with_readable_text_and_named_controls() {
 fn pages_follow_what_others_do_until_the_majority_is_lost() {
     let (env, friend) = (TestEnv::new(), TestEnv::new());
     let [first, second, third] = cluster(&env);
-    let key = friend.run(&["client", "id", "-o", "name"]).ends_with(0).stdout.trim().to_owned();
+    let key = friend
+        .run(&["client", "id", "-o", "name"])
+        .ends_with(0)
+        .stdout
+        .trim()
+        .to_owned();
     run(&env, &first, &format!("cluster grant {key} --role viewer"));
     let browser = Browser::open(&run(&friend, &first, "ui --node 1"));
     go(&browser, "vms/web/console", "needs the role operator");
     browser.sees(".user", "viewer");
     browser.sees("header [aria-disabled=true]", "StopEditMove");
 
-    run(&env, &first, &format!("cluster grant {key} --role operator"));
+    run(
+        &env,
+        &first,
+        &format!("cluster grant {key} --role operator"),
+    );
     go(&browser, "transfers", "Set limits");
     for rate in [2, 3, 4] {
-        run(&env, &second, &format!("transfer limit --node 3 --up {rate}00KiB/s"));
+        run(
+            &env,
+            &second,
+            &format!("transfer limit --node 3 --up {rate}00KiB/s"),
+        );
         browser.sees("table[aria-label=limits]", &format!("{rate}00 KiB/s"));
     }
     go(&browser, "documents", "config");
@@ -162,15 +246,21 @@ fn pages_follow_what_others_do_until_the_majority_is_lost() {
     browser.sees(".banner.warn", "2 of 3 voters");
     drop(second);
     browser.until("the lost majority", || {
-        if browser.text(".banner.bad").is_empty() { Err(String::new()) } else { Ok(()) }
+        if browser.text(".banner.bad").is_empty() {
+            Err(String::new())
+        } else {
+            Ok(())
+        }
     });
     browser.sees(".tiles", "unknown");
     go(&browser, "vms/web", "Last report");
     browser.sees("h1 .badge.warn", "unknown");
     browser.press(".leave");
-    browser.until("the end of the session", || match browser.evaluate("document.body.innerText") {
-        Ok(text) if text.as_str().unwrap().contains("blixard ui --node 1") => Ok(()),
-        other => Err(format!("{other:?}")),
+    browser.until("the end of the session", || {
+        match browser.evaluate("document.body.innerText") {
+            Ok(text) if text.as_str().unwrap().contains("blixard ui --node 1") => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     });
 }
 
@@ -178,7 +268,12 @@ fn pages_follow_what_others_do_until_the_majority_is_lost() {
 fn a_login_that_has_ended_says_so() {
     let (env, friend) = (TestEnv::new(), TestEnv::new());
     let node = env.node_with("data", &[("BLIXARD_UI_LISTEN", "127.0.0.1:0")]);
-    let key = friend.run(&["client", "id", "-o", "name"]).ends_with(0).stdout.trim().to_owned();
+    let key = friend
+        .run(&["client", "id", "-o", "name"])
+        .ends_with(0)
+        .stdout
+        .trim()
+        .to_owned();
     run(&env, &node, &format!("cluster grant {key} --role operator"));
     let browser = Browser::open(&run(&friend, &node, "ui --node 1"));
 

@@ -19,7 +19,8 @@ const OTHER_VARIABLES: &[&str] = &[
     "BLIXARD_STATE_DIR",
 ];
 /// Commands that end at once without contacting a node.
-const COMMANDS_WITHOUT_NODE: &[&str] = &["api", "backup extract", "completions", "context", "fetch"];
+const COMMANDS_WITHOUT_NODE: &[&str] =
+    &["api", "backup extract", "completions", "context", "fetch"];
 /// Variables that only the project's tests read.
 const TEST_VARIABLES: &[&str] = &[
     "BLIXARD_BLESS",
@@ -41,7 +42,10 @@ fn documents() -> BTreeMap<String, String> {
         for entry in std::fs::read_dir(root().join(folder)).unwrap() {
             let path = entry.unwrap().path();
             if path.extension().is_some_and(|extension| extension == "md") {
-                found.insert(path.display().to_string(), std::fs::read_to_string(&path).unwrap());
+                found.insert(
+                    path.display().to_string(),
+                    std::fs::read_to_string(&path).unwrap(),
+                );
             }
         }
     }
@@ -52,14 +56,21 @@ fn documents() -> BTreeMap<String, String> {
 fn run(arguments: &[String], variables: &[(&str, &str)]) -> Output {
     let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_blixard"));
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("BLIXARD_")) {
+    for (name, _) in
+        std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("BLIXARD_"))
+    {
         command.env_remove(name);
     }
     command
         .env("BLIXARD_STATE_DIR", dir.path().join("state"))
         .env("BLIXARD_CONFIG_DIR", dir.path().join("config"))
         .envs(variables.iter().copied());
-    command.args(arguments).current_dir(dir.path()).stdin(Stdio::null()).output().unwrap()
+    command
+        .args(arguments)
+        .current_dir(dir.path())
+        .stdin(Stdio::null())
+        .output()
+        .unwrap()
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -96,10 +107,18 @@ fn command_lines(document: &str) -> Vec<CommandLine> {
             }
             before.clear();
             let commands = commands(&joined);
-            found.extend(commands.into_iter().map(|words| CommandLine { line, words, is_complete: true }));
+            found.extend(commands.into_iter().map(|words| CommandLine {
+                line,
+                words,
+                is_complete: true,
+            }));
         } else {
             let spans = content.split('`').skip(1).step_by(2).flat_map(commands);
-            found.extend(spans.map(|words| CommandLine { line, words, is_complete: false }));
+            found.extend(spans.map(|words| CommandLine {
+                line,
+                words,
+                is_complete: false,
+            }));
         }
     }
     found
@@ -111,7 +130,9 @@ fn commands(line: &str) -> Vec<Vec<String>> {
     let mut outer = String::new();
     let mut rest = line;
     while let Some((head, tail)) = rest.split_once("$(") {
-        let (inner, after) = tail.split_once(')').unwrap_or_else(|| panic!("{line}: unclosed bracket"));
+        let (inner, after) = tail
+            .split_once(')')
+            .unwrap_or_else(|| panic!("{line}: unclosed bracket"));
         found.extend(commands(inner));
         outer = outer + head + "TICKET";
         rest = after;
@@ -135,7 +156,10 @@ fn commands(line: &str) -> Vec<Vec<String>> {
 
 /// Returns the arguments, if the command runs this program.
 fn own_arguments(words: &[String]) -> Option<Vec<String>> {
-    let is_assignment = |word: &String| word.split_once('=').is_some_and(|(name, _)| name.starts_with("BLIXARD_"));
+    let is_assignment = |word: &String| {
+        word.split_once('=')
+            .is_some_and(|(name, _)| name.starts_with("BLIXARD_"))
+    };
     let mut words = words.iter().skip_while(|word| is_assignment(word));
     (words.next()? == "blixard").then(|| words.cloned().collect())
 }
@@ -162,7 +186,12 @@ fn shell_words(line: &str) -> Vec<String> {
 
 /// Returns the error for an invalid command line, or `None` if it is valid.
 fn usage_error(command: &CommandLine) -> Option<String> {
-    let ticket = Ticket { cluster: ClusterId([1; 32]), peers: Vec::new(), secret: None }.to_string();
+    let ticket = Ticket {
+        cluster: ClusterId([1; 32]),
+        peers: Vec::new(),
+        secret: None,
+    }
+    .to_string();
     let filled = |word: &String| match word.as_str() {
         "TICKET" => ticket.clone(),
         "CLIENT" => "0".repeat(64),
@@ -170,7 +199,12 @@ fn usage_error(command: &CommandLine) -> Option<String> {
     };
     let mut arguments: Vec<String> = command.words.iter().map(filled).collect();
     // The words after `--` are a command for a guest, so all added flags go before them.
-    let for_guest = arguments.split_off(arguments.iter().position(|word| word == "--").unwrap_or(arguments.len()));
+    let for_guest = arguments.split_off(
+        arguments
+            .iter()
+            .position(|word| word == "--")
+            .unwrap_or(arguments.len()),
+    );
     arguments.push("--help".to_owned());
     // The program prints help only if it accepted all words before `--help`.
     let help_output = run(&arguments, &[]);
@@ -179,18 +213,37 @@ fn usage_error(command: &CommandLine) -> Option<String> {
         return Some(text(&help_output.stderr));
     }
     let verb = command.words.iter().find(|word| !word.starts_with('-'));
-    if help.lines().any(|line| line.starts_with("Usage:") && line.ends_with("<COMMAND>")) {
-        return command.is_complete.then(|| "the subcommand is missing".to_owned());
+    if help
+        .lines()
+        .any(|line| line.starts_with("Usage:") && line.ends_with("<COMMAND>"))
+    {
+        return command
+            .is_complete
+            .then(|| "the subcommand is missing".to_owned());
     }
     // The address is invalid. So a command with missing arguments reports them, and a complete one fails to find its
     // node.
-    if command.is_complete && verb.is_some_and(|verb| !matches!(verb.as_str(), "node" | "config" | "client")) {
+    if command.is_complete
+        && verb.is_some_and(|verb| !matches!(verb.as_str(), "node" | "config" | "client"))
+    {
         arguments.pop();
-        if let Some(at) = arguments.iter().position(|word| word == "--addr" || word == "--context") {
+        if let Some(at) = arguments
+            .iter()
+            .position(|word| word == "--addr" || word == "--context")
+        {
             arguments.drain(at..=at + 1);
         }
-        let verbs = command.words.iter().skip_while(|word| Some(*word) != verb).cloned().collect::<Vec<_>>().join(" ");
-        if !COMMANDS_WITHOUT_NODE.iter().any(|known| verbs.starts_with(known)) {
+        let verbs = command
+            .words
+            .iter()
+            .skip_while(|word| Some(*word) != verb)
+            .cloned()
+            .collect::<Vec<_>>()
+            .join(" ");
+        if !COMMANDS_WITHOUT_NODE
+            .iter()
+            .any(|known| verbs.starts_with(known))
+        {
             arguments.extend(["--addr".to_owned(), "nowhere".to_owned()]);
         }
         arguments.extend(for_guest);
@@ -207,17 +260,37 @@ fn command_lines_in_documents_are_valid() {
     for (path, document) in documents() {
         for command in command_lines(&document) {
             if let Some(why) = usage_error(&command) {
-                wrong.push(format!("{path}:{}: blixard {}\n{why}", command.line, command.words.join(" ")));
+                wrong.push(format!(
+                    "{path}:{}: blixard {}\n{why}",
+                    command.line,
+                    command.words.join(" ")
+                ));
             }
             seen.insert(
-                command.words.iter().take_while(|word| !word.starts_with('-')).take(2).cloned().collect::<Vec<_>>(),
+                command
+                    .words
+                    .iter()
+                    .take_while(|word| !word.starts_with('-'))
+                    .take(2)
+                    .cloned()
+                    .collect::<Vec<_>>(),
             );
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    for verbs in ["node", "config show", "cluster status", "image import", "vm create", "vm console"] {
+    for verbs in [
+        "node",
+        "config show",
+        "cluster status",
+        "image import",
+        "vm create",
+        "vm console",
+    ] {
         let is_seen = seen.iter().any(|seen| seen.join(" ").starts_with(verbs));
-        assert!(is_seen, "no command line with `blixard {verbs}` found: {seen:?}");
+        assert!(
+            is_seen,
+            "no command line with `blixard {verbs}` found: {seen:?}"
+        );
     }
 }
 
@@ -229,8 +302,11 @@ fn invalid_command_lines_are_found() {
     let all = command_lines(text);
     assert_eq!(all.len(), 9, "{all:?}");
     assert_eq!(all[3].words, ["node", "--join", "TICKET"]);
-    let wrong: Vec<String> =
-        all.iter().filter(|command| usage_error(command).is_some()).map(|command| command.words.join(" ")).collect();
+    let wrong: Vec<String> = all
+        .iter()
+        .filter(|command| usage_error(command).is_some())
+        .map(|command| command.words.join(" "))
+        .collect();
     let expected = [
         "cluster token list --all",
         "vm create web --imagee tiny",
@@ -257,18 +333,36 @@ fn documented_settings_match_the_program() {
     let page = std::fs::read_to_string(root().join("docs/settings.md")).unwrap();
     let rows = rows(&page);
     // Settings without a default are listed only if they have a value.
-    let unset =
-        [("id", "1"), ("join", "x"), ("capacity.vcpus", "2"), ("capacity.memory_mib", "2"), ("capacity.disk_mib", "2")];
-    let names: Vec<String> =
-        unset.iter().map(|(key, _)| format!("BLIXARD_{}", key.to_uppercase().replace('.', "_"))).collect();
-    let variables: Vec<(&str, &str)> =
-        names.iter().map(String::as_str).zip(unset.iter().map(|(_, value)| *value)).collect();
+    let unset = [
+        ("id", "1"),
+        ("join", "x"),
+        ("capacity.vcpus", "2"),
+        ("capacity.memory_mib", "2"),
+        ("capacity.disk_mib", "2"),
+    ];
+    let names: Vec<String> = unset
+        .iter()
+        .map(|(key, _)| format!("BLIXARD_{}", key.to_uppercase().replace('.', "_")))
+        .collect();
+    let variables: Vec<(&str, &str)> = names
+        .iter()
+        .map(String::as_str)
+        .zip(unset.iter().map(|(_, value)| *value))
+        .collect();
     let output = run(&words("config show -o json"), &variables);
     let settings: Vec<serde_json::Value> = serde_json::from_slice(&output.stdout).unwrap();
     for setting in &settings {
         let key = setting["key"].as_str().unwrap();
-        let default = if setting["origin"] == "default" { setting["value"].to_string() } else { "none".to_owned() };
-        assert_eq!(rows.get(key), Some(&default), "the row of {key} in docs/settings.md");
+        let default = if setting["origin"] == "default" {
+            setting["value"].to_string()
+        } else {
+            "none".to_owned()
+        };
+        assert_eq!(
+            rows.get(key),
+            Some(&default),
+            "the row of {key} in docs/settings.md"
+        );
     }
     assert!(settings.len() > 20, "{settings:?}");
 }
@@ -278,18 +372,34 @@ fn documented_variables_are_used() {
     let is_of_a_name = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_';
     let mut names = BTreeSet::new();
     for document in documents().values() {
-        let found = document.match_indices("BLIXARD_").map(|(at, _)| &document[at..]);
-        names.extend(found.map(|rest| rest.split(|c| !is_of_a_name(c)).next().unwrap_or_default().to_owned()));
+        let found = document
+            .match_indices("BLIXARD_")
+            .map(|(at, _)| &document[at..]);
+        names.extend(found.map(|rest| {
+            rest.split(|c| !is_of_a_name(c))
+                .next()
+                .unwrap_or_default()
+                .to_owned()
+        }));
     }
     // Documents also mention the prefix alone.
     names.remove("BLIXARD_");
-    assert!(names.contains("BLIXARD_RAFT_HEARTBEAT_MS") && names.len() > 4, "{names:?}");
-    for name in names.iter().filter(|name| !TEST_VARIABLES.contains(&name.as_str())) {
+    assert!(
+        names.contains("BLIXARD_RAFT_HEARTBEAT_MS") && names.len() > 4,
+        "{names:?}"
+    );
+    for name in names
+        .iter()
+        .filter(|name| !TEST_VARIABLES.contains(&name.as_str()))
+    {
         let output = run(&words("config show"), &[(name, "1")]);
         let output = text(&output.stdout) + &text(&output.stderr);
-        let is_setting =
-            output.contains(&format!("environment {name}")) || output.contains(&format!("variable {name}"));
-        assert!(is_setting || OTHER_VARIABLES.contains(&name.as_str()), "no program reads {name}");
+        let is_setting = output.contains(&format!("environment {name}"))
+            || output.contains(&format!("variable {name}"));
+        assert!(
+            is_setting || OTHER_VARIABLES.contains(&name.as_str()),
+            "no program reads {name}"
+        );
     }
 }
 
@@ -297,12 +407,21 @@ fn documented_variables_are_used() {
 fn documented_exit_codes_match_the_program() {
     let page = std::fs::read_to_string(root().join("docs/command-line.md")).unwrap();
     let help = text(&run(&words("--help"), &[]).stdout);
-    let codes: Vec<&str> = help.split("Exit codes:\n").nth(1).unwrap().lines().map(str::trim).collect();
+    let codes: Vec<&str> = help
+        .split("Exit codes:\n")
+        .nth(1)
+        .unwrap()
+        .lines()
+        .map(str::trim)
+        .collect();
     assert!(codes.len() > 10, "{codes:?}");
     for line in codes {
         let (code, meaning) = line.split_once("  ").unwrap();
         let row = format!("| {code} | {meaning} |");
-        assert!(page.lines().any(|line| line == row), "docs/command-line.md has no row {row}");
+        assert!(
+            page.lines().any(|line| line == row),
+            "docs/command-line.md has no row {row}"
+        );
     }
 }
 
@@ -311,13 +430,24 @@ fn openapi_document_matches_the_program() {
     let printed = text(&run(&words("api openapi"), &[]).stdout);
     let saved = std::fs::read_to_string(root().join("docs/openapi.json")).unwrap();
     // `assert_eq` would print thousands of lines.
-    assert!(printed == saved, "the file is outdated, write it again: `blixard api openapi > docs/openapi.json`");
+    assert!(
+        printed == saved,
+        "the file is outdated, write it again: `blixard api openapi > docs/openapi.json`"
+    );
     let document: serde_json::Value = serde_json::from_str(&printed).unwrap();
     let mut described = BTreeSet::new();
     for (path, methods) in document["paths"].as_object().unwrap() {
-        described.extend(methods.as_object().unwrap().keys().map(|method| format!("{} {path}", method.to_uppercase())));
+        described.extend(
+            methods
+                .as_object()
+                .unwrap()
+                .keys()
+                .map(|method| format!("{} {path}", method.to_uppercase())),
+        );
     }
-    let served: BTreeSet<String> =
-        blixard_node::api::rules().iter().map(|rule| format!("{} {}", rule.method, rule.path)).collect();
+    let served: BTreeSet<String> = blixard_node::api::rules()
+        .iter()
+        .map(|rule| format!("{} {}", rule.method, rule.path))
+        .collect();
     assert_eq!(described, served);
 }

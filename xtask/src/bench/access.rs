@@ -28,9 +28,19 @@ pub(super) struct PlainSsh {
 
 impl PlainSsh {
     pub(super) fn new(cluster: &mut Cluster) -> Result<Self> {
-        let (port, key) = (cluster.free_port()?, cluster.dir().join("key").display().to_string());
-        process::output(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f", &key]))?;
-        Ok(Self { port, public_key: format!("{key}.pub"), key, publish: format!("127.0.0.1:{port}:22") })
+        let (port, key) = (
+            cluster.free_port()?,
+            cluster.dir().join("key").display().to_string(),
+        );
+        process::output(
+            Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f", &key]),
+        )?;
+        Ok(Self {
+            port,
+            public_key: format!("{key}.pub"),
+            key,
+            publish: format!("127.0.0.1:{port}:22"),
+        })
     }
 
     /// Returns the flags that a vm needs for it.
@@ -40,17 +50,38 @@ impl PlainSsh {
 
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
-        command.args(["-F", "/dev/null", "-oStrictHostKeyChecking=no", "-oUserKnownHostsFile=/dev/null"]);
-        command.arg(format!("-oPort={}", self.port)).args(["-i", &self.key]).stdin(Stdio::null());
+        command.args([
+            "-F",
+            "/dev/null",
+            "-oStrictHostKeyChecking=no",
+            "-oUserKnownHostsFile=/dev/null",
+        ]);
+        command
+            .arg(format!("-oPort={}", self.port))
+            .args(["-i", &self.key])
+            .stdin(Stdio::null());
         command
     }
 
     /// Returns a server on loopback that accepts only this key. The key is also its own.
     pub(super) fn server(&self, sshd: &std::path::Path) -> Command {
         let mut command = Command::new(sshd);
-        command.args(["-D", "-f", "/dev/null", "-h", &self.key, "-oStrictModes=no", "-oPidFile=none"]);
-        command.args(["-oAuthenticationMethods=publickey", &format!("-oAuthorizedKeysFile={}", self.public_key)]);
-        command.arg(format!("-oListenAddress=127.0.0.1:{}", self.port)).stdin(Stdio::null());
+        command.args([
+            "-D",
+            "-f",
+            "/dev/null",
+            "-h",
+            &self.key,
+            "-oStrictModes=no",
+            "-oPidFile=none",
+        ]);
+        command.args([
+            "-oAuthenticationMethods=publickey",
+            &format!("-oAuthorizedKeysFile={}", self.public_key),
+        ]);
+        command
+            .arg(format!("-oListenAddress=127.0.0.1:{}", self.port))
+            .stdin(Stdio::null());
         command
     }
 
@@ -75,25 +106,58 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     cluster.import_guest(2, "tiny", guest::LOGIN_INITRD)?;
     let (ssh, file) = (PlainSsh::new(&mut cluster)?, cluster.dir().join("file"));
     std::fs::write(&file, vec![7; FILE_MIB << 20])?;
-    cluster.ask(1, &[&["run", "tiny", "--node", "2"], &ssh.flags()[..], &["--", "true"]].concat())?;
+    cluster.ask(
+        1,
+        &[
+            &["run", "tiny", "--node", "2"],
+            &ssh.flags()[..],
+            &["--", "true"],
+        ]
+        .concat(),
+    )?;
     let [mut key_own, mut key_plain, mut list] =
         ["keystroke, `vm exec`", "keystroke, ssh", "`vm list`"].map(|what| Samples::of(what, "ms"));
     let [mut copy_own, mut copy_plain] = ["`vm cp`", "scp"].map(|what| Samples::of(what, "MiB/s"));
     for _ in 0..request.runs {
         request.interrupt.check()?;
-        key_own.add(keystroke_ms(&mut cluster.command_to(1, &["vm", "exec", "tiny", "--", "cat"]))?);
+        key_own.add(keystroke_ms(
+            &mut cluster.command_to(1, &["vm", "exec", "tiny", "--", "cat"]),
+        )?);
         key_plain.add(keystroke_ms(&mut ssh.exec("cat"))?);
-        copy_own.add(FILE_MIB as f64 / seconds(cluster.command_to(1, &["vm", "cp"]).arg(&file).arg("tiny:/tmp/own"))?);
-        copy_plain.add(FILE_MIB as f64 / seconds(ssh.command("scp").arg(&file).arg("root@127.0.0.1:/tmp/plain"))?);
+        copy_own.add(
+            FILE_MIB as f64
+                / seconds(
+                    cluster
+                        .command_to(1, &["vm", "cp"])
+                        .arg(&file)
+                        .arg("tiny:/tmp/own"),
+                )?,
+        );
+        copy_plain.add(
+            FILE_MIB as f64
+                / seconds(
+                    ssh.command("scp")
+                        .arg(&file)
+                        .arg("root@127.0.0.1:/tmp/plain"),
+                )?,
+        );
         list.add(1000.0 * seconds(&mut cluster.command_to(1, &["vm", "list"]))?);
     }
     cluster.ask(1, &["vm", "delete", "tiny"])?;
     cluster.shut_down()?;
     let distant = distant_list(request)?;
     let goals = [
-        Goal::at_least("`vm cp` compared with scp", copy_own.ratio(&copy_plain), 1.0),
+        Goal::at_least(
+            "`vm cp` compared with scp",
+            copy_own.ratio(&copy_plain),
+            1.0,
+        ),
         Goal::at_most("`vm list`, median", list.median(), 50.0),
-        Goal::at_most("`vm list` to a distant node, whole round trips", distant.median().map(f64::round), 2.0),
+        Goal::at_most(
+            "`vm list` to a distant node, whole round trips",
+            distant.median().map(f64::round),
+            2.0,
+        ),
     ];
     Ok(Results {
         all: vec![key_own, key_plain, copy_own, copy_plain, list, distant],
@@ -105,9 +169,20 @@ pub(super) fn run(request: &Request) -> Result<Results> {
 fn distant_list(request: &Request) -> Result<Samples> {
     let mut lab = Lab::new()?;
     let internet = lab.segment(Family::V4)?;
-    let (server, laptop) =
-        (lab.host(internet, Link::default())?, lab.host(internet, Link { delay: ROUND_TRIP / 2, ..Link::default() })?);
-    let (lab, mut cluster) = (Arc::new(lab), Cluster::new(request.binary, request.interrupt)?);
+    let (server, laptop) = (
+        lab.host(internet, Link::default())?,
+        lab.host(
+            internet,
+            Link {
+                delay: ROUND_TRIP / 2,
+                ..Link::default()
+            },
+        )?,
+    );
+    let (lab, mut cluster) = (
+        Arc::new(lab),
+        Cluster::new(request.binary, request.interrupt)?,
+    );
     cluster.set("BLIXARD_HYPERVISOR", "fake");
     cluster.assign_host(1, &lab, server, PORT)?;
     // Number 2 is only a host for commands.
@@ -115,7 +190,13 @@ fn distant_list(request: &Request) -> Result<Samples> {
     cluster.start(1, &JoinMode::NewCluster)?;
     cluster.wait_for_voters(1, 1, 1)?;
     let registry = cluster.registry(1);
-    let list = |host| seconds(cluster.command_to(host, &["vm", "list"]).env("BLIXARD_NODE_ADDR", &registry));
+    let list = |host| {
+        seconds(
+            cluster
+                .command_to(host, &["vm", "list"])
+                .env("BLIXARD_NODE_ADDR", &registry),
+        )
+    };
     // The first packet waits for ARP.
     list(2)?;
     let mut round_trips = Samples::of("`vm list` to a distant node", "round trips");
@@ -134,12 +215,23 @@ fn seconds(command: &mut Command) -> Result<f64> {
 
 /// Returns the median time in which `cat` in the guest returns one byte.
 fn keystroke_ms(cat: &mut Command) -> Result<f64> {
-    let mut child = cat.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
-    let (mut input, mut output) = child.stdin.take().zip(child.stdout.take()).expect("both were piped just now");
+    let mut child = cat
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()?;
+    let (mut input, mut output) = child
+        .stdin
+        .take()
+        .zip(child.stdout.take())
+        .expect("both were piped just now");
     let mut times = Samples::of("keystroke", "ms");
     for _ in 0..KEYSTROKES {
         let started = Instant::now();
-        input.write_all(b"a").and_then(|()| output.read_exact(&mut [0])).context("echo a byte in the guest")?;
+        input
+            .write_all(b"a")
+            .and_then(|()| output.read_exact(&mut [0]))
+            .context("echo a byte in the guest")?;
         times.add(started.elapsed().as_secs_f64() * 1000.0);
     }
     drop(input);

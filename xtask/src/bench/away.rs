@@ -62,12 +62,17 @@ impl SmallDisk {
         process::output(Command::new("mount").args(["--make-rprivate", "/"]))?;
         fs::create_dir(&at).with_context(|| format!("create {}", at.display()))?;
         let options = format!("size={DISK_MIB}m,mode=700");
-        process::output(Command::new("mount").args(["-t", "tmpfs", "-o", &options, "blixard-bench"]).arg(&at))?;
+        process::output(
+            Command::new("mount")
+                .args(["-t", "tmpfs", "-o", &options, "blixard-bench"])
+                .arg(&at),
+        )?;
         Ok(Self(at))
     }
 
     fn fill(&self) -> Result<()> {
-        let mut filler = File::create(self.0.join("filler")).context("create a file on the small disk")?;
+        let mut filler =
+            File::create(self.0.join("filler")).context("create a file on the small disk")?;
         match io::copy(&mut io::repeat(7), &mut filler) {
             Err(error) if error.kind() == io::ErrorKind::StorageFull => Ok(()),
             ended => bail!("filling the small disk ended with {ended:?}"),
@@ -86,19 +91,34 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     let mut all = STAGES.map(|(stage, _)| Samples::of(&format!("busiest node when {stage}"), "%"));
     for run in 1..=request.runs {
         measure(request, &mut all)?;
-        println!("bench: run {run}: {}", Samples::newest_values(&all.each_ref()));
+        println!(
+            "bench: run {run}: {}",
+            Samples::newest_values(&all.each_ref())
+        );
     }
-    let goals = all[1..].iter().zip(&STAGES[1..]).filter_map(|(samples, (stage, _))| {
-        Goal::at_most(&format!("as a multiple when {stage}"), samples.ratio(&all[0]), GOAL_TIMES)
-    });
+    let goals = all[1..]
+        .iter()
+        .zip(&STAGES[1..])
+        .filter_map(|(samples, (stage, _))| {
+            Goal::at_most(
+                &format!("as a multiple when {stage}"),
+                samples.ratio(&all[0]),
+                GOAL_TIMES,
+            )
+        });
     let goals = goals.collect();
-    Ok(Results { all: all.into(), goals })
+    Ok(Results {
+        all: all.into(),
+        goals,
+    })
 }
 
 fn measure(request: &Request, all: &mut [Samples]) -> Result<()> {
     let mut lab = Lab::new()?;
     let internet = lab.segment(Family::V4)?;
-    let hosts: Vec<Host> = (0..NODES).map(|_| lab.host(internet, Link::default())).collect::<Result<_>>()?;
+    let hosts: Vec<Host> = (0..NODES)
+        .map(|_| lab.host(internet, Link::default()))
+        .collect::<Result<_>>()?;
     let lab = Arc::new(lab);
     let mut cluster = Cluster::new(request.binary, request.interrupt)?;
     cluster.set("BLIXARD_HYPERVISOR", "fake");
@@ -106,9 +126,19 @@ fn measure(request: &Request, all: &mut [Samples]) -> Result<()> {
     for (node, host) in (1..).zip(&hosts) {
         cluster.assign_host(node, &lab, *host, PORT)?;
         if node == NODES {
-            cluster.set("BLIXARD_RELAY_SERVE", &format!("http://{}:{RELAY_PORT}", lab.ipv4(*host)?));
+            cluster.set(
+                "BLIXARD_RELAY_SERVE",
+                &format!("http://{}:{RELAY_PORT}", lab.ipv4(*host)?),
+            );
         }
-        cluster.start(node, &if node == 1 { JoinMode::NewCluster } else { JoinMode::Peer(1) })?;
+        cluster.start(
+            node,
+            &if node == 1 {
+                JoinMode::NewCluster
+            } else {
+                JoinMode::Peer(1)
+            },
+        )?;
         if node == VOTERS {
             // Nodes that join later do not vote.
             cluster.wait_for_voters(1, VOTERS, VOTERS)?;
@@ -119,18 +149,28 @@ fn measure(request: &Request, all: &mut [Samples]) -> Result<()> {
         let nodes = cluster::array(&status, "/nodes")?;
         let ready = nodes.iter().filter(|node| node["state"] == "ready").count();
         ensure!(ready as u64 == NODES, "{ready} nodes are ready");
-        ensure!(nodes.iter().any(|node| node["relay_url"].is_string()), "no node has a relay");
+        ensure!(
+            nodes.iter().any(|node| node["relay_url"].is_string()),
+            "no node has a relay"
+        );
         Ok(())
     })?;
     let mut running: Vec<u64> = (1..=NODES).rev().collect();
     for ((_, stage), samples) in STAGES.iter().zip(all) {
         match stage {
             Stage::AllRunning => {}
-            Stage::Unplugged => hosts.iter().try_for_each(|host| lab.set_link_up(*host, false))?,
+            Stage::Unplugged => hosts
+                .iter()
+                .try_for_each(|host| lab.set_link_up(*host, false))?,
             Stage::Full => disk.fill()?,
-            Stage::Killed(count) => running.drain(..*count).try_for_each(|node| cluster.kill(node))?,
+            Stage::Killed(count) => running
+                .drain(..*count)
+                .try_for_each(|node| cluster.kill(node))?,
         }
-        let pids = running.iter().map(|node| cluster.pid(*node)).collect::<Result<Vec<_>>>()?;
+        let pids = running
+            .iter()
+            .map(|node| cluster.pid(*node))
+            .collect::<Result<Vec<_>>>()?;
         let read = |pid: &u32| match Usage::of(*pid) {
             // The node with the full disk may have ended.
             Err(_) if matches!(stage, Stage::Full) => Ok(None),
@@ -144,7 +184,9 @@ fn measure(request: &Request, all: &mut [Samples]) -> Result<()> {
         let percent = both.filter_map(|(before, after)| Some(after?.cpu_percent_since(&before?)));
         samples.add(percent.fold(0.0, f64::max));
         if let Stage::Unplugged = stage {
-            hosts.iter().try_for_each(|host| lab.set_link_up(*host, true))?;
+            hosts
+                .iter()
+                .try_for_each(|host| lab.set_link_up(*host, true))?;
             cluster.wait_for_voters(1, VOTERS, VOTERS)?;
         }
     }

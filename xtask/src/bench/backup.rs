@@ -33,13 +33,28 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     cluster.start(1, &JoinMode::NewCluster)?;
     cluster.wait_for_voters(1, 1, 1)?;
     cluster.import_guest(1, "tiny", guest::INITRD)?;
-    let created = cluster.ask_json(1, &["vm", "create", VM, "--image", "tiny", "--memory", "128M", "--disk", "4G"])?;
+    let created = cluster.ask_json(
+        1,
+        &[
+            "vm", "create", VM, "--image", "tiny", "--memory", "128M", "--disk", "4G",
+        ],
+    )?;
     cluster.ask(1, &["vm", "stop", VM, "--force"])?;
-    let disk = cluster.data_dir(1).join("vms").join(cluster::text(&created, "/id")?).join("disk.qcow2");
+    let disk = cluster
+        .data_dir(1)
+        .join("vms")
+        .join(cluster::text(&created, "/id")?)
+        .join("disk.qcow2");
     fill(cluster.dir(), &disk)?;
 
-    let mut times = TOOLS.map(|tool| STEPS.map(|step| Samples::of(&format!("{step}, {tool}"), "s")));
-    let mut memory = ["4", "40"].map(|gib| Samples::of(&format!("peak memory of the node, disk of {gib} GiB"), "MiB"));
+    let mut times =
+        TOOLS.map(|tool| STEPS.map(|step| Samples::of(&format!("{step}, {tool}"), "s")));
+    let mut memory = ["4", "40"].map(|gib| {
+        Samples::of(
+            &format!("peak memory of the node, disk of {gib} GiB"),
+            "MiB",
+        )
+    });
     for run in 1..=request.runs {
         let bench = Repositories::create(&cluster, &disk)?;
         for (step, name) in STEPS.iter().enumerate() {
@@ -54,7 +69,10 @@ pub(super) fn run(request: &Request) -> Result<Results> {
                     cluster.ask(1, &["vm", "delete", RESTORED_VM])?;
                 }
             }
-            println!("bench: run {run}: {}", Samples::newest_values(&times.each_ref().map(|tool| &tool[step])));
+            println!(
+                "bench: run {run}: {}",
+                Samples::newest_values(&times.each_ref().map(|tool| &tool[step]))
+            );
         }
         bench.remove(&cluster)?;
     }
@@ -71,12 +89,22 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     }
     cluster.shut_down()?;
 
-    let speed = |step: usize| Some(times[1][step].median()?.min(times[2][step].median()?) / times[0][step].median()?);
+    let speed = |step: usize| {
+        Some(times[1][step].median()?.min(times[2][step].median()?) / times[0][step].median()?)
+    };
     let goals = [
-        Goal::at_least("first backup, speed over the faster comparator", speed(0), 1.0),
+        Goal::at_least(
+            "first backup, speed over the faster comparator",
+            speed(0),
+            1.0,
+        ),
         Goal::at_least("second backup, the same", speed(1), 10.0),
         Goal::at_least("restore, the same", speed(2), 1.0),
-        Goal::at_most("memory at 40 GiB over that at 4", memory[1].ratio(&memory[0]), 1.1),
+        Goal::at_most(
+            "memory at 40 GiB over that at 4",
+            memory[1].ratio(&memory[0]),
+            1.1,
+        ),
     ];
     Ok(Results {
         all: times.into_iter().flatten().chain(memory).collect(),
@@ -92,10 +120,27 @@ struct Repositories {
 
 impl Repositories {
     fn create(cluster: &Cluster, disk: &Path) -> Result<Self> {
-        let this = Self { folder: cluster.dir().join("repositories"), disk: disk.to_owned() };
-        ["blixard", "restored"].iter().try_for_each(|name| fs::create_dir_all(this.folder.join(name)))?;
-        let [target, key] = ["blixard", "key"].map(|name| this.folder.join(name).display().to_string());
-        cluster.ask(1, &["backup", "target", "add", "local", &target, "--key-file", &key])?;
+        let this = Self {
+            folder: cluster.dir().join("repositories"),
+            disk: disk.to_owned(),
+        };
+        ["blixard", "restored"]
+            .iter()
+            .try_for_each(|name| fs::create_dir_all(this.folder.join(name)))?;
+        let [target, key] =
+            ["blixard", "key"].map(|name| this.folder.join(name).display().to_string());
+        cluster.ask(
+            1,
+            &[
+                "backup",
+                "target",
+                "add",
+                "local",
+                &target,
+                "--key-file",
+                &key,
+            ],
+        )?;
         process::output(this.tool("restic").arg("init"))?;
         process::output(this.tool("borg").args(["init", "--encryption", "repokey"]))?;
         Ok(this)
@@ -103,9 +148,16 @@ impl Repositories {
 
     fn tool(&self, program: &str) -> Command {
         let mut command = Command::new(program);
-        command.current_dir(self.folder.join("restored")).env("HOME", &self.folder).env_remove("XDG_CACHE_HOME");
-        command.env("RESTIC_REPOSITORY", self.folder.join("restic")).env("RESTIC_PASSWORD", "bench");
-        command.env("BORG_REPO", self.folder.join("borg")).env("BORG_PASSPHRASE", "bench");
+        command
+            .current_dir(self.folder.join("restored"))
+            .env("HOME", &self.folder)
+            .env_remove("XDG_CACHE_HOME");
+        command
+            .env("RESTIC_REPOSITORY", self.folder.join("restic"))
+            .env("RESTIC_PASSWORD", "bench");
+        command
+            .env("BORG_REPO", self.folder.join("borg"))
+            .env("BORG_PASSPHRASE", "bench");
         command
     }
 
@@ -115,16 +167,27 @@ impl Repositories {
         if step == "restore" {
             restic.args(["restore", "latest", "--target", "."]);
             borg.args(["extract", "::second backup"]);
-            return [cluster.command_to(1, &["backup", "restore", VM, "--name", RESTORED_VM]), restic, borg];
+            return [
+                cluster.command_to(1, &["backup", "restore", VM, "--name", RESTORED_VM]),
+                restic,
+                borg,
+            ];
         }
         restic.arg("backup").arg(&self.disk);
-        borg.args(["create", "--compression", "zstd", &format!("::{step}")]).arg(&self.disk);
-        [cluster.command_to(1, &["backup", "create", VM]), restic, borg]
+        borg.args(["create", "--compression", "zstd", &format!("::{step}")])
+            .arg(&self.disk);
+        [
+            cluster.command_to(1, &["backup", "create", VM]),
+            restic,
+            borg,
+        ]
     }
 
     fn remove_restored(&self) -> Result<()> {
         let folder = self.folder.join("restored");
-        fs::remove_dir_all(&folder).and_then(|()| fs::create_dir(&folder)).context("remove the restored files")
+        fs::remove_dir_all(&folder)
+            .and_then(|()| fs::create_dir(&folder))
+            .context("remove the restored files")
     }
 
     fn remove(self, cluster: &Cluster) -> Result<()> {
@@ -160,7 +223,11 @@ fn write_data(path: &Path, mib: u64) -> Result<()> {
 fn fill(folder: &Path, disk: &Path) -> Result<()> {
     let raw = folder.join("data.raw");
     write_data(&raw, DATA_MIB).context("write the data")?;
-    process::output(Command::new("qemu-img").args(["convert", "-n", "-f", "raw", "-O", "qcow2"]).args([&raw, disk]))?;
+    process::output(
+        Command::new("qemu-img")
+            .args(["convert", "-n", "-f", "raw", "-O", "qcow2"])
+            .args([&raw, disk]),
+    )?;
     fs::remove_file(raw).context("remove the data")
 }
 
@@ -169,7 +236,12 @@ fn change(folder: &Path, disk: &Path) -> Result<()> {
     for mib in (0..DATA_MIB).step_by(CHANGE_EVERY_MIB) {
         write_data(&folder.join("change"), 1).context("write the change")?;
         let write = format!("write -s change {} {MIB}", mib * MIB);
-        process::output(Command::new("qemu-io").current_dir(folder).args(["-f", "qcow2", "-c", &write]).arg(disk))?;
+        process::output(
+            Command::new("qemu-io")
+                .current_dir(folder)
+                .args(["-f", "qcow2", "-c", &write])
+                .arg(disk),
+        )?;
     }
     Ok(())
 }

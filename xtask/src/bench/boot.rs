@@ -52,7 +52,10 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     for run in 1..=request.runs {
         let started = Instant::now();
         let elapsed_ms = || started.elapsed().as_secs_f64() * 1000.0;
-        cluster.ask(1, &["vm", "create", VM, "--image", IMAGE, "--memory", "256M"])?;
+        cluster.ask(
+            1,
+            &["vm", "create", VM, "--image", IMAGE, "--memory", "256M"],
+        )?;
         let created_ms = elapsed_ms();
         let logs = cluster.command_to(1, &["vm", "logs", "-f", VM]);
         OutputReader::start(logs)?.wait_for_ready(request)?;
@@ -72,8 +75,13 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         over.add(ready_ms - bare_ms);
     }
     cluster.shut_down()?;
-    let goals = Goal::at_most("extra time of `vm create`, median", over.median(), GOAL_MS).into_iter().collect();
-    Ok(Results { all: vec![created, ready, bare, over], goals })
+    let goals = Goal::at_most("extra time of `vm create`, median", over.median(), GOAL_MS)
+        .into_iter()
+        .collect();
+    Ok(Results {
+        all: vec![created, ready, bare, over],
+        goals,
+    })
 }
 
 /// Arguments with which a node runs QEMU.
@@ -88,20 +96,33 @@ impl Qemu {
         let pid = cluster::unsigned(&view, "/live/pid")?;
         let line = fs::read(format!("/proc/{pid}/cmdline")).context("read QEMU's command line")?;
         let line = String::from_utf8(line).context("read QEMU's command line")?;
-        let folder = cluster.data_dir(1).join("vms").join(cluster::text(&view, "/id")?);
+        let folder = cluster
+            .data_dir(1)
+            .join("vms")
+            .join(cluster::text(&view, "/id")?);
         let plan = fs::read(folder.join(PLAN)).context("read the guard's plan")?;
         let plan = serde_json::from_slice(&plan).context("read the guard's plan")?;
         let files = passed_files(&plan).context("the guard's plan has an unknown format")?;
         let seed = cluster.dir().join(SEED);
-        let paths =
-            files.into_iter().map(|path| if path == Path::new(SEED) { seed.clone() } else { folder.join(path) });
+        let paths = files.into_iter().map(|path| {
+            if path == Path::new(SEED) {
+                seed.clone()
+            } else {
+                folder.join(path)
+            }
+        });
         fs::copy(folder.join(SEED), &seed).context("copy the seed")?;
-        Ok(Self { words: bare_arguments(line.split_terminator('\0'), &paths.collect::<Vec<_>>())? })
+        Ok(Self {
+            words: bare_arguments(line.split_terminator('\0'), &paths.collect::<Vec<_>>())?,
+        })
     }
 
     /// Returns the value of an option, or an empty text.
     pub(super) fn option(&self, name: &str) -> &str {
-        self.words.windows(2).find(|pair| pair[0] == name).map_or("", |pair| &pair[1])
+        self.words
+            .windows(2)
+            .find(|pair| pair[0] == name)
+            .map_or("", |pair| &pair[1])
     }
 
     pub(super) fn command(&self) -> Command {
@@ -113,11 +134,18 @@ impl Qemu {
 
 /// Returns the files that the guard passes to QEMU.
 fn passed_files(plan: &Value) -> Option<Vec<PathBuf>> {
-    plan["files"].as_array()?.iter().map(|file| Some(PathBuf::from(file["path"].as_str()?))).collect()
+    plan["files"]
+        .as_array()?
+        .iter()
+        .map(|file| Some(PathBuf::from(file["path"].as_str()?)))
+        .collect()
 }
 
 /// Rewrites QEMU's arguments: the console goes to standard output, and paths replace descriptors.
-fn bare_arguments<'a>(words: impl Iterator<Item = &'a str>, files: &[PathBuf]) -> Result<Vec<String>> {
+fn bare_arguments<'a>(
+    words: impl Iterator<Item = &'a str>,
+    files: &[PathBuf],
+) -> Result<Vec<String>> {
     let mut replaced = 0;
     let mut arguments: Vec<String> = Vec::new();
     for word in words {
@@ -125,12 +153,17 @@ fn bare_arguments<'a>(words: impl Iterator<Item = &'a str>, files: &[PathBuf]) -
             arguments.pop();
             continue;
         }
-        let chardev = CHARDEVS.iter().find(|(id, _)| word.starts_with("socket,") && word.contains(id));
+        let chardev = CHARDEVS
+            .iter()
+            .find(|(id, _)| word.starts_with("socket,") && word.contains(id));
         replaced += usize::from(chardev.is_some());
         let mut word = chardev.map_or(word, |(_, new)| new).to_owned();
         for (number, file) in (FIRST_FILE_FD..).zip(files) {
             for descriptor in DESCRIPTORS {
-                word = word.replace(&format!("{descriptor}{number}"), &file.display().to_string());
+                word = word.replace(
+                    &format!("{descriptor}{number}"),
+                    &file.display().to_string(),
+                );
             }
         }
         arguments.push(word);
@@ -150,16 +183,27 @@ pub(super) struct OutputReader {
 
 impl OutputReader {
     pub(super) fn start(mut command: Command) -> Result<Self> {
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().with_context(|| format!("start {:?}", command.get_program()))?;
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        let mut child = command
+            .spawn()
+            .with_context(|| format!("start {:?}", command.get_program()))?;
         let stdout = child.stdout.take().expect("stdout was piped just now");
         let (send, lines) = mpsc::channel();
         thread::spawn(move || {
             let mut reader = BufReader::new(stdout);
             let mut line = Vec::new();
             // This loop ends when the output ends or the receiver is dropped.
-            while reader.read_until(b'\n', &mut line).is_ok_and(|count| count > 0) {
-                if send.send(String::from_utf8_lossy(&line).trim().to_owned()).is_err() {
+            while reader
+                .read_until(b'\n', &mut line)
+                .is_ok_and(|count| count > 0)
+            {
+                if send
+                    .send(String::from_utf8_lossy(&line).trim().to_owned())
+                    .is_err()
+                {
                     return;
                 }
                 line.clear();
@@ -170,11 +214,18 @@ impl OutputReader {
 
     /// Reads the output until the guest is ready.
     pub(super) fn wait_for_ready(mut self, request: &Request) -> Result<()> {
-        self.wait_for("the guest's ready line", request, |line| line == guest::READY)
+        self.wait_for("the guest's ready line", request, |line| {
+            line == guest::READY
+        })
     }
 
     /// Reads the output until `is_it` returns true for a line.
-    pub(super) fn wait_for(&mut self, what: &str, request: &Request, is_it: impl Fn(&str) -> bool) -> Result<()> {
+    pub(super) fn wait_for(
+        &mut self,
+        what: &str,
+        request: &Request,
+        is_it: impl Fn(&str) -> bool,
+    ) -> Result<()> {
         let deadline = Instant::now() + TIMEOUT;
         let mut seen = Vec::new();
         loop {
@@ -185,8 +236,15 @@ impl OutputReader {
                 Err(RecvTimeoutError::Disconnected) => {
                     let mut errors = String::new();
                     let stderr = self.child.stderr.as_mut().expect("stderr was piped");
-                    stderr.take(4096).read_to_string(&mut errors).context("read the error output")?;
-                    bail!("the output ended before {what}: {}\n{}", errors.trim(), seen.join("\n"));
+                    stderr
+                        .take(4096)
+                        .read_to_string(&mut errors)
+                        .context("read the error output")?;
+                    bail!(
+                        "the output ended before {what}: {}\n{}",
+                        errors.trim(),
+                        seen.join("\n")
+                    );
                 }
             }
             ensure!(

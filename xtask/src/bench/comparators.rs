@@ -21,14 +21,23 @@ const SEED_TIME: &str = "--seed-time=100000";
 
 fn spawn(mut command: Command) -> Result<KillOnDrop> {
     command.stdin(Stdio::null()).stdout(Stdio::null());
-    command.spawn().map(KillOnDrop).with_context(|| format!("start `{}`", process::shown(&command)))
+    command
+        .spawn()
+        .map(KillOnDrop)
+        .with_context(|| format!("start `{}`", process::shown(&command)))
 }
 
 /// Finds the programs with these names. When one is missing, prints that and returns `None`.
 fn programs<const N: usize>(names: [&str; N]) -> Option<[PathBuf; N]> {
-    let found: Vec<PathBuf> = names.iter().filter_map(|name| process::find(name)).collect();
+    let found: Vec<PathBuf> = names
+        .iter()
+        .filter_map(|name| process::find(name))
+        .collect();
     if found.len() < N {
-        println!("bench: not all of {} are on the PATH: measured without", names.join(", "));
+        println!(
+            "bench: not all of {} are on the PATH: measured without",
+            names.join(", ")
+        );
     }
     found.try_into().ok()
 }
@@ -46,26 +55,41 @@ enum Completion {
 impl Swarm<'_> {
     /// Measures rsync to all receivers, if it is installed.
     pub(super) fn rsync(&self, file: &Path, timeout: Duration) -> Result<Option<Duration>> {
-        let Some([rsync]) = programs(["rsync"]) else { return Ok(None) };
+        let Some([rsync]) = programs(["rsync"]) else {
+            return Ok(None);
+        };
         let dir = self.dir.path();
         let config = dir.join("rsyncd.conf");
-        let text = format!("use chroot = no\nuid = root\ngid = root\n[bulk]\npath = {}\n", dir.display());
+        let text = format!(
+            "use chroot = no\nuid = root\ngid = root\n[bulk]\npath = {}\n",
+            dir.display()
+        );
         fs::write(&config, text).context("write the configuration of rsync")?;
         let address = self.address(1, RSYNC_PORT)?.ip().to_string();
         let mut daemon = self.command(1, &rsync);
-        daemon.args(["--daemon", "--no-detach", "--address", &address, "--config"]).arg(&config);
+        daemon
+            .args(["--daemon", "--no-detach", "--address", &address, "--config"])
+            .arg(&config);
         let _daemon = self.serve(daemon, RSYNC_PORT)?;
         let get = |host: usize, copy: &Path| {
             let mut command = self.command(host, &rsync);
-            command.args(["--whole-file", &format!("rsync://{address}/bulk/{}", name(file))]).arg(copy);
+            command
+                .args([
+                    "--whole-file",
+                    &format!("rsync://{address}/bulk/{}", name(file)),
+                ])
+                .arg(copy);
             command
         };
-        self.receive(file, get, Completion::ProcessEnd, timeout).map(Some)
+        self.receive(file, get, Completion::ProcessEnd, timeout)
+            .map(Some)
     }
 
     /// Measures plain HTTP to all receivers, if nginx and curl are installed.
     pub(super) fn http(&self, file: &Path, timeout: Duration) -> Result<Option<Duration>> {
-        let Some([nginx, curl]) = programs(["nginx", "curl"]) else { return Ok(None) };
+        let Some([nginx, curl]) = programs(["nginx", "curl"]) else {
+            return Ok(None);
+        };
         let dir = self.dir.path();
         let config = dir.join("nginx.conf");
         let address = self.address(1, HTTP_PORT)?;
@@ -81,51 +105,84 @@ impl Swarm<'_> {
         let get = |host: usize, copy: &Path| {
             let mut command = self.command(host, &curl);
             let url = format!("http://{address}/{}", name(file));
-            command.args(["--silent", "--fail", &url, "--output"]).arg(copy);
+            command
+                .args(["--silent", "--fail", &url, "--output"])
+                .arg(copy);
             command
         };
-        self.receive(file, get, Completion::ProcessEnd, timeout).map(Some)
+        self.receive(file, get, Completion::ProcessEnd, timeout)
+            .map(Some)
     }
 
     /// Measures BitTorrent to all receivers, if aria2, opentracker and mktorrent are installed. Receivers with the
     /// complete file serve it until all others have it.
     pub(super) fn bittorrent(&self, file: &Path, timeout: Duration) -> Result<Option<Duration>> {
-        let Some([aria2, opentracker, mktorrent]) = programs(["aria2c", "opentracker", "mktorrent"]) else {
+        let Some([aria2, opentracker, mktorrent]) =
+            programs(["aria2c", "opentracker", "mktorrent"])
+        else {
             return Ok(None);
         };
         let dir = self.dir.path();
         let (torrent, hook) = (dir.join("bulk.torrent"), dir.join("mark.sh"));
         let tracker = self.address(1, TRACKER_PORT)?;
         let announce = format!("http://{tracker}/announce");
-        process::output(Command::new(mktorrent).args(["-a", &announce, "-o"]).arg(&torrent).arg(file))?;
-        fs::write(&hook, "#!/bin/sh\n: > \"$3.done\"\n").context("write the script that creates the marker file")?;
+        process::output(
+            Command::new(mktorrent)
+                .args(["-a", &announce, "-o"])
+                .arg(&torrent)
+                .arg(file),
+        )?;
+        fs::write(&hook, "#!/bin/sh\n: > \"$3.done\"\n")
+            .context("write the script that creates the marker file")?;
         process::output(Command::new("chmod").arg("755").arg(&hook))?;
 
         // Debian's opentracker only serves listed torrents, and changes to its own folder and to an unprivileged user.
         let shown = process::text(Command::new(&aria2).arg("--show-files").arg(&torrent))?;
-        let hash =
-            shown.lines().find_map(|line| line.strip_prefix("Info Hash: ")).context("find the torrent's hash")?;
+        let hash = shown
+            .lines()
+            .find_map(|line| line.strip_prefix("Info Hash: "))
+            .context("find the torrent's hash")?;
         let folder = dir.join("tracker");
         fs::create_dir(&folder).context("make a folder for the tracker")?;
-        fs::write(folder.join("torrents"), format!("{hash}\n")).context("write the tracker's list")?;
+        fs::write(folder.join("torrents"), format!("{hash}\n"))
+            .context("write the tracker's list")?;
         let mut daemon = self.command(1, &opentracker);
         let (address, port) = (tracker.ip().to_string(), TRACKER_PORT.to_string());
-        daemon.args(["-i", &address, "-p", &port, "-P", &port, "-w", "torrents", "-d"]).arg(&folder);
+        daemon
+            .args([
+                "-i", &address, "-p", &port, "-P", &port, "-w", "torrents", "-d",
+            ])
+            .arg(&folder);
         daemon.stderr(Stdio::null());
         let _tracker = self.serve(daemon, TRACKER_PORT)?;
         let peer = |host: usize, copy: &Path| {
             let mut command = self.command(host, &aria2);
-            command.args(["--no-conf", "--quiet", "--enable-dht=false", "--disable-ipv6", "--file-allocation=none"]);
-            command.args([&format!("--listen-port={PEER_PORT}"), "--seed-ratio=0", SEED_TIME]);
+            command.args([
+                "--no-conf",
+                "--quiet",
+                "--enable-dht=false",
+                "--disable-ipv6",
+                "--file-allocation=none",
+            ]);
+            command.args([
+                &format!("--listen-port={PEER_PORT}"),
+                "--seed-ratio=0",
+                SEED_TIME,
+            ]);
             command.arg("--on-bt-download-complete").arg(&hook);
-            command.arg("--dir").arg(copy.parent().unwrap_or(copy)).arg("--index-out").arg(format!("1={}", name(copy)));
+            command
+                .arg("--dir")
+                .arg(copy.parent().unwrap_or(copy))
+                .arg("--index-out")
+                .arg(format!("1={}", name(copy)));
             command.arg(&torrent);
             command
         };
         let mut source = peer(1, file);
         source.arg("--check-integrity=true");
         let _source = self.serve(source, PEER_PORT)?;
-        self.receive(file, peer, Completion::MarkerFile, timeout).map(Some)
+        self.receive(file, peer, Completion::MarkerFile, timeout)
+            .map(Some)
     }
 
     /// Starts a server on the first host, and waits until the other hosts can reach it.
@@ -147,8 +204,9 @@ impl Swarm<'_> {
         completion: Completion,
         timeout: Duration,
     ) -> Result<Duration> {
-        let copies: Vec<PathBuf> =
-            (2..=self.receivers + 1).map(|host| self.dir.path().join(format!("copy-{host}"))).collect();
+        let copies: Vec<PathBuf> = (2..=self.receivers + 1)
+            .map(|host| self.dir.path().join(format!("copy-{host}")))
+            .collect();
         let started = Instant::now();
         let mut clients = copies
             .iter()
@@ -166,7 +224,10 @@ impl Swarm<'_> {
                     (_, None) => {}
                 }
                 self.interrupt.check()?;
-                ensure!(started.elapsed() < timeout, "a comparator took longer than {timeout:?}");
+                ensure!(
+                    started.elapsed() < timeout,
+                    "a comparator took longer than {timeout:?}"
+                );
                 std::thread::sleep(POLL / 10);
             }
         }

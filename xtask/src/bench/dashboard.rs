@@ -29,9 +29,13 @@ pub(super) fn load(cluster: &mut Cluster, browser: &Chromium, url: &str) -> Resu
     browser.open("about:blank")?;
     browser.open(url)?;
     cluster.wait_for("the first row", |_| {
-        let times =
-            browser.evaluate("[performance.getEntriesByName('first-contentful-paint')[0].startTime, firstRow]")?;
-        times[0].as_f64().zip(times[1].as_f64()).context("the page is not drawn")
+        let times = browser.evaluate(
+            "[performance.getEntriesByName('first-contentful-paint')[0].startTime, firstRow]",
+        )?;
+        times[0]
+            .as_f64()
+            .zip(times[1].as_f64())
+            .context("the page is not drawn")
     })
 }
 
@@ -48,25 +52,47 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     cluster.import_guest(1, "tiny", guest::INITRD)?;
     for batch in 0..VMS / BATCH {
         let (name, count) = (format!("vm{batch}"), BATCH.to_string());
-        cluster
-            .ask(1, &["vm", "create", &name, "--image", "tiny", "--memory", "64M", "--count", &count, "--no-wait"])?;
+        cluster.ask(
+            1,
+            &[
+                "vm",
+                "create",
+                &name,
+                "--image",
+                "tiny",
+                "--memory",
+                "64M",
+                "--count",
+                &count,
+                "--no-wait",
+            ],
+        )?;
     }
     cluster.wait_for("all vms", |cluster| {
         request.interrupt.wait(SETTLE)?;
-        let running = cluster.ask(1, &["vm", "list", "-o", "json"])?.matches("\"running\"").count();
+        let running = cluster
+            .ask(1, &["vm", "list", "-o", "json"])?
+            .matches("\"running\"")
+            .count();
         ensure!(running >= VMS, "{running} run");
         Ok(())
     })?;
     for node in 2..=NODES {
         cluster.start(node, &JoinMode::Peer(1))?;
-        cluster.wait_for("a new node", |cluster| cluster.ask(node, &["image", "list"]))?;
+        cluster.wait_for("a new node", |cluster| {
+            cluster.ask(node, &["image", "list"])
+        })?;
     }
     let link = cluster.ask(SERVING, &["ui", "--node", &SERVING.to_string()])?;
     let url = link.split('#').next().unwrap_or_default();
     let browser = Chromium::start(cluster.free_port()?)?;
-    browser.devtools("Page.addScriptToEvaluateOnNewDocument", &json!({ "source": FIRST_ROW }))?;
+    browser.devtools(
+        "Page.addScriptToEvaluateOnNewDocument",
+        &json!({ "source": FIRST_ROW }),
+    )?;
     load(&mut cluster, &browser, link.trim())?;
-    let [mut paint, mut rows] = ["first paint", "first rows of the list of vms"].map(|what| Samples::of(what, "ms"));
+    let [mut paint, mut rows] =
+        ["first paint", "first rows of the list of vms"].map(|what| Samples::of(what, "ms"));
     for _ in 0..request.runs {
         let (paint_ms, rows_ms) = load(&mut cluster, &browser, &format!("{url}#/vms"))?;
         paint.add(paint_ms);
@@ -90,7 +116,10 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         for (samples, page) in open.iter_mut().zip(pages) {
             samples.add(percent(&format!("{url}#/{page}"))? - without);
         }
-        println!("bench: run {run}: {}", Samples::newest_values(&open.iter().chain([&closed]).collect::<Vec<_>>()));
+        println!(
+            "bench: run {run}: {}",
+            Samples::newest_values(&open.iter().chain([&closed]).collect::<Vec<_>>())
+        );
     }
     drop(browser);
     cluster.shut_down()?;
@@ -100,5 +129,8 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         Goal::at_most("% of a core for the most expensive page", dearest, 1.0),
     ];
     let all = [paint, rows, closed].into_iter().chain(open).collect();
-    Ok(Results { all, goals: goals.into_iter().flatten().collect() })
+    Ok(Results {
+        all,
+        goals: goals.into_iter().flatten().collect(),
+    })
 }

@@ -22,11 +22,27 @@ const SCRIPT: &str = "window.type = (selector, value) => Object.assign(document.
                       while (!document.body.textContent.includes(text)); return performance.now() - begun; };";
 /// What the user does, its script, and the text that shows its result.
 const ACTIONS: &[(&str, &str, &str)] = &[
-    ("reverse the order", "document.querySelector('th[aria-sort] button').click()", "vm-9999"),
-    ("the first key of a filter", "type('input.filter', 'v')", "of 10000"),
+    (
+        "reverse the order",
+        "document.querySelector('th[aria-sort] button').click()",
+        "vm-9999",
+    ),
+    (
+        "the first key of a filter",
+        "type('input.filter', 'v')",
+        "of 10000",
+    ),
     ("a further key", "type('input.filter', 'vm-12')", "of 111"),
-    ("select all that match", "document.querySelector('th.select input').click()", "111 selected"),
-    ("open the search", "document.querySelector('button.find').click()", "Overviewpage"),
+    (
+        "select all that match",
+        "document.querySelector('th.select input').click()",
+        "111 selected",
+    ),
+    (
+        "open the search",
+        "document.querySelector('button.find').click()",
+        "Overviewpage",
+    ),
     ("a key of the search", "type('dialog input', 'v')", "vm-3"),
     (
         "open the overview",
@@ -46,12 +62,17 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     let list = format!("{}#/vms", link.split('#').next().unwrap_or_default());
     let browser = Chromium::start(cluster.free_port()?)?;
     for source in [FIRST_ROW, SCRIPT] {
-        browser.devtools("Page.addScriptToEvaluateOnNewDocument", &json!({ "source": source }))?;
+        browser.devtools(
+            "Page.addScriptToEvaluateOnNewDocument",
+            &json!({ "source": source }),
+        )?;
     }
     dashboard::load(&mut cluster, &browser, link.trim())?;
     let timed = |act: &str, text: &str| {
         let time = browser.evaluate(&format!("timed(() => {act}, '{text}')"));
-        time.with_context(|| format!("wait for {text:?}"))?.as_f64().context("read the time")
+        time.with_context(|| format!("wait for {text:?}"))?
+            .as_f64()
+            .context("read the time")
     };
 
     let [mut rows, mut change] =
@@ -73,6 +94,11 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     cluster.shut_down()?;
 
     let slowest = actions.iter().filter_map(Samples::median).reduce(f64::max);
-    let goals = Goal::at_most("ms for the slowest action", slowest, GOAL_MS).into_iter().collect();
-    Ok(Results { all: [rows, change].into_iter().chain(actions).collect(), goals })
+    let goals = Goal::at_most("ms for the slowest action", slowest, GOAL_MS)
+        .into_iter()
+        .collect();
+    Ok(Results {
+        all: [rows, change].into_iter().chain(actions).collect(),
+        goals,
+    })
 }

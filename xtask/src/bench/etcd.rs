@@ -34,7 +34,10 @@ impl DistantHosts {
     /// intervals. The defaults suffice for up to 100 ms.
     fn tuning(&self) -> [String; 2] {
         let heartbeat_ms = self.round_trip.as_millis().max(100);
-        [format!("--heartbeat-interval={heartbeat_ms}"), format!("--election-timeout={}", heartbeat_ms * 10)]
+        [
+            format!("--heartbeat-interval={heartbeat_ms}"),
+            format!("--election-timeout={}", heartbeat_ms * 10),
+        ]
     }
 }
 
@@ -60,7 +63,10 @@ pub(super) struct Etcd {
 pub(super) fn version() -> Option<String> {
     process::find(CLIENT)?;
     let output = process::text(Command::new(process::find(SERVER)?).arg("--version")).ok()?;
-    output.lines().next().map(|line| line.replace("etcd Version:", "etcd").to_lowercase())
+    output
+        .lines()
+        .next()
+        .map(|line| line.replace("etcd Version:", "etcd").to_lowercase())
 }
 
 impl Etcd {
@@ -70,7 +76,11 @@ impl Etcd {
     }
 
     /// Like [`Self::start`], on simulated hosts if `distant` is set.
-    pub(super) fn start_on(cluster: &mut Cluster, name: &str, distant: Option<DistantHosts>) -> Result<Self> {
+    pub(super) fn start_on(
+        cluster: &mut Cluster,
+        name: &str,
+        distant: Option<DistantHosts>,
+    ) -> Result<Self> {
         let dir = cluster.dir().join(name);
         fs::create_dir_all(&dir).context("make a folder for etcd")?;
         let mut members = Vec::new();
@@ -80,9 +90,18 @@ impl Etcd {
                 None => Ipv4Addr::LOCALHOST,
             };
             let (client_port, peer_port) = (cluster.free_port()?, cluster.free_port()?);
-            members.push(Member { address, client_port, peer_port, child: None });
+            members.push(Member {
+                address,
+                client_port,
+                peer_port,
+                child: None,
+            });
         }
-        let mut etcd = Self { dir, members, distant };
+        let mut etcd = Self {
+            dir,
+            members,
+            distant,
+        };
         for member in 0..MEMBERS {
             etcd.restart(member)?;
         }
@@ -92,19 +111,49 @@ impl Etcd {
     /// Starts a stopped member.
     pub(super) fn restart(&mut self, member: usize) -> Result<()> {
         let url = |member: &Member, port: u16| format!("http://{}:{port}", member.address);
-        let all = self.members.iter().enumerate().map(|(n, member)| format!("m{n}={}", url(member, member.peer_port)));
+        let all = self
+            .members
+            .iter()
+            .enumerate()
+            .map(|(n, member)| format!("m{n}={}", url(member, member.peer_port)));
         let all = all.collect::<Vec<_>>().join(",");
         let log = self.dir.join(format!("m{member}.log"));
-        let log = OpenOptions::new().create(true).append(true).open(log).context("open etcd's log")?;
+        let log = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(log)
+            .context("open etcd's log")?;
         let this = &self.members[member];
         let (client, peer) = (url(this, this.client_port), url(this, this.peer_port));
         let mut command = Command::new(process::find(SERVER).context("etcd is not installed")?);
-        command.args(["--name", &format!("m{member}"), "--logger", "zap", "--log-level", "warn", "--data-dir"]);
+        command.args([
+            "--name",
+            &format!("m{member}"),
+            "--logger",
+            "zap",
+            "--log-level",
+            "warn",
+            "--data-dir",
+        ]);
         command.arg(self.dir.join(format!("m{member}")));
-        command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
-        command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+        command.args([
+            "--listen-client-urls",
+            &client,
+            "--advertise-client-urls",
+            &client,
+        ]);
+        command.args([
+            "--listen-peer-urls",
+            &peer,
+            "--initial-advertise-peer-urls",
+            &peer,
+        ]);
         command.args(["--initial-cluster", &all, "--initial-cluster-state", "new"]);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).process_group(0);
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(log)
+            .process_group(0);
         let child = match &self.distant {
             Some(distant) => {
                 command.args(distant.tuning());
@@ -112,24 +161,35 @@ impl Etcd {
             }
             None => command.spawn(),
         };
-        self.members[member].child = Some(child.with_context(|| format!("start `{}`", process::shown(&command)))?);
+        self.members[member].child =
+            Some(child.with_context(|| format!("start `{}`", process::shown(&command)))?);
         Ok(())
     }
 
     /// Returns the address at which a member answers clients.
     pub(super) fn endpoint(&self, member: usize) -> String {
-        format!("{}:{}", self.members[member].address, self.members[member].client_port)
+        format!(
+            "{}:{}",
+            self.members[member].address, self.members[member].client_port
+        )
     }
 
     /// Returns the process id of a member.
     pub(super) fn pid(&self, member: usize) -> Result<u32> {
-        Ok(self.members[member].child.as_ref().with_context(|| format!("etcd's member {member} does not run"))?.id())
+        Ok(self.members[member]
+            .child
+            .as_ref()
+            .with_context(|| format!("etcd's member {member} does not run"))?
+            .id())
     }
 
     /// Records that another program has killed a member.
     pub(super) fn record_kill(&mut self, member: usize) -> Result<()> {
         if let Some(mut child) = self.members[member].child.take() {
-            child.kill().and_then(|()| child.wait()).context("wait for a killed member of etcd")?;
+            child
+                .kill()
+                .and_then(|()| child.wait())
+                .context("wait for a killed member of etcd")?;
         }
         Ok(())
     }
@@ -147,23 +207,49 @@ impl Etcd {
     }
 
     fn try_leader(&self) -> Result<usize> {
-        let endpoints = (0..MEMBERS).map(|member| self.endpoint(member)).collect::<Vec<_>>().join(",");
+        let endpoints = (0..MEMBERS)
+            .map(|member| self.endpoint(member))
+            .collect::<Vec<_>>()
+            .join(",");
         let mut command = Command::new(process::find(CLIENT).context("etcdctl is not installed")?);
-        command.env("ETCDCTL_API", "3").args(["--endpoints", &endpoints, "endpoint", "status", "-w", "json"]);
-        let all: Value = serde_json::from_str(&process::text(&mut command)?).context("read etcd's status")?;
+        command.env("ETCDCTL_API", "3").args([
+            "--endpoints",
+            &endpoints,
+            "endpoint",
+            "status",
+            "-w",
+            "json",
+        ]);
+        let all: Value =
+            serde_json::from_str(&process::text(&mut command)?).context("read etcd's status")?;
         let all = all.as_array().context("etcd's status is not a list")?;
-        ensure!(all.len() == MEMBERS, "{} of {MEMBERS} members answer", all.len());
+        ensure!(
+            all.len() == MEMBERS,
+            "{} of {MEMBERS} members answer",
+            all.len()
+        );
         let (mut leaders, mut found) = (Vec::new(), None);
         for status in all {
-            let leader = status.pointer("/Status/leader").and_then(Value::as_u64).filter(|leader| *leader != 0);
+            let leader = status
+                .pointer("/Status/leader")
+                .and_then(Value::as_u64)
+                .filter(|leader| *leader != 0);
             leaders.push(leader.context("a member has no leader")?);
-            if status.pointer("/Status/header/member_id").and_then(Value::as_u64) == leader {
+            if status
+                .pointer("/Status/header/member_id")
+                .and_then(Value::as_u64)
+                == leader
+            {
                 let endpoint = status.pointer("/Endpoint").and_then(Value::as_str);
                 found = (0..MEMBERS).find(|member| endpoint == Some(&self.endpoint(*member)));
             }
         }
         leaders.dedup();
-        ensure!(leaders.len() == 1, "the members report {} different leaders", leaders.len());
+        ensure!(
+            leaders.len() == 1,
+            "the members report {} different leaders",
+            leaders.len()
+        );
         found.context("the leader is not a member")
     }
 }

@@ -24,14 +24,22 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     cluster.start(1, &JoinMode::NewCluster)?;
     cluster.start(2, &JoinMode::Peer(1))?;
     cluster.start(3, &JoinMode::Peer(1))?;
-    let mut etcd = etcd::version().map(|_| Etcd::start(&mut cluster, "etcd")).transpose()?;
+    let mut etcd = etcd::version()
+        .map(|_| Etcd::start(&mut cluster, "etcd"))
+        .transpose()?;
     let mut asked = 1;
     for run in 1..=request.runs {
         let view = cluster.wait_for_voters(asked, 3, 3)?;
         let leader = cluster::unsigned(&view, "/leader")?;
-        let remaining: Vec<u64> = cluster.ids().into_iter().filter(|node| *node != leader).collect();
+        let remaining: Vec<u64> = cluster
+            .ids()
+            .into_iter()
+            .filter(|node| *node != leader)
+            .collect();
         request.interrupt.wait(REST)?;
-        let ms = request.driver.failover(&load::blixard(&cluster, &remaining), cluster.pid(leader)?);
+        let ms = request
+            .driver
+            .failover(&load::blixard(&cluster, &remaining), cluster.pid(leader)?);
         ours.add(ms.context("kill the leader of blixard")?);
         cluster.kill(leader)?;
         cluster.restart(leader)?;
@@ -39,16 +47,26 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         if let Some(etcd) = &mut etcd {
             let leader = etcd.leader()?;
             let remaining: Vec<usize> = (0..MEMBERS).filter(|member| *member != leader).collect();
-            let ms = request.driver.failover(&load::etcd(etcd, &remaining), etcd.pid(leader)?);
+            let ms = request
+                .driver
+                .failover(&load::etcd(etcd, &remaining), etcd.pid(leader)?);
             theirs.add(ms.context("kill the leader of etcd")?);
             etcd.record_kill(leader)?;
             etcd.restart(leader)?;
         }
-        println!("bench: run {run}: {}", Samples::newest_values(&[&ours, &theirs]));
+        println!(
+            "bench: run {run}: {}",
+            Samples::newest_values(&[&ours, &theirs])
+        );
     }
     drop(etcd);
     cluster.wait_for_voters(asked, 3, 3)?;
     cluster.shut_down()?;
-    let goals = Goal::at_most("failover, median", ours.median(), GOAL_MS).into_iter().collect();
-    Ok(Results { all: vec![ours, theirs], goals })
+    let goals = Goal::at_most("failover, median", ours.median(), GOAL_MS)
+        .into_iter()
+        .collect();
+    Ok(Results {
+        all: vec![ours, theirs],
+        goals,
+    })
 }

@@ -67,107 +67,189 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     for _ in 0..request.runs {
         measure(request, &mut rows)?;
     }
-    let Rows { first, last, elections, at_rest, memory, encoding, snapshot, joiner, list } = rows;
+    let Rows {
+        first,
+        last,
+        elections,
+        at_rest,
+        memory,
+        encoding,
+        snapshot,
+        joiner,
+        list,
+    } = rows;
     let goals = [
         Goal::at_least("VMs a second in the last tenth", last.median(), 2000.0),
-        Goal::at_least("rate of the last tenth, as a fraction of the first", last.ratio(&first), 0.8),
+        Goal::at_least(
+            "rate of the last tenth, as a fraction of the first",
+            last.ratio(&first),
+            0.8,
+        ),
         Goal::at_most("% of a core for the leader at rest", at_rest.median(), 25.0),
     ];
-    let all = vec![first, last, elections, at_rest, memory, encoding, snapshot, joiner, list];
-    Ok(Results { all, goals: goals.into_iter().flatten().collect() })
+    let all = vec![
+        first, last, elections, at_rest, memory, encoding, snapshot, joiner, list,
+    ];
+    Ok(Results {
+        all,
+        goals: goals.into_iter().flatten().collect(),
+    })
 }
 
 /// Returns the leader and its term.
 fn leader(cluster: &mut Cluster) -> Result<(u64, u64)> {
     cluster.wait_for("a leader", |cluster| {
         let view = cluster.ask_json(1, &["cluster", "status"])?;
-        Ok((cluster::unsigned(&view, "/leader")?, cluster::unsigned(&view, "/term")?))
+        Ok((
+            cluster::unsigned(&view, "/leader")?,
+            cluster::unsigned(&view, "/term")?,
+        ))
     })
 }
 
 fn wait_until_ready(cluster: &mut Cluster, count: u64) -> Result<()> {
-    cluster.wait_at_most(TIMEOUT, &format!("{count} members that are ready"), |cluster| {
-        std::thread::sleep(POLL * 5);
-        let view = cluster.ask_json(1, &["cluster", "status"])?;
-        let ready = cluster::array(&view, "/nodes")?.iter().filter(|node| node["state"] == "ready").count();
-        ensure!(ready as u64 == count, "{ready} are ready");
-        Ok(())
-    })
+    cluster.wait_at_most(
+        TIMEOUT,
+        &format!("{count} members that are ready"),
+        |cluster| {
+            std::thread::sleep(POLL * 5);
+            let view = cluster.ask_json(1, &["cluster", "status"])?;
+            let ready = cluster::array(&view, "/nodes")?
+                .iter()
+                .filter(|node| node["state"] == "ready")
+                .count();
+            ensure!(ready as u64 == count, "{ready} are ready");
+            Ok(())
+        },
+    )
 }
 
 fn wait_until_running(cluster: &mut Cluster, node: u64, count: u32) -> Result<()> {
     let mut last_look = Duration::ZERO;
-    cluster.wait_at_most(TIMEOUT, &format!("{count} running VMs on node {node}"), |cluster| {
-        std::thread::sleep(POLL.max(last_look * 20));
-        let started = Instant::now();
-        let metrics = idle::metrics(cluster, node)?;
-        last_look = started.elapsed().min(POLL / 4);
-        let running = metrics.lines().find_map(|line| line.strip_prefix("blixard_vms{phase=\"running\"} "));
-        ensure!(running == Some(&count.to_string()), "{running:?} run");
+    cluster.wait_at_most(
+        TIMEOUT,
+        &format!("{count} running VMs on node {node}"),
+        |cluster| {
+            std::thread::sleep(POLL.max(last_look * 20));
+            let started = Instant::now();
+            let metrics = idle::metrics(cluster, node)?;
+            last_look = started.elapsed().min(POLL / 4);
+            let running = metrics
+                .lines()
+                .find_map(|line| line.strip_prefix("blixard_vms{phase=\"running\"} "));
+            ensure!(running == Some(&count.to_string()), "{running:?} run");
 
-        // A light member reports a VM as soon as any of them has its placement.
-        let lags = metrics.lines().filter_map(|line| line.strip_prefix("blixard_raft_lag_entries{")?.rsplit_once(' '));
-        let lag = lags.filter_map(|(_, entries)| entries.parse::<u64>().ok()).max().unwrap_or(0);
-        ensure!(lag <= LAG_MAX, "a member lacks {lag} entries");
-        Ok(())
-    })
+            // A light member reports a VM as soon as any of them has its placement.
+            let lags = metrics.lines().filter_map(|line| {
+                line.strip_prefix("blixard_raft_lag_entries{")?
+                    .rsplit_once(' ')
+            });
+            let lag = lags
+                .filter_map(|(_, entries)| entries.parse::<u64>().ok())
+                .max()
+                .unwrap_or(0);
+            ensure!(lag <= LAG_MAX, "a member lacks {lag} entries");
+            Ok(())
+        },
+    )
 }
 
 /// Returns the last value of a field in a log.
 fn last_logged(log: &str, field: &str) -> Option<f64> {
     let (_, rest) = log.rsplit_once(field)?;
-    rest.split(|c: char| !c.is_ascii_digit()).find(|digits| !digits.is_empty())?.parse().ok()
+    rest.split(|c: char| !c.is_ascii_digit())
+        .find(|digits| !digits.is_empty())?
+        .parse()
+        .ok()
 }
 
 /// Starts three voters with the fake driver and an image, which have room for any number of VMs.
 pub(super) fn start_voters(cluster: &mut Cluster) -> Result<()> {
     cluster.set("BLIXARD_HYPERVISOR", "fake");
-    for variable in ["BLIXARD_CAPACITY_VCPUS", "BLIXARD_CAPACITY_MEMORY_MIB", "BLIXARD_CAPACITY_DISK_MIB"] {
+    for variable in [
+        "BLIXARD_CAPACITY_VCPUS",
+        "BLIXARD_CAPACITY_MEMORY_MIB",
+        "BLIXARD_CAPACITY_DISK_MIB",
+    ] {
         cluster.set(variable, "10000000");
     }
     super::scale::form(cluster, VOTERS.len() as u64)?;
     cluster.wait_for_voters(1, 3, 3)?;
     let file = cluster.dir().join("small.raw");
     transfer::write_disk(&file, 1, 1)?;
-    cluster.ask(1, &["image", "import", "--name", IMAGE, &file.display().to_string()])?;
+    cluster.ask(
+        1,
+        &[
+            "image",
+            "import",
+            "--name",
+            IMAGE,
+            &file.display().to_string(),
+        ],
+    )?;
     transfer::copies(cluster, IMAGE, VOTERS.len())?;
-    cluster.wait_for("the journal, which shows the last feature level", |cluster| {
-        Ok(fs::metadata(cluster.data_dir(1).join("raft/log.journal"))?)
-    })?;
+    cluster.wait_for(
+        "the journal, which shows the last feature level",
+        |cluster| Ok(fs::metadata(cluster.data_dir(1).join("raft/log.journal"))?),
+    )?;
     Ok(())
 }
 
 /// Adds the VMs with these numbers to those with all lower ones. Returns the time until they run, and all
 /// members know that.
-pub(super) fn create_vms(request: &Request, cluster: &mut Cluster, numbers: Range<u32>) -> Result<Duration> {
+pub(super) fn create_vms(
+    request: &Request,
+    cluster: &mut Cluster,
+    numbers: Range<u32>,
+) -> Result<Duration> {
     let (node, _) = leader(cluster)?;
-    let task = json!({ "create": { "image": IMAGE, "from": numbers.start, "count": numbers.len() } });
+    let task =
+        json!({ "create": { "image": IMAGE, "from": numbers.start, "count": numbers.len() } });
     let started = Instant::now();
-    let created = request.driver.start(&load::blixard(cluster, &[node]), &task)?.report();
+    let created = request
+        .driver
+        .start(&load::blixard(cluster, &[node]), &task)?
+        .report();
     let running = created.and_then(|_| wait_until_running(cluster, node, numbers.end));
     running.inspect_err(|_| println!("{}", cluster.log_tails()))?;
     Ok(started.elapsed())
 }
 
 fn measure(request: &Request, rows: &mut Rows) -> Result<()> {
-    let (FleetSize { members, vms }, mut cluster) = (request.fleet, Cluster::new(request.binary, request.interrupt)?);
+    let (FleetSize { members, vms }, mut cluster) = (
+        request.fleet,
+        Cluster::new(request.binary, request.interrupt)?,
+    );
     start_voters(&mut cluster)?;
     let (light, mut light_members) = (members.saturating_sub(JOINER), None);
     if light > 0 {
         for voter in VOTERS {
             cluster.ask(1, &["cluster", "cordon", &voter.to_string()])?;
         }
-        let (task, started) = (json!({ "members": { "from": JOINER + 1, "count": light } }), Instant::now());
-        light_members = Some(request.driver.start(&load::blixard(&cluster, &VOTERS), &task)?);
+        let (task, started) = (
+            json!({ "members": { "from": JOINER + 1, "count": light } }),
+            Instant::now(),
+        );
+        light_members = Some(
+            request
+                .driver
+                .start(&load::blixard(&cluster, &VOTERS), &task)?,
+        );
         wait_until_ready(&mut cluster, members - 1)?;
-        println!("bench: {light} light members have joined in {:.0?}", started.elapsed());
+        println!(
+            "bench: {light} light members have joined in {:.0?}",
+            started.elapsed()
+        );
     }
 
     let ((_, first_term), count) = (leader(&mut cluster)?, vms / STEPS);
     for step in 0..STEPS {
         let time = create_vms(request, &mut cluster, step * count..(step + 1) * count)?;
         let rate = f64::from(count) / time.as_secs_f64();
-        println!("bench: up to {} VMs: {rate:.0} a second", (step + 1) * count);
+        println!(
+            "bench: up to {} VMs: {rate:.0} a second",
+            (step + 1) * count
+        );
         [(0, &mut rows.first), (STEPS - 1, &mut rows.last)]
             .into_iter()
             .filter(|it| it.0 == step)
@@ -183,13 +265,20 @@ fn measure(request: &Request, rows: &mut Rows) -> Result<()> {
     rows.at_rest.add(after.cpu_percent_since(&before));
     rows.memory.add(after.memory_mib);
     let log = fs::read_to_string(cluster.log(node)).context("read the leader's log")?;
-    last_logged(&log, "encode_ms").into_iter().for_each(|ms| rows.encoding.add(ms));
-    last_logged(&log, "total_ms").into_iter().for_each(|ms| rows.snapshot.add(ms));
+    last_logged(&log, "encode_ms")
+        .into_iter()
+        .for_each(|ms| rows.encoding.add(ms));
+    last_logged(&log, "total_ms")
+        .into_iter()
+        .for_each(|ms| rows.snapshot.add(ms));
 
     let started = Instant::now();
     let listed = cluster.ask(node, &["vm", "list"])?.lines().count() - 1;
     rows.list.add(started.elapsed().as_secs_f64());
-    ensure!(listed == (STEPS * count) as usize, "`vm list` shows {listed} VMs");
+    ensure!(
+        listed == (STEPS * count) as usize,
+        "`vm list` shows {listed} VMs"
+    );
 
     let started = Instant::now();
     cluster.start(JOINER, &JoinMode::Peer(1))?;

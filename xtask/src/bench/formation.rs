@@ -32,18 +32,37 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             theirs.add(formed(request, &load::etcd(&etcd, &members))? - started_ms);
         }
         cluster.shut_down()?;
-        println!("bench: run {run}: {}", Samples::newest_values(&[&ours, &theirs]));
+        println!(
+            "bench: run {run}: {}",
+            Samples::newest_values(&[&ours, &theirs])
+        );
     }
-    let mut goals: Vec<Goal> = Goal::at_most("formation, median", ours.median(), GOAL_MS).into_iter().collect();
-    goals.extend(Goal::at_most("formation, as a fraction of etcd", ours.ratio(&theirs), GOAL_FRACTION));
-    Ok(Results { all: vec![ours, theirs], goals })
+    let mut goals: Vec<Goal> = Goal::at_most("formation, median", ours.median(), GOAL_MS)
+        .into_iter()
+        .collect();
+    goals.extend(Goal::at_most(
+        "formation, as a fraction of etcd",
+        ours.ratio(&theirs),
+        GOAL_FRACTION,
+    ));
+    Ok(Results {
+        all: vec![ours, theirs],
+        goals,
+    })
 }
 
 fn unix_ms() -> Result<f64> {
-    Ok(SystemTime::now().duration_since(UNIX_EPOCH).context("read the clock")?.as_secs_f64() * 1000.0)
+    Ok(SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .context("read the clock")?
+        .as_secs_f64()
+        * 1000.0)
 }
 
 fn formed(request: &Request, target: &Value) -> Result<f64> {
-    let report = request.driver.start(target, &json!("formation"))?.report()?;
+    let report = request
+        .driver
+        .start(target, &json!("formation"))?
+        .report()?;
     load::number(&report, "/formation/at_unix_ms")
 }

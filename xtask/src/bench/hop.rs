@@ -11,17 +11,29 @@ use anyhow::Result;
 const MIB: u32 = 256;
 
 pub(super) fn run(request: &Request) -> Result<Results> {
-    let [mut direct, mut through] =
-        ["a stream, direct", "a stream through another node"].map(|what| Samples::of(what, "MiB/s"));
-    let [mut near, mut far] =
-        ["an empty answer, direct", "an empty answer through another node"].map(|what| Samples::of(what, "ms"));
+    let [mut direct, mut through] = ["a stream, direct", "a stream through another node"]
+        .map(|what| Samples::of(what, "MiB/s"));
+    let [mut near, mut far] = [
+        "an empty answer, direct",
+        "an empty answer through another node",
+    ]
+    .map(|what| Samples::of(what, "ms"));
     for run in 1..=request.runs {
-        for (is_through, speeds, times) in [(false, &mut direct, &mut near), (true, &mut through, &mut far)] {
+        for (is_through, speeds, times) in [
+            (false, &mut direct, &mut near),
+            (true, &mut through, &mut far),
+        ] {
             let stream = request.driver.stream(MIB, is_through)?;
             speeds.add(stream.mib_per_second);
             times.add(stream.round_trip_ms);
         }
-        println!("bench: run {run}: {}", Samples::newest_values(&[&direct, &through, &near, &far]));
+        println!(
+            "bench: run {run}: {}",
+            Samples::newest_values(&[&direct, &through, &near, &far])
+        );
     }
-    Ok(Results { all: vec![direct, through, near, far], goals: vec![] })
+    Ok(Results {
+        all: vec![direct, through, near, far],
+        goals: vec![],
+    })
 }

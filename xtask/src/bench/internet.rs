@@ -19,7 +19,11 @@ const ROUND_TRIP: Duration = Duration::from_millis(50);
 const RATE_MBIT: u32 = 200;
 /// Name of a path, lost frames per thousand on each of the two links in one direction, and the depth of each link's
 /// buffer in milliseconds.
-const PATHS: [(&str, u16, u64); 3] = [("no loss", 0, 50), ("1 % loss", 5, 50), ("shallow buffer", 0, 2)];
+const PATHS: [(&str, u16, u64); 3] = [
+    ("no loss", 0, 50),
+    ("1 % loss", 5, 50),
+    ("shallow buffer", 0, 2),
+];
 /// Size of a small cloud image.
 const IMAGE_MIB: u32 = 256;
 /// Time after which TCP stops sending. With packet loss, CUBIC would need a quarter of an hour for the image.
@@ -41,10 +45,16 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     let mut results = Results::default();
     for (path, loss_per_mille, queue_ms) in PATHS {
         let of = |what: &str| Samples::of(&format!("{path}: {what}"), "MiB/s");
-        let [mut ours, mut bbr, mut cubic] = ["image transfer", "TCP with BBR", "TCP with CUBIC"].map(of);
+        let [mut ours, mut bbr, mut cubic] =
+            ["image transfer", "TCP with BBR", "TCP with CUBIC"].map(of);
         for run in 1..=request.runs {
             let queue = Some(Duration::from_millis(queue_ms));
-            let link = Link { delay: ROUND_TRIP / 4, loss_per_mille, rate_mbit: Some(RATE_MBIT), queue };
+            let link = Link {
+                delay: ROUND_TRIP / 4,
+                loss_per_mille,
+                rate_mbit: Some(RATE_MBIT),
+                queue,
+            };
             let (lab, hosts, mut cluster) = far_apart(request, 2, link)?;
             for (name, samples) in [("bbr", &mut bbr), ("cubic", &mut cubic)] {
                 samples.add(measure_tcp(&lab, hosts[0], hosts[1], name)?);
@@ -53,10 +63,15 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             let begun = copies(&mut cluster, IMAGE, 2)?;
             ours.add(f64::from(IMAGE_MIB) / begun.elapsed().as_secs_f64());
             cluster.shut_down()?;
-            println!("bench: run {run}: {}", Samples::newest_values(&[&ours, &bbr, &cubic]));
+            println!(
+                "bench: run {run}: {}",
+                Samples::newest_values(&[&ours, &bbr, &cubic])
+            );
         }
         let what = format!("{path}: image transfer, as a fraction of TCP with BBR");
-        results.goals.extend(Goal::at_least(&what, ours.ratio(&bbr), GOAL_FRACTION));
+        results
+            .goals
+            .extend(Goal::at_least(&what, ours.ratio(&bbr), GOAL_FRACTION));
         results.all.extend([ours, bbr, cubic]);
     }
     measure_writes(request, "", ROUND_TRIP, &mut results)?;
@@ -65,20 +80,37 @@ pub(super) fn run(request: &Request) -> Result<Results> {
 }
 
 /// Measures writes on idle uplinks and on full ones. `prefix` starts the name of each result.
-fn measure_writes(request: &Request, prefix: &str, round_trip: Duration, results: &mut Results) -> Result<()> {
+fn measure_writes(
+    request: &Request,
+    prefix: &str,
+    round_trip: Duration,
+    results: &mut Results,
+) -> Result<()> {
     let of = |what: &str, unit| Samples::of(&format!("{prefix}{what}"), unit);
-    let [mut idle, mut busy] =
-        ["a write on idle uplinks, p50", "a write while an image is sent, p50"].map(|what| of(what, "ms"));
+    let [mut idle, mut busy] = [
+        "a write on idle uplinks, p50",
+        "a write while an image is sent, p50",
+    ]
+    .map(|what| of(what, "ms"));
     let mut elections = of("elections while an image is sent", "");
     for run in 1..=request.runs {
         let rate_mbit = Some(UPLINK_MBIT);
-        let link = Link { delay: round_trip / 4, rate_mbit, queue: Some(UPLINK_QUEUE), ..Link::default() };
+        let link = Link {
+            delay: round_trip / 4,
+            rate_mbit,
+            queue: Some(UPLINK_QUEUE),
+            ..Link::default()
+        };
         let (lab, hosts, mut cluster) = far_apart(request, 3, link)?;
         cluster.wait_for_voters(1, 3, 3)?;
-        let term = |cluster: &Cluster| cluster::unsigned(&cluster.ask_json(1, &["cluster", "status"])?, "/term");
+        let term = |cluster: &Cluster| {
+            cluster::unsigned(&cluster.ask_json(1, &["cluster", "status"])?, "/term")
+        };
         let write = |cluster: &Cluster| {
             let target = load::blixard(cluster, &[1]);
-            lab.on(hosts[0], || request.driver.load(&target, "write", 1, SECONDS))?
+            lab.on(hosts[0], || {
+                request.driver.load(&target, "write", 1, SECONDS)
+            })?
         };
         import(&cluster, run, UPLINK_IMAGE_MIB)?;
         idle.add(write(&cluster)?.p50_ms);
@@ -87,13 +119,26 @@ fn measure_writes(request: &Request, prefix: &str, round_trip: Duration, results
         busy.add(write(&cluster)?.p50_ms);
         elections.add((term(&cluster)? - before) as f64);
         let holders = cluster.ask_json(1, &["image", "show", IMAGE])?;
-        ensure!(cluster::array(&holders, "/holders")?.len() < 3, "the image was sent before the writes were measured");
+        ensure!(
+            cluster::array(&holders, "/holders")?.len() < 3,
+            "the image was sent before the writes were measured"
+        );
         cluster.shut_down()?;
-        println!("bench: run {run}: {}", Samples::newest_values(&[&idle, &busy, &elections]));
+        println!(
+            "bench: run {run}: {}",
+            Samples::newest_values(&[&idle, &busy, &elections])
+        );
     }
-    let what = format!("{prefix}a write while an image is sent, as a multiple of one on idle uplinks");
-    results.goals.extend(Goal::at_most(&what, busy.ratio(&idle), GOAL_TIMES));
-    results.goals.extend(Goal::at_most(&format!("{prefix}elections while an image is sent"), elections.max(), 0.0));
+    let what =
+        format!("{prefix}a write while an image is sent, as a multiple of one on idle uplinks");
+    results
+        .goals
+        .extend(Goal::at_most(&what, busy.ratio(&idle), GOAL_TIMES));
+    results.goals.extend(Goal::at_most(
+        &format!("{prefix}elections while an image is sent"),
+        elections.max(),
+        0.0,
+    ));
     results.all.extend([idle, busy, elections]);
     Ok(())
 }
@@ -102,14 +147,23 @@ fn measure_writes(request: &Request, prefix: &str, round_trip: Duration, results
 fn far_apart(request: &Request, nodes: u64, link: Link) -> Result<(Arc<Lab>, Vec<Host>, Cluster)> {
     let mut lab = Lab::new()?;
     let internet = lab.segment(Family::V4)?;
-    let hosts: Vec<Host> = (0..nodes).map(|_| lab.host(internet, link)).collect::<Result<_>>()?;
+    let hosts: Vec<Host> = (0..nodes)
+        .map(|_| lab.host(internet, link))
+        .collect::<Result<_>>()?;
     let lab = Arc::new(lab);
     let mut cluster = Cluster::new(request.binary, request.interrupt)?;
     cluster.set("BLIXARD_HYPERVISOR", "fake");
     cluster.set("BLIXARD_CLUSTER_COPIES", "1");
     for (node, host) in (1..).zip(&hosts) {
         cluster.assign_host(node, &lab, *host, NODE_PORT)?;
-        cluster.start(node, &if node == 1 { JoinMode::NewCluster } else { JoinMode::Peer(1) })?;
+        cluster.start(
+            node,
+            &if node == 1 {
+                JoinMode::NewCluster
+            } else {
+                JoinMode::Peer(1)
+            },
+        )?;
     }
     Ok((lab, hosts, cluster))
 }
@@ -117,7 +171,18 @@ fn far_apart(request: &Request, nodes: u64, link: Link) -> Result<(Arc<Lab>, Vec
 fn import(cluster: &Cluster, seed: u32, mib: u32) -> Result<()> {
     let file = cluster.dir().join(IMAGE_FILE);
     write_disk(&file, seed, mib).with_context(|| format!("write {}", file.display()))?;
-    cluster.ask(1, &["image", "import", "--name", IMAGE, &file.display().to_string()]).map(drop)
+    cluster
+        .ask(
+            1,
+            &[
+                "image",
+                "import",
+                "--name",
+                IMAGE,
+                &file.display().to_string(),
+            ],
+        )
+        .map(drop)
 }
 
 /// Measures the speed of one TCP connection between two hosts, in MiB per second.
@@ -134,7 +199,9 @@ fn measure_tcp(lab: &Lab, from: Host, to: Host, algorithm: &str) -> Result<f64> 
             }
         }
     });
-    let mut sending = lab.on(from, || TcpStream::connect(place))?.context("connect")?;
+    let mut sending = lab
+        .on(from, || TcpStream::connect(place))?
+        .context("connect")?;
     let name = OsString::from(algorithm);
     setsockopt(&sending, TcpCongestion, &name)
         .with_context(|| format!("use {algorithm}, which the kernel must support"))?;
@@ -145,7 +212,13 @@ fn measure_tcp(lab: &Lab, from: Host, to: Host, algorithm: &str) -> Result<f64> 
         sent_mib += 1;
     }
     drop(sending);
-    let received = receiving.join().expect("the receiver does not panic").context("receive")?;
-    ensure!(received == u64::from(sent_mib) << 20, "only {received} bytes were received");
+    let received = receiving
+        .join()
+        .expect("the receiver does not panic")
+        .context("receive")?;
+    ensure!(
+        received == u64::from(sent_mib) << 20,
+        "only {received} bytes were received"
+    );
     Ok(f64::from(sent_mib) / begun.elapsed().as_secs_f64())
 }

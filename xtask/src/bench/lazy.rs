@@ -22,7 +22,12 @@ const IMAGE: &str = "long";
 /// Size of the image, as for a distribution with a few programs. A boot reads about 16 MiB of it.
 const IMAGE_BYTES: u64 = 512 << 20;
 /// Link of each host. A packet between two hosts passes two links, so it takes 10 ms.
-const LINK: Link = Link { rate_mbit: Some(100), delay: Duration::from_millis(5), loss_per_mille: 0, queue: None };
+const LINK: Link = Link {
+    rate_mbit: Some(100),
+    delay: Duration::from_millis(5),
+    loss_per_mille: 0,
+    queue: None,
+};
 const PORT: u16 = 7001;
 /// Nodes by their role: the importer of the image, the first to read it during the fetch, the second to do so, and the
 /// one that waits for the whole image.
@@ -45,24 +50,46 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     let mut first = BootSamples::of("on the first lazy node");
     let mut second = BootSamples::of("on the second lazy node");
     let mut waiting = BootSamples::of("after the whole transfer");
-    let mut times = ["first line", "ready"]
-        .map(|what| Samples::of(&format!("{what} on the second lazy node, as a multiple of the local boot"), "x"));
+    let mut times = ["first line", "ready"].map(|what| {
+        Samples::of(
+            &format!("{what} on the second lazy node, as a multiple of the local boot"),
+            "x",
+        )
+    });
     for run in 1..=request.runs {
         let mut lab = Lab::new()?;
         let lan = lab.segment(Family::V4)?;
-        let hosts: Vec<Host> = (SOURCE..=WAITING).map(|_| lab.host(lan, LINK)).collect::<Result<_>>()?;
+        let hosts: Vec<Host> = (SOURCE..=WAITING)
+            .map(|_| lab.host(lan, LINK))
+            .collect::<Result<_>>()?;
         let lab = Arc::new(lab);
         let mut cluster = Cluster::new(request.binary, request.interrupt)?;
         cluster.set("BLIXARD_CLUSTER_COPIES", "1");
         for (node, host) in (SOURCE..).zip(&hosts) {
             cluster.assign_host(node, &lab, *host, PORT)?;
-            cluster.start(node, &if node == SOURCE { JoinMode::NewCluster } else { JoinMode::Peer(SOURCE) })?;
+            cluster.start(
+                node,
+                &if node == SOURCE {
+                    JoinMode::NewCluster
+                } else {
+                    JoinMode::Peer(SOURCE)
+                },
+            )?;
         }
         cluster.wait_for_voters(SOURCE, 3, 3)?;
         let received = |node: u64| lab.received_bytes(hosts[usize::try_from(node - SOURCE)?]);
         let file = cluster.dir().join("long.raw");
         guest::write_long_disk(&file, IMAGE_BYTES)?;
-        cluster.ask(SOURCE, &["image", "import", "--name", IMAGE, &file.display().to_string()])?;
+        cluster.ask(
+            SOURCE,
+            &[
+                "image",
+                "import",
+                "--name",
+                IMAGE,
+                &file.display().to_string(),
+            ],
+        )?;
         fs::remove_file(&file).with_context(|| format!("remove {}", file.display()))?;
 
         let here = boot(request, &cluster, &received, SOURCE, "--no-lazy")?;
@@ -71,7 +98,11 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         record_boot(run, &mut first, &seen);
         cluster.wait_at_most(TRANSFER_TIMEOUT, "the record of the boot", |cluster| {
             let image = cluster.ask_json(SOURCE, &["image", "show", IMAGE])?;
-            ensure!(image.pointer("/boot/is_whole") == Some(&true.into()), "the record is {}", image["boot"]);
+            ensure!(
+                image.pointer("/boot/is_whole") == Some(&true.into()),
+                "the record is {}",
+                image["boot"]
+            );
             Ok(())
         })?;
         finish(&mut cluster, &[SOURCE, FIRST])?;
@@ -93,22 +124,43 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             times[0].median(),
             GOAL_TIMES,
         ),
-        Goal::at_most("ready on the second lazy node, as a multiple of the local boot", times[1].median(), GOAL_TIMES),
+        Goal::at_most(
+            "ready on the second lazy node, as a multiple of the local boot",
+            times[1].median(),
+            GOAL_TIMES,
+        ),
         Goal::at_most(
             "received by the first line on the first lazy node, as a fraction of the image",
             part(&first.received[0]),
             GOAL_RECEIVED,
         ),
-        Goal::at_most("received by the first line on the second lazy node", part(&second.received[0]), GOAL_RECEIVED),
-        Goal::at_most("received until ready on the second lazy node", part(&second.received[1]), GOAL_RECEIVED),
+        Goal::at_most(
+            "received by the first line on the second lazy node",
+            part(&second.received[0]),
+            GOAL_RECEIVED,
+        ),
+        Goal::at_most(
+            "received until ready on the second lazy node",
+            part(&second.received[1]),
+            GOAL_RECEIVED,
+        ),
     ];
-    let all = [local, first, second, waiting].into_iter().flat_map(BootSamples::into_all).chain(times);
-    Ok(Results { all: all.collect(), goals: goals.into_iter().flatten().collect() })
+    let all = [local, first, second, waiting]
+        .into_iter()
+        .flat_map(BootSamples::into_all)
+        .chain(times);
+    Ok(Results {
+        all: all.collect(),
+        goals: goals.into_iter().flatten().collect(),
+    })
 }
 
 fn record_boot(run: u32, samples: &mut BootSamples, booted: &[Moment; 2]) {
     samples.add(booted);
-    println!("bench: run {run}: {}", Samples::newest_values(&samples.all().collect::<Vec<_>>()));
+    println!(
+        "bench: run {run}: {}",
+        Samples::newest_values(&samples.all().collect::<Vec<_>>())
+    );
 }
 
 /// Waits until the given nodes have the whole image, then deletes their vms, which would share the processors with the
@@ -117,10 +169,17 @@ fn finish(cluster: &mut Cluster, nodes: &[u64]) -> Result<()> {
     cluster.wait_at_most(TRANSFER_TIMEOUT, "the rest of the image", |cluster| {
         let image = cluster.ask_json(SOURCE, &["image", "show", IMAGE])?;
         let holders = cluster::array(&image, "/holders")?;
-        ensure!(nodes.iter().all(|node| holders.contains(&(*node).into())), "only the nodes {holders:?} have it");
+        ensure!(
+            nodes.iter().all(|node| holders.contains(&(*node).into())),
+            "only the nodes {holders:?} have it"
+        );
         Ok(())
     })?;
-    nodes.iter().try_for_each(|node| cluster.ask(SOURCE, &["vm", "delete", &name(*node)]).map(drop))
+    nodes.iter().try_for_each(|node| {
+        cluster
+            .ask(SOURCE, &["vm", "delete", &name(*node)])
+            .map(drop)
+    })
 }
 
 fn name(node: u64) -> String {
@@ -138,7 +197,10 @@ impl BootSamples {
         let of = |moment: &str, unit| Samples::of(&format!("{moment} {what}"), unit);
         Self {
             seconds: [of("first line", "s"), of("ready", "s")],
-            received: [of("received by the first line", "MiB"), of("received until ready", "MiB")],
+            received: [
+                of("received by the first line", "MiB"),
+                of("received until ready", "MiB"),
+            ],
         }
     }
 
@@ -178,9 +240,14 @@ fn boot(
     let (started, before) = (Instant::now(), received(node)?);
     let moment = || {
         let seconds = started.elapsed().as_secs_f64();
-        anyhow::Ok(Moment { seconds, received_bytes: received(node)? - before })
+        anyhow::Ok(Moment {
+            seconds,
+            received_bytes: received(node)? - before,
+        })
     };
-    let create = ["vm", "create", &name, "--image", IMAGE, "--memory", "256M", "--node", &on, how];
+    let create = [
+        "vm", "create", &name, "--image", IMAGE, "--memory", "256M", "--node", &on, how,
+    ];
     let create = [&create[..], &["--timeout", CREATE_TIMEOUT]].concat();
     process::output(&mut cluster.command_to(SOURCE, &create))?;
     let mut log = OutputReader::start(cluster.command_to(SOURCE, &["vm", "logs", "-f", &name]))?;
@@ -202,7 +269,9 @@ mod tests {
 
     #[test]
     fn lines_of_the_boot_loader_are_not_guest_lines() {
-        assert!(is_guest_line("[    0.678754] PCI: Fatal: No config space access function found"));
+        assert!(is_guest_line(
+            "[    0.678754] PCI: Fatal: No config space access function found"
+        ));
         assert!(is_guest_line("blixard-guest: hostname web"));
         assert!(!is_guest_line("\x1b[H\x1b[J\x1b[1;1H"));
         assert!(!is_guest_line(""));

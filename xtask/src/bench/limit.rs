@@ -39,22 +39,41 @@ impl Snapshot {
         let sent_mib = sent_mib(cluster)?;
         // The node took this value at an unknown moment during the request, so the middle is used.
         let at = before + before.elapsed() / 2;
-        Ok(Self { at, sent_mib, usages: usages(pids)? })
+        Ok(Self {
+            at,
+            sent_mib,
+            usages: usages(pids)?,
+        })
     }
 
     /// Returns the rate since an earlier reading in MiB per second, and the processor seconds per GiB.
     fn since(&self, earlier: &Self) -> (f64, f64) {
-        let (mib, seconds) = (self.sent_mib - earlier.sent_mib, (self.at - earlier.at).as_secs_f64());
-        let used = self.usages.iter().zip(&earlier.usages).map(|(now, then)| now.cpu_percent_since(then) / 100.0);
+        let (mib, seconds) = (
+            self.sent_mib - earlier.sent_mib,
+            (self.at - earlier.at).as_secs_f64(),
+        );
+        let used = self
+            .usages
+            .iter()
+            .zip(&earlier.usages)
+            .map(|(now, then)| now.cpu_percent_since(then) / 100.0);
         (mib / seconds, used.sum::<f64>() * seconds / (mib / 1024.0))
     }
 }
 
 pub(super) fn run(request: &Request) -> Result<Results> {
-    let mut rates = LIMITS.map(|limit| Samples::of(&format!("sent with a limit of {limit} MiB/s"), "MiB/s"));
-    let mut costs = LIMITS.map(|limit| Samples::of(&format!("processor time with a limit of {limit} MiB/s"), "s/GiB"));
-    let mut free =
-        [Samples::of("sent without a limit", "MiB/s"), Samples::of("processor time without a limit", "s/GiB")];
+    let mut rates =
+        LIMITS.map(|limit| Samples::of(&format!("sent with a limit of {limit} MiB/s"), "MiB/s"));
+    let mut costs = LIMITS.map(|limit| {
+        Samples::of(
+            &format!("processor time with a limit of {limit} MiB/s"),
+            "s/GiB",
+        )
+    });
+    let mut free = [
+        Samples::of("sent without a limit", "MiB/s"),
+        Samples::of("processor time without a limit", "s/GiB"),
+    ];
     for run in 1..=request.runs {
         let mut cluster = Cluster::new(request.binary, request.interrupt)?;
         cluster.set("BLIXARD_CLUSTER_COPIES", "1");
@@ -64,9 +83,28 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         let pids = [cluster.pid(1)?, cluster.pid(2)?];
         let file = cluster.dir().join(IMAGE_FILE);
         write_disk(&file, run, IMAGE_MIB).with_context(|| format!("write {}", file.display()))?;
-        cluster.ask(1, &["image", "import", "--name", IMAGE, &file.display().to_string()])?;
+        cluster.ask(
+            1,
+            &[
+                "image",
+                "import",
+                "--name",
+                IMAGE,
+                &file.display().to_string(),
+            ],
+        )?;
         for (limit, (rate, cost)) in LIMITS.into_iter().zip(rates.iter_mut().zip(&mut costs)) {
-            cluster.ask(1, &["transfer", "limit", "--up", &format!("{limit}MiB/s"), "--node", "1"])?;
+            cluster.ask(
+                1,
+                &[
+                    "transfer",
+                    "limit",
+                    "--up",
+                    &format!("{limit}MiB/s"),
+                    "--node",
+                    "1",
+                ],
+            )?;
             start_fetch(&mut cluster)?;
             request.interrupt.wait(SETTLE)?;
             let before = Snapshot::now(&cluster, &pids)?;
@@ -81,7 +119,10 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         let before = Snapshot::now(&cluster, &pids)?;
         cluster.wait_for("the rest of the image", |cluster| {
             let image = cluster.ask_json(1, &["image", "show", IMAGE])?;
-            ensure!(cluster::array(&image, "/holders")?.len() == 2, "node 2 does not have it");
+            ensure!(
+                cluster::array(&image, "/holders")?.len() == 2,
+                "node 2 does not have it"
+            );
             Ok(())
         })?;
         let (sent, used) = Snapshot::now(&cluster, &pids)?.since(&before);
@@ -92,11 +133,24 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         println!("bench: run {run}: {}", Samples::newest_values(&all));
     }
     let deviation = |(limit, rate): (u32, &Samples)| {
-        let relative = rate.median().map(|sent| (sent / f64::from(limit) - 1.0).abs());
-        Goal::at_most(&format!("deviation from the limit of {limit} MiB/s, as a fraction"), relative, GOAL_DEVIATION)
+        let relative = rate
+            .median()
+            .map(|sent| (sent / f64::from(limit) - 1.0).abs());
+        Goal::at_most(
+            &format!("deviation from the limit of {limit} MiB/s, as a fraction"),
+            relative,
+            GOAL_DEVIATION,
+        )
     };
-    let goals = LIMITS.into_iter().zip(&rates).filter_map(deviation).collect();
-    Ok(Results { all: rates.into_iter().chain(costs).chain(free).collect(), goals })
+    let goals = LIMITS
+        .into_iter()
+        .zip(&rates)
+        .filter_map(deviation)
+        .collect();
+    Ok(Results {
+        all: rates.into_iter().chain(costs).chain(free).collect(),
+        goals,
+    })
 }
 
 /// Makes node 2 fetch the image, and waits until more of it is sent.
@@ -112,7 +166,14 @@ fn start_fetch(cluster: &mut Cluster) -> Result<()> {
 /// Returns the image data that node 1 has sent since its start, in MiB, including the hashes that verify it.
 pub(super) fn sent_mib(cluster: &Cluster) -> Result<f64> {
     let nodes = cluster.ask_json(1, &["transfer", "stats"])?;
-    let first = nodes.as_array().and_then(|nodes| nodes.iter().find(|node| node["node"] == 1)).context("no node 1")?;
+    let first = nodes
+        .as_array()
+        .and_then(|nodes| nodes.iter().find(|node| node["node"] == 1))
+        .context("no node 1")?;
     let peers = cluster::array(first, "/stats/peers")?;
-    Ok(peers.iter().filter_map(|peer: &Value| peer["sent_bytes"].as_f64()).sum::<f64>() / MIB)
+    Ok(peers
+        .iter()
+        .filter_map(|peer: &Value| peer["sent_bytes"].as_f64())
+        .sum::<f64>()
+        / MIB)
 }

@@ -40,7 +40,10 @@ pub(super) fn blixard(cluster: &Cluster, nodes: &[u64]) -> Value {
 
 /// Describes the members of an etcd cluster for the driver.
 pub(super) fn etcd(etcd: &Etcd, members: &[usize]) -> Value {
-    let endpoints: Vec<String> = members.iter().map(|member| etcd.endpoint(*member)).collect();
+    let endpoints: Vec<String> = members
+        .iter()
+        .map(|member| etcd.endpoint(*member))
+        .collect();
     json!({ "etcd": { "endpoints": endpoints } })
 }
 
@@ -53,16 +56,26 @@ impl Driver {
     pub(super) fn start(&self, target: &Value, task: &Value) -> Result<Running> {
         let mut command = Command::new(&self.0);
         command.arg(json!({ "target": target, "task": task }).to_string());
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let child = command.spawn().with_context(|| format!("start `{}`", process::shown(&command)))?;
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        let child = command
+            .spawn()
+            .with_context(|| format!("start `{}`", process::shown(&command)))?;
         Ok(Running(Some(child)))
     }
 
     /// Runs a load of one operation, `write` or `read`, with `clients` clients. Returns an error when a request failed,
     /// because the averages would be meaningless.
-    pub(super) fn load(&self, target: &Value, operation: &str, clients: usize, seconds: f64) -> Result<Speed> {
-        let order =
-            json!({ "operation": operation, "clients": clients, "connections": CONNECTIONS, "seconds": seconds });
+    pub(super) fn load(
+        &self,
+        target: &Value,
+        operation: &str,
+        clients: usize,
+        seconds: f64,
+    ) -> Result<Speed> {
+        let order = json!({ "operation": operation, "clients": clients, "connections": CONNECTIONS, "seconds": seconds });
         let report = self.start(target, &json!({ "load": order }))?.report()?;
         let failures = number(&report, "/load/failures")?;
         anyhow::ensure!(failures == 0.0, "{failures} requests failed");
@@ -85,7 +98,9 @@ impl Driver {
 
     /// Kills a process, and returns the milliseconds until the next write.
     pub(super) fn failover(&self, target: &Value, pid: u32) -> Result<f64> {
-        let report = self.start(target, &json!({ "failover": { "kill": pid } }))?.report()?;
+        let report = self
+            .start(target, &json!({ "failover": { "kill": pid } }))?
+            .report()?;
         number(&report, "/failover/ms")
     }
 }
@@ -98,9 +113,16 @@ impl Running {
     /// Waits for the driver's report. The driver has its own timeouts.
     pub(super) fn report(mut self) -> Result<Value> {
         let child = self.0.take().expect("only this takes it");
-        let output = child.wait_with_output().context("wait for the load driver")?;
+        let output = child
+            .wait_with_output()
+            .context("wait for the load driver")?;
         let errors = String::from_utf8_lossy(&output.stderr);
-        anyhow::ensure!(output.status.success(), "the load driver ended with {}: {}", output.status, errors.trim());
+        anyhow::ensure!(
+            output.status.success(),
+            "the load driver ended with {}: {}",
+            output.status,
+            errors.trim()
+        );
         serde_json::from_slice(&output.stdout).context("read the load driver's report")
     }
 }
@@ -117,5 +139,8 @@ impl Drop for Running {
 
 /// Returns the number at a JSON pointer of a report.
 pub(super) fn number(report: &Value, pointer: &str) -> Result<f64> {
-    report.pointer(pointer).and_then(Value::as_f64).with_context(|| format!("no number at {pointer} of {report}"))
+    report
+        .pointer(pointer)
+        .and_then(Value::as_f64)
+        .with_context(|| format!("no number at {pointer} of {report}"))
 }

@@ -23,12 +23,16 @@ use std::time::Instant;
 const GOAL_MS: f64 = 300.0;
 
 pub(super) fn run(request: &Request) -> Result<Results> {
-    let [mut own, mut bare, mut libvirt, mut over] =
-        ["`blixard run`", "bare QEMU and ssh", "`virt-install --import` and ssh", "`blixard run` minus bare QEMU"]
-            .map(|what| Samples::of(what, "ms"));
+    let [mut own, mut bare, mut libvirt, mut over] = [
+        "`blixard run`",
+        "bare QEMU and ssh",
+        "`virt-install --import` and ssh",
+        "`blixard run` minus bare QEMU",
+    ]
+    .map(|what| Samples::of(what, "ms"));
     let mut outside = Samples::of("the same, without the guests' uptimes", "ms");
-    let has_libvirt =
-        process::find("virt-install").is_some() && process::output(Command::new("virsh").arg("list")).is_ok();
+    let has_libvirt = process::find("virt-install").is_some()
+        && process::output(Command::new("virsh").arg("list")).is_ok();
     if !has_libvirt {
         println!("bench: virt-install or its daemon is missing: measured without it");
     }
@@ -37,14 +41,22 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     cluster.wait_for_voters(1, 1, 1)?;
     cluster.import_guest(1, "tiny", guest::LOGIN_INITRD)?;
     let ssh = PlainSsh::new(&mut cluster)?;
-    let create = [&["run", "tiny", "--name", VM, "--memory", "256M"], &ssh.flags()[..], &["--", "true"]].concat();
+    let create = [
+        &["run", "tiny", "--name", VM, "--memory", "256M"],
+        &ssh.flags()[..],
+        &["--", "true"],
+    ]
+    .concat();
     let elapsed_ms = |started: Instant| started.elapsed().as_secs_f64() * 1000.0;
     for run in 1..=request.runs {
         let started = Instant::now();
         process::output(&mut cluster.command_to(1, &create))?;
         let own_ms = elapsed_ms(started);
         let qemu = Qemu::of(&cluster)?;
-        let own_uptime_ms = cluster.ask(1, &["vm", "logs", VM])?.lines().find_map(uptime_ms);
+        let own_uptime_ms = cluster
+            .ask(1, &["vm", "logs", VM])?
+            .lines()
+            .find_map(uptime_ms);
         cluster.ask(1, &["vm", "delete", VM])?;
 
         let started = Instant::now();
@@ -60,21 +72,40 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         own.add(own_ms);
         bare.add(bare_ms);
         over.add(own_ms - bare_ms);
-        let uptimes_ms = own_uptime_ms.zip(bare_uptime_ms.get()).context("a guest printed no uptime")?;
+        let uptimes_ms = own_uptime_ms
+            .zip(bare_uptime_ms.get())
+            .context("a guest printed no uptime")?;
         outside.add((own_ms - uptimes_ms.0) - (bare_ms - uptimes_ms.1));
         if has_libvirt {
             libvirt.add(with_libvirt(&mut cluster, &ssh, &qemu)?);
         }
-        println!("bench: run {run}: {}", Samples::newest_values(&[&own, &bare, &libvirt, &outside]));
+        println!(
+            "bench: run {run}: {}",
+            Samples::newest_values(&[&own, &bare, &libvirt, &outside])
+        );
     }
     cluster.shut_down()?;
-    let goals = Goal::at_most("extra time of `blixard run`, median", over.median(), GOAL_MS).into_iter().collect();
-    Ok(Results { all: vec![own, bare, libvirt, over, outside], goals })
+    let goals = Goal::at_most(
+        "extra time of `blixard run`, median",
+        over.median(),
+        GOAL_MS,
+    )
+    .into_iter()
+    .collect();
+    Ok(Results {
+        all: vec![own, bare, libvirt, over, outside],
+        goals,
+    })
 }
 
 /// Reads the console line with the guest's uptime.
 fn uptime_ms(line: &str) -> Option<f64> {
-    let seconds: f64 = line.trim().strip_prefix("blixard-guest: uptime ")?.strip_suffix(" s")?.parse().ok()?;
+    let seconds: f64 = line
+        .trim()
+        .strip_prefix("blixard-guest: uptime ")?
+        .strip_suffix(" s")?
+        .parse()
+        .ok()?;
     Some(seconds * 1000.0)
 }
 
@@ -89,14 +120,48 @@ fn with_libvirt(cluster: &mut Cluster, ssh: &PlainSsh, qemu: &Qemu) -> Result<f6
         fs::copy(guest::folder().join(name), path(name))?;
     }
     let name = format!("blixard-bench-{}", std::process::id());
-    let (kernel, initrd, console) = (path(guest::KERNEL), path(guest::LOGIN_INITRD), path("console"));
-    let network =
-        format!("-netdev user,id=n,hostfwd=tcp:127.0.0.1:{}-:22 -device virtio-net-pci,netdev=n,addr=16", ssh.port);
+    let (kernel, initrd, console) = (
+        path(guest::KERNEL),
+        path(guest::LOGIN_INITRD),
+        path("console"),
+    );
+    let network = format!(
+        "-netdev user,id=n,hostfwd=tcp:127.0.0.1:{}-:22 -device virtio-net-pci,netdev=n,addr=16",
+        ssh.port
+    );
     let mut install = Command::new("virt-install");
-    install.args(["--import", "--transient", "--noautoconsole", "--name", &name, "--memory", "256"]);
-    install.args(["--virt-type", if qemu.option("-accel") == "kvm" { "kvm" } else { "qemu" }]);
-    install.args(["--osinfo", "linux2020", "--graphics", "none", "--network", "none"]);
-    install.args(["--boot", &format!("kernel={kernel},initrd={initrd},kernel_args={}", qemu.option("-append"))]);
+    install.args([
+        "--import",
+        "--transient",
+        "--noautoconsole",
+        "--name",
+        &name,
+        "--memory",
+        "256",
+    ]);
+    install.args([
+        "--virt-type",
+        if qemu.option("-accel") == "kvm" {
+            "kvm"
+        } else {
+            "qemu"
+        },
+    ]);
+    install.args([
+        "--osinfo",
+        "linux2020",
+        "--graphics",
+        "none",
+        "--network",
+        "none",
+    ]);
+    install.args([
+        "--boot",
+        &format!(
+            "kernel={kernel},initrd={initrd},kernel_args={}",
+            qemu.option("-append")
+        ),
+    ]);
     install.args([
         "--disk",
         &format!("{},format=raw,bus=virtio", path(SEED)),
@@ -106,11 +171,15 @@ fn with_libvirt(cluster: &mut Cluster, ssh: &PlainSsh, qemu: &Qemu) -> Result<f6
     let started = Instant::now();
     process::output(install.arg(format!("--qemu-commandline={network}")))?;
     let is_ready = |_: &Cluster| {
-        ensure!(String::from_utf8_lossy(&fs::read(&console)?).contains(guest::READY), "the guest still boots");
+        ensure!(
+            String::from_utf8_lossy(&fs::read(&console)?).contains(guest::READY),
+            "the guest still boots"
+        );
         Ok(())
     };
-    let answered =
-        cluster.wait_for("the guest under libvirt", is_ready).and_then(|()| process::output(&mut ssh.exec("true")));
+    let answered = cluster
+        .wait_for("the guest under libvirt", is_ready)
+        .and_then(|()| process::output(&mut ssh.exec("true")));
     let ms = started.elapsed().as_secs_f64() * 1000.0;
     let destroyed = process::output(Command::new("virsh").args(["destroy", &name]));
     answered.and(destroyed).map(|_| ms)

@@ -26,7 +26,9 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     cluster.set("BLIXARD_HYPERVISOR", "fake");
     cluster.set("BLIXARD_LOGS_MAX_MIB", "4096");
     scale::form(&mut cluster, NODES)?;
-    let folders: Vec<_> = (1..=NODES).map(|node| cluster.data_dir(node).join("logs/node")).collect();
+    let folders: Vec<_> = (1..=NODES)
+        .map(|node| cluster.data_dir(node).join("logs/node"))
+        .collect();
     for (node, folder) in (1..).zip(&folders) {
         request.interrupt.check()?;
         cluster.kill(node)?;
@@ -34,23 +36,38 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         cluster.restart(node)?;
     }
     for node in 1..=NODES {
-        cluster.wait_for("a restarted node", |cluster| cluster.ask(node, &["vm", "list"]))?;
+        cluster.wait_for("a restarted node", |cluster| {
+            cluster.ask(node, &["vm", "list"])
+        })?;
     }
-    let [mut own, mut grep] = ["`logs --since 1h`", "grep over the same files"].map(|what| Samples::of(what, "ms"));
+    let [mut own, mut grep] =
+        ["`logs --since 1h`", "grep over the same files"].map(|what| Samples::of(what, "ms"));
     let mut shown = Samples::of("lines of the hour", "lines");
     for _ in 0..request.runs {
         let started = Instant::now();
         let text = process::text(&mut cluster.command_to(1, &["logs", "--since", "1h"]))?;
         own.add(started.elapsed().as_secs_f64() * 1000.0);
-        ensure!((1..=NODES).all(|node| text.contains(&format!("  node {node}  "))), "the lines of a node are missing");
+        ensure!(
+            (1..=NODES).all(|node| text.contains(&format!("  node {node}  "))),
+            "the lines of a node are missing"
+        );
         shown.add(text.lines().count() as f64);
         let started = Instant::now();
-        process::output(Command::new("grep").args(["-rcF", "\"at\":"]).args(&folders))?;
+        process::output(
+            Command::new("grep")
+                .args(["-rcF", "\"at\":"])
+                .args(&folders),
+        )?;
         grep.add(started.elapsed().as_secs_f64() * 1000.0);
     }
     cluster.shut_down()?;
-    let goals = Goal::at_most("`logs --since 1h`, median", own.median(), 1000.0).into_iter().collect();
-    Ok(Results { all: vec![own, grep, shown], goals })
+    let goals = Goal::at_most("`logs --since 1h`, median", own.median(), 1000.0)
+        .into_iter()
+        .collect();
+    Ok(Results {
+        all: vec![own, grep, shown],
+        goals,
+    })
 }
 
 /// Replaces a node's log with one that ends now.
@@ -61,7 +78,10 @@ fn write_log(folder: &Path) -> Result<()> {
     let mut at_us = u64::try_from((UNIX_EPOCH.elapsed()? - SPAN).as_micros())?;
     let message = "a line of the benchmark ".repeat(6);
     for _ in 0..SEGMENTS {
-        let mut file = BufWriter::with_capacity(1 << 20, File::create(folder.join(format!("{at_us:020}.jsonl")))?);
+        let mut file = BufWriter::with_capacity(
+            1 << 20,
+            File::create(folder.join(format!("{at_us:020}.jsonl")))?,
+        );
         for _ in 0..per_segment {
             let at = at_us / 1000;
             writeln!(

@@ -150,7 +150,11 @@ const BENCHES: &[Bench] = &[
         about: "a guest's writes with and without a replica; its traffic and age",
         run: replicate::run,
     },
-    Bench { name: "logs", about: "the last hour of ten logs of 1 GiB each, compared with grep", run: logs::run },
+    Bench {
+        name: "logs",
+        about: "the last hour of ten logs of 1 GiB each, compared with grep",
+        run: logs::run,
+    },
     Bench {
         name: "transfer",
         about: "an image of 1 GiB to a node from one, two and three sources, compared with a bare stream and rsync",
@@ -171,7 +175,11 @@ const BENCHES: &[Bench] = &[
         about: "data sent for an upgraded Debian of 1 GiB to a node that has the old version, compared with rsync and zsync; needs root",
         run: update::run,
     },
-    Bench { name: "limit", about: "accuracy and cost of transfer limits of 10, 50 and 200 MiB/s", run: limit::run },
+    Bench {
+        name: "limit",
+        about: "accuracy and cost of transfer limits of 10, 50 and 200 MiB/s",
+        run: limit::run,
+    },
     Bench {
         name: "lazy",
         about: "time to a guest's first line on nodes without its image, at 100 Mbit/s: lazy, and after the whole transfer; needs root",
@@ -202,7 +210,11 @@ const BENCHES: &[Bench] = &[
         about: "duration and pause of a live move, compared with QEMU's migration and mirror over TCP; needs root",
         run: migrate::run,
     },
-    Bench { name: "hop", about: "one stream through another node, compared with a direct one", run: hop::run },
+    Bench {
+        name: "hop",
+        about: "one stream through another node, compared with a direct one",
+        run: hop::run,
+    },
     Bench {
         name: "scale",
         about: "memory, processor time and delays of 5, 10, 20 and 50 nodes, with the fake driver",
@@ -234,7 +246,12 @@ pub fn run(
     swarm: SwarmSize,
     fleet: FleetSize,
 ) -> Result<()> {
-    let list = || BENCHES.iter().map(|bench| format!("\n  {:<11} {}", bench.name, bench.about)).collect::<String>();
+    let list = || {
+        BENCHES
+            .iter()
+            .map(|bench| format!("\n  {:<11} {}", bench.name, bench.about))
+            .collect::<String>()
+    };
     let Some(bench) = BENCHES.iter().find(|bench| Some(bench.name) == name) else {
         match name {
             None => bail!("choose a benchmark:{}", list()),
@@ -243,18 +260,33 @@ pub fn run(
     };
     setup::install_missing(setup::BOOT)?;
     let profile = if dev { Profile::Dev } else { Profile::Release };
-    let binaries = cluster::build(profile, &[DRIVER]).context("build blixard and the load driver")?;
+    let binaries =
+        cluster::build(profile, &[DRIVER]).context("build blixard and the load driver")?;
     let driver = Driver::new(binaries.example(DRIVER)?);
     guest::run(false, false)?;
     let interrupt = Interrupt::listen()?;
     let etcd = etcd::version();
-    println!("bench: {}: {} (profile {}, {runs} runs)", bench.name, bench.about, profile.name());
+    println!(
+        "bench: {}: {} (profile {}, {runs} runs)",
+        bench.name,
+        bench.about,
+        profile.name()
+    );
     match &etcd {
         Some(version) => println!("bench: comparing with {version}"),
-        None => println!("bench: etcd and etcdctl are not on the PATH: measured without a comparison"),
+        None => {
+            println!("bench: etcd and etcdctl are not on the PATH: measured without a comparison")
+        }
     }
-    let request =
-        Request { binary: binaries.blixard(), interrupt: &interrupt, driver: &driver, runs, swarm, fleet, idle_nodes };
+    let request = Request {
+        binary: binaries.blixard(),
+        interrupt: &interrupt,
+        driver: &driver,
+        runs,
+        swarm,
+        fleet,
+        idle_nodes,
+    };
     let results = (bench.run)(&request)?;
     println!("\n{}", results.table());
     let path = write(bench, profile, etcd.as_deref(), &results)?;
@@ -262,7 +294,12 @@ pub fn run(
     Ok(())
 }
 
-fn write(bench: &Bench, profile: Profile, etcd: Option<&str>, results: &Results) -> Result<PathBuf> {
+fn write(
+    bench: &Bench,
+    profile: Profile,
+    etcd: Option<&str>,
+    results: &Results,
+) -> Result<PathBuf> {
     let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let report = json!({
         "bench": bench.name,

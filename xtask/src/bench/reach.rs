@@ -29,7 +29,10 @@ enum Network {
 
 const NETWORKS: [(&str, Network); 6] = [
     ("public", Network::Public),
-    ("endpoint-independent", Network::Home(Nat::EndpointIndependent)),
+    (
+        "endpoint-independent",
+        Network::Home(Nat::EndpointIndependent),
+    ),
     ("address-dependent", Network::Home(Nat::AddressDependent)),
     ("port-dependent", Network::Home(Nat::PortDependent)),
     ("symmetric", Network::Home(Nat::Symmetric)),
@@ -41,7 +44,9 @@ const NETWORKS: [(&str, Network); 6] = [
 fn can_be_direct(one: Network, other: Network) -> bool {
     let symmetric = Network::Home(Nat::Symmetric);
     let is_impossible = |one, other| {
-        one == Network::NoUdp || one == symmetric && matches!(other, Network::Home(Nat::PortDependent | Nat::Symmetric))
+        one == Network::NoUdp
+            || one == symmetric
+                && matches!(other, Network::Home(Nat::PortDependent | Nat::Symmetric))
     };
     !is_impossible(one, other) && !is_impossible(other, one)
 }
@@ -54,8 +59,8 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             let [mut answer, mut path] = ["first answer", "direct path"]
                 .map(|what| Samples::of(&format!("{name} and {other_name}: {what}"), "ms"));
             for _ in 0..request.runs {
-                let (first, second) =
-                    measure(request, [network, other]).with_context(|| format!("connect {name} and {other_name}"))?;
+                let (first, second) = measure(request, [network, other])
+                    .with_context(|| format!("connect {name} and {other_name}"))?;
                 let ms = |time: Duration| time.as_secs_f64() * 1000.0;
                 first.into_iter().for_each(|time| answer.add(ms(time)));
                 second.into_iter().for_each(|time| path.add(ms(time)));
@@ -69,8 +74,16 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         }
     }
     let share = |(found, all): (u32, u32)| Some(f64::from(found) / f64::from(all) * 100.0);
-    results.goals.extend(Goal::at_least("connected pairs, in percent", share(answered), 100.0));
-    results.goals.extend(Goal::at_least("direct paths among pairs that allow them, in percent", share(direct), 100.0));
+    results.goals.extend(Goal::at_least(
+        "connected pairs, in percent",
+        share(answered),
+        100.0,
+    ));
+    results.goals.extend(Goal::at_least(
+        "direct paths among pairs that allow them, in percent",
+        share(direct),
+        100.0,
+    ));
     Ok(results)
 }
 
@@ -87,11 +100,18 @@ fn host(lab: &mut Lab, internet: Segment, network: Network) -> Result<Host> {
 }
 
 /// Measures the time until the first answer and until a direct path. Each is `None` when the wait timed out.
-fn measure(request: &Request, networks: [Network; 2]) -> Result<(Option<Duration>, Option<Duration>)> {
+fn measure(
+    request: &Request,
+    networks: [Network; 2],
+) -> Result<(Option<Duration>, Option<Duration>)> {
     let mut lab = Lab::new()?;
     let internet = lab.segment(Family::V4)?;
     let public = lab.host(internet, Link::default())?;
-    let hosts = [public, host(&mut lab, internet, networks[0])?, host(&mut lab, internet, networks[1])?];
+    let hosts = [
+        public,
+        host(&mut lab, internet, networks[0])?,
+        host(&mut lab, internet, networks[1])?,
+    ];
     let relay = format!("http://{}:{RELAY_PORT}/", lab.ipv4(public)?);
     let lab = Arc::new(lab);
     let mut cluster = Cluster::new(request.binary, request.interrupt)?;
@@ -107,21 +127,34 @@ fn measure(request: &Request, networks: [Network; 2]) -> Result<(Option<Duration
         text(&view, "/nodes/0/relay_url").map(drop)
     })?;
     cluster.start(2, &JoinMode::Peer(1))?;
-    cluster.wait_for("the first node of the pair", |cluster| cluster.ask_json(2, &["cluster", "status"]))?;
+    cluster.wait_for("the first node of the pair", |cluster| {
+        cluster.ask_json(2, &["cluster", "status"])
+    })?;
 
     let begun = Instant::now();
     cluster.start(3, &JoinMode::Peer(1))?;
     let ask = |cluster: &Cluster| cluster.ask_json(2, &["peer", "ping", "3", "--count", "1"]);
-    let answered = cluster.wait_at_most(ANSWER_TIMEOUT, "an answer", ask).ok().map(|_| begun.elapsed());
+    let answered = cluster
+        .wait_at_most(ANSWER_TIMEOUT, "an answer", ask)
+        .ok()
+        .map(|_| begun.elapsed());
     request.interrupt.check()?;
     let look = |cluster: &Cluster| {
         let peers = cluster.ask_json(2, &["peer", "list"])?;
-        let peer = array(&peers, "")?.iter().find(|peer| unsigned(peer, "/node").is_ok_and(|node| node == 3));
+        let peer = array(&peers, "")?
+            .iter()
+            .find(|peer| unsigned(peer, "/node").is_ok_and(|node| node == 3));
         let path = text(peer.context("node 3 is not a peer")?, "/path")?;
-        anyhow::ensure!(path.starts_with("direct") || path == "lan", "the path is {path}");
+        anyhow::ensure!(
+            path.starts_with("direct") || path == "lan",
+            "the path is {path}"
+        );
         Ok(())
     };
-    let direct = cluster.wait_at_most(DIRECT_TIMEOUT, "a direct path", look).ok().map(|()| begun.elapsed());
+    let direct = cluster
+        .wait_at_most(DIRECT_TIMEOUT, "a direct path", look)
+        .ok()
+        .map(|()| begun.elapsed());
     request.interrupt.check()?;
     cluster.shut_down()?;
     Ok((answered, direct))

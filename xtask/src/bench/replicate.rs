@@ -32,25 +32,53 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     cluster.start(1, &JoinMode::NewCluster)?;
     cluster.wait_for_voters(1, 1, 1)?;
     // Two hosts share no disk. The replica is in memory, so that its flushes do not delay those of the guest.
-    let memory =
-        tempfile::Builder::new().prefix("blixard-").tempdir_in("/dev/shm").context("make a folder in memory")?;
-    std::os::unix::fs::symlink(memory.path(), cluster.data_dir(2)).context("link the replica's data directory")?;
+    let memory = tempfile::Builder::new()
+        .prefix("blixard-")
+        .tempdir_in("/dev/shm")
+        .context("make a folder in memory")?;
+    std::os::unix::fs::symlink(memory.path(), cluster.data_dir(2))
+        .context("link the replica's data directory")?;
     cluster.start(2, &JoinMode::Peer(1))?;
     cluster.wait_for("node 2", |cluster| cluster.ask(2, &["cluster", "status"]))?;
     cluster.import_guest(1, "tiny", guest::LOGIN_INITRD)?;
-    cluster.ask(1, &["run", "tiny", "--name", VM, "--node", "1", "--memory", "256M", "--disk", "8G", "--", "true"])?;
-    exec(&cluster, "head -c 10485760 /dev/urandom >/tmp/random; echo 'write through' >/sys/block/vda/cache_type")?;
+    cluster.ask(
+        1,
+        &[
+            "run", "tiny", "--name", VM, "--node", "1", "--memory", "256M", "--disk", "8G", "--",
+            "true",
+        ],
+    )?;
+    exec(
+        &cluster,
+        "head -c 10485760 /dev/urandom >/tmp/random; echo 'write through' >/sys/block/vda/cache_type",
+    )?;
     let server = add_s3_target(&mut cluster)?;
 
     let sides = ["without a replica", "with a replica"];
-    let mut latency = sides.map(|side| Samples::of(&format!("flushed write of 4 KiB, {side}"), "ms"));
-    let mut rate = sides.map(|side| Samples::of(&format!("flushed writes of 1 MiB, {side}"), "MiB/s"));
-    let mut hanging = Samples::of("flushed write of 4 KiB, while the target of a backup hangs", "ms");
+    let mut latency =
+        sides.map(|side| Samples::of(&format!("flushed write of 4 KiB, {side}"), "ms"));
+    let mut rate =
+        sides.map(|side| Samples::of(&format!("flushed writes of 1 MiB, {side}"), "MiB/s"));
+    let mut hanging = Samples::of(
+        "flushed write of 4 KiB, while the target of a backup hangs",
+        "ms",
+    );
     let mut sent = Samples::of("bytes on the link over bytes changed", "");
     let mut age = Samples::of("highest age at 10 MiB/s, with an RPO of 2 s", "s");
     for run in 1..=request.runs {
         for replicas in [0, 1] {
-            cluster.ask(1, &["vm", "set", VM, "--replicas", &replicas.to_string(), "--rpo", RPO])?;
+            cluster.ask(
+                1,
+                &[
+                    "vm",
+                    "set",
+                    VM,
+                    "--replicas",
+                    &replicas.to_string(),
+                    "--rpo",
+                    RPO,
+                ],
+            )?;
             await_replicas(&mut cluster, replicas)?;
             rate[replicas].add(mib_per_second(&cluster, "bs=1M", 10)?);
             await_replicas(&mut cluster, replicas)?;
@@ -69,52 +97,108 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         age.add(highest_age_s(&cluster)?);
         println!(
             "bench: run {run}: {}",
-            Samples::newest_values(&[&latency[0], &latency[1], &rate[0], &rate[1], &hanging, &sent, &age])
+            Samples::newest_values(&[
+                &latency[0],
+                &latency[1],
+                &rate[0],
+                &rate[1],
+                &hanging,
+                &sent,
+                &age
+            ])
         );
     }
     cluster.ask(1, &["vm", "delete", VM])?;
     cluster.shut_down()?;
 
     let goals = [
-        Goal::at_most("latency with a replica over that without", latency[1].ratio(&latency[0]), 1.1),
+        Goal::at_most(
+            "latency with a replica over that without",
+            latency[1].ratio(&latency[0]),
+            1.1,
+        ),
         Goal::at_least("throughput, the same", rate[1].ratio(&rate[0]), 0.9),
-        Goal::at_most("latency with a hanging target over that without", hanging.ratio(&latency[0]), 2.0),
+        Goal::at_most(
+            "latency with a hanging target over that without",
+            hanging.ratio(&latency[0]),
+            2.0,
+        ),
         Goal::at_most("bytes on the link over bytes changed", sent.median(), 1.2),
     ];
     Ok(Results {
-        all: latency.into_iter().chain(rate).chain([hanging, sent, age]).collect(),
+        all: latency
+            .into_iter()
+            .chain(rate)
+            .chain([hanging, sent, age])
+            .collect(),
         goals: goals.into_iter().flatten().collect(),
     })
 }
 
 fn exec(cluster: &Cluster, script: &str) -> Result<String> {
-    cluster.ask(1, &["vm", "exec", VM, &format!("{{ {script}; }} 2>/dev/null")])
+    cluster.ask(
+        1,
+        &["vm", "exec", VM, &format!("{{ {script}; }} 2>/dev/null")],
+    )
 }
 
 fn replicas(cluster: &Cluster) -> Result<Vec<Value>> {
-    Ok(cluster.ask_json(1, &["vm", "status", VM])?["replica_status"].as_array().cloned().unwrap_or_default())
+    Ok(
+        cluster.ask_json(1, &["vm", "status", VM])?["replica_status"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default(),
+    )
 }
 
 fn await_replicas(cluster: &mut Cluster, count: usize) -> Result<()> {
     cluster.wait_for("the replica", |cluster| {
         let all = replicas(cluster)?;
-        ensure!(all.len() == count && all.iter().all(|it| it["bytes_at_risk"] == 0), "the replicas are {all:?}");
+        ensure!(
+            all.len() == count && all.iter().all(|it| it["bytes_at_risk"] == 0),
+            "the replicas are {all:?}"
+        );
         Ok(())
     })
 }
 
 /// Starts an S3 server, and makes a first backup there.
 fn add_s3_target(cluster: &mut Cluster) -> Result<KillOnDrop> {
-    let (folder, address) = (cluster.dir().join("s3"), format!("127.0.0.1:{}", cluster.free_port()?));
+    let (folder, address) = (
+        cluster.dir().join("s3"),
+        format!("127.0.0.1:{}", cluster.free_port()?),
+    );
     fs::create_dir_all(folder.join("bucket")).context("create the bucket")?;
     let mut serve = Command::new(scenarios::rclone()?);
-    serve.args(["serve", "s3", "--addr", &address, "--auth-key", "bench,bench"]).arg(&folder).stderr(Stdio::null());
+    serve
+        .args([
+            "serve",
+            "s3",
+            "--addr",
+            &address,
+            "--auth-key",
+            "bench,bench",
+        ])
+        .arg(&folder)
+        .stderr(Stdio::null());
     let server = KillOnDrop(serve.spawn().context("start rclone")?);
     cluster.wait_for("the S3 server", |_| Ok(TcpStream::connect(&address)?))?;
 
     let endpoint = format!("http://{address}");
-    let mut add = cluster.command_to(1, &["backup", "target", "add", "s3", "s3://bucket", "--no-encryption"]);
-    add.args(["--endpoint", &endpoint]).env("AWS_ACCESS_KEY_ID", "bench").env("AWS_SECRET_ACCESS_KEY", "bench");
+    let mut add = cluster.command_to(
+        1,
+        &[
+            "backup",
+            "target",
+            "add",
+            "s3",
+            "s3://bucket",
+            "--no-encryption",
+        ],
+    );
+    add.args(["--endpoint", &endpoint])
+        .env("AWS_ACCESS_KEY_ID", "bench")
+        .env("AWS_SECRET_ACCESS_KEY", "bench");
     process::output(&mut add)?;
     cluster.ask(1, &["backup", "create", VM])?;
     Ok(server)
@@ -124,19 +208,31 @@ fn add_s3_target(cluster: &mut Cluster) -> Result<KillOnDrop> {
 fn latency_with_hanging_target_ms(cluster: &mut Cluster, server: &KillOnDrop) -> Result<f64> {
     let qemu = cluster::unsigned(&cluster.ask_json(1, &["vm", "status", VM])?, "/live/pid")?;
     let has_point = || {
-        let mut descriptors = fs::read_dir(format!("/proc/{qemu}/fd")).into_iter().flatten().flatten();
-        descriptors.any(|it| fs::read_link(it.path()).is_ok_and(|file| file.to_string_lossy().contains("scratch")))
+        let mut descriptors = fs::read_dir(format!("/proc/{qemu}/fd"))
+            .into_iter()
+            .flatten()
+            .flatten();
+        descriptors.any(|it| {
+            fs::read_link(it.path()).is_ok_and(|file| file.to_string_lossy().contains("scratch"))
+        })
     };
     // Each MiB begins at another byte of the random file, so each is a new chunk.
     let first_byte = std::time::UNIX_EPOCH.elapsed()?.as_secs() % 8000 * 1000;
-    let write =
-        format!("dd if=/tmp/random of=/dev/vda bs=1M count=1 iflag=skip_bytes skip=$(({first_byte} + n)) seek=$n");
-    exec(cluster, &format!("for n in $(seq 200); do {write} oflag=direct; done"))?;
+    let write = format!(
+        "dd if=/tmp/random of=/dev/vda bs=1M count=1 iflag=skip_bytes skip=$(({first_byte} + n)) seek=$n"
+    );
+    exec(
+        cluster,
+        &format!("for n in $(seq 200); do {write} oflag=direct; done"),
+    )?;
 
     cluster.ask(1, &["backup", "create", VM, "--no-wait"])?;
     let started = Instant::now();
     while !has_point() {
-        ensure!(started.elapsed().as_secs() < SECONDS.into(), "the backup has not begun");
+        ensure!(
+            started.elapsed().as_secs() < SECONDS.into(),
+            "the backup has not begun"
+        );
         std::thread::yield_now();
     }
     let server = Pid::from_child(&server.0);
@@ -145,7 +241,9 @@ fn latency_with_hanging_target_ms(cluster: &mut Cluster, server: &KillOnDrop) ->
     kill_process(server, Signal::CONT)?;
     ensure!(has_hung, "the backup has ended before the measurement did");
 
-    cluster.wait_for("a backup after the one that hung", |cluster| cluster.ask(1, &["backup", "create", VM]))?;
+    cluster.wait_for("a backup after the one that hung", |cluster| {
+        cluster.ask(1, &["backup", "create", VM])
+    })?;
     latency
 }
 
@@ -162,8 +260,13 @@ fn mib_per_second(cluster: &Cluster, arguments: &str, mib: u32) -> Result<f64> {
          echo $n $((t - start))"
     );
     let answer = exec(cluster, &script)?;
-    let numbers: Vec<f64> = answer.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-    let [written_mib, hundredths] = numbers[..] else { anyhow::bail!("the guest has answered {answer:?}") };
+    let numbers: Vec<f64> = answer
+        .split_whitespace()
+        .filter_map(|word| word.parse().ok())
+        .collect();
+    let [written_mib, hundredths] = numbers[..] else {
+        anyhow::bail!("the guest has answered {answer:?}")
+    };
     Ok(written_mib / hundredths * 100.0)
 }
 
@@ -175,15 +278,22 @@ fn highest_age_s(cluster: &Cluster) -> Result<f64> {
         let (writing, mut highest_ms) = (scope.spawn(|| exec(cluster, &script)), 0);
         while !writing.is_finished() {
             let asked = Instant::now();
-            highest_ms = highest_ms.max(cluster::unsigned(&Value::from(replicas(cluster)?), "/0/age_ms")?);
+            highest_ms = highest_ms.max(cluster::unsigned(
+                &Value::from(replicas(cluster)?),
+                "/0/age_ms",
+            )?);
             std::thread::sleep(SAMPLE_EVERY.saturating_sub(asked.elapsed()));
         }
-        writing.join().expect("the thread does not panic").map(|_| highest_ms as f64 / 1000.0)
+        writing
+            .join()
+            .expect("the thread does not panic")
+            .map(|_| highest_ms as f64 / 1000.0)
     })
 }
 
 /// Returns the bytes that all processes of this host have sent over loopback.
 fn loopback_bytes() -> Result<f64> {
-    let text = fs::read_to_string("/sys/class/net/lo/statistics/tx_bytes").context("read the counter of loopback")?;
+    let text = fs::read_to_string("/sys/class/net/lo/statistics/tx_bytes")
+        .context("read the counter of loopback")?;
     text.trim().parse().context("read the counter of loopback")
 }

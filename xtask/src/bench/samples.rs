@@ -21,7 +21,11 @@ struct Summary {
 impl Samples {
     /// Creates an empty series of values.
     pub(super) fn of(what: &str, unit: &'static str) -> Self {
-        Self { what: what.to_owned(), unit, values: Vec::new() }
+        Self {
+            what: what.to_owned(),
+            unit,
+            values: Vec::new(),
+        }
     }
 
     pub(super) fn add(&mut self, value: f64) {
@@ -34,8 +38,11 @@ impl Samples {
         sorted.sort_by(f64::total_cmp);
         let (min, max) = (*sorted.first()?, *sorted.last()?);
         let half = sorted.len() / 2;
-        let median =
-            if sorted.len().is_multiple_of(2) { sorted[half - 1].midpoint(sorted[half]) } else { sorted[half] };
+        let median = if sorted.len().is_multiple_of(2) {
+            sorted[half - 1].midpoint(sorted[half])
+        } else {
+            sorted[half]
+        };
         Some(Summary { min, median, max })
     }
 
@@ -56,9 +63,18 @@ impl Samples {
 
     /// Formats the newest value of each series, for a line about a run.
     pub(super) fn newest_values(all: &[&Self]) -> String {
-        let formatted =
-            |samples: &&Self| Some(format!("{} {} {}", samples.what, shown(*samples.values.last()?), samples.unit));
-        all.iter().filter_map(formatted).collect::<Vec<_>>().join("; ")
+        let formatted = |samples: &&Self| {
+            Some(format!(
+                "{} {} {}",
+                samples.what,
+                shown(*samples.values.last()?),
+                samples.unit
+            ))
+        };
+        all.iter()
+            .filter_map(formatted)
+            .collect::<Vec<_>>()
+            .join("; ")
     }
 
     pub(super) fn to_json(&self) -> Value {
@@ -89,12 +105,20 @@ enum Bound {
 impl Goal {
     /// Creates a goal for a lower bound, or returns `None` when nothing was measured.
     pub(super) fn at_least(what: &str, value: Option<f64>, bound: f64) -> Option<Self> {
-        Some(Self { what: what.to_owned(), value: value?, bound: Bound::AtLeast(bound) })
+        Some(Self {
+            what: what.to_owned(),
+            value: value?,
+            bound: Bound::AtLeast(bound),
+        })
     }
 
     /// Like [`Self::at_least`], for an upper bound.
     pub(super) fn at_most(what: &str, value: Option<f64>, bound: f64) -> Option<Self> {
-        Some(Self { what: what.to_owned(), value: value?, bound: Bound::AtMost(bound) })
+        Some(Self {
+            what: what.to_owned(),
+            value: value?,
+            bound: Bound::AtMost(bound),
+        })
     }
 
     fn is_met(&self) -> bool {
@@ -123,13 +147,28 @@ pub(super) struct Results {
 impl Results {
     /// Formats the samples and then the goals, one per line.
     pub(super) fn table(&self) -> String {
-        let names = self.all.iter().map(|samples| &samples.what).chain(self.goals.iter().map(|goal| &goal.what));
-        let width = names.map(|name| name.chars().count()).max().unwrap_or_default();
-        let mut lines = format!("{:width$}  {:>8}  {:>8}  {:>8}\n", "", "MIN", "MEDIAN", "MAX");
+        let names = self
+            .all
+            .iter()
+            .map(|samples| &samples.what)
+            .chain(self.goals.iter().map(|goal| &goal.what));
+        let width = names
+            .map(|name| name.chars().count())
+            .max()
+            .unwrap_or_default();
+        let mut lines = format!(
+            "{:width$}  {:>8}  {:>8}  {:>8}\n",
+            "", "MIN", "MEDIAN", "MAX"
+        );
         for samples in &self.all {
-            let Some(Summary { min, median, max }) = samples.summary() else { continue };
+            let Some(Summary { min, median, max }) = samples.summary() else {
+                continue;
+            };
             let [min, median, max] = [min, median, max].map(shown);
-            lines += &format!("{:width$}  {min:>8}  {median:>8}  {max:>8}  {}\n", samples.what, samples.unit);
+            lines += &format!(
+                "{:width$}  {min:>8}  {median:>8}  {max:>8}  {}\n",
+                samples.what, samples.unit
+            );
         }
         for goal in &self.goals {
             let (label, bound) = match goal.bound {
@@ -137,13 +176,21 @@ impl Results {
                 Bound::AtMost(bound) => ("at most", shown(bound)),
             };
             let met = if goal.is_met() { "met" } else { "missed" };
-            lines += &format!("{:width$}  {:>8}  goal: {label} {bound}: {met}\n", goal.what, shown(goal.value));
+            lines += &format!(
+                "{:width$}  {:>8}  goal: {label} {bound}: {met}\n",
+                goal.what,
+                shown(goal.value)
+            );
         }
         lines
     }
 
     pub(super) fn samples_to_json(&self) -> Value {
-        self.all.iter().filter(|samples| !samples.values.is_empty()).map(Samples::to_json).collect()
+        self.all
+            .iter()
+            .filter(|samples| !samples.values.is_empty())
+            .map(Samples::to_json)
+            .collect()
     }
 
     pub(super) fn goals_to_json(&self) -> Value {
@@ -165,22 +212,52 @@ mod tests {
     use super::*;
 
     fn samples(values: &[f64]) -> Samples {
-        Samples { values: values.to_vec(), ..Samples::of("a write", "ms") }
+        Samples {
+            values: values.to_vec(),
+            ..Samples::of("a write", "ms")
+        }
     }
 
     #[test]
     fn median_is_taken_from_sorted_values() {
         assert_eq!(samples(&[]).summary(), None);
-        assert_eq!(samples(&[5.0]).summary(), Some(Summary { min: 5.0, median: 5.0, max: 5.0 }));
-        assert_eq!(samples(&[9.0, 1.0, 2.0]).summary(), Some(Summary { min: 1.0, median: 2.0, max: 9.0 }));
-        assert_eq!(samples(&[10.0, 1.0, 2.0, 4.0]).summary(), Some(Summary { min: 1.0, median: 3.0, max: 10.0 }));
+        assert_eq!(
+            samples(&[5.0]).summary(),
+            Some(Summary {
+                min: 5.0,
+                median: 5.0,
+                max: 5.0
+            })
+        );
+        assert_eq!(
+            samples(&[9.0, 1.0, 2.0]).summary(),
+            Some(Summary {
+                min: 1.0,
+                median: 2.0,
+                max: 9.0
+            })
+        );
+        assert_eq!(
+            samples(&[10.0, 1.0, 2.0, 4.0]).summary(),
+            Some(Summary {
+                min: 1.0,
+                median: 3.0,
+                max: 10.0
+            })
+        );
     }
 
     #[test]
     fn table_and_json_have_the_same_values() {
-        let goals = [Goal::at_most("speed", Some(3.2), 3.0), Goal::at_least("speed", None, 3.0)];
+        let goals = [
+            Goal::at_most("speed", Some(3.2), 3.0),
+            Goal::at_least("speed", None, 3.0),
+        ];
         let all = vec![samples(&[10.0, 30.4, 20.0]), samples(&[])];
-        let results = Results { all, goals: goals.into_iter().flatten().collect() };
+        let results = Results {
+            all,
+            goals: goals.into_iter().flatten().collect(),
+        };
         let table = results.table();
         let lines: Vec<&str> = table.lines().collect();
         assert_eq!(lines.len(), 3, "the table has rows without values: {table}");

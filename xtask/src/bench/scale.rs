@@ -36,15 +36,24 @@ const COSTS: &[(&str, &str)] = &[
 pub(super) fn run(request: &Request) -> Result<Results> {
     let mut rows: Vec<Vec<Samples>> = Vec::new();
     let sizes: Vec<u64> = SIZES.iter().copied().filter(|size| fits(*size)).collect();
-    ensure!(!sizes.is_empty(), "not enough free memory for {} nodes", SIZES[0]);
+    ensure!(
+        !sizes.is_empty(),
+        "not enough free memory for {} nodes",
+        SIZES[0]
+    );
     for &size in &sizes {
-        let of = |(what, unit): &(&str, &'static str)| Samples::of(&format!("{size} nodes: {what}"), unit);
+        let of = |(what, unit): &(&str, &'static str)| {
+            Samples::of(&format!("{size} nodes: {what}"), unit)
+        };
         let mut row: Vec<Samples> = COSTS.iter().map(of).collect();
         for run in 1..=request.runs {
             for (samples, cost) in row.iter_mut().zip(costs(request, size)?) {
                 samples.add(cost);
             }
-            println!("bench: run {run}: {}", Samples::newest_values(&row.iter().collect::<Vec<_>>()));
+            println!(
+                "bench: run {run}: {}",
+                Samples::newest_values(&row.iter().collect::<Vec<_>>())
+            );
         }
         rows.push(row);
     }
@@ -52,9 +61,17 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     for (cost, (what, _)) in COSTS.iter().enumerate() {
         for (step, pair) in rows.windows(2).enumerate() {
             let growth = sizes[step + 1] as f64 / sizes[step] as f64;
-            let growth_ratio = pair[1][cost].ratio(&pair[0][cost]).map(|ratio| ratio / growth);
-            let text = format!("{what}, {} to {} nodes, compared with linear growth", sizes[step], sizes[step + 1]);
-            results.goals.extend(Goal::at_most(&text, growth_ratio, GROWTH_RATIO_MAX));
+            let growth_ratio = pair[1][cost]
+                .ratio(&pair[0][cost])
+                .map(|ratio| ratio / growth);
+            let text = format!(
+                "{what}, {} to {} nodes, compared with linear growth",
+                sizes[step],
+                sizes[step + 1]
+            );
+            results
+                .goals
+                .extend(Goal::at_most(&text, growth_ratio, GROWTH_RATIO_MAX));
         }
     }
     results.all = rows.into_iter().flatten().collect();
@@ -72,7 +89,9 @@ fn fits(size: u64) -> bool {
 }
 
 fn free_mib(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
+    let line = meminfo
+        .lines()
+        .find_map(|line| line.strip_prefix("MemAvailable:"))?;
     Some(line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()? / 1024)
 }
 
@@ -82,13 +101,17 @@ pub(super) fn form(cluster: &mut Cluster, size: u64) -> Result<()> {
     for node in 2..=size {
         cluster.start(node, &JoinMode::Peer(1))?;
     }
-    cluster.wait_at_most(TIMEOUT, &format!("{size} nodes that are ready"), |cluster| {
-        let view = cluster.ask_json(1, &["cluster", "status"])?;
-        let nodes = cluster::array(&view, "/nodes")?;
-        let ready = nodes.iter().filter(|node| node["state"] == "ready").count();
-        ensure!(ready as u64 == size, "{ready} nodes are ready");
-        Ok(())
-    })
+    cluster.wait_at_most(
+        TIMEOUT,
+        &format!("{size} nodes that are ready"),
+        |cluster| {
+            let view = cluster.ask_json(1, &["cluster", "status"])?;
+            let nodes = cluster::array(&view, "/nodes")?;
+            let ready = nodes.iter().filter(|node| node["state"] == "ready").count();
+            ensure!(ready as u64 == size, "{ready} nodes are ready");
+            Ok(())
+        },
+    )
 }
 
 /// Measures the quantities in [`COSTS`] for one cluster.
@@ -99,20 +122,33 @@ fn costs(request: &Request, size: u64) -> Result<[f64; 4]> {
     form(&mut cluster, size)?;
     let formed_ms = started.elapsed().as_secs_f64() * 1000.0;
     request.interrupt.wait(SETTLE)?;
-    let pids = (1..=size).map(|node| cluster.pid(node)).collect::<Result<Vec<_>>>()?;
+    let pids = (1..=size)
+        .map(|node| cluster.pid(node))
+        .collect::<Result<Vec<_>>>()?;
     let before = usages(&pids)?;
     request.interrupt.wait(WATCH)?;
     let after = usages(&pids)?;
-    let percent = before.iter().zip(&after).map(|(before, after)| after.cpu_percent_since(before)).sum();
+    let percent = before
+        .iter()
+        .zip(&after)
+        .map(|(before, after)| after.cpu_percent_since(before))
+        .sum();
     let mut times = Samples::of("", "ms");
     for _ in 0..STATUS_REQUESTS {
         let started = Instant::now();
         cluster.ask(1, &["cluster", "status"])?;
         times.add(started.elapsed().as_secs_f64() * 1000.0);
     }
-    let status_ms = times.median().context("at least one status request was measured")?;
+    let status_ms = times
+        .median()
+        .context("at least one status request was measured")?;
     cluster.shut_down()?;
-    Ok([formed_ms, after.iter().map(|usage| usage.memory_mib).sum(), percent, status_ms])
+    Ok([
+        formed_ms,
+        after.iter().map(|usage| usage.memory_mib).sum(),
+        percent,
+        status_ms,
+    ])
 }
 
 #[cfg(test)]
@@ -121,7 +157,10 @@ mod tests {
 
     #[test]
     fn free_memory_is_read_from_mem_available() {
-        assert_eq!(free_mib("MemTotal: 9 kB\nMemAvailable:   204800 kB\n"), Some(200));
+        assert_eq!(
+            free_mib("MemTotal: 9 kB\nMemAvailable:   204800 kB\n"),
+            Some(200)
+        );
         assert_eq!(free_mib("MemTotal: 9 kB\n"), None);
     }
 }

@@ -41,12 +41,21 @@ const TIMEOUT_TIMES: f64 = 30.0;
 
 pub(super) fn run(request: &Request) -> Result<Results> {
     let size = request.swarm;
-    let bound_s = f64::from(size.image_mib) * f64::from(1 << 20) * 8.0 / (f64::from(size.link_mbit) * 1e6);
+    let bound_s =
+        f64::from(size.image_mib) * f64::from(1 << 20) * 8.0 / (f64::from(size.link_mbit) * 1e6);
     println!(
         "bench: {} MiB from 1 node to {}, links of {} Mbit/s, {} ms from host to host: the bound is {bound_s:.1} s",
         size.image_mib, size.receivers, size.link_mbit, size.delay_ms
     );
-    let [mut slowest, mut times, mut sent, mut work, mut synced, mut served, mut torrented] = [
+    let [
+        mut slowest,
+        mut times,
+        mut sent,
+        mut work,
+        mut synced,
+        mut served,
+        mut torrented,
+    ] = [
         ("the slowest receiver", "s"),
         ("the slowest receiver, as a multiple of the bound", ""),
         ("data sent by the source, in images", ""),
@@ -59,7 +68,8 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     for run in 1..=request.runs {
         let mut swarm = Swarm::new(request, size)?;
         let file = swarm.dir.path().join("bulk.raw");
-        write_disk(&file, run, size.image_mib).with_context(|| format!("write {}", file.display()))?;
+        write_disk(&file, run, size.image_mib)
+            .with_context(|| format!("write {}", file.display()))?;
         let timeout = Duration::from_secs_f64(bound_s * TIMEOUT_TIMES);
         if run == 1 {
             if let Some(time) = swarm.rsync(&file, timeout)? {
@@ -73,18 +83,37 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             }
         }
         swarm.form()?;
-        swarm.ask(&["image", "import", "--name", IMAGE, &file.display().to_string()])?;
+        swarm.ask(&[
+            "image",
+            "import",
+            "--name",
+            IMAGE,
+            &file.display().to_string(),
+        ])?;
         let before = swarm.lab.sent_bytes(swarm.host(1))?;
         let used_before = usages(&swarm.pids())?;
         let started = Instant::now();
         let copies = (swarm.receivers + 1).min(COPIES_MAX);
         for node in copies + 1..=swarm.receivers + 1 {
             let (name, node) = (format!("on-{node}"), node.to_string());
-            swarm.ask(&["vm", "create", &name, "--image", IMAGE, "--memory", "128M", "--node", &node, "--no-wait"])?;
+            swarm.ask(&[
+                "vm",
+                "create",
+                &name,
+                "--image",
+                IMAGE,
+                "--memory",
+                "128M",
+                "--node",
+                &node,
+                "--no-wait",
+            ])?;
         }
         swarm.ask(&["cluster", "set", "--copies", &copies.to_string()])?;
         // No transfer can finish before the lower bound, and each check takes processor time from the nodes.
-        request.interrupt.wait(Duration::from_secs_f64(bound_s).saturating_sub(started.elapsed()))?;
+        request
+            .interrupt
+            .wait(Duration::from_secs_f64(bound_s).saturating_sub(started.elapsed()))?;
         swarm.wait("all copies", timeout, |swarm| {
             let image = swarm.ask_json(&["image", "show", IMAGE])?;
             let holders = image["holders"].as_array().map_or(0, Vec::len);
@@ -94,7 +123,11 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         let took = started.elapsed().as_secs_f64();
         let image_bytes = f64::from(size.image_mib) * f64::from(1 << 20);
         let used = usages(&swarm.pids())?;
-        let used = used.iter().zip(&used_before).map(|(now, then)| now.cpu_seconds_since(then)).sum::<f64>();
+        let used = used
+            .iter()
+            .zip(&used_before)
+            .map(|(now, then)| now.cpu_seconds_since(then))
+            .sum::<f64>();
         work.add(used * GIB / (image_bytes * f64::from(size.receivers)));
         slowest.add(took);
         times.add(took / bound_s);
@@ -105,8 +138,16 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         );
     }
     let goals = [
-        Goal::at_most("the slowest receiver, as a multiple of the bound", times.median(), GOAL_TIMES),
-        Goal::at_most("the slowest receiver, as a multiple of BitTorrent", slowest.ratio(&torrented), 1.0),
+        Goal::at_most(
+            "the slowest receiver, as a multiple of the bound",
+            times.median(),
+            GOAL_TIMES,
+        ),
+        Goal::at_most(
+            "the slowest receiver, as a multiple of BitTorrent",
+            slowest.ratio(&torrented),
+            1.0,
+        ),
     ];
     Ok(Results {
         all: vec![slowest, times, sent, work, synced, served, torrented],
@@ -128,16 +169,33 @@ pub(super) struct Swarm<'a> {
 
 impl<'a> Swarm<'a> {
     fn new(request: &Request<'a>, size: SwarmSize) -> Result<Self> {
-        let dir = tempfile::Builder::new().prefix("blixard-swarm-").tempdir().context("make a temporary folder")?;
+        let dir = tempfile::Builder::new()
+            .prefix("blixard-swarm-")
+            .tempdir()
+            .context("make a temporary folder")?;
         let receivers = usize::try_from(size.receivers).context("count the receivers")?;
         let mut lab = Lab::new()?;
         let lan = lab.segment(Family::V4)?;
         // Each of the two hosts adds half of the delay.
         let delay = Duration::from_millis(u64::from(size.delay_ms)) / 2;
-        let link = Link { rate_mbit: Some(size.link_mbit), delay, ..Link::default() };
-        let hosts = (0..=receivers).map(|_| lab.host(lan, link)).collect::<Result<_>>()?;
+        let link = Link {
+            rate_mbit: Some(size.link_mbit),
+            delay,
+            ..Link::default()
+        };
+        let hosts = (0..=receivers)
+            .map(|_| lab.host(lan, link))
+            .collect::<Result<_>>()?;
         let (binary, interrupt) = (request.binary, request.interrupt);
-        Ok(Self { nodes: Vec::new(), lab, hosts, dir, binary, interrupt, receivers })
+        Ok(Self {
+            nodes: Vec::new(),
+            lab,
+            hosts,
+            dir,
+            binary,
+            interrupt,
+            receivers,
+        })
     }
 
     fn pids(&self) -> Vec<u32> {
@@ -152,24 +210,45 @@ impl<'a> Swarm<'a> {
     fn form(&mut self) -> Result<()> {
         for node in 1..=self.receivers + 1 {
             let mut command = self.program(node);
-            command.args(["node", "--id", &node.to_string(), "--bind", &self.address(node, PORT)?.to_string()]);
+            command.args([
+                "node",
+                "--id",
+                &node.to_string(),
+                "--bind",
+                &self.address(node, PORT)?.to_string(),
+            ]);
             command.arg("--data-dir").arg(self.data_dir(node));
             if node > 1 {
                 command.args(["--peers", &self.address(1, PORT)?.to_string()]);
             }
-            command.env("BLIXARD_CLUSTER_COPIES", "1").env("BLIXARD_HYPERVISOR", "fake");
-            let log = File::create(self.dir.path().join(format!("node-{node}.log"))).context("make a node's log")?;
-            command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-            self.nodes.push(KillOnDrop(command.spawn().with_context(|| format!("start node {node}"))?));
+            command
+                .env("BLIXARD_CLUSTER_COPIES", "1")
+                .env("BLIXARD_HYPERVISOR", "fake");
+            let log = File::create(self.dir.path().join(format!("node-{node}.log")))
+                .context("make a node's log")?;
+            command
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .stderr(log);
+            self.nodes.push(KillOnDrop(
+                command
+                    .spawn()
+                    .with_context(|| format!("start node {node}"))?,
+            ));
             if node == 1 {
-                self.wait("the first node", FORMATION, |swarm| swarm.ask_json(&["cluster", "status"]).map(drop))?;
+                self.wait("the first node", FORMATION, |swarm| {
+                    swarm.ask_json(&["cluster", "status"]).map(drop)
+                })?;
             }
         }
         let nodes = self.receivers + 1;
         self.wait("all nodes", FORMATION, |swarm| {
             let status = swarm.ask_json(&["cluster", "status"])?;
             let listed = status["nodes"].as_array().map_or(&[][..], Vec::as_slice);
-            let ready = listed.iter().filter(|node| node["state"] == "ready").count();
+            let ready = listed
+                .iter()
+                .filter(|node| node["state"] == "ready")
+                .count();
             ensure!(ready == nodes, "{ready} of {nodes} are ready");
             Ok(())
         })
@@ -182,7 +261,10 @@ impl<'a> Swarm<'a> {
 
     /// Returns the address of a port on a node's host.
     pub(super) fn address(&self, node: usize, port: u16) -> Result<SocketAddr> {
-        Ok(SocketAddr::new(self.lab.ipv4(self.host(node))?.into(), port))
+        Ok(SocketAddr::new(
+            self.lab.ipv4(self.host(node))?.into(),
+            port,
+        ))
     }
 
     /// Builds a command that runs on a node's host.
@@ -193,7 +275,9 @@ impl<'a> Swarm<'a> {
     fn program(&self, node: usize) -> Command {
         let mut command = self.command(node, self.binary);
         let state = self.dir.path().join("state");
-        command.env("BLIXARD_STATE_DIR", state).env("BLIXARD_CONFIG_DIR", self.dir.path().join("config"));
+        command
+            .env("BLIXARD_STATE_DIR", state)
+            .env("BLIXARD_CONFIG_DIR", self.dir.path().join("config"));
         command
     }
 
@@ -208,11 +292,19 @@ impl<'a> Swarm<'a> {
         serde_json::from_slice(&answer).context("read the answer of blixard")
     }
 
-    pub(super) fn wait(&self, what: &str, timeout: Duration, check: impl Fn(&Self) -> Result<()>) -> Result<()> {
+    pub(super) fn wait(
+        &self,
+        what: &str,
+        timeout: Duration,
+        check: impl Fn(&Self) -> Result<()>,
+    ) -> Result<()> {
         let deadline = Instant::now() + timeout;
         while let Err(error) = check(self) {
             self.interrupt.check()?;
-            ensure!(Instant::now() < deadline, "timeout after {timeout:?} while waiting for {what}: {error:#}");
+            ensure!(
+                Instant::now() < deadline,
+                "timeout after {timeout:?} while waiting for {what}: {error:#}"
+            );
             std::thread::sleep(POLL);
         }
         Ok(())

@@ -50,7 +50,16 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     if rsync.is_none() {
         println!("bench: rsync is not on the PATH: measured without it");
     }
-    let [mut import, mut one, mut two, mut three, mut bare, mut copied, mut limited_one, mut limited_three] = [
+    let [
+        mut import,
+        mut one,
+        mut two,
+        mut three,
+        mut bare,
+        mut copied,
+        mut limited_one,
+        mut limited_three,
+    ] = [
         "import into node 1",
         "fetch from one source",
         "fetch from two sources",
@@ -65,8 +74,12 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     if sshd.is_none() {
         println!("bench: sshd is not on the PATH: measured without rsync over ssh");
     }
-    let [mut plain, mut over_ssh] = ["cp and sync", "rsync over ssh"].map(|what| Samples::of(what, "MiB/s"));
-    let mut cpu = Samples::of("processor time of all nodes for the fetch from one source", "s/GiB");
+    let [mut plain, mut over_ssh] =
+        ["cp and sync", "rsync over ssh"].map(|what| Samples::of(what, "MiB/s"));
+    let mut cpu = Samples::of(
+        "processor time of all nodes for the fetch from one source",
+        "s/GiB",
+    );
     for run in 1..=request.runs {
         let mut cluster = Cluster::new(request.binary, request.interrupt)?;
         cluster.set("BLIXARD_CLUSTER_COPIES", "1");
@@ -85,13 +98,28 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         File::open(&file)?.sync_all()?;
         plain.add(with_cp(&file).map(|time| f64::from(IMAGE_MIB) / time.as_secs_f64())?);
         let started = Instant::now();
-        cluster.ask(1, &["image", "import", "--name", IMAGE, &file.display().to_string()])?;
+        cluster.ask(
+            1,
+            &[
+                "image",
+                "import",
+                "--name",
+                IMAGE,
+                &file.display().to_string(),
+            ],
+        )?;
         import.add(rate(started));
         bare.add(request.driver.stream(IMAGE_MIB, false)?.mib_per_second);
-        let pids = (1..=NODES).map(|node| cluster.pid(node)).collect::<Result<Vec<_>>>()?;
+        let pids = (1..=NODES)
+            .map(|node| cluster.pid(node))
+            .collect::<Result<Vec<_>>>()?;
         let before = usages(&pids)?;
         one.add(copies(&mut cluster, IMAGE, 2).map(rate)?);
-        let seconds: f64 = usages(&pids)?.iter().zip(&before).map(|(now, before)| now.cpu_seconds_since(before)).sum();
+        let seconds: f64 = usages(&pids)?
+            .iter()
+            .zip(&before)
+            .map(|(now, before)| now.cpu_seconds_since(before))
+            .sum();
         cpu.add(seconds * 1024.0 / f64::from(IMAGE_MIB));
         if let Some(rsync) = &rsync {
             copied.add(with_rsync(&mut cluster, rsync).map(rate)?);
@@ -100,7 +128,11 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             over_ssh.add(with_ssh(&mut cluster, rsync, sshd).map(rate)?);
         }
         // The copies of rsync would otherwise reach the disk during the next fetch.
-        for copy in [COPY_FILE, SSH_COPY_FILE].map(|name| cluster.dir().join(name)).iter().filter(|it| it.exists()) {
+        for copy in [COPY_FILE, SSH_COPY_FILE]
+            .map(|name| cluster.dir().join(name))
+            .iter()
+            .filter(|it| it.exists())
+        {
             fs::remove_file(copy)?;
         }
         two.add(copies(&mut cluster, IMAGE, 3).map(rate)?);
@@ -112,8 +144,18 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             let (node, limit) = (node.to_string(), format!("{LIMIT_MIB}MiB/s"));
             cluster.ask(1, &["transfer", "limit", "--up", &limit, "--node", &node])?;
         }
-        write_disk(&file, run + request.runs, LIMITED_MIB).with_context(|| format!("write {}", file.display()))?;
-        cluster.ask(1, &["image", "import", "--name", LIMITED, &file.display().to_string()])?;
+        write_disk(&file, run + request.runs, LIMITED_MIB)
+            .with_context(|| format!("write {}", file.display()))?;
+        cluster.ask(
+            1,
+            &[
+                "image",
+                "import",
+                "--name",
+                LIMITED,
+                &file.display().to_string(),
+            ],
+        )?;
         let limited_rate = |since: Instant| rate_of(LIMITED_MIB, since);
         limited_one.add(copies(&mut cluster, LIMITED, 2).map(limited_rate)?);
         copies(&mut cluster, LIMITED, 3)?;
@@ -136,8 +178,11 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             ])
         );
     }
-    let fraction =
-        Goal::at_least("fetch from one source, as a fraction of the bare stream", one.ratio(&bare), GOAL_FRACTION);
+    let fraction = Goal::at_least(
+        "fetch from one source, as a fraction of the bare stream",
+        one.ratio(&bare),
+        GOAL_FRACTION,
+    );
     let gain = Goal::at_least(
         "fetch from three limited sources, as a multiple of one",
         limited_three.ratio(&limited_one),
@@ -145,13 +190,36 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     );
     let goals = [
         fraction,
-        Goal::at_least("fetch from one source, as a multiple of rsync over ssh", one.ratio(&over_ssh), 1.5),
+        Goal::at_least(
+            "fetch from one source, as a multiple of rsync over ssh",
+            one.ratio(&over_ssh),
+            1.5,
+        ),
         Goal::at_most("processor seconds for each GiB of it", cpu.median(), 6.0),
-        Goal::at_least("import, as a fraction of cp and sync", import.ratio(&plain), 0.8),
+        Goal::at_least(
+            "import, as a fraction of cp and sync",
+            import.ratio(&plain),
+            0.8,
+        ),
         gain,
     ];
-    let all = vec![import, plain, one, cpu, two, three, bare, copied, over_ssh, limited_one, limited_three];
-    Ok(Results { all, goals: goals.into_iter().flatten().collect() })
+    let all = vec![
+        import,
+        plain,
+        one,
+        cpu,
+        two,
+        three,
+        bare,
+        copied,
+        over_ssh,
+        limited_one,
+        limited_three,
+    ];
+    Ok(Results {
+        all,
+        goals: goals.into_iter().flatten().collect(),
+    })
 }
 
 /// Returns the time for a copy of a file that is on the disk.
@@ -171,9 +239,14 @@ fn with_ssh(cluster: &mut Cluster, rsync: &Path, sshd: &Path) -> Result<Instant>
         fs::create_dir_all("/run/sshd").context("create /run/sshd")?;
     }
     let _server = start_daemon(&mut ssh.server(sshd), ssh.port).context("start sshd")?;
-    let (from, started) = (format!("127.0.0.1:{}", dir.join(IMAGE_FILE).display()), Instant::now());
+    let (from, started) = (
+        format!("127.0.0.1:{}", dir.join(IMAGE_FILE).display()),
+        Instant::now(),
+    );
     process::output(
-        Command::new(rsync).args(["--whole-file", "-e", &ssh.shell(), &from]).arg(dir.join(SSH_COPY_FILE)),
+        Command::new(rsync)
+            .args(["--whole-file", "-e", &ssh.shell(), &from])
+            .arg(dir.join(SSH_COPY_FILE)),
     )?;
     Ok(started)
 }
@@ -183,7 +256,10 @@ fn with_rsync(cluster: &mut Cluster, rsync: &Path) -> Result<Instant> {
     let dir = cluster.dir().to_owned();
     let (port, _daemon) = rsync_daemon(cluster, rsync, &dir)?;
     let started = Instant::now();
-    let (from, to) = (format!("rsync://127.0.0.1:{port}/bulk/{IMAGE_FILE}"), dir.join(COPY_FILE));
+    let (from, to) = (
+        format!("rsync://127.0.0.1:{port}/bulk/{IMAGE_FILE}"),
+        dir.join(COPY_FILE),
+    );
     process::output(Command::new(rsync).args(["--whole-file", &from]).arg(&to))?;
     if fs::metadata(&to)?.len() != u64::from(IMAGE_MIB) << 20 {
         bail!("rsync copied only a part of the image");
@@ -192,17 +268,45 @@ fn with_rsync(cluster: &mut Cluster, rsync: &Path) -> Result<Instant> {
 }
 
 /// Starts an rsync daemon that serves a folder as `bulk`, and returns its port.
-pub(super) fn rsync_daemon(cluster: &mut Cluster, rsync: &Path, dir: &Path) -> Result<(u16, KillOnDrop)> {
+pub(super) fn rsync_daemon(
+    cluster: &mut Cluster,
+    rsync: &Path,
+    dir: &Path,
+) -> Result<(u16, KillOnDrop)> {
     let port = cluster.free_port()?;
     let config = cluster.dir().join("rsyncd.conf");
     // Without this, a daemon that root starts would read files as an unprivileged user.
-    let identity = if nix::unistd::geteuid().is_root() { "uid = root\ngid = root\n" } else { "" };
-    fs::write(&config, format!("use chroot = no\n{identity}[bulk]\npath = {}\n", dir.display()))
-        .context("write rsync's configuration")?;
+    let identity = if nix::unistd::geteuid().is_root() {
+        "uid = root\ngid = root\n"
+    } else {
+        ""
+    };
+    fs::write(
+        &config,
+        format!(
+            "use chroot = no\n{identity}[bulk]\npath = {}\n",
+            dir.display()
+        ),
+    )
+    .context("write rsync's configuration")?;
     let mut command = Command::new(rsync);
-    command.args(["--daemon", "--no-detach", "--address", "127.0.0.1", "--port", &port.to_string(), "--config"]);
-    command.arg(&config).stdin(Stdio::null()).stdout(Stdio::null());
-    Ok((port, start_daemon(&mut command, port).context("start rsync's daemon")?))
+    command.args([
+        "--daemon",
+        "--no-detach",
+        "--address",
+        "127.0.0.1",
+        "--port",
+        &port.to_string(),
+        "--config",
+    ]);
+    command
+        .arg(&config)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null());
+    Ok((
+        port,
+        start_daemon(&mut command, port).context("start rsync's daemon")?,
+    ))
 }
 
 /// Starts a daemon, and waits until it answers on loopback.
@@ -210,7 +314,10 @@ pub(super) fn start_daemon(command: &mut Command, port: u16) -> Result<KillOnDro
     let daemon = KillOnDrop(command.spawn().context("start the daemon")?);
     let deadline = Instant::now() + TIMEOUT;
     while TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err() {
-        ensure!(Instant::now() < deadline, "the daemon does not answer on port {port}");
+        ensure!(
+            Instant::now() < deadline,
+            "the daemon does not answer on port {port}"
+        );
         std::thread::sleep(POLL);
     }
     Ok(daemon)

@@ -39,15 +39,31 @@ const COPY_MAX: Duration = Duration::from_secs(600);
 const MIB: f64 = (1 << 20) as f64;
 
 pub(super) fn run(request: &Request) -> Result<Results> {
-    let (old, new) =
-        versions().context("build both versions of the disk, which needs root, debootstrap and a mirror")?;
-    let (rsync, zsync) = (process::find("rsync"), ["zsync", "zsyncmake", "nginx"].map(process::find));
+    let (old, new) = versions()
+        .context("build both versions of the disk, which needs root, debootstrap and a mirror")?;
+    let (rsync, zsync) = (
+        process::find("rsync"),
+        ["zsync", "zsyncmake", "nginx"].map(process::find),
+    );
     if rsync.is_none() || zsync.contains(&None) {
         println!("bench: rsync, or zsync and nginx, are not on the PATH: measured without them");
     }
-    let [mut sent, mut changed, mut zeros, mut whole, mut by_rsync, mut by_zsync] =
-        ["sent", "changed chunks and index", "zeros", "the complete disk", "rsync", "zsync, with its table"]
-            .map(|what| Samples::of(what, "MiB"));
+    let [
+        mut sent,
+        mut changed,
+        mut zeros,
+        mut whole,
+        mut by_rsync,
+        mut by_zsync,
+    ] = [
+        "sent",
+        "changed chunks and index",
+        "zeros",
+        "the complete disk",
+        "rsync",
+        "zsync, with its table",
+    ]
+    .map(|what| Samples::of(what, "MiB"));
     for run in 1..=request.runs {
         let mut cluster = Cluster::new(request.binary, request.interrupt)?;
         cluster.set("BLIXARD_CLUSTER_COPIES", "2");
@@ -56,10 +72,27 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         cluster.start(2, &JoinMode::Peer(1))?;
         // A cluster of two nodes has one voter.
         cluster.wait_for_voters(1, 1, 1)?;
-        cluster.ask(1, &["image", "import", "--name", "old", &old.display().to_string()])?;
+        cluster.ask(
+            1,
+            &[
+                "image",
+                "import",
+                "--name",
+                "old",
+                &old.display().to_string(),
+            ],
+        )?;
         wait_for_copy(&mut cluster, "old")?;
         let before = sent_mib(&cluster)?;
-        let import = ["image", "import", "--name", "new", &new.display().to_string(), "--base", "old"];
+        let import = [
+            "image",
+            "import",
+            "--name",
+            "new",
+            &new.display().to_string(),
+            "--base",
+            "old",
+        ];
         let imported = cluster.ask_json(1, &import)?;
         wait_for_copy(&mut cluster, "new")?;
         sent.add(sent_mib(&cluster)? - before);
@@ -67,7 +100,9 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             let bytes = imported["compared"][name].as_f64();
             Ok(bytes.with_context(|| format!("the import reports no {name}"))? / MIB)
         };
-        let index = imported.pointer("/manifest/disk/chunks/bytes").and_then(Value::as_f64);
+        let index = imported
+            .pointer("/manifest/disk/chunks/bytes")
+            .and_then(Value::as_f64);
         let index = index.context("the import reports no index")? / MIB;
         changed.add(part("fresh_bytes")? + part("repeated_bytes")? + index);
         zeros.add(part("zero_bytes")?);
@@ -76,7 +111,12 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             by_rsync.add(with_rsync(&mut cluster, rsync, &old, &new)?);
         }
         if let [Some(zsync), Some(zsyncmake), Some(nginx)] = &zsync {
-            by_zsync.add(with_zsync(&mut cluster, [zsync, zsyncmake, nginx], &old, &new)?);
+            by_zsync.add(with_zsync(
+                &mut cluster,
+                [zsync, zsyncmake, nginx],
+                &old,
+                &new,
+            )?);
         }
         cluster.shut_down()?;
         println!(
@@ -84,16 +124,30 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             Samples::newest_values(&[&sent, &changed, &zeros, &whole, &by_rsync, &by_zsync])
         );
     }
-    let goal = Goal::at_most("sent, as a multiple of changed chunks and index", sent.ratio(&changed), GOAL);
-    Ok(Results { all: vec![sent, changed, zeros, whole, by_rsync, by_zsync], goals: goal.into_iter().collect() })
+    let goal = Goal::at_most(
+        "sent, as a multiple of changed chunks and index",
+        sent.ratio(&changed),
+        GOAL,
+    );
+    Ok(Results {
+        all: vec![sent, changed, zeros, whole, by_rsync, by_zsync],
+        goals: goal.into_iter().collect(),
+    })
 }
 
 fn wait_for_copy(cluster: &mut Cluster, image: &str) -> Result<()> {
-    cluster.wait_at_most(COPY_MAX, &format!("a second copy of image {image}"), |cluster| {
-        let image = cluster.ask_json(1, &["image", "show", image])?;
-        ensure!(cluster::array(&image, "/holders")?.len() == 2, "node 2 does not have it");
-        Ok(())
-    })
+    cluster.wait_at_most(
+        COPY_MAX,
+        &format!("a second copy of image {image}"),
+        |cluster| {
+            let image = cluster.ask_json(1, &["image", "show", image])?;
+            ensure!(
+                cluster::array(&image, "/holders")?.len() == 2,
+                "node 2 does not have it"
+            );
+            Ok(())
+        },
+    )
 }
 
 /// Updates a copy of the old disk with rsync, and returns the received data in MiB.
@@ -102,20 +156,49 @@ fn with_rsync(cluster: &mut Cluster, rsync: &Path, old: &Path, new: &Path) -> Re
     let (port, _daemon) = rsync_daemon(cluster, rsync, folder)?;
     let copy = cluster.dir().join("copy.raw");
     fs::copy(old, &copy).context("copy the old disk")?;
-    let from = format!("rsync://127.0.0.1:{port}/bulk/{}", new.file_name().unwrap_or_default().display());
-    let flags = ["--no-whole-file", "--inplace", "--ignore-times", "--stats", "--no-human-readable"];
+    let from = format!(
+        "rsync://127.0.0.1:{port}/bulk/{}",
+        new.file_name().unwrap_or_default().display()
+    );
+    let flags = [
+        "--no-whole-file",
+        "--inplace",
+        "--ignore-times",
+        "--stats",
+        "--no-human-readable",
+    ];
     let output = process::text(Command::new(rsync).args(flags).arg(&from).arg(&copy))?;
-    let bytes = output.lines().find_map(|line| line.strip_prefix("Total bytes received: ")?.trim().parse::<f64>().ok());
-    ensure!(fs::read(&copy)? == fs::read(new)?, "the disk updated by rsync differs");
+    let bytes = output.lines().find_map(|line| {
+        line.strip_prefix("Total bytes received: ")?
+            .trim()
+            .parse::<f64>()
+            .ok()
+    });
+    ensure!(
+        fs::read(&copy)? == fs::read(new)?,
+        "the disk updated by rsync differs"
+    );
     Ok(bytes.with_context(|| format!("rsync reports no received bytes: {output}"))? / MIB)
 }
 
 /// Builds the new disk from the old one with zsync, and returns the received data in MiB, including the table.
-fn with_zsync(cluster: &mut Cluster, programs: [&PathBuf; 3], old: &Path, new: &Path) -> Result<f64> {
+fn with_zsync(
+    cluster: &mut Cluster,
+    programs: [&PathBuf; 3],
+    old: &Path,
+    new: &Path,
+) -> Result<f64> {
     let [zsync, zsyncmake, nginx] = programs;
     let (port, dir) = (cluster.free_port()?, cluster.dir().to_owned());
-    let (config, table, copy) = (dir.join("nginx.conf"), dir.join("new.zsync"), dir.join("zsynced.raw"));
-    let (folder, name) = (new.parent().context("the new disk is in a folder")?, new.file_name().unwrap_or_default());
+    let (config, table, copy) = (
+        dir.join("nginx.conf"),
+        dir.join("new.zsync"),
+        dir.join("zsynced.raw"),
+    );
+    let (folder, name) = (
+        new.parent().context("the new disk is in a folder")?,
+        new.file_name().unwrap_or_default(),
+    );
     let text = format!(
         "user root;\ndaemon off;\nmaster_process off;\npid {}/nginx.pid;\nerror_log stderr;\nevents {{}}\nhttp {{ access_log off; \
          server {{ listen 127.0.0.1:{port}; root {}; }} }}\n",
@@ -124,16 +207,37 @@ fn with_zsync(cluster: &mut Cluster, programs: [&PathBuf; 3], old: &Path, new: &
     );
     fs::write(&config, text).context("write the configuration of nginx")?;
     let mut command = Command::new(nginx);
-    command.args(["-e", "stderr", "-c"]).arg(&config).stdin(Stdio::null()).stdout(Stdio::null());
+    command
+        .args(["-e", "stderr", "-c"])
+        .arg(&config)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null());
     let _daemon = start_daemon(&mut command, port).context("start nginx")?;
-    process::output(Command::new(zsyncmake).args(["-C", "-u"]).arg(name).arg("-o").arg(&table).arg(new))?;
+    process::output(
+        Command::new(zsyncmake)
+            .args(["-C", "-u"])
+            .arg(name)
+            .arg("-o")
+            .arg(&table)
+            .arg(new),
+    )?;
     let base = format!("http://127.0.0.1:{port}/");
     let output = process::text(
-        Command::new(zsync).args(["-u", &base, "-i"]).arg(old).arg("-o").arg(&copy).arg(&table).current_dir(&dir),
+        Command::new(zsync)
+            .args(["-u", &base, "-i"])
+            .arg(old)
+            .arg("-o")
+            .arg(&copy)
+            .arg(&table)
+            .current_dir(&dir),
     )?;
-    let fetched =
-        output.rsplit_once("fetched ").and_then(|(_, bytes)| bytes.split_whitespace().next()?.parse::<f64>().ok());
-    ensure!(fs::read(&copy)? == fs::read(new)?, "the disk updated by zsync differs");
+    let fetched = output
+        .rsplit_once("fetched ")
+        .and_then(|(_, bytes)| bytes.split_whitespace().next()?.parse::<f64>().ok());
+    ensure!(
+        fs::read(&copy)? == fs::read(new)?,
+        "the disk updated by zsync differs"
+    );
     fs::remove_file(&copy).context("remove zsync's copy")?;
     let fetched = fetched.with_context(|| format!("zsync reports no fetched bytes: {output}"))?;
     Ok((fetched + fs::metadata(&table)?.len() as f64) / MIB)
@@ -142,20 +246,41 @@ fn with_zsync(cluster: &mut Cluster, programs: [&PathBuf; 3], old: &Path, new: &
 /// Returns the disks before and after the upgrade, and builds them if necessary.
 fn versions() -> Result<(PathBuf, PathBuf)> {
     let folder = workspace_root().join("target/bench/update");
-    let (old, new, root) = (folder.join("old.raw"), folder.join("new.raw"), folder.join("root"));
+    let (old, new, root) = (
+        folder.join("old.raw"),
+        folder.join("new.raw"),
+        folder.join("root"),
+    );
     if old.exists() && new.exists() {
         return Ok((old, new));
     }
-    ensure!(nix::unistd::geteuid().is_root(), "building the disks needs root");
-    let debootstrap = process::find("debootstrap").context("debootstrap is not on the PATH: install it")?;
-    println!("bench: building a Debian system in {}, which takes minutes", folder.display());
+    ensure!(
+        nix::unistd::geteuid().is_root(),
+        "building the disks needs root"
+    );
+    let debootstrap =
+        process::find("debootstrap").context("debootstrap is not on the PATH: install it")?;
+    println!(
+        "bench: building a Debian system in {}, which takes minutes",
+        folder.display()
+    );
     let _ = fs::remove_dir_all(&root);
     fs::create_dir_all(&folder)?;
     let include = format!("--include={PACKAGES}");
-    process::output(Command::new(debootstrap).args(["--variant=minbase", &include, RELEASE]).arg(&root).arg(MIRROR))?;
+    process::output(
+        Command::new(debootstrap)
+            .args(["--variant=minbase", &include, RELEASE])
+            .arg(&root)
+            .arg(MIRROR),
+    )?;
     let inside = |words: &[&str]| {
         let mut command = Command::new("chroot");
-        process::output(command.arg(&root).args(words).env("DEBIAN_FRONTEND", "noninteractive"))
+        process::output(
+            command
+                .arg(&root)
+                .args(words)
+                .env("DEBIAN_FRONTEND", "noninteractive"),
+        )
     };
     inside(&["apt-get", "clean"])?;
     disk_of(&root, &old)?;
@@ -179,7 +304,16 @@ fn disk_of(root: &Path, disk: &Path) -> Result<()> {
     let fresh = disk.with_extension("part");
     let _ = fs::remove_file(&fresh);
     let mut command = Command::new(mke2fs);
-    command.args(["-q", "-t", "ext4", "-U", UUID, "-E", "lazy_itable_init=0,root_owner=0:0", "-d"]);
+    command.args([
+        "-q",
+        "-t",
+        "ext4",
+        "-U",
+        UUID,
+        "-E",
+        "lazy_itable_init=0,root_owner=0:0",
+        "-d",
+    ]);
     process::output(command.arg(root).arg(&fresh).arg(DISK))?;
     fs::rename(&fresh, disk).with_context(|| format!("rename to {}", disk.display()))
 }

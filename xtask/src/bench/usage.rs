@@ -15,9 +15,15 @@ pub(super) struct Usage {
 
 /// Returns the most memory that a running process has had, in MiB.
 pub(super) fn peak_memory_mib(pid: u32) -> Result<f64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).context("read the memory of a process")?;
-    let kib =
-        status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next()?.parse::<f64>().ok());
+    let status = fs::read_to_string(format!("/proc/{pid}/status"))
+        .context("read the memory of a process")?;
+    let kib = status.lines().find_map(|line| {
+        line.strip_prefix("VmHWM:")?
+            .split_whitespace()
+            .next()?
+            .parse::<f64>()
+            .ok()
+    });
     Ok(kib.context("read /proc/PID/status")? / 1024.0)
 }
 
@@ -25,13 +31,16 @@ impl Usage {
     /// Reads the usage of a running process.
     pub(super) fn of(pid: u32) -> Result<Self> {
         let read = |file: &str| {
-            fs::read_to_string(format!("/proc/{pid}/{file}")).context("read the resource usage of a process")
+            fs::read_to_string(format!("/proc/{pid}/{file}"))
+                .context("read the resource usage of a process")
         };
         let (stat, status) = (read("stat")?, read("status")?);
-        let ticks_per_second = nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?.context("no clock ticks")?;
+        let ticks_per_second =
+            nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?.context("no clock ticks")?;
         Ok(Self {
             at: Instant::now(),
-            cpu_seconds: cpu_ticks(&stat).context("read /proc/PID/stat")? as f64 / ticks_per_second as f64,
+            cpu_seconds: cpu_ticks(&stat).context("read /proc/PID/stat")? as f64
+                / ticks_per_second as f64,
             memory_mib: resident_kib(&status).context("read /proc/PID/status")? as f64 / 1024.0,
         })
     }
@@ -55,7 +64,14 @@ fn cpu_ticks(stat: &str) -> Option<u64> {
 }
 
 fn resident_kib(status: &str) -> Option<u64> {
-    status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?.trim().strip_suffix("kB")?.trim().parse().ok()
+    status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))?
+        .trim()
+        .strip_suffix("kB")?
+        .trim()
+        .parse()
+        .ok()
 }
 
 #[cfg(test)]

@@ -17,14 +17,19 @@ impl Cluster {
             Some(simulated) => simulated.lab.command(simulated.host, &self.binary),
             None => Command::new(&self.binary),
         };
-        command.args(arguments.iter().map(AsRef::as_ref)).current_dir(&self.dir).stdin(Stdio::null());
+        command
+            .args(arguments.iter().map(AsRef::as_ref))
+            .current_dir(&self.dir)
+            .stdin(Stdio::null());
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("BLIXARD_") {
                 command.env_remove(name);
             }
         }
         // The command must not use the contexts of the user who runs this task.
-        command.env("BLIXARD_STATE_DIR", self.state_dir()).env("BLIXARD_CONFIG_DIR", self.state_dir());
+        command
+            .env("BLIXARD_STATE_DIR", self.state_dir())
+            .env("BLIXARD_CONFIG_DIR", self.state_dir());
         command
     }
 
@@ -37,9 +42,20 @@ impl Cluster {
 
     /// Imports the tiny guest as an image, with one of its initial ramdisks.
     pub(crate) fn import_guest(&self, node: u64, name: &str, initrd: &str) -> Result<Value> {
-        let [kernel, initrd] = [guest::KERNEL, initrd].map(|file| guest::folder().join(file).display().to_string());
-        let files = ["--kernel", &kernel, "--initrd", &initrd, "--cmdline", "console=ttyS0 quiet"];
-        self.ask_json(node, &[&["image", "import", "--name", name], &files[..]].concat())
+        let [kernel, initrd] =
+            [guest::KERNEL, initrd].map(|file| guest::folder().join(file).display().to_string());
+        let files = [
+            "--kernel",
+            &kernel,
+            "--initrd",
+            &initrd,
+            "--cmdline",
+            "console=ttyS0 quiet",
+        ];
+        self.ask_json(
+            node,
+            &[&["image", "import", "--name", name], &files[..]].concat(),
+        )
     }
 
     /// Runs a command that queries the given node, and returns its output. Returns an error when it does not exit with
@@ -49,41 +65,73 @@ impl Cluster {
     }
 
     /// Like [`Cluster::ask`], with text for the command's standard input.
-    pub(crate) fn ask_with_input(&self, node: u64, arguments: &[&str], input: &str) -> Result<String> {
+    pub(crate) fn ask_with_input(
+        &self,
+        node: u64,
+        arguments: &[&str],
+        input: &str,
+    ) -> Result<String> {
         let mut command = self.command_to(node, arguments);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         let shown = process::shown(&command);
-        let mut child = command.spawn().with_context(|| format!("start `{shown}`"))?;
+        let mut child = command
+            .spawn()
+            .with_context(|| format!("start `{shown}`"))?;
         let mut stdin = child.stdin.take().expect("stdin was piped just now");
         let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-        let (out, err) = (thread::spawn(|| read_all(stdout)), thread::spawn(|| read_all(stderr)));
+        let (out, err) = (
+            thread::spawn(|| read_all(stdout)),
+            thread::spawn(|| read_all(stderr)),
+        );
         // The input fits into the pipe's buffer. If the command ended without reading it, the command's own error is
         // reported.
         let _ = stdin.write_all(input.as_bytes());
         drop(stdin);
         let deadline = Instant::now() + TIMEOUT;
         let ended = loop {
-            if let Some(status) = child.try_wait().with_context(|| format!("wait for `{shown}`"))? {
+            if let Some(status) = child
+                .try_wait()
+                .with_context(|| format!("wait for `{shown}`"))?
+            {
                 break Ok(status);
             }
             let timed_out = || anyhow::anyhow!("no end within {TIMEOUT:?}");
-            let error = self.interrupt.check().err().or_else(|| (Instant::now() > deadline).then(timed_out));
+            let error = self
+                .interrupt
+                .check()
+                .err()
+                .or_else(|| (Instant::now() > deadline).then(timed_out));
             if let Some(error) = error {
-                child.kill().and_then(|()| child.wait()).with_context(|| format!("kill `{shown}`"))?;
+                child
+                    .kill()
+                    .and_then(|()| child.wait())
+                    .with_context(|| format!("kill `{shown}`"))?;
                 break Err(error);
             }
             thread::sleep(POLL);
         };
-        let (out, err) = (out.join().expect("reading does not panic"), err.join().expect("reading does not panic"));
+        let (out, err) = (
+            out.join().expect("reading does not panic"),
+            err.join().expect("reading does not panic"),
+        );
         let status = ended.with_context(|| format!("`{shown}` on node {node}: {}", err.trim()))?;
-        ensure!(status.success(), "`{shown}` on node {node} ended with {status}: {}{}", err.trim(), out.trim());
+        ensure!(
+            status.success(),
+            "`{shown}` on node {node} ended with {status}: {}{}",
+            err.trim(),
+            out.trim()
+        );
         Ok(out)
     }
 
     /// Runs a command that queries the given node, and returns its JSON output.
     pub(crate) fn ask_json(&self, node: u64, arguments: &[&str]) -> Result<Value> {
         let answer = self.ask(node, &[arguments, &["-o", "json"]].concat())?;
-        serde_json::from_str(&answer).with_context(|| format!("`blixard {}` answered {answer:?}", arguments.join(" ")))
+        serde_json::from_str(&answer)
+            .with_context(|| format!("`blixard {}` answered {answer:?}", arguments.join(" ")))
     }
 }
 
@@ -96,7 +144,12 @@ fn read_all(stream: Option<impl Read>) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-fn at<'a, T>(view: &'a Value, pointer: &str, kind: &str, read: impl Fn(&'a Value) -> Option<T>) -> Result<T> {
+fn at<'a, T>(
+    view: &'a Value,
+    pointer: &str,
+    kind: &str,
+    read: impl Fn(&'a Value) -> Option<T>,
+) -> Result<T> {
     match view.pointer(pointer).and_then(read) {
         Some(found) => Ok(found),
         None => bail!("no {kind} at {pointer} of {view}"),

@@ -44,7 +44,9 @@ impl Binaries {
     /// Returns the path of a requested example program.
     pub(crate) fn example(&self, name: &str) -> Result<&Path> {
         let found = self.examples.iter().find(|(known, _)| known == name);
-        found.map(|(_, path)| path.as_path()).with_context(|| format!("cargo reported no path of {name}"))
+        found
+            .map(|(_, path)| path.as_path())
+            .with_context(|| format!("cargo reported no path of {name}"))
     }
 }
 
@@ -58,20 +60,43 @@ pub(crate) fn build(profile: Profile, examples: &[&str]) -> Result<Binaries> {
     let mut command = process::cargo();
     // The features of external packages depend on the selected crates. With the whole workspace they are the same as
     // for the tests, so one build serves both.
-    command.args(["build", "--profile", profile.name(), "--workspace", "--bin", "blixard"]);
+    command.args([
+        "build",
+        "--profile",
+        profile.name(),
+        "--workspace",
+        "--bin",
+        "blixard",
+    ]);
     for example in examples {
         command.args(["--example", example]);
     }
     // Cargo reports the paths of the binaries, because CARGO_TARGET_DIR and configuration files can change them.
-    command.arg("--message-format=json-render-diagnostics").current_dir(workspace_root());
+    command
+        .arg("--message-format=json-render-diagnostics")
+        .current_dir(workspace_root());
     let shown = process::shown(&command);
-    let output = command.stderr(Stdio::inherit()).output().with_context(|| format!("start `{shown}`"))?;
-    ensure!(output.status.success(), "`{shown}` ended with {}", output.status);
-    let messages = String::from_utf8(output.stdout).with_context(|| format!("read the output of `{shown}`"))?;
+    let output = command
+        .stderr(Stdio::inherit())
+        .output()
+        .with_context(|| format!("start `{shown}`"))?;
+    ensure!(
+        output.status.success(),
+        "`{shown}` ended with {}",
+        output.status
+    );
+    let messages = String::from_utf8(output.stdout)
+        .with_context(|| format!("read the output of `{shown}`"))?;
     let built: Vec<(String, PathBuf)> = messages.lines().filter_map(executable).collect();
-    let blixard = built.iter().find(|(name, _)| name == "blixard").map(|(_, path)| path.clone());
+    let blixard = built
+        .iter()
+        .find(|(name, _)| name == "blixard")
+        .map(|(_, path)| path.clone());
     let blixard = blixard.with_context(|| format!("`{shown}` reported no path of the binary"))?;
-    Ok(Binaries { blixard, examples: built })
+    Ok(Binaries {
+        blixard,
+        examples: built,
+    })
 }
 
 /// Returns the name and path of the program that a message of cargo describes, if it describes one.

@@ -83,7 +83,11 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Creates a cluster without nodes, in a new temporary folder.
     pub(crate) fn new(binary: &Path, interrupt: &Interrupt) -> Result<Self> {
-        let dir = tempfile::Builder::new().prefix("blixard-").tempdir().context("make a temporary folder")?.keep();
+        let dir = tempfile::Builder::new()
+            .prefix("blixard-")
+            .tempdir()
+            .context("make a temporary folder")?
+            .keep();
         fs::write(dir.join(MARK), "").context("write to the temporary folder")?;
         Ok(Self {
             dir,
@@ -108,9 +112,22 @@ impl Cluster {
     }
 
     /// Assigns a simulated host and a port to a node. The node and the commands that query it then run on that host.
-    pub(crate) fn assign_host(&mut self, id: u64, lab: &Arc<Lab>, host: Host, port: u16) -> Result<()> {
+    pub(crate) fn assign_host(
+        &mut self,
+        id: u64,
+        lab: &Arc<Lab>,
+        host: Host,
+        port: u16,
+    ) -> Result<()> {
         let bind = SocketAddr::new(lab.ipv4(host)?.into(), port);
-        self.simulated_hosts.insert(id, SimulatedHost { lab: lab.clone(), host, bind });
+        self.simulated_hosts.insert(
+            id,
+            SimulatedHost {
+                lab: lab.clone(),
+                host,
+                bind,
+            },
+        );
         Ok(())
     }
 
@@ -146,12 +163,18 @@ impl Cluster {
     /// Returns the process id of a running node.
     pub(crate) fn pid(&self, id: u64) -> Result<u32> {
         let child = self.nodes.get(&id).and_then(|node| node.child.as_ref());
-        Ok(child.with_context(|| format!("node {id} does not run"))?.id())
+        Ok(child
+            .with_context(|| format!("node {id} does not run"))?
+            .id())
     }
 
     /// Returns the address of a node's HTTP server.
     pub(crate) fn http_address(&self, id: u64) -> Result<SocketAddr> {
-        let bind = self.nodes.get(&id).with_context(|| format!("there is no node {id}"))?.bind;
+        let bind = self
+            .nodes
+            .get(&id)
+            .with_context(|| format!("there is no node {id}"))?
+            .bind;
         Ok(SocketAddr::new(bind.ip(), bind.port() + 1000))
     }
 
@@ -168,42 +191,85 @@ impl Cluster {
         };
         let data_dir = self.data_dir(id).display().to_string();
         let (id_text, bind_text) = (id.to_string(), bind.to_string());
-        let mut arguments: Vec<String> =
-            ["node", "--id", &id_text, "--bind", &bind_text, "--data-dir", &data_dir].map(str::to_owned).to_vec();
+        let mut arguments: Vec<String> = [
+            "node",
+            "--id",
+            &id_text,
+            "--bind",
+            &bind_text,
+            "--data-dir",
+            &data_dir,
+        ]
+        .map(str::to_owned)
+        .to_vec();
         match join_mode {
             JoinMode::NewCluster => {}
             JoinMode::Peer(peer) => {
-                let peer = self.nodes.get(peer).with_context(|| format!("there is no node {peer} to join"))?;
+                let peer = self
+                    .nodes
+                    .get(peer)
+                    .with_context(|| format!("there is no node {peer} to join"))?;
                 arguments.extend(["--peers".to_owned(), peer.bind.to_string()]);
             }
             JoinMode::Ticket(ticket) => arguments.extend(["--join".to_owned(), ticket.clone()]),
         }
-        self.nodes.insert(id, Node { bind, arguments, child: None });
+        self.nodes.insert(
+            id,
+            Node {
+                bind,
+                arguments,
+                child: None,
+            },
+        );
         self.restart(id)
     }
 
     /// Restarts a node with the arguments of its first start.
     pub(crate) fn restart(&mut self, id: u64) -> Result<()> {
-        let log = OpenOptions::new().create(true).append(true).open(self.log(id)).context("open a node's log")?;
-        let node = self.nodes.get(&id).with_context(|| format!("there is no node {id}"))?;
+        let log = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(self.log(id))
+            .context("open a node's log")?;
+        let node = self
+            .nodes
+            .get(&id)
+            .with_context(|| format!("there is no node {id}"))?;
         ensure!(node.child.is_none(), "node {id} runs already");
         let mut command = self.command(id, &node.arguments);
         // The nodes must not open ports on the router of the user's network.
         command.env("BLIXARD_ENABLE_PORT_MAPPING", "false");
-        command.envs(self.settings.iter().map(|(name, value)| (name, value))).stdout(Stdio::null()).stderr(log);
+        command
+            .envs(self.settings.iter().map(|(name, value)| (name, value)))
+            .stdout(Stdio::null())
+            .stderr(log);
         // In its own process group the node does not receive Ctrl-C from the terminal. The task handles the signal and
         // ends the nodes.
         command.process_group(0);
-        let child = command.spawn().with_context(|| format!("start `{}`", process::shown(&command)))?;
-        self.nodes.get_mut(&id).expect("it was there just now").child = Some(child);
+        let child = command
+            .spawn()
+            .with_context(|| format!("start `{}`", process::shown(&command)))?;
+        self.nodes
+            .get_mut(&id)
+            .expect("it was there just now")
+            .child = Some(child);
         Ok(())
     }
 
     /// Kills a node with SIGKILL, as in a crash. Its guests continue.
     pub(crate) fn kill(&mut self, id: u64) -> Result<()> {
-        let node = self.nodes.get_mut(&id).with_context(|| format!("there is no node {id}"))?;
-        let mut child = node.child.take().with_context(|| format!("node {id} does not run"))?;
-        child.kill().and_then(|()| child.wait()).with_context(|| format!("kill node {id}"))?;
+        let node = self
+            .nodes
+            .get_mut(&id)
+            .with_context(|| format!("there is no node {id}"))?;
+        let mut child = node
+            .child
+            .take()
+            .with_context(|| format!("node {id} does not run"))?;
+        child
+            .kill()
+            .and_then(|()| child.wait())
+            .with_context(|| format!("kill node {id}"))?;
         Ok(())
     }
 
@@ -214,11 +280,18 @@ impl Cluster {
     }
 
     /// Waits until this many VMs are protected. Returns all VMs.
-    pub(crate) fn wait_for_protection(&mut self, asked: u64, count: usize) -> Result<Vec<serde_json::Value>> {
+    pub(crate) fn wait_for_protection(
+        &mut self,
+        asked: u64,
+        count: usize,
+    ) -> Result<Vec<serde_json::Value>> {
         self.wait_for("the protection of the VMs", |cluster| {
             let vms = array(&cluster.ask_json(asked, &["vm", "list"])?, "")?.clone();
             let protections = Vec::from_iter(vms.iter().map(|vm| &vm["options"]["protection"]));
-            let protected = protections.iter().filter(|it| it["is_protected"] == true).count();
+            let protected = protections
+                .iter()
+                .filter(|it| it["is_protected"] == true)
+                .count();
             ensure!(
                 protected == count,
                 "{protected} are protected: {:?}",
@@ -230,7 +303,11 @@ impl Cluster {
 
     /// Repeats `check` until it succeeds. Returns its last error after the time limit. The wait ends early when a node
     /// has ended by itself or the user interrupts the task.
-    pub(crate) fn wait_for<T>(&mut self, what: &str, check: impl FnMut(&Self) -> Result<T>) -> Result<T> {
+    pub(crate) fn wait_for<T>(
+        &mut self,
+        what: &str,
+        check: impl FnMut(&Self) -> Result<T>,
+    ) -> Result<T> {
         self.wait_at_most(TIMEOUT, what, check)
     }
 
@@ -250,7 +327,9 @@ impl Cluster {
             self.interrupt.check()?;
             self.check_nodes()?;
             if Instant::now() > deadline {
-                return Err(error.context(format!("timeout after {timeout:?} while waiting for {what}")));
+                return Err(error.context(format!(
+                    "timeout after {timeout:?} while waiting for {what}"
+                )));
             }
             std::thread::sleep(POLL);
         }
@@ -258,8 +337,13 @@ impl Cluster {
 
     fn check_nodes(&mut self) -> Result<()> {
         for (id, node) in &mut self.nodes {
-            let Some(child) = &mut node.child else { continue };
-            if let Some(status) = child.try_wait().with_context(|| format!("check whether node {id} runs"))? {
+            let Some(child) = &mut node.child else {
+                continue;
+            };
+            if let Some(status) = child
+                .try_wait()
+                .with_context(|| format!("check whether node {id} runs"))?
+            {
                 node.child = None;
                 bail!("node {id} ended by itself with {status}");
             }
@@ -269,13 +353,29 @@ impl Cluster {
 
     /// Waits until the asked node reports these numbers of reachable and of all voters. Returns its view of the
     /// cluster.
-    pub(crate) fn wait_for_voters(&mut self, asked: u64, reachable: u64, voters: u64) -> Result<serde_json::Value> {
-        self.wait_for(&format!("{reachable} of {voters} voters, seen by node {asked}"), |cluster| {
-            let view = cluster.ask_json(asked, &["cluster", "status"])?;
-            let found = (unsigned(&view, "/voters_reachable")?, unsigned(&view, "/voters")?);
-            ensure!(found == (reachable, voters), "there are {} of {}", found.0, found.1);
-            Ok(view)
-        })
+    pub(crate) fn wait_for_voters(
+        &mut self,
+        asked: u64,
+        reachable: u64,
+        voters: u64,
+    ) -> Result<serde_json::Value> {
+        self.wait_for(
+            &format!("{reachable} of {voters} voters, seen by node {asked}"),
+            |cluster| {
+                let view = cluster.ask_json(asked, &["cluster", "status"])?;
+                let found = (
+                    unsigned(&view, "/voters_reachable")?,
+                    unsigned(&view, "/voters")?,
+                );
+                ensure!(
+                    found == (reachable, voters),
+                    "there are {} of {}",
+                    found.0,
+                    found.1
+                );
+                Ok(view)
+            },
+        )
     }
 
     /// Ends all nodes with SIGTERM and removes the folder. Returns an error when a node does not exit with 0, or a
@@ -290,24 +390,42 @@ impl Cluster {
     fn terminate_nodes(&mut self) -> Result<()> {
         self.check_nodes()?;
         for child in self.nodes.values().filter_map(|node| node.child.as_ref()) {
-            processes::send(i32::try_from(child.id()).context("a process id")?, Signal::SIGTERM)?;
+            processes::send(
+                i32::try_from(child.id()).context("a process id")?,
+                Signal::SIGTERM,
+            )?;
         }
         let deadline = Instant::now() + TIMEOUT;
         for (id, node) in &mut self.nodes {
-            let Some(child) = &mut node.child else { continue };
+            let Some(child) = &mut node.child else {
+                continue;
+            };
             let status = loop {
-                if let Some(status) = child.try_wait().with_context(|| format!("wait for node {id} to end"))? {
+                if let Some(status) = child
+                    .try_wait()
+                    .with_context(|| format!("wait for node {id} to end"))?
+                {
                     break status;
                 }
                 self.interrupt.check()?;
-                ensure!(Instant::now() < deadline, "node {id} did not end within {TIMEOUT:?} of SIGTERM");
+                ensure!(
+                    Instant::now() < deadline,
+                    "node {id} did not end within {TIMEOUT:?} of SIGTERM"
+                );
                 std::thread::sleep(POLL);
             };
             node.child = None;
-            ensure!(status.success(), "node {id} ended with {status} after SIGTERM, not with 0");
+            ensure!(
+                status.success(),
+                "node {id} ended with {status} after SIGTERM, not with 0"
+            );
         }
         let left = processes::of(&self.dir)?;
-        ensure!(left.is_empty(), "processes still run after all nodes have ended: {}", processes::shown(&left));
+        ensure!(
+            left.is_empty(),
+            "processes still run after all nodes have ended: {}",
+            processes::shown(&left)
+        );
         Ok(())
     }
 
@@ -323,7 +441,11 @@ impl Cluster {
             tails += &tail(&format!("log of node {id}"), &self.log(id));
             for vm in entries(&self.data_dir(id).join("vms")) {
                 for file in entries(&vm) {
-                    let name = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
+                    let name = file
+                        .file_name()
+                        .unwrap_or_default()
+                        .to_string_lossy()
+                        .into_owned();
                     if name.starts_with("console-") || name == "guard.stderr" {
                         tails += &tail(&format!("{name} of a vm on node {id}"), &file);
                     }
@@ -359,7 +481,10 @@ pub(crate) fn remove_kept(dir: &Path) -> Result<()> {
         "{} is not the folder of a cluster that `cargo xtask` keeps running: it has no file {MARK}",
         dir.display()
     );
-    end_and_remove(&dir.canonicalize().with_context(|| format!("find {}", dir.display()))?)
+    end_and_remove(
+        &dir.canonicalize()
+            .with_context(|| format!("find {}", dir.display()))?,
+    )
 }
 
 fn end_and_remove(dir: &Path) -> Result<()> {
@@ -368,19 +493,30 @@ fn end_and_remove(dir: &Path) -> Result<()> {
 }
 
 fn entries(dir: &Path) -> Vec<PathBuf> {
-    let mut entries: Vec<PathBuf> =
-        fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
+    let mut entries: Vec<PathBuf> = fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path())
+        .collect();
     entries.sort();
     entries
 }
 
 fn tail(title: &str, file: &Path) -> String {
     let mut bytes = Vec::new();
-    if let Err(error) = File::open(file).and_then(|mut file| std::io::Read::read_to_end(&mut file, &mut bytes)) {
+    if let Err(error) =
+        File::open(file).and_then(|mut file| std::io::Read::read_to_end(&mut file, &mut bytes))
+    {
         return format!("--- {title} cannot be read: {error}\n");
     }
     let text = String::from_utf8_lossy(&bytes);
     let lines: Vec<&str> = text.lines().collect();
     let kept = &lines[lines.len().saturating_sub(TAIL_LINES)..];
-    format!("--- {title}, {} of {} lines:\n{}\n", kept.len(), lines.len(), kept.join("\n"))
+    format!(
+        "--- {title}, {} of {} lines:\n{}\n",
+        kept.len(),
+        lines.len(),
+        kept.join("\n")
+    )
 }

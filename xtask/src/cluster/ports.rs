@@ -23,7 +23,10 @@ impl Ports {
     pub(super) fn new() -> Self {
         let spread = std::process::id().wrapping_mul(37) % u32::from(PORTS.end - PORTS.start);
         let spread = u16::try_from(spread).expect("a remainder is smaller than its divisor");
-        Self { next: PORTS.start + spread, allocated: BTreeSet::new() }
+        Self {
+            next: PORTS.start + spread,
+            allocated: BTreeSet::new(),
+        }
     }
 
     /// Returns a free UDP port. The TCP port 1000 above it is free as well.
@@ -42,13 +45,23 @@ impl Ports {
     fn find(&mut self, is_free: impl Fn(u16) -> bool) -> Result<u16> {
         for _ in PORTS {
             let port = self.next;
-            self.next = if port + 1 == PORTS.end { PORTS.start } else { port + 1 };
+            self.next = if port + 1 == PORTS.end {
+                PORTS.start
+            } else {
+                port + 1
+            };
             if !self.allocated.contains(&port) && is_free(port) {
                 self.allocated.extend([port, port + HTTP_PORT_OFFSET]);
                 return Ok(port);
             }
         }
-        None.with_context(|| format!("no port from {} to {} of 127.0.0.1 is free", PORTS.start, PORTS.end - 1))
+        None.with_context(|| {
+            format!(
+                "no port from {} to {} of 127.0.0.1 is free",
+                PORTS.start,
+                PORTS.end - 1
+            )
+        })
     }
 }
 
@@ -61,8 +74,9 @@ mod tests {
     fn ports_are_allocated_once_and_only_when_free() {
         let mut ports = Ports::new();
         let first = ports.for_node().unwrap();
-        let used =
-            UdpSocket::bind((Ipv4Addr::LOCALHOST, first + 1)).or_else(|_| UdpSocket::bind("127.0.0.1:0")).unwrap();
+        let used = UdpSocket::bind((Ipv4Addr::LOCALHOST, first + 1))
+            .or_else(|_| UdpSocket::bind("127.0.0.1:0"))
+            .unwrap();
         let others: Vec<u16> = (0..50).map(|_| ports.for_node().unwrap()).collect();
         assert!(!others.contains(&first) && !others.contains(&used.local_addr().unwrap().port()));
         assert!(!others.contains(&(first + HTTP_PORT_OFFSET)));

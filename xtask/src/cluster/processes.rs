@@ -36,12 +36,18 @@ pub(super) fn of(dir: &Path) -> Result<Vec<Process>> {
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc").context("list the processes in /proc")? {
         let name = entry.context("list the processes in /proc")?.file_name();
-        let Some(pid) = name.to_str().and_then(|name| name.parse().ok()) else { continue };
+        let Some(pid) = name.to_str().and_then(|name| name.parse().ok()) else {
+            continue;
+        };
         // A process may end in the meantime, and processes of other users do not show everything. Neither belongs to
         // the cluster.
-        let Ok(line) = fs::read(format!("/proc/{pid}/cmdline")) else { continue };
-        let words: Vec<String> =
-            line.split(|&byte| byte == 0).map(|word| String::from_utf8_lossy(word).into()).collect();
+        let Ok(line) = fs::read(format!("/proc/{pid}/cmdline")) else {
+            continue;
+        };
+        let words: Vec<String> = line
+            .split(|&byte| byte == 0)
+            .map(|word| String::from_utf8_lossy(word).into())
+            .collect();
         let working_dir = fs::read_link(format!("/proc/{pid}/cwd")).ok();
         if let Some(role) = role(dir, &words, working_dir) {
             found.push(Process { pid, role });
@@ -57,7 +63,9 @@ fn role(dir: &Path, words: &[String], working_dir: Option<PathBuf>) -> Option<&'
         ("blixard", Some("node")) if names_dir() => Some("node"),
         ("blixard", Some("guard")) if names_dir() => Some("guard"),
         ("blixard", Some("ui")) if names_dir() => Some("dashboard"),
-        _ if program.starts_with("qemu-system") && working_dir?.starts_with(dir) => Some("hypervisor"),
+        _ if program.starts_with("qemu-system") && working_dir?.starts_with(dir) => {
+            Some("hypervisor")
+        }
         _ => None,
     }
 }
@@ -66,7 +74,10 @@ fn role(dir: &Path, words: &[String], working_dir: Option<PathBuf>) -> Option<&'
 pub(crate) fn is_alive(pid: i32) -> bool {
     // A zombie has ended and only waits for its parent. The state follows the name, which can contain any character.
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit(')').next().and_then(|rest| rest.trim_start().chars().next()).is_some_and(|state| !"ZX".contains(state))
+    stat.rsplit(')')
+        .next()
+        .and_then(|rest| rest.trim_start().chars().next())
+        .is_some_and(|state| !"ZX".contains(state))
 }
 
 /// Sends a signal to a process. A process that has already ended is not an error.
@@ -86,7 +97,10 @@ pub(super) fn kill_all(dir: &Path) -> Result<()> {
             return Ok(());
         }
         if Instant::now() > deadline {
-            bail!("processes still run {END_TIMEOUT:?} after SIGKILL: {}", shown(&left));
+            bail!(
+                "processes still run {END_TIMEOUT:?} after SIGKILL: {}",
+                shown(&left)
+            );
         }
         for process in &left {
             send(process.pid, Signal::SIGKILL)?;
@@ -97,7 +111,11 @@ pub(super) fn kill_all(dir: &Path) -> Result<()> {
 
 /// Formats the roles and pids of processes.
 pub(super) fn shown(processes: &[Process]) -> String {
-    processes.iter().map(Process::to_string).collect::<Vec<_>>().join(", ")
+    processes
+        .iter()
+        .map(Process::to_string)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 #[cfg(test)]
@@ -114,12 +132,42 @@ mod tests {
             let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
             role(dir, &words, Some(working_dir.into()))
         };
-        assert_eq!(role("/b/blixard node --id 1 --data-dir /tmp/demo-1/node-1", "/home"), Some("node"));
-        assert_eq!(role("/b/blixard guard /tmp/demo-1/node-1/vms/ab", "/"), Some("guard"));
-        assert_eq!(role("/usr/bin/qemu-system-x86_64 -name web", "/tmp/demo-1/node-1/vms/ab"), Some("hypervisor"));
-        assert_eq!(role("/usr/bin/qemu-system-x86_64 -name web", "/tmp/demo-12/node-1/vms/ab"), None);
-        assert_eq!(role("/b/blixard node --id 1 --data-dir /tmp/demo-12/node-1", "/tmp/demo-1"), None);
-        assert_eq!(role("/b/blixard ui --addr /tmp/demo-1/node-1/registry.json", "/"), Some("dashboard"));
+        assert_eq!(
+            role(
+                "/b/blixard node --id 1 --data-dir /tmp/demo-1/node-1",
+                "/home"
+            ),
+            Some("node")
+        );
+        assert_eq!(
+            role("/b/blixard guard /tmp/demo-1/node-1/vms/ab", "/"),
+            Some("guard")
+        );
+        assert_eq!(
+            role(
+                "/usr/bin/qemu-system-x86_64 -name web",
+                "/tmp/demo-1/node-1/vms/ab"
+            ),
+            Some("hypervisor")
+        );
+        assert_eq!(
+            role(
+                "/usr/bin/qemu-system-x86_64 -name web",
+                "/tmp/demo-12/node-1/vms/ab"
+            ),
+            None
+        );
+        assert_eq!(
+            role(
+                "/b/blixard node --id 1 --data-dir /tmp/demo-12/node-1",
+                "/tmp/demo-1"
+            ),
+            None
+        );
+        assert_eq!(
+            role("/b/blixard ui --addr /tmp/demo-1/node-1/registry.json", "/"),
+            Some("dashboard")
+        );
         assert_eq!(role("/b/blixard vm console web", "/tmp/demo-1"), None);
         assert_eq!(role("tail -f /tmp/demo-1/node-1.log", "/tmp/demo-1"), None);
         assert_eq!(role("", "/tmp/demo-1"), None);
@@ -129,13 +177,24 @@ mod tests {
     fn a_process_is_found_by_its_folder_and_killed() {
         let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new("qemu-system-x86_64");
-        command.args(["-machine", "none", "-nodefaults", "-display", "none"]).current_dir(dir.path());
+        command
+            .args(["-machine", "none", "-nodefaults", "-display", "none"])
+            .current_dir(dir.path());
         // Without this, a failed test would leave a process that keeps its output open and blocks the reader.
-        let mut child = KillOnDrop(command.spawn().expect("QEMU is installed: see `cargo xtask setup`"));
+        let mut child = KillOnDrop(
+            command
+                .spawn()
+                .expect("QEMU is installed: see `cargo xtask setup`"),
+        );
         let pid = i32::try_from(child.0.id()).unwrap();
         // The kernel shows the arguments of a new program only shortly after its start.
         let deadline = Instant::now() + END_TIMEOUT;
-        while of(dir.path()).unwrap() != [Process { pid, role: "hypervisor" }] {
+        while of(dir.path()).unwrap()
+            != [Process {
+                pid,
+                role: "hypervisor",
+            }]
+        {
             assert!(Instant::now() < deadline, "{:?}", of(dir.path()).unwrap());
             std::thread::sleep(POLL);
         }

@@ -12,23 +12,42 @@ const DATA: &str = "7 customers";
 
 /// Uses a node other than `spared`, whose guest has to go on.
 pub(super) fn run(cluster: &mut Cluster, progress: &mut Progress, spared: u64) -> Result<()> {
-    let host = cluster.ids().into_iter().rfind(|id| ![FIRST_NODE, spared].contains(id)).context("no node is left")?;
-    let (node, write) = (host.to_string(), format!("printf '{DATA}' | dd of=/dev/vda conv=fsync"));
+    let host = cluster
+        .ids()
+        .into_iter()
+        .rfind(|id| ![FIRST_NODE, spared].contains(id))
+        .context("no node is left")?;
+    let (node, write) = (
+        host.to_string(),
+        format!("printf '{DATA}' | dd of=/dev/vda conv=fsync"),
+    );
     cluster.ask(
         FIRST_NODE,
-        &["run", IMAGE, "--name", VM, "--memory", MEMORY, "--disk", "64M", "--node", &node, "--", &write],
+        &[
+            "run", IMAGE, "--name", VM, "--memory", MEMORY, "--disk", "64M", "--node", &node, "--",
+            &write,
+        ],
     )?;
     cluster.ask(FIRST_NODE, &["vm", "set", VM, "--ha", "--unset", "node"])?;
     cluster.wait_for_protection(FIRST_NODE, 1)?;
-    progress.step_done(&format!("vm {VM} wrote \"{DATA}\" to its disk on node {host}, and `vm set --ha` protected it"));
+    progress.step_done(&format!(
+        "vm {VM} wrote \"{DATA}\" to its disk on node {host}, and `vm set --ha` protected it"
+    ));
     progress.show_output(&cluster.ask(FIRST_NODE, &["cluster", "what-if", "--lose", &node])?);
 
     let (before, killed) = (Vm::read(cluster, FIRST_NODE, VM)?, Instant::now());
     cluster.kill_host(host)?;
     let after = cluster.wait_for("the failover", |cluster| Vm::read(cluster, FIRST_NODE, VM))?;
     let took = seconds(killed.elapsed());
-    let found = cluster.ask(FIRST_NODE, &["vm", "exec", VM, "--", "head -c 512 /dev/vda | tr -d '\\0'"])?;
-    ensure!(after.node != host && !before.is_alive() && found == DATA, "vm {VM} has {found:?} on node {}", after.node);
+    let found = cluster.ask(
+        FIRST_NODE,
+        &["vm", "exec", VM, "--", "head -c 512 /dev/vda | tr -d '\\0'"],
+    )?;
+    ensure!(
+        after.node != host && !before.is_alive() && found == DATA,
+        "vm {VM} has {found:?} on node {}",
+        after.node
+    );
     progress.step_done(&format!(
         "killed node {host} with its guests; after {took}, vm {VM} ran on node {}, and its guest read \"{DATA}\"",
         after.node
@@ -37,11 +56,19 @@ pub(super) fn run(cluster: &mut Cluster, progress: &mut Progress, spared: u64) -
     cluster.restart(host)?;
     cluster.wait_for("the snapshot of the old disk", |cluster| {
         let listed = cluster.ask(FIRST_NODE, &["vm", "snapshot", "list", VM])?;
-        ensure!(listed.contains("before-failover-1"), "the snapshots are:\n{listed}");
+        ensure!(
+            listed.contains("before-failover-1"),
+            "the snapshots are:\n{listed}"
+        );
         Ok(())
     })?;
     let now = Vm::read(cluster, FIRST_NODE, VM)?;
-    ensure!(now.pid == after.pid && !cluster.data_dir(host).join("vms").join(&now.id).exists(), "vm {VM} runs twice");
-    progress.step_done(&format!("node {host} is back; it did not start vm {VM}, and saved its old disk as a snapshot"));
+    ensure!(
+        now.pid == after.pid && !cluster.data_dir(host).join("vms").join(&now.id).exists(),
+        "vm {VM} runs twice"
+    );
+    progress.step_done(&format!(
+        "node {host} is back; it did not start vm {VM}, and saved its old disk as a snapshot"
+    ));
     cluster.ask(FIRST_NODE, &["vm", "delete", VM]).map(drop)
 }

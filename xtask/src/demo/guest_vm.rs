@@ -25,13 +25,18 @@ impl Vm {
         let view = cluster.ask_json(via, &["vm", "status", name])?;
         let phase = cluster::text(&view, "/phase")?;
         ensure!(phase == "running", "vm {name} is {phase}: {view}");
-        let port = view.pointer("/publish/0/host_port").and_then(serde_json::Value::as_u64);
+        let port = view
+            .pointer("/publish/0/host_port")
+            .and_then(serde_json::Value::as_u64);
         Ok(Self {
             name,
             id: cluster::text(&view, "/id")?.to_owned(),
             node: cluster::unsigned(&view, "/node")?,
             pid: cluster::unsigned(&view, "/live/pid").context("its node reports no process")?,
-            port: port.map(u16::try_from).transpose().context("a published port")?,
+            port: port
+                .map(u16::try_from)
+                .transpose()
+                .context("a published port")?,
         })
     }
 
@@ -44,15 +49,23 @@ impl Vm {
     pub(super) fn console_line(&self, cluster: &Cluster, via: u64, word: &str) -> Result<String> {
         let log = cluster.ask(via, &["vm", "logs", self.name])?;
         let line = log.lines().find(|line| line.contains(word));
-        line.map(str::to_owned).with_context(|| format!("vm {} has not written {word:?}:\n{log}", self.name))
+        line.map(str::to_owned)
+            .with_context(|| format!("vm {} has not written {word:?}:\n{log}", self.name))
     }
 
     /// Types commands into the guest's console, and returns the output since the first of them.
-    pub(super) fn type_commands(&self, cluster: &Cluster, via: u64, commands: &str) -> Result<String> {
+    pub(super) fn type_commands(
+        &self,
+        cluster: &Cluster,
+        via: u64,
+        commands: &str,
+    ) -> Result<String> {
         let seen = cluster.ask_with_input(via, &["vm", "console", self.name], commands)?;
         // The console first repeats its earlier output.
         let first = commands.lines().next().unwrap_or_default();
-        let Some(at) = seen.rfind(first) else { bail!("the console did not echo {first:?}:\n{seen}") };
+        let Some(at) = seen.rfind(first) else {
+            bail!("the console did not echo {first:?}:\n{seen}")
+        };
         let line_start = seen[..at].rfind('\n').map_or(0, |end| end + 1);
         Ok(seen[line_start..].to_owned())
     }
@@ -60,7 +73,9 @@ impl Vm {
     /// Returns the guest's uptime in seconds, measured by its own clock.
     pub(super) fn uptime_s(&self, cluster: &Cluster, via: u64) -> Result<f64> {
         let seen = self.type_commands(cluster, via, ASK_UPTIME)?;
-        let answer = seen.lines().find_map(|line| line.strip_prefix("up=")?.trim().parse().ok());
+        let answer = seen
+            .lines()
+            .find_map(|line| line.strip_prefix("up=")?.trim().parse().ok());
         answer.with_context(|| format!("the guest printed no uptime:\n{seen}"))
     }
 
@@ -69,7 +84,10 @@ impl Vm {
         let port = self.port.context("no port is published")?;
         let page = guest::page(port)?;
         let expected = format!("hello from {}", self.name);
-        ensure!(page.contains(&expected), "the page at http://127.0.0.1:{port}/ lacks {expected:?}:\n{page}");
+        ensure!(
+            page.contains(&expected),
+            "the page at http://127.0.0.1:{port}/ lacks {expected:?}:\n{page}"
+        );
         Ok(())
     }
 }

@@ -35,7 +35,10 @@ pub fn run(keep: bool) -> Result<()> {
     let interrupt = Interrupt::listen()?;
     let mut cluster = Cluster::new(&binary, &interrupt)?;
     let mut progress = Progress::new();
-    println!("demo: starting three nodes on this machine; all their files are in {}", cluster.dir().display());
+    println!(
+        "demo: starting three nodes on this machine; all their files are in {}",
+        cluster.dir().display()
+    );
     let result = steps::create_cluster_and_vm(&mut cluster, &mut progress).and_then(|vm| {
         if keep {
             return Ok(Some(vm));

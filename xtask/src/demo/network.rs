@@ -9,11 +9,26 @@ use anyhow::{Context, Result, ensure};
 const VM: &str = "client";
 
 pub(super) fn run(cluster: &mut Cluster, progress: &mut Progress, server: &Vm) -> Result<()> {
-    let node = cluster.ids().into_iter().find(|id| *id != server.node).context("no other node")?.to_string();
-    let (name, fetch) = (server.name, format!("wget -qO- http://{}.internal/", server.name));
-    let page =
-        cluster.ask(FIRST_NODE, &["run", IMAGE, "--name", VM, "--memory", MEMORY, "--node", &node, "--", &fetch])?;
-    ensure!(page.contains(&format!("hello from {name}")), "`{fetch}` has printed {page:?}");
+    let node = cluster
+        .ids()
+        .into_iter()
+        .find(|id| *id != server.node)
+        .context("no other node")?
+        .to_string();
+    let (name, fetch) = (
+        server.name,
+        format!("wget -qO- http://{}.internal/", server.name),
+    );
+    let page = cluster.ask(
+        FIRST_NODE,
+        &[
+            "run", IMAGE, "--name", VM, "--memory", MEMORY, "--node", &node, "--", &fetch,
+        ],
+    )?;
+    ensure!(
+        page.contains(&format!("hello from {name}")),
+        "`{fetch}` has printed {page:?}"
+    );
     progress.step_done(&format!(
         "vm {VM} on node {node} ran `{fetch}`, and got {:?} from node {}",
         page.trim(),

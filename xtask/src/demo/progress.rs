@@ -12,7 +12,10 @@ impl Progress {
     /// Starts the time measurement of the first step.
     pub(super) fn new() -> Self {
         let now = Instant::now();
-        Self { started: now, step_started: now }
+        Self {
+            started: now,
+            step_started: now,
+        }
     }
 
     /// Prints that a step is done, and starts the time measurement of the next step.

@@ -24,14 +24,31 @@ pub(crate) const UNCOMPRESSED: [&str; 2] = ["-Znone", "-z0"];
 /// minutes of build time.
 pub fn run(is_dev: bool) -> Result<()> {
     setup::install_missing(setup::PACKAGE)?;
-    let binary = cluster::blixard(if is_dev { Profile::Dev } else { Profile::Packaged })?;
+    let binary = cluster::blixard(if is_dev {
+        Profile::Dev
+    } else {
+        Profile::Packaged
+    })?;
     let dir = folder()?;
-    let package = package::build(&workspace_root(), &binary, &dir, if is_dev { QUICK } else { SMALL })?;
-    println!("dist: {} ({} KiB)", package.display(), fs::metadata(&package)?.len() >> 10);
+    let package = package::build(
+        &workspace_root(),
+        &binary,
+        &dir,
+        if is_dev { QUICK } else { SMALL },
+    )?;
+    println!(
+        "dist: {} ({} KiB)",
+        package.display(),
+        fs::metadata(&package)?.len() >> 10
+    );
     check::contents(&package)?;
     check::scripts(&workspace_root().join("packaging/deb"))?;
     check::lifecycle(&package, &dir.join("scratch"))?;
-    check::unit(&workspace_root().join("packaging/blixard.service"), &binary, &dir)?;
+    check::unit(
+        &workspace_root().join("packaging/blixard.service"),
+        &binary,
+        &dir,
+    )?;
     check::lint(&package)
 }
 

@@ -29,9 +29,16 @@ pub(super) const CONFIGURATION: &str = "etc/blixard/blixard.toml";
 
 /// Builds the package of a program and its source tree in `dir`, with these compression options of `dpkg-deb`, and
 /// returns its path.
-pub(crate) fn build(source: &Path, binary: &Path, dir: &Path, packing: [&str; 2]) -> Result<PathBuf> {
+pub(crate) fn build(
+    source: &Path,
+    binary: &Path,
+    dir: &Path,
+    packing: [&str; 2],
+) -> Result<PathBuf> {
     let version = version(source)?;
-    let tree = Tree { root: dir.join("tree") };
+    let tree = Tree {
+        root: dir.join("tree"),
+    };
     let commit_time = commit_time()?;
     write_files(&tree, source, binary, &version, &commit_time)?;
     write_control(&tree, source, &version)?;
@@ -50,8 +57,14 @@ pub(crate) fn build(source: &Path, binary: &Path, dir: &Path, packing: [&str; 2]
 
 fn version(source: &Path) -> Result<String> {
     let manifest: toml::Table = fs::read_to_string(source.join("Cargo.toml"))?.parse()?;
-    let version = manifest.get("workspace").and_then(|it| it.get("package")).and_then(|it| it.get("version"));
-    Ok(version.and_then(toml::Value::as_str).context("Cargo.toml has no version")?.to_owned())
+    let version = manifest
+        .get("workspace")
+        .and_then(|it| it.get("package"))
+        .and_then(|it| it.get("version"));
+    Ok(version
+        .and_then(toml::Value::as_str)
+        .context("Cargo.toml has no version")?
+        .to_owned())
 }
 
 /// Returns the time of the last commit in seconds since 1970, or the value of SOURCE_DATE_EPOCH.
@@ -60,9 +73,12 @@ fn commit_time() -> Result<String> {
         return Ok(seconds);
     }
     let mut command = Command::new("git");
-    command.args(["log", "-1", "--format=%ct"]).current_dir(workspace_root());
-    let text = process::text(&mut command)
-        .context("read the time of the last commit; set SOURCE_DATE_EPOCH if there is no git history")?;
+    command
+        .args(["log", "-1", "--format=%ct"])
+        .current_dir(workspace_root());
+    let text = process::text(&mut command).context(
+        "read the time of the last commit; set SOURCE_DATE_EPOCH if there is no git history",
+    )?;
     Ok(text.trim().to_owned())
 }
 
@@ -79,7 +95,11 @@ impl Tree {
             let mut dir = self.root.clone();
             fs::create_dir_all(target.parent().unwrap_or(&dir))?;
             // All users may read system folders, independently of the umask of the build.
-            for part in Path::new(path).parent().into_iter().flat_map(Path::components) {
+            for part in Path::new(path)
+                .parent()
+                .into_iter()
+                .flat_map(Path::components)
+            {
                 dir.push(part);
                 fs::set_permissions(&dir, fs::Permissions::from_mode(0o755))?;
             }
@@ -96,17 +116,35 @@ impl Tree {
     }
 }
 
-fn write_files(tree: &Tree, source: &Path, binary: &Path, version: &str, commit_time: &str) -> Result<()> {
+fn write_files(
+    tree: &Tree,
+    source: &Path,
+    binary: &Path,
+    version: &str,
+    commit_time: &str,
+) -> Result<()> {
     let read = |path: &str| fs::read(source.join(path)).with_context(|| format!("read {path}"));
     tree.put("usr/bin/blixard", fs::read(binary)?, 0o755)?;
     let program = tree.root.join("usr/bin/blixard");
     // Debug symbols are most of the file, and are not needed on a host.
-    process::check(Command::new("strip").args(["--strip-unneeded", "--remove-section=.comment"]).arg(&program))?;
-    tree.put("usr/lib/systemd/system/blixard.service", read("packaging/blixard.service")?, 0o644)?;
+    process::check(
+        Command::new("strip")
+            .args(["--strip-unneeded", "--remove-section=.comment"])
+            .arg(&program),
+    )?;
+    tree.put(
+        "usr/lib/systemd/system/blixard.service",
+        read("packaging/blixard.service")?,
+        0o644,
+    )?;
     // The file may contain a ticket, which is a secret.
     tree.put(CONFIGURATION, read("packaging/blixard.toml")?, 0o600)?;
     for (shell, path) in COMPLETIONS {
-        tree.put(path, process::output(Command::new(&program).args(["completions", shell]))?, 0o644)?;
+        tree.put(
+            path,
+            process::output(Command::new(&program).args(["completions", shell]))?,
+            0o644,
+        )?;
     }
     let pages = tempfile::tempdir()?;
     process::output(Command::new(&program).arg("man").arg(pages.path()))?;
@@ -114,20 +152,33 @@ fn write_files(tree: &Tree, source: &Path, binary: &Path, version: &str, commit_
         let page = page?;
         let name = page.file_name();
         let name = name.to_str().context("a manual page's name is not UTF-8")?;
-        tree.put_packed(&format!("usr/share/man/man1/{name}"), fs::read(page.path())?)?;
+        tree.put_packed(
+            &format!("usr/share/man/man1/{name}"),
+            fs::read(page.path())?,
+        )?;
     }
     let licences = [read("LICENSE-MIT")?, read("packaging/deb/copyright")?];
-    let copyright = String::from_utf8(licences[1].clone())?.replace("@MIT@", &indented(&licences[0])?);
+    let copyright =
+        String::from_utf8(licences[1].clone())?.replace("@MIT@", &indented(&licences[0])?);
     tree.put("usr/share/doc/blixard/copyright", copyright, 0o644)?;
     tree.put("usr/share/doc/blixard/README.md", read("README.md")?, 0o644)?;
     for page in fs::read_dir(source.join("docs"))? {
         let page = page?.path();
-        if let Some(name) = page.file_name().and_then(|name| name.to_str()).filter(|name| name.ends_with(".md")) {
-            tree.put(&format!("usr/share/doc/blixard/docs/{name}"), fs::read(&page)?, 0o644)?;
+        if let Some(name) = page
+            .file_name()
+            .and_then(|name| name.to_str())
+            .filter(|name| name.ends_with(".md"))
+        {
+            tree.put(
+                &format!("usr/share/doc/blixard/docs/{name}"),
+                fs::read(&page)?,
+                0o644,
+            )?;
         }
     }
     tree.put_packed("usr/share/doc/blixard/CHANGELOG.md", read("CHANGELOG.md")?)?;
-    let date = process::text(Command::new("date").args(["-u", "-R", "-d", &format!("@{commit_time}")]))?;
+    let date =
+        process::text(Command::new("date").args(["-u", "-R", "-d", &format!("@{commit_time}")]))?;
     let changes = format!(
         "blixard ({version}) unstable; urgency=medium\n\n  * See CHANGELOG.md.\n\n -- {MAINTAINER}  {}\n",
         date.trim()
@@ -137,8 +188,19 @@ fn write_files(tree: &Tree, source: &Path, binary: &Path, version: &str, commit_
 
 /// Formats a licence as a field of the copyright file: each line begins with a blank, and an empty line with a dot.
 fn indented(text: &[u8]) -> Result<String> {
-    let line = |line: &str| if line.trim().is_empty() { " .".to_owned() } else { format!(" {line}") };
-    Ok(std::str::from_utf8(text)?.trim().lines().map(line).collect::<Vec<_>>().join("\n"))
+    let line = |line: &str| {
+        if line.trim().is_empty() {
+            " .".to_owned()
+        } else {
+            format!(" {line}")
+        }
+    };
+    Ok(std::str::from_utf8(text)?
+        .trim()
+        .lines()
+        .map(line)
+        .collect::<Vec<_>>()
+        .join("\n"))
 }
 
 /// Writes the control files: description, dependencies, scripts, and checksums of all files.
@@ -149,7 +211,10 @@ fn write_control(tree: &Tree, source: &Path, version: &str) -> Result<()> {
         let name = path.strip_prefix(&tree.root)?.display().to_string();
         bytes += fs::metadata(&path)?.len();
         let sum = process::text(Command::new("md5sum").arg(&path))?;
-        let sum = sum.split_whitespace().next().context("md5sum printed no checksum")?;
+        let sum = sum
+            .split_whitespace()
+            .next()
+            .context("md5sum printed no checksum")?;
         sums.push_str(&format!("{sum}  {name}\n"));
     }
     let libc = libc_version(&tree.root.join("usr/bin/blixard"))?;
@@ -163,7 +228,11 @@ fn write_control(tree: &Tree, source: &Path, version: &str) -> Result<()> {
     tree.put("DEBIAN/md5sums", sums, 0o644)?;
     tree.put("DEBIAN/conffiles", format!("/{CONFIGURATION}\n"), 0o644)?;
     for script in ["postinst", "prerm", "postrm"] {
-        tree.put(&format!("DEBIAN/{script}"), fs::read(source.join("packaging/deb").join(script))?, 0o755)?;
+        tree.put(
+            &format!("DEBIAN/{script}"),
+            fs::read(source.join("packaging/deb").join(script))?,
+            0o755,
+        )?;
     }
     Ok(())
 }
@@ -175,7 +244,11 @@ fn files(dir: &Path) -> Result<Vec<PathBuf>> {
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(&folder)? {
             let path = entry?.path();
-            if path.is_dir() { folders.push(path) } else { found.push(path) }
+            if path.is_dir() {
+                folders.push(path)
+            } else {
+                found.push(path)
+            }
         }
     }
     found.sort();
@@ -190,11 +263,21 @@ fn libc_version(program: &Path) -> Result<String> {
 
 fn newest_libc(symbols: &str) -> Option<String> {
     let versions = symbols.split("GLIBC_").skip(1).filter_map(|rest| {
-        let text = rest.split(|c: char| !c.is_ascii_digit() && c != '.').next()?;
-        text.split('.').map(|part| part.parse().ok()).collect::<Option<Vec<u32>>>()
+        let text = rest
+            .split(|c: char| !c.is_ascii_digit() && c != '.')
+            .next()?;
+        text.split('.')
+            .map(|part| part.parse().ok())
+            .collect::<Option<Vec<u32>>>()
     });
     let newest = versions.max()?;
-    Some(newest.iter().map(ToString::to_string).collect::<Vec<_>>().join("."))
+    Some(
+        newest
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join("."),
+    )
 }
 
 #[cfg(test)]
@@ -203,8 +286,7 @@ mod tests {
 
     #[test]
     fn required_libc_version_is_that_of_the_newest_symbol() {
-        let symbols =
-            "0 DF *UND* 0 (GLIBC_2.2.5) free\n0 DF *UND* 0 (GLIBC_2.34) pthread_create\n0 (GLIBC_2.9) pipe2\n";
+        let symbols = "0 DF *UND* 0 (GLIBC_2.2.5) free\n0 DF *UND* 0 (GLIBC_2.34) pthread_create\n0 (GLIBC_2.9) pipe2\n";
         assert_eq!(newest_libc(symbols).as_deref(), Some("2.34"));
         assert_eq!(newest_libc("0 DF .text main"), None);
     }

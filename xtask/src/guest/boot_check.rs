@@ -60,7 +60,8 @@ fn boot_all(scratch: &Path, folder: &Path) -> Result<()> {
         .and_then(|file| file.set_len(SEED_BYTES))
         .with_context(|| format!("create {}", seed.display()))?;
     for boot in [Boot::Microvm, Boot::Q35, Boot::Disk] {
-        let seen = check(scratch, folder, boot).with_context(|| format!("check the guest on {boot:?}"))?;
+        let seen =
+            check(scratch, folder, boot).with_context(|| format!("check the guest on {boot:?}"))?;
         println!("guest: {boot:?}: {seen}");
     }
     Ok(())
@@ -78,12 +79,22 @@ fn check(scratch: &Path, folder: &Path, boot: Boot) -> Result<String> {
     let boot_ms = started.elapsed().as_millis();
     let uptime = guest.line_with("blixard-guest: uptime ")?;
     let address = guest.line_with("blixard-guest: address inet ")?;
-    let name = if boot == Boot::Microvm { NAME } else { SEEDED_NAME };
+    let name = if boot == Boot::Microvm {
+        NAME
+    } else {
+        SEEDED_NAME
+    };
     if guest.line_with("blixard-guest: hostname ")? != name {
-        bail!("the host name of the guest is not {name}; its console:\n{}", guest.seen);
+        bail!(
+            "the host name of the guest is not {name}; its console:\n{}",
+            guest.seen
+        );
     }
     if guest.seen.contains("was not loaded") {
-        bail!("a module was not loaded; the guest's console:\n{}", guest.seen);
+        bail!(
+            "a module was not loaded; the guest's console:\n{}",
+            guest.seen
+        );
     }
     // The typed command does not contain the product, so its echo cannot be taken for the answer.
     guest.type_line("echo product $((1234 * 5678))")?;
@@ -102,13 +113,17 @@ fn check(scratch: &Path, folder: &Path, boot: Boot) -> Result<String> {
     let pressed = Instant::now();
     qmp.execute("system_powerdown")?;
     // A guest that panics also ends QEMU, but with a reset.
-    let end = qmp.wait_for_event("SHUTDOWN").with_context(|| format!("the guest's console:\n{}", guest.seen))?;
+    let end = qmp
+        .wait_for_event("SHUTDOWN")
+        .with_context(|| format!("the guest's console:\n{}", guest.seen))?;
     if end["reason"] != "guest-shutdown" {
         bail!("QEMU ended, but not by a shutdown of the guest: {end}");
     }
     guest.wait_for_end(ANSWER_TIMEOUT)?;
     let off_ms = pressed.elapsed().as_millis();
-    Ok(format!("ready after {boot_ms} ms (guest uptime {uptime}), {name}, {address}, off {off_ms} ms after the button"))
+    Ok(format!(
+        "ready after {boot_ms} ms (guest uptime {uptime}), {name}, {address}, off {off_ms} ms after the button"
+    ))
 }
 
 /// A running QEMU with its console. It is killed when this is dropped, even after a failed check.
@@ -125,7 +140,10 @@ impl Guest {
         let errors = scratch.join("errors");
         let mut command = Command::new("qemu-system-x86_64");
         command.args(arguments(scratch, folder, boot, port));
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&errors)?);
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(File::create(&errors)?);
         let mut qemu = command.spawn().context("start qemu-system-x86_64")?;
         let console = match connect(&mut qemu, &scratch.join("console")) {
             Ok(console) => console,
@@ -135,7 +153,12 @@ impl Guest {
                 return Err(error.context(format!("output of QEMU: {}", output.trim())));
             }
         };
-        Ok(Self { qemu, console, seen: String::new(), errors })
+        Ok(Self {
+            qemu,
+            console,
+            seen: String::new(),
+            errors,
+        })
     }
 
     /// Reads the console until it has shown a line that equals `line`.
@@ -145,7 +168,10 @@ impl Guest {
         while !self.seen.lines().any(|seen| seen == line) {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                bail!("no line `{line}` within {timeout:?}; the guest's console:\n{}", self.seen);
+                bail!(
+                    "no line `{line}` within {timeout:?}; the guest's console:\n{}",
+                    self.seen
+                );
             }
             self.console.set_read_timeout(Some(left))?;
             match self.console.read(&mut bytes) {
@@ -157,9 +183,14 @@ impl Guest {
                         self.seen
                     );
                 }
-                Ok(count) => self.seen.push_str(&String::from_utf8_lossy(&bytes[..count]).replace('\r', "")),
-                Err(error) if matches!(error.kind(), std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut) => {
-                }
+                Ok(count) => self
+                    .seen
+                    .push_str(&String::from_utf8_lossy(&bytes[..count]).replace('\r', "")),
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut
+                    ) => {}
                 Err(error) => return Err(error).context("read the guest's console"),
             }
         }
@@ -173,13 +204,19 @@ impl Guest {
     /// Returns the rest of the first console line that begins with `prefix`.
     fn line_with(&self, prefix: &str) -> Result<String> {
         let line = self.seen.lines().find_map(|line| line.strip_prefix(prefix));
-        Ok(line.with_context(|| format!("no line `{prefix}`; the guest's console:\n{}", self.seen))?.to_owned())
+        Ok(line
+            .with_context(|| format!("no line `{prefix}`; the guest's console:\n{}", self.seen))?
+            .to_owned())
     }
 
     fn wait_for_end(&mut self, timeout: Duration) -> Result<()> {
         let deadline = Instant::now() + timeout;
         loop {
-            if let Some(status) = self.qemu.try_wait().context("check whether QEMU has ended")? {
+            if let Some(status) = self
+                .qemu
+                .try_wait()
+                .context("check whether QEMU has ended")?
+            {
                 if !status.success() {
                     bail!("QEMU ended with {status}");
                 }
@@ -203,9 +240,17 @@ impl Drop for Guest {
 
 /// Builds QEMU's arguments. The machine's own configuration files of QEMU are ignored.
 fn arguments(scratch: &Path, folder: &Path, boot: Boot, port: u16) -> Vec<String> {
-    let machine = if boot == Boot::Microvm { "microvm" } else { "q35" };
+    let machine = if boot == Boot::Microvm {
+        "microvm"
+    } else {
+        "q35"
+    };
     // The names of virtio devices contain their bus.
-    let bus = if boot == Boot::Microvm { "device" } else { "pci" };
+    let bus = if boot == Boot::Microvm {
+        "device"
+    } else {
+        "pci"
+    };
     let path = |name: &str| folder.join(name).display().to_string();
     let socket = |name: &str| format!("unix:{},server=on,wait=off", scratch.join(name).display());
     let mut words: Vec<String> = [
@@ -227,17 +272,39 @@ fn arguments(scratch: &Path, folder: &Path, boot: Boot, port: u16) -> Vec<String
     .to_vec();
     let mut add = |flag: &str, value: String| words.extend([flag.to_owned(), value]);
     if boot == Boot::Disk {
-        add("-drive", format!("id=disk,if=none,format=qcow2,snapshot=on,file={}", path(DISK)));
+        add(
+            "-drive",
+            format!(
+                "id=disk,if=none,format=qcow2,snapshot=on,file={}",
+                path(DISK)
+            ),
+        );
         add("-device", format!("virtio-blk-{bus},drive=disk"));
     } else {
         add("-kernel", path(KERNEL));
         add("-initrd", path(INITRD));
-        let clock = if boot == Boot::Microvm { clock_arguments() } else { String::new() };
-        add("-append", format!("console=ttyS0 quiet panic=-1 reboot=t hostname={NAME}{clock}"));
+        let clock = if boot == Boot::Microvm {
+            clock_arguments()
+        } else {
+            String::new()
+        };
+        add(
+            "-append",
+            format!("console=ttyS0 quiet panic=-1 reboot=t hostname={NAME}{clock}"),
+        );
     }
-    add("-drive", format!("id=seed,if=none,format=raw,file={}", scratch.join(SEED).display()));
+    add(
+        "-drive",
+        format!(
+            "id=seed,if=none,format=raw,file={}",
+            scratch.join(SEED).display()
+        ),
+    );
     add("-device", format!("virtio-blk-{bus},drive=seed"));
-    add("-netdev", format!("user,id=net,hostfwd=tcp:127.0.0.1:{port}-:80"));
+    add(
+        "-netdev",
+        format!("user,id=net,hostfwd=tcp:127.0.0.1:{port}-:80"),
+    );
     add("-device", format!("virtio-net-{bus},netdev=net"));
     add("-device", format!("virtio-rng-{bus}"));
     add("-serial", socket("console"));
@@ -256,7 +323,10 @@ fn connect(qemu: &mut Child, socket: &Path) -> Result<UnixStream> {
             bail!("QEMU ended with {status} before it opened its console");
         }
         if Instant::now() > deadline {
-            bail!("QEMU did not open {} within {ANSWER_TIMEOUT:?}", socket.display());
+            bail!(
+                "QEMU did not open {} within {ANSWER_TIMEOUT:?}",
+                socket.display()
+            );
         }
         std::thread::sleep(POLL);
     }
@@ -264,11 +334,16 @@ fn connect(qemu: &mut Child, socket: &Path) -> Result<UnixStream> {
 
 /// Fetches the page of the guest's web server, with its headers, through a forwarded port of this host.
 pub(crate) fn page(port: u16) -> Result<String> {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).context("connect to the forwarded port")?;
+    let mut stream =
+        TcpStream::connect(("127.0.0.1", port)).context("connect to the forwarded port")?;
     stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
-    stream.write_all(b"GET / HTTP/1.0\r\n\r\n").context("request the guest's page")?;
+    stream
+        .write_all(b"GET / HTTP/1.0\r\n\r\n")
+        .context("request the guest's page")?;
     let mut page = String::new();
-    stream.read_to_string(&mut page).context("read the guest's page")?;
+    stream
+        .read_to_string(&mut page)
+        .context("read the guest's page")?;
     Ok(page)
 }
 

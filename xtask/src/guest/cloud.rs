@@ -24,20 +24,34 @@ pub(crate) struct CloudImage {
 /// Returns the image of a release with further packages. Builds it unless an earlier run has, with the same recipe.
 pub(crate) fn image(release: &str, packages: &[&str]) -> Result<CloudImage> {
     let folder = folder().join([&["debian", release], packages].concat().join("-"));
-    let image = CloudImage { disk: folder.join("disk.qcow2"), mirror: folder.join("mirror") };
+    let image = CloudImage {
+        disk: folder.join("disk.qcow2"),
+        mirror: folder.join("mirror"),
+    };
     if fs::read_to_string(folder.join(RECORD)).is_ok_and(|recipe| recipe == SCRIPT) {
         return Ok(image);
     }
 
-    ensure!(nix::unistd::geteuid().is_root(), "building the Debian image needs root");
+    ensure!(
+        nix::unistd::geteuid().is_root(),
+        "building the Debian image needs root"
+    );
     setup::install_missing(setup::CLOUD_IMAGE)?;
-    println!("guest: building {}, which takes minutes", image.disk.display());
+    println!(
+        "guest: building {}, which takes minutes",
+        image.disk.display()
+    );
     // An interrupted build may have left its folder.
     let _ = fs::remove_dir_all(&folder);
     fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
 
     let mut build = Command::new("unshare");
-    process::output(build.args(["--mount", "sh", "-euc", SCRIPT, "sh", release]).arg(&folder).args(packages))?;
+    process::output(
+        build
+            .args(["--mount", "sh", "-euc", SCRIPT, "sh", release])
+            .arg(&folder)
+            .args(packages),
+    )?;
     fs::write(folder.join(RECORD), SCRIPT).context("record the recipe")?;
     Ok(image)
 }

@@ -64,7 +64,9 @@ fn write_entry(
     };
     let name_bytes = u32::try_from(path.len() + 1)?;
     // inode, mode, uid, gid, links, mtime, size, device of the file system (two), device node (two), name, checksum
-    let fields = [inode, mode, 0, 0, 1, 0, size, 0, 0, major, minor, name_bytes, 0];
+    let fields = [
+        inode, mode, 0, 0, 1, 0, size, 0, 0, major, minor, name_bytes, 0,
+    ];
     bytes.extend_from_slice(b"070701");
     for field in fields {
         bytes.extend_from_slice(format!("{field:08X}").as_bytes());
@@ -89,10 +91,16 @@ mod tests {
 
     #[test]
     fn entries_have_the_newc_layout() {
-        let file = Entry::File { mode: 0o755, contents: b"hello".to_vec() };
+        let file = Entry::File {
+            mode: 0o755,
+            contents: b"hello".to_vec(),
+        };
         let bytes = archive(&Tree::from([("init".to_owned(), file)])).unwrap();
         let text = String::from_utf8_lossy(&bytes);
-        assert!(text.starts_with("07070100000001000081ED0000000000000000000000010000000000000005"), "{text}");
+        assert!(
+            text.starts_with("07070100000001000081ED0000000000000000000000010000000000000005"),
+            "{text}"
+        );
         assert_eq!(&bytes[110..115], b"init\0");
         assert_eq!(&bytes[116..124], b"hello\0\0\0");
         assert!(text[124..].starts_with("070701") && text.contains("TRAILER!!!\0"));
@@ -109,12 +117,18 @@ mod tests {
     #[test]
     fn folders_come_before_their_content() {
         let tree = Tree::from([
-            ("dev/console".to_owned(), Entry::Device { major: 5, minor: 1 }),
+            (
+                "dev/console".to_owned(),
+                Entry::Device { major: 5, minor: 1 },
+            ),
             ("dev".to_owned(), Entry::Folder),
         ]);
         let bytes = archive(&tree).unwrap();
         let text = String::from_utf8_lossy(&bytes);
         assert!(text.find("dev\0").unwrap() < text.find("dev/console\0").unwrap());
-        assert!(text.contains("0000000500000001"), "the device's numbers: {text}");
+        assert!(
+            text.contains("0000000500000001"),
+            "the device's numbers: {text}"
+        );
     }
 }

@@ -90,11 +90,20 @@ struct Output {
 /// Writes the guest's disk as a raw image, and extends it to `bytes` with random data that a boot never reads.
 pub(crate) fn write_long_disk(path: &Path, bytes: u64) -> Result<()> {
     let mut convert = Command::new("qemu-img");
-    process::output(convert.args(["convert", "-O", "raw"]).arg(folder().join(DISK)).arg(path))?;
-    let mut file = File::options().append(true).open(path).with_context(|| format!("open {}", path.display()))?;
+    process::output(
+        convert
+            .args(["convert", "-O", "raw"])
+            .arg(folder().join(DISK))
+            .arg(path),
+    )?;
+    let mut file = File::options()
+        .append(true)
+        .open(path)
+        .with_context(|| format!("open {}", path.display()))?;
     let missing = bytes.saturating_sub(file.metadata()?.len());
     let random = File::open("/dev/urandom").context("open /dev/urandom")?;
-    io::copy(&mut random.take(missing), &mut file).with_context(|| format!("write {}", path.display()))?;
+    io::copy(&mut random.take(missing), &mut file)
+        .with_context(|| format!("write {}", path.display()))?;
     Ok(())
 }
 
@@ -134,10 +143,15 @@ fn recipe() -> u64 {
 }
 
 fn is_up_to_date(folder: &Path) -> bool {
-    let Ok(text) = fs::read_to_string(folder.join(RECORD)) else { return false };
-    let Ok(record) = serde_json::from_str::<Record>(&text) else { return false };
-    let is_whole =
-        |output: &Output| fs::metadata(folder.join(&output.name)).is_ok_and(|file| file.len() == output.bytes);
+    let Ok(text) = fs::read_to_string(folder.join(RECORD)) else {
+        return false;
+    };
+    let Ok(record) = serde_json::from_str::<Record>(&text) else {
+        return false;
+    };
+    let is_whole = |output: &Output| {
+        fs::metadata(folder.join(&output.name)).is_ok_and(|file| file.len() == output.bytes)
+    };
     record.recipe == recipe() && record.outputs.iter().all(is_whole)
 }
 
@@ -155,25 +169,39 @@ fn build(folder: &Path, refresh: bool) -> Result<()> {
     let busybox = static_busybox(&packages.root)?;
     let modules = modules::collect(&kernel.modules, &busybox)?;
     let initrd = gzip(&initramfs::archive(&busybox, &modules)?)?;
-    let image = fs::read(&kernel.image).with_context(|| format!("read {}", kernel.image.display()))?;
+    let image =
+        fs::read(&kernel.image).with_context(|| format!("read {}", kernel.image.display()))?;
     // The record is deleted first and written last, so an interrupted build has none.
     let _ = fs::remove_file(folder.join(RECORD));
     publish(folder, KERNEL, &image)?;
     publish(folder, INITRD, &initrd)?;
     // The kernel unpacks the second archive over the first.
-    let login = gzip(&login::archive(&folder.join("login"), refresh).context("add an ssh server")?)?;
+    let login =
+        gzip(&login::archive(&folder.join("login"), refresh).context("add an ssh server")?)?;
     let login = [&initrd[..], &login].concat();
     publish(folder, LOGIN_INITRD, &login)?;
     let (serial, graphical) = (disk::Terminal::Serial, disk::Terminal::Graphical);
-    for (name, initrd, terminal) in
-        [(DISK, &initrd, serial), (GRAPHICAL_DISK, &initrd, graphical), (LOGIN_DISK, &login, serial)]
-    {
+    for (name, initrd, terminal) in [
+        (DISK, &initrd, serial),
+        (GRAPHICAL_DISK, &initrd, graphical),
+        (LOGIN_DISK, &login, serial),
+    ] {
         disk::make(&packages.root, &image, initrd, terminal, &folder.join(name))
             .with_context(|| format!("build {name}"))?;
     }
     let mut outputs = Vec::new();
-    for name in [KERNEL, INITRD, LOGIN_INITRD, DISK, GRAPHICAL_DISK, LOGIN_DISK] {
-        outputs.push(Output { name: name.to_owned(), bytes: fs::metadata(folder.join(name))?.len() });
+    for name in [
+        KERNEL,
+        INITRD,
+        LOGIN_INITRD,
+        DISK,
+        GRAPHICAL_DISK,
+        LOGIN_DISK,
+    ] {
+        outputs.push(Output {
+            name: name.to_owned(),
+            bytes: fs::metadata(folder.join(name))?.len(),
+        });
     }
     let record = Record {
         recipe: recipe(),
@@ -183,8 +211,11 @@ fn build(folder: &Path, refresh: bool) -> Result<()> {
         outputs,
     };
     publish(folder, RECORD, &serde_json::to_vec_pretty(&record)?)?;
-    let sizes: Vec<String> =
-        record.outputs.iter().map(|output| format!("{} {} KiB", output.name, output.bytes / 1024)).collect();
+    let sizes: Vec<String> = record
+        .outputs
+        .iter()
+        .map(|output| format!("{} {} KiB", output.name, output.bytes / 1024))
+        .collect();
     let seconds = started.elapsed().as_secs_f32();
     println!(
         "guest: built {} in {seconds:.1} s: kernel {}, {}",
@@ -205,7 +236,9 @@ struct Kernel {
 impl Kernel {
     fn find(root: &Path) -> Result<Self> {
         for modules in ["lib/modules", "usr/lib/modules"].map(|path| root.join(path)) {
-            let Ok(entries) = fs::read_dir(&modules) else { continue };
+            let Ok(entries) = fs::read_dir(&modules) else {
+                continue;
+            };
             for entry in entries {
                 let entry = entry?;
                 let release = entry.file_name().to_string_lossy().into_owned();
@@ -217,11 +250,18 @@ impl Kernel {
                     root.join(format!("boot/vmlinuz-{flavour}")),
                 ];
                 if let Some(image) = images.into_iter().find(|image| image.is_file()) {
-                    return Ok(Self { image, modules: entry.path(), release });
+                    return Ok(Self {
+                        image,
+                        modules: entry.path(),
+                        release,
+                    });
                 }
             }
         }
-        bail!("the packages unpacked in {} contain no kernel with modules", root.display());
+        bail!(
+            "the packages unpacked in {} contain no kernel with modules",
+            root.display()
+        );
     }
 }
 
@@ -239,14 +279,22 @@ fn static_busybox(root: &Path) -> Result<PathBuf> {
         .into_iter()
         .map(|path| root.join(path))
         .find(|file| file.is_file())
-        .with_context(|| format!("the packages unpacked in {} contain no busybox", root.display()))?;
+        .with_context(|| {
+            format!(
+                "the packages unpacked in {} contain no busybox",
+                root.display()
+            )
+        })?;
     let contents = fs::read(&busybox).with_context(|| format!("read {}", busybox.display()))?;
     // A dynamic program contains the path of its loader, which begins like this on every x86_64 Linux.
     if [&b"/lib64/ld-linux"[..], b"/lib/ld-musl"]
         .iter()
         .any(|name| contents.windows(name.len()).any(|part| part == *name))
     {
-        bail!("{} needs shared libraries; the guest needs a static busybox", busybox.display());
+        bail!(
+            "{} needs shared libraries; the guest needs a static busybox",
+            busybox.display()
+        );
     }
     Ok(busybox)
 }
@@ -263,7 +311,10 @@ fn gzip(bytes: &[u8]) -> Result<Vec<u8>> {
     let output = std::thread::scope(|scope| {
         let writer = scope.spawn(move || input.write_all(bytes));
         let output = child.wait_with_output().context("wait for gzip")?;
-        writer.join().expect("writing does not panic").context("write to gzip")?;
+        writer
+            .join()
+            .expect("writing does not panic")
+            .context("write to gzip")?;
         anyhow::Ok(output)
     })?;
     if !output.status.success() {
@@ -282,7 +333,9 @@ fn publish(folder: &Path, name: &str, contents: &[u8]) -> Result<()> {
 /// Finds a program in the unpacked packages. Its folder and name depend on the distribution.
 fn unpacked_program(root: &Path, names: &[&str]) -> Result<PathBuf> {
     let folders = ["usr/bin", "usr/sbin", "bin", "sbin"];
-    let mut paths = names.iter().flat_map(|name| folders.map(|folder| root.join(folder).join(name)));
+    let mut paths = names
+        .iter()
+        .flat_map(|name| folders.map(|folder| root.join(folder).join(name)));
     paths
         .find(|file| file.is_file())
         .with_context(|| format!("the unpacked packages contain no {}", names.join(" or ")))
@@ -299,8 +352,17 @@ mod tests {
         let path = folder.path();
         assert!(!is_up_to_date(path));
         let write_record = |recipe| {
-            let outputs = vec![Output { name: KERNEL.to_owned(), bytes: 3 }];
-            let record = Record { recipe, kernel_release: "6".into(), packages: vec![], modules: vec![], outputs };
+            let outputs = vec![Output {
+                name: KERNEL.to_owned(),
+                bytes: 3,
+            }];
+            let record = Record {
+                recipe,
+                kernel_release: "6".into(),
+                packages: vec![],
+                modules: vec![],
+                outputs,
+            };
             publish(path, RECORD, &serde_json::to_vec(&record).unwrap()).unwrap();
         };
         write_record(recipe());
@@ -325,10 +387,24 @@ mod tests {
     #[test]
     fn dynamic_busybox_is_rejected() {
         let root = tempfile::tempdir().unwrap();
-        assert!(static_busybox(root.path()).unwrap_err().to_string().contains("no busybox"));
+        assert!(
+            static_busybox(root.path())
+                .unwrap_err()
+                .to_string()
+                .contains("no busybox")
+        );
         fs::create_dir_all(root.path().join("bin")).unwrap();
-        fs::write(root.path().join("bin/busybox"), "\x7fELF /lib64/ld-linux-x86-64.so.2\0").unwrap();
-        assert!(static_busybox(root.path()).unwrap_err().to_string().contains("static"));
+        fs::write(
+            root.path().join("bin/busybox"),
+            "\x7fELF /lib64/ld-linux-x86-64.so.2\0",
+        )
+        .unwrap();
+        assert!(
+            static_busybox(root.path())
+                .unwrap_err()
+                .to_string()
+                .contains("static")
+        );
         fs::write(root.path().join("bin/busybox"), "\x7fELF").unwrap();
         assert!(static_busybox(root.path()).is_ok());
     }
@@ -336,8 +412,14 @@ mod tests {
     #[test]
     fn kernels_of_all_distributions_are_found() {
         let layouts = [
-            ("lib/modules/6.1.0-1-cloud-amd64", "boot/vmlinuz-6.1.0-1-cloud-amd64"),
-            ("usr/lib/modules/6.9.7-arch1-1", "usr/lib/modules/6.9.7-arch1-1/vmlinuz"),
+            (
+                "lib/modules/6.1.0-1-cloud-amd64",
+                "boot/vmlinuz-6.1.0-1-cloud-amd64",
+            ),
+            (
+                "usr/lib/modules/6.9.7-arch1-1",
+                "usr/lib/modules/6.9.7-arch1-1/vmlinuz",
+            ),
             ("lib/modules/6.12.3-0-virt", "boot/vmlinuz-virt"),
         ];
         for (modules, image) in layouts {
@@ -348,7 +430,10 @@ mod tests {
             fs::create_dir_all(image.parent().unwrap()).unwrap();
             fs::write(&image, "kernel").unwrap();
             let kernel = Kernel::find(root.path()).unwrap();
-            assert_eq!((kernel.image, kernel.modules), (image, root.path().join(modules)));
+            assert_eq!(
+                (kernel.image, kernel.modules),
+                (image, root.path().join(modules))
+            );
         }
     }
 }

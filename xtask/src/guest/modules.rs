@@ -28,7 +28,14 @@ const REQUIRED: &[&str] = &[
 ];
 /// Optional modules: character sets that vfat needs with some kernel configurations, ISO 9660 for seed disks, packet
 /// sockets for udhcpc, and IPv6.
-const OPTIONAL: &[&str] = &["nls_ascii", "nls_utf8", "nls_iso8859_1", "isofs", "af_packet", "ipv6"];
+const OPTIONAL: &[&str] = &[
+    "nls_ascii",
+    "nls_utf8",
+    "nls_iso8859_1",
+    "isofs",
+    "af_packet",
+    "ipv6",
+];
 
 /// Modules for volumes. The guest loads them only when a test runs `load-volumes`, because they slow each boot down.
 const FOR_VOLUMES: &[&str] = &["virtio_scsi", "sd_mod"];
@@ -50,9 +57,17 @@ pub(super) fn collect(folder: &Path, busybox: &Path) -> Result<Vec<Module>> {
     index(folder, &mut files)?;
     let built_in = fs::read_to_string(folder.join("modules.builtin"))
         .with_context(|| format!("read the list of built-in modules in {}", folder.display()))?;
-    let built_in: Vec<String> = built_in.lines().map(|line| module_name(Path::new(line))).collect();
-    let mut loading =
-        Loading { files: &files, built_in: &built_in, busybox, state: BTreeMap::new(), modules: Vec::new() };
+    let built_in: Vec<String> = built_in
+        .lines()
+        .map(|line| module_name(Path::new(line)))
+        .collect();
+    let mut loading = Loading {
+        files: &files,
+        built_in: &built_in,
+        busybox,
+        state: BTreeMap::new(),
+        modules: Vec::new(),
+    };
     for name in REQUIRED {
         loading.add(name)?;
     }
@@ -63,7 +78,9 @@ pub(super) fn collect(folder: &Path, busybox: &Path) -> Result<Vec<Module>> {
     for name in FOR_VOLUMES {
         loading.add(name)?;
     }
-    loading.modules[at_boot..].iter_mut().for_each(|module| module.is_for_volumes = true);
+    loading.modules[at_boot..]
+        .iter_mut()
+        .for_each(|module| module.is_for_volumes = true);
     Ok(loading.modules)
 }
 
@@ -94,14 +111,20 @@ impl Loading<'_> {
             if self.built_in.iter().any(|built_in| built_in == name) {
                 return Ok(());
             }
-            bail!("the guest needs the module {name}, which is neither in the kernel package nor built in");
+            bail!(
+                "the guest needs the module {name}, which is neither in the kernel package nor built in"
+            );
         };
         self.state.insert(name.to_owned(), State::Resolving);
         let contents = contents(file, self.busybox)?;
         for dependency in dependencies(&contents) {
             self.add(&dependency)?;
         }
-        self.modules.push(Module { file_name: format!("{name}.ko"), contents, is_for_volumes: false });
+        self.modules.push(Module {
+            file_name: format!("{name}.ko"),
+            contents,
+            is_for_volumes: false,
+        });
         self.state.insert(name.to_owned(), State::Done);
         Ok(())
     }
@@ -124,7 +147,10 @@ fn index(folder: &Path, files: &mut BTreeMap<String, PathBuf>) -> Result<()> {
 /// Returns the kernel's name for a module file: `virtio-rng.ko.xz` is `virtio_rng`.
 fn module_name(file: &Path) -> String {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
-    name.split(".ko").next().unwrap_or_default().replace('-', "_")
+    name.split(".ko")
+        .next()
+        .unwrap_or_default()
+        .replace('-', "_")
 }
 
 /// Returns the names in the module's `depends=`.
@@ -132,22 +158,36 @@ fn dependencies(module: &[u8]) -> Vec<String> {
     const KEY: &[u8] = b"depends=";
     // The strings of .modinfo end with a zero. Splitting at zeros also separates the first one from the data before the
     // section.
-    let value = module.split(|&byte| byte == 0).find_map(|text| text.strip_prefix(KEY)).unwrap_or_default();
+    let value = module
+        .split(|&byte| byte == 0)
+        .find_map(|text| text.strip_prefix(KEY))
+        .unwrap_or_default();
     let value = String::from_utf8_lossy(value);
-    value.split(',').filter(|name| !name.is_empty()).map(|name| name.replace('-', "_")).collect()
+    value
+        .split(',')
+        .filter(|name| !name.is_empty())
+        .map(|name| name.replace('-', "_"))
+        .collect()
 }
 
 /// Reads the module's ELF file, and decompresses it if necessary.
 fn contents(file: &Path, busybox: &Path) -> Result<Vec<u8>> {
     let context = || format!("read kernel module {}", file.display());
     let extension = file.extension().unwrap_or_default().to_string_lossy();
-    let contents = match extension.as_ref() {
-        "ko" => fs::read(file).with_context(context)?,
-        "gz" => process::output(Command::new(busybox).args(["zcat"]).arg(file)).with_context(context)?,
-        "xz" => process::output(Command::new(busybox).args(["xzcat"]).arg(file)).with_context(context)?,
-        "zst" => process::output(Command::new("zstd").args(["-dcq"]).arg(file)).with_context(context)?,
-        other => bail!("kernel module {} has an unsupported compression: {other}", file.display()),
-    };
+    let contents =
+        match extension.as_ref() {
+            "ko" => fs::read(file).with_context(context)?,
+            "gz" => process::output(Command::new(busybox).args(["zcat"]).arg(file))
+                .with_context(context)?,
+            "xz" => process::output(Command::new(busybox).args(["xzcat"]).arg(file))
+                .with_context(context)?,
+            "zst" => process::output(Command::new("zstd").args(["-dcq"]).arg(file))
+                .with_context(context)?,
+            other => bail!(
+                "kernel module {} has an unsupported compression: {other}",
+                file.display()
+            ),
+        };
     if !contents.starts_with(b"\x7fELF") {
         bail!("kernel module {} is not an ELF file", file.display());
     }
@@ -160,7 +200,8 @@ mod tests {
     use super::*;
 
     fn module(depends: &str) -> Vec<u8> {
-        format!("\x7fELF..code..\0license=GPL\0softdep=pre: other\0depends={depends}\0intree=Y\0").into_bytes()
+        format!("\x7fELF..code..\0license=GPL\0softdep=pre: other\0depends={depends}\0intree=Y\0")
+            .into_bytes()
     }
 
     /// Creates a module tree in which all required modules except the given ones are built in.
@@ -171,18 +212,29 @@ mod tests {
         for (name, depends) in modules {
             fs::write(drivers.join(format!("{name}.ko")), module(depends)).unwrap();
         }
-        let is_module = |name: &str| modules.iter().any(|(module, _)| module.replace('-', "_") == name);
+        let is_module = |name: &str| {
+            modules
+                .iter()
+                .any(|(module, _)| module.replace('-', "_") == name)
+        };
         let built_in = REQUIRED
             .iter()
             .chain(FOR_VOLUMES)
             .filter(|name| !is_module(name))
             .map(|name| format!("kernel/x/{name}.ko\n"));
-        fs::write(folder.path().join("modules.builtin"), built_in.collect::<String>()).unwrap();
+        fs::write(
+            folder.path().join("modules.builtin"),
+            built_in.collect::<String>(),
+        )
+        .unwrap();
         folder
     }
 
     fn order(folder: &Path) -> Result<Vec<String>> {
-        Ok(collect(folder, Path::new("busybox"))?.into_iter().map(|module| module.file_name).collect())
+        Ok(collect(folder, Path::new("busybox"))?
+            .into_iter()
+            .map(|module| module.file_name)
+            .collect())
     }
 
     #[test]
@@ -196,8 +248,14 @@ mod tests {
             ("virtio_ring", ""),
             ("not_needed", ""),
         ]);
-        let expected =
-            ["virtio_ring.ko", "virtio.ko", "failover.ko", "net_failover.ko", "virtio_net.ko", "virtio_rng.ko"];
+        let expected = [
+            "virtio_ring.ko",
+            "virtio.ko",
+            "failover.ko",
+            "net_failover.ko",
+            "virtio_net.ko",
+            "virtio_rng.ko",
+        ];
         assert_eq!(order(folder.path()).unwrap(), expected);
     }
 
@@ -211,13 +269,23 @@ mod tests {
     #[test]
     fn dependency_cycle_is_an_error() {
         let folder = tree(&[("virtio_net", "a"), ("a", "b"), ("b", "a")]);
-        assert!(order(folder.path()).unwrap_err().to_string().contains("depends on itself"));
+        assert!(
+            order(folder.path())
+                .unwrap_err()
+                .to_string()
+                .contains("depends on itself")
+        );
     }
 
     #[test]
     fn file_that_is_not_a_module_is_an_error() {
         let folder = tree(&[("virtio_net", "")]);
         fs::write(folder.path().join("kernel/drivers/virtio_net.ko"), "text").unwrap();
-        assert!(order(folder.path()).unwrap_err().to_string().contains("not an ELF"));
+        assert!(
+            order(folder.path())
+                .unwrap_err()
+                .to_string()
+                .contains("not an ELF")
+        );
     }
 }

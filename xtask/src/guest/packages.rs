@@ -36,7 +36,8 @@ pub(super) fn fetch(wanted: Wanted, folder: &Path, refresh: bool) -> Result<Pack
     remove(&root)?;
     fs::create_dir_all(&root).with_context(|| format!("create {}", root.display()))?;
     for file in &files {
-        unpack(distribution, &downloads.join(file), &root).with_context(|| format!("unpack {file}"))?;
+        unpack(distribution, &downloads.join(file), &root)
+            .with_context(|| format!("unpack {file}"))?;
     }
     Ok(Packages { root, files })
 }
@@ -45,7 +46,10 @@ pub(super) fn fetch(wanted: Wanted, folder: &Path, refresh: bool) -> Result<Pack
 fn earlier_download(downloads: &Path) -> Option<Vec<String>> {
     let list = fs::read_to_string(downloads.join(COMPLETE)).ok()?;
     let files: Vec<String> = list.lines().map(str::to_owned).collect();
-    files.iter().all(|file| downloads.join(file).is_file()).then_some(files)
+    files
+        .iter()
+        .all(|file| downloads.join(file).is_file())
+        .then_some(files)
 }
 
 /// Downloads all packages. An earlier download is replaced only when the new one is complete.
@@ -59,9 +63,15 @@ fn download(distribution: Distribution, wanted: Wanted, downloads: &Path) -> Res
     Ok(files)
 }
 
-fn download_to(distribution: Distribution, wanted: Wanted, downloads: &Path) -> Result<Vec<String>> {
+fn download_to(
+    distribution: Distribution,
+    wanted: Wanted,
+    downloads: &Path,
+) -> Result<Vec<String>> {
     if let Err(error) = run_download(distribution, wanted, downloads) {
-        let Some(update) = distribution.update_command() else { return Err(error) };
+        let Some(update) = distribution.update_command() else {
+            return Err(error);
+        };
         println!("guest: {error:#}; trying again with fresh package lists");
         distribution::as_root(&update)?;
         run_download(distribution, wanted, downloads)?;
@@ -75,9 +85,13 @@ fn download_to(distribution: Distribution, wanted: Wanted, downloads: &Path) -> 
     }
     files.sort();
     if files.is_empty() {
-        bail!("the package tool downloaded nothing to {}", downloads.display());
+        bail!(
+            "the package tool downloaded nothing to {}",
+            downloads.display()
+        );
     }
-    fs::write(downloads.join(COMPLETE), files.join("\n")).context("record that the download is complete")?;
+    fs::write(downloads.join(COMPLETE), files.join("\n"))
+        .context("record that the download is complete")?;
     Ok(files)
 }
 
@@ -126,12 +140,23 @@ pub(super) fn for_booting(distribution: Distribution) -> Result<Vec<String>> {
     let fixed: &[&str] = match distribution {
         Distribution::Debian => {
             let kernel = current_kernel("linux-image-cloud-amd64")?;
-            return Ok(owned(&[&kernel, "busybox-static", "grub-pc-bin", "grub-common", "libdevmapper1.02.1"]));
+            return Ok(owned(&[
+                &kernel,
+                "busybox-static",
+                "grub-pc-bin",
+                "grub-common",
+                "libdevmapper1.02.1",
+            ]));
         }
         Distribution::Ubuntu => {
             let kernel = current_kernel("linux-image-virtual")?;
             let modules = kernel.replace("linux-image-", "linux-modules-");
-            let rest = ["busybox-static", "grub-pc-bin", "grub-common", "libdevmapper1.02.1"];
+            let rest = [
+                "busybox-static",
+                "grub-pc-bin",
+                "grub-common",
+                "libdevmapper1.02.1",
+            ];
             return Ok([owned(&[&kernel, &modules]), owned(&rest)].concat());
         }
         Distribution::Fedora => &[
@@ -145,7 +170,13 @@ pub(super) fn for_booting(distribution: Distribution) -> Result<Vec<String>> {
             "device-mapper-libs",
         ],
         Distribution::Arch => &["linux", "busybox", "grub", "device-mapper"],
-        Distribution::Alpine => &["linux-virt", "busybox-static", "grub-bios", "grub", "device-mapper-libs"],
+        Distribution::Alpine => &[
+            "linux-virt",
+            "busybox-static",
+            "grub-bios",
+            "grub",
+            "device-mapper-libs",
+        ],
     };
     Ok(owned(fixed))
 }
@@ -155,10 +186,20 @@ pub(super) fn for_logins(distribution: Distribution) -> Result<Vec<String>> {
     Ok(match distribution {
         Distribution::Debian | Distribution::Ubuntu => {
             let mut plan = Command::new("apt-get");
-            let plan =
-                process::text(plan.args(["install", "--simulate", "--no-install-recommends", "openssh-server"]))?;
-            let missing = plan.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
-            missing.filter(|name| name.starts_with("lib")).chain(["openssh-server"]).map(str::to_owned).collect()
+            let plan = process::text(plan.args([
+                "install",
+                "--simulate",
+                "--no-install-recommends",
+                "openssh-server",
+            ]))?;
+            let missing = plan
+                .lines()
+                .filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
+            missing
+                .filter(|name| name.starts_with("lib"))
+                .chain(["openssh-server"])
+                .map(str::to_owned)
+                .collect()
         }
         Distribution::Fedora | Distribution::Alpine => owned(&["openssh-server"]),
         Distribution::Arch => owned(&["openssh"]),
@@ -171,8 +212,17 @@ pub(super) fn for_scenarios(distribution: Distribution) -> Result<Vec<String>> {
         bail!("this task boots packages of Debian, and runs only there");
     }
     let names = process::text(Command::new("apt-cache").args(["pkgnames", "debian-installer-"]))?;
-    let installer = names.lines().filter(|name| name.ends_with("-netboot-amd64")).max();
-    Ok(owned(&[installer.context("apt knows no Debian installer")?, "grub-rescue-pc", "ipxe", "memtest86+", "nginx"]))
+    let installer = names
+        .lines()
+        .filter(|name| name.ends_with("-netboot-amd64"))
+        .max();
+    Ok(owned(&[
+        installer.context("apt knows no Debian installer")?,
+        "grub-rescue-pc",
+        "ipxe",
+        "memtest86+",
+        "nginx",
+    ]))
 }
 
 fn owned(names: &[&str]) -> Vec<String> {
@@ -181,16 +231,25 @@ fn owned(names: &[&str]) -> Vec<String> {
 
 /// Returns the kernel package on which a Debian metapackage currently depends.
 fn current_kernel(metapackage: &str) -> Result<String> {
-    let text =
-        process::text(Command::new("apt-cache").args(["depends", "--important", metapackage]).env("LC_ALL", "C"))?;
-    dependency(&text, "linux-image-")
-        .with_context(|| format!("{metapackage} depends on no kernel: is its section in the apt sources?"))
+    let text = process::text(
+        Command::new("apt-cache")
+            .args(["depends", "--important", metapackage])
+            .env("LC_ALL", "C"),
+    )?;
+    dependency(&text, "linux-image-").with_context(|| {
+        format!("{metapackage} depends on no kernel: is its section in the apt sources?")
+    })
 }
 
 /// Returns the first dependency with a prefix in the output of `apt-cache depends`.
 fn dependency(text: &str, prefix: &str) -> Option<String> {
-    let names = text.lines().filter_map(|line| line.trim().strip_prefix("Depends: "));
-    names.map(str::trim).find(|name| name.starts_with(prefix)).map(str::to_owned)
+    let names = text
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("Depends: "));
+    names
+        .map(str::trim)
+        .find(|name| name.starts_with(prefix))
+        .map(str::to_owned)
 }
 
 fn unpack(distribution: Distribution, file: &Path, root: &Path) -> Result<()> {
@@ -238,8 +297,14 @@ mod tests {
     #[test]
     fn kernel_package_is_read_from_its_metapackage() {
         let text = "linux-image-cloud-amd64\n  Depends: firmware\n  Depends: linux-image-6.1.0-56-cloud-amd64\n";
-        assert_eq!(dependency(text, "linux-image-").as_deref(), Some("linux-image-6.1.0-56-cloud-amd64"));
-        assert_eq!(dependency("linux-image-cloud-amd64\n", "linux-image-"), None);
+        assert_eq!(
+            dependency(text, "linux-image-").as_deref(),
+            Some("linux-image-6.1.0-56-cloud-amd64")
+        );
+        assert_eq!(
+            dependency("linux-image-cloud-amd64\n", "linux-image-"),
+            None
+        );
     }
 
     #[test]
@@ -251,7 +316,10 @@ mod tests {
         fs::write(path.join(COMPLETE), "a.deb\nb.deb").unwrap();
         assert_eq!(earlier_download(path), None);
         fs::write(path.join("b.deb"), "").unwrap();
-        assert_eq!(earlier_download(path), Some(vec!["a.deb".to_owned(), "b.deb".to_owned()]));
+        assert_eq!(
+            earlier_download(path),
+            Some(vec!["a.deb".to_owned(), "b.deb".to_owned()])
+        );
     }
 
     #[test]

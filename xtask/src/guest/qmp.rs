@@ -20,9 +20,13 @@ pub(crate) struct Qmp {
 impl Qmp {
     /// Connects and leaves the negotiation mode.
     pub(crate) fn connect(socket: &Path) -> Result<Self> {
-        let writer = UnixStream::connect(socket).with_context(|| format!("connect to {}", socket.display()))?;
+        let writer = UnixStream::connect(socket)
+            .with_context(|| format!("connect to {}", socket.display()))?;
         writer.set_read_timeout(Some(ANSWER_TIMEOUT))?;
-        let mut qmp = Self { reader: BufReader::new(writer.try_clone()?), writer };
+        let mut qmp = Self {
+            reader: BufReader::new(writer.try_clone()?),
+            writer,
+        };
         let greeting = qmp.line()?;
         if greeting.get("QMP").is_none() {
             bail!("unexpected greeting of QEMU: {greeting}");
@@ -41,7 +45,9 @@ impl Qmp {
         let request = json!({ "execute": command, "arguments": arguments });
         writeln!(self.writer, "{request}").with_context(|| format!("send {command} to QEMU"))?;
         loop {
-            let answer = self.line().with_context(|| format!("wait for the answer to {command}"))?;
+            let answer = self
+                .line()
+                .with_context(|| format!("wait for the answer to {command}"))?;
             if let Some(error) = answer.get("error") {
                 bail!("QEMU refused {command}: {error}");
             }
@@ -55,7 +61,9 @@ impl Qmp {
     /// Reads messages until QEMU reports the event, and returns the event's data.
     pub(crate) fn wait_for_event(&mut self, name: &str) -> Result<Value> {
         loop {
-            let message = self.line().with_context(|| format!("wait for QEMU's event {name}"))?;
+            let message = self
+                .line()
+                .with_context(|| format!("wait for QEMU's event {name}"))?;
             if message["event"] == name {
                 return Ok(message["data"].clone());
             }
@@ -67,9 +75,12 @@ impl Qmp {
         match self.reader.read_line(&mut line) {
             Ok(0) => bail!("QEMU closed its control socket"),
             Ok(_) => {}
-            Err(error) if error.kind() == ErrorKind::WouldBlock => bail!("QEMU sent no message for {ANSWER_TIMEOUT:?}"),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                bail!("QEMU sent no message for {ANSWER_TIMEOUT:?}")
+            }
             Err(error) => return Err(error).context("read from QEMU"),
         }
-        serde_json::from_str(&line).with_context(|| format!("QEMU sent something that is not JSON: {line}"))
+        serde_json::from_str(&line)
+            .with_context(|| format!("QEMU sent something that is not JSON: {line}"))
     }
 }

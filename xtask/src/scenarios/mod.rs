@@ -42,7 +42,11 @@ pub fn networks() -> Result<()> {
 /// Tests imported VMs, CDs, Secure Boot and the TPM with Debian guests.
 pub fn hardware() -> Result<()> {
     prepare(setup::HARDWARE)?;
-    run_with_debian("hardware", include_str!("hardware.sh"), &["linux-image-amd64", "tpm2-tools"])
+    run_with_debian(
+        "hardware",
+        include_str!("hardware.sh"),
+        &["linux-image-amd64", "tpm2-tools"],
+    )
 }
 
 /// Reaches two tiny guests with Ansible, through the output of `blixard inventory`.
@@ -54,15 +58,26 @@ pub fn ansible() -> Result<()> {
 /// Tests snapshots and backups of tiny guests with killed processes, full disks, and a real S3 server.
 pub fn backups() -> Result<()> {
     prepare(setup::BACKUPS)?;
-    let tools = [("RCLONE", rclone()?), ("EXTRACT", workspace_root().join("docs/extract-backup.sh"))];
-    run("backups", &[DISKS, include_str!("backups.sh")].concat(), &[tiny_guest()?, tools].concat())
+    let tools = [
+        ("RCLONE", rclone()?),
+        ("EXTRACT", workspace_root().join("docs/extract-backup.sh")),
+    ];
+    run(
+        "backups",
+        &[DISKS, include_str!("backups.sh")].concat(),
+        &[tiny_guest()?, tools].concat(),
+    )
 }
 
 /// Tests replicas and failovers of a tiny guest with killed processes, full disks and a slow link.
 pub fn replicas() -> Result<()> {
     prepare(setup::BACKUPS)?;
     let paths = [&tiny_guest()?[..], &[("RCLONE", rclone()?)]].concat();
-    run("replicas", &[DISKS, include_str!("replicas.sh")].concat(), &paths)
+    run(
+        "replicas",
+        &[DISKS, include_str!("replicas.sh")].concat(),
+        &paths,
+    )
 }
 
 /// Returns the files of the tiny guest that has an ssh server.
@@ -79,43 +94,89 @@ pub(crate) fn rclone() -> Result<PathBuf> {
         process::text(Command::new(program).args(["serve", "s3", "--help"]))
             .is_ok_and(|help| help.contains("--auth-key"))
     };
-    if let Some(found) = process::find("rclone").into_iter().chain([prefix.join("bin/rclone")]).find(serves_s3) {
+    if let Some(found) = process::find("rclone")
+        .into_iter()
+        .chain([prefix.join("bin/rclone")])
+        .find(serves_s3)
+    {
         return Ok(found);
     }
 
-    let installer =
-        process::find("micromamba").context("install rclone 1.65 or newer, or micromamba, which gets it")?;
+    let installer = process::find("micromamba")
+        .context("install rclone 1.65 or newer, or micromamba, which gets it")?;
     let mut install = Command::new(installer);
-    install.args(["create", "--yes", "--channel", "conda-forge", "rclone", "--prefix"]).arg(&prefix);
+    install
+        .args([
+            "create",
+            "--yes",
+            "--channel",
+            "conda-forge",
+            "rclone",
+            "--prefix",
+        ])
+        .arg(&prefix);
     println!("running: {}", process::shown(&install));
     process::output(&mut install)?;
     Ok(prefix.join("bin/rclone"))
 }
 
 fn prepare(tools: &[setup::Tool]) -> Result<()> {
-    ensure!(nix::unistd::geteuid().is_root(), "this task makes namespaces, which needs root");
+    ensure!(
+        nix::unistd::geteuid().is_root(),
+        "this task makes namespaces, which needs root"
+    );
     setup::install_missing(tools)
 }
 
 /// Runs a scenario that has Debian's image with further packages, and Debian's servers.
 fn run_with_debian(name: &str, script: &str, further: &[&str]) -> Result<()> {
     prepare(setup::SCENARIOS)?;
-    let (image, packages) = (cloud::image(cloud::RELEASE, further)?, guest::bootable_packages()?);
-    run(name, &[SERVERS, script].concat(), &[("IMAGE", image.disk), ("MIRROR", image.mirror), ("PACKAGES", packages)])
+    let (image, packages) = (
+        cloud::image(cloud::RELEASE, further)?,
+        guest::bootable_packages()?,
+    );
+    run(
+        name,
+        &[SERVERS, script].concat(),
+        &[
+            ("IMAGE", image.disk),
+            ("MIRROR", image.mirror),
+            ("PACKAGES", packages),
+        ],
+    )
 }
 
 /// Runs a scenario, which gets the paths as variables.
 fn run(name: &str, script: &str, paths: &[(&str, PathBuf)]) -> Result<()> {
     let program = cluster::blixard(Profile::Dev)?;
-    let folder = tempfile::Builder::new().prefix("blixard-").tempdir().context("make a temporary folder")?;
+    let folder = tempfile::Builder::new()
+        .prefix("blixard-")
+        .tempdir()
+        .context("make a temporary folder")?;
 
     let started = Instant::now();
     let mut shell = Command::new("unshare");
-    shell.args(["--net", "--mount", "--pid", "--mount-proc", "--kill-child", "sh", "-euc"]);
-    shell.args([&[PRELUDE, script].concat(), name]).current_dir(folder.path());
-    shell.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").env("PROGRAM", program);
+    shell.args([
+        "--net",
+        "--mount",
+        "--pid",
+        "--mount-proc",
+        "--kill-child",
+        "sh",
+        "-euc",
+    ]);
+    shell
+        .args([&[PRELUDE, script].concat(), name])
+        .current_dir(folder.path());
+    shell
+        .env_clear()
+        .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
+        .env("PROGRAM", program);
     shell.envs(paths.iter().cloned());
-    ensure!(shell.status().context("start unshare")?.success(), "a check of the scenario `{name}` failed");
+    ensure!(
+        shell.status().context("start unshare")?.success(),
+        "a check of the scenario `{name}` failed"
+    );
     println!("{name}: passed in {} s", started.elapsed().as_secs());
     Ok(())
 }

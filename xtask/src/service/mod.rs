@@ -28,7 +28,10 @@ const POLL: Duration = Duration::from_secs(1);
 
 /// Runs the test in a guest of this Debian release.
 pub fn run(release: &str) -> Result<()> {
-    ensure!(nix::unistd::geteuid().is_root(), "preparing the guest's disk needs root");
+    ensure!(
+        nix::unistd::geteuid().is_root(),
+        "preparing the guest's disk needs root"
+    );
     setup::install_missing(&[setup::BOOT, setup::PACKAGE, setup::CLOUD_IMAGE].concat())?;
     let image = guest::cloud::image(release, DEPENDENCIES)?;
     let dir = workspace_root().join("target/service");
@@ -36,14 +39,24 @@ pub fn run(release: &str) -> Result<()> {
     let _ = fs::remove_dir_all(&dir);
 
     write_guest_files(&dir)?;
-    process::output(Command::new("unshare").args(["--mount", "sh", "-euc", INSTALL, "sh"]).arg(&image.disk).arg(&dir))?;
+    process::output(
+        Command::new("unshare")
+            .args(["--mount", "sh", "-euc", INSTALL, "sh"])
+            .arg(&image.disk)
+            .arg(&dir),
+    )?;
 
     let started = Instant::now();
     let passed = run_guest(&dir);
     for disk in ["root.raw", "data.raw"] {
         fs::remove_file(dir.join(disk)).with_context(|| format!("delete {disk}"))?;
     }
-    passed.with_context(|| format!("the guest's console is in {}", dir.join("console.log").display()))?;
+    passed.with_context(|| {
+        format!(
+            "the guest's console is in {}",
+            dir.join("console.log").display()
+        )
+    })?;
     println!("service: the guest took {} s", started.elapsed().as_secs());
     Ok(())
 }
@@ -87,12 +100,39 @@ fn run_guest(dir: &Path) -> Result<()> {
     let interrupt = Interrupt::listen()?;
     let mut command = Command::new("unshare");
     // Always emulated: on some hosts that are VMs themselves, KVM opens but runs no guest.
-    command.args(["--net", "qemu-system-x86_64", "-machine", "q35,accel=tcg", "-smp", "2", "-m", "1536"]);
-    command.args(["-nic", "none", "-display", "none", "-serial", "file:console.log", "-serial", "file:check.log"]);
+    command.args([
+        "--net",
+        "qemu-system-x86_64",
+        "-machine",
+        "q35,accel=tcg",
+        "-smp",
+        "2",
+        "-m",
+        "1536",
+    ]);
+    command.args([
+        "-nic",
+        "none",
+        "-display",
+        "none",
+        "-serial",
+        "file:console.log",
+        "-serial",
+        "file:check.log",
+    ]);
     for disk in ["root.raw", "data.raw"] {
-        command.args(["-drive", &format!("file={disk},format=raw,if=virtio,cache=unsafe")]);
+        command.args([
+            "-drive",
+            &format!("file={disk},format=raw,if=virtio,cache=unsafe"),
+        ]);
     }
-    let mut qemu = KillOnDrop(command.current_dir(dir).stdin(Stdio::null()).spawn().context("start QEMU")?);
+    let mut qemu = KillOnDrop(
+        command
+            .current_dir(dir)
+            .stdin(Stdio::null())
+            .spawn()
+            .context("start QEMU")?,
+    );
 
     let (mut printed, mut last_output) = (0, Instant::now());
     loop {
@@ -105,11 +145,20 @@ fn run_guest(dir: &Path) -> Result<()> {
         }
 
         if let Some(status) = status {
-            let has_passed = String::from_utf8_lossy(&output).lines().any(|line| line == PASSED);
-            ensure!(has_passed, "the check did not pass, and QEMU ended with {status}");
+            let has_passed = String::from_utf8_lossy(&output)
+                .lines()
+                .any(|line| line == PASSED);
+            ensure!(
+                has_passed,
+                "the check did not pass, and QEMU ended with {status}"
+            );
             return Ok(());
         }
-        ensure!(last_output.elapsed() < SILENCE_MAX, "the guest is silent for {} s", SILENCE_MAX.as_secs());
+        ensure!(
+            last_output.elapsed() < SILENCE_MAX,
+            "the guest is silent for {} s",
+            SILENCE_MAX.as_secs()
+        );
         interrupt.wait(POLL)?;
     }
 }

@@ -13,13 +13,28 @@ const CRATES: &[(&str, &[&str])] = &[
     ("blixard-hypervisor", &["blixard-core"]),
     ("blixard-runtime", &["blixard-core"]),
     ("blixard-transport", &["blixard-core", "blixard-runtime"]),
-    ("blixard-consensus", &["blixard-core", "blixard-runtime", "blixard-transport"]),
-    ("blixard-blobs", &["blixard-core", "blixard-runtime", "blixard-transport"]),
-    ("blixard-api", &["blixard-core", "blixard-runtime", "blixard-transport"]),
-    ("blixard-repository", &["blixard-core", "blixard-hypervisor", "blixard-runtime"]),
+    (
+        "blixard-consensus",
+        &["blixard-core", "blixard-runtime", "blixard-transport"],
+    ),
+    (
+        "blixard-blobs",
+        &["blixard-core", "blixard-runtime", "blixard-transport"],
+    ),
+    (
+        "blixard-api",
+        &["blixard-core", "blixard-runtime", "blixard-transport"],
+    ),
+    (
+        "blixard-repository",
+        &["blixard-core", "blixard-hypervisor", "blixard-runtime"],
+    ),
     ("blixard-router", &["blixard-core", "blixard-hypervisor"]),
     ("blixard-ui", &["blixard-core", "blixard-api"]),
-    ("blixard-simulator", &["blixard-core", "blixard-runtime", "blixard-consensus"]),
+    (
+        "blixard-simulator",
+        &["blixard-core", "blixard-runtime", "blixard-consensus"],
+    ),
     (
         "blixard-node",
         &[
@@ -49,7 +64,15 @@ const CRATES: &[(&str, &[&str])] = &[
         ],
     ),
     // Tests that need the decoders of several crates.
-    ("fuzz", &["blixard-core", "blixard-hypervisor", "blixard-node", "blixard-router"]),
+    (
+        "fuzz",
+        &[
+            "blixard-core",
+            "blixard-hypervisor",
+            "blixard-node",
+            "blixard-router",
+        ],
+    ),
     // Simulated networks for tests and benchmarks.
     ("blixard-lab", &[]),
     ("xtask", &["blixard-lab"]),
@@ -77,36 +100,65 @@ const FORBIDDEN: &[(&str, &[&str], &str)] = &[
     ),
     (
         "blixard-hypervisor",
-        &["async-", "axum", "futures", "hyper", "iroh", "openraft", "tokio"],
+        &[
+            "async-", "axum", "futures", "hyper", "iroh", "openraft", "tokio",
+        ],
         "the hypervisor crate is synchronous and knows nothing of clusters",
     ),
-    ("blixard", &["iroh", "openraft", "redb"], "the binary uses the node through its API"),
+    (
+        "blixard",
+        &["iroh", "openraft", "redb"],
+        "the binary uses the node through its API",
+    ),
     ("blixard", &["blixard-lab"], "the lab is only for tests"),
 ];
 
 pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
-    for manifest in tree.files.iter().filter(|file| is_member_manifest(&file.path)) {
-        check_manifest(manifest, &mut findings).with_context(|| format!("read {}", manifest.path))?;
+    for manifest in tree
+        .files
+        .iter()
+        .filter(|file| is_member_manifest(&file.path))
+    {
+        check_manifest(manifest, &mut findings)
+            .with_context(|| format!("read {}", manifest.path))?;
     }
     Ok(findings)
 }
 
 fn is_member_manifest(path: &str) -> bool {
     let folder = path.strip_suffix("/Cargo.toml").unwrap_or_default();
-    ["fuzz", "xtask"].contains(&folder) || folder.strip_prefix("crates/").is_some_and(|name| !name.contains('/'))
+    ["fuzz", "xtask"].contains(&folder)
+        || folder
+            .strip_prefix("crates/")
+            .is_some_and(|name| !name.contains('/'))
 }
 
 fn check_manifest(manifest: &TextFile, findings: &mut Vec<Finding>) -> Result<()> {
     let mut find = |message: String| {
-        findings.push(Finding { file: manifest.path.clone(), line: 0, rule: "crates", message });
+        findings.push(Finding {
+            file: manifest.path.clone(),
+            line: 0,
+            rule: "crates",
+            message,
+        });
     };
     let table: Table = manifest.text.parse()?;
-    let name = table.get("package").and_then(|package| package.get("name")).and_then(Value::as_str);
+    let name = table
+        .get("package")
+        .and_then(|package| package.get("name"))
+        .and_then(Value::as_str);
     let name = name.context("the manifest has no package name")?;
-    let folder = manifest.path.trim_end_matches("/Cargo.toml").rsplit('/').next().unwrap_or_default();
+    let folder = manifest
+        .path
+        .trim_end_matches("/Cargo.toml")
+        .rsplit('/')
+        .next()
+        .unwrap_or_default();
     if folder != name {
-        find(format!("crate {name} is in the folder {folder}: give both the same name"));
+        find(format!(
+            "crate {name} is in the folder {folder}: give both the same name"
+        ));
     }
     let Some((_, allowed)) = CRATES.iter().find(|(known, _)| *known == name) else {
         find(format!(
@@ -115,17 +167,27 @@ fn check_manifest(manifest: &TextFile, findings: &mut Vec<Finding>) -> Result<()
         return Ok(());
     };
     for dependency in dependencies(&table) {
-        let is_own_crate =
-            dependency.package.starts_with("blixard") || ["fuzz", "xtask"].contains(&dependency.package.as_str());
+        let is_own_crate = dependency.package.starts_with("blixard")
+            || ["fuzz", "xtask"].contains(&dependency.package.as_str());
         if is_own_crate && !allowed.contains(&dependency.package.as_str()) {
             find(format!(
                 "{name} must not depend on {}: the allowed directions are in xtask/src/tidy/crates.rs",
                 dependency.package
             ));
         }
-        for (_, forbidden, reason) in FORBIDDEN.iter().filter(|(crate_name, ..)| *crate_name == name) {
-            if !dependency.is_for_tests && forbidden.iter().any(|prefix| dependency.package.starts_with(prefix)) {
-                find(format!("{name} must not depend on {}: {reason}", dependency.package));
+        for (_, forbidden, reason) in FORBIDDEN
+            .iter()
+            .filter(|(crate_name, ..)| *crate_name == name)
+        {
+            if !dependency.is_for_tests
+                && forbidden
+                    .iter()
+                    .any(|prefix| dependency.package.starts_with(prefix))
+            {
+                find(format!(
+                    "{name} must not depend on {}: {reason}",
+                    dependency.package
+                ));
             }
         }
     }
@@ -139,15 +201,32 @@ struct Dependency {
 
 /// Returns all dependencies of a manifest, including those for a single platform.
 fn dependencies(manifest: &Table) -> Vec<Dependency> {
-    let platforms = manifest.get("target").and_then(Value::as_table).into_iter().flatten();
-    let tables = std::iter::once(manifest).chain(platforms.filter_map(|(_, table)| table.as_table()));
+    let platforms = manifest
+        .get("target")
+        .and_then(Value::as_table)
+        .into_iter()
+        .flatten();
+    let tables =
+        std::iter::once(manifest).chain(platforms.filter_map(|(_, table)| table.as_table()));
     let mut found = Vec::new();
     for table in tables {
         for section in ["dependencies", "build-dependencies", "dev-dependencies"] {
-            for (name, value) in table.get(section).and_then(Value::as_table).into_iter().flatten() {
+            for (name, value) in table
+                .get(section)
+                .and_then(Value::as_table)
+                .into_iter()
+                .flatten()
+            {
                 // `package` is the real name of a renamed dependency.
-                let package = value.get("package").and_then(Value::as_str).unwrap_or(name).to_owned();
-                found.push(Dependency { package, is_for_tests: section == "dev-dependencies" });
+                let package = value
+                    .get("package")
+                    .and_then(Value::as_str)
+                    .unwrap_or(name)
+                    .to_owned();
+                found.push(Dependency {
+                    package,
+                    is_for_tests: section == "dev-dependencies",
+                });
             }
         }
     }

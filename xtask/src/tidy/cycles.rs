@@ -22,8 +22,19 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// Nested modules that are checked as well: the sources of the crate, and the folder in them.
 const FOLDERS: &[(&str, &str)] = &[("crates/blixard-node/src/", "api/server")];
 /// Keywords that define or rename an item.
-const DEFINING_WORDS: &[&str] =
-    &["fn", "struct", "enum", "union", "trait", "impl", "type", "const", "static", "macro_rules", "as"];
+const DEFINING_WORDS: &[&str] = &[
+    "fn",
+    "struct",
+    "enum",
+    "union",
+    "trait",
+    "impl",
+    "type",
+    "const",
+    "static",
+    "macro_rules",
+    "as",
+];
 
 /// A file, and its module path from the crate's root.
 type ModuleFile<'a> = (Vec<String>, &'a TextFile);
@@ -37,20 +48,38 @@ struct Import<'a> {
 }
 
 pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
-    let is_sources = |entry: &&String| matches!(entry.split('/').collect::<Vec<_>>().as_slice(), ["crates", _, "src"]);
-    let crates = tree.entries.iter().filter(is_sources).flat_map(|folder| check_root(tree, &format!("{folder}/"), &[]));
-    let folders =
-        FOLDERS.iter().flat_map(|(sources, folder)| check_root(tree, sources, &folder.split('/').collect::<Vec<_>>()));
+    let is_sources = |entry: &&String| {
+        matches!(
+            entry.split('/').collect::<Vec<_>>().as_slice(),
+            ["crates", _, "src"]
+        )
+    };
+    let crates = tree
+        .entries
+        .iter()
+        .filter(is_sources)
+        .flat_map(|folder| check_root(tree, &format!("{folder}/"), &[]));
+    let folders = FOLDERS.iter().flat_map(|(sources, folder)| {
+        check_root(tree, sources, &folder.split('/').collect::<Vec<_>>())
+    });
     Ok(crates.chain(folders).collect())
 }
 
 /// Checks the modules directly below `root`, which is empty for the root of the crate.
 fn check_root(tree: &Tree, sources: &str, root: &[&str]) -> Vec<Finding> {
-    let files = tree.rust_below(sources).map(|file| (module_of(sources, &file.path), file));
-    let files: Vec<ModuleFile<'_>> = files.filter(|(module, _)| module.iter().take(root.len()).eq(root)).collect();
+    let files = tree
+        .rust_below(sources)
+        .map(|file| (module_of(sources, &file.path), file));
+    let files: Vec<ModuleFile<'_>> = files
+        .filter(|(module, _)| module.iter().take(root.len()).eq(root))
+        .collect();
     let is_folder = !root.is_empty();
     let owners = owners(&files, root);
-    let methods = if is_folder { method_owners(&files, root) } else { BTreeMap::new() };
+    let methods = if is_folder {
+        method_owners(&files, root)
+    } else {
+        BTreeMap::new()
+    };
 
     let (mut imports, mut findings) = (BTreeSet::new(), Vec::new());
     for (module, file) in &files {
@@ -58,10 +87,18 @@ fn check_root(tree: &Tree, sources: &str, root: &[&str]) -> Vec<Finding> {
             findings.extend(check_root_file(file).filter(|_| is_folder));
             continue;
         };
-        let by_path = file.paths.iter().filter(|path| !file.in_test(path)).filter_map(|path| {
-            let used = owners.get(name_below(root, module, path)?)?;
-            Some(Import { used, shown: path.shown(), line: path.line })
-        });
+        let by_path = file
+            .paths
+            .iter()
+            .filter(|path| !file.in_test(path))
+            .filter_map(|path| {
+                let used = owners.get(name_below(root, module, path)?)?;
+                Some(Import {
+                    used,
+                    shown: path.shown(),
+                    line: path.line,
+                })
+            });
         for Import { used, shown, line } in by_path.chain(method_calls(file, &methods)) {
             let import = (name.as_str(), used);
             if name == used || !imports.insert(import) {
@@ -72,7 +109,12 @@ fn check_root(tree: &Tree, sources: &str, root: &[&str]) -> Vec<Finding> {
                     "`{shown}` closes the import cycle {}: move what both sides need to a module below them",
                     modules.join(" -> ")
                 );
-                findings.push(Finding { file: file.path.clone(), line, rule: "cycles", message });
+                findings.push(Finding {
+                    file: file.path.clone(),
+                    line,
+                    rule: "cycles",
+                    message,
+                });
             }
         }
     }
@@ -81,11 +123,25 @@ fn check_root(tree: &Tree, sources: &str, root: &[&str]) -> Vec<Finding> {
 
 /// Finds the first item in the root of a folder that belongs to none of its modules.
 fn check_root_file(file: &TextFile) -> Option<Finding> {
-    let defines = |token: &Token| token.is_mark('*') || token.word().is_some_and(|word| DEFINING_WORDS.contains(&word));
-    let line = file.tokens.iter().find(|token| !token.is_test && defines(token))?.line;
+    let defines = |token: &Token| {
+        token.is_mark('*')
+            || token
+                .word()
+                .is_some_and(|word| DEFINING_WORDS.contains(&word))
+    };
+    let line = file
+        .tokens
+        .iter()
+        .find(|token| !token.is_test && defines(token))?
+        .line;
     let message = "items, renames and globs in this file can hide import cycles: move the item to a module, and \
                    re-export it by its name";
-    Some(Finding { file: file.path.clone(), line, rule: "cycles", message: message.to_owned() })
+    Some(Finding {
+        file: file.path.clone(),
+        line,
+        rule: "cycles",
+        message: message.to_owned(),
+    })
 }
 
 /// Returns the module or item directly below `root` that a path in `module` refers to.
@@ -94,7 +150,11 @@ fn name_below<'a>(root: &[&str], module: &'a [String], path: &'a NamedPath) -> O
     if path.parts.len() < 2 || !matches!(path.parts[0].as_str(), "crate" | "super" | "self") {
         return None;
     }
-    let mut absolute: Vec<&str> = module.iter().chain(&path.inline_modules).map(String::as_str).collect();
+    let mut absolute: Vec<&str> = module
+        .iter()
+        .chain(&path.inline_modules)
+        .map(String::as_str)
+        .collect();
     for part in &path.parts {
         match part.as_str() {
             "crate" => absolute.clear(),
@@ -103,19 +163,31 @@ fn name_below<'a>(root: &[&str], module: &'a [String], path: &'a NamedPath) -> O
             name => absolute.push(name),
         }
     }
-    absolute.get(root.len()).copied().filter(|_| absolute.starts_with(root))
+    absolute
+        .get(root.len())
+        .copied()
+        .filter(|_| absolute.starts_with(root))
 }
 
 /// Returns the modules directly below `root` and the items that it imports from them, each with its module.
 fn owners(files: &[ModuleFile<'_>], root: &[&str]) -> BTreeMap<String, String> {
-    let modules = files.iter().filter_map(|(module, _)| module.get(root.len()));
-    let mut owners: BTreeMap<String, String> = modules.map(|name| (name.clone(), name.clone())).collect();
-    for (module, file) in files.iter().filter(|(module, _)| module.len() == root.len()) {
+    let modules = files
+        .iter()
+        .filter_map(|(module, _)| module.get(root.len()));
+    let mut owners: BTreeMap<String, String> =
+        modules.map(|name| (name.clone(), name.clone())).collect();
+    for (module, file) in files
+        .iter()
+        .filter(|(module, _)| module.len() == root.len())
+    {
         let statements = file.tokens.split(|token| token.is_mark(';'));
-        let uses = statements.flat_map(|statement| statement.split(|token| token.is_word("use")).skip(1));
+        let uses =
+            statements.flat_map(|statement| statement.split(|token| token.is_word("use")).skip(1));
         for path in uses.flat_map(paths).filter(|path| !path.is_test) {
             let from = name_below(root, module, &path).or(path.parts.first().map(String::as_str));
-            if let (Some(owner), Some(item)) = (from.and_then(|name| owners.get(name)), path.parts.last()) {
+            if let (Some(owner), Some(item)) =
+                (from.and_then(|name| owners.get(name)), path.parts.last())
+            {
                 let owner = owner.clone();
                 owners.entry(item.clone()).or_insert(owner);
             }
@@ -128,24 +200,41 @@ fn owners(files: &[ModuleFile<'_>], root: &[&str]) -> BTreeMap<String, String> {
 fn method_owners<'a>(files: &'a [ModuleFile<'_>], root: &[&str]) -> BTreeMap<&'a str, &'a str> {
     let mut owners = BTreeMap::new();
     for (module, file) in files.iter().filter(|(_, file)| !file.is_test) {
-        let Some(name) = module.get(root.len()) else { continue };
-        owners.extend(added_methods(&file.tokens).into_iter().map(|method| (method, name.as_str())));
+        let Some(name) = module.get(root.len()) else {
+            continue;
+        };
+        owners.extend(
+            added_methods(&file.tokens)
+                .into_iter()
+                .map(|method| (method, name.as_str())),
+        );
     }
     owners
 }
 
 /// Returns the methods with a visibility that a file adds to types that it does not define.
 fn added_methods(tokens: &[Token]) -> Vec<&str> {
-    let definitions = tokens.windows(2).filter(|pair| pair[0].is_word("struct") || pair[0].is_word("enum"));
+    let definitions = tokens
+        .windows(2)
+        .filter(|pair| pair[0].is_word("struct") || pair[0].is_word("enum"));
     let own_types: BTreeSet<&str> = definitions.filter_map(|pair| pair[1].word()).collect();
 
     let (mut methods, mut depth, mut is_adding) = (Vec::new(), 0_usize, false);
     // Each piece is the head of an item up to its brace or semicolon, or a part of a body.
     for piece in tokens.split_inclusive(|token| matches!(token.kind, Kind::Mark('{' | '}' | ';'))) {
-        let words: Vec<&str> = piece.iter().filter(|token| !token.is_test).filter_map(Token::word).collect();
-        let method = words.iter().skip_while(|word| **word != "fn").nth(1).copied();
+        let words: Vec<&str> = piece
+            .iter()
+            .filter(|token| !token.is_test)
+            .filter_map(Token::word)
+            .collect();
+        let method = words
+            .iter()
+            .skip_while(|word| **word != "fn")
+            .nth(1)
+            .copied();
         if depth == 0 {
-            let is_inherent = words.contains(&"impl") && !words.contains(&"for") && method.is_none();
+            let is_inherent =
+                words.contains(&"impl") && !words.contains(&"for") && method.is_none();
             is_adding = is_inherent && !words.iter().any(|word| own_types.contains(word));
         } else if depth == 1 && is_adding && words.contains(&"pub") {
             methods.extend(method);
@@ -160,19 +249,36 @@ fn added_methods(tokens: &[Token]) -> Vec<&str> {
 }
 
 /// Returns the uses of `methods` in the product code of a file: `value.method(..)` and `Type::method`.
-fn method_calls<'a>(file: &TextFile, methods: &BTreeMap<&str, &'a str>) -> impl Iterator<Item = Import<'a>> {
+fn method_calls<'a>(
+    file: &TextFile,
+    methods: &BTreeMap<&str, &'a str>,
+) -> impl Iterator<Item = Import<'a>> {
     file.tokens.windows(4).filter_map(move |window| {
-        let [receiver, separator, name, next] = window else { return None };
+        let [receiver, separator, name, next] = window else {
+            return None;
+        };
         let method = name.word().filter(|_| !file.is_test && !name.is_test)?;
-        let is_call = separator.is_mark('.') && (next.is_mark('(') || next.kind == Kind::PathSeparator);
-        let is_type = receiver.word().is_some_and(|word| word.starts_with(char::is_uppercase));
-        let used = methods.get(method).filter(|_| is_call || (is_type && separator.kind == Kind::PathSeparator))?;
-        Some(Import { used, shown: format!("{method}()"), line: name.line })
+        let is_call =
+            separator.is_mark('.') && (next.is_mark('(') || next.kind == Kind::PathSeparator);
+        let is_type = receiver
+            .word()
+            .is_some_and(|word| word.starts_with(char::is_uppercase));
+        let used = methods
+            .get(method)
+            .filter(|_| is_call || (is_type && separator.kind == Kind::PathSeparator))?;
+        Some(Import {
+            used,
+            shown: format!("{method}()"),
+            line: name.line,
+        })
     })
 }
 
 /// Returns the modules of the shortest cycle that begins with an import. The first module is also the last.
-fn cycle<'a>(imports: &BTreeSet<(&'a str, &'a str)>, import: (&'a str, &'a str)) -> Option<Vec<&'a str>> {
+fn cycle<'a>(
+    imports: &BTreeSet<(&'a str, &'a str)>,
+    import: (&'a str, &'a str),
+) -> Option<Vec<&'a str>> {
     let mut chains = VecDeque::from([vec![import.0, import.1]]);
     let mut reached = BTreeSet::new();
     while let Some(chain) = chains.pop_front() {
@@ -197,10 +303,22 @@ mod tests {
     const FOLDER: &str = "crates/blixard-node/src/api/server/";
     /// Files of a folder without cycles.
     const CLEAN: &[(&str, &str)] = &[
-        ("mod.rs", "mod state;\nmod view;\nmod vms;\npub(crate) use state::Server;\npub(crate) use self::vms::Labels;"),
-        ("state.rs", "pub struct Server;\nimpl Server { pub fn change(&self) {} }"),
-        ("view.rs", "use super::Server;\nimpl Server { fn own(&self) { x; } pub(super) async fn status(&self) {} }"),
-        ("vms.rs", "use super::state::Server;\npub struct Labels;\nfn list(server: Server) { server.status(); }"),
+        (
+            "mod.rs",
+            "mod state;\nmod view;\nmod vms;\npub(crate) use state::Server;\npub(crate) use self::vms::Labels;",
+        ),
+        (
+            "state.rs",
+            "pub struct Server;\nimpl Server { pub fn change(&self) {} }",
+        ),
+        (
+            "view.rs",
+            "use super::Server;\nimpl Server { fn own(&self) { x; } pub(super) async fn status(&self) {} }",
+        ),
+        (
+            "vms.rs",
+            "use super::state::Server;\npub struct Labels;\nfn list(server: Server) { server.status(); }",
+        ),
     ];
 
     /// Checks the findings, without their advice, after `line` was appended to a file of the clean folder.
@@ -210,26 +328,54 @@ mod tests {
         let folder = root.path().join(FOLDER);
         fs::create_dir_all(&folder).unwrap();
         for (name, text) in CLEAN {
-            fs::write(folder.join(name), format!("{text}\n{}\n", if *name == file { line } else { "" })).unwrap();
+            fs::write(
+                folder.join(name),
+                format!("{text}\n{}\n", if *name == file { line } else { "" }),
+            )
+            .unwrap();
         }
 
         let found = check(&Tree::read(root.path()).unwrap()).unwrap();
-        let shown =
-            |finding: &Finding| finding.to_string().replace(FOLDER, "").split(": move").next().unwrap().to_owned();
-        assert_eq!(found.iter().map(shown).collect::<Vec<_>>(), expected, "{file}: {line}");
+        let shown = |finding: &Finding| {
+            finding
+                .to_string()
+                .replace(FOLDER, "")
+                .split(": move")
+                .next()
+                .unwrap()
+                .to_owned()
+        };
+        assert_eq!(
+            found.iter().map(shown).collect::<Vec<_>>(),
+            expected,
+            "{file}: {line}"
+        );
     }
 
     #[test]
     fn paths_in_a_folder_close_cycles() {
         let cycle = "vms.rs:1: `super::state::Server` closes the import cycle vms -> state -> vms";
         let longer = "vms.rs:3: `status()` closes the import cycle vms -> view -> state -> vms";
-        for path in ["super::vms::Labels", "super::Labels", "crate::api::server::vms", "super::super::server::Labels"] {
+        for path in [
+            "super::vms::Labels",
+            "super::Labels",
+            "crate::api::server::vms",
+            "super::super::server::Labels",
+        ] {
             check_line("state.rs", &format!("use {path};"), &[cycle, longer]);
         }
 
         // Tests, and modules of the same name outside the folder, close no cycle.
-        check_line("state.rs", "#[cfg(test)]\nmod tests { use super::super::vms::Labels; }", &[]);
-        check_line("state.rs", "use crate::vms::Vm;\nuse super::super::vms::Vm;", &[]);
+        check_line(
+            "state.rs",
+            "#[cfg(test)]\nmod tests { use super::super::vms::Labels; }",
+            &[],
+        );
+        check_line(
+            "state.rs",
+            "use crate::vms::Vm;\nuse super::super::vms::Vm;",
+            &[],
+        );
     }
 
     #[test]
@@ -237,17 +383,34 @@ mod tests {
         let by_import = "vms.rs:3: `status()` closes the import cycle vms -> view -> vms";
         check_line("view.rs", "use super::vms::Labels;", &[by_import]);
         let by_call = "view.rs:1: `super::Server` closes the import cycle view -> state -> view";
-        check_line("state.rs", "fn f(server: Server) { server.status(); }", &[by_call]);
-        check_line("state.rs", "fn f(all: All) { all.map(Server::status); }", &[by_call]);
+        check_line(
+            "state.rs",
+            "fn f(server: Server) { server.status(); }",
+            &[by_call],
+        );
+        check_line(
+            "state.rs",
+            "fn f(all: All) { all.map(Server::status); }",
+            &[by_call],
+        );
 
         // A field, a function of a module, and a private method of the same name are something else.
-        check_line("state.rs", "fn f(x: X) { x.status; http::status(); x.own(); }", &[]);
+        check_line(
+            "state.rs",
+            "fn f(x: X) { x.status; http::status(); x.own(); }",
+            &[],
+        );
     }
 
     #[test]
     fn the_root_of_a_folder_has_no_items_of_its_own() {
         let found = "mod.rs:6: items, renames and globs in this file can hide import cycles";
-        for line in ["struct Json;", "impl Server { fn f() {} }", "use vms::Labels as Filter;", "use vms::*;"] {
+        for line in [
+            "struct Json;",
+            "impl Server { fn f() {} }",
+            "use vms::Labels as Filter;",
+            "use vms::*;",
+        ] {
             check_line("mod.rs", line, &[found]);
         }
         check_line("mod.rs", "#[cfg(test)]\nfn example() {}", &[]);

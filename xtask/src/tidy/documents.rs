@@ -23,7 +23,12 @@ pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     for file in tree.files.iter().filter(|file| file.path.ends_with(".md")) {
         let mut find = |line: usize, message: String| {
-            findings.push(Finding { file: file.path.clone(), line, rule: "documents", message });
+            findings.push(Finding {
+                file: file.path.clone(),
+                line,
+                rule: "documents",
+                message,
+            });
         };
         for (line, name) in named_in_backticks(&file.text) {
             if let Some((path, test)) = name.split_once("::") {
@@ -36,18 +41,30 @@ pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
         }
         for (line, target) in links(&file.text) {
             if !tree.entries.contains(&resolved(&file.path, target)) {
-                find(line, format!("the target {target} of a link does not exist"));
+                find(
+                    line,
+                    format!("the target {target} of a link does not exist"),
+                );
             }
         }
         for (line, task) in named_tasks(&file.text) {
             if !tasks.iter().any(|known| known == task) {
-                find(line, format!("there is no `cargo xtask {task}`; there are: {}", tasks.join(", ")));
+                find(
+                    line,
+                    format!(
+                        "there is no `cargo xtask {task}`; there are: {}",
+                        tasks.join(", ")
+                    ),
+                );
             }
         }
         let (page, lines_max) = ARCHITECTURE_PAGE;
         let lines = file.text.lines().count();
         if file.path == page && lines > lines_max {
-            find(0, format!("{lines} lines: shorten the page to at most {lines_max}"));
+            find(
+                0,
+                format!("{lines} lines: shorten the page to at most {lines_max}"),
+            );
         }
     }
     Ok(findings)
@@ -55,8 +72,12 @@ pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
 
 /// Returns the text between backticks that contains only characters of a path, outside fenced blocks.
 fn named_in_backticks(text: &str) -> Vec<(usize, &str)> {
-    let is_path =
-        |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-/:".contains(c));
+    let is_path = |name: &str| {
+        !name.is_empty()
+            && name
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "._-/:".contains(c))
+    };
     let mut found = prose(text);
     found.retain(|(_, name)| is_path(name));
     found
@@ -71,21 +92,32 @@ fn prose(text: &str) -> Vec<(usize, &str)> {
             is_fenced = !is_fenced;
         } else if !is_fenced {
             // After splitting at backticks, every second part lies between two of them.
-            found.extend(line.split('`').skip(1).step_by(2).map(|part| (number, part)));
+            found.extend(
+                line.split('`')
+                    .skip(1)
+                    .step_by(2)
+                    .map(|part| (number, part)),
+            );
         }
     }
     found
 }
 
 fn is_repository_path(tree: &Tree, name: &str) -> bool {
-    let is_outside = name.starts_with(['/', '~']) || name.starts_with("./") || name.starts_with("../");
-    if is_outside || name.contains(':') || BUILD_FOLDERS.iter().any(|built| name.starts_with(built)) {
+    let is_outside =
+        name.starts_with(['/', '~']) || name.starts_with("./") || name.starts_with("../");
+    if is_outside || name.contains(':') || BUILD_FOLDERS.iter().any(|built| name.starts_with(built))
+    {
         return false;
     }
     let Some((first, _)) = name.split_once('/') else {
-        return BARE_ENDINGS.iter().any(|ending| name.ends_with(ending) && name.len() > ending.len());
+        return BARE_ENDINGS
+            .iter()
+            .any(|ending| name.ends_with(ending) && name.len() > ending.len());
     };
-    tree.entries.contains(first) || name.ends_with('/') || ENDINGS.iter().any(|ending| name.ends_with(ending))
+    tree.entries.contains(first)
+        || name.ends_with('/')
+        || ENDINGS.iter().any(|ending| name.ends_with(ending))
 }
 
 /// Returns true for a path below the root or below any folder, because documents can use paths relative to the
@@ -96,23 +128,37 @@ fn exists(tree: &Tree, name: &str) -> bool {
 }
 
 fn is_end_of(name: &str, entry: &str) -> bool {
-    entry.strip_suffix(name).is_some_and(|rest| rest.is_empty() || rest.ends_with('/'))
+    entry
+        .strip_suffix(name)
+        .is_some_and(|rest| rest.is_empty() || rest.ends_with('/'))
 }
 
 fn has_function(tree: &Tree, path: &str, name: &str) -> bool {
     let declares = |file: &&TextFile| {
-        file.tokens.windows(2).any(|window| window[0].is_word("fn") && window[1].word() == Some(name))
+        file.tokens
+            .windows(2)
+            .any(|window| window[0].is_word("fn") && window[1].word() == Some(name))
     };
-    tree.files.iter().filter(|file| is_end_of(path, &file.path)).any(|file| declares(&file))
+    tree.files
+        .iter()
+        .filter(|file| is_end_of(path, &file.path))
+        .any(|file| declares(&file))
 }
 
 /// Returns the targets of links, without external links and links to headings of the same page.
 fn links(text: &str) -> Vec<(usize, &str)> {
     let mut found = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
-        let targets = line.split("](").skip(1).filter_map(|rest| rest.split_once(')'));
+        let targets = line
+            .split("](")
+            .skip(1)
+            .filter_map(|rest| rest.split_once(')'));
         let targets = targets.map(|(target, _)| target.split('#').next().unwrap_or_default());
-        found.extend(targets.filter(|target| !target.is_empty() && !target.contains(':')).map(|to| (number, to)));
+        found.extend(
+            targets
+                .filter(|target| !target.is_empty() && !target.contains(':'))
+                .map(|to| (number, to)),
+        );
     }
     found
 }
@@ -136,7 +182,9 @@ fn named_tasks(text: &str) -> Vec<(usize, &str)> {
     let mut found = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
         for rest in line.split("cargo xtask ").skip(1) {
-            let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '-').unwrap_or(rest.len());
+            let end = rest
+                .find(|c: char| !c.is_ascii_alphanumeric() && c != '-')
+                .unwrap_or(rest.len());
             if end > 0 {
                 found.push((number, &rest[..end]));
             }
@@ -148,9 +196,15 @@ fn named_tasks(text: &str) -> Vec<(usize, &str)> {
 /// Returns the existing tasks, as they are typed.
 fn tasks(tree: &Tree) -> Vec<String> {
     let (path, name) = TASKS;
-    let Some(file) = tree.files.iter().find(|file| file.path == path) else { return Vec::new() };
-    let is_start = |window: &[Token]| window[0].is_word("enum") && window[1].is_word(name) && window[2].is_mark('{');
-    let Some(start) = file.tokens.windows(3).position(is_start) else { return Vec::new() };
+    let Some(file) = tree.files.iter().find(|file| file.path == path) else {
+        return Vec::new();
+    };
+    let is_start = |window: &[Token]| {
+        window[0].is_word("enum") && window[1].is_word(name) && window[2].is_mark('{')
+    };
+    let Some(start) = file.tokens.windows(3).position(is_start) else {
+        return Vec::new();
+    };
     let mut depth = 0_usize;
     let mut tasks = Vec::new();
     let mut is_next = true;

@@ -9,7 +9,10 @@ use std::collections::BTreeMap;
 
 const HYPERVISOR: &str = "crates/blixard-hypervisor/src/";
 /// Folders with code that the simulator runs. There the same seed must give the same run.
-const SIMULATED: &[&str] = &["crates/blixard-consensus/src/", "crates/blixard-simulator/src/"];
+const SIMULATED: &[&str] = &[
+    "crates/blixard-consensus/src/",
+    "crates/blixard-simulator/src/",
+];
 const PRINTS: &[&str] = &["print", "println", "eprint", "eprintln", "dbg"];
 
 /// An effect and the folders that may use it.
@@ -29,9 +32,22 @@ const EFFECTS: &[Effect] = &[
     },
     Effect {
         rule: "consensus",
-        matches: |path| is_crate(path, &["openraft", "openraft_rt", "openraft_rt_tokio", "openraft_rt_sim"]),
+        matches: |path| {
+            is_crate(
+                path,
+                &[
+                    "openraft",
+                    "openraft_rt",
+                    "openraft_rt_tokio",
+                    "openraft_rt_sim",
+                ],
+            )
+        },
         // The simulator provides the virtual clock and the tasks on which openraft runs.
-        allowed_folders: &["crates/blixard-consensus/src/", "crates/blixard-simulator/src/"],
+        allowed_folders: &[
+            "crates/blixard-consensus/src/",
+            "crates/blixard-simulator/src/",
+        ],
         advice: "only blixard-consensus and the simulator use openraft: use the handle of blixard-consensus",
     },
     Effect {
@@ -85,13 +101,24 @@ const EFFECTS: &[Effect] = &[
 
 pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
-    for file in tree.rust_below("crates/").filter(|file| is_shipped(&file.path)) {
-        for effect in
-            EFFECTS.iter().filter(|effect| !effect.allowed_folders.iter().any(|folder| file.path.starts_with(folder)))
-        {
+    for file in tree
+        .rust_below("crates/")
+        .filter(|file| is_shipped(&file.path))
+    {
+        for effect in EFFECTS.iter().filter(|effect| {
+            !effect
+                .allowed_folders
+                .iter()
+                .any(|folder| file.path.starts_with(folder))
+        }) {
             for path in shipped_paths(file).filter(|path| (effect.matches)(path)) {
                 let message = format!("`{}`: {}", path.shown(), effect.advice);
-                findings.push(Finding { file: file.path.clone(), line: path.line, rule: effect.rule, message });
+                findings.push(Finding {
+                    file: file.path.clone(),
+                    line: path.line,
+                    rule: effect.rule,
+                    message,
+                });
             }
         }
     }
@@ -135,14 +162,24 @@ fn check_spawning_files(tree: &Tree) -> Vec<Finding> {
 /// Finds uses of tokio's `select!` without `biased`, which polls its branches in random order.
 fn find_random_selects(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for file in SIMULATED.iter().flat_map(|folder| tree.rust_below(folder)).filter(|file| !file.is_test) {
+    for file in SIMULATED
+        .iter()
+        .flat_map(|folder| tree.rust_below(folder))
+        .filter(|file| !file.is_test)
+    {
         for window in file.tokens.windows(4).filter(|window| !window[0].is_test) {
-            let is_select = window[0].is_word("select") && window[1].is_mark('!') && window[2].is_mark('{');
+            let is_select =
+                window[0].is_word("select") && window[1].is_mark('!') && window[2].is_mark('{');
             if is_select && !window[3].is_word("biased") {
                 let message = "`select!` polls its branches in random order, so a seed would not give one history: begin it \
                                with `biased;`";
                 let (file, line) = (file.path.clone(), window[0].line);
-                findings.push(Finding { file, line, rule: "chance", message: message.to_owned() });
+                findings.push(Finding {
+                    file,
+                    line,
+                    rule: "chance",
+                    message: message.to_owned(),
+                });
             }
         }
     }
@@ -150,7 +187,9 @@ fn find_random_selects(tree: &Tree) -> Vec<Finding> {
 }
 
 fn is_crate(path: &NamedPath, names: &[&str]) -> bool {
-    path.parts.first().is_some_and(|first| names.contains(&first.as_str()))
+    path.parts
+        .first()
+        .is_some_and(|first| names.contains(&first.as_str()))
 }
 
 /// Returns true for `iroh::Endpoint`, its other path `iroh::endpoint::Endpoint`, its builder, and globs that import
@@ -159,15 +198,23 @@ fn names_endpoint(path: &NamedPath) -> bool {
     let is_glob = path.parts.last().is_some_and(|part| part == "*");
     let is_module = path.parts.get(1).is_some_and(|part| part == "endpoint");
     let is_builder = is_module && path.parts.get(2).is_some_and(|part| part == "Builder");
-    is_crate(path, &["iroh"]) && (path.contains(&["Endpoint"]) || is_builder || (is_glob && path.parts.len() <= 3))
+    is_crate(path, &["iroh"])
+        && (path.contains(&["Endpoint"]) || is_builder || (is_glob && path.parts.len() <= 3))
 }
 
 fn prints(path: &NamedPath) -> bool {
-    path.is_macro && path.parts.last().is_some_and(|name| PRINTS.contains(&name.as_str()))
+    path.is_macro
+        && path
+            .parts
+            .last()
+            .is_some_and(|name| PRINTS.contains(&name.as_str()))
 }
 
 /// Returns true for the `Command` of std and tokio, with a full or shortened path, and for fork and exec of nix.
 fn spawns(path: &NamedPath) -> bool {
-    let is_exec = path.parts.last().is_some_and(|name| name == "fork" || name.starts_with("exec"));
+    let is_exec = path
+        .parts
+        .last()
+        .is_some_and(|name| name == "fork" || name.starts_with("exec"));
     path.contains(&["process", "Command"]) || (path.contains(&["unistd"]) && is_exec)
 }

@@ -66,7 +66,9 @@ fn flatten(trees: TokenStream, is_in_test: bool, tokens: &mut Vec<Token>) {
     while let Some(tree) = trees.next() {
         let span = tree.span();
         let kind = match tree {
-            TokenTree::Ident(word) => Kind::Word(word.to_string().trim_start_matches("r#").to_owned()),
+            TokenTree::Ident(word) => {
+                Kind::Word(word.to_string().trim_start_matches("r#").to_owned())
+            }
             TokenTree::Literal(literal) => Kind::Literal(literal.to_string()),
             TokenTree::Punct(mark) => {
                 let is_colon = |tree: &TokenTree| matches!(tree, TokenTree::Punct(mark) if mark.as_char() == ':');
@@ -84,8 +86,13 @@ fn flatten(trees: TokenStream, is_in_test: bool, tokens: &mut Vec<Token>) {
                     // Only macros create groups without brackets.
                     Delimiter::Brace | Delimiter::None => ('{', '}'),
                 };
-                let is_attribute = open == '[' && tokens.last().is_some_and(|token| token.is_mark('#'));
-                tokens.push(Token { kind: Kind::Mark(open), line: span.start().line, is_test });
+                let is_attribute =
+                    open == '[' && tokens.last().is_some_and(|token| token.is_mark('#'));
+                tokens.push(Token {
+                    kind: Kind::Mark(open),
+                    line: span.start().line,
+                    is_test,
+                });
                 let start = tokens.len();
                 flatten(group.stream(), is_test, tokens);
                 is_test |= is_attribute && is_test_attribute(&tokens[start..]);
@@ -94,7 +101,11 @@ fn flatten(trees: TokenStream, is_in_test: bool, tokens: &mut Vec<Token>) {
         };
         // An item ends with its block, or with a semicolon before that.
         let is_end = matches!(kind, Kind::Mark(';' | '}'));
-        tokens.push(Token { kind, line: span.end().line, is_test });
+        tokens.push(Token {
+            kind,
+            line: span.end().line,
+            is_test,
+        });
         if is_end {
             is_test = is_in_test;
         }
@@ -113,7 +124,11 @@ mod tests {
     use super::*;
 
     fn words(text: &str) -> Vec<String> {
-        tokens(text).unwrap().iter().filter_map(|token| token.word().map(str::to_owned)).collect()
+        tokens(text)
+            .unwrap()
+            .iter()
+            .filter_map(|token| token.word().map(str::to_owned))
+            .collect()
     }
 
     #[test]
@@ -129,7 +144,10 @@ mod tests {
 
     #[test]
     fn lifetimes_do_not_open_a_string() {
-        assert_eq!(words("fn f<'a>(x: &'a str) -> &'static str"), ["fn", "f", "a", "x", "a", "str", "static", "str"]);
+        assert_eq!(
+            words("fn f<'a>(x: &'a str) -> &'static str"),
+            ["fn", "f", "a", "x", "a", "str", "static", "str"]
+        );
     }
 
     #[test]
@@ -140,8 +158,16 @@ mod tests {
     #[test]
     fn only_double_colons_separate_paths() {
         let tokens = tokens("a::b; c: ::d").unwrap();
-        let colons = tokens.iter().filter(|token| token.word().is_none()).map(|token| token.kind.clone());
-        let expected = [Kind::PathSeparator, Kind::Mark(';'), Kind::Mark(':'), Kind::PathSeparator];
+        let colons = tokens
+            .iter()
+            .filter(|token| token.word().is_none())
+            .map(|token| token.kind.clone());
+        let expected = [
+            Kind::PathSeparator,
+            Kind::Mark(';'),
+            Kind::Mark(':'),
+            Kind::PathSeparator,
+        ];
         assert_eq!(colons.collect::<Vec<_>>(), expected);
     }
 
@@ -149,10 +175,21 @@ mod tests {
     fn numbers_keep_their_dots_but_not_those_of_ranges_and_calls() {
         let numbers = |text: &str| -> Vec<String> {
             let tokens = tokens(text).unwrap().into_iter();
-            tokens.filter_map(|token| if let Kind::Literal(n) = token.kind { Some(n) } else { None }).collect()
+            tokens
+                .filter_map(|token| {
+                    if let Kind::Literal(n) = token.kind {
+                        Some(n)
+                    } else {
+                        None
+                    }
+                })
+                .collect()
         };
         // The fields in `x.0.1` are one token, also for the compiler.
-        assert_eq!(numbers("1.5 1..2 3.max(4) x.0.1 0x1f_u8"), ["1.5", "1", "2", "3", "4", "0.1", "0x1f_u8"]);
+        assert_eq!(
+            numbers("1.5 1..2 3.max(4) x.0.1 0x1f_u8"),
+            ["1.5", "1", "2", "3", "4", "0.1", "0x1f_u8"]
+        );
     }
 
     #[test]
@@ -171,7 +208,11 @@ mod tests {
         let text = "a; #[cfg(test)] #[allow(x)] mod tests { fn t() { {} } } b; #[cfg(test)] use c; d; \
                     #[cfg(not(test))] fn e() {} #[test] fn f() { g } h";
         let tokens = tokens(text).unwrap();
-        let marked: Vec<&str> = tokens.iter().filter(|token| token.is_test).filter_map(Token::word).collect();
+        let marked: Vec<&str> = tokens
+            .iter()
+            .filter(|token| token.is_test)
+            .filter_map(Token::word)
+            .collect();
         for word in ["tests", "t", "c", "f", "g"] {
             assert!(marked.contains(&word), "{word}: {marked:?}");
         }

@@ -67,37 +67,70 @@ struct Package {
 
 pub(super) fn check(root: &Path) -> Result<Vec<Finding>> {
     let text = fs::read_to_string(root.join(RULES)).with_context(|| format!("read {RULES}"))?;
-    let rules: Rules = toml::from_str(&text).with_context(|| format!("read the rules in {RULES}"))?;
+    let rules: Rules =
+        toml::from_str(&text).with_context(|| format!("read the rules in {RULES}"))?;
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
-    command.args(["metadata", "--format-version", "1", "--locked", "--filter-platform", PLATFORM]);
+    command.args([
+        "metadata",
+        "--format-version",
+        "1",
+        "--locked",
+        "--filter-platform",
+        PLATFORM,
+    ]);
     let text = process::text(command.current_dir(root)).context("list the packages with cargo")?;
-    let mut metadata: Metadata = serde_json::from_str(&text).context("read cargo's list of packages")?;
-    let built: Vec<String> = metadata.resolve.nodes.into_iter().map(|node| node.id).collect();
-    metadata.packages.retain(|package| built.contains(&package.id));
+    let mut metadata: Metadata =
+        serde_json::from_str(&text).context("read cargo's list of packages")?;
+    let built: Vec<String> = metadata
+        .resolve
+        .nodes
+        .into_iter()
+        .map(|node| node.id)
+        .collect();
+    metadata
+        .packages
+        .retain(|package| built.contains(&package.id));
     Ok(check_all(&rules, &metadata.packages))
 }
 
 fn check_all(rules: &Rules, packages: &[Package]) -> Vec<Finding> {
-    let finding = |message| Finding { file: "Cargo.lock".to_owned(), line: 0, rule: "packages", message };
+    let finding = |message| Finding {
+        file: "Cargo.lock".to_owned(),
+        line: 0,
+        rule: "packages",
+        message,
+    };
     let mut findings = Vec::new();
     let mut versions: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for Package { name, version, license, .. } in packages {
+    for Package {
+        name,
+        version,
+        license,
+        ..
+    } in packages
+    {
         versions.entry(name).or_default().push(version);
         match license {
             Some(license) if is_allowed(license, &rules.licenses.allow) => {}
-            Some(license) => findings
-                .push(finding(format!("{name} {version} has the licence {license}, which {RULES} does not allow"))),
+            Some(license) => findings.push(finding(format!(
+                "{name} {version} has the licence {license}, which {RULES} does not allow"
+            ))),
             None => findings.push(finding(format!("{name} {version} has no licence"))),
         }
     }
     for ban in &rules.bans.deny {
-        let Some(versions) = versions.get(ban.package.as_str()) else { continue };
+        let Some(versions) = versions.get(ban.package.as_str()) else {
+            continue;
+        };
         if !ban.deny_multiple_versions {
             findings.push(finding(format!("{} is banned by {RULES}", ban.package)));
         } else if versions.len() > 1 {
             let versions = versions.join(", ");
-            findings.push(finding(format!("{} is used in the versions {versions}: only one is allowed", ban.package)));
+            findings.push(finding(format!(
+                "{} is used in the versions {versions}: only one is allowed",
+                ban.package
+            )));
         }
     }
     findings
@@ -106,7 +139,10 @@ fn check_all(rules: &Rules, packages: &[Package]) -> Vec<Finding> {
 /// Evaluates a licence expression against the allowed licences. `AND` needs both sides, `OR` needs one, and `WITH`
 /// belongs to the licence before it. The old form `MIT/Apache-2.0` means `OR`.
 fn is_allowed(expression: &str, allowed: &[String]) -> bool {
-    let spaced = expression.replace('/', " OR ").replace('(', " ( ").replace(')', " ) ");
+    let spaced = expression
+        .replace('/', " OR ")
+        .replace('(', " ( ")
+        .replace(')', " ) ");
     let words: Vec<&str> = spaced.split_whitespace().collect();
     let mut at = 0;
     let result = any_of(&words, &mut at, allowed);
@@ -132,7 +168,9 @@ fn all_of(words: &[&str], at: &mut usize, allowed: &[String]) -> bool {
 }
 
 fn one(words: &[&str], at: &mut usize, allowed: &[String]) -> bool {
-    let Some(&word) = words.get(*at) else { return false };
+    let Some(&word) = words.get(*at) else {
+        return false;
+    };
     *at += 1;
     if word == "(" {
         let result = any_of(words, at, allowed);
@@ -156,7 +194,13 @@ mod tests {
 
     #[test]
     fn licence_expressions_are_evaluated() {
-        let allowed = ["MIT", "Apache-2.0", "Unicode-3.0", "Apache-2.0 WITH LLVM-exception"].map(str::to_owned);
+        let allowed = [
+            "MIT",
+            "Apache-2.0",
+            "Unicode-3.0",
+            "Apache-2.0 WITH LLVM-exception",
+        ]
+        .map(str::to_owned);
         for expression in [
             "MIT",
             "MIT/Apache-2.0",
@@ -166,8 +210,14 @@ mod tests {
         ] {
             assert!(is_allowed(expression, &allowed), "{expression}");
         }
-        for expression in ["GPL-3.0", "MIT AND GPL-3.0", "(MIT", "", "MIT WITH other", "(GPL-3.0 OR MIT) AND AGPL-3.0"]
-        {
+        for expression in [
+            "GPL-3.0",
+            "MIT AND GPL-3.0",
+            "(MIT",
+            "",
+            "MIT WITH other",
+            "(GPL-3.0 OR MIT) AND AGPL-3.0",
+        ] {
             assert!(!is_allowed(expression, &allowed), "{expression}");
         }
     }
@@ -184,7 +234,10 @@ mod tests {
             version: version.to_owned(),
             license: license.map(str::to_owned),
         };
-        let good = [package("redb", "4.0.0", Some("MIT")), package("other", "1.0.0", Some("MIT"))];
+        let good = [
+            package("redb", "4.0.0", Some("MIT")),
+            package("other", "1.0.0", Some("MIT")),
+        ];
         assert_eq!(check_all(&rules, &good), []);
         let bad = [
             package("redb", "4.0.0", Some("MIT")),
@@ -193,10 +246,16 @@ mod tests {
             package("copyleft", "1.0.0", Some("GPL-3.0")),
             package("silent", "1.0.0", None),
         ];
-        let findings: Vec<String> = check_all(&rules, &bad).iter().map(ToString::to_string).collect();
+        let findings: Vec<String> = check_all(&rules, &bad)
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         for name in ["redb", "bad", "copyleft", "silent"] {
             assert_eq!(
-                findings.iter().filter(|finding| finding.contains(&format!(" {name} "))).count(),
+                findings
+                    .iter()
+                    .filter(|finding| finding.contains(&format!(" {name} ")))
+                    .count(),
                 1,
                 "{name}: {findings:?}"
             );

@@ -40,7 +40,12 @@ pub struct Finding {
 
 impl fmt::Display for Finding {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { file, line, rule, message } = self;
+        let Self {
+            file,
+            line,
+            rule,
+            message,
+        } = self;
         if *line == 0 {
             write!(formatter, "{file}: {message} [{rule}]")
         } else {

@@ -14,9 +14,15 @@ const MODULES: &[(&str, &[&str])] = &[
     ("lazy", &[]),
     ("login_authority", &[]),
     ("network", &[]),
-    ("agent", &["transfers", "lazy", "login_authority", "network"]),
+    (
+        "agent",
+        &["transfers", "lazy", "login_authority", "network"],
+    ),
     ("points", &["agent", "login_authority"]),
-    ("replicas", &["agent", "login_authority", "points", "transfers"]),
+    (
+        "replicas",
+        &["agent", "login_authority", "points", "transfers"],
+    ),
     ("availability", &["agent", "points", "replicas"]),
     ("catalogs", &["documents", "transfers", "agent"]),
     ("doctor", &[]),
@@ -49,7 +55,10 @@ const MODULES: &[(&str, &[&str])] = &[
     ("http", &["api", "listener"]),
     ("config", &[]),
     // Decoders of bytes from outside, for tests.
-    ("decoders", &["api", "catalogs", "documents", "lazy", "shares", "config"]),
+    (
+        "decoders",
+        &["api", "catalogs", "documents", "lazy", "shares", "config"],
+    ),
 ];
 /// Module that every module may use.
 const ALLOWED_FOR_ALL: &str = "config";
@@ -68,27 +77,65 @@ pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
             let message = format!(
                 "{name} is not in the table of xtask/src/tidy/modules.rs: add it with the modules that it may use"
             );
-            findings.push(Finding { file: file.path.clone(), line: 0, rule: "modules", message });
+            findings.push(Finding {
+                file: file.path.clone(),
+                line: 0,
+                rule: "modules",
+                message,
+            });
             continue;
         };
-        findings.extend(file.paths.iter().filter_map(|path| check_path(file, &module, name, allowed, path)));
+        findings.extend(
+            file.paths
+                .iter()
+                .filter_map(|path| check_path(file, &module, name, allowed, path)),
+        );
     }
     Ok(findings)
 }
 
-fn check_path(file: &TextFile, module: &[String], name: &str, allowed: &[&str], path: &NamedPath) -> Option<Finding> {
+fn check_path(
+    file: &TextFile,
+    module: &[String],
+    name: &str,
+    allowed: &[&str],
+    path: &NamedPath,
+) -> Option<Finding> {
     let target = target(module, path)?;
     let message = match target.as_str() {
-        target if target == name || target == ALLOWED_FOR_ALL || allowed.contains(&target) => return None,
-        "*" | "" => format!("`{}` can refer to any module: name the module", path.shown()),
-        COMPOSITION_ROOT => format!("`{}`: modules must not use the composition root", path.shown()),
-        target if MODULES.iter().any(|(known, _)| *known == target) => {
-            let may = if allowed.is_empty() { "no other module".to_owned() } else { allowed.join(", ") };
-            format!("`{}`: {name}/ must not use {target}/; it may use {may}", path.shown())
+        target if target == name || target == ALLOWED_FOR_ALL || allowed.contains(&target) => {
+            return None;
         }
-        _ => format!("`{}` does not name its module: write the full path", path.shown()),
+        "*" | "" => format!(
+            "`{}` can refer to any module: name the module",
+            path.shown()
+        ),
+        COMPOSITION_ROOT => format!(
+            "`{}`: modules must not use the composition root",
+            path.shown()
+        ),
+        target if MODULES.iter().any(|(known, _)| *known == target) => {
+            let may = if allowed.is_empty() {
+                "no other module".to_owned()
+            } else {
+                allowed.join(", ")
+            };
+            format!(
+                "`{}`: {name}/ must not use {target}/; it may use {may}",
+                path.shown()
+            )
+        }
+        _ => format!(
+            "`{}` does not name its module: write the full path",
+            path.shown()
+        ),
     };
-    Some(Finding { file: file.path.clone(), line: path.line, rule: "modules", message })
+    Some(Finding {
+        file: file.path.clone(),
+        line: path.line,
+        rule: "modules",
+        message,
+    })
 }
 
 /// Returns the module path of a file below `sources`, the folder of the crate's root. It is empty for the root itself.
@@ -106,7 +153,11 @@ pub(super) fn module_of(sources: &str, path: &str) -> Vec<String> {
 /// Returns the top-level module that a path refers to, or `None` when the path does not begin with `crate`, `super` or
 /// `self`.
 pub(super) fn target(module: &[String], path: &NamedPath) -> Option<String> {
-    let mut absolute: Vec<&str> = module.iter().chain(&path.inline_modules).map(String::as_str).collect();
+    let mut absolute: Vec<&str> = module
+        .iter()
+        .chain(&path.inline_modules)
+        .map(String::as_str)
+        .collect();
     let mut rest = path.parts.as_slice();
     match rest.first()?.as_str() {
         // A single word is a visibility, as in `pub(crate)`.

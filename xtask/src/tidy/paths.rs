@@ -19,7 +19,9 @@ pub(super) struct NamedPath {
 impl NamedPath {
     /// Returns true when the path contains these consecutive parts.
     pub(super) fn contains(&self, parts: &[&str]) -> bool {
-        self.parts.windows(parts.len()).any(|window| window == parts)
+        self.parts
+            .windows(parts.len())
+            .any(|window| window == parts)
     }
 
     pub(super) fn shown(&self) -> String {
@@ -29,7 +31,13 @@ impl NamedPath {
 
 /// Returns all paths of a file in their order, including single names.
 pub(super) fn paths(tokens: &[Token]) -> Vec<NamedPath> {
-    let mut reader = Reader { tokens, at: 0, depth: 0, modules: Vec::new(), paths: Vec::new() };
+    let mut reader = Reader {
+        tokens,
+        at: 0,
+        depth: 0,
+        modules: Vec::new(),
+        paths: Vec::new(),
+    };
     while reader.at < tokens.len() {
         reader.step();
     }
@@ -56,7 +64,11 @@ impl Reader<'_> {
             }
             Kind::Mark('}') => {
                 self.depth = self.depth.saturating_sub(1);
-                while self.modules.last().is_some_and(|(_, depth)| *depth >= self.depth) {
+                while self
+                    .modules
+                    .last()
+                    .is_some_and(|(_, depth)| *depth >= self.depth)
+                {
                     self.modules.pop();
                 }
                 self.at += 1;
@@ -70,7 +82,10 @@ impl Reader<'_> {
     /// Handles `mod name {`, which opens an inline module.
     fn module(&mut self) {
         let name = self.tokens.get(self.at + 1).and_then(Token::word);
-        if let (Some(name), Some(true)) = (name, self.tokens.get(self.at + 2).map(|token| token.is_mark('{'))) {
+        if let (Some(name), Some(true)) = (
+            name,
+            self.tokens.get(self.at + 2).map(|token| token.is_mark('{')),
+        ) {
             self.modules.push((name.to_owned(), self.depth));
         }
         self.at += 2;
@@ -79,7 +94,9 @@ impl Reader<'_> {
     /// Reads the rest of a path after `parts`. In a group, every member continues from the same parts.
     fn path(&mut self, mut parts: Vec<String>) {
         loop {
-            let Some(token) = self.tokens.get(self.at) else { return };
+            let Some(token) = self.tokens.get(self.at) else {
+                return;
+            };
             match &token.kind {
                 Kind::Word(word) => parts.push(word.clone()),
                 Kind::Mark('*') => parts.push("*".to_owned()),
@@ -118,10 +135,20 @@ impl Reader<'_> {
         if parts.len() > 1 && parts.last().is_some_and(|part| part == "self") {
             parts.pop();
         }
-        let mark = |at: usize, mark: char| self.tokens.get(at).is_some_and(|token: &Token| token.is_mark(mark));
+        let mark = |at: usize, mark: char| {
+            self.tokens
+                .get(at)
+                .is_some_and(|token: &Token| token.is_mark(mark))
+        };
         let is_macro = mark(self.at, '!') && !mark(self.at + 1, '=');
         let inline_modules = self.modules.iter().map(|(name, _)| name.clone()).collect();
-        self.paths.push(NamedPath { parts, inline_modules, line, is_test, is_macro });
+        self.paths.push(NamedPath {
+            parts,
+            inline_modules,
+            line,
+            is_test,
+            is_macro,
+        });
     }
 }
 
@@ -132,13 +159,28 @@ mod tests {
     use super::*;
 
     fn shown(text: &str) -> Vec<String> {
-        paths(&tokens(text).unwrap()).iter().map(NamedPath::shown).collect()
+        paths(&tokens(text).unwrap())
+            .iter()
+            .map(NamedPath::shown)
+            .collect()
     }
 
     #[test]
     fn use_groups_are_expanded() {
         let text = "use a::{b, c::{d, self, *}, e as f}; use crate::g::h;";
-        assert_eq!(shown(text), ["use", "a::b", "a::c::d", "a::c", "a::c::*", "a::e", "use", "crate::g::h"]);
+        assert_eq!(
+            shown(text),
+            [
+                "use",
+                "a::b",
+                "a::c::d",
+                "a::c",
+                "a::c::*",
+                "a::e",
+                "use",
+                "crate::g::h"
+            ]
+        );
     }
 
     #[test]
@@ -146,21 +188,44 @@ mod tests {
         let text = "let x: a::B<c::D> = e::f::<g::H>(::i::j) + k * l;";
         let shown = shown(text);
         for path in ["a::B", "c::D", "e::f", "g::H", "i::j", "k", "l"] {
-            assert!(shown.iter().any(|shown| shown == path), "{path} in {shown:?}");
+            assert!(
+                shown.iter().any(|shown| shown == path),
+                "{path} in {shown:?}"
+            );
         }
     }
 
     #[test]
     fn macros_are_distinguished_from_comparisons() {
         let paths = paths(&tokens("println!(x); a != b; std::dbg!(c)").unwrap());
-        let macros: Vec<String> = paths.iter().filter(|path| path.is_macro).map(NamedPath::shown).collect();
+        let macros: Vec<String> = paths
+            .iter()
+            .filter(|path| path.is_macro)
+            .map(NamedPath::shown)
+            .collect();
         assert_eq!(macros, ["println", "std::dbg"]);
     }
 
     #[test]
     fn inline_modules_end_with_their_braces() {
         let paths = paths(&tokens("mod a { x; mod b { fn f() { y } } z } w mod c; v").unwrap());
-        let modules = |name: &str| paths.iter().find(|path| path.parts == [name]).unwrap().inline_modules.join("::");
-        assert_eq!([modules("x"), modules("y"), modules("z"), modules("w"), modules("v")], ["a", "a::b", "a", "", ""]);
+        let modules = |name: &str| {
+            paths
+                .iter()
+                .find(|path| path.parts == [name])
+                .unwrap()
+                .inline_modules
+                .join("::")
+        };
+        assert_eq!(
+            [
+                modules("x"),
+                modules("y"),
+                modules("z"),
+                modules("w"),
+                modules("v")
+            ],
+            ["a", "a::b", "a", "", ""]
+        );
     }
 }

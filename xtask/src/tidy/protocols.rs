@@ -15,21 +15,40 @@ const DASHBOARD: &str = "crates/blixard-ui/";
 const HEADER_PREFIX: &str = "x-blixard-";
 
 pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
-    let page = tree.files.iter().find(|file| file.path == PAGE).map_or("", |file| &file.text);
+    let page = tree
+        .files
+        .iter()
+        .find(|file| file.path == PAGE)
+        .map_or("", |file| &file.text);
     let documented = documented(page);
-    let finding = |file: &str, line, message| Finding { file: file.to_owned(), line, rule: "protocols", message };
+    let finding = |file: &str, line, message| Finding {
+        file: file.to_owned(),
+        line,
+        rule: "protocols",
+        message,
+    };
 
     let (mut findings, mut defined) = (Vec::new(), BTreeSet::new());
-    for file in tree.rust_below("crates/").filter(|file| file.path.contains("/src/") && !file.is_test) {
+    for file in tree
+        .rust_below("crates/")
+        .filter(|file| file.path.contains("/src/") && !file.is_test)
+    {
         for (line, item) in items(&file.path, &file.tokens) {
             if !documented.contains_key(&item) {
-                findings.push(finding(&file.path, line, format!("add the {item} to {PAGE}")));
+                findings.push(finding(
+                    &file.path,
+                    line,
+                    format!("add the {item} to {PAGE}"),
+                ));
             }
             defined.insert(item);
         }
     }
 
-    for (item, line) in documented.into_iter().filter(|(item, _)| !defined.contains(item)) {
+    for (item, line) in documented
+        .into_iter()
+        .filter(|(item, _)| !defined.contains(item))
+    {
         findings.push(finding(PAGE, line, format!("the code has no {item}")));
     }
     Ok(findings)
@@ -43,8 +62,12 @@ fn documented(page: &str) -> BTreeMap<String, usize> {
         let headers = in_backticks(line).filter(|name| name.starts_with(HEADER_PREFIX));
         items.extend(headers.map(|name| (format!("header `{name}`"), number)));
 
-        let cells: Vec<&str> =
-            line.strip_prefix('|').into_iter().flat_map(|row| row.split('|')).map(str::trim).collect();
+        let cells: Vec<&str> = line
+            .strip_prefix('|')
+            .into_iter()
+            .flat_map(|row| row.split('|'))
+            .map(str::trim)
+            .collect();
         if head.is_empty() || cells.is_empty() {
             head = cells;
             continue;
@@ -53,7 +76,9 @@ fn documented(page: &str) -> BTreeMap<String, usize> {
             let item = match (&head[..], &cells[..], name.split_once(' ')) {
                 (["protocol", ..], ..) => format!("protocol `{name}`"),
                 (["section", ..], ..) => format!("snapshot section `{name}`"),
-                (["request", "role", ..], [_, role, ..], Some((method, path))) => request(method, path, role),
+                (["request", "role", ..], [_, role, ..], Some((method, path))) => {
+                    request(method, path, role)
+                }
                 _ => continue,
             };
             items.insert(item, number);
@@ -69,8 +94,15 @@ fn in_backticks(text: &str) -> impl Iterator<Item = &str> {
 /// Describes a request between members, without its query and the names of its parameters.
 fn request(method: &str, path: &str, role: &str) -> String {
     let parts = path.split('?').next().unwrap_or_default().split('/');
-    let path = parts.map(|part| if part.starts_with('{') { "{}" } else { part }).collect::<Vec<_>>().join("/");
-    let role = if role.is_empty() { "none".to_owned() } else { role.to_lowercase() };
+    let path = parts
+        .map(|part| if part.starts_with('{') { "{}" } else { part })
+        .collect::<Vec<_>>()
+        .join("/");
+    let role = if role.is_empty() {
+        "none".to_owned()
+    } else {
+        role.to_lowercase()
+    };
     format!("request `{method} {path}` with role {role}")
 }
 
@@ -79,7 +111,11 @@ fn items(path: &str, tokens: &[Token]) -> Vec<(usize, String)> {
     let mut items = Vec::new();
     // Method and role of the last `route(...)`, to which a following `.about(...)` belongs.
     let mut last_route = None;
-    for (at, token) in tokens.iter().enumerate().filter(|(_, token)| !token.is_test) {
+    for (at, token) in tokens
+        .iter()
+        .enumerate()
+        .filter(|(_, token)| !token.is_test)
+    {
         let item = match &tokens[at..] {
             [name, open, field, _, value, ..]
                 if name.is_word("Section") && open.is_mark('{') && field.is_word("name") =>
@@ -88,12 +124,15 @@ fn items(path: &str, tokens: &[Token]) -> Vec<(usize, String)> {
                 name.map(|name| format!("snapshot section `{name}`"))
             }
             [name, open, arguments @ ..] if name.is_word("route") && open.is_mark('(') => {
-                last_route = route(arguments).filter(|_| path.starts_with("crates/blixard-node/src/api/"));
+                last_route =
+                    route(arguments).filter(|_| path.starts_with("crates/blixard-node/src/api/"));
                 let for_members = last_route.filter(|(_, path, _)| !path.starts_with("/v1/"));
                 for_members.map(|(method, path, role)| request(method, path, role))
             }
             [dot, name, _, _, _, value, ..] if dot.is_mark('.') && name.is_word("about") => {
-                last_route.zip(text(value)).map(|((method, _, role), path)| request(method, path, role))
+                last_route
+                    .zip(text(value))
+                    .map(|((method, _, role), path)| request(method, path, role))
             }
             _ => literal(path, token),
         };
@@ -104,11 +143,17 @@ fn items(path: &str, tokens: &[Token]) -> Vec<(usize, String)> {
 
 /// Returns the item that a literal names: a header, or a protocol of the transport.
 fn literal(path: &str, token: &Token) -> Option<String> {
-    let Kind::Literal(literal) = &token.kind else { return None };
-    if let Some(name) = literal.strip_prefix("b\"").filter(|_| path == "crates/blixard-transport/src/protocol.rs") {
+    let Kind::Literal(literal) = &token.kind else {
+        return None;
+    };
+    if let Some(name) = literal
+        .strip_prefix("b\"")
+        .filter(|_| path == "crates/blixard-transport/src/protocol.rs")
+    {
         return Some(format!("protocol `{}`", name.trim_end_matches('"')));
     }
-    let name = text(token).filter(|name| name.starts_with(HEADER_PREFIX) && !path.starts_with(DASHBOARD))?;
+    let name = text(token)
+        .filter(|name| name.starts_with(HEADER_PREFIX) && !path.starts_with(DASHBOARD))?;
     Some(format!("header `{name}`"))
 }
 
@@ -122,6 +167,8 @@ fn route(arguments: &[Token]) -> Option<(&str, &str, &str)> {
 
 /// Returns the content of a plain string literal.
 fn text(token: &Token) -> Option<&str> {
-    let Kind::Literal(literal) = &token.kind else { return None };
+    let Kind::Literal(literal) = &token.kind else {
+        return None;
+    };
     literal.strip_prefix('"')?.strip_suffix('"')
 }

@@ -9,7 +9,9 @@ const LINES_MAX: usize = 800;
 /// Beginning of that reason, in a `//!` comment.
 const LONG_BECAUSE: &str = "Long because";
 /// File and module names that do not describe the content, so that unrelated code collects there.
-const VAGUE_NAMES: &[&str] = &["types", "common", "util", "utils", "helper", "helpers", "misc", "manager"];
+const VAGUE_NAMES: &[&str] = &[
+    "types", "common", "util", "utils", "helper", "helpers", "misc", "manager",
+];
 /// Text that marks unfinished code. It is split here, so that the rule does not find this file.
 const UNFINISHED: &[&str] = &[
     concat!("todo", "!("),
@@ -32,7 +34,12 @@ pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
 }
 
 fn finding(file: &TextFile, line: usize, rule: &'static str, message: String) -> Finding {
-    Finding { file: file.path.clone(), line, rule, message }
+    Finding {
+        file: file.path.clone(),
+        line,
+        rule,
+        message,
+    }
 }
 
 /// Returns the `//!` comment at the head of a file.
@@ -44,7 +51,8 @@ fn inner_documentation(text: &str) -> impl Iterator<Item = &str> {
 
 fn length(file: &TextFile, findings: &mut Vec<Finding>) {
     let lines = file.text.lines().count();
-    if lines > LINES_MAX && !inner_documentation(&file.text).any(|line| line.contains(LONG_BECAUSE)) {
+    if lines > LINES_MAX && !inner_documentation(&file.text).any(|line| line.contains(LONG_BECAUSE))
+    {
         let message = format!(
             "{lines} lines, more than {LINES_MAX}: split the file, or begin it with the reason: `//! {LONG_BECAUSE} ...`"
         );
@@ -63,14 +71,24 @@ fn head(file: &TextFile, findings: &mut Vec<Finding>) {
 }
 
 fn names(file: &TextFile, findings: &mut Vec<Finding>) {
-    let advice = |name: &str| format!("`{name}` does not describe the content: name it after its task");
-    for window in file.tokens.windows(2).filter(|window| window[0].is_word("mod")) {
+    let advice =
+        |name: &str| format!("`{name}` does not describe the content: name it after its task");
+    for window in file
+        .tokens
+        .windows(2)
+        .filter(|window| window[0].is_word("mod"))
+    {
         if let Some(name) = window[1].word().filter(|name| VAGUE_NAMES.contains(name)) {
             findings.push(finding(file, window[1].line, "names", advice(name)));
         }
     }
     // No `mod` declares the file of an integration test or an example, so the file's own name is checked as well.
-    let stem = file.path.trim_end_matches(".rs").rsplit('/').next().unwrap_or_default();
+    let stem = file
+        .path
+        .trim_end_matches(".rs")
+        .rsplit('/')
+        .next()
+        .unwrap_or_default();
     if VAGUE_NAMES.contains(&stem) {
         findings.push(finding(file, 0, "names", advice(stem)));
     }

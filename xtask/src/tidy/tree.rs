@@ -53,7 +53,10 @@ impl TextFile {
 
 impl Tree {
     pub(super) fn read(root: &Path) -> Result<Self> {
-        let mut tree = Self { files: Vec::new(), entries: BTreeSet::new() };
+        let mut tree = Self {
+            files: Vec::new(),
+            entries: BTreeSet::new(),
+        };
         tree.read_folder(root, "")?;
         tree.files.sort_by(|a, b| a.path.cmp(&b.path));
         tree.mark_test_files();
@@ -62,7 +65,9 @@ impl Tree {
 
     /// Returns the Rust files below a folder.
     pub(super) fn rust_below<'a>(&'a self, folder: &'a str) -> impl Iterator<Item = &'a TextFile> {
-        self.files.iter().filter(move |file| file.is_rust() && file.path.starts_with(folder))
+        self.files
+            .iter()
+            .filter(move |file| file.is_rust() && file.path.starts_with(folder))
     }
 
     fn read_folder(&mut self, folder: &Path, relative: &str) -> Result<()> {
@@ -70,7 +75,11 @@ impl Tree {
         for entry in fs::read_dir(folder).with_context(context)? {
             let entry = entry.with_context(context)?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            let path = if relative.is_empty() { name.clone() } else { format!("{relative}/{name}") };
+            let path = if relative.is_empty() {
+                name.clone()
+            } else {
+                format!("{relative}/{name}")
+            };
             // Symbolic links are skipped. A target inside the tree is read at its own path.
             let kind = entry.file_type().with_context(context)?;
             if kind.is_dir() {
@@ -97,9 +106,19 @@ impl Tree {
     fn read_file(&mut self, file: &Path, path: &str) -> Result<()> {
         let text = fs::read_to_string(file).with_context(|| format!("read {}", file.display()))?;
         let is_rust = path.ends_with(".rs");
-        let tokens = if is_rust { lexer::tokens(&text).with_context(|| format!("read {path}"))? } else { Vec::new() };
+        let tokens = if is_rust {
+            lexer::tokens(&text).with_context(|| format!("read {path}"))?
+        } else {
+            Vec::new()
+        };
         let paths = paths::paths(&tokens);
-        self.files.push(TextFile { path: path.to_owned(), text, tokens, paths, is_test: false });
+        self.files.push(TextFile {
+            path: path.to_owned(),
+            text,
+            tokens,
+            paths,
+            is_test: false,
+        });
         Ok(())
     }
 
@@ -109,7 +128,11 @@ impl Tree {
         for file in self.files.iter().filter(|file| file.is_rust()) {
             for window in file.tokens.windows(3) {
                 if window[0].is_test && window[0].is_word("mod") && window[2].is_mark(';') {
-                    modules.extend(window[1].word().map(|name| format!("{}/{name}", file.children())));
+                    modules.extend(
+                        window[1]
+                            .word()
+                            .map(|name| format!("{}/{name}", file.children())),
+                    );
                 }
             }
         }

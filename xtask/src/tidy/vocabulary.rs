@@ -28,7 +28,16 @@ const WORDS: &[(&str, &str)] = &[
     ("whoever", "the actor: caller, client, peer"),
 ];
 /// Identifiers that do not say what they name. They may be a part of a longer one.
-const VAGUE: &[&str] = &["Answer", "Chosen", "Has", "Tied", "Turns", "Ways", "Why", "all_of_it"];
+const VAGUE: &[&str] = &[
+    "Answer",
+    "Chosen",
+    "Has",
+    "Tied",
+    "Turns",
+    "Ways",
+    "Why",
+    "all_of_it",
+];
 /// Released names, each with the files that may declare it. All code may use them, but declare no other item with such
 /// a name.
 const RELEASED: &[(&str, &[&str])] = &[
@@ -38,7 +47,14 @@ const RELEASED: &[(&str, &[&str])] = &[
     ("deed", &[]),
     ("places", &[]),
     // Public Rust items. All but the first are aliases of renamed ones.
-    ("Answer", &["blixard-core/src/command.rs", "blixard-consensus/src/lib.rs", "blixard-transport/src/hop/mod.rs"]),
+    (
+        "Answer",
+        &[
+            "blixard-core/src/command.rs",
+            "blixard-consensus/src/lib.rs",
+            "blixard-transport/src/hop/mod.rs",
+        ],
+    ),
     ("Deed", &["blixard-core/src/lib.rs"]),
     ("Standing", &["blixard-core/src/lib.rs"]),
     ("Tied", &["blixard-runtime/src/tasks.rs"]),
@@ -50,10 +66,19 @@ pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
     for file in tree.rust_below("") {
         for pair in file.tokens.windows(2) {
             let Some(name) = pair[1].word() else { continue };
-            let is_declared = pair[0].word().is_some_and(|keyword| declares(keyword, name));
-            if let Some(advice) = advice(name).filter(|_| !is_released(name, &file.path, is_declared)) {
+            let is_declared = pair[0]
+                .word()
+                .is_some_and(|keyword| declares(keyword, name));
+            if let Some(advice) =
+                advice(name).filter(|_| !is_released(name, &file.path, is_declared))
+            {
                 let message = format!("rename `{name}`: {advice}");
-                findings.push(Finding { file: file.path.clone(), line: pair[1].line, rule: "vocabulary", message });
+                findings.push(Finding {
+                    file: file.path.clone(),
+                    line: pair[1].line,
+                    rule: "vocabulary",
+                    message,
+                });
             }
         }
     }
@@ -71,8 +96,13 @@ fn declares(keyword: &str, name: &str) -> bool {
 }
 
 fn is_released(name: &str, path: &str, is_declared: bool) -> bool {
-    let Some((_, files)) = RELEASED.iter().find(|(released, _)| *released == name) else { return false };
-    !is_declared || path.strip_prefix("crates/").is_some_and(|path| files.contains(&path))
+    let Some((_, files)) = RELEASED.iter().find(|(released, _)| *released == name) else {
+        return false;
+    };
+    !is_declared
+        || path
+            .strip_prefix("crates/")
+            .is_some_and(|path| files.contains(&path))
 }
 
 /// Returns advice for an identifier that breaks the rule.
@@ -85,13 +115,21 @@ fn advice(name: &str) -> Option<String> {
     }
     parts(name).find_map(|part| {
         let forms = [part, part.strip_suffix(['s', 'S']).unwrap_or(part)];
-        let (word, better) = WORDS.iter().find(|(word, _)| forms.iter().any(|form| form.eq_ignore_ascii_case(word)))?;
-        Some(format!("in place of \"{word}\", use the field's term ({better})"))
+        let (word, better) = WORDS
+            .iter()
+            .find(|(word, _)| forms.iter().any(|form| form.eq_ignore_ascii_case(word)))?;
+        Some(format!(
+            "in place of \"{word}\", use the field's term ({better})"
+        ))
     })
 }
 
 /// Splits an identifier into its words, at underscores and where a capital follows a small letter.
 fn parts(name: &str) -> impl Iterator<Item = &str> {
-    let words = name.as_bytes().chunk_by(|left, right| !(left.is_ascii_lowercase() && right.is_ascii_uppercase()));
-    words.filter_map(|word| std::str::from_utf8(word).ok()).flat_map(|word| word.split('_'))
+    let words = name
+        .as_bytes()
+        .chunk_by(|left, right| !(left.is_ascii_lowercase() && right.is_ascii_uppercase()));
+    words
+        .filter_map(|word| std::str::from_utf8(word).ok())
+        .flat_map(|word| word.split('_'))
 }

@@ -21,12 +21,23 @@ fn metaphors_and_vague_names_are_found() {
 
 #[test]
 fn longer_words_texts_and_comments_are_allowed() {
-    assert_allowed(FILE, "/// A stranger.\nfn background(outstanding: JoinAnswer, why: u8) { f(\"ledger\", indeed) }");
+    assert_allowed(
+        FILE,
+        "/// A stranger.\nfn background(outstanding: JoinAnswer, why: u8) { f(\"ledger\", indeed) }",
+    );
 }
 
 #[test]
 fn released_names_may_be_used_but_not_declared_again() {
-    assert_allowed(FILE, "fn f() -> Answer { let Answer::Done = g(entry.deed, Verdict::Chosen(1)); }");
+    assert_allowed(
+        FILE,
+        "fn f() -> Answer { let Answer::Done = g(entry.deed, Verdict::Chosen(1)); }",
+    );
     assert_allowed("crates/blixard-core/src/command.rs", "pub enum Answer {}");
-    assert_found(FILE, "struct Answer;\nfn f() {\nlet deed = 1;\n}", "vocabulary", &[1, 3]);
+    assert_found(
+        FILE,
+        "struct Answer;\nfn f() {\nlet deed = 1;\n}",
+        "vocabulary",
+        &[1, 3],
+    );
 }

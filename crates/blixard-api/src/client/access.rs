@@ -6,7 +6,9 @@ use http::Method;
 
 use super::transfers::node_query;
 use super::{Client, ClientError, lines_of};
-use crate::views::{AuditView, ClientView, CreateToken, CreatedToken, GrantClient, PeerView, TokenView};
+use crate::views::{
+    AuditView, ClientView, CreateToken, CreatedToken, GrantClient, PeerView, TokenView,
+};
 
 impl Client {
     /// Creates a join token.
@@ -30,7 +32,8 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn revoke_token(&self, token: TokenId) -> Result<(), ClientError> {
-        self.call(Method::DELETE, &format!("/v1/tokens/{token}"), None::<&()>).await
+        self.call(Method::DELETE, &format!("/v1/tokens/{token}"), None::<&()>)
+            .await
     }
 
     /// Lists the clients that may use the control API.
@@ -45,8 +48,13 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn grant_client(&self, client: EndpointId, request: &GrantClient) -> Result<ClientView, ClientError> {
-        self.call(Method::PUT, &format!("/v1/clients/{client}"), Some(request)).await
+    pub async fn grant_client(
+        &self,
+        client: EndpointId,
+        request: &GrantClient,
+    ) -> Result<ClientView, ClientError> {
+        self.call(Method::PUT, &format!("/v1/clients/{client}"), Some(request))
+            .await
     }
 
     /// Revokes the access of a client, and closes its connections.
@@ -54,7 +62,12 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn revoke_client(&self, client: EndpointId) -> Result<(), ClientError> {
-        self.call(Method::DELETE, &format!("/v1/clients/{client}"), None::<&()>).await
+        self.call(
+            Method::DELETE,
+            &format!("/v1/clients/{client}"),
+            None::<&()>,
+        )
+        .await
     }
 
     /// Lists the other nodes as `node` sees them. Without `node`, as the queried node does.

@@ -19,8 +19,17 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn publish_image(&self, name: &ImageName, request: &PublishImage) -> Result<(), ClientError> {
-        self.call(Method::PUT, &format!("/v1/catalogs/catalog/images/{name}"), Some(request)).await
+    pub async fn publish_image(
+        &self,
+        name: &ImageName,
+        request: &PublishImage,
+    ) -> Result<(), ClientError> {
+        self.call(
+            Method::PUT,
+            &format!("/v1/catalogs/catalog/images/{name}"),
+            Some(request),
+        )
+        .await
     }
 
     /// Withdraws a published image.
@@ -28,7 +37,11 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn withdraw_image(&self, name: &ImageName) -> Result<(), ClientError> {
-        self.call_unlogged(Method::DELETE, &format!("/v1/catalogs/catalog/images/{name}")).await
+        self.call_unlogged(
+            Method::DELETE,
+            &format!("/v1/catalogs/catalog/images/{name}"),
+        )
+        .await
     }
 
     /// Has the queried node pull an image from a catalog. If the pull has already begun, returns its progress.
@@ -41,6 +54,11 @@ impl Client {
         image: &ImageName,
         request: &PullImage,
     ) -> Result<PullView, ClientError> {
-        self.call(Method::POST, &format!("/v1/catalogs/{catalog}/images/{image}/pull"), Some(request)).await
+        self.call(
+            Method::POST,
+            &format!("/v1/catalogs/{catalog}/images/{image}/pull"),
+            Some(request),
+        )
+        .await
     }
 }

@@ -21,7 +21,8 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn cluster_without_digest(&self, stale: bool) -> Result<ClusterView, ClientError> {
-        self.get(&format!("/v1/cluster?stale={stale}&digest=false")).await
+        self.get(&format!("/v1/cluster?stale={stale}&digest=false"))
+            .await
     }
 
     /// Changes the settings of the cluster.
@@ -29,7 +30,8 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn change_settings(&self, settings: &Settings) -> Result<ClusterView, ClientError> {
-        self.call(Method::PUT, "/v1/cluster/settings", Some(settings)).await
+        self.call(Method::PUT, "/v1/cluster/settings", Some(settings))
+            .await
     }
 
     /// Transfers leadership to another voter, and returns the new leader.
@@ -37,7 +39,12 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<NodeId, ClientError> {
-        self.call(Method::POST, "/v1/cluster/leader", Some(&TransferLeader { to })).await
+        self.call(
+            Method::POST,
+            "/v1/cluster/leader",
+            Some(&TransferLeader { to }),
+        )
+        .await
     }
 
     /// Removes the node that receives the request from the cluster, and returns it. The node then stops.
@@ -47,7 +54,12 @@ impl Client {
     /// intended one is unreachable, another one would leave in its place.
     pub async fn leave(&self, force: bool) -> Result<NodeId, ClientError> {
         self.check_one_node()?;
-        self.call(Method::POST, "/v1/cluster/leave", Some(&RemoveNode { force })).await
+        self.call(
+            Method::POST,
+            "/v1/cluster/leave",
+            Some(&RemoveNode { force }),
+        )
+        .await
     }
 
     /// Returns the node that [`leave`](Self::leave) would remove.
@@ -60,7 +72,11 @@ impl Client {
     }
 
     fn check_one_node(&self) -> Result<(), ClientError> {
-        if self.peers.len() > 1 { Err(ClientError::Ambiguous(self.peers.len())) } else { Ok(()) }
+        if self.peers.len() > 1 {
+            Err(ClientError::Ambiguous(self.peers.len()))
+        } else {
+            Ok(())
+        }
     }
 
     /// Removes a node from the cluster.
@@ -68,7 +84,12 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn remove_node(&self, node: NodeId, force: bool) -> Result<(), ClientError> {
-        self.call(Method::POST, &format!("/v1/nodes/{node}/remove"), Some(&RemoveNode { force })).await
+        self.call(
+            Method::POST,
+            &format!("/v1/nodes/{node}/remove"),
+            Some(&RemoveNode { force }),
+        )
+        .await
     }
 
     /// Returns the feature level: current as of this call, or with `stale` as the queried node last knew it.
@@ -78,9 +99,9 @@ impl Client {
     pub async fn feature_level(&self, stale: bool) -> Result<LevelView, ClientError> {
         match self.get(&format!("/v1/cluster/level?stale={stale}")).await {
             // Release 0.1.0 lacks the request, and runs only at the first level.
-            Err(ClientError::Fault(fault)) if fault.kind == FaultKind::NotFound => {
-                Ok(LevelView { level: FeatureLevel::FIRST.number() })
-            }
+            Err(ClientError::Fault(fault)) if fault.kind == FaultKind::NotFound => Ok(LevelView {
+                level: FeatureLevel::FIRST.number(),
+            }),
             answer => answer,
         }
     }

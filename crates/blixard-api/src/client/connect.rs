@@ -52,7 +52,10 @@ impl Client {
     /// answered at its HTTP port: that node runs, so a host is overloaded, or UDP is blocked.
     #[must_use]
     pub fn for_running_node(self) -> Self {
-        Self { dial_until: Some(Instant::now() + DIAL_AGAIN_TIMEOUT), ..self }
+        Self {
+            dial_until: Some(Instant::now() + DIAL_AGAIN_TIMEOUT),
+            ..self
+        }
     }
 
     /// Returns a client that knows the other members of the cluster as well, and uses them when a node does not
@@ -61,7 +64,10 @@ impl Client {
     /// # Errors
     /// When no node responds.
     pub async fn with_members(&self) -> Result<Self, ClientError> {
-        let client = Self { peers: self.learn_members().await?, ..self.clone() };
+        let client = Self {
+            peers: self.learn_members().await?,
+            ..self.clone()
+        };
         Ok(client.refreshed(REFRESH_EVERY))
     }
 
@@ -69,14 +75,23 @@ impl Client {
     async fn learn_members(&self) -> Result<Vec<PeerAddress>, ClientError> {
         let mut peers = self.peers.clone();
         for node in self.cluster_without_digest(true).await?.nodes {
-            let mut peer =
-                PeerAddress { endpoint: node.endpoint_id, addresses: node.addresses, relay_url: node.relay_url };
-            let known = peers.iter().find(|known| known.endpoint == peer.endpoint).cloned();
+            let mut peer = PeerAddress {
+                endpoint: node.endpoint_id,
+                addresses: node.addresses,
+                relay_url: node.relay_url,
+            };
+            let known = peers
+                .iter()
+                .find(|known| known.endpoint == peer.endpoint)
+                .cloned();
             if let Some(known) = &known {
                 // The queried node may have missed the latest move, so the earlier addresses stay in use.
                 peer.addresses.extend(&known.addresses);
                 // A node on this host is known without a relay, and needs none.
-                peer.relay_url = known.relay_url.clone().map(|earlier| peer.relay_url.unwrap_or(earlier));
+                peer.relay_url = known
+                    .relay_url
+                    .clone()
+                    .map(|earlier| peer.relay_url.unwrap_or(earlier));
             }
             self.transport.learn(&peer);
             if known.is_none() {
@@ -89,15 +104,23 @@ impl Client {
     /// Returns this client with a task that updates the addresses of the members.
     fn refreshed(self, every: Duration) -> Self {
         // The task must not keep itself alive.
-        let client = Self { _refresh: None, ..self };
+        let client = Self {
+            _refresh: None,
+            ..self
+        };
         let refresh = AbortOnDropHandle::new(tokio::spawn(refresh(client.clone(), every)));
-        Self { _refresh: Some(Arc::new(refresh)), ..client }
+        Self {
+            _refresh: Some(Arc::new(refresh)),
+            ..client
+        }
     }
 
     /// Prefers the other nodes for later requests, because the current one responds but cannot help.
     pub fn turn_away(&mut self) {
         let preferred = self.preferred().take();
-        let at = preferred.and_then(|key| self.peers.iter().position(|peer| peer.endpoint == key)).unwrap_or(0);
+        let at = preferred
+            .and_then(|key| self.peers.iter().position(|peer| peer.endpoint == key))
+            .unwrap_or(0);
         if at < self.peers.len() {
             let away = self.peers.remove(at);
             self.peers.push(away);
@@ -115,12 +138,16 @@ impl Client {
     }
 
     fn preferred(&self) -> MutexGuard<'_, Option<EndpointId>> {
-        self.preferred.lock().unwrap_or_else(PoisonError::into_inner)
+        self.preferred
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Connects to a node.
     pub(super) async fn connect(&self) -> Result<Connection, ClientError> {
-        let may_dial_again = || self.preferred().is_none() && self.dial_until.is_some_and(|end| Instant::now() < end);
+        let may_dial_again = || {
+            self.preferred().is_none() && self.dial_until.is_some_and(|end| Instant::now() < end)
+        };
         let mut first = None;
         loop {
             match self.dial_nodes().await {
@@ -142,7 +169,8 @@ impl Client {
     /// `NEXT_NODE_AFTER` without a connection.
     async fn dial_nodes(&self) -> Result<Connection, ClientError> {
         let before = *self.preferred();
-        let mut waiting: VecDeque<EndpointId> = self.peers.iter().map(|peer| peer.endpoint).collect();
+        let mut waiting: VecDeque<EndpointId> =
+            self.peers.iter().map(|peer| peer.endpoint).collect();
         if let Some(at) = waiting.iter().position(|peer| Some(*peer) == before) {
             waiting.swap(0, at);
         }
@@ -150,12 +178,15 @@ impl Client {
         let mut last = None;
         loop {
             if let Some(peer) = waiting.pop_front() {
-                calls.push(async move { (peer, self.transport.connect(peer, Protocol::Api).await) });
+                calls
+                    .push(async move { (peer, self.transport.connect(peer, Protocol::Api).await) });
             }
             let called = if waiting.is_empty() {
                 calls.next().await
             } else {
-                let Ok(called) = tokio::time::timeout(NEXT_NODE_AFTER, calls.next()).await else { continue };
+                let Ok(called) = tokio::time::timeout(NEXT_NODE_AFTER, calls.next()).await else {
+                    continue;
+                };
                 called
             };
             match called {
@@ -169,7 +200,11 @@ impl Client {
                 // A refusal says more than a node that is down.
                 Some((_, Err(_))) if matches!(last, Some(ClientError::Refused(..))) => {}
                 Some((_, Err(error))) => last = Some(unreachable(error)),
-                None => return Err(last.unwrap_or_else(|| unreachable(anyhow!("the client knows no node")))),
+                None => {
+                    return Err(
+                        last.unwrap_or_else(|| unreachable(anyhow!("the client knows no node")))
+                    );
+                }
             }
         }
     }
@@ -178,13 +213,18 @@ impl Client {
     pub(super) fn prefer_next(&self) {
         let mut preferred = self.preferred();
         let at = preferred.and_then(|key| self.peers.iter().position(|peer| peer.endpoint == key));
-        let next = at.and_then(|at| self.peers.get(at + 1)).or(self.peers.first());
+        let next = at
+            .and_then(|at| self.peers.get(at + 1))
+            .or(self.peers.first());
         *preferred = next.map(|peer| peer.endpoint);
     }
 
     /// Sends a request, and retries while the node is busy: users may start many commands at the same time. The nodes
     /// that the client knows share the requests.
-    pub(super) async fn retry_while_busy<T, F>(&self, send: impl Fn() -> F) -> Result<T, ClientError>
+    pub(super) async fn retry_while_busy<T, F>(
+        &self,
+        send: impl Fn() -> F,
+    ) -> Result<T, ClientError>
     where
         F: Future<Output = Result<T, ClientError>>,
     {
@@ -215,9 +255,14 @@ impl Client {
         path: &str,
     ) -> Result<T, ClientError> {
         let mut was_lost = false;
-        match self.call_noting_loss(method, path, None::<&()>, &mut was_lost).await {
+        match self
+            .call_noting_loss(method, path, None::<&()>, &mut was_lost)
+            .await
+        {
             Err(ClientError::Fault(fault)) if was_lost && fault.kind == FaultKind::NotFound => {
-                Err(ClientError::Lost(anyhow!("the first try got no response, and the retry failed: {fault}")))
+                Err(ClientError::Lost(anyhow!(
+                    "the first try got no response, and the retry failed: {fault}"
+                )))
             }
             answer => answer,
         }
@@ -241,20 +286,34 @@ mod tests {
 
     async fn open() -> Transport {
         let bind = vec![(Ipv4Addr::LOCALHOST, 0).into()];
-        Transport::open(TransportConfig { key: SecretKey::generate(), bind, uses_relays: false }).await.unwrap()
+        Transport::open(TransportConfig {
+            key: SecretKey::generate(),
+            bind,
+            uses_relays: false,
+        })
+        .await
+        .unwrap()
     }
 
     /// Starts a node that serves this client.
     async fn node(client: &Transport, handler: Handler) -> Transport {
         let node = open().await;
-        node.access().set_clients([(client.id(), ClientRole::Admin)]);
+        node.access()
+            .set_clients([(client.id(), ClientRole::Admin)]);
         node.serve(vec![(Protocol::Api, handler)]);
         client.learn(&node.address());
         node
     }
 
     fn client(transport: Transport, peers: Vec<PeerAddress>) -> Client {
-        Client { transport, peers, preferred: Arc::default(), dial_until: None, on_stale: None, _refresh: None }
+        Client {
+            transport,
+            peers,
+            preferred: Arc::default(),
+            dial_until: None,
+            on_stale: None,
+            _refresh: None,
+        }
     }
 
     /// Returns a handler that keeps connections open and answers nothing.
@@ -265,7 +324,14 @@ mod tests {
     /// Returns the address of a peer that does not answer there. The socket has to stay open.
     fn silent(endpoint: EndpointId) -> (PeerAddress, UdpSocket) {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        (PeerAddress { endpoint, addresses: vec![socket.local_addr().unwrap()], relay_url: None }, socket)
+        (
+            PeerAddress {
+                endpoint,
+                addresses: vec![socket.local_addr().unwrap()],
+                relay_url: None,
+            },
+            socket,
+        )
     }
 
     /// Returns a cluster with one node.
@@ -310,7 +376,11 @@ mod tests {
     async fn reaches_moved_member(update: impl AsyncFnOnce(Client, Arc<Semaphore>) -> Client) {
         let transport = open().await;
         let moved = node(&transport, mute()).await;
-        let (requests, view, times) = (Requests::new(1), cluster(moved.address()), Arc::new(Semaphore::new(0)));
+        let (requests, view, times) = (
+            Requests::new(1),
+            cluster(moved.address()),
+            Arc::new(Semaphore::new(0)),
+        );
         let query_count = times.clone();
         let show = move || {
             query_count.add_permits(1);
@@ -322,10 +392,17 @@ mod tests {
         let (earlier, _socket) = silent(moved.id());
         transport.learn(&earlier);
         // With an open connection, the client asks this node and does not dial the other one.
-        transport.connect(queried.id(), Protocol::Api).await.unwrap();
+        transport
+            .connect(queried.id(), Protocol::Api)
+            .await
+            .unwrap();
         let client = update(client(transport, vec![queried.address(), earlier]), times).await;
         assert_eq!(client.peers.len(), 2);
-        client.transport.connect(moved.id(), Protocol::Api).await.unwrap();
+        client
+            .transport
+            .connect(moved.id(), Protocol::Api)
+            .await
+            .unwrap();
         client.close().await;
         moved.close().await;
         queried.close().await;
@@ -341,8 +418,12 @@ mod tests {
         reaches_moved_member(async |client, times| {
             let client = client.refreshed(Duration::from_millis(10));
             // The client has learned the first answer when it asks again.
-            let queried_twice = tokio::time::timeout(Duration::from_secs(60), times.acquire_many(2)).await;
-            queried_twice.expect("the client never asks again").unwrap().forget();
+            let queried_twice =
+                tokio::time::timeout(Duration::from_secs(60), times.acquire_many(2)).await;
+            queried_twice
+                .expect("the client never asks again")
+                .unwrap()
+                .forget();
             client
         })
         .await;
@@ -357,7 +438,9 @@ mod tests {
         let client = client(transport, vec![first, working.address()]);
         // Dialling the silent node fails after 4 s.
         let reached = tokio::time::timeout(Duration::from_secs(3), client.connect()).await;
-        reached.expect("the client waits for the silent node").unwrap();
+        reached
+            .expect("the client waits for the silent node")
+            .unwrap();
         // The client is not closed, because that would wait for the silent node as well.
         working.close().await;
     }
@@ -370,11 +453,20 @@ mod tests {
         let hasty = client(transport.clone(), vec![late.clone()]);
         let patient = client(transport.clone(), vec![late.clone()]).for_running_node();
         let start_late = async {
-            assert!(matches!(hasty.connect().await, Err(ClientError::Unreachable(_))));
+            assert!(matches!(
+                hasty.connect().await,
+                Err(ClientError::Unreachable(_))
+            ));
             drop(socket);
-            let node =
-                Transport::open(TransportConfig { key, bind: late.addresses, uses_relays: false }).await.unwrap();
-            node.access().set_clients([(transport.id(), ClientRole::Admin)]);
+            let node = Transport::open(TransportConfig {
+                key,
+                bind: late.addresses,
+                uses_relays: false,
+            })
+            .await
+            .unwrap();
+            node.access()
+                .set_clients([(transport.id(), ClientRole::Admin)]);
             node.serve(vec![(Protocol::Api, mute())]);
             node
         };
@@ -388,7 +480,10 @@ mod tests {
         let transport = open().await;
         let full = handler(async |connection: Connection| connection.close(BUSY.into(), b"full"));
         let busy = node(&transport, full).await;
-        let (requests, app) = (Requests::new(1), axum::Router::new().fallback(async || Fault::not_found("no share")));
+        let (requests, app) = (
+            Requests::new(1),
+            axum::Router::new().fallback(async || Fault::not_found("no share")),
+        );
         let serving = handler(move |connection| serve(requests.clone(), connection, app.clone()));
         let free = node(&transport, serving).await;
         let client = client(transport, vec![busy.address(), free.address()]);
@@ -402,8 +497,14 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn only_a_node_that_was_busy_may_miss_a_dial() {
         let client = client(open().await, Vec::new());
-        let (busy, silent) = (|| Err(unreachable(Busy(String::new()))), || Err(unreachable(anyhow!("no answer"))));
-        for (answers, succeeds) in [(vec![busy(), silent(), Ok(())], true), (vec![silent(), Ok(())], false)] {
+        let (busy, silent) = (
+            || Err(unreachable(Busy(String::new()))),
+            || Err(unreachable(anyhow!("no answer"))),
+        );
+        for (answers, succeeds) in [
+            (vec![busy(), silent(), Ok(())], true),
+            (vec![silent(), Ok(())], false),
+        ] {
             let answers = std::sync::Mutex::new(answers.into_iter());
             let send = || std::future::ready(answers.lock().unwrap().next().unwrap());
             assert_eq!(client.retry_while_busy(send).await.is_ok(), succeeds);
@@ -418,30 +519,60 @@ mod tests {
         let client = client(transport, vec![node.address()]);
         for _ in 0..3 {
             let answer = client.cluster(true).await;
-            assert!(matches!(answer, Err(ClientError::Refused(..))), "{answer:?}");
+            assert!(
+                matches!(answer, Err(ClientError::Refused(..))),
+                "{answer:?}"
+            );
         }
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_request_to_a_stopping_node_goes_to_the_next_node() {
         use blixard_core::ConsensusError::{NoLeader, Stopped, Unknown};
-        let unknown = || Fault::from(Unknown { reason: "this node's consensus has stopped".into() });
+        let unknown = || {
+            Fault::from(Unknown {
+                reason: "this node's consensus has stopped".into(),
+            })
+        };
         for (first, second, expected) in [
-            (Stopped { reason: "shutdown".into() }.into(), Ok(()), Ok(())),
+            (
+                Stopped {
+                    reason: "shutdown".into(),
+                }
+                .into(),
+                Ok(()),
+                Ok(()),
+            ),
             (unknown(), Ok(()), Ok(())),
-            (unknown(), Err(NoLeader { reason: String::new() }.into()), Err(unknown().message)),
+            (
+                unknown(),
+                Err(NoLeader {
+                    reason: String::new(),
+                }
+                .into()),
+                Err(unknown().message),
+            ),
         ] {
             let transport = open().await;
             let answering = |answer: Result<(), Fault>| {
                 let app = axum::Router::new().fallback(move || std::future::ready(answer.clone()));
-                node(&transport, handler(move |connection| serve(Requests::new(1), connection, app.clone())))
+                node(
+                    &transport,
+                    handler(move |connection| serve(Requests::new(1), connection, app.clone())),
+                )
             };
             let nodes = [answering(Err(first)).await, answering(second).await];
             for node in &nodes {
                 transport.connect(node.id(), Protocol::Api).await.unwrap();
             }
             let client = client(transport, nodes.iter().map(Transport::address).collect());
-            assert_eq!(client.remove_node(NodeId(3), false).await.map_err(|error| error.to_string()), expected);
+            assert_eq!(
+                client
+                    .remove_node(NodeId(3), false)
+                    .await
+                    .map_err(|error| error.to_string()),
+                expected
+            );
             client.close().await;
         }
     }
@@ -468,7 +599,10 @@ mod tests {
         let retried = client.stop_share(ShareId([1; 8]), None).await;
         assert!(matches!(retried, Err(ClientError::Lost(_))), "{retried:?}");
         let single_try = client.stop_share(ShareId([1; 8]), None).await;
-        assert!(matches!(single_try, Err(ClientError::Fault(_))), "{single_try:?}");
+        assert!(
+            matches!(single_try, Err(ClientError::Fault(_))),
+            "{single_try:?}"
+        );
         client.close().await;
         node.close().await;
     }

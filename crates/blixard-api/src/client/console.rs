@@ -71,7 +71,9 @@ impl Boot {
     fn of(view: &VmView) -> Option<Self> {
         Some(Self {
             vm: view.id,
-            since: view.since.filter(|_| view.phase == VmPhase::Running.word())?,
+            since: view
+                .since
+                .filter(|_| view.phase == VmPhase::Running.word())?,
             epoch: view.epoch,
         })
     }
@@ -93,9 +95,14 @@ impl Client {
     /// See [`ClientError`].
     pub async fn vm_console(&self, name: &VmName) -> Result<Console, ClientError> {
         let mut id = RequestId([0; 16]);
-        getrandom::fill(&mut id.0).map_err(|error| unreachable(anyhow!("generate a console id: {error}")))?;
+        getrandom::fill(&mut id.0)
+            .map_err(|error| unreachable(anyhow!("generate a console id: {error}")))?;
         // If the queried node is lost, the console needs to know another one.
-        let (members, view, opened) = tokio::join!(self.with_members(), self.vm(name), self.console(name, id, None));
+        let (members, view, opened) = tokio::join!(
+            self.with_members(),
+            self.vm(name),
+            self.console(name, id, None)
+        );
         let (position, stream) = opened?;
         Ok(Console {
             client: members.unwrap_or_else(|_| self.clone()),
@@ -117,13 +124,22 @@ impl Client {
         id: RequestId,
         shown: Option<u64>,
     ) -> Result<(ConsolePosition, Stream), ClientError> {
-        let query = ConsoleQuery { console: Some(id), shown };
-        let request = upgrade_request(&query.path(&format!("/v1/vms/{name}/console")), CONSOLE_UPGRADE)?;
+        let query = ConsoleQuery {
+            console: Some(id),
+            shown,
+        };
+        let request = upgrade_request(
+            &query.path(&format!("/v1/vms/{name}/console")),
+            CONSOLE_UPGRADE,
+        )?;
         let answer = self.once(request).await?;
         let position = ConsolePosition::of(answer.headers());
-        let position =
-            position.ok_or_else(|| ClientError::Unreadable(anyhow!("the response has no position in the console")))?;
-        let stream = hyper::upgrade::on(answer).await.map_err(|error| ClientError::Lost(error.into()))?;
+        let position = position.ok_or_else(|| {
+            ClientError::Unreadable(anyhow!("the response has no position in the console"))
+        })?;
+        let stream = hyper::upgrade::on(answer)
+            .await
+            .map_err(|error| ClientError::Lost(error.into()))?;
         Ok((position, TokioIo::new(stream)))
     }
 }
@@ -135,7 +151,10 @@ impl ClientError {
             Self::Unreachable(_) | Self::Lost(_) => true,
             Self::Refused(..) | Self::Unreadable(_) | Self::Ambiguous(_) => false,
             Self::Fault(fault) => {
-                matches!(fault.kind, FaultKind::Unavailable | FaultKind::NoLeader | FaultKind::Unknown)
+                matches!(
+                    fault.kind,
+                    FaultKind::Unavailable | FaultKind::NoLeader | FaultKind::Unknown
+                )
             }
         }
     }
@@ -156,8 +175,9 @@ async fn reconnect(
                 Ok(Ok((position, stream))) => return Some((position, stream, None)),
                 Ok(Err(error)) if !error.is_passing() => {
                     let (before, view) = (boot?, client.vm(&name).await.ok()?);
-                    let now = Boot::of(&view)
-                        .filter(|now| (now.vm, now.since) == (before.vm, before.since) && now.epoch > before.epoch)?;
+                    let now = Boot::of(&view).filter(|now| {
+                        (now.vm, now.since) == (before.vm, before.since) && now.epoch > before.epoch
+                    })?;
                     match client.console(&name, id, None).await {
                         Ok((position, stream)) => return Some((position, stream, Some(now))),
                         // The new node may not have taken the guest over yet.
@@ -183,7 +203,9 @@ impl Console {
 
     /// Sends waiting input, as much as the connection accepts.
     fn send(&mut self, cx: &mut Context<'_>) {
-        let Connection::Open(stream) = &mut self.connection else { return };
+        let Connection::Open(stream) = &mut self.connection else {
+            return;
+        };
         loop {
             let waiting = bytes_after(&self.input, (self.sent - self.input_begin) as usize);
             if waiting.is_empty() {
@@ -211,7 +233,11 @@ impl Console {
 }
 
 impl AsyncRead for Console {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let this = &mut *self;
         loop {
             this.send(cx);
@@ -224,25 +250,35 @@ impl AsyncRead for Console {
                     }
                     // Reconnects after an orderly end as well: a node in between may have lost its own connection.
                     _ => Connection::Reconnecting(
-                        reconnect(this.client.clone(), this.name.clone(), this.id, this.output_position, this.boot)
-                            .boxed(),
+                        reconnect(
+                            this.client.clone(),
+                            this.name.clone(),
+                            this.id,
+                            this.output_position,
+                            this.boot,
+                        )
+                        .boxed(),
                     ),
                 },
-                Connection::Reconnecting(reconnecting) => match ready!(reconnecting.as_mut().poll(cx)) {
-                    Some((position, stream, Some(boot))) => {
-                        // The old node has taken the input that was sent.
-                        this.input.drain(..(this.sent - this.input_begin) as usize);
-                        (this.output_position, this.input_begin, this.sent) =
-                            (position.output, position.input, position.input);
-                        this.boot = Some(boot);
-                        Connection::Open(stream)
+                Connection::Reconnecting(reconnecting) => {
+                    match ready!(reconnecting.as_mut().poll(cx)) {
+                        Some((position, stream, Some(boot))) => {
+                            // The old node has taken the input that was sent.
+                            this.input.drain(..(this.sent - this.input_begin) as usize);
+                            (this.output_position, this.input_begin, this.sent) =
+                                (position.output, position.input, position.input);
+                            this.boot = Some(boot);
+                            Connection::Open(stream)
+                        }
+                        Some((position, stream, None))
+                            if this.keeps_input_after(position.input) =>
+                        {
+                            (this.output_position, this.sent) = (position.output, position.input);
+                            Connection::Open(stream)
+                        }
+                        _ => Connection::Ended,
                     }
-                    Some((position, stream, None)) if this.keeps_input_after(position.input) => {
-                        (this.output_position, this.sent) = (position.output, position.input);
-                        Connection::Open(stream)
-                    }
-                    _ => Connection::Ended,
-                },
+                }
                 Connection::Ended => return Poll::Ready(Ok(())),
             };
             this.writer.take().into_iter().for_each(Waker::wake);
@@ -251,7 +287,11 @@ impl AsyncRead for Console {
 }
 
 impl AsyncWrite for Console {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.send(cx);
         let space = WAITING_INPUT_BYTES_MAX.saturating_sub(self.waiting_input_bytes());
         if let Connection::Ended = self.connection {

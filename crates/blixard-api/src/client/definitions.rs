@@ -6,10 +6,15 @@ use http::Method;
 use super::documents::escaped;
 use super::{Client, ClientError};
 use crate::fault::FaultKind;
-use crate::views::{DefinedView, DefinitionView, DeleteDefinition, LabelFilter, PutDefinition, VmView};
+use crate::views::{
+    DefinedView, DefinitionView, DeleteDefinition, LabelFilter, PutDefinition, VmView,
+};
 
 /// Messages with which releases 0.1.0 and 0.2.0 answer a request for a path that they do not know.
-const UNKNOWN_PATH: [&str; 2] = ["there is no such request in this API", "the API has no such path"];
+const UNKNOWN_PATH: [&str; 2] = [
+    "there is no such request in this API",
+    "the API has no such path",
+];
 
 /// Number of VMs in one page of a list.
 const PAGE_VMS: usize = 5000;
@@ -19,9 +24,13 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn definitions(&self, filters: &[LabelFilter]) -> Result<Vec<DefinitionView>, ClientError> {
+    pub async fn definitions(
+        &self,
+        filters: &[LabelFilter],
+    ) -> Result<Vec<DefinitionView>, ClientError> {
         let path = format!("/v1/definitions?stale=false{}", label_query(filters));
-        self.all_pages(&path, |view: &DefinitionView| &view.definition.name).await
+        self.all_pages(&path, |view: &DefinitionView| &view.definition.name)
+            .await
     }
 
     /// Returns the definition of a VM.
@@ -29,25 +38,49 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn definition(&self, name: &VmName) -> Result<DefinitionView, ClientError> {
-        self.get(&format!("/v1/definitions/{name}{}", self.fallback_query('?'))).await
+        self.get(&format!(
+            "/v1/definitions/{name}{}",
+            self.fallback_query('?')
+        ))
+        .await
     }
 
     /// Creates the VM with this name, or replaces its definition.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn put_definition(&self, name: &VmName, request: &PutDefinition) -> Result<DefinedView, ClientError> {
-        self.call(Method::PUT, &format!("/v1/definitions/{name}"), Some(request)).await
+    pub async fn put_definition(
+        &self,
+        name: &VmName,
+        request: &PutDefinition,
+    ) -> Result<DefinedView, ClientError> {
+        self.call(
+            Method::PUT,
+            &format!("/v1/definitions/{name}"),
+            Some(request),
+        )
+        .await
     }
 
     /// Deletes a VM and all its files, if it meets the conditions.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn delete_definition(&self, name: &VmName, conditions: DeleteDefinition) -> Result<(), ClientError> {
-        let id = conditions.id.map_or_else(String::new, |id| format!("&id={id}"));
-        let revision = conditions.revision.map_or_else(String::new, |revision| format!("&revision={revision}"));
-        let path = format!("/v1/definitions/{name}?dry_run={}{id}{revision}", conditions.dry_run);
+    pub async fn delete_definition(
+        &self,
+        name: &VmName,
+        conditions: DeleteDefinition,
+    ) -> Result<(), ClientError> {
+        let id = conditions
+            .id
+            .map_or_else(String::new, |id| format!("&id={id}"));
+        let revision = conditions
+            .revision
+            .map_or_else(String::new, |revision| format!("&revision={revision}"));
+        let path = format!(
+            "/v1/definitions/{name}?dry_run={}{id}{revision}",
+            conditions.dry_run
+        );
         self.call(Method::DELETE, &path, None::<&()>).await
     }
 
@@ -55,8 +88,16 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn vms_with_labels(&self, stale: bool, filters: &[LabelFilter]) -> Result<Vec<VmView>, ClientError> {
-        let path = format!("/v1/vms?stale={stale}{}{}", label_query(filters), self.fallback_query('&'));
+    pub async fn vms_with_labels(
+        &self,
+        stale: bool,
+        filters: &[LabelFilter],
+    ) -> Result<Vec<VmView>, ClientError> {
+        let path = format!(
+            "/v1/vms?stale={stale}{}{}",
+            label_query(filters),
+            self.fallback_query('&')
+        );
         let mut vms = self.all_pages(&path, |vm: &VmView| &vm.name).await?;
         // Nodes before release 0.3.0 ignore the filters.
         vms.retain(|vm| LabelFilter::all_match(filters, &vm.options.labels));
@@ -90,13 +131,20 @@ impl ClientError {
     /// the message shows this, because older releases have no kind for it.
     pub fn needs_upgrade(&self) -> bool {
         match self {
-            Self::Fault(fault) if fault.kind == FaultKind::NotFound => UNKNOWN_PATH.contains(&fault.message.as_str()),
-            Self::Fault(fault) if fault.kind == FaultKind::Forbidden => fault.message.contains("needs feature level"),
+            Self::Fault(fault) if fault.kind == FaultKind::NotFound => {
+                UNKNOWN_PATH.contains(&fault.message.as_str())
+            }
+            Self::Fault(fault) if fault.kind == FaultKind::Forbidden => {
+                fault.message.contains("needs feature level")
+            }
             _ => false,
         }
     }
 }
 
 fn label_query(filters: &[LabelFilter]) -> String {
-    filters.iter().map(|filter| format!("&label={}", escaped(&filter.to_string()))).collect()
+    filters
+        .iter()
+        .map(|filter| format!("&label={}", escaped(&filter.to_string())))
+        .collect()
 }

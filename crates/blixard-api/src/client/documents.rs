@@ -9,14 +9,21 @@ use http::{Method, Request};
 
 use super::{ANSWER_BYTES_MAX, Client, ClientError, bytes_of, lines_of, unreachable};
 use crate::views::{
-    CreateDocumentShare, CreatedDocumentShare, DocumentShareView, DocumentView, EntryView, JoinDocument,
+    CreateDocumentShare, CreatedDocumentShare, DocumentShareView, DocumentView, EntryView,
+    JoinDocument,
 };
 
 /// Escapes characters with a special meaning in a query string. A prefix may be any text.
 pub(super) fn escaped(text: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte);
     text.bytes()
-        .map(|byte| if is_plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") })
+        .map(|byte| {
+            if is_plain(byte) {
+                char::from(byte).to_string()
+            } else {
+                format!("%{byte:02X}")
+            }
+        })
         .collect()
 }
 
@@ -26,7 +33,10 @@ fn value_path(document: &DocumentName, key: &DocumentKey) -> String {
 }
 
 fn value_request(method: Method, path: &str, value: Bytes) -> Result<Request<Body>, ClientError> {
-    let request = Request::builder().method(method).uri(path).header(http::header::HOST, "blixard");
+    let request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header(http::header::HOST, "blixard");
     request.body(Body::from(value)).map_err(unreachable)
 }
 
@@ -44,7 +54,12 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn create_document(&self, document: &DocumentName) -> Result<(), ClientError> {
-        self.call(Method::PUT, &format!("/v1/documents/{document}"), None::<&()>).await
+        self.call(
+            Method::PUT,
+            &format!("/v1/documents/{document}"),
+            None::<&()>,
+        )
+        .await
     }
 
     /// Creates a ticket that gives other clusters access to a document.
@@ -56,14 +71,22 @@ impl Client {
         document: &DocumentName,
         request: CreateDocumentShare,
     ) -> Result<CreatedDocumentShare, ClientError> {
-        self.call(Method::POST, &format!("/v1/documents/{document}/shares"), Some(&request)).await
+        self.call(
+            Method::POST,
+            &format!("/v1/documents/{document}/shares"),
+            Some(&request),
+        )
+        .await
     }
 
     /// Lists the tickets of a document.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn document_shares(&self, document: &DocumentName) -> Result<Vec<DocumentShareView>, ClientError> {
+    pub async fn document_shares(
+        &self,
+        document: &DocumentName,
+    ) -> Result<Vec<DocumentShareView>, ClientError> {
         self.get(&format!("/v1/documents/{document}/shares")).await
     }
 
@@ -71,17 +94,36 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn stop_document_share(&self, document: &DocumentName, share: ShareId) -> Result<(), ClientError> {
-        self.call_unlogged(Method::DELETE, &format!("/v1/documents/{document}/shares/{share}")).await
+    pub async fn stop_document_share(
+        &self,
+        document: &DocumentName,
+        share: ShareId,
+    ) -> Result<(), ClientError> {
+        self.call_unlogged(
+            Method::DELETE,
+            &format!("/v1/documents/{document}/shares/{share}"),
+        )
+        .await
     }
 
     /// Follows a document of another cluster, under the name `document`.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn join_document(&self, document: &DocumentName, ticket: &str) -> Result<(), ClientError> {
-        let request = JoinDocument { ticket: ticket.to_owned() };
-        self.call(Method::PUT, &format!("/v1/documents/{document}/origin"), Some(&request)).await
+    pub async fn join_document(
+        &self,
+        document: &DocumentName,
+        ticket: &str,
+    ) -> Result<(), ClientError> {
+        let request = JoinDocument {
+            ticket: ticket.to_owned(),
+        };
+        self.call(
+            Method::PUT,
+            &format!("/v1/documents/{document}/origin"),
+            Some(&request),
+        )
+        .await
     }
 
     /// Stops following a document of another cluster.
@@ -89,7 +131,8 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn leave_document(&self, document: &DocumentName) -> Result<(), ClientError> {
-        self.call_unlogged(Method::DELETE, &format!("/v1/documents/{document}/origin")).await
+        self.call_unlogged(Method::DELETE, &format!("/v1/documents/{document}/origin"))
+            .await
     }
 
     /// Lists the keys of a document that begin with `prefix`. With `all`, lists the last write of each node to each
@@ -103,16 +146,29 @@ impl Client {
         prefix: &str,
         all: bool,
     ) -> Result<Vec<EntryView>, ClientError> {
-        self.get(&format!("/v1/documents/{document}/entries?all={all}&prefix={}", escaped(prefix))).await
+        self.get(&format!(
+            "/v1/documents/{document}/entries?all={all}&prefix={}",
+            escaped(prefix)
+        ))
+        .await
     }
 
     /// Returns the value of a key.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn value(&self, document: &DocumentName, key: &DocumentKey) -> Result<Bytes, ClientError> {
+    pub async fn value(
+        &self,
+        document: &DocumentName,
+        key: &DocumentKey,
+    ) -> Result<Bytes, ClientError> {
         let read = || value_request(Method::GET, &value_path(document, key), Bytes::new());
-        self.exchange(&read, usize::try_from(DOCUMENT_VALUE_BYTES_MAX).unwrap_or(usize::MAX), &mut false).await
+        self.exchange(
+            &read,
+            usize::try_from(DOCUMENT_VALUE_BYTES_MAX).unwrap_or(usize::MAX),
+            &mut false,
+        )
+        .await
     }
 
     /// Writes the value of a key.
@@ -134,8 +190,13 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn delete_value(&self, document: &DocumentName, key: &DocumentKey) -> Result<EntryView, ClientError> {
-        self.call_unlogged(Method::DELETE, &value_path(document, key)).await
+    pub async fn delete_value(
+        &self,
+        document: &DocumentName,
+        key: &DocumentKey,
+    ) -> Result<EntryView, ClientError> {
+        self.call_unlogged(Method::DELETE, &value_path(document, key))
+            .await
     }
 
     /// Streams the keys of a document that begin with `prefix`, and then each of them that is written or deleted.
@@ -148,6 +209,9 @@ impl Client {
         prefix: &str,
     ) -> Result<impl Stream<Item = anyhow::Result<EntryView>> + use<>, ClientError> {
         let path = format!("/v1/documents/{document}/watch?prefix={}", escaped(prefix));
-        Ok(lines_of(bytes_of(self.open_stream(&path).await?), "a document"))
+        Ok(lines_of(
+            bytes_of(self.open_stream(&path).await?),
+            "a document",
+        ))
     }
 }

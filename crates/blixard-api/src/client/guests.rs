@@ -10,7 +10,9 @@ use futures::stream::BoxStream;
 use http::Method;
 use hyper_util::rt::TokioIo;
 
-use super::{ANSWER_TIMEOUT, Client, ClientError, answer_of, bytes_of, unreachable, upgrade_request};
+use super::{
+    ANSWER_TIMEOUT, Client, ClientError, answer_of, bytes_of, unreachable, upgrade_request,
+};
 use crate::headers::{LOG_POSITION_HEADER, TUNNEL_UPGRADE, VM_HEADER};
 use crate::views::{AdjustedView, LogIn, LoginView, VmView};
 use blixard_transport::Protocol;
@@ -45,7 +47,12 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn change_vm(&self, name: &VmName, change: &VmChange) -> Result<VmView, ClientError> {
-        self.call(Method::POST, &format!("/v1/vms/{name}/change"), Some(change)).await
+        self.call(
+            Method::POST,
+            &format!("/v1/vms/{name}/change"),
+            Some(change),
+        )
+        .await
     }
 
     /// Returns when the running guest has the ports and the disk size of its vm, and if possible its size.
@@ -53,7 +60,8 @@ impl Client {
     /// # Errors
     /// With the reason why it does not.
     pub async fn adjust_vm(&self, name: &VmName) -> Result<AdjustedView, ClientError> {
-        self.call(Method::POST, &format!("/v1/vms/{name}/adjust"), None::<&()>).await
+        self.call(Method::POST, &format!("/v1/vms/{name}/adjust"), None::<&()>)
+            .await
     }
 
     /// Returns a certificate with which a key logs in to the guest.
@@ -61,7 +69,12 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn log_in(&self, name: &VmName, request: &LogIn) -> Result<LoginView, ClientError> {
-        self.call(Method::POST, &format!("/v1/vms/{name}/login"), Some(request)).await
+        self.call(
+            Method::POST,
+            &format!("/v1/vms/{name}/login"),
+            Some(request),
+        )
+        .await
     }
 
     /// Connects to a TCP port of the guest. If the guest does not listen there, the tunnel ends without data.
@@ -69,7 +82,8 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn tunnel_to_port(&self, name: &VmName, port: u16) -> Result<Tunnel, ClientError> {
-        self.tunnel(&format!("/v1/vms/{name}/tunnel?port={port}")).await
+        self.tunnel(&format!("/v1/vms/{name}/tunnel?port={port}"))
+            .await
     }
 
     /// Connects to the guest's screen. The tunnel carries the VNC protocol.
@@ -84,15 +98,25 @@ impl Client {
     pub(super) async fn tunnel(&self, path: &str) -> Result<Tunnel, ClientError> {
         let open = || async {
             let node = blixard_core::EndpointId(*self.connect().await?.remote_id().as_bytes());
-            let connection = self.transport.connect_for_tunnel(node, Protocol::Api).await.map_err(unreachable)?;
+            let connection = self
+                .transport
+                .connect_for_tunnel(node, Protocol::Api)
+                .await
+                .map_err(unreachable)?;
             let answer = send_for_tunnel(&connection, upgrade_request(path, TUNNEL_UPGRADE)?).await;
-            let answer = answer_of(answer.map_err(|error| self.send_failure(&connection, error))?).await?;
+            let answer =
+                answer_of(answer.map_err(|error| self.send_failure(&connection, error))?).await?;
             self.report_stale(answer.headers());
-            let stream = hyper::upgrade::on(answer).await.map_err(|error| ClientError::Lost(error.into()))?;
+            let stream = hyper::upgrade::on(answer)
+                .await
+                .map_err(|error| ClientError::Lost(error.into()))?;
             Ok(TokioIo::new(stream))
         };
-        let late = |_| ClientError::Lost(anyhow!("no answer within {} s", ANSWER_TIMEOUT.as_secs()));
-        tokio::time::timeout(ANSWER_TIMEOUT, self.retry_while_busy(open)).await.map_err(late)?
+        let late =
+            |_| ClientError::Lost(anyhow!("no answer within {} s", ANSWER_TIMEOUT.as_secs()));
+        tokio::time::timeout(ANSWER_TIMEOUT, self.retry_while_busy(open))
+            .await
+            .map_err(late)?
     }
 
     /// Returns the vm's console log from `start` on. With `follow`, continues with new output until the vm is deleted
@@ -100,19 +124,41 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn vm_logs(&self, name: &VmName, follow: bool, start: LogStart) -> Result<VmLog, ClientError> {
+    pub async fn vm_logs(
+        &self,
+        name: &VmName,
+        follow: bool,
+        start: LogStart,
+    ) -> Result<VmLog, ClientError> {
         let start = match start {
             LogStart::Last(bytes) => format!("tail_bytes={bytes}"),
             LogStart::At(position) => format!("from={position}"),
         };
-        let answer = self.open_stream(&format!("/v1/vms/{name}/logs?follow={follow}&{start}")).await?;
+        let answer = self
+            .open_stream(&format!("/v1/vms/{name}/logs?follow={follow}&{start}"))
+            .await?;
         let header = |name: &str| {
-            let value = answer.headers().get(name).and_then(|value| value.to_str().ok());
-            value.ok_or_else(|| ClientError::Unreadable(anyhow!("the response has no header {name}")))
+            let value = answer
+                .headers()
+                .get(name)
+                .and_then(|value| value.to_str().ok());
+            value.ok_or_else(|| {
+                ClientError::Unreadable(anyhow!("the response has no header {name}"))
+            })
         };
-        let unreadable = |name: &str| ClientError::Unreadable(anyhow!("the response has an invalid header {name}"));
-        let vm = header(VM_HEADER)?.parse().map_err(|_| unreadable(VM_HEADER))?;
-        let position = header(LOG_POSITION_HEADER)?.parse().map_err(|_| unreadable(LOG_POSITION_HEADER))?;
-        Ok(VmLog { vm, position, content: bytes_of(answer).boxed() })
+        let unreadable = |name: &str| {
+            ClientError::Unreadable(anyhow!("the response has an invalid header {name}"))
+        };
+        let vm = header(VM_HEADER)?
+            .parse()
+            .map_err(|_| unreadable(VM_HEADER))?;
+        let position = header(LOG_POSITION_HEADER)?
+            .parse()
+            .map_err(|_| unreadable(LOG_POSITION_HEADER))?;
+        Ok(VmLog {
+            vm,
+            position,
+            content: bytes_of(answer).boxed(),
+        })
     }
 }

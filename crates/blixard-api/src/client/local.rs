@@ -32,7 +32,9 @@ impl LocalApi {
 
     /// Returns the response to a request of a client. An error becomes a response with a [`Fault`].
     pub async fn forward(&self, client: EndpointId, mut request: Request<Body>) -> Response<Body> {
-        request.headers_mut().insert(header::HOST, HeaderValue::from_static("blixard"));
+        request
+            .headers_mut()
+            .insert(header::HOST, HeaderValue::from_static("blixard"));
         match self.send(client, request).await {
             Ok(answer) => answer.map(Body::new),
             Err(error) => Fault::from(error).into_response(),
@@ -43,24 +45,52 @@ impl LocalApi {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn vm_console(&self, client: EndpointId, name: &VmName) -> Result<Tunnel, ClientError> {
-        self.upgrade(client, upgrade_request(&format!("/v1/vms/{name}/console"), CONSOLE_UPGRADE)?).await
+    pub async fn vm_console(
+        &self,
+        client: EndpointId,
+        name: &VmName,
+    ) -> Result<Tunnel, ClientError> {
+        self.upgrade(
+            client,
+            upgrade_request(&format!("/v1/vms/{name}/console"), CONSOLE_UPGRADE)?,
+        )
+        .await
     }
 
     /// Connects to a guest's screen.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn tunnel_to_screen(&self, client: EndpointId, name: &VmName) -> Result<Tunnel, ClientError> {
-        self.upgrade(client, upgrade_request(&format!("/v1/vms/{name}/screen"), TUNNEL_UPGRADE)?).await
+    pub async fn tunnel_to_screen(
+        &self,
+        client: EndpointId,
+        name: &VmName,
+    ) -> Result<Tunnel, ClientError> {
+        self.upgrade(
+            client,
+            upgrade_request(&format!("/v1/vms/{name}/screen"), TUNNEL_UPGRADE)?,
+        )
+        .await
     }
 
     /// Connects to a TCP port of a guest.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn tunnel_to_port(&self, client: EndpointId, name: &VmName, port: u16) -> Result<Tunnel, ClientError> {
-        self.upgrade(client, upgrade_request(&format!("/v1/vms/{name}/tunnel?port={port}"), TUNNEL_UPGRADE)?).await
+    pub async fn tunnel_to_port(
+        &self,
+        client: EndpointId,
+        name: &VmName,
+        port: u16,
+    ) -> Result<Tunnel, ClientError> {
+        self.upgrade(
+            client,
+            upgrade_request(
+                &format!("/v1/vms/{name}/tunnel?port={port}"),
+                TUNNEL_UPGRADE,
+            )?,
+        )
+        .await
     }
 
     /// Waits until a client is revoked or gets a lower role. The caller then has to close the client's streams.
@@ -68,17 +98,38 @@ impl LocalApi {
         self.access.client_revoked(&client).await;
     }
 
-    async fn upgrade(&self, client: EndpointId, request: Request<Body>) -> Result<Tunnel, ClientError> {
-        let answer = answer_of(self.send(client, request).await.map_err(ClientError::Lost)?).await?;
-        Ok(TokioIo::new(hyper::upgrade::on(answer).await.map_err(|error| ClientError::Lost(error.into()))?))
+    async fn upgrade(
+        &self,
+        client: EndpointId,
+        request: Request<Body>,
+    ) -> Result<Tunnel, ClientError> {
+        let answer = answer_of(
+            self.send(client, request)
+                .await
+                .map_err(ClientError::Lost)?,
+        )
+        .await?;
+        Ok(TokioIo::new(
+            hyper::upgrade::on(answer)
+                .await
+                .map_err(|error| ClientError::Lost(error.into()))?,
+        ))
     }
 
-    async fn send(&self, client: EndpointId, request: Request<Body>) -> anyhow::Result<Response<Incoming>> {
+    async fn send(
+        &self,
+        client: EndpointId,
+        request: Request<Body>,
+    ) -> anyhow::Result<Response<Incoming>> {
         let (near, far) = tokio::io::duplex(BUFFER_BYTES);
         // Both tasks end when the response is dropped, and their errors reach its reader.
         tokio::spawn(serve_stream(far, Caller(client), self.routes.clone()));
-        let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(near)).await?;
+        let (mut sender, driver) =
+            hyper::client::conn::http1::handshake(TokioIo::new(near)).await?;
         tokio::spawn(driver.with_upgrades());
-        sender.send_request(request).await.context("send a request to this node")
+        sender
+            .send_request(request)
+            .await
+            .context("send a request to this node")
     }
 }

@@ -19,7 +19,8 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn rotate_logins(&self) -> Result<RotationView, ClientError> {
-        self.call(Method::POST, "/v1/logins/rotate", None::<&()>).await
+        self.call(Method::POST, "/v1/logins/rotate", None::<&()>)
+            .await
     }
 
     /// Reports that a guest trusts the current login secret. From then on, only that secret signs its logins.
@@ -27,6 +28,7 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn report_login(&self, report: &ReportLogin) -> Result<(), ClientError> {
-        self.call(Method::POST, "/v1/logins/report", Some(report)).await
+        self.call(Method::POST, "/v1/logins/report", Some(report))
+            .await
     }
 }

@@ -21,7 +21,11 @@ impl Client {
         node: Option<NodeId>,
     ) -> Result<BoxStream<'static, anyhow::Result<ChangeView>>, ClientError> {
         let node = node.map_or_else(String::new, |node| format!("&node={node}"));
-        Ok(lines_of(self.stream(&format!("/v1/changes?of={}{node}", of.word())).await?, "changes"))
+        Ok(lines_of(
+            self.stream(&format!("/v1/changes?of={}{node}", of.word()))
+                .await?,
+            "changes",
+        ))
     }
 
     /// Returns a link that logs one browser in to the dashboard of a node.
@@ -29,7 +33,12 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn dashboard_link(&self, node: NodeId) -> Result<DashboardLinkView, ClientError> {
-        self.call(Method::POST, &format!("/v1/dashboard/links?node={node}"), None::<&()>).await
+        self.call(
+            Method::POST,
+            &format!("/v1/dashboard/links?node={node}"),
+            None::<&()>,
+        )
+        .await
     }
 
     /// Returns the resources that VMs use now. It lacks those on nodes that do not answer within a second.
@@ -44,16 +53,29 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn node_history(&self, node: NodeId, span: Duration) -> Result<HistoryView, ClientError> {
-        self.get(&format!("/v1/history?node={node}&span_s={}", span.as_secs())).await
+    pub async fn node_history(
+        &self,
+        node: NodeId,
+        span: Duration,
+    ) -> Result<HistoryView, ClientError> {
+        self.get(&format!(
+            "/v1/history?node={node}&span_s={}",
+            span.as_secs()
+        ))
+        .await
     }
 
     /// Returns the figures of a vm over the last `span`, at most two days.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn vm_history(&self, name: &VmName, span: Duration) -> Result<HistoryView, ClientError> {
-        self.get(&format!("/v1/vms/{name}/history?span_s={}", span.as_secs())).await
+    pub async fn vm_history(
+        &self,
+        name: &VmName,
+        span: Duration,
+    ) -> Result<HistoryView, ClientError> {
+        self.get(&format!("/v1/vms/{name}/history?span_s={}", span.as_secs()))
+            .await
     }
 
     /// Returns the next page of a node's log. This needs no leader.
@@ -61,7 +83,14 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn node_log(&self, node: NodeId, search: &LogSearch) -> Result<LogPage, ClientError> {
-        let LogSearch { after, since, level, vm, text, wait } = search;
+        let LogSearch {
+            after,
+            since,
+            level,
+            vm,
+            text,
+            wait,
+        } = search;
         let optional = [
             since.map(|since| format!("&since={}", since.0)),
             level.map(|level| format!("&level={}", level.word())),
@@ -69,6 +98,9 @@ impl Client {
             text.as_ref().map(|text| format!("&text={}", escaped(text))),
         ];
         let optional: String = optional.into_iter().flatten().collect();
-        self.get(&format!("/v1/logs?node={node}&after={after}&wait={wait}{optional}")).await
+        self.get(&format!(
+            "/v1/logs?node={node}&after={after}&wait={wait}{optional}"
+        ))
+        .await
     }
 }

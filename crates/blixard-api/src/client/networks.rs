@@ -15,21 +15,28 @@ impl Client {
 
     /// Creates a LAN, or changes one that no VM uses.
     pub async fn put_lan(&self, name: &LanName, request: &PutLan) -> Result<LanView, ClientError> {
-        self.call(Method::PUT, &format!("/v1/lans/{name}"), Some(request)).await
+        self.call(Method::PUT, &format!("/v1/lans/{name}"), Some(request))
+            .await
     }
 
     /// Deletes a LAN that no VM uses.
     pub async fn delete_lan(&self, name: &LanName) -> Result<(), ClientError> {
-        self.call(Method::DELETE, &format!("/v1/lans/{name}"), None::<&()>).await
+        self.call(Method::DELETE, &format!("/v1/lans/{name}"), None::<&()>)
+            .await
     }
 
     /// Places this client in the private network, on the queried node.
-    pub async fn join_network(&self, request: JoinNetwork) -> Result<JoinedNetworkView, ClientError> {
-        self.call(Method::POST, "/v1/net/join", Some(&request)).await
+    pub async fn join_network(
+        &self,
+        request: JoinNetwork,
+    ) -> Result<JoinedNetworkView, ClientError> {
+        self.call(Method::POST, "/v1/net/join", Some(&request))
+            .await
     }
 
     /// Opens the stream for the packets of a session.
     pub async fn tunnel_to_network(&self, session: u32) -> Result<Tunnel, ClientError> {
-        self.tunnel(&format!("/v1/net/tunnel?session={session}")).await
+        self.tunnel(&format!("/v1/net/tunnel?session={session}"))
+            .await
     }
 }

@@ -19,8 +19,17 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn add_recipient(&self, name: &RecipientName, recipient: &Recipient) -> Result<(), ClientError> {
-        self.call(Method::PUT, &format!("/v1/recipients/{name}"), Some(recipient)).await
+    pub async fn add_recipient(
+        &self,
+        name: &RecipientName,
+        recipient: &Recipient,
+    ) -> Result<(), ClientError> {
+        self.call(
+            Method::PUT,
+            &format!("/v1/recipients/{name}"),
+            Some(recipient),
+        )
+        .await
     }
 
     /// Removes a recipient of notifications.
@@ -28,7 +37,12 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn remove_recipient(&self, name: &RecipientName) -> Result<(), ClientError> {
-        self.call(Method::DELETE, &format!("/v1/recipients/{name}"), None::<&()>).await
+        self.call(
+            Method::DELETE,
+            &format!("/v1/recipients/{name}"),
+            None::<&()>,
+        )
+        .await
     }
 
     /// Has the leader send a test message to a recipient.
@@ -36,6 +50,11 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn test_recipient(&self, name: &RecipientName) -> Result<(), ClientError> {
-        self.call(Method::POST, &format!("/v1/recipients/{name}/test"), None::<&()>).await
+        self.call(
+            Method::POST,
+            &format!("/v1/recipients/{name}/test"),
+            None::<&()>,
+        )
+        .await
     }
 }

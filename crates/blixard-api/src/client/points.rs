@@ -9,22 +9,26 @@ use http::{Method, Request};
 
 use super::{Client, ClientError, bytes_of, lines_of, unreachable};
 use crate::views::{
-    BackupFilter, BackupLine, CloneVm, CreateBackup, JobView, PointsView, ProgressView, RestoreBackup, TargetView,
+    BackupFilter, BackupLine, CloneVm, CreateBackup, JobView, PointsView, ProgressView,
+    RestoreBackup, TargetView,
 };
 
 /// Receiver of the progress of long work.
 type OnProgress<'a> = &'a (dyn Fn(&ProgressView) + Sync);
 
 fn query(filter: &BackupFilter) -> String {
-    let (vm, backup) =
-        (filter.vm.as_ref().map(|vm| format!("vm={vm}")), filter.backup.map(|id| format!("backup={id}")));
+    let (vm, backup) = (
+        filter.vm.as_ref().map(|vm| format!("vm={vm}")),
+        filter.backup.map(|id| format!("backup={id}")),
+    );
     vm.into_iter().chain(backup).collect::<Vec<_>>().join("&")
 }
 
 impl Client {
     /// Cancels the snapshots and backups of a VM that are in progress.
     pub async fn cancel_jobs(&self, vm: &VmName) -> Result<(), ClientError> {
-        self.call(Method::DELETE, &format!("/v1/vms/{vm}/jobs"), None::<&()>).await
+        self.call(Method::DELETE, &format!("/v1/vms/{vm}/jobs"), None::<&()>)
+            .await
     }
 
     /// Returns the snapshots and jobs of a VM.
@@ -38,23 +42,51 @@ impl Client {
     }
 
     /// Begins a snapshot.
-    pub async fn create_snapshot(&self, vm: &VmName, name: &SnapshotName) -> Result<JobView, ClientError> {
-        self.call(Method::PUT, &format!("/v1/vms/{vm}/snapshots/{name}"), None::<&()>).await
+    pub async fn create_snapshot(
+        &self,
+        vm: &VmName,
+        name: &SnapshotName,
+    ) -> Result<JobView, ClientError> {
+        self.call(
+            Method::PUT,
+            &format!("/v1/vms/{vm}/snapshots/{name}"),
+            None::<&()>,
+        )
+        .await
     }
 
     /// Deletes a snapshot. The job frees its space.
-    pub async fn delete_snapshot(&self, vm: &VmName, name: &SnapshotName) -> Result<JobView, ClientError> {
-        self.call(Method::DELETE, &format!("/v1/vms/{vm}/snapshots/{name}"), None::<&()>).await
+    pub async fn delete_snapshot(
+        &self,
+        vm: &VmName,
+        name: &SnapshotName,
+    ) -> Result<JobView, ClientError> {
+        self.call(
+            Method::DELETE,
+            &format!("/v1/vms/{vm}/snapshots/{name}"),
+            None::<&()>,
+        )
+        .await
     }
 
     /// Begins to replace the disk of a stopped VM by a snapshot.
-    pub async fn restore_snapshot(&self, vm: &VmName, name: &SnapshotName) -> Result<JobView, ClientError> {
-        self.call(Method::POST, &format!("/v1/vms/{vm}/snapshots/{name}/restore"), None::<&()>).await
+    pub async fn restore_snapshot(
+        &self,
+        vm: &VmName,
+        name: &SnapshotName,
+    ) -> Result<JobView, ClientError> {
+        self.call(
+            Method::POST,
+            &format!("/v1/vms/{vm}/snapshots/{name}/restore"),
+            None::<&()>,
+        )
+        .await
     }
 
     /// Creates a stopped copy of a VM on the same node. The job makes its disk.
     pub async fn clone_vm(&self, vm: &VmName, request: &CloneVm) -> Result<JobView, ClientError> {
-        self.call(Method::POST, &format!("/v1/vms/{vm}/clone"), Some(request)).await
+        self.call(Method::POST, &format!("/v1/vms/{vm}/clone"), Some(request))
+            .await
     }
 
     /// Returns the parts of a VM's disk or volume that differ from its image, in the frames that `docs/protocols.md` describes.
@@ -64,9 +96,15 @@ impl Client {
         snapshot: Option<&SnapshotName>,
         volume: Option<&VolumeName>,
     ) -> Result<impl Stream<Item = std::io::Result<Bytes>> + use<>, ClientError> {
-        let (snapshot, volume) = (snapshot.map(|it| format!("snapshot={it}")), volume.map(|it| format!("volume={it}")));
-        self.stream(&format!("/v1/vms/{vm}/disk?{}", Vec::from_iter(snapshot.into_iter().chain(volume)).join("&")))
-            .await
+        let (snapshot, volume) = (
+            snapshot.map(|it| format!("snapshot={it}")),
+            volume.map(|it| format!("volume={it}")),
+        );
+        self.stream(&format!(
+            "/v1/vms/{vm}/disk?{}",
+            Vec::from_iter(snapshot.into_iter().chain(volume)).join("&")
+        ))
+        .await
     }
 
     /// Lists the targets for backups.
@@ -75,23 +113,47 @@ impl Client {
     }
 
     /// Adds a target, and creates its repository unless it has one.
-    pub async fn add_target(&self, name: &TargetName, target: &BackupTarget) -> Result<(), ClientError> {
-        self.call(Method::PUT, &format!("/v1/targets/{name}"), Some(target)).await
+    pub async fn add_target(
+        &self,
+        name: &TargetName,
+        target: &BackupTarget,
+    ) -> Result<(), ClientError> {
+        self.call(Method::PUT, &format!("/v1/targets/{name}"), Some(target))
+            .await
     }
 
     /// Removes a target from the cluster. Its backups stay.
     pub async fn remove_target(&self, name: &TargetName) -> Result<(), ClientError> {
-        self.call(Method::DELETE, &format!("/v1/targets/{name}"), None::<&()>).await
+        self.call(Method::DELETE, &format!("/v1/targets/{name}"), None::<&()>)
+            .await
     }
 
     /// Begins a backup.
-    pub async fn create_backup(&self, vm: &VmName, request: &CreateBackup) -> Result<JobView, ClientError> {
-        self.call(Method::POST, &format!("/v1/vms/{vm}/backups"), Some(request)).await
+    pub async fn create_backup(
+        &self,
+        vm: &VmName,
+        request: &CreateBackup,
+    ) -> Result<JobView, ClientError> {
+        self.call(
+            Method::POST,
+            &format!("/v1/vms/{vm}/backups"),
+            Some(request),
+        )
+        .await
     }
 
     /// Lists the backups on a target.
-    pub async fn backups(&self, target: &TargetName, filter: &BackupFilter) -> Result<Vec<Backup>, ClientError> {
-        self.backup_lines(Method::GET, &format!("/v1/targets/{target}/backups?{}", query(filter)), &|_| ()).await
+    pub async fn backups(
+        &self,
+        target: &TargetName,
+        filter: &BackupFilter,
+    ) -> Result<Vec<Backup>, ClientError> {
+        self.backup_lines(
+            Method::GET,
+            &format!("/v1/targets/{target}/backups?{}", query(filter)),
+            &|_| (),
+        )
+        .await
     }
 
     /// Has a node read all content of some backups. Returns them with their damage.
@@ -101,7 +163,12 @@ impl Client {
         filter: &BackupFilter,
         on_progress: OnProgress<'_>,
     ) -> Result<Vec<Backup>, ClientError> {
-        self.backup_lines(Method::POST, &format!("/v1/targets/{target}/verify?{}", query(filter)), on_progress).await
+        self.backup_lines(
+            Method::POST,
+            &format!("/v1/targets/{target}/verify?{}", query(filter)),
+            on_progress,
+        )
+        .await
     }
 
     /// Imports the image of a backup, unless the cluster has one with that content.
@@ -112,7 +179,9 @@ impl Client {
         on_progress: OnProgress<'_>,
     ) -> Result<(), ClientError> {
         let path = format!("/v1/targets/{target}/backups/{backup}/image");
-        self.backup_lines(Method::POST, &path, on_progress).await.map(drop)
+        self.backup_lines(Method::POST, &path, on_progress)
+            .await
+            .map(drop)
     }
 
     /// Begins to restore a backup whose image the cluster has.
@@ -122,7 +191,12 @@ impl Client {
         backup: PointId,
         request: &RestoreBackup,
     ) -> Result<JobView, ClientError> {
-        self.call(Method::POST, &format!("/v1/targets/{target}/backups/{backup}/restore"), Some(request)).await
+        self.call(
+            Method::POST,
+            &format!("/v1/targets/{target}/backups/{backup}/restore"),
+            Some(request),
+        )
+        .await
     }
 
     /// Deletes a backup, with `force` also one of another cluster. Returns a job if the node of its VM does that.
@@ -132,7 +206,12 @@ impl Client {
         backup: PointId,
         force: bool,
     ) -> Result<Option<JobView>, ClientError> {
-        self.call(Method::DELETE, &format!("/v1/targets/{target}/backups/{backup}?force={force}"), None::<&()>).await
+        self.call(
+            Method::DELETE,
+            &format!("/v1/targets/{target}/backups/{backup}?force={force}"),
+            None::<&()>,
+        )
+        .await
     }
 
     async fn backup_lines(
@@ -142,10 +221,15 @@ impl Client {
         on_progress: OnProgress<'_>,
     ) -> Result<Vec<Backup>, ClientError> {
         let send = || async {
-            let request = Request::builder().method(method.clone()).uri(path).header(http::header::HOST, "blixard");
-            self.once(request.body(Body::empty()).map_err(unreachable)?).await
+            let request = Request::builder()
+                .method(method.clone())
+                .uri(path)
+                .header(http::header::HOST, "blixard");
+            self.once(request.body(Body::empty()).map_err(unreachable)?)
+                .await
         };
-        let mut lines = lines_of::<BackupLine>(bytes_of(self.retry_while_busy(send).await?), "backups");
+        let mut lines =
+            lines_of::<BackupLine>(bytes_of(self.retry_while_busy(send).await?), "backups");
 
         let mut backups = Vec::new();
         while let Some(line) = lines.next().await {

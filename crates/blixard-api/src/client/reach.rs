@@ -14,15 +14,21 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn ping(&self, peer: NodeId, from: Option<NodeId>) -> Result<PingView, ClientError> {
-        self.get(&format!("/v1/peers/{peer}/ping{}", node_query(from))).await
+        self.get(&format!("/v1/peers/{peer}/ping{}", node_query(from)))
+            .await
     }
 
     /// Lists all network paths to `peer` from the node `from`. Without `from`, from the queried node.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn paths(&self, peer: NodeId, from: Option<NodeId>) -> Result<PathsView, ClientError> {
-        self.get(&format!("/v1/peers/{peer}/paths{}", node_query(from))).await
+    pub async fn paths(
+        &self,
+        peer: NodeId,
+        from: Option<NodeId>,
+    ) -> Result<PathsView, ClientError> {
+        self.get(&format!("/v1/peers/{peer}/paths{}", node_query(from)))
+            .await
     }
 
     /// Checks the network of a node. Without a number, of the queried node.
@@ -37,9 +43,17 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn reach(&self, from: &VmName, to: &VmName, ports: Option<Ports>) -> Result<Reachability, ClientError> {
-        let ports = ports.map(|ports| format!("&ports={ports}")).unwrap_or_default();
-        self.get(&format!("/v1/vms/{from}/reach?to={to}{ports}")).await
+    pub async fn reach(
+        &self,
+        from: &VmName,
+        to: &VmName,
+        ports: Option<Ports>,
+    ) -> Result<Reachability, ClientError> {
+        let ports = ports
+            .map(|ports| format!("&ports={ports}"))
+            .unwrap_or_default();
+        self.get(&format!("/v1/vms/{from}/reach?to={to}{ports}"))
+            .await
     }
 
     /// Shows the guests' router on a node. Without a number, on the queried node.
@@ -47,7 +61,8 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn router(&self, node: Option<NodeId>) -> Result<RouterView, ClientError> {
-        self.get(&format!("/v1/net/router{}", node_query(node))).await
+        self.get(&format!("/v1/net/router{}", node_query(node)))
+            .await
     }
 
     /// Replaces the guests' router on a node, and returns that node. Without a number, on the queried node.
@@ -55,7 +70,12 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn restart_router(&self, node: Option<NodeId>) -> Result<NodeId, ClientError> {
-        self.call(Method::POST, &format!("/v1/net/restart{}", node_query(node)), None::<&()>).await
+        self.call(
+            Method::POST,
+            &format!("/v1/net/restart{}", node_query(node)),
+            None::<&()>,
+        )
+        .await
     }
 
     /// Runs all health checks of a node. Without a number, of the queried node.

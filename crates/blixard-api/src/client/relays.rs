@@ -25,7 +25,11 @@ impl Client {
     /// nodes may be reachable only through this relay, so the client uses it as well, at the URL `relay`. While the
     /// cluster is unreachable, the list stays as it is.
     pub async fn follow_relayed(mut self, access: &AccessList, relay: String) -> ClientError {
-        let named = self.peers.iter().map(|peer| peer.endpoint).chain([self.transport.id()]);
+        let named = self
+            .peers
+            .iter()
+            .map(|peer| peer.endpoint)
+            .chain([self.transport.id()]);
         access.set_members(named.collect::<Vec<_>>());
         self.transport.tend_relays([relay]).await;
         let mut is_reached = None;
@@ -40,15 +44,22 @@ impl Client {
                     access.set_passes(passes.into_iter().map(|pass| (pass.pass, pass.expires_at)));
                     None
                 }
-                Err(refusal @ (ClientError::Refused(..) | ClientError::Unreadable(_))) => return refusal,
+                Err(refusal @ (ClientError::Refused(..) | ClientError::Unreadable(_))) => {
+                    return refusal;
+                }
                 Err(error) => Some(format!("{:#}", anyhow::Error::new(error))),
             };
             if is_reached != Some(problem.is_none()) {
                 is_reached = Some(problem.is_none());
                 match problem {
-                    None => tracing::info!("the relay serves the cluster's members, clients and joining nodes"),
+                    None => tracing::info!(
+                        "the relay serves the cluster's members, clients and joining nodes"
+                    ),
                     Some(problem) => {
-                        tracing::warn!(problem, "the relay cannot update its access list: the cluster is unreachable")
+                        tracing::warn!(
+                            problem,
+                            "the relay cannot update its access list: the cluster is unreachable"
+                        )
                     }
                 }
             }

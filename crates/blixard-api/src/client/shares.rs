@@ -27,8 +27,13 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn stop_share(&self, share: ShareId, node: Option<NodeId>) -> Result<NodeId, ClientError> {
+    pub async fn stop_share(
+        &self,
+        share: ShareId,
+        node: Option<NodeId>,
+    ) -> Result<NodeId, ClientError> {
         let query = node.map_or_else(String::new, |node| format!("?node={node}"));
-        self.call_unlogged(Method::DELETE, &format!("/v1/shares/{share}{query}")).await
+        self.call_unlogged(Method::DELETE, &format!("/v1/shares/{share}{query}"))
+            .await
     }
 }

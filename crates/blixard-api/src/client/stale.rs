@@ -12,17 +12,23 @@ impl Client {
     /// with the node's number for each such response.
     #[must_use]
     pub fn accepting_stale(&self, on_stale: fn(NodeId)) -> Self {
-        Self { on_stale: Some(on_stale), ..self.clone() }
+        Self {
+            on_stale: Some(on_stale),
+            ..self.clone()
+        }
     }
 
     /// Returns the query parameter that allows the fallback, if the caller accepts it.
     pub(super) fn fallback_query(&self, separator: char) -> String {
-        self.on_stale.map_or_else(String::new, |_| format!("{separator}or_stale=true"))
+        self.on_stale
+            .map_or_else(String::new, |_| format!("{separator}or_stale=true"))
     }
 
     /// Tells the caller if the headers are those of a stale response.
     pub(super) fn report_stale(&self, headers: &HeaderMap) {
-        let node = headers.get(STALE_HEADER).and_then(|node| node.to_str().ok()?.parse().ok());
+        let node = headers
+            .get(STALE_HEADER)
+            .and_then(|node| node.to_str().ok()?.parse().ok());
         if let Some((on_stale, node)) = self.on_stale.zip(node) {
             on_stale(NodeId(node));
         }

@@ -25,28 +25,48 @@ impl Client {
     }
 
     /// Creates or changes a volume. The definition of a VM attaches it.
-    pub async fn put_volume(&self, name: &VolumeName, request: &PutVolume) -> Result<VolumeView, ClientError> {
-        self.call(Method::PUT, &format!("/v1/volumes/{name}"), Some(request)).await
+    pub async fn put_volume(
+        &self,
+        name: &VolumeName,
+        request: &PutVolume,
+    ) -> Result<VolumeView, ClientError> {
+        self.call(Method::PUT, &format!("/v1/volumes/{name}"), Some(request))
+            .await
     }
 
     /// Creates an image for CD drives and volumes from an uploaded disk, which need not boot.
-    pub async fn add_data_image(&self, request: &crate::AddImage) -> Result<crate::ImageView, ClientError> {
-        self.call(Method::POST, "/v1/images?data=true", Some(request)).await
+    pub async fn add_data_image(
+        &self,
+        request: &crate::AddImage,
+    ) -> Result<crate::ImageView, ClientError> {
+        self.call(Method::POST, "/v1/images?data=true", Some(request))
+            .await
     }
 
     /// Deletes a volume that no VM has, with its replicas.
     pub async fn delete_volume(&self, name: &VolumeName) -> Result<(), ClientError> {
-        self.call(Method::DELETE, &format!("/v1/volumes/{name}"), None::<&()>).await
+        self.call(Method::DELETE, &format!("/v1/volumes/{name}"), None::<&()>)
+            .await
     }
 
     /// Asks a guest where it has mounted a volume.
-    pub async fn mounts(&self, vm: &VmName, volume: &VolumeName) -> Result<MountsView, ClientError> {
-        self.get(&format!("/v1/vms/{vm}/mounts?volume={volume}")).await
+    pub async fn mounts(
+        &self,
+        vm: &VmName,
+        volume: &VolumeName,
+    ) -> Result<MountsView, ClientError> {
+        self.get(&format!("/v1/vms/{vm}/mounts?volume={volume}"))
+            .await
     }
 
     /// Takes a volume that is being detached from its guest, even while it is mounted.
     pub async fn unplug(&self, vm: &VmName, volume: &VolumeName) -> Result<(), ClientError> {
-        self.call(Method::POST, &format!("/v1/vms/{vm}/unplug?volume={volume}"), None::<&()>).await
+        self.call(
+            Method::POST,
+            &format!("/v1/vms/{vm}/unplug?volume={volume}"),
+            None::<&()>,
+        )
+        .await
     }
 
     /// Asks the nodes for the replicas of a VM or volume.
@@ -56,11 +76,24 @@ impl Client {
 
     /// Says what the loss of some nodes would do. Each is a node's number or a zone.
     pub async fn what_if(&self, lose: &[String]) -> Result<crate::WhatIfView, ClientError> {
-        self.get(&format!("/v1/cluster/what-if?lose={}", super::documents::escaped(&lose.join(",")))).await
+        self.get(&format!(
+            "/v1/cluster/what-if?lose={}",
+            super::documents::escaped(&lose.join(","))
+        ))
+        .await
     }
 
     /// Continues a VM or volume from one of its replicas.
-    pub async fn fail_over(&self, of: &GroupName, request: &FailOver) -> Result<FailoverView, ClientError> {
-        self.call(Method::POST, &format!("{}/failover", path_of(of)), Some(request)).await
+    pub async fn fail_over(
+        &self,
+        of: &GroupName,
+        request: &FailOver,
+    ) -> Result<FailoverView, ClientError> {
+        self.call(
+            Method::POST,
+            &format!("{}/failover", path_of(of)),
+            Some(request),
+        )
+        .await
     }
 }

@@ -64,14 +64,24 @@ impl Client {
     /// # Errors
     /// See [`ClientError`].
     pub async fn limits(&self, node: Option<NodeId>) -> Result<LimitsView, ClientError> {
-        self.get(&format!("/v1/transfers/limits{}", node_query(node))).await
+        self.get(&format!("/v1/transfers/limits{}", node_query(node)))
+            .await
     }
 
     /// Sets the rate limits of a node for image content. They apply at once, and the node keeps them across restarts.
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn set_limits(&self, node: Option<NodeId>, limits: &SetLimits) -> Result<LimitsView, ClientError> {
-        self.call(Method::PUT, &format!("/v1/transfers/limits{}", node_query(node)), Some(limits)).await
+    pub async fn set_limits(
+        &self,
+        node: Option<NodeId>,
+        limits: &SetLimits,
+    ) -> Result<LimitsView, ClientError> {
+        self.call(
+            Method::PUT,
+            &format!("/v1/transfers/limits{}", node_query(node)),
+            Some(limits),
+        )
+        .await
     }
 }

@@ -24,7 +24,8 @@ impl Client {
     where
         S: Stream<Item = std::io::Result<Bytes>> + Send + 'static,
     {
-        self.send_upload(Request::post("/v1/blobs"), Body::from_stream(content)).await
+        self.send_upload(Request::post("/v1/blobs"), Body::from_stream(content))
+            .await
     }
 
     /// Has a node on this host read a whole regular file as a blob, and calls `progress` with each amount that it has
@@ -33,8 +34,14 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`].
-    pub async fn offer_file(&self, file: &File, progress: impl Fn(usize)) -> Result<Option<BlobView>, ClientError> {
-        let Ok((offer, listener)) = FileOffer::listen() else { return Ok(None) };
+    pub async fn offer_file(
+        &self,
+        file: &File,
+        progress: impl Fn(usize),
+    ) -> Result<Option<BlobView>, ClientError> {
+        let Ok((offer, listener)) = FileOffer::listen() else {
+            return Ok(None);
+        };
         let give = async {
             // After a failure, the node answers that it has no file.
             if let Ok(stream) = offer.give(&listener, file).await {
@@ -54,12 +61,29 @@ impl Client {
         }
     }
 
-    async fn send_upload(&self, request: http::request::Builder, body: Body) -> Result<BlobView, ClientError> {
+    async fn send_upload(
+        &self,
+        request: http::request::Builder,
+        body: Body,
+    ) -> Result<BlobView, ClientError> {
         // The content can be sent only once, so this request first waits until the node is not busy.
         self.cluster_without_digest(true).await?;
-        let answer = self.once(request.header(HOST, "blixard").body(body).map_err(unreachable)?).await?;
-        let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-        let body = body.map_err(|error| ClientError::Lost(anyhow!("read the response: {error}")))?.to_bytes();
-        serde_json::from_slice(&body).context("read its JSON").map_err(ClientError::Unreadable)
+        let answer = self
+            .once(
+                request
+                    .header(HOST, "blixard")
+                    .body(body)
+                    .map_err(unreachable)?,
+            )
+            .await?;
+        let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX)
+            .collect()
+            .await;
+        let body = body
+            .map_err(|error| ClientError::Lost(anyhow!("read the response: {error}")))?
+            .to_bytes();
+        serde_json::from_slice(&body)
+            .context("read its JSON")
+            .map_err(ClientError::Unreadable)
     }
 }

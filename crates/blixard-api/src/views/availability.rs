@@ -48,14 +48,21 @@ pub struct WhatIfVm {
 
 impl From<Option<ProtectionGap>> for ProtectionView {
     fn from(gap: Option<ProtectionGap>) -> Self {
-        Self { is_protected: gap.is_none(), gap }
+        Self {
+            is_protected: gap.is_none(),
+            gap,
+        }
     }
 }
 
 impl WhatIfView {
     /// Describes a loss.
     pub fn new(lost: Vec<NodeId>, has_majority: bool, vms: Vec<WhatIfVm>) -> Self {
-        Self { lost, has_majority, vms }
+        Self {
+            lost,
+            has_majority,
+            vms,
+        }
     }
 }
 
@@ -63,6 +70,14 @@ impl WhatIfVm {
     /// Describes a VM with its new node, or the reason why it has none.
     pub fn new(name: VmName, node: NodeId, priority: i8, to: Result<NodeId, String>) -> Self {
         let (to, reason) = (to.as_ref().ok().copied(), to.err());
-        Self { name, node, priority, to, loss_ms: None, loss_bytes: None, reason }
+        Self {
+            name,
+            node,
+            priority,
+            to,
+            loss_ms: None,
+            loss_bytes: None,
+            reason,
+        }
     }
 }

@@ -24,7 +24,18 @@ pub struct ComparedView {
 impl ComparedView {
     /// Creates the view of a comparison.
     pub fn new(base: Option<ImageName>, compared: Compared) -> Self {
-        let Compared { zero_bytes, known_bytes, fresh_bytes, repeated_bytes } = compared;
-        Self { base, zero_bytes, known_bytes, fresh_bytes, repeated_bytes }
+        let Compared {
+            zero_bytes,
+            known_bytes,
+            fresh_bytes,
+            repeated_bytes,
+        } = compared;
+        Self {
+            base,
+            zero_bytes,
+            known_bytes,
+            fresh_bytes,
+            repeated_bytes,
+        }
     }
 }

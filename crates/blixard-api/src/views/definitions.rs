@@ -29,8 +29,17 @@ pub struct DefinitionView {
 impl DefinitionView {
     /// Creates the view of a VM that is not being deleted.
     pub fn new(id: VmId, definition: VmDefinition) -> Self {
-        let (revision, user_data_hash) = (definition.revision(), definition.first_boot.user_data_hash());
-        Self { id, revision, definition, user_data_hash, deleting: false }
+        let (revision, user_data_hash) = (
+            definition.revision(),
+            definition.first_boot.user_data_hash(),
+        );
+        Self {
+            id,
+            revision,
+            definition,
+            user_data_hash,
+            deleting: false,
+        }
     }
 
     /// Returns true if the caller's role did not allow it to read the user data.
@@ -70,13 +79,25 @@ impl PutDefinition {
     /// Creates a request that creates and starts the VM, or changes it if it exists.
     pub fn new(definition: VmDefinition) -> Self {
         let (id, revision) = (None, None);
-        Self { definition, id, revision, only_new: false, start: true, dry_run: false, unchecked_user_data: false }
+        Self {
+            definition,
+            id,
+            revision,
+            only_new: false,
+            start: true,
+            dry_run: false,
+            unchecked_user_data: false,
+        }
     }
 
     /// Makes the request fail unless the VM is still as it was read.
     #[must_use]
     pub fn expecting(self, read: &DefinitionView) -> Self {
-        Self { id: Some(read.id), revision: Some(read.revision), ..self }
+        Self {
+            id: Some(read.id),
+            revision: Some(read.revision),
+            ..self
+        }
     }
 }
 
@@ -96,7 +117,11 @@ pub struct DeleteDefinition {
 impl DeleteDefinition {
     /// Creates conditions that hold while the VM is as it was read.
     pub fn expecting(read: &DefinitionView) -> Self {
-        Self { id: Some(read.id), revision: Some(read.revision), dry_run: false }
+        Self {
+            id: Some(read.id),
+            revision: Some(read.revision),
+            dry_run: false,
+        }
     }
 }
 
@@ -142,7 +167,14 @@ impl DefinedView {
             [] => Effect::Unchanged,
             _ => Effect::Changed,
         };
-        Self { effect, differences, warnings: Vec::new(), revision: definition.revision(), definition, vm: None }
+        Self {
+            effect,
+            differences,
+            warnings: Vec::new(),
+            revision: definition.revision(),
+            definition,
+            vm: None,
+        }
     }
 }
 
@@ -157,7 +189,9 @@ impl LabelFilter {
     /// Returns true if the labels meet all filters.
     pub fn all_match(filters: &[Self], labels: &BTreeMap<String, String>) -> bool {
         let matches = |filter: &Self| {
-            labels.get(&filter.key).is_some_and(|value| filter.value.as_ref().is_none_or(|wanted| wanted == value))
+            labels
+                .get(&filter.key)
+                .is_some_and(|value| filter.value.as_ref().is_none_or(|wanted| wanted == value))
         };
         filters.iter().all(matches)
     }
@@ -167,17 +201,24 @@ impl FromStr for LabelFilter {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (key, value) = text.split_once('=').map_or((text, None), |(key, value)| (key, Some(value.to_owned())));
+        let (key, value) = text
+            .split_once('=')
+            .map_or((text, None), |(key, value)| (key, Some(value.to_owned())));
         if key.is_empty() {
             return Err("expected KEY=VALUE or KEY, such as team=shop".to_owned());
         }
-        Ok(Self { key: key.to_owned(), value })
+        Ok(Self {
+            key: key.to_owned(),
+            value,
+        })
     }
 }
 
 impl fmt::Display for LabelFilter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.key)?;
-        self.value.iter().try_for_each(|value| write!(f, "={value}"))
+        self.value
+            .iter()
+            .try_for_each(|value| write!(f, "={value}"))
     }
 }

@@ -5,7 +5,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Severity of a finding.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, JsonSchema, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, JsonSchema, Serialize, Deserialize,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// No problem.
@@ -43,17 +45,29 @@ pub struct Finding {
 impl Finding {
     /// Creates a finding without a problem.
     pub fn ok(about: &str, says: impl Into<String>) -> Self {
-        Self { about: about.to_owned(), severity: Severity::Ok, says: says.into(), advice: None }
+        Self {
+            about: about.to_owned(),
+            severity: Severity::Ok,
+            says: says.into(),
+            advice: None,
+        }
     }
 
     /// Creates a finding about something that works, but may fail or could be better.
     pub fn warning(about: &str, says: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self { severity: Severity::Warning, advice: Some(advice.into()), ..Self::ok(about, says) }
+        Self {
+            severity: Severity::Warning,
+            advice: Some(advice.into()),
+            ..Self::ok(about, says)
+        }
     }
 
     /// Creates a finding about something that does not work.
     pub fn failure(about: &str, says: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self { severity: Severity::Failure, ..Self::warning(about, says, advice) }
+        Self {
+            severity: Severity::Failure,
+            ..Self::warning(about, says, advice)
+        }
     }
 }
 

@@ -1,6 +1,8 @@
 //! Documents, their keys and their tickets.
 
-use blixard_core::{BlobHash, ConfigSource, DocumentKey, DocumentName, EndpointId, NodeId, ShareId, UnixMs};
+use blixard_core::{
+    BlobHash, ConfigSource, DocumentKey, DocumentName, EndpointId, NodeId, ShareId, UnixMs,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

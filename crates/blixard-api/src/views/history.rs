@@ -49,6 +49,11 @@ pub struct UsageView {
 impl UsageView {
     /// Describes a VM that does not run.
     pub fn new(vm: VmId, disk_bytes: u64) -> Self {
-        Self { vm, cpu_permille: None, memory_bytes: None, disk_bytes }
+        Self {
+            vm,
+            cpu_permille: None,
+            memory_bytes: None,
+            disk_bytes,
+        }
     }
 }

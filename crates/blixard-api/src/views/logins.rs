@@ -33,7 +33,13 @@ pub struct UnfinishedLoginView {
 impl UnfinishedLoginView {
     /// Creates the view of a guest without an authority of release 0.2.0.
     pub fn new(id: VmId, name: VmName, trusted: String, current: String) -> Self {
-        Self { id, name, trusted, current, first: None }
+        Self {
+            id,
+            name,
+            trusted,
+            current,
+            first: None,
+        }
     }
 }
 
@@ -53,6 +59,10 @@ pub struct ReportLogin {
 impl ReportLogin {
     /// Creates a report.
     pub fn new(id: VmId, generation: u64, is_exclusive: bool) -> Self {
-        Self { id, generation, is_exclusive }
+        Self {
+            id,
+            generation,
+            is_exclusive,
+        }
     }
 }

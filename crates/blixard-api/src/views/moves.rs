@@ -128,6 +128,14 @@ impl CordonView {
 impl MovePlan {
     /// Describes a move that has not begun.
     pub fn new(from: NodeId, to: NodeId, mode: MoveMode) -> Self {
-        Self { id: None, from, to, mode, disk_mib: 0, expected_pause_ms: None, notes: Vec::new() }
+        Self {
+            id: None,
+            from,
+            to,
+            mode,
+            disk_mib: 0,
+            expected_pause_ms: None,
+            notes: Vec::new(),
+        }
     }
 }

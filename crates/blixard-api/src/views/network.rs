@@ -66,7 +66,11 @@ pub struct LanCardView {
 impl LanCardView {
     /// Describes a card of a VM.
     pub fn new(vm: VmId, network: &LanName, card: &CardDefinition) -> Self {
-        Self { network: network.clone(), mac: card.lan_mac(vm).to_string(), ip: card.ip.map(|ip| ip.to_string()) }
+        Self {
+            network: network.clone(),
+            mac: card.lan_mac(vm).to_string(),
+            ip: card.ip.map(|ip| ip.to_string()),
+        }
     }
 }
 
@@ -89,7 +93,13 @@ pub struct LanView {
 impl LanView {
     /// Describes a LAN without nodes and VMs.
     pub fn new(lan: &LanDefinition) -> Self {
-        Self { name: lan.name.clone(), bridge: lan.bridge.clone(), vlan: lan.vlan, nodes: Vec::new(), vms: Vec::new() }
+        Self {
+            name: lan.name.clone(),
+            bridge: lan.bridge.clone(),
+            vlan: lan.vlan,
+            nodes: Vec::new(),
+            vms: Vec::new(),
+        }
     }
 
     /// Returns its definition.
@@ -118,7 +128,11 @@ pub struct PutLan {
 impl PutLan {
     /// Creates the request for a definition.
     pub fn new(lan: &LanDefinition, dry_run: bool) -> Self {
-        Self { bridge: lan.bridge.clone(), vlan: lan.vlan, dry_run }
+        Self {
+            bridge: lan.bridge.clone(),
+            vlan: lan.vlan,
+            dry_run,
+        }
     }
 }
 
@@ -156,6 +170,10 @@ pub struct JoinedNetworkView {
 impl JoinedNetworkView {
     /// Describes a place.
     pub fn new(address: Ipv4Addr, gateway: Ipv4Addr, node: NodeId) -> Self {
-        Self { address, gateway, node }
+        Self {
+            address,
+            gateway,
+            node,
+        }
     }
 }

@@ -1,7 +1,8 @@
 //! Snapshots, clones, backups, and the jobs that make and restore them.
 
 use blixard_core::{
-    Backup, BackupTarget, EndedJob, LastBackup, PointId, Snapshot, SnapshotName, TargetName, VmId, VmName, VmPoints,
+    Backup, BackupTarget, EndedJob, LastBackup, PointId, Snapshot, SnapshotName, TargetName, VmId,
+    VmName, VmPoints,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -127,7 +128,13 @@ impl TargetView {
     /// Converts a target of the replicated state.
     pub fn new(name: TargetName, target: &BackupTarget, vms: Vec<VmName>) -> Self {
         let (location, endpoint) = (target.location.clone(), target.endpoint.clone());
-        Self { name, location, endpoint, is_encrypted: target.key.is_some(), vms }
+        Self {
+            name,
+            location,
+            endpoint,
+            is_encrypted: target.key.is_some(),
+            vms,
+        }
     }
 }
 

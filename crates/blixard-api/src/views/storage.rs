@@ -1,6 +1,8 @@
 //! Volumes, replicas and failovers.
 
-use blixard_core::{DiskId, Mebibytes, NodeId, Replica, UnixMs, VmName, VolumeDefinition, VolumeName};
+use blixard_core::{
+    DiskId, Mebibytes, NodeId, Replica, UnixMs, VmName, VolumeDefinition, VolumeName,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -144,8 +146,23 @@ impl VolumeView {
     /// Describes a volume that has no VM, node or copy.
     pub fn new(id: DiskId, definition: &VolumeDefinition, created_at: UnixMs) -> Self {
         let (name, serial) = (definition.name.clone(), definition.name.clone());
-        let (size_mib, replicas, state) = (definition.size.0, definition.replicas, VolumeState::Detached);
-        Self { name, id, serial, size_mib, replicas, state, vm: None, node: None, copies: Vec::new(), created_at }
+        let (size_mib, replicas, state) = (
+            definition.size.0,
+            definition.replicas,
+            VolumeState::Detached,
+        );
+        Self {
+            name,
+            id,
+            serial,
+            size_mib,
+            replicas,
+            state,
+            vm: None,
+            node: None,
+            copies: Vec::new(),
+            created_at,
+        }
     }
 
     /// Returns its definition.
@@ -179,13 +196,28 @@ impl From<(NodeId, Replica)> for CopyView {
 impl ReplicaView {
     /// Describes a replica of which only the state is known.
     pub fn new(node: NodeId, state: Replica) -> Self {
-        Self { node, state, age_ms: None, bytes_at_risk: None, bytes_done: 0, bytes_total: 0, delay: None }
+        Self {
+            node,
+            state,
+            age_ms: None,
+            bytes_at_risk: None,
+            bytes_done: 0,
+            bytes_total: 0,
+            delay: None,
+        }
     }
 }
 
 impl FailoverView {
     /// Describes a failover from a node that does not answer, to a replica that may lack writes.
     pub fn new(from: Option<NodeId>, to: NodeId, point_at: UnixMs) -> Self {
-        Self { from, from_answers: false, to, point_at, is_current: false, is_fenced: false }
+        Self {
+            from,
+            from_answers: false,
+            to,
+            point_at,
+            is_current: false,
+            is_fenced: false,
+        }
     }
 }

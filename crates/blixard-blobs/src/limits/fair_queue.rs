@@ -30,13 +30,21 @@ struct PeerQueue<T> {
 
 impl<T> Default for PeerQueue<T> {
     fn default() -> Self {
-        Self { bucket: None, waiting: VecDeque::new(), served: 0 }
+        Self {
+            bucket: None,
+            waiting: VecDeque::new(),
+            served: 0,
+        }
     }
 }
 
 impl<T> Default for FairQueue<T> {
     fn default() -> Self {
-        Self { total: None, queue: BTreeMap::new(), served: 0 }
+        Self {
+            total: None,
+            queue: BTreeMap::new(),
+            served: 0,
+        }
     }
 }
 
@@ -55,13 +63,24 @@ impl<T> FairQueue<T> {
 
     /// Limits one peer, or lifts its limit.
     pub(super) fn limit_peer(&mut self, peer: EndpointId, bytes_per_s: Option<u64>, now: Instant) {
-        limit(&mut self.queue.entry(peer).or_default().bucket, bytes_per_s, now);
+        limit(
+            &mut self.queue.entry(peer).or_default().bucket,
+            bytes_per_s,
+            now,
+        );
     }
 
     /// Lowest limit that applies to a peer.
     pub(super) fn rate(&self, peer: EndpointId) -> Option<u64> {
-        let own = self.queue.get(&peer).and_then(|peer_queue| peer_queue.bucket.as_ref());
-        [self.total.as_ref(), own].into_iter().flatten().map(TokenBucket::rate).min()
+        let own = self
+            .queue
+            .get(&peer)
+            .and_then(|peer_queue| peer_queue.bucket.as_ref());
+        [self.total.as_ref(), own]
+            .into_iter()
+            .flatten()
+            .map(TokenBucket::rate)
+            .min()
     }
 
     /// Adds a request to a peer's queue.
@@ -81,18 +100,29 @@ impl<T> FairQueue<T> {
                 return None;
             }
         }
-        let waiting = self.queue.iter_mut().filter(|(_, peer_queue)| !peer_queue.waiting.is_empty());
+        let waiting = self
+            .queue
+            .iter_mut()
+            .filter(|(_, peer_queue)| !peer_queue.waiting.is_empty());
         let open = waiting.filter_map(|(peer, peer_queue)| {
             if let Some(bucket) = &mut peer_queue.bucket {
                 bucket.fill(now);
             }
-            peer_queue.bucket.as_ref().is_none_or(TokenBucket::has_tokens).then_some((peer, peer_queue))
+            peer_queue
+                .bucket
+                .as_ref()
+                .is_none_or(TokenBucket::has_tokens)
+                .then_some((peer, peer_queue))
         });
-        let (peer, peer_queue) = open.min_by_key(|(peer, peer_queue)| (peer_queue.served, **peer))?;
+        let (peer, peer_queue) =
+            open.min_by_key(|(peer, peer_queue)| (peer_queue.served, **peer))?;
         let (bytes, waiter) = peer_queue.waiting.pop_front()?;
         self.served = self.served.max(peer_queue.served);
         peer_queue.served = peer_queue.served.saturating_add(bytes);
-        for bucket in [&mut self.total, &mut peer_queue.bucket].into_iter().flatten() {
+        for bucket in [&mut self.total, &mut peer_queue.bucket]
+            .into_iter()
+            .flatten()
+        {
             bucket.take(bytes);
         }
         Some((*peer, bytes, waiter))
@@ -100,7 +130,10 @@ impl<T> FairQueue<T> {
 
     /// Undoes a grant that will not be used.
     pub(super) fn refund(&mut self, peer: EndpointId, bytes: u64) {
-        let own = self.queue.get_mut(&peer).and_then(|peer_queue| peer_queue.bucket.as_mut());
+        let own = self
+            .queue
+            .get_mut(&peer)
+            .and_then(|peer_queue| peer_queue.bucket.as_mut());
         for bucket in [self.total.as_mut(), own].into_iter().flatten() {
             bucket.refund(bytes);
         }
@@ -108,9 +141,14 @@ impl<T> FairQueue<T> {
 
     /// Time at which the next waiting request may go.
     pub(super) fn next_at(&self) -> Option<Instant> {
-        let waiting = self.queue.values().filter(|peer_queue| !peer_queue.waiting.is_empty());
+        let waiting = self
+            .queue
+            .values()
+            .filter(|peer_queue| !peer_queue.waiting.is_empty());
         // A queue without a limit of its own waits only for the total limit.
-        let own = waiting.map(|peer_queue| peer_queue.bucket.as_ref().map(TokenBucket::ready_at)).min()?;
+        let own = waiting
+            .map(|peer_queue| peer_queue.bucket.as_ref().map(TokenBucket::ready_at))
+            .min()?;
         own.max(self.total.as_ref().map(TokenBucket::ready_at))
     }
 }
@@ -158,13 +196,20 @@ mod tests {
     }
 
     fn sum(sent: &[(Duration, usize, u64)], of: impl Fn(usize) -> bool) -> u64 {
-        sent.iter().filter(|(_, number, _)| of(*number)).map(|(.., bytes)| bytes).sum()
+        sent.iter()
+            .filter(|(_, number, _)| of(*number))
+            .map(|(.., bytes)| bytes)
+            .sum()
     }
 
     fn limited() -> impl Strategy<Value = Vec<(Option<u64>, u64, usize)>> {
         // Callers also set a total limit. Without any limit, a peer would go on forever within one time step.
         prop::collection::vec(
-            (prop::option::of((64 << 10)..(8_u64 << 20)), (4 << 10)..(64_u64 << 10), 1..40_usize),
+            (
+                prop::option::of((64 << 10)..(8_u64 << 20)),
+                (4 << 10)..(64_u64 << 10),
+                1..40_usize,
+            ),
             1..5,
         )
     }
@@ -216,21 +261,49 @@ mod tests {
     fn the_rate_is_accurate_to_five_percent_over_ten_seconds() {
         for rate in [1 << 20, 10 << 20, 200 << 20] {
             for streams in [1, 2, 64, 1000] {
-                let peers = [(None, CHUNK, streams), (Some(rate / 4), CHUNK, streams), (None, 4 * CHUNK, 1)];
-                let sent = run(Some(rate), &peers, (0..5000).map(|_| Duration::from_millis(2)));
+                let peers = [
+                    (None, CHUNK, streams),
+                    (Some(rate / 4), CHUNK, streams),
+                    (None, 4 * CHUNK, 1),
+                ];
+                let sent = run(
+                    Some(rate),
+                    &peers,
+                    (0..5000).map(|_| Duration::from_millis(2)),
+                );
                 let (all, own) = (sum(&sent, |_| true), sum(&sent, |number| number == 1));
-                assert!(all.abs_diff(rate * 10) <= rate / 2, "{all} at {rate} with {streams} streams");
-                assert!(own.abs_diff(rate / 4 * 10) <= rate / 8, "{own} of one peer at {rate} with {streams} streams");
+                assert!(
+                    all.abs_diff(rate * 10) <= rate / 2,
+                    "{all} at {rate} with {streams} streams"
+                );
+                assert!(
+                    own.abs_diff(rate / 4 * 10) <= rate / 8,
+                    "{own} of one peer at {rate} with {streams} streams"
+                );
             }
         }
     }
 
     #[test]
     fn peers_share_the_rate_evenly_for_any_request_size() {
-        let peers = [(None, CHUNK, 100), (None, CHUNK, 1), (None, 8 * CHUNK, 2), (None, 100, 3)];
-        let sent = run(Some(10 << 20), &peers, (0..10_000).map(|_| Duration::from_millis(1)));
-        let shares: Vec<u64> = (0..4).map(|peer| sum(&sent, |number| number == peer)).collect();
-        let (least, most) = (shares.iter().min().expect("four"), shares.iter().max().expect("four"));
+        let peers = [
+            (None, CHUNK, 100),
+            (None, CHUNK, 1),
+            (None, 8 * CHUNK, 2),
+            (None, 100, 3),
+        ];
+        let sent = run(
+            Some(10 << 20),
+            &peers,
+            (0..10_000).map(|_| Duration::from_millis(1)),
+        );
+        let shares: Vec<u64> = (0..4)
+            .map(|peer| sum(&sent, |number| number == peer))
+            .collect();
+        let (least, most) = (
+            shares.iter().min().expect("four"),
+            shares.iter().max().expect("four"),
+        );
         assert!(most - least <= most / 50, "{shares:?}");
     }
 
@@ -239,19 +312,29 @@ mod tests {
         let now = Instant::now();
         let mut queue = FairQueue::default();
         queue.limit_total(Some(1), now);
-        let admit_next =
-            |queue: &mut FairQueue<usize>, at: u64| queue.admit_next(now + Duration::from_secs(at * 1_000_000));
+        let admit_next = |queue: &mut FairQueue<usize>, at: u64| {
+            queue.admit_next(now + Duration::from_secs(at * 1_000_000))
+        };
         for turn in 1..=50 {
             queue.enqueue(peer(0), CHUNK, 0);
-            assert_eq!(admit_next(&mut queue, turn).map(|(.., waiter)| waiter), Some(0));
+            assert_eq!(
+                admit_next(&mut queue, turn).map(|(.., waiter)| waiter),
+                Some(0)
+            );
         }
         for _ in 0..10 {
             queue.enqueue(peer(0), CHUNK, 0);
             queue.enqueue(peer(1), CHUNK, 1);
         }
-        let next: Vec<usize> =
-            (51..61).filter_map(|turn| admit_next(&mut queue, turn)).map(|(.., waiter)| waiter).collect();
-        assert_eq!(next.iter().filter(|waiter| **waiter == 0).count(), 5, "{next:?}");
+        let next: Vec<usize> = (51..61)
+            .filter_map(|turn| admit_next(&mut queue, turn))
+            .map(|(.., waiter)| waiter)
+            .collect();
+        assert_eq!(
+            next.iter().filter(|waiter| **waiter == 0).count(),
+            5,
+            "{next:?}"
+        );
     }
 
     #[test]
@@ -259,20 +342,38 @@ mod tests {
         let start = Instant::now();
         let mut queue = FairQueue::default();
         queue.limit_peer(peer(1), Some(1 << 20), start);
-        assert_eq!((queue.rate(peer(1)), queue.rate(peer(2)), queue.next_at()), (Some(1 << 20), None, None));
+        assert_eq!(
+            (queue.rate(peer(1)), queue.rate(peer(2)), queue.next_at()),
+            (Some(1 << 20), None, None)
+        );
         queue.limit_total(Some(1 << 10), start);
-        assert_eq!((queue.rate(peer(1)), queue.rate(peer(2))), (Some(1 << 10), Some(1 << 10)));
+        assert_eq!(
+            (queue.rate(peer(1)), queue.rate(peer(2))),
+            (Some(1 << 10), Some(1 << 10))
+        );
         (0..20).for_each(|waiter| queue.enqueue(peer(1), 1 << 20, waiter));
         assert!(queue.admit_next(start).is_none() && queue.next_at() > Some(start));
         let later = start + Duration::from_millis(1);
         assert_eq!(queue.admit_next(later).map(|(.., waiter)| waiter), Some(0));
-        assert!(queue.admit_next(later).is_none(), "a request above the rate must delay the next one");
+        assert!(
+            queue.admit_next(later).is_none(),
+            "a request above the rate must delay the next one"
+        );
         queue.refund(peer(1), 1 << 20);
-        assert_eq!(queue.admit_next(later).map(|(.., waiter)| waiter), Some(1), "a refunded request still counts");
+        assert_eq!(
+            queue.admit_next(later).map(|(.., waiter)| waiter),
+            Some(1),
+            "a refunded request still counts"
+        );
         queue.limit_total(None, later);
-        assert!(queue.admit_next(later).is_none(), "the limit of the peer no longer applies");
+        assert!(
+            queue.admit_next(later).is_none(),
+            "the limit of the peer no longer applies"
+        );
         queue.limit_peer(peer(1), None, later);
-        let rest: Vec<i32> = std::iter::from_fn(|| queue.admit_next(later)).map(|(.., waiter)| waiter).collect();
+        let rest: Vec<i32> = std::iter::from_fn(|| queue.admit_next(later))
+            .map(|(.., waiter)| waiter)
+            .collect();
         assert_eq!(rest, (2..20).collect::<Vec<_>>());
         assert_eq!(queue.next_at(), None);
     }

@@ -133,8 +133,13 @@ impl Limits {
     /// Creates limits that restrict nothing. Must be called on a runtime.
     pub fn none() -> Self {
         let [up, down] = [(); 2].map(|()| Arc::<DirectionLimiter>::default());
-        let drivers = [&up, &down].map(|limiter| Driver(tokio::spawn(limiter.clone().drive()).abort_handle()));
-        Self { up, down, _drivers: Arc::new(drivers) }
+        let drivers = [&up, &down]
+            .map(|limiter| Driver(tokio::spawn(limiter.clone().drive()).abort_handle()));
+        Self {
+            up,
+            down,
+            _drivers: Arc::new(drivers),
+        }
     }
 
     fn limiter(&self, direction: Direction) -> &Arc<DirectionLimiter> {
@@ -148,7 +153,10 @@ impl Limits {
     /// was already made is served to its end.
     pub fn set(&self, peer: Option<EndpointId>, rates: Rates) {
         let now = Instant::now();
-        for (limiter, rate) in [(&self.up, rates.up_bytes_per_s), (&self.down, rates.down_bytes_per_s)] {
+        for (limiter, rate) in [
+            (&self.up, rates.up_bytes_per_s),
+            (&self.down, rates.down_bytes_per_s),
+        ] {
             match peer {
                 Some(peer) => limiter.queue().limit_peer(peer, rate, now),
                 None => limiter.queue().limit_total(rate, now),
@@ -193,8 +201,18 @@ mod tests {
     async fn the_request_size_follows_the_limit() {
         let limits = Limits::none();
         assert_eq!(limits.request_bytes_max(PEER), None);
-        for (rate, bytes) in [(BYTES_PER_S_MIN, 64 << 10), (10 << 20, 640 << 10), ((10 << 20) + 1, 640 << 10)] {
-            limits.set(Some(PEER), Rates { down_bytes_per_s: Some(rate), ..Rates::default() });
+        for (rate, bytes) in [
+            (BYTES_PER_S_MIN, 64 << 10),
+            (10 << 20, 640 << 10),
+            ((10 << 20) + 1, 640 << 10),
+        ] {
+            limits.set(
+                Some(PEER),
+                Rates {
+                    down_bytes_per_s: Some(rate),
+                    ..Rates::default()
+                },
+            );
             assert_eq!(limits.request_bytes_max(PEER), Some(bytes), "{rate}");
         }
     }
@@ -203,15 +221,30 @@ mod tests {
     async fn waiting_requests_are_admitted_at_once_when_the_limit_is_removed() {
         let limits = Limits::none();
         limits.admit(Direction::Up, PEER, u64::MAX).await;
-        limits.set(None, Rates { up_bytes_per_s: Some(BYTES_PER_S_MIN), ..Rates::default() });
+        limits.set(
+            None,
+            Rates {
+                up_bytes_per_s: Some(BYTES_PER_S_MIN),
+                ..Rates::default()
+            },
+        );
         limits.admit(Direction::Down, PEER, u64::MAX).await;
         // The limit needs 1000 seconds for this, so later requests have to wait.
-        limits.admit(Direction::Up, PEER, 1000 * BYTES_PER_S_MIN).await;
+        limits
+            .admit(Direction::Up, PEER, 1000 * BYTES_PER_S_MIN)
+            .await;
         let waits = tokio::spawn({
             let limits = limits.clone();
             async move { limits.admit(Direction::Up, PEER, 1).await }
         });
-        assert!(tokio::time::timeout(Duration::from_millis(20), limits.admit(Direction::Up, PEER, 1)).await.is_err());
+        assert!(
+            tokio::time::timeout(
+                Duration::from_millis(20),
+                limits.admit(Direction::Up, PEER, 1)
+            )
+            .await
+            .is_err()
+        );
         limits.set(None, Rates::default());
         tokio::time::timeout(Duration::from_secs(60), waits)
             .await

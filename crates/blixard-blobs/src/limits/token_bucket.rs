@@ -22,7 +22,11 @@ pub(super) struct TokenBucket {
 impl TokenBucket {
     /// Creates an empty bucket.
     pub(super) fn new(bytes_per_s: u64, now: Instant) -> Self {
-        Self { bytes_per_s: bytes_per_s.max(1), level: 0, filled_at: now }
+        Self {
+            bytes_per_s: bytes_per_s.max(1),
+            level: 0,
+            filled_at: now,
+        }
     }
 
     pub(super) fn rate(&self) -> u64 {
@@ -106,7 +110,10 @@ mod tests {
             bucket.take(1 << 10);
             sent += 1 << 10;
         }
-        assert!(sent >= burst_bytes(10 << 20) && sent <= burst_bytes(10 << 20) + (1 << 10), "{sent}");
+        assert!(
+            sent >= burst_bytes(10 << 20) && sent <= burst_bytes(10 << 20) + (1 << 10),
+            "{sent}"
+        );
         bucket.fill(start);
         assert!(!bucket.has_tokens(), "an earlier time must add no tokens");
     }
@@ -118,6 +125,9 @@ mod tests {
         bucket.take(1 << 20);
         bucket.set_rate(2 << 20, start);
         let wait = bucket.ready_at() - start;
-        assert!(wait >= Duration::from_millis(500) && wait < Duration::from_millis(501), "{wait:?}");
+        assert!(
+            wait >= Duration::from_millis(500) && wait < Duration::from_millis(501),
+            "{wait:?}"
+        );
     }
 }

@@ -65,7 +65,9 @@ impl Demanded {
         if let Some(seen_ms) = self.last_pause_ms.take() {
             self.paused_ms += now_ms.saturating_sub(seen_ms).min(CHECK_MS_MAX);
         }
-        let is_recent = self.last_ms.is_some_and(|last_ms| now_ms < last_ms.saturating_add(PAUSE_MS));
+        let is_recent = self
+            .last_ms
+            .is_some_and(|last_ms| now_ms < last_ms.saturating_add(PAUSE_MS));
         let holds = self.paused_ms < PAUSE_MS_MAX && (is_reader_waiting || is_recent);
         self.last_pause_ms = holds.then_some(now_ms);
         holds
@@ -74,10 +76,17 @@ impl Demanded {
 
 impl Plan {
     /// Replaces the ranges that readers wait for, the most urgent first.
-    pub(crate) fn demand(&mut self, wanted: impl Iterator<Item = (BlobHash, Range<u64>)>, now_ms: u64) {
-        let priorities: Vec<PriorityRange> =
-            wanted.filter_map(|(blob, bytes)| self.priority_range(blob, bytes)).collect();
-        let is_more = priorities.iter().any(|priority_range| !self.demanded.priorities.contains(priority_range));
+    pub(crate) fn demand(
+        &mut self,
+        wanted: impl Iterator<Item = (BlobHash, Range<u64>)>,
+        now_ms: u64,
+    ) {
+        let priorities: Vec<PriorityRange> = wanted
+            .filter_map(|(blob, bytes)| self.priority_range(blob, bytes))
+            .collect();
+        let is_more = priorities
+            .iter()
+            .any(|priority_range| !self.demanded.priorities.contains(priority_range));
         self.demanded.priorities = priorities;
         if is_more {
             self.record_read(now_ms);
@@ -91,18 +100,31 @@ impl Plan {
 
     /// Returns true if the rest must not be requested now, because a guest is booting.
     pub(super) fn is_rest_paused(&mut self, now_ms: u64) -> bool {
-        let is_reader_waiting = self.assigned.values().any(|assigned| assigned.why == Urgency::Waited);
+        let is_reader_waiting = self
+            .assigned
+            .values()
+            .any(|assigned| assigned.why == Urgency::Waited);
         self.demanded.pauses_rest(is_reader_waiting, now_ms)
     }
 
     /// Replaces the ranges that readers are expected to need soon.
     pub(crate) fn expect(&mut self, ahead: &[Ahead]) {
-        if ahead.iter().map(|ahead| ahead.number).eq(self.demanded.ahead_numbers.iter().copied()) {
+        if ahead
+            .iter()
+            .map(|ahead| ahead.number)
+            .eq(self.demanded.ahead_numbers.iter().copied())
+        {
             return;
         }
-        let ranges =
-            ahead.iter().flat_map(|ahead| ahead.ranges.iter().map(|range| (ahead.blob, range.start..range.end)));
-        self.demanded.ahead = ranges.filter_map(|(blob, bytes)| self.priority_range(blob, bytes)).collect();
+        let ranges = ahead.iter().flat_map(|ahead| {
+            ahead
+                .ranges
+                .iter()
+                .map(|range| (ahead.blob, range.start..range.end))
+        });
+        self.demanded.ahead = ranges
+            .filter_map(|(blob, bytes)| self.priority_range(blob, bytes))
+            .collect();
         self.demanded.ahead_numbers = ahead.iter().map(|ahead| ahead.number).collect();
     }
 
@@ -110,12 +132,18 @@ impl Plan {
         let blob = self.blobs.iter().position(|(hash, _)| *hash == blob)?;
         let ranges = touched_groups(&ChunkRanges::bytes(bytes), self.blobs[blob].1);
         let (first, end) = (ranges.boundaries().first()?, ranges.boundaries().last()?);
-        let has_any =
-            |missing: &[ChunkNum]| missing.first().is_some_and(|start| start < end) && missing.last() > Some(first);
+        let has_any = |missing: &[ChunkNum]| {
+            missing.first().is_some_and(|start| start < end) && missing.last() > Some(first)
+        };
         let pieces = self.pieces.iter().enumerate();
-        let pieces = pieces.filter(|(_, piece)| piece.blob == blob && has_any(piece.missing.boundaries()));
+        let pieces =
+            pieces.filter(|(_, piece)| piece.blob == blob && has_any(piece.missing.boundaries()));
         let pieces = pieces.map(|(index, _)| index).collect();
-        Some(PriorityRange { blob, ranges, pieces })
+        Some(PriorityRange {
+            blob,
+            ranges,
+            pieces,
+        })
     }
 
     /// Order for a source with content that a reader waits for.
@@ -137,9 +165,18 @@ impl Plan {
     /// follows in the same blob as fits into one request.
     pub(super) fn take_ahead(&mut self, id: EndpointId, now_ms: u64) -> Option<Order> {
         let is_here = |plan: &Self, priority_range: &PriorityRange| {
-            priority_range.pieces.iter().all(|index| plan.pieces[*index].missing.is_disjoint(&priority_range.ranges))
+            priority_range.pieces.iter().all(|index| {
+                plan.pieces[*index]
+                    .missing
+                    .is_disjoint(&priority_range.ranges)
+            })
         };
-        while self.demanded.ahead.front().is_some_and(|priority_range| is_here(self, priority_range)) {
+        while self
+            .demanded
+            .ahead
+            .front()
+            .is_some_and(|priority_range| is_here(self, priority_range))
+        {
             self.demanded.ahead.pop_front();
         }
         let source = self.sources.get(&id)?;
@@ -164,30 +201,47 @@ impl Plan {
     /// Returns true if a reader waits for any content of an order.
     pub(super) fn is_reader_waiting(&self, assigned: &Assigned) -> bool {
         let is_in = |priority_range: &PriorityRange| {
-            priority_range.blob == assigned.blob && !priority_range.ranges.is_disjoint(&assigned.ranges)
+            priority_range.blob == assigned.blob
+                && !priority_range.ranges.is_disjoint(&assigned.ranges)
         };
         self.demanded.priorities.iter().any(is_in)
     }
 
     /// Adds what a source has of a range, and what is not requested yet.
-    fn gather(&self, id: EndpointId, source: &Source, priority_range: &PriorityRange, gathered: &mut Gathered) {
-        let Some(held) = source.ranges.get(&priority_range.blob) else { return };
+    fn gather(
+        &self,
+        id: EndpointId,
+        source: &Source,
+        priority_range: &PriorityRange,
+        gathered: &mut Gathered,
+    ) {
+        let Some(held) = source.ranges.get(&priority_range.blob) else {
+            return;
+        };
         for index in &priority_range.pieces {
             let piece = &self.pieces[*index];
             let is_taken = gathered.pieces.contains(index);
             // Content that was reassigned to this source is for no other one, even a nearer one.
-            let is_own = piece.state == State::Waiting { reserved_for: Some(id) };
-            let is_left =
-                self.is_reserved_for_other(id, *index) || (!is_own && self.is_reserved_for_better(source, *index));
+            let is_own = piece.state
+                == State::Waiting {
+                    reserved_for: Some(id),
+                };
+            let is_left = self.is_reserved_for_other(id, *index)
+                || (!is_own && self.is_reserved_for_better(source, *index));
             if gathered.left_bytes == 0 || !piece.is_free() || is_left {
                 continue;
             }
-            let part = beginning(&(&piece.missing & &priority_range.ranges) & held, gathered.left_bytes);
+            let part = beginning(
+                &(&piece.missing & &priority_range.ranges) & held,
+                gathered.left_bytes,
+            );
             if part.is_empty() {
                 continue;
             }
             let bytes = super::bytes(&part, self.blobs[priority_range.blob].1);
-            gathered.left_bytes = gathered.left_bytes.saturating_sub(bytes.next_multiple_of(CHUNK_BYTES));
+            gathered.left_bytes = gathered
+                .left_bytes
+                .saturating_sub(bytes.next_multiple_of(CHUNK_BYTES));
             gathered.ranges |= part;
             if !is_taken {
                 gathered.pieces.push(*index);
@@ -205,7 +259,13 @@ impl Plan {
         })
     }
 
-    fn assign_gathered(&mut self, id: EndpointId, gathered: Gathered, why: Urgency, now_ms: u64) -> Option<Order> {
+    fn assign_gathered(
+        &mut self,
+        id: EndpointId,
+        gathered: Gathered,
+        why: Urgency,
+        now_ms: u64,
+    ) -> Option<Order> {
         if gathered.pieces.is_empty() {
             return None;
         }
@@ -225,13 +285,23 @@ struct Gathered {
 
 impl Default for Gathered {
     fn default() -> Self {
-        Self { pieces: Vec::new(), ranges: ChunkRanges::empty(), left_bytes: PRIORITY_BYTES_MAX }
+        Self {
+            pieces: Vec::new(),
+            ranges: ChunkRanges::empty(),
+            left_bytes: PRIORITY_BYTES_MAX,
+        }
     }
 }
 
 /// Beginning of some ranges: the part within `bytes` after their start, extended to a whole group.
 fn beginning(ranges: ChunkRanges, bytes: u64) -> ChunkRanges {
-    let Some(first) = ranges.boundaries().first() else { return ranges };
-    let end = first.to_bytes().saturating_add(bytes).checked_next_multiple_of(GROUP_BYTES).unwrap_or(u64::MAX);
+    let Some(first) = ranges.boundaries().first() else {
+        return ranges;
+    };
+    let end = first
+        .to_bytes()
+        .saturating_add(bytes)
+        .checked_next_multiple_of(GROUP_BYTES)
+        .unwrap_or(u64::MAX);
     &ranges & &ChunkRanges::from(..ChunkNum::chunks(end))
 }

@@ -106,11 +106,25 @@ pub(super) struct Plan {
 impl Plan {
     /// Creates a plan for the missing content of some blobs. The seed decides among equal pieces.
     pub(super) fn new(me: EndpointId, blobs: &[Blob], seed: u64) -> Self {
-        let pieces: Vec<Piece> = blobs.iter().enumerate().flat_map(|(at, blob)| Piece::of_blob(at, blob)).collect();
+        let pieces: Vec<Piece> = blobs
+            .iter()
+            .enumerate()
+            .flat_map(|(at, blob)| Piece::of_blob(at, blob))
+            .collect();
         let blobs = blobs.iter().map(|blob| (blob.hash, blob.bytes)).collect();
         let left = pieces.len();
         let (sources, assigned, demanded) = (BTreeMap::new(), BTreeMap::new(), Demanded::default());
-        Self { me, seed, blobs, pieces, sources, assigned, last_number: 0, left, demanded }
+        Self {
+            me,
+            seed,
+            blobs,
+            pieces,
+            sources,
+            assigned,
+            last_number: 0,
+            left,
+            demanded,
+        }
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -119,19 +133,27 @@ impl Plan {
 
     /// Length of the missing content in bytes.
     pub(super) fn missing_bytes(&self) -> u64 {
-        let missing = self.pieces.iter().filter(|piece| piece.state != State::Here);
-        missing.map(|piece| piece.missing_bytes).fold(0, u64::saturating_add)
+        let missing = self
+            .pieces
+            .iter()
+            .filter(|piece| piece.state != State::Here);
+        missing
+            .map(|piece| piece.missing_bytes)
+            .fold(0, u64::saturating_add)
     }
 
     /// Adds a source, of which nothing is known yet.
     pub(super) fn join(&mut self, source: EndpointId, is_whole: bool, tier: Tier) {
         self.leave(source);
-        self.sources.insert(source, Source::new(is_whole, tier, self.pieces.len()));
+        self.sources
+            .insert(source, Source::new(is_whole, tier, self.pieces.len()));
     }
 
     /// Removes a source. The workers return its orders themselves.
     pub(super) fn leave(&mut self, source: EndpointId) {
-        let Some(gone) = self.sources.remove(&source) else { return };
+        let Some(gone) = self.sources.remove(&source) else {
+            return;
+        };
         for (piece, has) in self.pieces.iter_mut().zip(gone.has) {
             if has == Coverage::All {
                 piece.sources -= 1;
@@ -160,9 +182,18 @@ impl Plan {
 
     /// Records what a source has of a blob. Ignores groups that it does not have completely. Returns true if that is
     /// more than was known.
-    pub(super) fn learn(&mut self, source: EndpointId, blob: BlobHash, ranges: &ChunkRanges) -> bool {
-        let Some(blob) = self.blobs.iter().position(|(hash, _)| *hash == blob) else { return false };
-        let Some(known) = self.sources.get_mut(&source) else { return false };
+    pub(super) fn learn(
+        &mut self,
+        source: EndpointId,
+        blob: BlobHash,
+        ranges: &ChunkRanges,
+    ) -> bool {
+        let Some(blob) = self.blobs.iter().position(|(hash, _)| *hash == blob) else {
+            return false;
+        };
+        let Some(known) = self.sources.get_mut(&source) else {
+            return false;
+        };
         let blob_bytes = self.blobs[blob].1;
         let held = known.ranges.entry(blob).or_default();
         let more = &*held | &whole_groups(&inside(ranges, 0..blob_bytes), blob_bytes);
@@ -172,7 +203,8 @@ impl Plan {
         *held = more;
         for index in 0..self.pieces.len() {
             // A source loses nothing that it had, so complete pieces need no update.
-            if self.pieces[index].blob == blob && self.sources[&source].has[index] != Coverage::All {
+            if self.pieces[index].blob == blob && self.sources[&source].has[index] != Coverage::All
+            {
                 self.update_source(source, index);
             }
         }
@@ -183,9 +215,21 @@ impl Plan {
     /// asked for more until then. Returns false while a reader waits, because the source may have received that content
     /// meanwhile.
     pub(super) fn has_plenty(&self, source: EndpointId, ms: u64) -> bool {
-        let Some(source) = self.sources.get(&source).filter(|_| !self.has_waiting_reader()) else { return false };
-        let Some(rate) = source.speed.rate() else { return false };
-        let free = self.pieces.iter().zip(&source.has).filter(|(piece, has)| **has == Coverage::All && piece.is_free());
+        let Some(source) = self
+            .sources
+            .get(&source)
+            .filter(|_| !self.has_waiting_reader())
+        else {
+            return false;
+        };
+        let Some(rate) = source.speed.rate() else {
+            return false;
+        };
+        let free = self
+            .pieces
+            .iter()
+            .zip(&source.has)
+            .filter(|(piece, has)| **has == Coverage::All && piece.is_free());
         let mut bytes = free.scan(0u64, |sum, (piece, _)| {
             *sum = sum.saturating_add(piece.missing_bytes);
             Some(*sum)
@@ -195,24 +239,39 @@ impl Plan {
 
     /// Returns true if a source has all missing content of a blob, so that there is nothing more to learn from it.
     pub(super) fn has_all(&self, source: EndpointId, blob: BlobHash) -> bool {
-        let Some(blob) = self.blobs.iter().position(|(hash, _)| *hash == blob) else { return true };
-        let Some(known) = self.sources.get(&source) else { return false };
-        let mut pieces = self.pieces.iter().zip(&known.has).filter(|(piece, _)| piece.blob == blob);
+        let Some(blob) = self.blobs.iter().position(|(hash, _)| *hash == blob) else {
+            return true;
+        };
+        let Some(known) = self.sources.get(&source) else {
+            return false;
+        };
+        let mut pieces = self
+            .pieces
+            .iter()
+            .zip(&known.has)
+            .filter(|(piece, _)| piece.blob == blob);
         pieces.all(|(piece, has)| piece.state == State::Here || *has == Coverage::All)
     }
 
     /// Returns true if a source has any content that is, or was, missing.
     pub(super) fn has_any(&self, source: EndpointId) -> bool {
-        self.sources.get(&source).is_some_and(|source| source.has.iter().any(|has| *has != Coverage::Nothing))
+        self.sources
+            .get(&source)
+            .is_some_and(|source| source.has.iter().any(|has| *has != Coverage::Nothing))
     }
 
     fn update_source(&mut self, source: EndpointId, index: usize) {
-        let Some(source) = self.sources.get_mut(&source) else { return };
+        let Some(source) = self.sources.get_mut(&source) else {
+            return;
+        };
         let piece = &mut self.pieces[index];
         if piece.state == State::Here {
             return;
         }
-        let has = source.ranges.get(&piece.blob).map_or(Coverage::Nothing, |ranges| piece.amount_in(ranges));
+        let has = source
+            .ranges
+            .get(&piece.blob)
+            .map_or(Coverage::Nothing, |ranges| piece.amount_in(ranges));
         let had = std::mem::replace(&mut source.has[index], has);
         if had == Coverage::All {
             piece.sources -= 1;
@@ -228,7 +287,9 @@ impl Plan {
         if self.is_done() {
             return Next::Done;
         }
-        self.sources.values_mut().for_each(|source| source.count_until(now_ms));
+        self.sources
+            .values_mut()
+            .for_each(|source| source.count_until(now_ms));
         if let Some(order) = self.take_demanded(id, now_ms) {
             return Next::Fetch(order);
         }
@@ -241,9 +302,13 @@ impl Plan {
         if self.is_rest_paused(now_ms) {
             return Next::Wait;
         }
-        let Some(source) = self.sources.get(&id) else { return Next::Wait };
+        let Some(source) = self.sources.get(&id) else {
+            return Next::Wait;
+        };
         if let Some(pieces) = self.choose(id, source) {
-            let ranges = pieces.iter().fold(ChunkRanges::empty(), |all, index| &all | &self.pieces[*index].missing);
+            let ranges = pieces.iter().fold(ChunkRanges::empty(), |all, index| {
+                &all | &self.pieces[*index].missing
+            });
             return Next::Fetch(self.assign(id, pieces, ranges, Urgency::Rest, now_ms));
         }
         if let Some((index, ranges)) = self.choose_part(source) {
@@ -252,10 +317,21 @@ impl Plan {
         if let Some(number) = self.find_slow_order(id, now_ms, false) {
             return Next::Reassign(number);
         }
-        if self.assigned.is_empty() { Next::Starve } else { Next::Wait }
+        if self.assigned.is_empty() {
+            Next::Starve
+        } else {
+            Next::Wait
+        }
     }
 
-    fn assign(&mut self, id: EndpointId, pieces: Vec<usize>, ranges: ChunkRanges, why: Urgency, now_ms: u64) -> Order {
+    fn assign(
+        &mut self,
+        id: EndpointId,
+        pieces: Vec<usize>,
+        ranges: ChunkRanges,
+        why: Urgency,
+        now_ms: u64,
+    ) -> Order {
         self.last_number += 1;
         let (number, blob) = (self.last_number, self.pieces[pieces[0]].blob);
         let (hash, blob_bytes) = self.blobs[blob];
@@ -265,10 +341,25 @@ impl Plan {
         if let Some(source) = self.sources.get_mut(&id) {
             source.orders += 1;
         }
-        let order = Order { number, hash, blob_bytes, ranges: ranges.clone(), why };
+        let order = Order {
+            number,
+            hash,
+            blob_bytes,
+            ranges: ranges.clone(),
+            why,
+        };
         let (bytes, since_ms) = (order.bytes(), now_ms);
-        let assigned =
-            Assigned { source: id, blob, pieces, ranges, why, bytes, received_bytes: 0, since_ms, reassigned_to: None };
+        let assigned = Assigned {
+            source: id,
+            blob,
+            pieces,
+            ranges,
+            why,
+            bytes,
+            received_bytes: 0,
+            since_ms,
+            reassigned_to: None,
+        };
         self.assigned.insert(number, assigned);
         order
     }
@@ -281,7 +372,9 @@ impl Plan {
         let is_reserve = self.is_reserve(source, &sharing);
         let rank = |index: usize| -> Option<Rank> {
             let piece = &self.pieces[index];
-            let State::Waiting { reserved_for } = piece.state else { return None };
+            let State::Waiting { reserved_for } = piece.state else {
+                return None;
+            };
             if source.has[index] != Coverage::All || self.is_reserved_for_other(id, index) {
                 return None;
             }
@@ -291,7 +384,11 @@ impl Plan {
             if preferred.iter().any(|better| better.can_deliver(index)) {
                 return None;
             }
-            let is_spread = || sharing.iter().any(|(_, peer)| peer.has[index] == Coverage::All);
+            let is_spread = || {
+                sharing
+                    .iter()
+                    .any(|(_, peer)| peer.has[index] == Coverage::All)
+            };
             let kind = match sharing.is_empty() {
                 true => 0,
                 false if is_spread() => 2,
@@ -301,13 +398,19 @@ impl Plan {
                 return None;
             }
             // Without peers there is no exchange, so fetch in order, which suits disks.
-            let tie = if has_peers { mix(self.seed ^ index as u64) } else { index as u64 };
+            let tie = if has_peers {
+                mix(self.seed ^ index as u64)
+            } else {
+                index as u64
+            };
             Some((kind, piece.sources, tie))
         };
         let ranked = (0..self.pieces.len()).filter_map(|index| Some((rank(index)?, index)));
         let (best, first) = ranked.min()?;
         let room = source.rate().saturating_mul(REQUEST_MS) / 1000;
-        let mut left = room.min(PIECE_BYTES_MAX).saturating_sub(self.pieces[first].missing_bytes);
+        let mut left = room
+            .min(PIECE_BYTES_MAX)
+            .saturating_sub(self.pieces[first].missing_bytes);
         let mut chosen = vec![first];
         for index in first + 1..self.pieces.len() {
             let piece = &self.pieces[index];
@@ -336,8 +439,17 @@ impl Plan {
 
     /// Returns true if a piece was reassigned to another source, and that source can deliver it.
     fn is_reserved_for_other(&self, id: EndpointId, index: usize) -> bool {
-        let State::Waiting { reserved_for: Some(other) } = self.pieces[index].state else { return false };
-        other != id && self.sources.get(&other).is_some_and(|other| other.can_deliver(index))
+        let State::Waiting {
+            reserved_for: Some(other),
+        } = self.pieces[index].state
+        else {
+            return false;
+        };
+        other != id
+            && self
+                .sources
+                .get(&other)
+                .is_some_and(|other| other.can_deliver(index))
     }
 
     /// Sources that are asked before this one for any piece that they have.
@@ -345,12 +457,18 @@ impl Plan {
         if source.tier == Tier::Far && !self.near_suffice() {
             return Vec::new();
         }
-        self.sources.values().filter(|other| other.tier < source.tier).collect()
+        self.sources
+            .values()
+            .filter(|other| other.tier < source.tier)
+            .collect()
     }
 
     /// Returns true if the near sources, as far as their speed is known, deliver all missing content in time.
     fn near_suffice(&self) -> bool {
-        let near = self.sources.values().filter(|source| source.tier == Tier::Near);
+        let near = self
+            .sources
+            .values()
+            .filter(|source| source.tier == Tier::Near);
         let rates: Vec<u64> = near.filter_map(|near| near.speed.rate()).collect();
         let bytes = rates.iter().sum::<u64>().saturating_mul(NEAR_MS_MAX) / 1000;
         rates.is_empty() || bytes >= self.missing_bytes()
@@ -364,16 +482,28 @@ impl Plan {
         if is_farther {
             return busy.next().is_some() && self.near_suffice();
         }
-        busy.map(|(_, peer)| peer.rate()).sum::<u64>().saturating_mul(2) > source.rate()
+        busy.map(|(_, peer)| peer.rate())
+            .sum::<u64>()
+            .saturating_mul(2)
+            > source.rate()
     }
 
     /// Peers with which this node shares a source: each takes a part of it, and gets the rest from the others. A far
     /// source is shared by the near peers or, if there are none, like a near one. A near source is shared by all peers
     /// if it has the complete image. What near peers have, each node takes as it needs it.
     fn sharing(&self, source: &Source) -> Vec<(&EndpointId, &Source)> {
-        let peers = self.sources.iter().filter(|(_, peer)| !peer.is_whole && peer.tier != Tier::Doubtful);
-        let near: Vec<_> = peers.clone().filter(|(_, peer)| peer.tier == Tier::Near).collect();
-        match (source.tier == Tier::Near || near.is_empty(), source.is_whole) {
+        let peers = self
+            .sources
+            .iter()
+            .filter(|(_, peer)| !peer.is_whole && peer.tier != Tier::Doubtful);
+        let near: Vec<_> = peers
+            .clone()
+            .filter(|(_, peer)| peer.tier == Tier::Near)
+            .collect();
+        match (
+            source.tier == Tier::Near || near.is_empty(),
+            source.is_whole,
+        ) {
             (false, _) => near,
             (true, true) => peers.collect(),
             (true, false) => Vec::new(),
@@ -392,17 +522,34 @@ impl Plan {
 
     /// Finds an order that this source would complete so much sooner than its current source that moving it pays, and
     /// marks it as reassigned. With `must_be_waited`, considers only orders that a reader waits for.
-    fn find_slow_order(&mut self, id: EndpointId, now_ms: u64, must_be_waited: bool) -> Option<u64> {
+    fn find_slow_order(
+        &mut self,
+        id: EndpointId,
+        now_ms: u64,
+        must_be_waited: bool,
+    ) -> Option<u64> {
         let source = self.sources.get(&id)?;
         if source.tier == Tier::Doubtful || (must_be_waited && !self.has_waiting_reader()) {
             return None;
         }
-        let own_rate = source.speed.rate().map(|rate| rate / u64::from(source.orders + 1));
-        let time_ms = |bytes: u64, rate: u64| bytes.saturating_mul(1000).checked_div(rate).unwrap_or(u64::MAX);
+        let own_rate = source
+            .speed
+            .rate()
+            .map(|rate| rate / u64::from(source.orders + 1));
+        let time_ms = |bytes: u64, rate: u64| {
+            bytes
+                .saturating_mul(1000)
+                .checked_div(rate)
+                .unwrap_or(u64::MAX)
+        };
         let orders = self.assigned.iter().filter_map(|(number, assigned)| {
-            let may_move =
-                |index: &usize| source.has[*index] == Coverage::All && self.pieces[*index].moves < REASSIGNS_MAX;
-            if assigned.reassigned_to.is_some() || assigned.source == id || !assigned.pieces.iter().all(may_move) {
+            let may_move = |index: &usize| {
+                source.has[*index] == Coverage::All && self.pieces[*index].moves < REASSIGNS_MAX
+            };
+            if assigned.reassigned_to.is_some()
+                || assigned.source == id
+                || !assigned.pieces.iter().all(may_move)
+            {
                 return None;
             }
             if must_be_waited && !self.is_reader_waiting(assigned) {
@@ -428,7 +575,9 @@ impl Plan {
 
     /// Records how many bytes of an order have arrived so far.
     pub(super) fn received(&mut self, number: u64, bytes: u64, now_ms: u64) {
-        let Some(assigned) = self.assigned.get_mut(&number) else { return };
+        let Some(assigned) = self.assigned.get_mut(&number) else {
+            return;
+        };
         let more = bytes.saturating_sub(assigned.received_bytes);
         assigned.received_bytes += more;
         if let Some(source) = self.sources.get_mut(&assigned.source) {
@@ -440,9 +589,14 @@ impl Plan {
     /// Ends an order that arrived completely. Returns true if other workers may have new work because of that. The
     /// order's own worker asks again in any case.
     pub(super) fn finish(&mut self, number: u64, now_ms: u64) -> bool {
-        let Some(assigned) = self.end(number, now_ms) else { return false };
+        let Some(assigned) = self.end(number, now_ms) else {
+            return false;
+        };
         let has_rest = self.update_pieces(&assigned, &assigned.ranges);
-        let is_idle = self.sources.get(&assigned.source).is_none_or(|source| source.orders == 0);
+        let is_idle = self
+            .sources
+            .get(&assigned.source)
+            .is_none_or(|source| source.orders == 0);
         has_rest || is_idle || assigned.why == Urgency::Waited || self.is_done()
     }
 
@@ -477,9 +631,13 @@ impl Plan {
             }
             has_rest = true;
             piece.moves += u32::from(assigned.reassigned_to.is_some());
-            piece.state = State::Waiting { reserved_for: assigned.reassigned_to };
+            piece.state = State::Waiting {
+                reserved_for: assigned.reassigned_to,
+            };
             let sources: Vec<EndpointId> = self.sources.keys().copied().collect();
-            sources.into_iter().for_each(|source| self.update_source(source, *index));
+            sources
+                .into_iter()
+                .for_each(|source| self.update_source(source, *index));
         }
         has_rest
     }

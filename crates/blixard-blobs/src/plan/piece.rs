@@ -75,14 +75,20 @@ impl Order {
 
     /// Copy without the ranges that are present.
     pub(crate) fn without(&self, present: &ChunkRanges) -> Self {
-        Self { ranges: &self.ranges - present, ..self.clone() }
+        Self {
+            ranges: &self.ranges - present,
+            ..self.clone()
+        }
     }
 
     /// Creates the request. The end of the blob is requested together with the proof of the blob's length. Otherwise a
     /// blob that is longer than the manifest says would look like one that never becomes complete.
     pub(crate) fn request(&self) -> GetRequest {
         let mut ranges = self.ranges.clone();
-        if self.ranges.is_superset(&ChunkRanges::offset(self.blob_bytes.saturating_sub(1))) {
+        if self
+            .ranges
+            .is_superset(&ChunkRanges::offset(self.blob_bytes.saturating_sub(1)))
+        {
             ranges |= ChunkRanges::last_chunk();
         }
         GetRequest::blob_ranges(Hash::from_bytes(self.hash.0), ranges)
@@ -133,22 +139,42 @@ pub(super) enum Coverage {
 impl Piece {
     /// Cuts the missing content of a blob into pieces.
     pub(super) fn of_blob(place: usize, blob: &Blob) -> Vec<Self> {
-        let step = (blob.bytes / PIECES).next_power_of_two().clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX);
+        let step = (blob.bytes / PIECES)
+            .next_power_of_two()
+            .clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX);
         let head = u64::from_le_bytes(blob.hash.0[..8].try_into().expect("8 of 32 bytes are 8"));
         // The present content may be most of the blob, in very many ranges.
         let missing = &ChunkRanges::bytes(..blob.bytes) - &blob.present;
         let cut = spans(&missing, blob.bytes).flat_map(|span| {
             let starts = (span.start / step..span.end.div_ceil(step)).map(move |at| at * step);
-            starts.map(move |start| (start, start.max(span.start)..start.saturating_add(step).min(span.end)))
+            starts.map(move |start| {
+                (
+                    start,
+                    start.max(span.start)..start.saturating_add(step).min(span.end),
+                )
+            })
         });
         let cut: Vec<_> = cut.collect();
-        let pieces = cut.chunk_by(|(one, _), (next, _)| one == next).map(|parts| {
-            let ranges: Vec<_> = parts.iter().map(|(_, part)| part.clone()).collect();
-            let missing = union(&ranges);
-            let missing_bytes = bytes(&missing, blob.bytes);
-            let (state, key) = (State::Waiting { reserved_for: None }, head.wrapping_add(parts[0].0));
-            Self { blob: place, key, missing, missing_bytes, state, sources: 0, moves: 0 }
-        });
+        let pieces = cut
+            .chunk_by(|(one, _), (next, _)| one == next)
+            .map(|parts| {
+                let ranges: Vec<_> = parts.iter().map(|(_, part)| part.clone()).collect();
+                let missing = union(&ranges);
+                let missing_bytes = bytes(&missing, blob.bytes);
+                let (state, key) = (
+                    State::Waiting { reserved_for: None },
+                    head.wrapping_add(parts[0].0),
+                );
+                Self {
+                    blob: place,
+                    key,
+                    missing,
+                    missing_bytes,
+                    state,
+                    sources: 0,
+                    moves: 0,
+                }
+            });
         pieces.collect()
     }
 
@@ -162,7 +188,9 @@ impl Piece {
         let edges = ranges.boundaries();
         let (mut lacks_none, mut has_any) = (true, false);
         for gap in self.missing.boundaries().chunks(2) {
-            let [first, end] = gap else { return Coverage::Part };
+            let [first, end] = gap else {
+                return Coverage::Part;
+            };
             let before = edges.partition_point(|edge| edge <= first);
             let next_is_behind = edges.get(before).is_none_or(|next| next >= end);
             match (before % 2 == 1, next_is_behind) {

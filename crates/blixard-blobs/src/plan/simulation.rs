@@ -63,14 +63,28 @@ fn key(host: usize) -> EndpointId {
 impl Swarm {
     /// Creates a swarm in which host 0 has the complete image, and all others fetch it.
     fn new(seed: u64, receivers: usize, bytes: u64) -> Self {
-        let blob = Blob { hash: HASH, bytes, present: ChunkRanges::empty() };
+        let blob = Blob {
+            hash: HASH,
+            bytes,
+            present: ChunkRanges::empty(),
+        };
         let mut hosts: Vec<Host> = (0..=receivers)
             .map(|host| Host {
                 up: LINK,
                 down: LINK,
                 flaw: Flaw::None,
-                has: if host == 0 { ChunkRanges::all() } else { ChunkRanges::empty() },
-                plan: (host > 0).then(|| Plan::new(key(host), std::slice::from_ref(&blob), mix(seed ^ host as u64))),
+                has: if host == 0 {
+                    ChunkRanges::all()
+                } else {
+                    ChunkRanges::empty()
+                },
+                plan: (host > 0).then(|| {
+                    Plan::new(
+                        key(host),
+                        std::slice::from_ref(&blob),
+                        mix(seed ^ host as u64),
+                    )
+                }),
                 done_ms: None,
                 sent: 0,
                 received: 0,
@@ -82,7 +96,13 @@ impl Swarm {
                 plan.join(key(source), source == 0, Tier::Near);
             }
         }
-        Self { bytes, round_trip_ms: 10, hosts, flows: Vec::new(), now_ms: 0 }
+        Self {
+            bytes,
+            round_trip_ms: 10,
+            hosts,
+            flows: Vec::new(),
+            now_ms: 0,
+        }
     }
 
     /// Gives another host the complete image from the start.
@@ -101,12 +121,18 @@ impl Swarm {
     }
 
     fn receivers(&self) -> Vec<usize> {
-        (0..self.hosts.len()).filter(|host| self.hosts[*host].plan.is_some()).collect()
+        (0..self.hosts.len())
+            .filter(|host| self.hosts[*host].plan.is_some())
+            .collect()
     }
 
     /// Runs until every live receiver has the complete image. Returns the time of the slowest, in milliseconds.
     fn run(&mut self) -> u64 {
-        while self.receivers().iter().any(|host| !self.is_dead(*host) && self.hosts[*host].done_ms.is_none()) {
+        while self
+            .receivers()
+            .iter()
+            .any(|host| !self.is_dead(*host) && self.hosts[*host].done_ms.is_none())
+        {
             assert!(self.now_ms < END_MS, "it takes for ever");
             self.remove_dead();
             self.exchange_ranges();
@@ -114,12 +140,19 @@ impl Swarm {
             self.transfer();
             self.now_ms += STEP_MS;
         }
-        self.hosts.iter().filter_map(|host| host.done_ms).max().expect("the swarm has receivers")
+        self.hosts
+            .iter()
+            .filter_map(|host| host.done_ms)
+            .max()
+            .expect("the swarm has receivers")
     }
 
     /// Ends the flows from and to dead hosts.
     fn remove_dead(&mut self) {
-        for dead in (0..self.hosts.len()).filter(|host| self.is_dead(*host)).collect::<Vec<_>>() {
+        for dead in (0..self.hosts.len())
+            .filter(|host| self.is_dead(*host))
+            .collect::<Vec<_>>()
+        {
             for at in (0..self.flows.len()).rev() {
                 if self.flows[at].from == dead || self.flows[at].to == dead {
                     let flow = self.flows.swap_remove(at);
@@ -127,7 +160,11 @@ impl Swarm {
                 }
             }
             for host in self.receivers() {
-                self.hosts[host].plan.as_mut().expect("receivers have one").leave(key(dead));
+                self.hosts[host]
+                    .plan
+                    .as_mut()
+                    .expect("receivers have one")
+                    .leave(key(dead));
             }
         }
     }
@@ -156,10 +193,15 @@ impl Swarm {
         for host in self.receivers() {
             for source in 0..self.hosts.len() {
                 // Spread the questions over time.
-                let is_time = (self.now_ms / STEP_MS + (host * 7 + source * 3) as u64).is_multiple_of(ASK_MS / STEP_MS);
+                let is_time = (self.now_ms / STEP_MS + (host * 7 + source * 3) as u64)
+                    .is_multiple_of(ASK_MS / STEP_MS);
                 if is_time && source != host && !self.is_dead(source) {
                     let held = self.hosts[source].has.clone();
-                    self.hosts[host].plan.as_mut().expect("receivers have one").learn(key(source), HASH, &held);
+                    self.hosts[host]
+                        .plan
+                        .as_mut()
+                        .expect("receivers have one")
+                        .learn(key(source), HASH, &held);
                 }
             }
         }
@@ -171,17 +213,33 @@ impl Swarm {
                 continue;
             }
             for source in (0..self.hosts.len()).filter(|source| *source != host) {
-                let busy = self.flows.iter().filter(|flow| flow.from == source && flow.to == host).count();
+                let busy = self
+                    .flows
+                    .iter()
+                    .filter(|flow| flow.from == source && flow.to == host)
+                    .count();
                 for _ in busy..WORKERS_PER_SOURCE {
                     let plan = self.hosts[host].plan.as_mut().expect("receivers have one");
                     match plan.take(key(source), self.now_ms) {
                         Next::Fetch(order) => {
-                            let (left, begins_ms) = (order.bytes(), self.now_ms + self.round_trip_ms);
-                            self.flows.push(Flow { from: source, to: host, order, begins_ms, left });
+                            let (left, begins_ms) =
+                                (order.bytes(), self.now_ms + self.round_trip_ms);
+                            self.flows.push(Flow {
+                                from: source,
+                                to: host,
+                                order,
+                                begins_ms,
+                                left,
+                            });
                         }
                         Next::Reassign(number) => {
-                            let is_it = |flow: &Flow| flow.to == host && flow.order.number == number;
-                            let at = self.flows.iter().position(is_it).expect("the order has a flow");
+                            let is_it =
+                                |flow: &Flow| flow.to == host && flow.order.number == number;
+                            let at = self
+                                .flows
+                                .iter()
+                                .position(is_it)
+                                .expect("the order has a flow");
                             let flow = self.flows.swap_remove(at);
                             self.return_order(flow);
                         }
@@ -200,7 +258,9 @@ impl Swarm {
         free.extend(self.hosts.iter().map(|host| host.down as f64));
         let mut rates = vec![0u64; self.flows.len()];
         let is_open = |flow: &Flow| flow.begins_ms <= self.now_ms;
-        let mut open: Vec<usize> = (0..self.flows.len()).filter(|at| is_open(&self.flows[*at])).collect();
+        let mut open: Vec<usize> = (0..self.flows.len())
+            .filter(|at| is_open(&self.flows[*at]))
+            .collect();
         while !open.is_empty() {
             let mut users = vec![0u32; 2 * hosts];
             for at in &open {
@@ -209,7 +269,9 @@ impl Swarm {
             }
             let shares = (0..2 * hosts).filter(|link| users[*link] > 0);
             let share = |link: usize| free[link].max(0.0) / f64::from(users[link]);
-            let narrowest = shares.min_by(|a, b| share(*a).total_cmp(&share(*b))).expect("some link is in use");
+            let narrowest = shares
+                .min_by(|a, b| share(*a).total_cmp(&share(*b)))
+                .expect("some link is in use");
             let rate = share(narrowest);
             open.retain(|at| {
                 let links = [self.flows[*at].from, hosts + self.flows[*at].to];
@@ -269,12 +331,24 @@ impl Swarm {
 #[track_caller]
 fn assert_time_ratio(times: f64, what: &str, swarm: &mut Swarm) {
     let slowest_ms = swarm.run();
-    for host in swarm.receivers().into_iter().filter(|host| !swarm.is_dead(*host)) {
-        assert!(swarm.hosts[host].has.is_superset(&ChunkRanges::bytes(0..swarm.bytes)), "{what}: host {host}");
+    for host in swarm
+        .receivers()
+        .into_iter()
+        .filter(|host| !swarm.is_dead(*host))
+    {
+        assert!(
+            swarm.hosts[host]
+                .has
+                .is_superset(&ChunkRanges::bytes(0..swarm.bytes)),
+            "{what}: host {host}"
+        );
     }
     let sent = swarm.hosts[0].sent as f64 / swarm.bytes as f64;
     let ratio = slowest_ms as f64 / swarm.bound_ms() as f64;
-    assert!(ratio <= times, "{what}: {slowest_ms} ms, {ratio:.2} times the bound; the source sent {sent:.2} images");
+    assert!(
+        ratio <= times,
+        "{what}: {slowest_ms} ms, {ratio:.2} times the bound; the source sent {sent:.2} images"
+    );
 }
 
 #[test]
@@ -315,7 +389,10 @@ fn a_slow_host_does_not_delay_the_others() {
     assert_time_ratio(1.8, "a receiver that sends slowly", &mut swarm);
     let mut swarm = Swarm::new(4, 1, 128 * MIB);
     // One receiver with two complete sources, one of which is slow.
-    swarm.hosts.push(Host { up: LINK / 50, ..Swarm::new(4, 1, MIB).hosts.remove(0) });
+    swarm.hosts.push(Host {
+        up: LINK / 50,
+        ..Swarm::new(4, 1, MIB).hosts.remove(0)
+    });
     swarm.also_whole(2);
     assert_time_ratio(1.2, "a slow source beside a fast one", &mut swarm);
 }
@@ -327,7 +404,10 @@ fn a_host_that_sends_wrong_content_is_avoided() {
     assert_time_ratio(1.7, "a receiver sends wrong content", &mut swarm);
     for host in swarm.receivers().into_iter().filter(|host| *host != 2) {
         let wasted = swarm.hosts[host].received.saturating_sub(swarm.bytes);
-        assert!(wasted <= swarm.bytes / 8, "host {host} received {wasted} useless bytes");
+        assert!(
+            wasted <= swarm.bytes / 8,
+            "host {host} received {wasted} useless bytes"
+        );
     }
 }
 
@@ -337,12 +417,22 @@ fn another_site_fetches_at_most_two_copies_from_afar() {
     // Hosts 5 to 8 are at another site than the source and hosts 1 to 4.
     let is_there = |host: usize| host > 4;
     for host in swarm.receivers() {
-        for source in (0..=8).filter(|source| *source != host && is_there(*source) != is_there(host)) {
-            swarm.hosts[host].plan.as_mut().expect("receivers have one").place(key(source), Tier::Far);
+        for source in
+            (0..=8).filter(|source| *source != host && is_there(*source) != is_there(host))
+        {
+            swarm.hosts[host]
+                .plan
+                .as_mut()
+                .expect("receivers have one")
+                .place(key(source), Tier::Far);
         }
     }
     let mut over = 0;
-    while swarm.receivers().iter().any(|host| swarm.hosts[*host].done_ms.is_none()) {
+    while swarm
+        .receivers()
+        .iter()
+        .any(|host| swarm.hosts[*host].done_ms.is_none())
+    {
         assert!(swarm.now_ms < END_MS, "it takes for ever");
         swarm.exchange_ranges();
         swarm.order();
@@ -357,5 +447,8 @@ fn another_site_fetches_at_most_two_copies_from_afar() {
         swarm.now_ms += STEP_MS;
     }
     let copies = over as f64 / swarm.bytes as f64;
-    assert!(copies <= 2.0, "{copies:.2} copies were sent to the other site, which has 4 receivers");
+    assert!(
+        copies <= 2.0,
+        "{copies:.2} copies were sent to the other site, which has 4 receivers"
+    );
 }

@@ -74,7 +74,15 @@ pub(super) struct Source {
 impl Source {
     pub(super) fn new(is_whole: bool, tier: Tier, pieces: usize) -> Self {
         let (has, ranges) = (vec![Coverage::Nothing; pieces], BTreeMap::new());
-        Self { is_whole, tier, has_failed: false, has, ranges, orders: 0, speed: Speed::default() }
+        Self {
+            is_whole,
+            tier,
+            has_failed: false,
+            has,
+            ranges,
+            orders: 0,
+            speed: Speed::default(),
+        }
     }
 
     pub(super) fn count_until(&mut self, now_ms: u64) {

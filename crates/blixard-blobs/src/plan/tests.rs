@@ -22,7 +22,11 @@ pub(super) fn id(number: u8) -> EndpointId {
 }
 
 fn blob(bytes: u64) -> Blob {
-    Blob { hash: HASH, bytes, present: ChunkRanges::empty() }
+    Blob {
+        hash: HASH,
+        bytes,
+        present: ChunkRanges::empty(),
+    }
 }
 
 /// Plan of node 100 for a blob, with sources that have all of it.
@@ -36,8 +40,15 @@ fn plan(bytes: u64, sources: &[(u8, Tier)]) -> Plan {
 }
 
 fn ahead(number: u64, ranges: impl IntoIterator<Item = Range<u64>>) -> Ahead {
-    let ranges = ranges.into_iter().map(|Range { start, end }| ByteRange { start, end }).collect();
-    Ahead { number, blob: HASH, ranges }
+    let ranges = ranges
+        .into_iter()
+        .map(|Range { start, end }| ByteRange { start, end })
+        .collect();
+    Ahead {
+        number,
+        blob: HASH,
+        ranges,
+    }
 }
 
 #[track_caller]
@@ -58,15 +69,47 @@ fn deliver(plan: &mut Plan, order: &Order, now_ms: u64, bytes_a_ms: u64) -> u64 
 
 #[test]
 fn pieces_cover_only_missing_content() {
-    let cut = |bytes, present| Piece::of_blob(0, &Blob { present, ..blob(bytes) });
-    let lengths = |pieces: Vec<Piece>| pieces.iter().map(|piece| piece.missing_bytes).collect::<Vec<_>>();
-    assert_eq!(lengths(cut(2 * PIECE + 17, ChunkRanges::empty())), [PIECE, PIECE, 17]);
-    assert_eq!(lengths(cut(2 * PIECE + 17, ChunkRanges::bytes(0..PIECE + (16 << 10)))), [PIECE - (16 << 10), 17]);
+    let cut = |bytes, present| {
+        Piece::of_blob(
+            0,
+            &Blob {
+                present,
+                ..blob(bytes)
+            },
+        )
+    };
+    let lengths = |pieces: Vec<Piece>| {
+        pieces
+            .iter()
+            .map(|piece| piece.missing_bytes)
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(
+        lengths(cut(2 * PIECE + 17, ChunkRanges::empty())),
+        [PIECE, PIECE, 17]
+    );
+    assert_eq!(
+        lengths(cut(
+            2 * PIECE + 17,
+            ChunkRanges::bytes(0..PIECE + (16 << 10))
+        )),
+        [PIECE - (16 << 10), 17]
+    );
     assert!(cut(PIECE, ChunkRanges::all()).is_empty());
-    assert_eq!(cut(8 << 30, ChunkRanges::empty()).len(), 1024, "large blobs have longer pieces");
-    assert_eq!(cut(40 << 30, ChunkRanges::empty())[0].missing_bytes, PIECE_BYTES_MAX);
+    assert_eq!(
+        cut(8 << 30, ChunkRanges::empty()).len(),
+        1024,
+        "large blobs have longer pieces"
+    );
+    assert_eq!(
+        cut(40 << 30, ChunkRanges::empty())[0].missing_bytes,
+        PIECE_BYTES_MAX
+    );
     // Zeros take no disk space, so a sparse blob may be very long.
-    let gaps = [3 << 20..4 << 20, (1 << 45) - (1 << 10)..(1 << 45) + (1 << 10)];
+    let gaps = [
+        3 << 20..4 << 20,
+        (1 << 45) - (1 << 10)..(1 << 45) + (1 << 10),
+    ];
     let sparse = cut(1 << 50, &ChunkRanges::all() - &union(&gaps));
     assert_eq!(lengths(sparse), [1 << 20, 1 << 10, 1 << 10]);
 }
@@ -74,8 +117,18 @@ fn pieces_cover_only_missing_content() {
 #[test]
 fn pieces_cover_exactly_the_missing_content_when_it_is_scattered() {
     let bytes = 5 * PIECE + 100;
-    let present = union(&(0..200u64).map(|at| at * 6144..at * 6144 + 1024 * (at % 6)).collect::<Vec<_>>());
-    let pieces = Piece::of_blob(0, &Blob { present: present.clone(), ..blob(bytes) });
+    let present = union(
+        &(0..200u64)
+            .map(|at| at * 6144..at * 6144 + 1024 * (at % 6))
+            .collect::<Vec<_>>(),
+    );
+    let pieces = Piece::of_blob(
+        0,
+        &Blob {
+            present: present.clone(),
+            ..blob(bytes)
+        },
+    );
     assert_eq!(pieces.len(), 6);
     for (at, piece) in (0..).zip(&pieces) {
         let whole = ChunkRanges::bytes(at * PIECE..((at + 1) * PIECE).min(bytes));
@@ -88,23 +141,43 @@ fn pieces_cover_exactly_the_missing_content_when_it_is_scattered() {
 fn reported_ranges_are_limited_to_the_blob_and_in_number() {
     let mut plan = plan(4 * PIECE, &[]);
     plan.join(id(1), false, Tier::Near);
-    let beyond =
-        union(&(0..1000).map(|at| 4 * PIECE + at * 2 * GROUP..4 * PIECE + (at * 2 + 1) * GROUP).collect::<Vec<_>>());
+    let beyond = union(
+        &(0..1000)
+            .map(|at| 4 * PIECE + at * 2 * GROUP..4 * PIECE + (at * 2 + 1) * GROUP)
+            .collect::<Vec<_>>(),
+    );
     assert!(!plan.learn(id(1), HASH, &beyond));
     assert!(plan.learn(id(1), HASH, &(&beyond | &ChunkRanges::bytes(..PIECE))));
     assert_eq!(plan.sources[&id(1)].ranges[&0], ChunkRanges::bytes(..PIECE));
     let mut large = Plan::new(id(100), &[blob(1 << 40)], 7);
     large.join(id(1), false, Tier::Near);
-    let scattered =
-        |groups: Range<u64>| union(&groups.map(|at| at * 2 * GROUP..(at * 2 + 1) * GROUP).collect::<Vec<_>>());
+    let scattered = |groups: Range<u64>| {
+        union(
+            &groups
+                .map(|at| at * 2 * GROUP..(at * 2 + 1) * GROUP)
+                .collect::<Vec<_>>(),
+        )
+    };
     assert!(large.learn(id(1), HASH, &scattered(0..150_000)));
-    assert!(!large.learn(id(1), HASH, &scattered(150_000..300_000)), "too many ranges are recorded");
-    assert!(large.learn(id(1), HASH, &ChunkRanges::all()), "a complete report is ignored");
+    assert!(
+        !large.learn(id(1), HASH, &scattered(150_000..300_000)),
+        "too many ranges are recorded"
+    );
+    assert!(
+        large.learn(id(1), HASH, &ChunkRanges::all()),
+        "a complete report is ignored"
+    );
 }
 
 #[test]
 fn a_request_for_the_end_of_a_blob_includes_the_proof_of_its_length() {
-    let order = |ranges| Order { number: 1, hash: HASH, blob_bytes: PIECE + 17, ranges, why: Urgency::Rest };
+    let order = |ranges| Order {
+        number: 1,
+        hash: HASH,
+        blob_bytes: PIECE + 17,
+        ranges,
+        why: Urgency::Rest,
+    };
     let proves_length = |order: &Order| {
         let request = order.request();
         request != GetRequest::blob_ranges(request.hash, order.ranges.clone())
@@ -123,10 +196,17 @@ fn only_ranges_that_a_source_has_are_requested_from_it() {
     assert_eq!(plan.take(id(1), 0), Next::Starve);
     let second = ChunkRanges::bytes(PIECE..2 * PIECE);
     assert!(plan.learn(id(1), HASH, &second));
-    assert!(!plan.learn(id(1), HASH, &second), "known ranges count as new");
+    assert!(
+        !plan.learn(id(1), HASH, &second),
+        "known ranges count as new"
+    );
     let order = fetch(plan.take(id(1), 0));
     assert_eq!(order.ranges, second);
-    assert_eq!(plan.take(id(1), 0), Next::Wait, "the ranges are requested twice");
+    assert_eq!(
+        plan.take(id(1), 0),
+        Next::Wait,
+        "the ranges are requested twice"
+    );
     // No source has all of the first piece: a part of it is better than nothing.
     let begin = ChunkRanges::bytes(0..PIECE / 4);
     plan.learn(id(1), HASH, &begin);
@@ -138,8 +218,15 @@ fn only_ranges_that_a_source_has_are_requested_from_it() {
     assert_eq!(plan.take(id(1), 1), Next::Starve);
     plan.learn(id(1), HASH, &ChunkRanges::all());
     assert!(plan.has_all(id(1), HASH));
-    let rest: u64 = [1, 1].map(|now| fetch(plan.take(id(1), now)).bytes()).iter().sum();
-    assert_eq!(rest, 2 * PIECE - PIECE / 4, "present content is requested again");
+    let rest: u64 = [1, 1]
+        .map(|now| fetch(plan.take(id(1), now)).bytes())
+        .iter()
+        .sum();
+    assert_eq!(
+        rest,
+        2 * PIECE - PIECE / 4,
+        "present content is requested again"
+    );
 }
 
 #[test]
@@ -152,7 +239,11 @@ fn returned_orders_go_to_another_source() {
     plan.leave(id(1));
     plan.return_order(first.number, &ChunkRanges::bytes(0..PIECE / 2), 1);
     let again = fetch(plan.take(id(2), 1));
-    assert_eq!(again.bytes(), PIECE / 2, "the received half is requested again");
+    assert_eq!(
+        again.bytes(),
+        PIECE / 2,
+        "the received half is requested again"
+    );
     plan.finish(again.number, 2);
     plan.finish(other.number, 2);
     assert_eq!(plan.take(id(2), 2), Next::Done);
@@ -160,9 +251,15 @@ fn returned_orders_go_to_another_source() {
 
 #[test]
 fn near_sources_are_preferred_unless_they_are_too_slow() {
-    let mut plan = plan(64 * PIECE, &[(1, Tier::Near), (2, Tier::Far), (3, Tier::Doubtful)]);
+    let mut plan = plan(
+        64 * PIECE,
+        &[(1, Tier::Near), (2, Tier::Far), (3, Tier::Doubtful)],
+    );
     assert_ne!(plan.take(id(2), 0), Next::Done);
-    assert!(!matches!(plan.take(id(2), 0), Next::Fetch(_)), "a far source is used although a near one has everything");
+    assert!(
+        !matches!(plan.take(id(2), 0), Next::Fetch(_)),
+        "a far source is used although a near one has everything"
+    );
     let order = fetch(plan.take(id(1), 0));
     // With one piece per second, the missing content takes another minute.
     let now = deliver(&mut plan, &order, 0, PIECE / 1000);
@@ -171,20 +268,34 @@ fn near_sources_are_preferred_unless_they_are_too_slow() {
         matches!(plan.take(id(2), now), Next::Fetch(_)),
         "a far source is not used although the near one is too slow"
     );
-    assert!(!matches!(plan.take(id(3), now), Next::Fetch(_)), "a doubtful source is used before the others");
+    assert!(
+        !matches!(plan.take(id(3), now), Next::Fetch(_)),
+        "a doubtful source is used before the others"
+    );
     plan.leave(id(1));
     plan.leave(id(2));
-    assert!(matches!(plan.take(id(3), now), Next::Fetch(_)), "a doubtful source is not used as the only one");
+    assert!(
+        matches!(plan.take(id(3), now), Next::Fetch(_)),
+        "a doubtful source is not used as the only one"
+    );
 }
 
 #[test]
 fn faster_sources_get_longer_requests() {
     let mut plan = plan(512 * PIECE, &[(1, Tier::Near)]);
     let order = fetch(plan.take(id(1), 0));
-    assert_eq!(order.bytes(), PIECE, "the first request is longer than one piece");
+    assert_eq!(
+        order.bytes(),
+        PIECE,
+        "the first request is longer than one piece"
+    );
     let mut now = deliver(&mut plan, &order, 0, PIECE / 250);
     let order = fetch(plan.take(id(1), now));
-    assert_eq!(order.bytes(), PIECE, "the source delivers one piece in the duration of a request");
+    assert_eq!(
+        order.bytes(),
+        PIECE,
+        "the source delivers one piece in the duration of a request"
+    );
     for _ in 0..30 {
         let order = fetch(plan.take(id(1), now));
         now = deliver(&mut plan, &order, now, PIECE / 25);
@@ -203,30 +314,50 @@ fn orders_of_slow_sources_are_reassigned_a_limited_number_of_times() {
     let mut plan = plan(2 * PIECE, &[(1, Tier::Near), (2, Tier::Near)]);
     let slow = fetch(plan.take(id(1), 0));
     let fast = fetch(plan.take(id(2), 0));
-    assert_eq!(plan.take(id(2), 10), Next::Wait, "an order is reassigned without a known speed");
+    assert_eq!(
+        plan.take(id(2), 10),
+        Next::Wait,
+        "an order is reassigned without a known speed"
+    );
     let now = deliver(&mut plan, &fast, 0, PIECE / 500);
     plan.received(slow.number, 16 << 10, now);
     assert_eq!(plan.take(id(2), now), Next::Reassign(slow.number));
-    assert_eq!(plan.take(id(2), now), Next::Wait, "an order is reassigned twice");
+    assert_eq!(
+        plan.take(id(2), now),
+        Next::Wait,
+        "an order is reassigned twice"
+    );
     plan.return_order(slow.number, &ChunkRanges::bytes(0..16 << 10), now);
-    assert!(!matches!(plan.take(id(1), now), Next::Fetch(_)), "the order is reserved for the fast source");
+    assert!(
+        !matches!(plan.take(id(1), now), Next::Fetch(_)),
+        "the order is reserved for the fast source"
+    );
     let again = fetch(plan.take(id(2), now));
     assert_eq!(again.bytes(), PIECE - (16 << 10));
     plan.leave(id(2));
     plan.return_order(again.number, &ChunkRanges::empty(), now);
-    assert!(matches!(plan.take(id(1), now), Next::Fetch(_)), "the slow source is not used as the only one");
+    assert!(
+        matches!(plan.take(id(1), now), Next::Fetch(_)),
+        "the slow source is not used as the only one"
+    );
 }
 
 #[test]
 fn a_reassigned_order_is_reserved_for_its_new_source() {
-    let mut plan = plan(3 * PIECE, &[(1, Tier::Near), (2, Tier::Near), (3, Tier::Near)]);
+    let mut plan = plan(
+        3 * PIECE,
+        &[(1, Tier::Near), (2, Tier::Near), (3, Tier::Near)],
+    );
     let [slow, fast, other] = [1, 2, 3].map(|source| fetch(plan.take(id(source), 0)));
     let now = deliver(&mut plan, &fast, 0, PIECE / 500);
     plan.received(slow.number, 16 << 10, now);
     assert_eq!(plan.take(id(2), now), Next::Reassign(slow.number));
     plan.return_order(slow.number, &ChunkRanges::empty(), now);
     plan.finish(other.number, now);
-    assert!(!matches!(plan.take(id(3), now), Next::Fetch(_)), "the order is reserved for source 2");
+    assert!(
+        !matches!(plan.take(id(3), now), Next::Fetch(_)),
+        "the order is reserved for source 2"
+    );
     assert_eq!(fetch(plan.take(id(2), now)).ranges, slow.ranges);
 }
 
@@ -236,7 +367,11 @@ fn the_last_piece_is_reassigned_from_a_silent_source() {
     let silent = fetch(plan.take(id(1), 0));
     let order = fetch(plan.take(id(2), 0));
     let now = deliver(&mut plan, &order, 0, PIECE / 400);
-    assert_eq!(plan.take(id(2), now), Next::Wait, "an order is reassigned too early");
+    assert_eq!(
+        plan.take(id(2), now),
+        Next::Wait,
+        "an order is reassigned too early"
+    );
     assert_eq!(plan.take(id(2), SILENCE_MS), Next::Reassign(silent.number));
 }
 
@@ -249,13 +384,19 @@ fn receivers_request_different_pieces_from_a_complete_source() {
         let mut plan = Plan::new(id(me), &[blob(60 * PIECE)], u64::from(me));
         plan.join(id(1), true, Tier::Near);
         plan.learn(id(1), HASH, &ChunkRanges::all());
-        receivers.iter().filter(|other| **other != me).for_each(|other| plan.join(id(*other), false, Tier::Near));
+        receivers
+            .iter()
+            .filter(|other| **other != me)
+            .for_each(|other| plan.join(id(*other), false, Tier::Near));
         for _ in 0..10 {
             taken.push(fetch(plan.take(id(1), 0)).ranges);
         }
     }
     for (at, one) in taken.iter().enumerate() {
-        assert!(taken[at + 1..].iter().all(|other| (one & other).is_empty()), "two receivers request the same piece");
+        assert!(
+            taken[at + 1..].iter().all(|other| (one & other).is_empty()),
+            "two receivers request the same piece"
+        );
     }
 }
 
@@ -266,8 +407,14 @@ fn the_rarest_piece_is_fetched_first() {
         plan.join(id(number), false, Tier::Near);
         plan.learn(id(number), HASH, &ChunkRanges::bytes(0..end * PIECE));
     }
-    assert_eq!(fetch(plan.take(id(1), 0)).ranges, ChunkRanges::bytes(7 * PIECE..8 * PIECE));
-    assert_eq!(fetch(plan.take(id(1), 0)).ranges, ChunkRanges::bytes(6 * PIECE..7 * PIECE));
+    assert_eq!(
+        fetch(plan.take(id(1), 0)).ranges,
+        ChunkRanges::bytes(7 * PIECE..8 * PIECE)
+    );
+    assert_eq!(
+        fetch(plan.take(id(1), 0)).ranges,
+        ChunkRanges::bytes(6 * PIECE..7 * PIECE)
+    );
     plan.leave(id(3));
     plan.leave(id(2));
     assert!(matches!(plan.take(id(1), 0), Next::Fetch(_)));
@@ -293,7 +440,14 @@ fn random_sources_deliver_everything_without_duplicate_requests() {
         };
         let all = ChunkRanges::bytes(0..bytes);
         let mut here = &all & &present;
-        let mut plan = Plan::new(id(100), &[Blob { present: present.clone(), ..blob(bytes) }], seed);
+        let mut plan = Plan::new(
+            id(100),
+            &[Blob {
+                present: present.clone(),
+                ..blob(bytes)
+            }],
+            seed,
+        );
         let mut has: BTreeMap<u8, ChunkRanges> = BTreeMap::new();
         let mut orders: Vec<(u8, Order)> = Vec::new();
         let mut now = 0;
@@ -310,11 +464,16 @@ fn random_sources_deliver_everything_without_duplicate_requests() {
             // In the end one source has everything and stays.
             let is_ending = step > 400;
             let of_all = |orders: &[(u8, Order)]| {
-                orders.iter().fold(ChunkRanges::empty(), |assigned, (_, order)| &assigned | &order.ranges)
+                orders
+                    .iter()
+                    .fold(ChunkRanges::empty(), |assigned, (_, order)| {
+                        &assigned | &order.ranges
+                    })
             };
             match if is_ending { 5 + roll(5) } else { roll(10) } {
                 0 if !has.contains_key(&source) => {
-                    let tier = [Tier::Near, Tier::Far, Tier::Doubtful][usize::try_from(roll(3)).expect("it is small")];
+                    let tier = [Tier::Near, Tier::Far, Tier::Doubtful]
+                        [usize::try_from(roll(3)).expect("it is small")];
                     plan.join(id(source), roll(2) == 0, tier);
                     has.insert(source, ChunkRanges::empty());
                 }
@@ -351,30 +510,43 @@ fn random_sources_deliver_everything_without_duplicate_requests() {
                     match plan.take(id(source), now) {
                         Next::Fetch(order) => {
                             let held = has.get(&source).expect("a removed source gets no orders");
-                            assert!(held.is_superset(&order.ranges), "seed {seed}: the source lacks some of the order");
-                            assert!((&order.ranges & &here).is_empty(), "seed {seed}: present content is requested");
+                            assert!(
+                                held.is_superset(&order.ranges),
+                                "seed {seed}: the source lacks some of the order"
+                            );
+                            assert!(
+                                (&order.ranges & &here).is_empty(),
+                                "seed {seed}: present content is requested"
+                            );
                             assert!(
                                 (&order.ranges & &of_all(&orders)).is_empty(),
                                 "seed {seed}: content is requested twice"
                             );
                             assert!(!order.ranges.is_empty());
-                            let beside = &(&touched_groups(&order.ranges, bytes) - &order.ranges) - &here;
+                            let beside =
+                                &(&touched_groups(&order.ranges, bytes) - &order.ranges) - &here;
                             assert!(beside.is_empty(), "seed {seed}: a group is split");
                             orders.push((source, order));
                         }
                         Next::Reassign(number) => {
                             let at = orders.iter().position(|(_, order)| order.number == number);
-                            let (_, order) = orders.swap_remove(at.expect("the order is being executed"));
+                            let (_, order) =
+                                orders.swap_remove(at.expect("the order is being executed"));
                             plan.return_order(order.number, &here, now);
                         }
-                        Next::Done => assert!(here.is_superset(&all), "seed {seed}: something is missing"),
+                        Next::Done => {
+                            assert!(here.is_superset(&all), "seed {seed}: something is missing")
+                        }
                         Next::Starve => assert!(orders.is_empty()),
                         Next::Wait => {}
                     }
                 }
             }
         }
-        assert!(plan.is_done() && here.is_superset(&all), "seed {seed}: the fetch does not complete");
+        assert!(
+            plan.is_done() && here.is_superset(&all),
+            "seed {seed}: the fetch does not complete"
+        );
     }
 }
 
@@ -384,8 +556,15 @@ fn incomplete_groups_of_a_source_are_ignored() {
     plan.join(id(1), false, Tier::Near);
     assert!(!plan.learn(id(1), HASH, &ChunkRanges::bytes(4096..GROUP)));
     assert_eq!(plan.take(id(1), 0), Next::Starve);
-    assert!(plan.learn(id(1), HASH, &ChunkRanges::bytes(GROUP + 1024..3 * GROUP + 1024)));
-    assert_eq!(fetch(plan.take(id(1), 0)).ranges, ChunkRanges::bytes(2 * GROUP..3 * GROUP));
+    assert!(plan.learn(
+        id(1),
+        HASH,
+        &ChunkRanges::bytes(GROUP + 1024..3 * GROUP + 1024)
+    ));
+    assert_eq!(
+        fetch(plan.take(id(1), 0)).ranges,
+        ChunkRanges::bytes(2 * GROUP..3 * GROUP)
+    );
     assert!(
         plan.learn(id(1), HASH, &ChunkRanges::bytes(4 * PIECE..4 * PIECE + 100)),
         "the short last group is ignored"
@@ -395,11 +574,17 @@ fn incomplete_groups_of_a_source_are_ignored() {
 #[test]
 fn a_source_with_enough_pieces_is_not_polled() {
     let mut plan = plan(64 * PIECE, &[(1, Tier::Near)]);
-    assert!(!plan.has_plenty(id(1), 1000), "the speed of the source is unknown");
+    assert!(
+        !plan.has_plenty(id(1), 1000),
+        "the speed of the source is unknown"
+    );
     let order = fetch(plan.take(id(1), 0));
     let now = deliver(&mut plan, &order, 0, PIECE / 250);
     assert!(plan.has_plenty(id(1), 10_000), "the rest takes 15 s");
     assert!(!plan.has_plenty(id(1), 20_000));
     plan.demand(std::iter::once((HASH, 40 * PIECE..41 * PIECE)), now);
-    assert!(!plan.has_plenty(id(1), 10_000), "a source is not polled although a reader waits");
+    assert!(
+        !plan.has_plenty(id(1), 10_000),
+        "a source is not polled although a reader waits"
+    );
 }

@@ -74,7 +74,10 @@ struct Parts {
 impl Names {
     /// Blobs that are kept, also without the `dropped` image.
     fn blobs_without(&self, dropped: Option<ImageId>) -> BTreeSet<BlobHash> {
-        let images = self.images.iter().filter(|(image, _)| Some(**image) != dropped);
+        let images = self
+            .images
+            .iter()
+            .filter(|(image, _)| Some(**image) != dropped);
         let blobs = images.flat_map(|(_, parts)| &parts.blobs);
         blobs.chain(self.held.values().flatten()).copied().collect()
     }
@@ -93,7 +96,11 @@ pub(super) struct Held {
 
 impl Held {
     fn whole(bytes: u64) -> Self {
-        Self { bytes, ranges: ChunkRanges::bytes(..bytes), doubtful: ChunkRanges::empty() }
+        Self {
+            bytes,
+            ranges: ChunkRanges::bytes(..bytes),
+            doubtful: ChunkRanges::empty(),
+        }
     }
 
     pub(super) fn is_whole(&self) -> bool {
@@ -102,7 +109,9 @@ impl Held {
 
     /// Number of bytes that are present.
     pub(super) fn total_bytes(&self) -> u64 {
-        spans(&self.ranges, self.bytes).map(|span| span.end - span.start).sum()
+        spans(&self.ranges, self.bytes)
+            .map(|span| span.end - span.start)
+            .sum()
     }
 }
 
@@ -147,7 +156,8 @@ impl Store {
     /// [`Damage`] when the list is missing or damaged.
     pub(super) fn check(dir: &Path) -> anyhow::Result<()> {
         let names = dir.join(NAMES);
-        let has_blobs = fs::read_dir(dir.join("data")).is_ok_and(|mut blobs| blobs.next().is_some());
+        let has_blobs =
+            fs::read_dir(dir.join("data")).is_ok_and(|mut blobs| blobs.next().is_some());
         if has_blobs && !names.exists() {
             return Err(Damage::missing(&names, FILE_KIND.next_step).into());
         }
@@ -168,14 +178,29 @@ impl Store {
             // Create the file before there is any blob. Blobs without it count as damage.
             write_private(&names, b"{}\n")?;
         }
-        for file in fs::read_dir(&temp).context("list the temporary files")?.flatten() {
-            fs::remove_file(file.path()).with_context(|| format!("remove {}", file.path().display()))?;
+        for file in fs::read_dir(&temp)
+            .context("list the temporary files")?
+            .flatten()
+        {
+            fs::remove_file(file.path())
+                .with_context(|| format!("remove {}", file.path().display()))?;
         }
         let blobs = scan(&data).with_context(|| format!("list the blobs in {}", data.display()))?;
-        let table = Mutex::new(BlobTable { blobs, ..BlobTable::default() });
+        let table = Mutex::new(BlobTable {
+            blobs,
+            ..BlobTable::default()
+        });
         let names = KeptFile::open(&names, &FILE_KIND)?;
         let (is_closed, locks, released) = (AtomicBool::default(), Locks::default(), Notify::new());
-        let store = Self(Arc::new(Inner { data, temp, names, table, is_closed, locks, released }));
+        let store = Self(Arc::new(Inner {
+            data,
+            temp,
+            names,
+            table,
+            is_closed,
+            locks,
+            released,
+        }));
         store.collect();
         Ok(store)
     }
@@ -228,13 +253,26 @@ impl Store {
 
     /// Content of a blob that is on this node now.
     pub(super) fn held(&self, hash: BlobHash) -> Held {
-        self.table().blobs.get(&hash).map(|held| held.borrow().clone()).unwrap_or_default()
+        self.table()
+            .blobs
+            .get(&hash)
+            .map(|held| held.borrow().clone())
+            .unwrap_or_default()
     }
 
     /// Watches the content of a blob that is on this node. The channel closes when the blob is removed.
     pub(super) fn watch(&self, blob: Part) -> watch::Receiver<Held> {
-        let missing = || Arc::new(watch::Sender::new(Held { bytes: blob.bytes, ..Held::default() }));
-        self.table().blobs.entry(blob.hash).or_insert_with(missing).subscribe()
+        let missing = || {
+            Arc::new(watch::Sender::new(Held {
+                bytes: blob.bytes,
+                ..Held::default()
+            }))
+        };
+        self.table()
+            .blobs
+            .entry(blob.hash)
+            .or_insert_with(missing)
+            .subscribe()
     }
 
     /// Keeps the parts of an image, present or not.
@@ -243,8 +281,17 @@ impl Store {
     /// When the change cannot be written to disk.
     pub(super) async fn keep(&self, image: ImageId, manifest: &Manifest) -> anyhow::Result<()> {
         let blobs = manifest.parts().iter().map(|part| part.hash).collect();
-        let chunks = manifest.disk().and_then(|disk| disk.chunks).map(|chunks| chunks.hash);
-        self.0.names.change(|names| drop(names.images.insert(image, Parts { blobs, chunks })), |_| ()).await
+        let chunks = manifest
+            .disk()
+            .and_then(|disk| disk.chunks)
+            .map(|chunks| chunks.hash);
+        self.0
+            .names
+            .change(
+                |names| drop(names.images.insert(image, Parts { blobs, chunks })),
+                |_| (),
+            )
+            .await
     }
 
     /// Keeps blobs under a name.
@@ -253,7 +300,13 @@ impl Store {
     /// When the change cannot be written to disk.
     pub(super) async fn hold(&self, name: &str, blobs: &[BlobHash]) -> anyhow::Result<()> {
         let blobs = blobs.iter().copied().collect();
-        self.0.names.change(|names| drop(names.held.insert(name.to_owned(), blobs)), |_| ()).await
+        self.0
+            .names
+            .change(
+                |names| drop(names.held.insert(name.to_owned(), blobs)),
+                |_| (),
+            )
+            .await
     }
 
     /// Stops keeping an image. Its parts are removed soon, unless something else keeps them.
@@ -277,25 +330,48 @@ impl Store {
     /// # Errors
     /// When the change cannot be written to disk.
     pub(super) async fn release(&self, name: &str) -> anyhow::Result<()> {
-        self.0.names.change(|names| drop(names.held.remove(name)), |_| ()).await?;
+        self.0
+            .names
+            .change(|names| drop(names.held.remove(name)), |_| ())
+            .await?;
         self.0.released.notify_one();
         Ok(())
     }
 
     /// Images that are kept.
     pub(super) fn images(&self) -> BTreeSet<ImageId> {
-        self.0.names.watch().borrow().images.keys().copied().collect()
+        self.0
+            .names
+            .watch()
+            .borrow()
+            .images
+            .keys()
+            .copied()
+            .collect()
     }
 
     /// Blobs of the images that are kept.
     #[cfg(test)]
     pub(super) fn parts(&self) -> BTreeMap<ImageId, BTreeSet<BlobHash>> {
-        self.0.names.read().images.into_iter().map(|(image, parts)| (image, parts.blobs)).collect()
+        self.0
+            .names
+            .read()
+            .images
+            .into_iter()
+            .map(|(image, parts)| (image, parts.blobs))
+            .collect()
     }
 
     /// Chunk indexes of all images that are kept.
     pub(super) fn indexes(&self) -> BTreeSet<BlobHash> {
-        self.0.names.watch().borrow().images.values().filter_map(|parts| parts.chunks).collect()
+        self.0
+            .names
+            .watch()
+            .borrow()
+            .images
+            .values()
+            .filter_map(|parts| parts.chunks)
+            .collect()
     }
 
     /// Names under which blobs are kept.
@@ -357,7 +433,9 @@ impl Store {
                     match error.kind() {
                         io::ErrorKind::NotFound => {}
                         _ if *path == content => return Err(error),
-                        _ => tracing::warn!(file = %path.display(), %error, "failed to remove a leftover file"),
+                        _ => {
+                            tracing::warn!(file = %path.display(), %error, "failed to remove a leftover file")
+                        }
                     }
                 }
             }
@@ -368,7 +446,10 @@ impl Store {
     /// Protects a blob from removal until the returned guard is dropped.
     fn guard(&self, hash: BlobHash) -> Guard {
         *self.table().guarded.entry(hash).or_default() += 1;
-        Guard { store: self.clone(), hash }
+        Guard {
+            store: self.clone(),
+            hash,
+        }
     }
 
     /// Moves a complete blob into its place, from a sealed file with the content and a file with its tree. A blob that
@@ -420,19 +501,41 @@ impl Store {
         let mutex = lock(&self.0.locks.proving).entry(hash).or_default().clone();
         let _lock = lock(&mutex);
         let _guard = self.guard(hash);
-        let Some((known, Held { bytes, ranges, doubtful })) = doubted() else { return Ok(()) };
-        let proven = Reading::new(self, Part { hash, bytes }, doubtful, false).proven(self)? | ranges;
+        let Some((
+            known,
+            Held {
+                bytes,
+                ranges,
+                doubtful,
+            },
+        )) = doubted()
+        else {
+            return Ok(());
+        };
+        let proven =
+            Reading::new(self, Part { hash, bytes }, doubtful, false).proven(self)? | ranges;
         let mark = self.temp();
-        Verified { bytes, ranges: proven.clone() }.write(&mark, boot_id())?;
+        Verified {
+            bytes,
+            ranges: proven.clone(),
+        }
+        .write(&mark, boot_id())?;
         File::open(mark.path())?.sync_all()?;
         let table = self.table();
         self.check_open()?;
-        let is_same = table.blobs.get(&hash).is_some_and(|now| Arc::ptr_eq(now, &known));
+        let is_same = table
+            .blobs
+            .get(&hash)
+            .is_some_and(|now| Arc::ptr_eq(now, &known));
         // The blob may have been imported completely meanwhile.
         if is_same && !known.borrow().is_whole() {
             fs::rename(mark.path(), self.ranges_path(hash))?;
             mark.forget();
-            known.send_replace(Held { bytes, ranges: proven, doubtful: ChunkRanges::empty() });
+            known.send_replace(Held {
+                bytes,
+                ranges: proven,
+                doubtful: ChunkRanges::empty(),
+            });
         }
         Ok(())
     }

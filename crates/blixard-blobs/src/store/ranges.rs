@@ -39,8 +39,13 @@ pub(super) fn boot_id() -> [u8; ID_BYTES] {
     *ID.get_or_init(|| {
         let mut id = [0; ID_BYTES];
         let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-        let digits: Vec<u8> = text.chars().filter_map(|digit| digit.to_digit(16)?.try_into().ok()).collect();
-        id.iter_mut().zip(digits.chunks_exact(2)).for_each(|(byte, pair)| *byte = pair[0] << 4 | pair[1]);
+        let digits: Vec<u8> = text
+            .chars()
+            .filter_map(|digit| digit.to_digit(16)?.try_into().ok())
+            .collect();
+        id.iter_mut()
+            .zip(digits.chunks_exact(2))
+            .for_each(|(byte, pair)| *byte = pair[0] << 4 | pair[1]);
         if digits.len() != 2 * ID_BYTES {
             // Without random bytes, all such processes share the same id.
             let _ = getrandom::fill(&mut id);
@@ -60,7 +65,11 @@ pub(super) fn truncate_incomplete(file: &File) -> io::Result<()> {
 
 /// Encodes ranges for the file.
 pub(super) fn encode(ranges: &ChunkRanges) -> Vec<u8> {
-    ranges.boundaries().iter().flat_map(|edge| edge.0.to_le_bytes()).collect()
+    ranges
+        .boundaries()
+        .iter()
+        .flat_map(|edge| edge.0.to_le_bytes())
+        .collect()
 }
 
 impl Verified {
@@ -76,14 +85,29 @@ impl Verified {
     /// Reads a file, with the id of the boot in which it was made. Returns `None` if its head is incomplete.
     pub(super) fn read(path: &Path) -> io::Result<Option<([u8; ID_BYTES], Self)>> {
         let content = fs::read(path)?;
-        let Some((head, ranges)) = content.split_at_checked(HEAD_BYTES) else { return Ok(None) };
+        let Some((head, ranges)) = content.split_at_checked(HEAD_BYTES) else {
+            return Ok(None);
+        };
         let number = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("it has 8 bytes"));
-        let (id, bytes) = (head[..ID_BYTES].try_into().expect("it is as long"), number(&head[ID_BYTES..ID_BYTES + 8]));
+        let (id, bytes) = (
+            head[..ID_BYTES].try_into().expect("it is as long"),
+            number(&head[ID_BYTES..ID_BYTES + 8]),
+        );
         // After a crash of the host, ranges that were not written are read as zeros, or are incomplete.
-        let ranges = ranges.chunks_exact(RANGE_BYTES).map(|range| number(&range[..8])..number(&range[8..]));
+        let ranges = ranges
+            .chunks_exact(RANGE_BYTES)
+            .map(|range| number(&range[..8])..number(&range[8..]));
         let last = ChunkNum::chunks(bytes).0;
         let sound = ranges.filter(|range| range.start < range.end && range.end <= last);
-        let in_bytes: Vec<_> = sound.map(|range| range.start * CHUNK_BYTES..range.end * CHUNK_BYTES).collect();
-        Ok(Some((id, Self { bytes, ranges: union(&in_bytes) })))
+        let in_bytes: Vec<_> = sound
+            .map(|range| range.start * CHUNK_BYTES..range.end * CHUNK_BYTES)
+            .collect();
+        Ok(Some((
+            id,
+            Self {
+                bytes,
+                ranges: union(&in_bytes),
+            },
+        )))
     }
 }

@@ -53,8 +53,17 @@ impl Reading {
     pub(crate) fn new(store: &Store, blob: Part, ranges: ChunkRanges, has_proof: bool) -> Self {
         let whole = Subtree::whole(blob.bytes);
         let wanted = canonical(&ranges, blob.bytes);
-        let left = if wanted.is_empty() { Vec::new() } else { vec![(whole, blob.hash.0, wanted)] };
-        Self { paths: [store.data_path(blob.hash), store.tree_path(blob.hash)], files: None, left, has_proof }
+        let left = if wanted.is_empty() {
+            Vec::new()
+        } else {
+            vec![(whole, blob.hash.0, wanted)]
+        };
+        Self {
+            paths: [store.data_path(blob.hash), store.tree_path(blob.hash)],
+            files: None,
+            left,
+            has_proof,
+        }
     }
 
     /// Returns the next bytes, at least `bytes_min` unless they are the last. Returns `None` after the end.
@@ -62,11 +71,20 @@ impl Reading {
     /// # Errors
     /// When the disk fails, or its content does not match the hash. Later calls return `None`.
     pub(crate) async fn next(&mut self, bytes_min: usize) -> io::Result<Option<Step>> {
-        let (paths, files, left) = (self.paths.clone(), self.files.take(), std::mem::take(&mut self.left));
+        let (paths, files, left) = (
+            self.paths.clone(),
+            self.files.take(),
+            std::mem::take(&mut self.left),
+        );
         if left.is_empty() {
             return Ok(None);
         }
-        let mut reading = Self { paths, files, left, has_proof: self.has_proof };
+        let mut reading = Self {
+            paths,
+            files,
+            left,
+            has_proof: self.has_proof,
+        };
         let (reading, step) = blocking(move || {
             let step = reading.step(bytes_min);
             (reading, step)
@@ -83,7 +101,10 @@ impl Reading {
             None => Files::open(&self.paths)?,
         };
         // The last group may begin right before `bytes_min` is reached.
-        let mut step = Step { bytes: Vec::with_capacity(bytes_min + GROUP_BYTES as usize), content_bytes: 0 };
+        let mut step = Step {
+            bytes: Vec::with_capacity(bytes_min + GROUP_BYTES as usize),
+            content_bytes: 0,
+        };
         while step.bytes.len() < bytes_min
             && let Some(next) = self.left.pop()
         {
@@ -129,7 +150,9 @@ impl Reading {
         (at, digest, wanted): (Subtree, Digest, ChunkRanges),
         step: &mut Step,
     ) -> io::Result<()> {
-        let Some((left, right)) = at.children() else { return self.group(files, at, digest, &wanted, step) };
+        let Some((left, right)) = at.children() else {
+            return self.group(files, at, digest, &wanted, step);
+        };
         let pair = files.pair(at, &digest)?;
         if self.has_proof {
             step.bytes.extend_from_slice(&pair);
@@ -155,7 +178,9 @@ impl Reading {
         let start = step.bytes.len();
         let length = usize::try_from(at.bytes()).map_err(io::Error::other)?;
         step.bytes.resize(start + length, 0);
-        files.content.read_exact_at(&mut step.bytes[start..], at.start)?;
+        files
+            .content
+            .read_exact_at(&mut step.bytes[start..], at.start)?;
         let range = at.ranges();
         if !self.has_proof || *wanted == range {
             if at.digest(&step.bytes[start..]) != digest {
@@ -178,8 +203,15 @@ impl Reading {
             query |= ChunkRanges::from(..first);
         }
         let mut items = Vec::new();
-        let found =
-            traverse_selected_rec(first, group, at.is_root(), &query, u32::from(GROUP_CHUNKS_LOG), true, &mut items);
+        let found = traverse_selected_rec(
+            first,
+            group,
+            at.is_root(),
+            &query,
+            u32::from(GROUP_CHUNKS_LOG),
+            true,
+            &mut items,
+        );
         if *found.as_bytes() != digest {
             return Err(damaged(at));
         }
@@ -204,10 +236,16 @@ impl Reading {
 /// which proves the length.
 fn canonical(ranges: &ChunkRanges, blob_bytes: u64) -> ChunkRanges {
     let end = ChunkNum::chunks(blob_bytes);
-    let Some(last) = end.0.checked_sub(1).map(ChunkNum) else { return ChunkRanges::empty() };
+    let Some(last) = end.0.checked_sub(1).map(ChunkNum) else {
+        return ChunkRanges::empty();
+    };
     let wanted = ranges & &ChunkRanges::from(..last);
     let is_to_its_end = !ranges.is_disjoint(&ChunkRanges::from(last..));
-    if is_to_its_end { wanted | ChunkRanges::from(last..end) } else { wanted }
+    if is_to_its_end {
+        wanted | ChunkRanges::from(last..end)
+    } else {
+        wanted
+    }
 }
 
 fn damaged(at: Subtree) -> io::Error {
@@ -217,12 +255,20 @@ fn damaged(at: Subtree) -> io::Error {
 
 fn halves(pair: &[u8; PAIR_BYTES]) -> (Digest, Digest) {
     let (left, right) = pair.split_at(PAIR_BYTES / 2);
-    (left.try_into().expect("half of a pair is a digest"), right.try_into().expect("half of a pair is a digest"))
+    (
+        left.try_into().expect("half of a pair is a digest"),
+        right.try_into().expect("half of a pair is a digest"),
+    )
 }
 
 impl Files {
     fn open([content, tree]: &[PathBuf; 2]) -> io::Result<Self> {
-        Ok(Self { content: File::open(content)?, tree: File::open(tree)?, window: Vec::new(), window_start: 0 })
+        Ok(Self {
+            content: File::open(content)?,
+            tree: File::open(tree)?,
+            window: Vec::new(),
+            window_start: 0,
+        })
     }
 
     /// Reads the pair of hashes of a node, and checks it against the node's own hash.
@@ -240,7 +286,10 @@ impl Files {
         self.window_start = place;
         let mut filled = 0;
         loop {
-            match self.tree.read_at(&mut self.window[filled..], place + filled as u64) {
+            match self
+                .tree
+                .read_at(&mut self.window[filled..], place + filled as u64)
+            {
                 Ok(0) => break,
                 Ok(read) => filled += read,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -248,11 +297,16 @@ impl Files {
             }
         }
         self.window.truncate(filled);
-        self.in_window(place).filter(fits).ok_or_else(|| damaged(at))
+        self.in_window(place)
+            .filter(fits)
+            .ok_or_else(|| damaged(at))
     }
 
     fn in_window(&self, place: u64) -> Option<[u8; PAIR_BYTES]> {
         let from = usize::try_from(place.checked_sub(self.window_start)?).ok()?;
-        self.window.get(from..from.checked_add(PAIR_BYTES)?)?.try_into().ok()
+        self.window
+            .get(from..from.checked_add(PAIR_BYTES)?)?
+            .try_into()
+            .ok()
     }
 }

@@ -19,11 +19,17 @@ pub(super) fn scan(data: &Path) -> io::Result<Blobs> {
     let mut files: BTreeMap<BlobHash, BTreeSet<String>> = BTreeMap::new();
     for file in fs::read_dir(data)? {
         let path = file?.path();
-        let hash = path.file_stem().and_then(|name| name.to_str()?.parse().ok());
+        let hash = path
+            .file_stem()
+            .and_then(|name| name.to_str()?.parse().ok());
         let kind = path.extension().and_then(|kind| kind.to_str());
         match (hash, kind) {
-            (Some(hash), Some(kind)) => drop(files.entry(hash).or_default().insert(kind.to_owned())),
-            _ => tracing::warn!(file = %path.display(), "ignoring a file in the blob folder that is not a blob"),
+            (Some(hash), Some(kind)) => {
+                drop(files.entry(hash).or_default().insert(kind.to_owned()))
+            }
+            _ => {
+                tracing::warn!(file = %path.display(), "ignoring a file in the blob folder that is not a blob")
+            }
         }
     }
     let mut blobs = Blobs::new();
@@ -50,9 +56,19 @@ fn held_in(content: &Path, ranges: &Path, boot: [u8; 16]) -> io::Result<Option<H
         remove(ranges)?;
         return Ok((meta.len() > 0).then(|| Held::whole(meta.len())));
     }
-    let Some((written_in, Verified { bytes, ranges })) = Verified::read(ranges)? else { return Ok(None) };
+    let Some((written_in, Verified { bytes, ranges })) = Verified::read(ranges)? else {
+        return Ok(None);
+    };
     Ok(Some(match written_in == boot {
-        true => Held { bytes, ranges, doubtful: ChunkRanges::empty() },
-        false => Held { bytes, ranges: ChunkRanges::empty(), doubtful: ranges },
+        true => Held {
+            bytes,
+            ranges,
+            doubtful: ChunkRanges::empty(),
+        },
+        false => Held {
+            bytes,
+            ranges: ChunkRanges::empty(),
+            doubtful: ranges,
+        },
     }))
 }

@@ -33,8 +33,13 @@ impl Store {
         let _guard = self.guard(hash);
         let (known, content) = {
             let table = self.table();
-            let known = table.blobs.get(&hash).filter(|held| held.borrow().is_whole()).cloned();
-            let known = known.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the blob was removed"))?;
+            let known = table
+                .blobs
+                .get(&hash)
+                .filter(|held| held.borrow().is_whole())
+                .cloned();
+            let known = known
+                .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the blob was removed"))?;
             (known, File::open(self.data_path(hash))?)
         };
         File::open(self.tree_path(hash))?.sync_all()?;
@@ -43,7 +48,10 @@ impl Store {
         {
             let table = self.table();
             self.check_open()?;
-            let is_same = table.blobs.get(&hash).is_some_and(|now| Arc::ptr_eq(now, &known));
+            let is_same = table
+                .blobs
+                .get(&hash)
+                .is_some_and(|now| Arc::ptr_eq(now, &known));
             // The blob may have been removed and be on its way again, or have been found damaged.
             if !is_same || !known.borrow().is_whole() {
                 return Ok(());
@@ -62,7 +70,11 @@ impl Store {
     pub(crate) fn doubt(&self, blob: Part) -> io::Result<()> {
         let all = ChunkRanges::bytes(..blob.bytes);
         let mark = self.temp();
-        Verified { bytes: blob.bytes, ranges: all.clone() }.write(&mark, NO_BOOT)?;
+        Verified {
+            bytes: blob.bytes,
+            ranges: all.clone(),
+        }
+        .write(&mark, NO_BOOT)?;
         File::open(mark.path())?.sync_all()?;
         let content = self.data_path(blob.hash);
         let mut table = self.table();
@@ -80,7 +92,11 @@ impl Store {
         }
         fs::rename(mark.path(), self.ranges_path(blob.hash))?;
         mark.forget();
-        let doubted = Held { bytes: blob.bytes, ranges: ChunkRanges::empty(), doubtful: all };
+        let doubted = Held {
+            bytes: blob.bytes,
+            ranges: ChunkRanges::empty(),
+            doubtful: all,
+        };
         match table.blobs.entry(blob.hash) {
             Entry::Occupied(known) => drop(known.get().send_replace(doubted)),
             Entry::Vacant(free) => drop(free.insert(Arc::new(watch::Sender::new(doubted)))),
@@ -91,8 +107,12 @@ impl Store {
     /// Drops the files of a blob from the page cache, so that they are read from the disk. Cached content may never
     /// have reached the disk, even though it was flushed. It blocks.
     pub(crate) fn forget_read(&self, hash: BlobHash) {
-        for file in [self.data_path(hash), self.tree_path(hash)].iter().filter_map(|path| File::open(path).ok()) {
-            if let Err(error) = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED) {
+        for file in [self.data_path(hash), self.tree_path(hash)]
+            .iter()
+            .filter_map(|path| File::open(path).ok())
+        {
+            if let Err(error) = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)
+            {
                 tracing::debug!(blob = %hash, %error, "failed to drop a file from the page cache");
             }
         }

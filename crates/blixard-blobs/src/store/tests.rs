@@ -37,7 +37,13 @@ fn within(content: &[u8], range: std::ops::Range<u64>) -> Vec<BaoContentItem> {
     items
 }
 
-async fn read(store: &Store, blob: Part, ranges: ChunkRanges, has_proof: bool, step: usize) -> io::Result<Vec<u8>> {
+async fn read(
+    store: &Store,
+    blob: Part,
+    ranges: ChunkRanges,
+    has_proof: bool,
+    step: usize,
+) -> io::Result<Vec<u8>> {
     let mut reading = Reading::new(store, blob, ranges, has_proof);
     let mut all = Vec::new();
     while let Some(step) = reading.next(step).await? {
@@ -87,20 +93,29 @@ async fn verified_ranges_survive_a_restart_of_the_process() {
     let (blob, _) = encoded(&content);
     let store = open(dir.path());
     store.keep(kept(blob).id(), &kept(blob)).await.unwrap();
-    let (half, rest) = (within(&content, 0..200 * KIB), within(&content, 200 * KIB..400 * KIB));
+    let (half, rest) = (
+        within(&content, 0..200 * KIB),
+        within(&content, 200 * KIB..400 * KIB),
+    );
     let mut news = store.watch(blob);
     Writer::new(&store, blob).write(half).await.unwrap();
     assert!(news.has_changed().unwrap());
     let here = store.held(blob.hash);
     assert_eq!(here, *news.borrow_and_update());
-    assert_eq!((here.total_bytes(), here.is_whole()), (13 * GROUP_BYTES, false));
+    assert_eq!(
+        (here.total_bytes(), here.is_whole()),
+        (13 * GROUP_BYTES, false)
+    );
     // Add an entry that was not written completely.
     let ranges = store.ranges_path(blob.hash);
     fs::write(&ranges, [fs::read(&ranges).unwrap(), vec![1; 9]].concat()).unwrap();
 
     let store = open(dir.path());
     assert_eq!(store.held(blob.hash), here);
-    Writer::new(&store, blob).write(within(&content, 384 * KIB..400 * KIB)).await.unwrap();
+    Writer::new(&store, blob)
+        .write(within(&content, 384 * KIB..400 * KIB))
+        .await
+        .unwrap();
     let here = store.held(blob.hash);
     assert_eq!(here.total_bytes(), 14 * GROUP_BYTES);
     // The next process can read the entry that follows the incomplete one.
@@ -121,25 +136,46 @@ async fn content_is_verified_again_after_a_restart_of_the_host() {
     let (blob, items) = encoded(&content);
     let store = open(dir.path());
     store.keep(kept(blob).id(), &kept(blob)).await.unwrap();
-    Writer::new(&store, blob).write(within(&content, 0..304 * KIB)).await.unwrap();
+    Writer::new(&store, blob)
+        .write(within(&content, 0..304 * KIB))
+        .await
+        .unwrap();
     let here = store.held(blob.hash);
     // Simulate another boot of the host, after which the content of a group is lost.
-    let ranges = fs::OpenOptions::new().write(true).open(store.ranges_path(blob.hash)).unwrap();
+    let ranges = fs::OpenOptions::new()
+        .write(true)
+        .open(store.ranges_path(blob.hash))
+        .unwrap();
     ranges.write_all_at(&[0xab; 16], 0).unwrap();
-    let file = fs::OpenOptions::new().write(true).open(store.data_path(blob.hash)).unwrap();
+    let file = fs::OpenOptions::new()
+        .write(true)
+        .open(store.data_path(blob.hash))
+        .unwrap();
     file.write_all_at(&[0; 4096], 100 * KIB).unwrap();
 
     for _ in 0..2 {
         let store = open(dir.path());
-        assert_eq!(store.held(blob.hash).total_bytes(), 0, "content counts as present before it is verified");
+        assert_eq!(
+            store.held(blob.hash).total_bytes(),
+            0,
+            "content counts as present before it is verified"
+        );
     }
     let store = open(dir.path());
     store.prove(blob.hash).unwrap();
     let lost = ChunkRanges::bytes(96 * KIB..112 * KIB);
     assert_eq!(store.held(blob.hash).ranges, &here.ranges - &lost);
-    assert_eq!(open(dir.path()).held(blob.hash).ranges, &here.ranges - &lost, "it is written down");
+    assert_eq!(
+        open(dir.path()).held(blob.hash).ranges,
+        &here.ranges - &lost,
+        "it is written down"
+    );
     Writer::new(&store, blob).write(items).await.unwrap();
-    assert!(read(&store, blob, ChunkRanges::all(), false, 1 << 20).await.is_ok());
+    assert!(
+        read(&store, blob, ChunkRanges::all(), false, 1 << 20)
+            .await
+            .is_ok()
+    );
 }
 
 #[test]
@@ -149,30 +185,46 @@ fn content_that_arrives_during_verification_is_kept() {
     let (blob, items) = encoded(&content);
     let store = open(dir.path());
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    runtime.block_on(store.keep(kept(blob).id(), &kept(blob))).unwrap();
+    runtime
+        .block_on(store.keep(kept(blob).id(), &kept(blob)))
+        .unwrap();
     let before = 16 << 20;
     let (was_here, mut comes): (Vec<_>, Vec<_>) = items.into_iter().partition(|item| match item {
         BaoContentItem::Parent(_) => true,
         BaoContentItem::Leaf(leaf) => leaf.offset < before,
     });
-    runtime.block_on(Writer::new(&store, blob).write(was_here)).unwrap();
+    runtime
+        .block_on(Writer::new(&store, blob).write(was_here))
+        .unwrap();
     // Simulate another boot of the host.
-    let ranges = fs::OpenOptions::new().write(true).open(store.ranges_path(blob.hash)).unwrap();
+    let ranges = fs::OpenOptions::new()
+        .write(true)
+        .open(store.ranges_path(blob.hash))
+        .unwrap();
     ranges.write_all_at(&[0xab; 16], 0).unwrap();
 
     let store = open(dir.path());
     // Each fetch of the image begins with these steps.
     std::thread::scope(|scope| {
         while !comes.is_empty() {
-            let (part, store, runtime) = (comes.split_off(comes.len().saturating_sub(32)), &store, &runtime);
+            let (part, store, runtime) = (
+                comes.split_off(comes.len().saturating_sub(32)),
+                &store,
+                &runtime,
+            );
             scope.spawn(move || {
                 store.prove(blob.hash).unwrap();
-                runtime.block_on(Writer::new(store, blob).write(part)).unwrap();
+                runtime
+                    .block_on(Writer::new(store, blob).write(part))
+                    .unwrap();
             });
         }
     });
     assert!(store.held(blob.hash).is_whole());
-    assert!(open(dir.path()).held(blob.hash).is_whole(), "it is written down");
+    assert!(
+        open(dir.path()).held(blob.hash).is_whole(),
+        "it is written down"
+    );
 }
 
 #[tokio::test]
@@ -181,10 +233,25 @@ async fn another_length_discards_partial_content_and_complete_blobs_are_not_writ
     let content = random(3, 100 << 10);
     let (blob, items) = encoded(&content);
     let store = open(dir.path());
-    let wrong = Part { bytes: blob.bytes + 5, ..blob };
-    Writer::new(&store, wrong).write(within(&content, 0..32 * KIB)).await.unwrap();
-    assert_eq!((store.held(blob.hash).bytes, store.held(blob.hash).total_bytes()), (wrong.bytes, 32 * KIB));
-    Writer::new(&store, blob).write(within(&content, 64 * KIB..80 * KIB)).await.unwrap();
+    let wrong = Part {
+        bytes: blob.bytes + 5,
+        ..blob
+    };
+    Writer::new(&store, wrong)
+        .write(within(&content, 0..32 * KIB))
+        .await
+        .unwrap();
+    assert_eq!(
+        (
+            store.held(blob.hash).bytes,
+            store.held(blob.hash).total_bytes()
+        ),
+        (wrong.bytes, 32 * KIB)
+    );
+    Writer::new(&store, blob)
+        .write(within(&content, 64 * KIB..80 * KIB))
+        .await
+        .unwrap();
     assert_eq!(store.held(blob.hash).total_bytes(), 16 * KIB);
     Writer::new(&store, blob).write(items).await.unwrap();
     store.seal(blob.hash).unwrap();
@@ -193,9 +260,19 @@ async fn another_length_discards_partial_content_and_complete_blobs_are_not_writ
     assert!(fs::read(store.data_path(blob.hash)).unwrap() == content);
     store.close();
     let (other, items) = encoded(&random(5, 10));
-    assert!(Writer::new(&store, other).write(items).await.unwrap_err().to_string().contains("being stopped"));
+    assert!(
+        Writer::new(&store, other)
+            .write(items)
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("being stopped")
+    );
     store.collect();
-    assert!(store.data_path(blob.hash).exists(), "a closed store removes files");
+    assert!(
+        store.data_path(blob.hash).exists(),
+        "a closed store removes files"
+    );
 }
 
 #[tokio::test]
@@ -207,20 +284,47 @@ async fn a_removed_blob_is_neither_sealed_nor_written_and_can_be_fetched_again()
     let mut writer = Writer::new(&store, blob);
     writer.write(within(&content, 0..32 * KIB)).await.unwrap();
     // A writer with another length must not remove a blob that is being written.
-    let wrong = Part { bytes: blob.bytes + 5, ..blob };
-    let refused = Writer::new(&store, wrong).write(within(&content, 0..32 * KIB)).await.unwrap_err();
+    let wrong = Part {
+        bytes: blob.bytes + 5,
+        ..blob
+    };
+    let refused = Writer::new(&store, wrong)
+        .write(within(&content, 0..32 * KIB))
+        .await
+        .unwrap_err();
     assert!(refused.to_string().contains("another length"), "{refused}");
-    assert_eq!((store.held(blob.hash).bytes, store.held(blob.hash).total_bytes()), (blob.bytes, 32 * KIB));
+    assert_eq!(
+        (
+            store.held(blob.hash).bytes,
+            store.held(blob.hash).total_bytes()
+        ),
+        (blob.bytes, 32 * KIB)
+    );
 
     store.collect();
-    assert!(!store.data_path(blob.hash).exists(), "an unused blob is not removed");
+    assert!(
+        !store.data_path(blob.hash).exists(),
+        "an unused blob is not removed"
+    );
     assert!(store.seal(blob.hash).is_err());
-    writer.write(within(&content, 32 * KIB..100 * KIB)).await.unwrap();
-    assert_eq!(store.held(blob.hash), Held::default(), "an old writer changes the record of a removed blob");
+    writer
+        .write(within(&content, 32 * KIB..100 * KIB))
+        .await
+        .unwrap();
+    assert_eq!(
+        store.held(blob.hash),
+        Held::default(),
+        "an old writer changes the record of a removed blob"
+    );
     store.hold("something", &[blob.hash]).await.unwrap();
     Writer::new(&store, blob).write(items).await.unwrap();
     store.seal(blob.hash).unwrap();
-    assert!(read(&store, blob, ChunkRanges::all(), false, 1 << 20).await.unwrap() == content);
+    assert!(
+        read(&store, blob, ChunkRanges::all(), false, 1 << 20)
+            .await
+            .unwrap()
+            == content
+    );
 }
 
 #[tokio::test]
@@ -240,16 +344,25 @@ async fn intact_content_of_a_damaged_blob_is_kept() {
     bent.extend([0; 10]);
     fs::write(&path, bent).unwrap();
     store.doubt(blob).unwrap();
-    assert_eq!(store.held(blob.hash).total_bytes(), 0, "damaged content counts as present");
+    assert_eq!(
+        store.held(blob.hash).total_bytes(),
+        0,
+        "damaged content counts as present"
+    );
     // The process ends before the content is checked.
     store.close();
     let store = open(dir.path());
     store.prove(blob.hash).unwrap();
     let sound = &ChunkRanges::bytes(..blob.bytes) - &ChunkRanges::bytes(48 * KIB..64 * KIB);
     assert_eq!(store.held(blob.hash).ranges, sound);
-    Writer::new(&store, blob).write(encoded(&content).1).await.unwrap();
+    Writer::new(&store, blob)
+        .write(encoded(&content).1)
+        .await
+        .unwrap();
     store.seal(blob.hash).unwrap();
-    assert!(is_sealed(&fs::metadata(&path).unwrap(), blob.bytes) && fs::read(&path).unwrap() == content);
+    assert!(
+        is_sealed(&fs::metadata(&path).unwrap(), blob.bytes) && fs::read(&path).unwrap() == content
+    );
 }
 
 #[tokio::test]
@@ -283,18 +396,27 @@ async fn operations_stop_when_the_store_closes_and_succeed_after_a_restart() {
 
     let store = open(dir.path());
     assert!(store.held(blob.hash).is_whole());
-    assert!(!is_sealed(&fs::metadata(store.data_path(blob.hash)).unwrap(), blob.bytes));
+    assert!(!is_sealed(
+        &fs::metadata(store.data_path(blob.hash)).unwrap(),
+        blob.bytes
+    ));
     store.doubt(blob).unwrap();
     let reading = Reading::new(&store, blob, ChunkRanges::all(), false);
     store.close();
-    assert!(is_stopped(reading.proven(&store).map(drop)), "reading continues after the store is closed");
+    assert!(
+        is_stopped(reading.proven(&store).map(drop)),
+        "reading continues after the store is closed"
+    );
     assert!(is_stopped(store.prove(blob.hash)));
 
     let store = open(dir.path());
     assert!(!store.held(blob.hash).is_whole());
     store.prove(blob.hash).unwrap();
     store.seal(blob.hash).unwrap();
-    assert!(is_sealed(&fs::metadata(store.data_path(blob.hash)).unwrap(), blob.bytes));
+    assert!(is_sealed(
+        &fs::metadata(store.data_path(blob.hash)).unwrap(),
+        blob.bytes
+    ));
 }
 
 #[tokio::test]
@@ -311,7 +433,13 @@ async fn a_blob_found_damaged_during_sealing_is_not_sealed() {
             scope.spawn(|| store.doubt(blob).unwrap());
         });
         assert!(!store.held(blob.hash).is_whole());
-        assert!(!is_sealed(&fs::metadata(store.data_path(blob.hash)).unwrap(), blob.bytes), "round {round}");
+        assert!(
+            !is_sealed(
+                &fs::metadata(store.data_path(blob.hash)).unwrap(),
+                blob.bytes
+            ),
+            "round {round}"
+        );
         // All content is intact, so the blob becomes whole again.
         store.prove(blob.hash).unwrap();
     }
@@ -351,7 +479,17 @@ async fn a_missing_list_of_names_is_damage_and_leftover_files_are_removed() {
     assert!(!lonely.exists() && store.held(blob.hash).is_whole());
     assert_eq!(store.names(), ["something".to_owned()].into());
     fs::remove_file(dir.path().join(NAMES)).unwrap();
-    for failed in [Store::check(dir.path()).unwrap_err(), Store::open(dir.path()).unwrap_err()] {
-        assert!(failed.downcast_ref::<Damage>().unwrap().next_step.contains("move the folder"), "{failed:#}");
+    for failed in [
+        Store::check(dir.path()).unwrap_err(),
+        Store::open(dir.path()).unwrap_err(),
+    ] {
+        assert!(
+            failed
+                .downcast_ref::<Damage>()
+                .unwrap()
+                .next_step
+                .contains("move the folder"),
+            "{failed:#}"
+        );
     }
 }

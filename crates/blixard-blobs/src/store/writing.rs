@@ -36,7 +36,11 @@ pub(crate) struct Writer {
 
 impl Writer {
     pub(crate) fn new(store: &Store, blob: Part) -> Self {
-        Self { store: store.clone(), blob, files: None }
+        Self {
+            store: store.clone(),
+            blob,
+            files: None,
+        }
     }
 
     /// Writes items that were checked against the blob's hash. A write that has begun is completed even if this is
@@ -81,7 +85,12 @@ impl Store {
         let mut gone = Vec::new();
         let mut table = self.table();
         self.check_open()?;
-        let new = || Arc::new(watch::Sender::new(Held { bytes: blob.bytes, ..Held::default() }));
+        let new = || {
+            Arc::new(watch::Sender::new(Held {
+                bytes: blob.bytes,
+                ..Held::default()
+            }))
+        };
         let mut held = table.blobs.entry(blob.hash).or_insert_with(new).clone();
         let known = held.borrow().clone();
         if known.is_whole() {
@@ -96,7 +105,13 @@ impl Store {
             }
             // If the lengths differ, one of them is wrong. Discard the partial content, and start again.
             gone.extend(self.move_to_temp(blob.hash)?);
-            let (nothing, mark) = (Verified { bytes: blob.bytes, ranges: ChunkRanges::empty() }, self.temp());
+            let (nothing, mark) = (
+                Verified {
+                    bytes: blob.bytes,
+                    ranges: ChunkRanges::empty(),
+                },
+                self.temp(),
+            );
             // Write the file that marks the blob as partial before the others.
             nothing.write(&mark, boot_id())?;
             fs::rename(mark.path(), &ranges)?;
@@ -105,12 +120,21 @@ impl Store {
                 held = new();
                 table.blobs.insert(blob.hash, held.clone());
             } else {
-                held.send_replace(Held { bytes: blob.bytes, ..Held::default() });
+                held.send_replace(Held {
+                    bytes: blob.bytes,
+                    ..Held::default()
+                });
             }
         }
         let ranges = OpenOptions::new().append(true).open(ranges)?;
         truncate_incomplete(&ranges)?;
-        let open = |path| OpenOptions::new().create(true).truncate(false).write(true).open(path);
+        let open = |path| {
+            OpenOptions::new()
+                .create(true)
+                .truncate(false)
+                .write(true)
+                .open(path)
+        };
         Ok(Some(Files {
             held,
             layout: BaoTree::new(blob.bytes, GROUP),
@@ -129,17 +153,31 @@ impl Files {
             match item {
                 BaoContentItem::Parent(parent) => {
                     // The store does not keep hashes of nodes within a group.
-                    let Some(place) = self.layout.pre_order_offset(parent.node) else { continue };
+                    let Some(place) = self.layout.pre_order_offset(parent.node) else {
+                        continue;
+                    };
                     let pair = [*parent.pair.0.as_bytes(), *parent.pair.1.as_bytes()].concat();
                     pairs.push((place * PAIR_BYTES as u64, pair));
                 }
                 BaoContentItem::Leaf(leaf) => content.push((leaf.offset, leaf.data.as_ref())),
             }
         }
-        write_all_at(&self.tree, pairs.iter().map(|(at, pair)| (*at, pair.as_slice())).collect())?;
-        let written_ranges: Vec<_> = content.iter().map(|(at, data)| *at..at + data.len() as u64).collect();
+        write_all_at(
+            &self.tree,
+            pairs
+                .iter()
+                .map(|(at, pair)| (*at, pair.as_slice()))
+                .collect(),
+        )?;
+        let written_ranges: Vec<_> = content
+            .iter()
+            .map(|(at, data)| *at..at + data.len() as u64)
+            .collect();
         write_all_at(&self.content, content)?;
-        self.lingering_bytes += written_ranges.iter().map(|range| range.end - range.start).sum::<u64>();
+        self.lingering_bytes += written_ranges
+            .iter()
+            .map(|range| range.end - range.start)
+            .sum::<u64>();
         let written_ranges = union(&written_ranges);
         (&self.ranges).write_all(&encode(&written_ranges))?;
         self.held.send_modify(|held| held.ranges |= written_ranges);
@@ -156,8 +194,12 @@ impl Files {
 /// not depend on the length.
 fn write_all_at(file: &File, mut pieces: Vec<(u64, &[u8])>) -> io::Result<()> {
     pieces.sort_unstable_by_key(|(at, _)| *at);
-    let is_next = |(at, piece): &(u64, &[u8]), (next, _): &(u64, &[u8])| at + piece.len() as u64 == *next;
-    for run in pieces.chunk_by(is_next).flat_map(|run| run.chunks(SLICES_MAX)) {
+    let is_next =
+        |(at, piece): &(u64, &[u8]), (next, _): &(u64, &[u8])| at + piece.len() as u64 == *next;
+    for run in pieces
+        .chunk_by(is_next)
+        .flat_map(|run| run.chunks(SLICES_MAX))
+    {
         let mut at = run[0].0;
         let mut slices: Vec<_> = run.iter().map(|(_, piece)| IoSlice::new(piece)).collect();
         let mut left = slices.as_mut_slice();
@@ -181,7 +223,8 @@ fn write_all_at(file: &File, mut pieces: Vec<(u64, &[u8])>) -> io::Result<()> {
 #[allow(unsafe_code)]
 pub(crate) fn begin_write_out(file: &File) {
     // SAFETY: the call takes only numbers, and the file is open.
-    let result = unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
+    let result =
+        unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
     if result != 0 {
         // Ignore the error: sealing the file finds out whether its content reaches the disk.
         tracing::debug!(error = %io::Error::last_os_error(), "failed to start writing a file to disk early");
@@ -199,7 +242,9 @@ mod tests {
     fn pieces_are_written_at_their_offsets_in_any_order() {
         // More adjacent pieces than one call takes, a gap, and a few pieces behind it.
         let offsets = (0..SLICES_MAX as u64 * 2 + 5).chain(3000..3003);
-        let mut bytes: Vec<_> = offsets.map(|at| (at * 3, (at as u32).to_le_bytes()[..3].to_vec())).collect();
+        let mut bytes: Vec<_> = offsets
+            .map(|at| (at * 3, (at as u32).to_le_bytes()[..3].to_vec()))
+            .collect();
         let mut expected = vec![0; 3003 * 3];
         for (at, piece) in &bytes {
             expected[*at as usize..][..3].copy_from_slice(piece);
@@ -207,7 +252,14 @@ mod tests {
         bytes.reverse();
         bytes.rotate_left(1000);
         let mut file = tempfile::tempfile().unwrap();
-        write_all_at(&file, bytes.iter().map(|(at, piece)| (*at, piece.as_slice())).collect()).unwrap();
+        write_all_at(
+            &file,
+            bytes
+                .iter()
+                .map(|(at, piece)| (*at, piece.as_slice()))
+                .collect(),
+        )
+        .unwrap();
         let mut written = Vec::new();
         file.read_to_end(&mut written).unwrap();
         assert_eq!(written, expected);

@@ -18,14 +18,22 @@ type Requested = Arc<Mutex<Vec<ChunkRanges>>>;
 
 /// Source of some content that records its requests, in order.
 async fn recording_source(content: &[u8]) -> (Transport, Manifest, Requested) {
-    let (events, mut messages) =
-        EventSender::channel(64, EventMask { get: RequestMode::Intercept, ..EventMask::DEFAULT });
+    let (events, mut messages) = EventSender::channel(
+        64,
+        EventMask {
+            get: RequestMode::Intercept,
+            ..EventMask::DEFAULT
+        },
+    );
     let requested = Requested::default();
     let recorded = requested.clone();
     tokio::spawn(async move {
         while let Some(message) = messages.recv().await {
             if let ProviderMessage::GetRequestReceived(message) = message {
-                recorded.lock().unwrap().push(message.inner.request.ranges[0].clone());
+                recorded
+                    .lock()
+                    .unwrap()
+                    .push(message.inner.request.ranges[0].clone());
                 // The client may be gone.
                 let _ = message.tx.send(Ok(())).await;
             }
@@ -43,10 +51,23 @@ async fn ranges_known_from_earlier_boots_are_requested_first() {
     let disk = manifest.disk().unwrap().part;
     // From the end to the beginning, an order that no fetch would choose on its own.
     let offsets = (10..30).rev().map(|at| at * 3 * MIB / 2);
-    let known: Vec<ByteRange> = offsets.map(|start| ByteRange { start, end: start + 100 * KIB }).collect();
-    let all = known.iter().fold(ChunkRanges::empty(), |all, range| all | ChunkRanges::bytes(range.start..range.end));
+    let known: Vec<ByteRange> = offsets
+        .map(|start| ByteRange {
+            start,
+            end: start + 100 * KIB,
+        })
+        .collect();
+    let all = known.iter().fold(ChunkRanges::empty(), |all, range| {
+        all | ChunkRanges::bytes(range.start..range.end)
+    });
     // Slow enough that the complete image takes long.
-    target.images.limits().set(None, Rates { down_bytes_per_s: Some(4 << 20), ..Rates::default() });
+    target.images.limits().set(
+        None,
+        Rates {
+            down_bytes_per_s: Some(4 << 20),
+            ..Rates::default()
+        },
+    );
     let _ahead = target.images.prioritize_ranges(disk.hash, &known);
     let is_here = async || target.images.present(disk.hash).ranges.is_superset(&all);
     let (progress, id) = (watch::Sender::default(), source.id());
@@ -55,8 +76,14 @@ async fn ranges_known_from_earlier_boots_are_requested_first() {
         () = eventually("what a boot reads", is_here) => {}
     }
     let requested = requested.lock().unwrap();
-    let begins: Vec<u64> = requested.iter().map(|ranges| ranges.boundaries()[0].0 * KIB).collect();
-    assert!(begins[0] >= 15 * MIB, "other content was requested first: {begins:?}");
+    let begins: Vec<u64> = requested
+        .iter()
+        .map(|ranges| ranges.boundaries()[0].0 * KIB)
+        .collect();
+    assert!(
+        begins[0] >= 15 * MIB,
+        "other content was requested first: {begins:?}"
+    );
     // Until the last known range is requested, hardly any other content may be.
     let (mut left, mut others) = (all.clone(), 0);
     for ranges in requested.iter() {
@@ -67,8 +94,14 @@ async fn ranges_known_from_earlier_boots_are_requested_first() {
         let rest = &(ranges - &all) & &ChunkRanges::bytes(..disk.bytes);
         others += iroh_blobs::api::blobs::Bitfield::new(rest, disk.bytes).total_bytes();
     }
-    assert!(left.is_empty(), "present content was never requested: {left:?}");
-    assert!(others < 8 * MIB, "{others} bytes of the rest were requested first, from {begins:?}");
+    assert!(
+        left.is_empty(),
+        "present content was never requested: {left:?}"
+    );
+    assert!(
+        others < 8 * MIB,
+        "{others} bytes of the rest were requested first, from {begins:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -77,19 +110,34 @@ async fn a_read_of_present_content_pauses_the_rest_of_the_fetch() {
     let content = random(62, 1 << 20);
     let disk = node.import_disk(&content).await.disk().unwrap().part;
     let job = || {
-        let missing = Blob { hash: disk.hash, bytes: disk.bytes, present: ChunkRanges::empty() };
-        let job = Job::new(node.images.clone(), &[missing], None, watch::Sender::default());
+        let missing = Blob {
+            hash: disk.hash,
+            bytes: disk.bytes,
+            present: ChunkRanges::empty(),
+        };
+        let job = Job::new(
+            node.images.clone(),
+            &[missing],
+            None,
+            watch::Sender::default(),
+        );
         let source = EndpointId([1; 32]);
         job.plan().join(source, true, Tier::Near);
         job.plan().learn(source, disk.hash, &ChunkRanges::all());
         (job, source)
     };
     let arriving = node.images.open_partial(disk);
-    eventually("the disk is known to be present", async || arriving.has(&(0..disk.bytes))).await;
+    eventually("the disk is known to be present", async || {
+        arriving.has(&(0..disk.bytes))
+    })
+    .await;
     let (undisturbed, source) = job();
     assert!(matches!(undisturbed.next(source), Next::Fetch(_)));
     let (held, source) = job();
-    arriving.read(0..4096, Duration::from_secs(60)).await.unwrap();
+    arriving
+        .read(0..4096, Duration::from_secs(60))
+        .await
+        .unwrap();
     assert_eq!(held.next(source), Next::Wait);
     // The read does not affect a fetch that begins later.
     let (later, source) = job();

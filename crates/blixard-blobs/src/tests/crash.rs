@@ -20,7 +20,9 @@ const TASK: &str = "BLIXARD_TEST_TASK";
 
 /// Task of this process, if a test started it.
 fn task<T: DeserializeOwned>() -> Option<T> {
-    std::env::var(TASK).ok().map(|task| serde_json::from_str(&task).unwrap())
+    std::env::var(TASK)
+        .ok()
+        .map(|task| serde_json::from_str(&task).unwrap())
 }
 
 /// Runs a test of this file in a process of its own, which reads its task and kills itself. The code under test has to
@@ -32,7 +34,12 @@ async fn live_and_die(test: &str, task: &impl Serialize) {
         .kill_on_drop(true)
         .output();
     let child = in_time(child).await.unwrap();
-    assert_eq!(child.status.signal(), Some(9), "{test}: {}", String::from_utf8_lossy(&child.stderr));
+    assert_eq!(
+        child.status.signal(),
+        Some(9),
+        "{test}: {}",
+        String::from_utf8_lossy(&child.stderr)
+    );
 }
 
 /// Task of a receiver: its folder, the source, the image, and the number of bytes to receive before it dies.
@@ -40,7 +47,11 @@ type Life = (PathBuf, PeerAddress, Manifest, u64);
 
 /// Fetches until the given number of bytes has arrived, writes the exact number to a file, and kills this process.
 async fn receive_and_die((dir, source, manifest, bytes): Life) {
-    let node = TestNode::start_in(&dir.join("images"), load_or_create_key(&dir.join("key")).unwrap()).await;
+    let node = TestNode::start_in(
+        &dir.join("images"),
+        load_or_create_key(&dir.join("key")).unwrap(),
+    )
+    .await;
     node.transport.learn(&source);
     let progress = watch::Sender::<Progress>::default();
     let mut seen = progress.subscribe();
@@ -64,15 +75,30 @@ async fn content_verified_before_a_kill_is_not_fetched_again() {
     let manifest = source.import_disk(&content).await;
     let temp = tempfile::tempdir().unwrap();
     let key = load_or_create_key(&temp.path().join("key")).unwrap();
-    source.transport.access().set_members([source.id(), key.id()]);
-    let life: Life = (temp.path().into(), source.transport.address(), manifest.clone(), manifest.bytes() / 2);
+    source
+        .transport
+        .access()
+        .set_members([source.id(), key.id()]);
+    let life: Life = (
+        temp.path().into(),
+        source.transport.address(),
+        manifest.clone(),
+        manifest.bytes() / 2,
+    );
     live_and_die("content_verified_before_a_kill_is_not_fetched_again", &life).await;
 
     let node = TestNode::start_in(&temp.path().join("images"), key).await;
     node.transport.learn(&source.transport.address());
-    assert_eq!(node.images.kept(), [manifest.id()].into(), "the kept image was not recorded");
+    assert_eq!(
+        node.images.kept(),
+        [manifest.id()].into(),
+        "the kept image was not recorded"
+    );
     let here = node.images.local_bytes(&manifest);
-    assert!(here >= manifest.bytes() / 3, "half was verified, and {here} bytes are known");
+    assert!(
+        here >= manifest.bytes() / 3,
+        "half was verified, and {here} bytes are known"
+    );
     assert!(here < manifest.bytes());
     let progress = node.fetch(&manifest, &[&source]).await.unwrap();
     assert_eq!(progress.bytes_received, manifest.bytes() - here);
@@ -104,7 +130,12 @@ async fn fifty_kills_cause_few_duplicate_bytes() {
         dice.fill(&mut drawn);
         // All runs together receive less than the complete image.
         let bytes = u64::from(u32::from_le_bytes(drawn)) % (2 * manifest.bytes() / (DEATHS + 30));
-        let life: Life = (temp.path().into(), source.address(), manifest.clone(), bytes);
+        let life: Life = (
+            temp.path().into(),
+            source.address(),
+            manifest.clone(),
+            bytes,
+        );
         live_and_die("fifty_kills_cause_few_duplicate_bytes", &life).await;
         let text = std::fs::read_to_string(temp.path().join("received")).unwrap();
         received += text.parse::<u64>().unwrap();
@@ -118,8 +149,14 @@ async fn fifty_kills_cause_few_duplicate_bytes() {
     let verified_twice = (received + progress.bytes_received).saturating_sub(manifest.bytes());
     // As counted by the source.
     let sent_twice = sent.load(Ordering::Relaxed) - manifest.bytes();
-    assert!(verified_twice <= DEATHS * LOST_MAX, "{verified_twice} verified bytes were received twice");
-    assert!(sent_twice <= DEATHS * UNDER_WAY_MAX, "{sent_twice} bytes were sent twice");
+    assert!(
+        verified_twice <= DEATHS * LOST_MAX,
+        "{verified_twice} verified bytes were received twice"
+    );
+    assert!(
+        sent_twice <= DEATHS * UNDER_WAY_MAX,
+        "{sent_twice} bytes were sent twice"
+    );
     node.stop().await;
 }
 
@@ -138,7 +175,11 @@ async fn work_and_die((dir, source, manifests, seed): Work) {
         dice.fill(&mut bytes);
         u16::from_le_bytes(bytes) % below
     };
-    let node = TestNode::start_in(&dir.join("images"), load_or_create_key(&dir.join("key")).unwrap()).await;
+    let node = TestNode::start_in(
+        &dir.join("images"),
+        load_or_create_key(&dir.join("key")).unwrap(),
+    )
+    .await;
     node.transport.learn(&source);
     let lives = Duration::from_millis(draw(400).into());
     let (done, is_done) = std::sync::mpsc::channel();
@@ -150,7 +191,11 @@ async fn work_and_die((dir, source, manifests, seed): Work) {
         std::thread::sleep(lives);
         kill(Pid::this(), Signal::SIGKILL).unwrap();
     });
-    let mut journal = std::fs::File::options().append(true).create(true).open(dir.join("journal")).unwrap();
+    let mut journal = std::fs::File::options()
+        .append(true)
+        .create(true)
+        .open(dir.join("journal"))
+        .unwrap();
     let mut write = |word: &str, image: ImageId| {
         writeln!(journal, "{word} {image}").unwrap();
         // Only the first message has a receiver.
@@ -161,7 +206,10 @@ async fn work_and_die((dir, source, manifests, seed): Work) {
         // The first operation adds something, so that there is something to lose.
         match if number == 0 { 0 } else { draw(4) } {
             0 => {
-                let content = random(draw(250) as u8, MIB + usize::from(draw(4)) * 700_000 + number);
+                let content = random(
+                    draw(250) as u8,
+                    MIB + usize::from(draw(4)) * 700_000 + number,
+                );
                 write("has", node.import_indexed(&content).await.id());
             }
             1 => {
@@ -191,11 +239,23 @@ async fn a_kill_at_any_moment_loses_no_image_and_leaks_no_file() {
     }
     let temp = tempfile::tempdir().unwrap();
     let key = load_or_create_key(&temp.path().join("key")).unwrap();
-    source.transport.access().set_members([source.id(), key.id()]);
+    source
+        .transport
+        .access()
+        .set_members([source.id(), key.id()]);
     let mut held = 0;
     for seed in 0..KILLS {
-        let work: Work = (temp.path().into(), source.transport.address(), manifests.clone(), seed);
-        live_and_die("a_kill_at_any_moment_loses_no_image_and_leaks_no_file", &work).await;
+        let work: Work = (
+            temp.path().into(),
+            source.transport.address(),
+            manifests.clone(),
+            seed,
+        );
+        live_and_die(
+            "a_kill_at_any_moment_loses_no_image_and_leaks_no_file",
+            &work,
+        )
+        .await;
 
         // The kernel writes the journal even if the process dies. Its last entry may be of an operation that was not
         // completed.
@@ -210,7 +270,10 @@ async fn a_kill_at_any_moment_loses_no_image_and_leaks_no_file() {
         }
         let node = TestNode::start_in(&temp.path().join("images"), key.clone()).await;
         let kept = node.images.kept();
-        assert!(must_be.is_subset(&kept), "seed {seed}: of {must_be:?} only {kept:?} are kept");
+        assert!(
+            must_be.is_subset(&kept),
+            "seed {seed}: of {must_be:?} only {kept:?} are kept"
+        );
         node.images.collect().await;
         let data = node.dir.join("data");
         let mut whole = BTreeSet::new();
@@ -218,7 +281,12 @@ async fn a_kill_at_any_moment_loses_no_image_and_leaks_no_file() {
             let path = file.path();
             let name = path.file_stem().unwrap().to_str().unwrap().to_owned();
             let is_data = path.extension().is_some_and(|kind| kind == "data");
-            if is_data && blake3::hash(&std::fs::read(&path).unwrap()).to_hex().as_str() == name {
+            if is_data
+                && blake3::hash(&std::fs::read(&path).unwrap())
+                    .to_hex()
+                    .as_str()
+                    == name
+            {
                 whole.insert(name);
             }
         }
@@ -226,17 +294,30 @@ async fn a_kill_at_any_moment_loses_no_image_and_leaks_no_file() {
         for (image, parts) in node.images.inner.store.parts() {
             for part in parts {
                 if must_be.contains(&image) {
-                    assert!(whole.contains(&part.to_string()), "seed {seed}: {image:?} is damaged");
+                    assert!(
+                        whole.contains(&part.to_string()),
+                        "seed {seed}: {image:?} is damaged"
+                    );
                     held += 1;
                 }
                 blobs.insert(part.to_string());
             }
         }
-        let files = std::fs::read_dir(&data).unwrap().flatten().map(|file| file.path());
-        let known = |path: &PathBuf| path.file_stem().is_some_and(|name| blobs.contains(name.to_str().unwrap()));
+        let files = std::fs::read_dir(&data)
+            .unwrap()
+            .flatten()
+            .map(|file| file.path());
+        let known = |path: &PathBuf| {
+            path.file_stem()
+                .is_some_and(|name| blobs.contains(name.to_str().unwrap()))
+        };
         let leaked: Vec<PathBuf> = files.filter(|path| !known(path)).collect();
         assert!(leaked.is_empty(), "seed {seed}: nothing keeps {leaked:?}");
-        assert_eq!(std::fs::read_dir(node.dir.join("temp")).unwrap().count(), 0, "seed {seed}");
+        assert_eq!(
+            std::fs::read_dir(node.dir.join("temp")).unwrap().count(),
+            0,
+            "seed {seed}"
+        );
         node.stop().await;
     }
     assert!(held > 0, "no image was kept");

@@ -28,21 +28,46 @@ fn only_failure(error: FetchError) -> (SourceFault, String) {
 #[tokio::test(flavor = "multi_thread")]
 async fn blobs_of_every_size_arrive_unchanged() {
     let [source, target] = members().await;
-    for (seed, bytes) in [1, 1024, (16 << 10) - 1, 16 << 10, (16 << 10) + 1, 40 * MIB + 17].into_iter().enumerate() {
+    for (seed, bytes) in [
+        1,
+        1024,
+        (16 << 10) - 1,
+        16 << 10,
+        (16 << 10) + 1,
+        40 * MIB + 17,
+    ]
+    .into_iter()
+    .enumerate()
+    {
         let content = random(seed as u8, bytes);
         let manifest = source.import_disk(&content).await;
-        assert_eq!(manifest.parts()[0].hash, BlobHash(*blake3::hash(&content).as_bytes()));
+        assert_eq!(
+            manifest.parts()[0].hash,
+            BlobHash(*blake3::hash(&content).as_bytes())
+        );
         assert!(!target.images.is_complete(&manifest).await);
         let progress = target.fetch(&manifest, &[&source]).await.unwrap();
         let bytes = bytes as u64;
         let (bytes_received, sources) = (bytes, progress.sources);
-        let all = Progress { bytes_done: bytes, bytes_total: bytes, bytes_received, sources, ..Progress::default() };
+        let all = Progress {
+            bytes_done: bytes,
+            bytes_total: bytes,
+            bytes_received,
+            sources,
+            ..Progress::default()
+        };
         assert_eq!(progress, all);
         assert!(target.images.is_complete(&manifest).await);
         assert_eq!(target.images.local_bytes(&manifest), bytes);
-        assert!(target.content(&manifest).await == content, "{bytes} bytes are not what was imported");
+        assert!(
+            target.content(&manifest).await == content,
+            "{bytes} bytes are not what was imported"
+        );
         let exported = target.images.export(manifest.parts()[0].hash).unwrap();
-        assert!(all_bytes(exported).await.unwrap() == content, "the export of {bytes} bytes differs");
+        assert!(
+            all_bytes(exported).await.unwrap() == content,
+            "the export of {bytes} bytes differs"
+        );
         let again = target.fetch(&manifest, &[]).await.unwrap();
         assert_eq!(again.bytes_received, 0, "present content is fetched again");
     }
@@ -64,7 +89,9 @@ async fn a_fetch_completes_with_a_dying_and_a_partial_source() {
     let (fetched, ()) = tokio::join!(
         target.fetch_from(&manifest, &sources, &progress),
         in_time(async {
-            seen.wait_for(|progress| progress.bytes_done >= 16 << 20 && progress.sources == 3).await.unwrap();
+            seen.wait_for(|progress| progress.bytes_done >= 16 << 20 && progress.sources == 3)
+                .await
+                .unwrap();
             dying.transport.close().await;
         })
     );
@@ -80,12 +107,23 @@ async fn content_from_a_partial_source_is_kept_for_the_next_fetch() {
     let manifest = whole.import_disk(&content).await;
     one.fetch_part(&manifest, &whole, 10 << 20).await;
     let (fault, reason) = only_failure(target.fetch(&manifest, &[&one]).await.unwrap_err());
-    assert!(fault == SourceFault::Refused && reason.contains("none of the missing content"), "{reason}");
+    assert!(
+        fault == SourceFault::Refused && reason.contains("none of the missing content"),
+        "{reason}"
+    );
     let part_bytes = one.images.local_bytes(&manifest);
-    assert_eq!(target.images.local_bytes(&manifest), part_bytes, "some content of the partial source was not fetched");
+    assert_eq!(
+        target.images.local_bytes(&manifest),
+        part_bytes,
+        "some content of the partial source was not fetched"
+    );
     other.import_disk(&content).await;
     let progress = target.fetch(&manifest, &[&one, &other]).await.unwrap();
-    assert_eq!(progress.bytes_received, manifest.bytes() - part_bytes, "present content is fetched again");
+    assert_eq!(
+        progress.bytes_received,
+        manifest.bytes() - part_bytes,
+        "present content is fetched again"
+    );
     assert!(target.content(&manifest).await == content);
 }
 
@@ -95,7 +133,10 @@ async fn a_node_serves_content_while_it_is_fetching() {
     let content = random(3, 48 * MIB);
     let manifest = whole.import_disk(&content).await;
     let (whole, between) = ([&whole], [&middle]);
-    let (first, second) = tokio::join!(middle.fetch(&manifest, &whole), target.fetch(&manifest, &between));
+    let (first, second) = tokio::join!(
+        middle.fetch(&manifest, &whole),
+        target.fetch(&manifest, &between)
+    );
     first.unwrap();
     second.unwrap();
     assert!(target.content(&manifest).await == content);
@@ -109,16 +150,27 @@ async fn damaged_content_of_a_source_is_refused() {
     good.import_disk(&content).await;
     let path = bad.images.path(manifest.parts()[0].hash).await.unwrap();
     std::fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
-    std::fs::OpenOptions::new().write(true).open(&path).unwrap().write_all_at(b"EVIL", 5 << 20).unwrap();
+    std::fs::OpenOptions::new()
+        .write(true)
+        .open(&path)
+        .unwrap()
+        .write_all_at(b"EVIL", 5 << 20)
+        .unwrap();
 
     target.fetch(&manifest, &[&bad]).await.unwrap_err();
     assert!(!target.images.is_complete(&manifest).await);
-    assert!(target.images.path(manifest.parts()[0].hash).await.is_err(), "damaged content can be booted");
+    assert!(
+        target.images.path(manifest.parts()[0].hash).await.is_err(),
+        "damaged content can be booted"
+    );
     target.fetch(&manifest, &[&bad, &good]).await.unwrap();
     assert!(target.content(&manifest).await == content);
 
     let exported = bad.images.export(manifest.parts()[0].hash);
-    assert!(all_bytes(exported.unwrap()).await.is_err(), "damaged content can be exported");
+    assert!(
+        all_bytes(exported.unwrap()).await.is_err(),
+        "damaged content can be exported"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -128,9 +180,16 @@ async fn a_wrong_length_in_a_manifest_is_detected() {
     let Part { hash, bytes } = manifest.parts()[0];
     // The first length is found to be wrong while the blob is partial, the others once it is complete.
     for claimed in [bytes / 2, bytes - 1, bytes + 1, bytes * 40] {
-        let wrong = disk(Part { hash, bytes: claimed });
+        let wrong = disk(Part {
+            hash,
+            bytes: claimed,
+        });
         match target.fetch(&wrong, &[&source]).await.unwrap_err() {
-            FetchError::WrongSize { expected_bytes, bytes: found, .. } => {
+            FetchError::WrongSize {
+                expected_bytes,
+                bytes: found,
+                ..
+            } => {
                 assert_eq!((expected_bytes, found), (claimed, bytes))
             }
             other => panic!("{claimed}: {other:?}"),
@@ -139,16 +198,28 @@ async fn a_wrong_length_in_a_manifest_is_detected() {
     }
     target.fetch(&manifest, &[&source]).await.unwrap();
     let empty = disk(Part { hash, bytes: 0 });
-    assert!(matches!(target.fetch(&empty, &[&source]).await.unwrap_err(), FetchError::EmptyPart(_)));
+    assert!(matches!(
+        target.fetch(&empty, &[&source]).await.unwrap_err(),
+        FetchError::EmptyPart(_)
+    ));
     // Zeros take no disk space, so an endless part has to be refused.
-    let endless = disk(Part { hash, bytes: 1 << 62 });
-    assert!(matches!(target.fetch(&endless, &[&source]).await.unwrap_err(), FetchError::LongPart(_)));
+    let endless = disk(Part {
+        hash,
+        bytes: 1 << 62,
+    });
+    assert!(matches!(
+        target.fetch(&endless, &[&source]).await.unwrap_err(),
+        FetchError::LongPart(_)
+    ));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_image_larger_than_the_disk_is_refused_at_once() {
     let [source, target] = members().await;
-    let huge = disk(Part { hash: BlobHash([7; 32]), bytes: 16 << 40 });
+    let huge = disk(Part {
+        hash: BlobHash([7; 32]),
+        bytes: 16 << 40,
+    });
     match target.fetch(&huge, &[&source]).await.unwrap_err() {
         FetchError::NoSpace(no_space) => assert!(no_space.free_bytes < no_space.needed_bytes),
         other => panic!("{other:?}"),
@@ -160,7 +231,13 @@ async fn a_fetch_above_the_cache_limit_reserves_no_space() {
     let source = TestNode::start().await;
     let target = TestNode::start_within(6 * MIB as u64).await;
     introduce(&[&source.transport, &target.transport]);
-    target.images.limits().set(None, Rates { down_bytes_per_s: Some(MIB as u64), ..Rates::default() });
+    target.images.limits().set(
+        None,
+        Rates {
+            down_bytes_per_s: Some(MIB as u64),
+            ..Rates::default()
+        },
+    );
     // Such a fetch continues if a guest reads the image.
     let coming_bytes = async |content: &[u8]| {
         let manifest = source.import_disk(content).await;
@@ -183,20 +260,34 @@ async fn a_fetch_above_the_cache_limit_reserves_no_space() {
 async fn a_fetch_without_a_working_source_reports_the_reasons() {
     let [source, target] = members().await;
     let manifest = source.import_disk(b"content").await;
-    assert!(matches!(target.fetch(&manifest, &[]).await.unwrap_err(), FetchError::NoSource));
+    assert!(matches!(
+        target.fetch(&manifest, &[]).await.unwrap_err(),
+        FetchError::NoSource
+    ));
     assert!(
-        matches!(target.fetch(&manifest, &[&target]).await.unwrap_err(), FetchError::NoSource),
+        matches!(
+            target.fetch(&manifest, &[&target]).await.unwrap_err(),
+            FetchError::NoSource
+        ),
         "a node is a source of itself"
     );
     let unknown: EndpointId = SecretKey::generate().id();
-    let error = target.fetch_from(&manifest, &[unknown], &watch::Sender::default()).await.unwrap_err();
+    let error = target
+        .fetch_from(&manifest, &[unknown], &watch::Sender::default())
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains(&unknown.short()), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_source_that_fails_after_the_end_of_the_fetch_is_ignored() {
     let node = TestNode::start().await;
-    let job = Arc::new(Job::new(node.images.clone(), &[], None, watch::Sender::default()));
+    let job = Arc::new(Job::new(
+        node.images.clone(),
+        &[],
+        None,
+        watch::Sender::default(),
+    ));
     let served = job.serve(whole(SecretKey::generate().id()));
     tokio::time::timeout(SOON, served).await.unwrap().unwrap();
 }
@@ -207,12 +298,23 @@ async fn a_guest_reads_content_of_other_local_images_without_a_source() {
     let old = random(12, 24 * MIB);
     let mut new = old.clone();
     new[20 * MIB..].copy_from_slice(&random(13, 4 * MIB));
-    let (before, after) = (source.import_indexed(&old).await, source.import_indexed(&new).await);
+    let (before, after) = (
+        source.import_indexed(&old).await,
+        source.import_indexed(&new).await,
+    );
     target.bring(&before, &[whole(source.id())]).await;
     // Some of the new content has arrived, with the hashes of the content next to it.
-    target.images.limits().set(None, Rates { down_bytes_per_s: Some(MIB as u64), ..Rates::default() });
+    target.images.limits().set(
+        None,
+        Rates {
+            down_bytes_per_s: Some(MIB as u64),
+            ..Rates::default()
+        },
+    );
     let disk = after.disk().unwrap();
-    target.fetch_part(&after, &source, disk.chunks.unwrap().bytes + 1).await;
+    target
+        .fetch_part(&after, &source, disk.chunks.unwrap().bytes + 1)
+        .await;
     let (at, arriving) = (5 * MIB, target.images.open_partial(disk.part));
     let read = arriving.read(at as u64..at as u64 + 4096, SOON);
     let (read, fetched) = tokio::join!(read, target.fetch(&after, &[]));
@@ -229,10 +331,23 @@ async fn a_source_that_does_not_answer_is_skipped() {
     .await;
     introduce(&[&source.transport, &target.transport, &mute]);
     let manifest = source.import_disk(&random(6, MIB)).await;
-    let error = target.fetch_from(&manifest, &[mute.id()], &watch::Sender::default()).await.unwrap_err();
+    let error = target
+        .fetch_from(&manifest, &[mute.id()], &watch::Sender::default())
+        .await
+        .unwrap_err();
     let (fault, reason) = only_failure(error);
-    assert!(fault == SourceFault::Unreachable && reason.contains("did not report its ranges"), "{reason}");
-    target.fetch_from(&manifest, &[mute.id(), source.id()], &watch::Sender::default()).await.unwrap();
+    assert!(
+        fault == SourceFault::Unreachable && reason.contains("did not report its ranges"),
+        "{reason}"
+    );
+    target
+        .fetch_from(
+            &manifest,
+            &[mute.id(), source.id()],
+            &watch::Sender::default(),
+        )
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -240,7 +355,10 @@ async fn pieces_of_a_stalled_source_are_fetched_from_another() {
     let [source, target, other] = members().await;
     // This source claims to have everything, and delivers nothing.
     let stalling = custom_source(blixard_transport::handler(|connection| async move {
-        let boast = ObserveItem { size: 1 << 40, ranges: ChunkRanges::all() };
+        let boast = ObserveItem {
+            size: 1 << 40,
+            ranges: ChunkRanges::all(),
+        };
         let boast = postcard::to_stdvec(&boast).unwrap();
         let boast = [vec![u8::try_from(boast.len()).unwrap()], boast].concat();
         let mut open = Vec::new();
@@ -254,7 +372,12 @@ async fn pieces_of_a_stalled_source_are_fetched_from_another() {
         }
     }))
     .await;
-    introduce(&[&source.transport, &target.transport, &other.transport, &stalling]);
+    introduce(&[
+        &source.transport,
+        &target.transport,
+        &other.transport,
+        &stalling,
+    ]);
     let content = random(9, 80 * MIB);
     let manifest = source.import_disk(&content).await;
     let (both, alone) = ([stalling.id(), source.id()], [stalling.id()]);
@@ -266,7 +389,10 @@ async fn pieces_of_a_stalled_source_are_fetched_from_another() {
     fetched.unwrap();
     assert!(target.content(&manifest).await == content);
     let (fault, reason) = only_failure(failed.unwrap_err());
-    assert!(fault == SourceFault::Unreachable && reason.contains("delivered nothing"), "{reason}");
+    assert!(
+        fault == SourceFault::Unreachable && reason.contains("delivered nothing"),
+        "{reason}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -274,8 +400,12 @@ async fn nodes_outside_the_cluster_get_no_content() {
     let [source, unknown_peer] = members().await;
     source.transport.access().set_members([source.id()]);
     let manifest = source.import_disk(&random(7, MIB)).await;
-    let (fault, reason) = only_failure(unknown_peer.fetch(&manifest, &[&source]).await.unwrap_err());
-    assert!(fault == SourceFault::Refused && reason.contains("not a member"), "{reason}");
+    let (fault, reason) =
+        only_failure(unknown_peer.fetch(&manifest, &[&source]).await.unwrap_err());
+    assert!(
+        fault == SourceFault::Refused && reason.contains("not a member"),
+        "{reason}"
+    );
     assert_eq!(unknown_peer.images.local_bytes(&manifest), 0);
 }
 
@@ -284,15 +414,31 @@ async fn push_requests_are_refused_even_from_members() {
     let [pusher, node] = members().await;
     let content = random(8, MIB);
     let hash = BlobHash(*blake3::hash(&content).as_bytes());
-    let connection = pusher.transport.connect(node.id(), Protocol::Blobs).await.unwrap();
+    let connection = pusher
+        .transport
+        .connect(node.id(), Protocol::Blobs)
+        .await
+        .unwrap();
     let (mut send, mut recv) = connection.open_bi().await.unwrap();
-    let ranges = iroh_blobs::protocol::GetRequest::blob(iroh_blobs::Hash::from_bytes(hash.0)).ranges;
-    let request = postcard::to_stdvec(&PushRequest::new(iroh_blobs::Hash::from_bytes(hash.0), ranges)).unwrap();
+    let ranges =
+        iroh_blobs::protocol::GetRequest::blob(iroh_blobs::Hash::from_bytes(hash.0)).ranges;
+    let request = postcard::to_stdvec(&PushRequest::new(
+        iroh_blobs::Hash::from_bytes(hash.0),
+        ranges,
+    ))
+    .unwrap();
     let length = u8::try_from(request.len()).unwrap();
     let (mut tree, bytes) = (Vec::new(), content.len() as u64);
     let proven = bao_tree::io::outboard::PreOrderMemOutboard::create(&content, crate::tree::GROUP);
-    bao_tree::io::sync::encode_ranges_validated(&content, proven, &ChunkRanges::all(), &mut tree).unwrap();
-    let message = [vec![RequestType::Push as u8, length], request, bytes.to_le_bytes().to_vec(), tree].concat();
+    bao_tree::io::sync::encode_ranges_validated(&content, proven, &ChunkRanges::all(), &mut tree)
+        .unwrap();
+    let message = [
+        vec![RequestType::Push as u8, length],
+        request,
+        bytes.to_le_bytes().to_vec(),
+        tree,
+    ]
+    .concat();
     // The node may reset the stream before everything is sent.
     let _ = send.write_all(&message).await;
     let _ = send.finish();

@@ -12,7 +12,9 @@ const MIB: usize = 1 << 20;
 
 async fn open(dir: &Path) -> (Images, Transport) {
     let transport = open_transport(SecretKey::generate()).await;
-    let images = Images::open(dir.to_owned(), transport.clone(), CacheMax::Unlimited).await.unwrap();
+    let images = Images::open(dir.to_owned(), transport.clone(), CacheMax::Unlimited)
+        .await
+        .unwrap();
     (images, transport)
 }
 
@@ -23,9 +25,20 @@ fn files(dir: &Path) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dropped_image_frees_its_files_except_shared_ones() {
     let node = TestNode::start().await;
-    let (own, shared) = (node.import(&random(1, MIB)).await, node.import(&random(2, MIB)).await);
-    let part = |blob: &ImportedBlob| Part { hash: blob.hash, bytes: blob.bytes };
-    let both = Manifest::Kernel { kernel: part(&own), initrd: Some(part(&shared)), root: None, cmdline: String::new() };
+    let (own, shared) = (
+        node.import(&random(1, MIB)).await,
+        node.import(&random(2, MIB)).await,
+    );
+    let part = |blob: &ImportedBlob| Part {
+        hash: blob.hash,
+        bytes: blob.bytes,
+    };
+    let both = Manifest::Kernel {
+        kernel: part(&own),
+        initrd: Some(part(&shared)),
+        root: None,
+        cmdline: String::new(),
+    };
     let one = disk(part(&shared));
     for manifest in [&both, &one] {
         node.images.keep(manifest.id(), manifest).await.unwrap();
@@ -37,12 +50,18 @@ async fn a_dropped_image_frees_its_files_except_shared_ones() {
     node.images.drop_image(both.id()).await.unwrap();
     eventually("the file is removed", || async { !path.exists() }).await;
     assert_eq!(node.images.kept(), [one.id()].into());
-    assert!(matches!(node.images.path(own).await, Err(BlobError::NotWhole(_))));
+    assert!(matches!(
+        node.images.path(own).await,
+        Err(BlobError::NotWhole(_))
+    ));
     assert!(node.images.is_complete(&one).await);
     assert!(node.images.path(shared).await.unwrap().exists());
 
     node.images.drop_image(one.id()).await.unwrap();
-    eventually("no file is left", || async { files(&node.dir.join("data")) == 0 }).await;
+    eventually("no file is left", || async {
+        files(&node.dir.join("data")) == 0
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -50,18 +69,43 @@ async fn unused_blobs_are_removed_and_all_parts_of_images_stay() {
     let node = TestNode::start().await;
     let indexed = node.import_indexed(&random(7, 2 * MIB)).await;
     let [kernel, initrd, root, unused] = [8, 9, 10, 11].map(|seed| random(seed, MIB));
-    let blobs = [node.import(&kernel).await, node.import(&initrd).await, node.import(&root).await];
-    let [kernel, initrd, root] = [0, 1, 2].map(|of| Part { hash: blobs[of].hash, bytes: blobs[of].bytes });
-    let root = DiskPart { part: root, format: DiskFormat::Raw, virtual_bytes: root.bytes, chunks: None };
-    let whole = Manifest::Kernel { kernel, initrd: Some(initrd), root: Some(root), cmdline: String::new() };
+    let blobs = [
+        node.import(&kernel).await,
+        node.import(&initrd).await,
+        node.import(&root).await,
+    ];
+    let [kernel, initrd, root] = [0, 1, 2].map(|of| Part {
+        hash: blobs[of].hash,
+        bytes: blobs[of].bytes,
+    });
+    let root = DiskPart {
+        part: root,
+        format: DiskFormat::Raw,
+        virtual_bytes: root.bytes,
+        chunks: None,
+    };
+    let whole = Manifest::Kernel {
+        kernel,
+        initrd: Some(initrd),
+        root: Some(root),
+        cmdline: String::new(),
+    };
     node.images.keep(whole.id(), &whole).await.unwrap();
-    let gone = node.images.path(node.import(&unused).await.hash).await.unwrap();
+    let gone = node
+        .images
+        .path(node.import(&unused).await.hash)
+        .await
+        .unwrap();
     // From here on, only the list on disk keeps the blobs.
     drop(blobs);
     node.images.collect().await;
     eventually("the unused blob is removed", || async { !gone.exists() }).await;
     for manifest in [&indexed, &whole] {
-        assert!(node.images.is_complete(manifest).await, "{:?}", manifest.parts());
+        assert!(
+            node.images.is_complete(manifest).await,
+            "{:?}",
+            manifest.parts()
+        );
         assert!(!node.content(manifest).await.is_empty());
     }
 }
@@ -74,11 +118,17 @@ async fn unused_imports_are_removed_and_guarded_ones_stay() {
     let given_up = images.import(chunks(&random(2, MIB))).await.unwrap();
     let path = images.path(given_up.hash).await.unwrap();
     drop(given_up);
-    eventually("the cancelled import is removed", || async { !path.exists() }).await;
+    eventually("the cancelled import is removed", || async {
+        !path.exists()
+    })
+    .await;
     assert!(images.path(guarded.hash).await.unwrap().exists());
 
     // An image keeps the blob before the guard is dropped.
-    let manifest = disk(Part { hash: guarded.hash, bytes: guarded.bytes });
+    let manifest = disk(Part {
+        hash: guarded.hash,
+        bytes: guarded.bytes,
+    });
     images.keep(manifest.id(), &manifest).await.unwrap();
     drop(guarded);
     let marker = images.import(chunks(&random(3, MIB))).await.unwrap();
@@ -95,17 +145,30 @@ async fn files_are_read_only_and_survive_a_restart() {
     let content = random(4, 3 * MIB);
     let (images, _transport) = open(dir.path()).await;
     let blob = images.import(chunks(&content)).await.unwrap();
-    let manifest = disk(Part { hash: blob.hash, bytes: blob.bytes });
+    let manifest = disk(Part {
+        hash: blob.hash,
+        bytes: blob.bytes,
+    });
     images.keep(manifest.id(), &manifest).await.unwrap();
     let path = images.path(blob.hash).await.unwrap();
     assert!(path.is_absolute());
-    assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o444);
+    assert_eq!(
+        std::fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+        0o444
+    );
     let again = images.import(chunks(&content)).await.unwrap();
-    assert_eq!((again.hash, files(&dir.path().join("temp"))), (blob.hash, 0), "the same bytes are the same blob");
+    assert_eq!(
+        (again.hash, files(&dir.path().join("temp"))),
+        (blob.hash, 0),
+        "the same bytes are the same blob"
+    );
     assert_eq!(images.path(blob.hash).await.unwrap(), path);
     images.close();
     // A crash may leave such files.
-    let orphan = dir.path().join("data").join(format!("{}.data", blake3::hash(b"unused")));
+    let orphan = dir
+        .path()
+        .join("data")
+        .join(format!("{}.data", blake3::hash(b"unused")));
     let unfinished = dir.path().join("temp/0123.temp");
     std::fs::write(&orphan, b"left over").unwrap();
     std::fs::write(&unfinished, b"left over").unwrap();
@@ -134,7 +197,10 @@ async fn an_unsealed_blob_is_verified_before_it_is_sealed() {
     }
     node.fetch(&good, &[]).await.unwrap();
     assert!(node.images.is_complete(&good).await);
-    assert!(matches!(node.fetch(&bad, &[]).await, Err(FetchError::Damaged(_))));
+    assert!(matches!(
+        node.fetch(&bad, &[]).await,
+        Err(FetchError::Damaged(_))
+    ));
     assert!(!node.images.is_complete(&bad).await);
 }
 
@@ -146,17 +212,34 @@ async fn a_truncated_blob_is_damaged_and_its_rest_is_fetched_again() {
     let hash = manifest.parts()[0].hash;
     let path = target.images.path(hash).await.unwrap();
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).unwrap();
-    std::fs::OpenOptions::new().write(true).open(&path).unwrap().set_len(MIB as u64 / 2).unwrap();
+    std::fs::OpenOptions::new()
+        .write(true)
+        .open(&path)
+        .unwrap()
+        .set_len(MIB as u64 / 2)
+        .unwrap();
     // The next process knows no other length than that of the file.
     let (images, transport) = open(&target.dir).await;
-    let target = TestNode { images, transport, dir: target.dir.clone(), _temp: None };
-    source.transport.access().set_members([source.id(), target.id()]);
+    let target = TestNode {
+        images,
+        transport,
+        dir: target.dir.clone(),
+        _temp: None,
+    };
+    source
+        .transport
+        .access()
+        .set_members([source.id(), target.id()]);
     introduce(&[&source.transport, &target.transport]);
     let failed = target.fetch(&manifest, &[&source]).await;
     assert!(matches!(failed, Err(FetchError::Damaged(_))), "{failed:?}");
     let fetched = target.fetch(&manifest, &[&source]).await.unwrap();
     assert!(target.images.is_complete(&manifest).await);
-    assert_eq!(fetched.bytes_received, MIB as u64 / 2, "intact content is fetched again");
+    assert_eq!(
+        fetched.bytes_received,
+        MIB as u64 / 2,
+        "intact content is fetched again"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -168,7 +251,10 @@ async fn a_blob_wrongly_marked_as_damaged_is_restored_by_verification() {
     let away = path.with_extension("away");
     // Simulate a disk that fails for a moment.
     std::fs::rename(&path, &away).unwrap();
-    assert!(matches!(node.images.verify(part, |_| ()).await, Err(BlobError::Damaged { .. })));
+    assert!(matches!(
+        node.images.verify(part, |_| ()).await,
+        Err(BlobError::Damaged { .. })
+    ));
     assert!(!node.images.is_complete(&manifest).await);
     std::fs::rename(&away, &path).unwrap();
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).unwrap();
@@ -179,7 +265,10 @@ async fn a_blob_wrongly_marked_as_damaged_is_restored_by_verification() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_import_leaves_no_files() {
     let node = TestNode::start().await;
-    let nothing = node.images.import(futures::stream::iter([Ok(Bytes::new())])).await;
+    let nothing = node
+        .images
+        .import(futures::stream::iter([Ok(Bytes::new())]))
+        .await;
     assert!(matches!(nothing, Err(ImportError::Empty)));
     let broken = || io::Error::new(io::ErrorKind::ConnectionReset, "the client went away");
     let some = chunks(&random(7, MIB)).chain(futures::stream::iter([Err(broken())]));
@@ -188,9 +277,13 @@ async fn a_failed_import_leaves_no_files() {
         other => panic!("{other:?}"),
     }
     let endless = chunks(&random(8, MIB)).chain(futures::stream::pending());
-    let given_up = tokio::time::timeout(Duration::from_millis(200), node.images.import(endless)).await;
+    let given_up =
+        tokio::time::timeout(Duration::from_millis(200), node.images.import(endless)).await;
     assert!(given_up.is_err());
-    eventually("no file is left", || async { files(&node.dir.join("temp")) == 0 }).await;
+    eventually("no file is left", || async {
+        files(&node.dir.join("temp")) == 0
+    })
+    .await;
     assert_eq!(files(&node.dir.join("data")), 0);
 }
 
@@ -198,11 +291,17 @@ async fn a_failed_import_leaves_no_files() {
 async fn a_file_gives_the_blob_of_its_content_unless_a_piece_is_refused() {
     use std::io::{Seek, Write};
 
-    let (node, content) = (TestNode::start().await, [random(12, MIB + 5), vec![0; 2 * MIB], random(13, 7)].concat());
+    let (node, content) = (
+        TestNode::start().await,
+        [random(12, MIB + 5), vec![0; 2 * MIB], random(13, 7)].concat(),
+    );
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(&content).unwrap();
     let refuse = |_| std::future::ready(Err(io::Error::other("no room")));
-    let refused = node.images.import_file(file.try_clone().unwrap(), refuse).await;
+    let refused = node
+        .images
+        .import_file(file.try_clone().unwrap(), refuse)
+        .await;
     assert!(matches!(refused, Err(ImportError::Source(_))) && files(&node.dir.join("data")) == 0);
 
     let mut admitted = 0;
@@ -210,8 +309,15 @@ async fn a_file_gives_the_blob_of_its_content_unless_a_piece_is_refused() {
         admitted += bytes;
         std::future::ready(Ok(()))
     };
-    let blob = node.images.import_file(file.try_clone().unwrap(), admit).await.unwrap();
-    assert_eq!((blob.hash.0, admitted), (*blake3::hash(&content).as_bytes(), content.len()));
+    let blob = node
+        .images
+        .import_file(file.try_clone().unwrap(), admit)
+        .await
+        .unwrap();
+    assert_eq!(
+        (blob.hash.0, admitted),
+        (*blake3::hash(&content).as_bytes(), content.len())
+    );
     assert!(std::fs::read(node.images.path(blob.hash).await.unwrap()).unwrap() == content);
     assert_eq!(file.stream_position().unwrap(), content.len() as u64);
 }

@@ -16,11 +16,17 @@ const MIB: u64 = 1 << 20;
 const STREAMS: u64 = 64;
 
 fn up(bytes_per_s: u64) -> Rates {
-    Rates { up_bytes_per_s: Some(bytes_per_s), ..Rates::default() }
+    Rates {
+        up_bytes_per_s: Some(bytes_per_s),
+        ..Rates::default()
+    }
 }
 
 fn down(bytes_per_s: u64) -> Rates {
-    Rates { down_bytes_per_s: Some(bytes_per_s), ..Rates::default() }
+    Rates {
+        down_bytes_per_s: Some(bytes_per_s),
+        ..Rates::default()
+    }
 }
 
 /// Minimum time to move `bytes` under a limit. A tenth of a second's bytes may go at once, and so may the last 16 KiB
@@ -31,16 +37,31 @@ fn least(bytes: u64, bytes_per_s: u64) -> Duration {
 }
 
 /// Requests all of a blob on several streams at once, each with its own part.
-async fn over_streams(target: &TestNode, source: &TestNode, hash: BlobHash, bytes: u64, streams: u64) {
-    let connection = target.transport.connect(source.id(), Protocol::Blobs).await.unwrap();
+async fn over_streams(
+    target: &TestNode,
+    source: &TestNode,
+    hash: BlobHash,
+    bytes: u64,
+    streams: u64,
+) {
+    let connection = target
+        .transport
+        .connect(source.id(), Protocol::Blobs)
+        .await
+        .unwrap();
     let each = bytes / streams;
     let fetch = async |number: u64| {
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
         let ranges = ChunkRanges::bytes(number * each..(number + 1) * each);
         let request = Request::Get(GetRequest::blob_ranges(Hash::from_bytes(hash.0), ranges));
-        send.write_all(&postcard::to_stdvec(&request).unwrap()).await.unwrap();
+        send.write_all(&postcard::to_stdvec(&request).unwrap())
+            .await
+            .unwrap();
         send.finish().unwrap();
-        let answer = recv.read_to_end(usize::try_from(2 * each).unwrap()).await.unwrap();
+        let answer = recv
+            .read_to_end(usize::try_from(2 * each).unwrap())
+            .await
+            .unwrap();
         assert!(answer.len() as u64 > each, "stream {number}");
     };
     in_time(join_all((0..streams).map(fetch))).await;
@@ -54,12 +75,22 @@ async fn the_limit_holds_for_many_streams_together() {
     let hash = manifest.parts()[0].hash;
     source.images.limits().set(None, up(6 * MIB));
     let start = Instant::now();
-    tokio::join!(over_streams(&one, &source, hash, 8 * MIB, STREAMS), over_streams(&other, &source, hash, 8 * MIB, 4));
-    assert!(start.elapsed() >= least(16 * MIB, 6 * MIB), "{:?} for 16 MiB at 6 MiB/s", start.elapsed());
+    tokio::join!(
+        over_streams(&one, &source, hash, 8 * MIB, STREAMS),
+        over_streams(&other, &source, hash, 8 * MIB, 4)
+    );
+    assert!(
+        start.elapsed() >= least(16 * MIB, 6 * MIB),
+        "{:?} for 16 MiB at 6 MiB/s",
+        start.elapsed()
+    );
     let sent = source.images.limits().moved_bytes(Direction::Up).read();
     for node in [&one, &other] {
         let bytes = sent[&node.id()];
-        assert!((8 * MIB..9 * MIB).contains(&bytes), "{bytes}: the content, and a little that proves it");
+        assert!(
+            (8 * MIB..9 * MIB).contains(&bytes),
+            "{bytes}: the content, and a little that proves it"
+        );
     }
 }
 
@@ -73,7 +104,11 @@ async fn a_peer_has_a_limit_of_its_own() {
     let sources = [&source];
     let (fetched, ()) = tokio::join!(free.fetch(&manifest, &sources), async {
         slow.fetch(&manifest, &sources).await.unwrap();
-        assert!(start.elapsed() >= least(6 * MIB, 3 * MIB), "{:?} for 6 MiB at 3 MiB/s", start.elapsed());
+        assert!(
+            start.elapsed() >= least(6 * MIB, 3 * MIB),
+            "{:?} for 6 MiB at 3 MiB/s",
+            start.elapsed()
+        );
     });
     fetched.unwrap();
     assert!(slow.content(&manifest).await == content && free.content(&manifest).await == content);
@@ -88,9 +123,19 @@ async fn a_receiver_requests_no_more_than_its_limit() {
     target.images.limits().set(None, down(5 * MIB));
     let start = Instant::now();
     target.fetch(&manifest, &[&one, &other]).await.unwrap();
-    assert!(start.elapsed() >= least(12 * MIB, 5 * MIB), "{:?} for 12 MiB at 5 MiB/s", start.elapsed());
+    assert!(
+        start.elapsed() >= least(12 * MIB, 5 * MIB),
+        "{:?} for 12 MiB at 5 MiB/s",
+        start.elapsed()
+    );
     assert!(target.content(&manifest).await == content);
-    let received: u64 = target.images.limits().moved_bytes(Direction::Down).read().values().sum();
+    let received: u64 = target
+        .images
+        .limits()
+        .moved_bytes(Direction::Down)
+        .read()
+        .values()
+        .sum();
     assert_eq!(received, 12 * MIB + 5);
 }
 
@@ -101,14 +146,22 @@ async fn a_fetch_speeds_up_at_once_when_its_limit_is_removed() {
     let content = random(4, (48 * MIB) as usize);
     let manifest = source.import_disk(&content).await;
     source.images.limits().set(None, up(BYTES_PER_S_MIN));
-    target.images.limits().set(Some(source.id()), down(BYTES_PER_S_MIN));
+    target
+        .images
+        .limits()
+        .set(Some(source.id()), down(BYTES_PER_S_MIN));
     let progress = watch::Sender::<Progress>::default();
     let mut seen = progress.subscribe();
     let sources = [source.id()];
     let (fetched, ()) = tokio::join!(target.fetch_from(&manifest, &sources, &progress), async {
-        seen.wait_for(|progress| progress.sources == 1).await.unwrap();
+        seen.wait_for(|progress| progress.sources == 1)
+            .await
+            .unwrap();
         source.images.limits().set(None, Rates::default());
-        target.images.limits().set(Some(source.id()), Rates::default());
+        target
+            .images
+            .limits()
+            .set(Some(source.id()), Rates::default());
     });
     fetched.unwrap();
     assert!(target.content(&manifest).await == content);

@@ -21,22 +21,34 @@ async fn publisher(node: &TestNode, published: BTreeSet<BlobHash>) {
                 send.write_all(&[1]).await.unwrap();
                 send.finish().unwrap();
             }
-            images.serve_published(connection, move |hash| published.contains(&hash)).await;
+            images
+                .serve_published(connection, move |hash| published.contains(&hash))
+                .await;
         }
     };
-    let handlers =
-        vec![(Protocol::Blobs, node.images.handler()), (Protocol::Published, blixard_transport::handler(serve))];
+    let handlers = vec![
+        (Protocol::Blobs, node.images.handler()),
+        (Protocol::Published, blixard_transport::handler(serve)),
+    ];
     node.transport.serve(handlers);
 }
 
 fn holder(node: &TestNode, secret: [u8; 32]) -> Holder {
-    Holder { catalog_secret: Some(CatalogSecret(secret)), is_whole: false, ..whole(node.id()) }
+    Holder {
+        catalog_secret: Some(CatalogSecret(secret)),
+        is_whole: false,
+        ..whole(node.id())
+    }
 }
 
 async fn fetch(to: &TestNode, manifest: &Manifest, from: Holder) -> Result<(), FetchError> {
     to.images.keep(manifest.id(), manifest).await.unwrap();
     let (_, holders) = watch::channel(vec![from]);
-    in_time(to.images.fetch(manifest, holders, &watch::Sender::default())).await
+    in_time(
+        to.images
+            .fetch(manifest, holders, &watch::Sender::default()),
+    )
+    .await
 }
 
 #[tokio::test]
@@ -50,11 +62,18 @@ async fn ticket_holders_can_fetch_only_published_blobs() {
     publisher(&a, BTreeSet::from([public.hash])).await;
     b.transport.learn(&a.transport.address());
 
-    let refused = fetch(&b, &disk(public), whole(a.id())).await.unwrap_err().to_string();
+    let refused = fetch(&b, &disk(public), whole(a.id()))
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(refused.contains("not a member"), "{refused}");
-    fetch(&b, &disk(hidden), holder(&a, SECRET)).await.unwrap_err();
+    fetch(&b, &disk(hidden), holder(&a, SECRET))
+        .await
+        .unwrap_err();
     assert_eq!(b.images.local_bytes(&disk(hidden)), 0);
-    fetch(&b, &disk(public), holder(&a, [8; 32])).await.unwrap_err();
+    fetch(&b, &disk(public), holder(&a, [8; 32]))
+        .await
+        .unwrap_err();
     assert_eq!(b.images.local_bytes(&disk(public)), 0);
 
     fetch(&b, &disk(public), holder(&a, SECRET)).await.unwrap();
@@ -62,8 +81,10 @@ async fn ticket_holders_can_fetch_only_published_blobs() {
 
     // References from a blob to others are not followed.
     let connection = holder(&a, SECRET).connect(&b.transport).await.unwrap();
-    for request in [GetRequest::all(Hash::from_bytes(public.hash.0)), GetRequest::blob(Hash::from_bytes(hidden.hash.0))]
-    {
+    for request in [
+        GetRequest::all(Hash::from_bytes(public.hash.0)),
+        GetRequest::blob(Hash::from_bytes(hidden.hash.0)),
+    ] {
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
         let request = postcard::to_stdvec(&iroh_blobs::protocol::Request::Get(request)).unwrap();
         send.write_all(&request).await.unwrap();

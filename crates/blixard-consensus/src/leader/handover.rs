@@ -21,7 +21,9 @@ impl Preference {
     /// Records the current better leader. Returns it once it has been better for [`BETTER_FOR`].
     fn record(&mut self, term: u64, better: Option<NodeId>, now: Instant) -> Option<NodeId> {
         self.0 = better.map(|better| match self.0 {
-            Some((before, known, since)) if (before, known) == (term, better) => (term, better, since),
+            Some((before, known, since)) if (before, known) == (term, better) => {
+                (term, better, since)
+            }
             _ => (term, better, now),
         });
         let (_, better, since) = self.0?;
@@ -46,7 +48,10 @@ pub async fn prefer_nearest_leader<E: Environment>(raft: Raft<E>) {
             tracing::info!(%successor, "transferring leadership to a voter with shorter round trips to the others");
             preference = Preference::default();
             if let Err(error) = raft.transfer_leadership(successor).await {
-                tracing::warn!(error = format!("{error:#}"), "failed to transfer leadership");
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "failed to transfer leadership"
+                );
             }
         }
     }
@@ -61,15 +66,31 @@ mod tests {
         let begin = Instant::now();
         let mut preference = Preference::default();
         let mut record = |term: u64, better: Option<u64>, seconds: u64| {
-            preference.record(term, better.map(NodeId), begin + Duration::from_secs(seconds))
+            preference.record(
+                term,
+                better.map(NodeId),
+                begin + Duration::from_secs(seconds),
+            )
         };
         assert_eq!(record(1, Some(2), 0), None);
         assert_eq!(record(1, Some(2), 179), None);
         assert_eq!(record(1, Some(2), 180), Some(NodeId(2)));
-        assert_eq!(record(1, Some(3), 200), None, "the time of another voter counts");
+        assert_eq!(
+            record(1, Some(3), 200),
+            None,
+            "the time of another voter counts"
+        );
         assert_eq!(record(1, None, 300), None);
-        assert_eq!(record(1, Some(3), 390), None, "the time before an interruption counts");
-        assert_eq!(record(2, Some(3), 600), None, "the time in an earlier term counts");
+        assert_eq!(
+            record(1, Some(3), 390),
+            None,
+            "the time before an interruption counts"
+        );
+        assert_eq!(
+            record(2, Some(3), 600),
+            None,
+            "the time in an earlier term counts"
+        );
         assert_eq!(record(2, Some(3), 780), Some(NodeId(3)));
     }
 }

@@ -48,17 +48,26 @@ impl LeaderTerm {
     /// For a node that has not answered yet, the time counts from the election, or from when the node joined the group.
     /// The result is `None` while that time is so short that the node, which may be dead, would count as healthy.
     pub(super) fn silent_ms(&self, view: &GroupView, node: NodeId, now: Instant) -> Option<u64> {
-        let assumed_ms = self.others.get(&node).map_or(0, |since| ms_from(*since, now));
-        view.silent_ms.get(&node)?.or((assumed_ms > HEALTHY_WITHIN_MS).then_some(assumed_ms))
+        let assumed_ms = self
+            .others
+            .get(&node)
+            .map_or(0, |since| ms_from(*since, now));
+        view.silent_ms
+            .get(&node)?
+            .or((assumed_ms > HEALTHY_WITHIN_MS).then_some(assumed_ms))
     }
 
     /// Records the other nodes of the group, and those that answer now.
     pub(super) fn record(&mut self, view: &GroupView, now: Instant) {
-        self.others.retain(|node, _| view.silent_ms.contains_key(node));
+        self.others
+            .retain(|node, _| view.silent_ms.contains_key(node));
         for node in view.silent_ms.keys() {
             self.others.entry(*node).or_insert(now);
         }
-        let answers = |node: &NodeId| view.silent_ms(*node, u64::MAX).is_some_and(|ms| ms <= HEALTHY_WITHIN_MS);
+        let answers = |node: &NodeId| {
+            view.silent_ms(*node, u64::MAX)
+                .is_some_and(|ms| ms <= HEALTHY_WITHIN_MS)
+        };
         self.answering.retain(|node, _| answers(node));
         for node in view.silent_ms.keys().filter(|node| answers(node)) {
             self.answering.entry(*node).or_insert(now);
@@ -77,9 +86,14 @@ impl LeaderTerm {
 
     /// Returns the nodes that have answered for [`STEADY_AFTER_MS`].
     pub(super) fn steady(&self, now: Instant) -> BTreeSet<NodeId> {
-        let is_steady =
-            |since: &Instant| now.saturating_duration_since(*since) >= Duration::from_millis(STEADY_AFTER_MS);
-        self.answering.iter().filter(|(_, since)| is_steady(since)).map(|(node, _)| *node).collect()
+        let is_steady = |since: &Instant| {
+            now.saturating_duration_since(*since) >= Duration::from_millis(STEADY_AFTER_MS)
+        };
+        self.answering
+            .iter()
+            .filter(|(_, since)| is_steady(since))
+            .map(|(node, _)| *node)
+            .collect()
     }
 }
 
@@ -102,21 +116,35 @@ mod tests {
         leader_term.record(&both, at(0));
         leader_term.record(&both, at(STEADY_AFTER_MS - 1));
         assert_eq!(leader_term.steady(at(STEADY_AFTER_MS - 1)), BTreeSet::new());
-        assert_eq!(leader_term.steady(at(STEADY_AFTER_MS)), BTreeSet::from([NodeId(1), NodeId(3)]));
+        assert_eq!(
+            leader_term.steady(at(STEADY_AFTER_MS)),
+            BTreeSet::from([NodeId(1), NodeId(3)])
+        );
         leader_term.record(&one, at(STEADY_AFTER_MS));
         leader_term.record(&both, at(STEADY_AFTER_MS + 1));
-        assert_eq!(leader_term.steady(at(STEADY_AFTER_MS * 2)), BTreeSet::from([NodeId(1)]));
-        assert_eq!(leader_term.steady(at(STEADY_AFTER_MS * 2 + 1)), BTreeSet::from([NodeId(1), NodeId(3)]));
+        assert_eq!(
+            leader_term.steady(at(STEADY_AFTER_MS * 2)),
+            BTreeSet::from([NodeId(1)])
+        );
+        assert_eq!(
+            leader_term.steady(at(STEADY_AFTER_MS * 2 + 1)),
+            BTreeSet::from([NodeId(1), NodeId(3)])
+        );
     }
 
     #[test]
     fn only_a_large_group_pauses_between_additions_of_learners() {
         let (begin, (mut view, _)) = (Instant::now(), view([None, None]));
         let mut leader_term = LeaderTerm::new(2, begin);
-        let mut may_add = |view: &GroupView, ms| leader_term.may_add_learners(view, begin + Duration::from_millis(ms));
+        let mut may_add = |view: &GroupView, ms| {
+            leader_term.may_add_learners(view, begin + Duration::from_millis(ms))
+        };
         assert!(may_add(&view, 0) && may_add(&view, 1));
         view.learners = (4..104).map(NodeId).collect();
-        assert_eq!([1000, 1001, 1002].map(|ms| may_add(&view, ms)), [false, true, false]);
+        assert_eq!(
+            [1000, 1001, 1002].map(|ms| may_add(&view, ms)),
+            [false, true, false]
+        );
     }
 
     #[test]
@@ -130,8 +158,14 @@ mod tests {
         leader_term.record(&before, at(0));
         leader_term.record(&joined, at(60_000));
         assert_eq!(leader_term.silent_ms(&joined, NodeId(3), at(60_000)), None);
-        assert_eq!(leader_term.silent_ms(&joined, NodeId(3), at(60_000 + HEALTHY_WITHIN_MS)), None);
-        assert_eq!(leader_term.silent_ms(&joined, NodeId(3), at(64_000)), Some(4_000));
+        assert_eq!(
+            leader_term.silent_ms(&joined, NodeId(3), at(60_000 + HEALTHY_WITHIN_MS)),
+            None
+        );
+        assert_eq!(
+            leader_term.silent_ms(&joined, NodeId(3), at(64_000)),
+            Some(4_000)
+        );
         assert_eq!(
             leader_term.silent_ms(&joined, NodeId(1), at(61_000)),
             Some(61_000),

@@ -16,10 +16,15 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 pub(super) async fn raise_to_latest<E: Environment>(raft: &Raft<E>) {
     while raft.read(|state| state.level) < FeatureLevel::LATEST {
         E::sleep(CHECK_EVERY).await;
-        let Some(level) = confirmed_level(raft).await else { continue };
+        let Some(level) = confirmed_level(raft).await else {
+            continue;
+        };
         tracing::info!(%level, "raising the feature level");
         if let Err(error) = propose(raft, raft.node, Change::RaiseLevel { level }).await {
-            tracing::warn!(error = format!("{error:#}"), "failed to raise the feature level; retrying");
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to raise the feature level; retrying"
+            );
         }
     }
 }
@@ -28,7 +33,8 @@ pub(super) async fn raise_to_latest<E: Environment>(raft: &Raft<E>) {
 /// not enough: a member may have returned to an older release, and not have reported that yet.
 async fn confirmed_level<E: Environment>(raft: &Raft<E>) -> Option<FeatureLevel> {
     let view = Some(raft.view()).filter(|view| view.is_leader())?;
-    let (level, members) = raft.read(|state| Some((state.plan_level()?, state.nodes.keys().copied().collect())))?;
+    let (level, members) =
+        raft.read(|state| Some((state.plan_level()?, state.nodes.keys().copied().collect())))?;
     if view.heard_from(&members, u64::MAX, HEALTHY_WITHIN_MS) != members {
         return None;
     }
@@ -38,7 +44,11 @@ async fn confirmed_level<E: Environment>(raft: &Raft<E>) -> Option<FeatureLevel>
         let asking = network::ask::<E, u8>(&*raft.link, peer, &Request::<E>::Level, deadline);
         matches!(E::timeout_at(deadline, asking).await, Ok(Ok(latest)) if latest >= level.number())
     });
-    join_all(answers).await.into_iter().all(|can_read| can_read).then_some(level)
+    join_all(answers)
+        .await
+        .into_iter()
+        .all(|can_read| can_read)
+        .then_some(level)
 }
 
 #[cfg(test)]
@@ -59,11 +69,15 @@ mod tests {
         assert_eq!(confirmed_level(&raft).await, Some(FeatureLevel::SECOND));
 
         // Release 0.1.0 closes the stream of an unknown request.
-        let closing = blixard_transport::handler(async |connection| while connection.accept_bi().await.is_ok() {});
+        let closing = blixard_transport::handler(
+            async |connection| while connection.accept_bi().await.is_ok() {},
+        );
         old.access().add_members([transport.id()]);
         old.serve(vec![(Protocol::Raft, closing)]);
         transport.learn(&old.address());
-        raft.add_learners([(NodeId(2), old.id())].into()).await.unwrap();
+        raft.add_learners([(NodeId(2), old.id())].into())
+            .await
+            .unwrap();
         raft.barrier().await.unwrap();
         assert_eq!(confirmed_level(&raft).await, None);
     }

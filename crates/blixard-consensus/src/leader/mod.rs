@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use blixard_core::{
-    Actor, COPY_LOST_AFTER_MS, Change, Command, FAILING_AFTER_MS, HEALTHY_WITHIN_MS, MembershipStep, NodeId, Note,
-    RaftView,
+    Actor, COPY_LOST_AFTER_MS, Change, Command, FAILING_AFTER_MS, HEALTHY_WITHIN_MS,
+    MembershipStep, NodeId, Note, RaftView,
 };
 use blixard_runtime::metrics::{LEADER_LOOP, Metrics};
 use blixard_runtime::trace;
@@ -47,9 +47,14 @@ const FIRST_ANSWERS_MS: u64 = 1000;
 
 /// Returns the nodes that may receive vms, or `None` while a new leader still waits for answers. A node without an
 /// answer is excluded: after an election it is probably the lost leader, and a vm placed on a dead node stays there.
-fn schedulable_nodes(view: &GroupView, members: &BTreeSet<NodeId>, leader_ms: u64) -> Option<BTreeSet<NodeId>> {
+fn schedulable_nodes(
+    view: &GroupView,
+    members: &BTreeSet<NodeId>,
+    leader_ms: u64,
+) -> Option<BTreeSet<NodeId>> {
     let heard = view.heard_from(members, u64::MAX, HEALTHY_WITHIN_MS);
-    let is_unheard = |node: &NodeId| *node != view.node && matches!(view.silent_ms.get(node), Some(None));
+    let is_unheard =
+        |node: &NodeId| *node != view.node && matches!(view.silent_ms.get(node), Some(None));
     (leader_ms >= FIRST_ANSWERS_MS || !members.iter().any(is_unheard)).then_some(heard)
 }
 
@@ -79,17 +84,24 @@ async fn run_rounds<E: Environment>(raft: &Raft<E>, metrics: &Metrics) {
             metrics.leader_rounds.inc();
             if let Err(error) = run_round(raft, &view, held, now).await {
                 metrics.leader_failures.inc();
-                tracing::warn!(error = format!("{error:#}"), "failed to carry out a decision of the leader; retrying");
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "failed to carry out a decision of the leader; retrying"
+                );
             }
         } else if leader_term.take().is_some() {
-            tracing::info!(leader = view.leader.map(|leader| leader.0), "this node is no longer the leader");
+            tracing::info!(
+                leader = view.leader.map(|leader| leader.0),
+                "this node is no longer the leader"
+            );
         }
         if leader_term.is_none() && raft.wait_as_follower(FOLLOWER_TICK).await {
             continue;
         }
         E::sleep(GATHER).await;
         // In a large cluster, the answer of some learner changes the group all the time.
-        let awaits_learners = view.is_leader() && (1..=LARGE_MEMBERS).contains(&view.learners.len());
+        let awaits_learners =
+            view.is_leader() && (1..=LARGE_MEMBERS).contains(&view.learners.len());
         let change_or_caught_up = async {
             tokio::select! {
                 // Polls in this order, because a random order would make simulations with the same seed differ.
@@ -104,9 +116,21 @@ async fn run_rounds<E: Environment>(raft: &Raft<E>, metrics: &Metrics) {
 }
 
 /// Writes a decision of this leader.
-async fn propose<E: Environment>(raft: &Raft<E>, leader: NodeId, change: Change) -> anyhow::Result<()> {
-    let command = Command { request: None, at: E::wall_clock(), by: Actor::Node(leader), change };
-    let outcome = raft.propose(&command).await.context("write a decision of the leader to the log")?;
+async fn propose<E: Environment>(
+    raft: &Raft<E>,
+    leader: NodeId,
+    change: Change,
+) -> anyhow::Result<()> {
+    let command = Command {
+        request: None,
+        at: E::wall_clock(),
+        by: Actor::Node(leader),
+        change,
+    };
+    let outcome = raft
+        .propose(&command)
+        .await
+        .context("write a decision of the leader to the log")?;
     if let Err(rejection) = outcome {
         // The state has changed since the decision. The next round decides again.
         tracing::debug!(%rejection, "a decision was rejected, because the state has changed");
@@ -116,20 +140,34 @@ async fn propose<E: Environment>(raft: &Raft<E>, leader: NodeId, change: Change)
 
 /// Carries out up to [`WRITES_MAX`] writes at the same time. Each waits for a majority, which may be far away. One
 /// after the other, many writes would delay the next decisions by minutes.
-fn write_all<F: Future<Output = anyhow::Result<()>>>(writes: impl Iterator<Item = F>) -> TryJoinAll<F> {
+fn write_all<F: Future<Output = anyhow::Result<()>>>(
+    writes: impl Iterator<Item = F>,
+) -> TryJoinAll<F> {
     try_join_all(writes.take(WRITES_MAX))
 }
 
 /// Returns the group as the decisions about voters and notes see it.
 fn raft_view(view: &GroupView, leader_term: &LeaderTerm, now: Instant) -> RaftView {
-    let others = view.voters.union(&view.learners).copied().filter(|node| *node != view.node);
-    let caught_up = view.matched.iter().filter(|(_, index)| **index + CAUGHT_UP_ENTRIES >= view.last_log);
+    let others = view
+        .voters
+        .union(&view.learners)
+        .copied()
+        .filter(|node| *node != view.node);
+    let caught_up = view
+        .matched
+        .iter()
+        .filter(|(_, index)| **index + CAUGHT_UP_ENTRIES >= view.last_log);
     RaftView {
         leader: view.node,
         voters: view.voters.clone(),
         learners: view.learners.clone(),
-        caught_up: caught_up.map(|(node, _)| *node).chain([view.node]).collect(),
-        silent_ms: others.filter_map(|node| Some((node, leader_term.silent_ms(view, node, now)?))).collect(),
+        caught_up: caught_up
+            .map(|(node, _)| *node)
+            .chain([view.node])
+            .collect(),
+        silent_ms: others
+            .filter_map(|node| Some((node, leader_term.silent_ms(view, node, now)?)))
+            .collect(),
         steady: leader_term.steady(now),
     }
 }
@@ -141,47 +179,90 @@ async fn run_round<E: Environment>(
     now: Instant,
 ) -> anyhow::Result<()> {
     let leader_ms = leader_term.age_ms(now);
-    let (step, placements, copies, ahead, mut notes, facts) = raft.read_with_index(|state, index| {
-        let members: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
-        let raft_view = raft_view(view, leader_term, now);
-        let (open, set_aside) = (schedulable_nodes(view, &members, leader_ms), state.nodes_set_aside(E::wall_clock()));
-        let present = view.heard_from(&members, leader_ms, COPY_LOST_AFTER_MS);
-        let notes = state.plan_notes(&raft_view, view.term);
-        let steady = view.heard_from(&members, leader_ms, FAILING_AFTER_MS);
-        let ends = state.plan_prefetch_ends(&steady, E::wall_clock()).into_iter();
-        let ends = ends.map(|(image, node)| Change::EndPrefetch { image, node, is_refused: false });
-        let begins = state.plan_prefetches(&steady, E::wall_clock()).into_iter();
-        let begins = begins.map(|(image, node, reason)| Change::Prefetch { image, node, reason });
-        let drains: Vec<_> = open.iter().flat_map(|open| state.plan_drains(open, E::wall_clock())).collect();
-        let copies = state.plan_copies(&present);
+    let (step, placements, copies, ahead, mut notes, facts) =
+        raft.read_with_index(|state, index| {
+            let members: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
+            let raft_view = raft_view(view, leader_term, now);
+            let (open, set_aside) = (
+                schedulable_nodes(view, &members, leader_ms),
+                state.nodes_set_aside(E::wall_clock()),
+            );
+            let present = view.heard_from(&members, leader_ms, COPY_LOST_AFTER_MS);
+            let notes = state.plan_notes(&raft_view, view.term);
+            let steady = view.heard_from(&members, leader_ms, FAILING_AFTER_MS);
+            let ends = state
+                .plan_prefetch_ends(&steady, E::wall_clock())
+                .into_iter();
+            let ends = ends.map(|(image, node)| Change::EndPrefetch {
+                image,
+                node,
+                is_refused: false,
+            });
+            let begins = state.plan_prefetches(&steady, E::wall_clock()).into_iter();
+            let begins = begins.map(|(image, node, reason)| Change::Prefetch {
+                image,
+                node,
+                reason,
+            });
+            let drains: Vec<_> = open
+                .iter()
+                .flat_map(|open| state.plan_drains(open, E::wall_clock()))
+                .collect();
+            let copies = state.plan_copies(&present);
 
-        let facts = VmFacts { index, voters: view.voters.len(), open, set_aside, present };
-        let placements = leader_term.planner.placements(&facts, state);
-        let ahead: Vec<Change> = drains.into_iter().chain(ends).chain(begins).collect();
-        (state.plan_membership(&raft_view), placements, copies, ahead, notes, facts)
-    });
-    let replication = leader_term.planner.replication(facts, raft).await.context("plan replicas")?;
+            let facts = VmFacts {
+                index,
+                voters: view.voters.len(),
+                open,
+                set_aside,
+                present,
+            };
+            let placements = leader_term.planner.placements(&facts, state);
+            let ahead: Vec<Change> = drains.into_iter().chain(ends).chain(begins).collect();
+            (
+                state.plan_membership(&raft_view),
+                placements,
+                copies,
+                ahead,
+                notes,
+                facts,
+            )
+        });
+    let replication = leader_term
+        .planner
+        .replication(facts, raft)
+        .await
+        .context("plan replicas")?;
     let placements = placements.into_iter().map(|(id, node, epoch)| {
         let place = || info_span!(target: trace::TARGET, "place", vm = %id, node = node.0);
         let span = trace::under(raft.trace_of(id), place);
         propose(raft, view.node, Change::PlaceVm { id, node, epoch }).instrument(span)
     });
     write_all(placements).await?;
-    let copies = copies.into_iter().map(|(image, node)| Change::WantCopy { image, node });
+    let copies = copies
+        .into_iter()
+        .map(|(image, node)| Change::WantCopy { image, node });
     write_all(copies.map(|change| propose(raft, view.node, change))).await?;
-    let [replication, ahead] =
-        [replication, ahead].map(|changes| write_all(changes.into_iter().map(|it| propose(raft, view.node, it))));
+    let [replication, ahead] = [replication, ahead]
+        .map(|changes| write_all(changes.into_iter().map(|it| propose(raft, view.node, it))));
     futures::future::try_join(replication, ahead).await?;
     if raft.is_joint() {
         // The change from the old voters to the new ones is not complete. A later round records the final voters.
         notes.retain(|note| !matches!(note, Note::Voters(_)));
     }
-    write_all(notes.into_iter().map(|note| propose(raft, view.node, Change::Note(note)))).await?;
+    write_all(
+        notes
+            .into_iter()
+            .map(|note| propose(raft, view.node, Change::Note(note))),
+    )
+    .await?;
     if raft.view().term != view.term {
         // The term ended while the decisions were written. Another leader may have changed the voters since.
         return Ok(());
     }
-    if matches!(step, Some(MembershipStep::AddLearners(_))) && !leader_term.may_add_learners(view, now) {
+    if matches!(step, Some(MembershipStep::AddLearners(_)))
+        && !leader_term.may_add_learners(view, now)
+    {
         return Ok(());
     }
     if let Some(step) = step {
@@ -197,14 +278,20 @@ async fn run_round<E: Environment>(
 /// Describes a step for the log.
 fn describe(step: &MembershipStep) -> String {
     match step {
-        MembershipStep::AddLearners(nodes) => {
-            nodes.iter().map(|node| format!("node {node} becomes a learner")).collect::<Vec<_>>().join(", ")
-        }
+        MembershipStep::AddLearners(nodes) => nodes
+            .iter()
+            .map(|node| format!("node {node} becomes a learner"))
+            .collect::<Vec<_>>()
+            .join(", "),
         MembershipStep::Promote(node) => format!("node {node} becomes a voter"),
         MembershipStep::Demote(node) => format!("node {node} no longer votes"),
-        MembershipStep::Replace { voter, learner } => format!("node {learner} votes in place of node {voter}"),
+        MembershipStep::Replace { voter, learner } => {
+            format!("node {learner} votes in place of node {voter}")
+        }
         MembershipStep::Remove(node) => format!("node {node} leaves"),
-        MembershipStep::StepDown { successor } => format!("node {successor} takes over the leadership"),
+        MembershipStep::StepDown { successor } => {
+            format!("node {successor} takes over the leadership")
+        }
     }
 }
 
@@ -214,8 +301,20 @@ async fn change_membership<E: Environment>(
     step: MembershipStep,
 ) -> anyhow::Result<()> {
     tracing::info!("changing the Raft group: {}", describe(&step));
-    let with = |node: NodeId| view.voters.iter().copied().chain([node]).collect::<BTreeSet<_>>();
-    let without = |node: NodeId| view.voters.iter().copied().filter(|voter| *voter != node).collect::<BTreeSet<_>>();
+    let with = |node: NodeId| {
+        view.voters
+            .iter()
+            .copied()
+            .chain([node])
+            .collect::<BTreeSet<_>>()
+    };
+    let without = |node: NodeId| {
+        view.voters
+            .iter()
+            .copied()
+            .filter(|voter| *voter != node)
+            .collect::<BTreeSet<_>>()
+    };
     match step {
         MembershipStep::AddLearners(nodes) => {
             // A missing node was removed after the plan was made.
@@ -228,7 +327,8 @@ async fn change_membership<E: Environment>(
         MembershipStep::Promote(node) => raft.set_voters(with(node)).await,
         MembershipStep::Demote(node) => raft.set_voters(without(node)).await,
         MembershipStep::Replace { voter, learner } => {
-            raft.set_voters(without(voter).into_iter().chain([learner]).collect()).await
+            raft.set_voters(without(voter).into_iter().chain([learner]).collect())
+                .await
         }
         MembershipStep::Remove(node) => {
             if view.voters.contains(&node) {
@@ -273,11 +373,21 @@ mod tests {
     #[test]
     fn a_new_leader_schedules_no_vms_on_nodes_that_have_not_answered() {
         let (lost_one, members) = view([None, Some(20)]);
-        assert_eq!(schedulable_nodes(&lost_one, &members, 100), None, "node 1 may only be slow to answer");
+        assert_eq!(
+            schedulable_nodes(&lost_one, &members, 100),
+            None,
+            "node 1 may only be slow to answer"
+        );
         let open = BTreeSet::from([NodeId(2), NodeId(3)]);
-        assert_eq!(schedulable_nodes(&lost_one, &members, FIRST_ANSWERS_MS), Some(open.clone()));
+        assert_eq!(
+            schedulable_nodes(&lost_one, &members, FIRST_ANSWERS_MS),
+            Some(open.clone())
+        );
         let (fell_silent, members) = view([Some(HEALTHY_WITHIN_MS + 1), Some(20)]);
-        assert_eq!(schedulable_nodes(&fell_silent, &members, 60_000), Some(open));
+        assert_eq!(
+            schedulable_nodes(&fell_silent, &members, 60_000),
+            Some(open)
+        );
         let (all_answered, members) = view([Some(40), Some(20)]);
         assert_eq!(
             schedulable_nodes(&all_answered, &members, 100),
@@ -294,7 +404,10 @@ mod tests {
 
         let mut state = State::default();
         for id in [NodeId(1), NodeId(2)] {
-            state.nodes.insert(id, crate::testing::node(id, crate::testing::absent(), "0.1.0"));
+            state.nodes.insert(
+                id,
+                crate::testing::node(id, crate::testing::absent(), "0.1.0"),
+            );
         }
         (raft_view(&view, &leader_term, now + TICK), state)
     }
@@ -302,9 +415,16 @@ mod tests {
     #[test]
     fn a_new_leader_removes_no_voter_before_the_remaining_ones_have_answered() {
         let (view, state) = after_election([None, Some(20)]);
-        assert_eq!(state.plan_membership(&view), None, "node 1 may be dead, and node 2 alone is no majority of two");
+        assert_eq!(
+            state.plan_membership(&view),
+            None,
+            "node 1 may be dead, and node 2 alone is no majority of two"
+        );
         let (view, state) = after_election([Some(20), Some(20)]);
-        assert_eq!(state.plan_membership(&view), Some(MembershipStep::Remove(NodeId(3))));
+        assert_eq!(
+            state.plan_membership(&view),
+            Some(MembershipStep::Remove(NodeId(3)))
+        );
     }
 
     #[test]
@@ -312,7 +432,10 @@ mod tests {
         for (silent_ms, is_back) in [(None, false), (Some(20), true)] {
             let (view, mut state) = after_election([silent_ms, Some(20)]);
             state.history.lost.insert(NodeId(1));
-            assert_eq!(state.plan_notes(&view, 2).contains(&Note::Back(NodeId(1))), is_back);
+            assert_eq!(
+                state.plan_notes(&view, 2).contains(&Note::Back(NodeId(1))),
+                is_back
+            );
         }
     }
 
@@ -334,7 +457,9 @@ mod tests {
         use crate::testing;
         let dir = tempfile::tempdir().unwrap();
         let transport = testing::transport().await;
-        let raft = testing::leader_with_incomplete_voter_change(&dir.path().join("raft"), &transport).await;
+        let raft =
+            testing::leader_with_incomplete_voter_change(&dir.path().join("raft"), &transport)
+                .await;
         assert!(raft.is_joint());
         let completed = async {
             while raft.is_joint() {
@@ -354,12 +479,19 @@ mod tests {
         use crate::testing;
         let dir = tempfile::tempdir().unwrap();
         let transport = testing::transport().await;
-        let raft = testing::leader_with_incomplete_voter_change(&dir.path().join("raft"), &transport).await;
+        let raft =
+            testing::leader_with_incomplete_voter_change(&dir.path().join("raft"), &transport)
+                .await;
         let mut view = raft.view();
         view.term -= 1;
         let now = Instant::now();
-        run_round(&raft, &view, &mut LeaderTerm::new(view.term, now), now).await.unwrap();
-        assert!(raft.is_joint(), "the change was completed by a view of an earlier term");
+        run_round(&raft, &view, &mut LeaderTerm::new(view.term, now), now)
+            .await
+            .unwrap();
+        assert!(
+            raft.is_joint(),
+            "the change was completed by a view of an earlier term"
+        );
         raft.shutdown().await;
         transport.close().await;
     }
@@ -369,13 +501,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let transport = testing::transport().await;
         let raft = testing::single_leader(&dir.path().join("raft"), &transport).await;
-        raft.add_learners(BTreeMap::from([(NodeId(2), testing::absent())])).await.unwrap();
+        raft.add_learners(BTreeMap::from([(NodeId(2), testing::absent())]))
+            .await
+            .unwrap();
         let change = raft.set_voters(BTreeSet::from([testing::NODE, NodeId(2)]));
         let error = tokio::time::timeout(Duration::from_secs(60), change)
             .await
             .expect("the change has no time limit")
             .unwrap_err();
-        assert!(format!("{error:#}").contains("no majority agreed"), "{error:#}");
+        assert!(
+            format!("{error:#}").contains("no majority agreed"),
+            "{error:#}"
+        );
         raft.shutdown().await;
         transport.close().await;
     }

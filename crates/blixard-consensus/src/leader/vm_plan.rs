@@ -38,11 +38,16 @@ pub(super) struct VmPlanner {
 }
 
 impl VmPlanner {
-    pub(super) fn placements(&mut self, facts: &VmFacts, state: &State) -> Vec<(VmId, NodeId, u64)> {
+    pub(super) fn placements(
+        &mut self,
+        facts: &VmFacts,
+        state: &State,
+    ) -> Vec<(VmId, NodeId, u64)> {
         if self.all_placed.as_ref() == Some(facts) {
             return Vec::new();
         }
-        let placements = facts.on_steady_nodes(|open| state.placements(open).take(WRITES_MAX).collect());
+        let placements =
+            facts.on_steady_nodes(|open| state.placements(open).take(WRITES_MAX).collect());
         self.all_placed = placements.is_empty().then(|| facts.clone());
         placements
     }
@@ -53,12 +58,19 @@ impl VmPlanner {
         facts: VmFacts,
         raft: &Raft<E>,
     ) -> io::Result<Vec<Change>> {
-        if self.all_replicated.as_ref() == Some(&facts) || self.replicas_due.is_some_and(|due| E::now() < due) {
+        if self.all_replicated.as_ref() == Some(&facts)
+            || self.replicas_due.is_some_and(|due| E::now() < due)
+        {
             return Ok(Vec::new());
         }
         let plan = move |state: &State, _| {
-            let protections = state.plan_protections(facts.voters).into_iter().map(Change::Availability);
-            let replicas = facts.on_steady_nodes(|open| state.plan_replicas(&facts.present, open)).into_iter();
+            let protections = state
+                .plan_protections(facts.voters)
+                .into_iter()
+                .map(Change::Availability);
+            let replicas = facts
+                .on_steady_nodes(|open| state.plan_replicas(&facts.present, open))
+                .into_iter();
             let replicas = replicas.map(|(group, nodes)| Change::SetReplicas { group, nodes });
             (protections.chain(replicas).collect::<Vec<_>>(), facts)
         };
@@ -67,7 +79,9 @@ impl VmPlanner {
             ..=REPLICATED_AT_ONCE_MAX => raft.read_with_index(plan),
             count => {
                 let planned = raft.read_slowly(plan).await?;
-                self.replicas_due = Some(E::now() + PAUSE_PER_REPLICATED * u32::try_from(count).unwrap_or(u32::MAX));
+                self.replicas_due = Some(
+                    E::now() + PAUSE_PER_REPLICATED * u32::try_from(count).unwrap_or(u32::MAX),
+                );
                 planned
             }
         };
@@ -79,8 +93,14 @@ impl VmPlanner {
 impl VmFacts {
     /// Plans with the open nodes that are not set aside. The others get what is left in a later round.
     fn on_steady_nodes<T>(&self, plan: impl Fn(&BTreeSet<NodeId>) -> Vec<T>) -> Vec<T> {
-        let Some(open) = &self.open else { return Vec::new() };
-        let first = if self.set_aside.is_empty() { Vec::new() } else { plan(&(open - &self.set_aside)) };
+        let Some(open) = &self.open else {
+            return Vec::new();
+        };
+        let first = if self.set_aside.is_empty() {
+            Vec::new()
+        } else {
+            plan(&(open - &self.set_aside))
+        };
         if first.is_empty() { plan(open) } else { first }
     }
 }

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use blixard_core::{Actor, AvailabilityChange, Change, Command, CopyAge, HEALTHY_WITHIN_MS, NodeId, State, VmId};
+use blixard_core::{
+    Actor, AvailabilityChange, Change, Command, CopyAge, HEALTHY_WITHIN_MS, NodeId, State, VmId,
+};
 use futures::StreamExt;
 
 use crate::{Environment, Raft};
@@ -27,7 +29,9 @@ where
     let mut applied = raft.watch();
     loop {
         applied.notice();
-        if raft.read(|state| state.fenced_nodes().is_empty() || state.movable_vms(&state.fenced_nodes()).is_empty()) {
+        if raft.read(|state| {
+            state.fenced_nodes().is_empty() || state.movable_vms(&state.fenced_nodes()).is_empty()
+        }) {
             E::sleep(ROUND_WAIT_MIN).await;
             applied.changed().await;
         } else if run_round(&raft, &ask).await {
@@ -40,16 +44,27 @@ where
 }
 
 /// Returns true if a VM has moved.
-async fn run_round<E: Environment, Point>(raft: &Raft<E>, ask: &impl Fn(NodeId, VmId) -> Point) -> bool
+async fn run_round<E: Environment, Point>(
+    raft: &Raft<E>,
+    ask: &impl Fn(NodeId, VmId) -> Point,
+) -> bool
 where
     Point: Future<Output = Option<CopyAge>>,
 {
     let view = raft.view();
-    if !view.is_leader() || !raft.detector.leads_longer_than(view.term, FIRST_ANSWERS, E::now()) {
+    if !view.is_leader()
+        || !raft
+            .detector
+            .leads_longer_than(view.term, FIRST_ANSWERS, E::now())
+    {
         return false;
     }
     let (open, questions) = raft.read(|state| {
-        let open = view.heard_from(&state.nodes.keys().copied().collect(), u64::MAX, HEALTHY_WITHIN_MS);
+        let open = view.heard_from(
+            &state.nodes.keys().copied().collect(),
+            u64::MAX,
+            HEALTHY_WITHIN_MS,
+        );
         let questions = replicas_to_ask(state, &open);
         (open, questions)
     });
@@ -61,18 +76,34 @@ where
 
     let now = E::wall_clock();
     let changes: Vec<AvailabilityChange> = raft.read(|state| {
-        let mut moves = state.plan_moves(&state.fenced_nodes(), &open, now, |vm, node| *points.get(&(vm, node))?);
+        let mut moves = state.plan_moves(&state.fenced_nodes(), &open, now, |vm, node| {
+            *points.get(&(vm, node))?
+        });
         let obstacle = |vm: VmId| state.availability.protections.get(&vm)?.obstacle.as_ref();
-        moves.retain(|planned| planned.to.is_ok() || planned.to.as_ref().err() != obstacle(planned.vm));
-        moves.into_iter().map(|planned| AvailabilityChange::of_move(planned, now)).collect()
+        moves.retain(|planned| {
+            planned.to.is_ok() || planned.to.as_ref().err() != obstacle(planned.vm)
+        });
+        moves
+            .into_iter()
+            .map(|planned| AvailabilityChange::of_move(planned, now))
+            .collect()
     });
     let writes = futures::stream::iter(changes).map(|change| write(raft, change));
-    writes.buffered(AT_ONCE_MAX).collect::<Vec<bool>>().await.contains(&true)
+    writes
+        .buffered(AT_ONCE_MAX)
+        .collect::<Vec<bool>>()
+        .await
+        .contains(&true)
 }
 
 fn replicas_to_ask(state: &State, open: &BTreeSet<NodeId>) -> Vec<(VmId, NodeId)> {
     let vms = state.movable_vms(&state.fenced_nodes()).into_iter();
-    let pairs = vms.flat_map(|vm| state.whole_replicas(vm).into_iter().map(|node| (vm.id, node)));
+    let pairs = vms.flat_map(|vm| {
+        state
+            .whole_replicas(vm)
+            .into_iter()
+            .map(|node| (vm.id, node))
+    });
     pairs.filter(|(_, node)| open.contains(node)).collect()
 }
 
@@ -80,7 +111,14 @@ fn replicas_to_ask(state: &State, open: &BTreeSet<NodeId>) -> Vec<(VmId, NodeId)
 async fn write<E: Environment>(raft: &Raft<E>, change: AvailabilityChange) -> bool {
     let is_move = matches!(change, AvailabilityChange::MoveVm { .. });
     let (at, by) = (E::wall_clock(), Actor::Node(raft.node));
-    let outcome = raft.propose(&Command { request: None, at, by, change: Change::Availability(change) }).await;
+    let outcome = raft
+        .propose(&Command {
+            request: None,
+            at,
+            by,
+            change: Change::Availability(change),
+        })
+        .await;
     if !matches!(outcome, Ok(Ok(_))) {
         tracing::debug!(?outcome, "a decision about a failover was not applied");
     }

@@ -3,7 +3,9 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use blixard_core::{Actor, AvailabilityChange, Change, Command, EndpointId, Grantor, LeaseRequest, NodeId, lease_ms};
+use blixard_core::{
+    Actor, AvailabilityChange, Change, Command, EndpointId, Grantor, LeaseRequest, NodeId, lease_ms,
+};
 use futures::future::join_all;
 use openraft::LinearizerOption;
 use openraft::errors::{LinearizableReadError, RaftError};
@@ -81,20 +83,33 @@ impl<E: Environment> Grants<E> {
         // A lease of the leader would rely on the clocks of the other voters, which a transfer of leadership ignores.
         let option = LinearizerOption::new(Some(Duration::ZERO), false);
         let confirmed = async {
-            let read = self.raft.get_read_linearizer(option.with_wait_timeout(self.election_max * CONFIRM_ELECTIONS));
+            let read = self.raft.get_read_linearizer(
+                option.with_wait_timeout(self.election_max * CONFIRM_ELECTIONS),
+            );
             let read = read.await.map_err(|error| match error {
-                RaftError::APIError(LinearizableReadError::ForwardToLeader(other)) => other.leader_id,
+                RaftError::APIError(LinearizableReadError::ForwardToLeader(other)) => {
+                    other.leader_id
+                }
                 _ => None,
             })?;
             self.machine.reaches(read.read_log_id().index()).await;
             Ok(read.read_log_id().committed_leader_id().term)
         };
-        E::timeout(limit, confirmed).await.unwrap_or(Err(None)).map_err(Forwarded::NotLeader)
+        E::timeout(limit, confirmed)
+            .await
+            .unwrap_or(Err(None))
+            .map_err(Forwarded::NotLeader)
     }
 
     /// Runs a decision of the grantor in a confirmed term. Returns none if a later term has begun.
-    fn decide<T>(&self, term: u64, decide: impl FnOnce(&mut Grantor, &blixard_core::State, u64) -> T) -> Option<T> {
-        let heard = self.detector.record_confirmed(E::now(), |time| self.ms_at(time));
+    fn decide<T>(
+        &self,
+        term: u64,
+        decide: impl FnOnce(&mut Grantor, &blixard_core::State, u64) -> T,
+    ) -> Option<T> {
+        let heard = self
+            .detector
+            .record_confirmed(E::now(), |time| self.ms_at(time));
         self.machine.read(|state| {
             let mut grantor = self.grantor();
             let now_ms = self.ms_at(E::now());
@@ -104,14 +119,23 @@ impl<E: Environment> Grants<E> {
     }
 
     /// Answers the request of the member with this key. Returns the granted length, if any.
-    pub(crate) async fn answer(&self, peer: EndpointId, request: LeaseRequest) -> Forwarded<Option<u64>> {
+    pub(crate) async fn answer(
+        &self,
+        peer: EndpointId,
+        request: LeaseRequest,
+    ) -> Forwarded<Option<u64>> {
         let arrived_ms = self.ms_at(E::now());
         let term = match self.confirm().await {
             Ok(term) => term,
             Err(answer) => return answer,
         };
         let granted = self.decide(term, |grantor, state, now_ms| {
-            grantor.grant(state, state.node_of(&peer)?.id, request, (arrived_ms, now_ms))
+            grantor.grant(
+                state,
+                state.node_of(&peer)?.id,
+                request,
+                (arrived_ms, now_ms),
+            )
         });
         if granted.flatten() != Some(request.length_ms) {
             self.needs_write.notify_one();
@@ -121,16 +145,33 @@ impl<E: Environment> Grants<E> {
 
     /// Writes a change in the term of its decision, or never. A proposal would be forwarded to the next leader.
     async fn write(&self, me: NodeId, term: u64, change: AvailabilityChange) {
-        if let AvailabilityChange::SetHolder { node, holder: None, .. } = change {
+        if let AvailabilityChange::SetHolder {
+            node, holder: None, ..
+        } = change
+        {
             tracing::warn!(%node, "fencing a node whose lease has ended");
         }
         let (at, by) = (E::wall_clock(), Actor::Node(me));
-        let command = Command { request: None, at, by, change: Change::Availability(change.clone()) };
+        let command = Command {
+            request: None,
+            at,
+            by,
+            change: Change::Availability(change.clone()),
+        };
         let (responder, written) = ProgressResponder::complete_only();
-        let write = self.raft.write(Logged(command.encode().into(), None)).responder(responder);
+        let write = self
+            .raft
+            .write(Logged(command.encode().into(), None))
+            .responder(responder);
 
         // After a failure, the grantor returns the change again.
-        let write = async { write.with_leader(CommittedLeaderId::new(term)).await.ok().and(written.await.ok()?.ok()) };
+        let write = async {
+            write
+                .with_leader(CommittedLeaderId::new(term))
+                .await
+                .ok()
+                .and(written.await.ok()?.ok())
+        };
         if let Ok(Some(_)) = E::timeout(ANSWER_TIMEOUT, write).await {
             self.grantor().applied(&change);
         }
@@ -142,10 +183,16 @@ pub async fn fence_nodes<E: Environment>(raft: Raft<E>) {
     let (grants, mut applied) = (&raft.grants, raft.watch());
     loop {
         applied.notice();
-        let (has_protections, has_fences) =
-            raft.read(|state| (!state.availability.protections.is_empty(), !state.fenced_nodes().is_empty()));
+        let (has_protections, has_fences) = raft.read(|state| {
+            (
+                !state.availability.protections.is_empty(),
+                !state.fenced_nodes().is_empty(),
+            )
+        });
         // A lease has to outlast the loss of a leader, an election and a request.
-        raft.detector.limit_silence(has_protections.then(|| Duration::from_millis(grants.usual_length_ms() / 3)));
+        raft.detector.limit_silence(
+            has_protections.then(|| Duration::from_millis(grants.usual_length_ms() / 3)),
+        );
         if !has_protections && !has_fences {
             E::sleep(IDLE_WAIT).await;
             applied.changed().await;
@@ -161,10 +208,20 @@ pub async fn fence_nodes<E: Environment>(raft: Raft<E>) {
         };
         let (changes, fence_ms) = grants.decide(term, Grantor::decide).unwrap_or_default();
         if !changes.is_empty() {
-            join_all(changes.into_iter().map(|change| grants.write(raft.node, term, change))).await;
+            join_all(
+                changes
+                    .into_iter()
+                    .map(|change| grants.write(raft.node, term, change)),
+            )
+            .await;
             continue;
         }
-        let until_fence = fence_ms.map(|ms| Duration::from_millis(ms.saturating_sub(grants.ms_at(E::now()))));
-        let _ = E::timeout(until_fence.unwrap_or(DECIDE_EVERY).min(DECIDE_EVERY), grants.needs_write.notified()).await;
+        let until_fence =
+            fence_ms.map(|ms| Duration::from_millis(ms.saturating_sub(grants.ms_at(E::now()))));
+        let _ = E::timeout(
+            until_fence.unwrap_or(DECIDE_EVERY).min(DECIDE_EVERY),
+            grants.needs_write.notified(),
+        )
+        .await;
     }
 }

@@ -34,7 +34,10 @@ pub trait LeaseHost: Send + Sync {
 
 /// Asks the leader for this node's lease. Returns the granted length, which counts from before this call.
 pub async fn request<E: Environment>(raft: &Raft<E>, wanted: LeaseRequest) -> Option<u64> {
-    let (request, limit) = (Request::Lease(wanted), Duration::from_millis(raft.grants.usual_length_ms() / 3));
+    let (request, limit) = (
+        Request::Lease(wanted),
+        Duration::from_millis(raft.grants.usual_length_ms() / 3),
+    );
     let answer = raft.with_leader(&request, || raft.grants.answer(raft.link.id(), wanted));
     E::timeout(limit, answer).await.ok()?.ok()?
 }
@@ -46,8 +49,12 @@ pub async fn hold<E: Environment>(raft: Raft<E>, host: impl LeaseHost) {
     let publish = |grant: Option<(u64, u64)>| {
         let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
         let before = last.as_ref().map(|(epoch, permit)| (*epoch, permit.end_ms));
-        let Some((epoch, end_ms)) = grant.max(before) else { return };
-        let Some(vms) = raft.read(|state| state.covered_vms(raft.node, epoch)) else { return };
+        let Some((epoch, end_ms)) = grant.max(before) else {
+            return;
+        };
+        let Some(vms) = raft.read(|state| state.covered_vms(raft.node, epoch)) else {
+            return;
+        };
 
         let next = (epoch, Permit::new(host.holder(), end_ms, vms));
         if last.as_ref() != Some(&next) {
@@ -67,13 +74,21 @@ pub async fn hold<E: Environment>(raft: Raft<E>, host: impl LeaseHost) {
     futures::future::join(renew(&raft, &host, &publish), follow_state).await;
 }
 
-async fn renew<E: Environment>(raft: &Raft<E>, host: &impl LeaseHost, publish: &(impl Fn(Option<(u64, u64)>) + Sync)) {
+async fn renew<E: Environment>(
+    raft: &Raft<E>,
+    host: &impl LeaseHost,
+    publish: &(impl Fn(Option<(u64, u64)>) + Sync),
+) {
     let (mut applied, mut needed_ms) = (raft.watch(), host.now_ms());
     loop {
         applied.notice();
         let asked_ms = host.now_ms();
-        let (is_needed, lease) =
-            raft.read(|state| (state.needs_lease(raft.node), state.availability.leases.get(&raft.node).copied()));
+        let (is_needed, lease) = raft.read(|state| {
+            (
+                state.needs_lease(raft.node),
+                state.availability.leases.get(&raft.node).copied(),
+            )
+        });
         if is_needed {
             needed_ms = asked_ms;
         }
@@ -83,13 +98,21 @@ async fn renew<E: Environment>(raft: &Raft<E>, host: &impl LeaseHost, publish: &
             continue;
         };
 
-        let Some(length_ms) =
-            host.renew(LeaseRequest::new(host.holder(), lease.epoch, raft.grants.usual_length_ms())).await
+        let Some(length_ms) = host
+            .renew(LeaseRequest::new(
+                host.holder(),
+                lease.epoch,
+                raft.grants.usual_length_ms(),
+            ))
+            .await
         else {
             E::sleep(RETRY_WAIT).await;
             continue;
         };
         publish(Some((lease.epoch, asked_ms + length_ms)));
-        E::sleep(Duration::from_millis((asked_ms + RENEW_EVERY_MS).saturating_sub(host.now_ms()))).await;
+        E::sleep(Duration::from_millis(
+            (asked_ms + RENEW_EVERY_MS).saturating_sub(host.now_ms()),
+        ))
+        .await;
     }
 }

@@ -26,7 +26,10 @@ pub(crate) struct CommitMark<E: Environment> {
 
 impl<E: Environment> CommitMark<E> {
     pub(crate) fn of(log: &LogStore<E>) -> Self {
-        Self { has_third_level: log.has_third_level.clone(), requests: log.requests.downgrade() }
+        Self {
+            has_third_level: log.has_third_level.clone(),
+            requests: log.requests.downgrade(),
+        }
     }
 
     async fn save(&self) -> io::Result<()> {
@@ -34,7 +37,11 @@ impl<E: Environment> CommitMark<E> {
         let request = Write(Change::Append(Vec::new()), Requester::Task(done));
         let closed = || io::Error::other("the Raft log is closed");
 
-        self.requests.upgrade().ok_or_else(closed)?.send(request).map_err(|_| closed())?;
+        self.requests
+            .upgrade()
+            .ok_or_else(closed)?
+            .send(request)
+            .map_err(|_| closed())?;
         saved.await.map_err(|_| closed())?
     }
 }
@@ -48,7 +55,9 @@ impl<E: Environment> Raft<E> {
             E::sleep(SAVE_AFTER).await;
             applied.notice();
             let has_third_level = self.read(|state| state.level >= FeatureLevel::THIRD);
-            self.commit_mark.has_third_level.store(has_third_level, Ordering::Relaxed);
+            self.commit_mark
+                .has_third_level
+                .store(has_third_level, Ordering::Relaxed);
             if let Err(error) = self.commit_mark.save().await {
                 // The writer has logged a failure of the disk.
                 tracing::debug!(%error, "failed to save the commit mark");

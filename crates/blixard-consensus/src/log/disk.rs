@@ -9,7 +9,9 @@ use std::path::{Path, PathBuf};
 use blixard_runtime::damage::Damage;
 use bytes::Bytes;
 use openraft::entry::RaftEntry;
-use redb::{Database, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition, TableError};
+use redb::{
+    Database, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition, TableError,
+};
 
 use super::journal::{self, JOURNAL_BYTES, Journal, JournalFile, JournalStart};
 use super::{Memory, Rewrite, encode};
@@ -41,11 +43,20 @@ pub(super) enum Change {
 
 impl Change {
     pub(super) fn append(entries: &[Entry]) -> Self {
-        Self::Append(entries.iter().map(|entry| (entry.index(), encode(entry).into())).collect())
+        Self::Append(
+            entries
+                .iter()
+                .map(|entry| (entry.index(), encode(entry).into()))
+                .collect(),
+        )
     }
 
     pub(super) fn rows(&self) -> Option<&[(u64, Bytes)]> {
-        if let Self::Append(rows) = self { Some(rows) } else { None }
+        if let Self::Append(rows) = self {
+            Some(rows)
+        } else {
+            None
+        }
     }
 }
 
@@ -68,7 +79,10 @@ fn journal_start(db: &Database) -> Result<Option<JournalStart>, Failure> {
         Err(TableError::TableDoesNotExist(_)) => return Ok(None),
         marks => marks?,
     };
-    Ok(marks.get(JOURNAL)?.map(|start| postcard::from_bytes(start.value())).transpose()?)
+    Ok(marks
+        .get(JOURNAL)?
+        .map(|start| postcard::from_bytes(start.value()))
+        .transpose()?)
 }
 
 /// Checks the journal of the closed log at `path`, if it has one.
@@ -76,12 +90,18 @@ fn journal_start(db: &Database) -> Result<Option<JournalStart>, Failure> {
 /// # Errors
 /// [`Damage`] when the journal is damaged or missing.
 pub(crate) fn check_journal(path: &Path, next_step: &str) -> anyhow::Result<()> {
-    let start = Database::open(path).map_err(Failure::from).and_then(|db| journal_start(&db));
-    let Some(start) = start.map_err(|error| storage_error(path, "read", error))? else { return Ok(()) };
+    let start = Database::open(path)
+        .map_err(Failure::from)
+        .and_then(|db| journal_start(&db));
+    let Some(start) = start.map_err(|error| storage_error(path, "read", error))? else {
+        return Ok(());
+    };
     let journal = journal::path_beside(path);
     match Journal::read(&JournalFile::beside(path), start) {
         Ok(_) => Ok(()),
-        Err(error) if error.kind() != io::ErrorKind::InvalidData => Err(storage_error(&journal, "read", error).into()),
+        Err(error) if error.kind() != io::ErrorKind::InvalidData => {
+            Err(storage_error(&journal, "read", error).into())
+        }
         Err(_) if !journal.exists() => Err(Damage::missing(&journal, next_step).into()),
         Err(error) => Err(Damage::new(&journal, format!("is damaged: {error}"), next_step).into()),
     }
@@ -101,15 +121,25 @@ impl Disk {
         journal_bytes: u64,
     ) -> io::Result<(Self, Memory)> {
         let journal_bytes = Some(journal_bytes);
-        let mut disk =
-            Self { db, path, journal_file, journal_bytes, journal: None, records: Vec::new(), has_failed: false };
-        let memory = disk.recover().map_err(|error| storage_error(&disk.path, "open the Raft log", error))?;
+        let mut disk = Self {
+            db,
+            path,
+            journal_file,
+            journal_bytes,
+            journal: None,
+            records: Vec::new(),
+            has_failed: false,
+        };
+        let memory = disk
+            .recover()
+            .map_err(|error| storage_error(&disk.path, "open the Raft log", error))?;
         Ok((disk, memory))
     }
 
     fn recover(&mut self) -> Result<Memory, Failure> {
         if let Some(start) = journal_start(&self.db)? {
-            let read = Journal::read(&*self.journal_file, start).map_err(|error| format!("its journal: {error}"))?;
+            let read = Journal::read(&*self.journal_file, start)
+                .map_err(|error| format!("its journal: {error}"))?;
             (self.journal, self.records) = (Some(read.0), read.1);
         }
         // This also creates missing tables.
@@ -118,12 +148,27 @@ impl Disk {
     }
 
     /// Makes changes durable, together with the commit mark.
-    pub(super) fn write(&mut self, changes: &[&Change], committed: Option<LogId>, may_journal: bool) -> io::Result<()> {
+    pub(super) fn write(
+        &mut self,
+        changes: &[&Change],
+        committed: Option<LogId>,
+        may_journal: bool,
+    ) -> io::Result<()> {
         if self.has_failed {
-            return Err(storage_error(&self.path, "write", "an earlier write has failed"));
+            return Err(storage_error(
+                &self.path,
+                "write",
+                "an earlier write has failed",
+            ));
         }
-        let started = if may_journal { self.start_journal() } else { Ok(()) };
-        started.and_then(|()| self.store(changes, committed)).inspect_err(|_| self.has_failed = true)
+        let started = if may_journal {
+            self.start_journal()
+        } else {
+            Ok(())
+        };
+        started
+            .and_then(|()| self.store(changes, committed))
+            .inspect_err(|_| self.has_failed = true)
     }
 
     fn store(&mut self, changes: &[&Change], committed: Option<LogId>) -> io::Result<()> {
@@ -131,17 +176,23 @@ impl Disk {
         if let Some((journal, rows)) = self.journal.as_mut().zip(rows) {
             let record = encode(&(committed, Vec::from_iter(rows.into_iter().flatten())));
             let failed = |error| storage_error(&journal::path_beside(&self.path), "write", error);
-            if journal.append(&*self.journal_file, &record).map_err(failed)? {
+            if journal
+                .append(&*self.journal_file, &record)
+                .map_err(failed)?
+            {
                 self.records.push(record);
                 return Ok(());
             }
         }
-        self.checkpoint(changes, Some(committed)).map_err(|error| storage_error(&self.path, "write", error))
+        self.checkpoint(changes, Some(committed))
+            .map_err(|error| storage_error(&self.path, "write", error))
     }
 
     /// Creates the journal, unless that was done or tried. No earlier release can read the log afterwards.
     fn start_journal(&mut self) -> io::Result<()> {
-        let Some(bytes) = self.journal_bytes.take().filter(|_| self.journal.is_none()) else { return Ok(()) };
+        let Some(bytes) = self.journal_bytes.take().filter(|_| self.journal.is_none()) else {
+            return Ok(());
+        };
         match Journal::create(&*self.journal_file, bytes) {
             Ok(journal) => self.journal = Some(journal),
             Err(error) => {
@@ -151,23 +202,41 @@ impl Disk {
                 return Ok(());
             }
         }
-        self.checkpoint(&[], None).map_err(|error| storage_error(&self.path, "write", error))
+        self.checkpoint(&[], None)
+            .map_err(|error| storage_error(&self.path, "write", error))
     }
 
     /// Appends the entries of a recovery and sets the vote, in one transaction.
     pub(super) fn extend(&mut self, memory: &Memory, rewrite: &Rewrite) -> io::Result<()> {
-        let is_later = memory.vote.is_some_and(|vote| vote.leader_id.term >= rewrite.vote.leader_id.term);
+        let is_later = memory
+            .vote
+            .is_some_and(|vote| vote.leader_id.term >= rewrite.vote.leader_id.term);
         if memory.last() != Some(rewrite.after) || is_later {
-            let reason = "it has changed since the recovery was planned, so there has been a leader";
+            let reason =
+                "it has changed since the recovery was planned, so there has been a leader";
             return Err(storage_error(&self.path, "write", reason));
         }
-        let changes = [&Change::append(&rewrite.entries), &Change::Vote(rewrite.vote)];
-        self.checkpoint(&changes, None).map_err(|error| storage_error(&self.path, "write", error))
+        let changes = [
+            &Change::append(&rewrite.entries),
+            &Change::Vote(rewrite.vote),
+        ];
+        self.checkpoint(&changes, None)
+            .map_err(|error| storage_error(&self.path, "write", error))
     }
 
     /// Writes the records and then the changes to the database. Without `committed`, the last record has the mark.
-    fn checkpoint(&mut self, changes: &[&Change], committed: Option<Option<LogId>>) -> Result<(), Failure> {
-        let purges = changes.iter().filter_map(|it| if let Change::Purge(upto) = it { Some(upto.index) } else { None });
+    fn checkpoint(
+        &mut self,
+        changes: &[&Change],
+        committed: Option<Option<LogId>>,
+    ) -> Result<(), Failure> {
+        let purges = changes.iter().filter_map(|it| {
+            if let Change::Purge(upto) = it {
+                Some(upto.index)
+            } else {
+                None
+            }
+        });
         let (purged, mut recorded) = (purges.max(), None);
         let txn = begin_write(&self.db)?;
         {
@@ -182,7 +251,9 @@ impl Disk {
             for change in changes {
                 match change {
                     Change::Append(rows) => {
-                        rows.iter().try_for_each(|(index, bytes)| entries.insert(index, bytes.as_ref()).map(drop))?;
+                        rows.iter().try_for_each(|(index, bytes)| {
+                            entries.insert(index, bytes.as_ref()).map(drop)
+                        })?;
                     }
                     Change::Vote(vote) => drop(marks.insert(VOTE, encode(vote).as_slice())?),
                     Change::Truncate(from) => entries.retain_in(*from.., |_, _| false)?,
@@ -224,14 +295,21 @@ fn load(db: &Database) -> Result<Memory, Failure> {
         let entry: Entry = postcard::from_bytes(bytes.value())?;
         // If nothing was purged, the log may start at any index.
         let is_open = memory.entries.is_empty() && memory.purged.is_none();
-        let expected = if is_open { index.value() } else { memory.first_index() + memory.entries.len() as u64 };
+        let expected = if is_open {
+            index.value()
+        } else {
+            memory.first_index() + memory.entries.len() as u64
+        };
         if index.value() != expected || entry.index() != expected {
             return Err(format!("entry {expected} is missing: found {}", index.value()).into());
         }
         memory.entries.push_back(entry);
     }
     let end = memory.first_index() + memory.entries.len() as u64;
-    if memory.committed.is_some_and(|committed| committed.index >= end) {
+    if memory
+        .committed
+        .is_some_and(|committed| committed.index >= end)
+    {
         // The commit mark reached the disk before its entries did, and then the host lost power. Raft finds it again.
         memory.committed = None;
     }

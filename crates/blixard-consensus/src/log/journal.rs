@@ -55,13 +55,22 @@ impl<'a> Sector<'a> {
         let (number, rest) = rest.split_first_chunk()?;
         let (record_bytes, rest) = rest.split_first_chunk()?;
         let (position, content) = rest.split_first_chunk()?;
-        let [record_bytes, position] = [record_bytes, position].map(|bytes| u32::from_le_bytes(*bytes) as usize);
-        Some(Self { number: u64::from_le_bytes(*number), record_bytes, position, content })
+        let [record_bytes, position] =
+            [record_bytes, position].map(|bytes| u32::from_le_bytes(*bytes) as usize);
+        Some(Self {
+            number: u64::from_le_bytes(*number),
+            record_bytes,
+            position,
+            content,
+        })
     }
 }
 
 fn checksum_of(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
-    *blake3::hash(bytes).as_bytes().first_chunk().expect("a hash has 32 bytes")
+    *blake3::hash(bytes)
+        .as_bytes()
+        .first_chunk()
+        .expect("a hash has 32 bytes")
 }
 
 /// Returns the space that a record of this length takes.
@@ -70,7 +79,10 @@ fn stored_bytes(record_bytes: usize) -> usize {
 }
 
 fn sectors_of(number: u64, record: &[u8]) -> Vec<u8> {
-    let (mut pages, mut pieces) = (vec![0; stored_bytes(record.len())], record.chunks(CONTENT_BYTES));
+    let (mut pages, mut pieces) = (
+        vec![0; stored_bytes(record.len())],
+        record.chunks(CONTENT_BYTES),
+    );
     for (sector, position) in pages.chunks_exact_mut(SECTOR_BYTES).zip(0_u32..) {
         let piece = pieces.next().unwrap_or_default();
         sector[8..16].copy_from_slice(&number.to_le_bytes());
@@ -90,16 +102,24 @@ fn damaged(problem: String) -> io::Error {
 /// Returns the record with this number at the start of `sectors`, or `None` if its write did not begin or end.
 fn record_at(sectors: &[Option<Sector<'_>>], number: u64) -> io::Result<Option<Vec<u8>>> {
     let first_page = sectors.iter().take(PAGE_BYTES / SECTOR_BYTES).flatten();
-    let record_bytes = first_page.filter(|it| it.number == number).map(|it| it.record_bytes).next().unwrap_or(0);
+    let record_bytes = first_page
+        .filter(|it| it.number == number)
+        .map(|it| it.record_bytes)
+        .next()
+        .unwrap_or(0);
     let count = stored_bytes(record_bytes) / SECTOR_BYTES;
-    let own = sectors.get(..count).ok_or_else(|| damaged(format!("record {number} ends after the file")))?;
+    let own = sectors
+        .get(..count)
+        .ok_or_else(|| damaged(format!("record {number} ends after the file")))?;
     if own.iter().flatten().any(|sector| sector.number < number) {
         return Ok(None);
     }
 
     let mut record = Vec::with_capacity(count * CONTENT_BYTES);
     for (position, sector) in own.iter().enumerate() {
-        let sector = sector.as_ref().filter(|it| (it.number, it.position) == (number, position));
+        let sector = sector
+            .as_ref()
+            .filter(|it| (it.number, it.position) == (number, position));
         let invalid = || damaged(format!("sector {position} of record {number} is invalid"));
         record.extend_from_slice(sector.ok_or_else(invalid)?.content);
     }
@@ -112,36 +132,61 @@ impl Journal {
     pub(super) fn create(file: &dyn StorageBackend, bytes: u64) -> io::Result<Self> {
         let empty = sectors_of(0, &[]);
         file.set_len(bytes)?;
-        (0..bytes).step_by(PAGE_BYTES).try_for_each(|offset| file.write(offset, &empty))?;
+        (0..bytes)
+            .step_by(PAGE_BYTES)
+            .try_for_each(|offset| file.write(offset, &empty))?;
         file.sync_data()?;
-        Ok(Self { bytes, next_number: 1, next_offset: 0 })
+        Ok(Self {
+            bytes,
+            next_number: 1,
+            next_offset: 0,
+        })
     }
 
     /// Reads the complete records. The journal takes no new one before [`Self::restart`].
     ///
     /// # Errors
     /// `InvalidData` when the file is damaged.
-    pub(super) fn read(file: &dyn StorageBackend, start: JournalStart) -> io::Result<(Self, Vec<Vec<u8>>)> {
+    pub(super) fn read(
+        file: &dyn StorageBackend,
+        start: JournalStart,
+    ) -> io::Result<(Self, Vec<Vec<u8>>)> {
         let bytes = file.len()?;
         if bytes != start.bytes {
             return Err(damaged(format!("it has {bytes} of {} bytes", start.bytes)));
         }
         let mut content = vec![0; usize::try_from(bytes).map_err(io::Error::other)?];
         file.read(0, &mut content)?;
-        let sectors: Vec<_> = content.chunks_exact(SECTOR_BYTES).map(Sector::parse).collect();
+        let sectors: Vec<_> = content
+            .chunks_exact(SECTOR_BYTES)
+            .map(Sector::parse)
+            .collect();
 
         let (mut records, mut rest, mut number) = (Vec::new(), sectors.as_slice(), start.number);
         while !rest.is_empty()
             && let Some(record) = record_at(rest, number)?
         {
-            (rest, number) = (&rest[stored_bytes(record.len()) / SECTOR_BYTES..], number + 1);
+            (rest, number) = (
+                &rest[stored_bytes(record.len()) / SECTOR_BYTES..],
+                number + 1,
+            );
             records.push(record);
         }
         if let Some(later) = rest.iter().flatten().find(|sector| sector.number > number) {
-            return Err(damaged(format!("it has record {}, but record {number} is missing", later.number)));
+            return Err(damaged(format!(
+                "it has record {}, but record {number} is missing",
+                later.number
+            )));
         }
         // Sectors of an incomplete record may remain, so its number is not used again.
-        Ok((Self { bytes, next_number: number + 1, next_offset: bytes }, records))
+        Ok((
+            Self {
+                bytes,
+                next_number: number + 1,
+                next_offset: bytes,
+            },
+            records,
+        ))
     }
 
     /// Appends a record and flushes it. Returns false, and writes nothing, if it does not fit.
@@ -158,7 +203,10 @@ impl Journal {
 
     /// Returns the start that holds after [`Self::restart`].
     pub(super) fn next_start(&self) -> JournalStart {
-        JournalStart { bytes: self.bytes, number: self.next_number }
+        JournalStart {
+            bytes: self.bytes,
+            number: self.next_number,
+        }
     }
 
     /// Begins to overwrite the records. The database must have their content, and [`Self::next_start`].
@@ -181,15 +229,23 @@ pub(super) fn path_beside(log: &Path) -> PathBuf {
 
 impl JournalFile {
     pub(super) fn beside(log: &Path) -> Self {
-        Self { path: path_beside(log), file: OnceLock::new() }
+        Self {
+            path: path_beside(log),
+            file: OnceLock::new(),
+        }
     }
 
     fn open(&self, creates: bool) -> io::Result<&File> {
         if let Some(file) = self.file.get() {
             return Ok(file);
         }
-        let file =
-            File::options().read(true).write(true).create(creates).truncate(false).mode(0o600).open(&self.path)?;
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create(creates)
+            .truncate(false)
+            .mode(0o600)
+            .open(&self.path)?;
         if let Some(folder) = self.path.parent().filter(|_| creates) {
             File::open(folder)?.sync_all()?;
         }
@@ -240,12 +296,16 @@ mod tests {
 
     fn holding(content: &[u8]) -> InMemoryBackend {
         let file = InMemoryBackend::new();
-        file.set_len(content.len() as u64).and_then(|()| file.write(0, content)).unwrap();
+        file.set_len(content.len() as u64)
+            .and_then(|()| file.write(0, content))
+            .unwrap();
         file
     }
 
     fn records(content: &[u8], start: JournalStart) -> Option<Vec<Vec<u8>>> {
-        Journal::read(&holding(content), start).ok().map(|(_, records)| records)
+        Journal::read(&holding(content), start)
+            .ok()
+            .map(|(_, records)| records)
     }
 
     /// Returns a journal in its second round, before and after its last record. That has the sectors 8 to 23.
@@ -265,9 +325,15 @@ mod tests {
     fn a_record_with_any_unwritten_sector_is_dropped() {
         let (start, [before, after], both) = written();
         assert_eq!(records(&after, start).unwrap(), both);
-        for unwritten in (1..=u16::MAX).step_by(251).chain((0..16).map(|sector| 1 << sector)) {
+        for unwritten in (1..=u16::MAX)
+            .step_by(251)
+            .chain((0..16).map(|sector| 1 << sector))
+        {
             let mut torn = after.clone();
-            for at in (0..16).filter(|sector| unwritten & 1 << sector != 0).map(|it| (8 + it) * SECTOR_BYTES) {
+            for at in (0..16)
+                .filter(|sector| unwritten & 1 << sector != 0)
+                .map(|it| (8 + it) * SECTOR_BYTES)
+            {
                 torn[at..][..SECTOR_BYTES].copy_from_slice(&before[at..][..SECTOR_BYTES]);
             }
             assert_eq!(records(&torn, start).unwrap(), both[..1], "{unwritten:b}");
@@ -278,10 +344,16 @@ mod tests {
     fn damage_is_reported_in_each_record_and_ignored_after_the_last() {
         let (start, [_, whole], both) = written();
         let flip: fn(&mut [u8]) = |sector| sector[100] ^= 1;
-        for (sector, damage) in (0..SECTORS).flat_map(|sector| [flip, |it| it.fill(0)].map(|damage| (sector, damage))) {
+        for (sector, damage) in
+            (0..SECTORS).flat_map(|sector| [flip, |it| it.fill(0)].map(|damage| (sector, damage)))
+        {
             let mut content = whole.clone();
             damage(&mut content[sector * SECTOR_BYTES..][..SECTOR_BYTES]);
-            assert_eq!(records(&content, start), (sector >= 24).then(|| both.to_vec()), "sector {sector}");
+            assert_eq!(
+                records(&content, start),
+                (sector >= 24).then(|| both.to_vec()),
+                "sector {sector}"
+            );
         }
         assert_eq!(records(&whole[..BYTES - PAGE_BYTES], start), None);
 

@@ -28,7 +28,9 @@ async fn close(log: LogStore<Real>) {
 }
 
 impl StoreBuilder<Group<Real>, LogStore<Real>, Machine<Real>, TempDir> for InTempDir {
-    async fn build(&self) -> Result<(TempDir, LogStore<Real>, Machine<Real>), StorageError<Group<Real>>> {
+    async fn build(
+        &self,
+    ) -> Result<(TempDir, LogStore<Real>, Machine<Real>), StorageError<Group<Real>>> {
         let dir = tempfile::tempdir().unwrap();
         let log = open(&dir.path().join("log.redb"));
         log.has_third_level.store(true, Ordering::Relaxed);
@@ -59,13 +61,19 @@ async fn a_commit_mark_without_its_entries_is_dropped() {
 }
 
 fn log_id(index: u64) -> LogId {
-    LogId::new(openraft::vote::leader_id_std::CommittedLeaderId::new(1), index)
+    LogId::new(
+        openraft::vote::leader_id_std::CommittedLeaderId::new(1),
+        index,
+    )
 }
 
 /// An entry with a command of `bytes` bytes.
 fn entry(index: u64, bytes: usize) -> Entry {
     let logged = crate::Logged(bytes::Bytes::from(vec![0; bytes]), None);
-    Entry { log_id: log_id(index), payload: EntryPayload::Normal(logged) }
+    Entry {
+        log_id: log_id(index),
+        payload: EntryPayload::Normal(logged),
+    }
 }
 
 #[tokio::test]
@@ -73,17 +81,30 @@ async fn a_batch_of_entries_fits_into_a_frame() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(&dir.path().join("log.redb"));
     let large = BATCH_BYTES_MAX / 4;
-    log.memory_mut().entries.extend((0..9).map(|index| entry(index, large)));
+    log.memory_mut()
+        .entries
+        .extend((0..9).map(|index| entry(index, large)));
     let batch = log.limited_get_log_entries(0, 9).await.unwrap();
     assert_eq!(
-        batch.iter().map(|entry| entry.log_id.index).collect::<Vec<_>>(),
+        batch
+            .iter()
+            .map(|entry| entry.log_id.index)
+            .collect::<Vec<_>>(),
         [0, 1, 2],
         "the overhead of entries does not count"
     );
     // An entry above the limit is sent alone, so that there is always progress.
-    log.memory_mut().entries.extend((9..11).map(|index| entry(index, 2 * BATCH_BYTES_MAX)));
+    log.memory_mut()
+        .entries
+        .extend((9..11).map(|index| entry(index, 2 * BATCH_BYTES_MAX)));
     let alone = log.limited_get_log_entries(9, 11).await.unwrap();
-    assert_eq!(alone.iter().map(|entry| entry.log_id.index).collect::<Vec<_>>(), [9]);
+    assert_eq!(
+        alone
+            .iter()
+            .map(|entry| entry.log_id.index)
+            .collect::<Vec<_>>(),
+        [9]
+    );
     assert_eq!(log.limited_get_log_entries(3, 5).await.unwrap().len(), 2);
 }
 
@@ -100,27 +121,51 @@ async fn entries_in_the_journal_survive_a_restart_and_their_loss_is_reported() {
     // The large entries fill the journal once. The truncated ones must not come back.
     log.has_third_level.store(true, Ordering::Relaxed);
     for index in 1..8 {
-        log.blocking_append([entry(index, 700 << 10)]).await.unwrap();
+        log.blocking_append([entry(index, 700 << 10)])
+            .await
+            .unwrap();
     }
     log.truncate_after(Some(log_id(6))).await.unwrap();
-    log.blocking_append([entry(7, 1), entry(8, 1)]).await.unwrap();
+    log.blocking_append([entry(7, 1), entry(8, 1)])
+        .await
+        .unwrap();
     log.purge(log_id(7)).await.unwrap();
     log.save_committed(Some(log_id(8))).await.unwrap();
     let database = std::fs::read(&path).unwrap();
     log.blocking_append([entry(9, 2)]).await.unwrap();
-    assert!(std::fs::read(&path).unwrap() == database, "an append has changed the database");
+    assert!(
+        std::fs::read(&path).unwrap() == database,
+        "an append has changed the database"
+    );
     close(log).await;
 
-    let (good, problem) = (std::fs::read(&journal).unwrap(), || crate::prepare(&dir, true).unwrap_err());
+    let (good, problem) = (std::fs::read(&journal).unwrap(), || {
+        crate::prepare(&dir, true).unwrap_err()
+    });
     std::fs::write(&journal, [&[!good[0]], &good[1..]].concat()).unwrap();
-    assert!(problem().downcast::<Damage>().unwrap().to_string().contains("log.journal is damaged: sector 0 of"));
+    assert!(
+        problem()
+            .downcast::<Damage>()
+            .unwrap()
+            .to_string()
+            .contains("log.journal is damaged: sector 0 of")
+    );
     std::fs::remove_file(&journal).unwrap();
-    assert!(problem().downcast::<Damage>().unwrap().to_string().contains("log.journal is missing"));
+    assert!(
+        problem()
+            .downcast::<Damage>()
+            .unwrap()
+            .to_string()
+            .contains("log.journal is missing")
+    );
     std::fs::write(&journal, good).unwrap();
     for _ in 0..2 {
         crate::prepare(&dir, true).unwrap();
         let mut log = open(&path);
-        assert_eq!(log.try_get_log_entries(..).await.unwrap(), [entry(8, 1), entry(9, 2)]);
+        assert_eq!(
+            log.try_get_log_entries(..).await.unwrap(),
+            [entry(8, 1), entry(9, 2)]
+        );
         assert_eq!(log.read_committed().await.unwrap(), Some(log_id(8)));
         close(log).await;
     }
@@ -144,7 +189,11 @@ impl StorageBackend for FailingFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        if self.1.load(Ordering::Relaxed) { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+        if self.1.load(Ordering::Relaxed) {
+            Err(io::ErrorKind::StorageFull.into())
+        } else {
+            Ok(())
+        }
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
@@ -155,12 +204,17 @@ impl StorageBackend for FailingFile {
 #[test]
 fn a_log_works_without_a_journal_but_ends_when_its_journal_fails() {
     let results = |failures: [bool; 3]| {
-        let (file, db) = (FailingFile::default(), Database::builder().create_with_backend(InMemoryBackend::new()));
+        let (file, db) = (
+            FailingFile::default(),
+            Database::builder().create_with_backend(InMemoryBackend::new()),
+        );
         let fails = file.1.clone();
-        let (mut disk, _) = Disk::open_with(db.unwrap(), "log".into(), Box::new(file), 64 << 10).unwrap();
+        let (mut disk, _) =
+            Disk::open_with(db.unwrap(), "log".into(), Box::new(file), 64 << 10).unwrap();
         [0, 1, 2].map(|index| {
             fails.store(failures[index], Ordering::Relaxed);
-            disk.write(&[&Change::append(&[entry(index as u64, 1)])], None, true).is_ok()
+            disk.write(&[&Change::append(&[entry(index as u64, 1)])], None, true)
+                .is_ok()
         })
     };
     assert_eq!(results([true, true, true]), [true, true, true]);

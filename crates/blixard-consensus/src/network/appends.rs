@@ -41,7 +41,11 @@ pub(super) async fn write_appends<E: Environment>(
             Some(pause) => Some((pause, learners.await_answer().await)),
             None => None,
         };
-        let mut turn = if to.is_learner() { Some(learners.turn::<E>().await) } else { None };
+        let mut turn = if to.is_learner() {
+            Some(learners.turn::<E>().await)
+        } else {
+            None
+        };
         let (mut next, mut batch, mut batch_bytes) = (Some(first), Vec::new(), 0);
         while let Some(request) = next {
             let (start, command_bytes) = (out.len(), command_bytes(&request));
@@ -55,9 +59,16 @@ pub(super) async fn write_appends<E: Environment>(
             }
             // Compression does not lessen what the member has to hold and to write.
             let bytes = command_bytes.max(out.len() - start);
-            batch.push(Sent { transfer_time: transfer_time(bytes as u64), answered: None });
+            batch.push(Sent {
+                transfer_time: transfer_time(bytes as u64),
+                answered: None,
+            });
             batch_bytes += bytes;
-            next = if batch_bytes < BATCH_BYTES { input.next().now_or_never().flatten() } else { None };
+            next = if batch_bytes < BATCH_BYTES {
+                input.next().now_or_never().flatten()
+            } else {
+                None
+            };
         }
         if let Some(turn) = turn {
             turn.end(out.len(), E::now());
@@ -68,13 +79,18 @@ pub(super) async fn write_appends<E: Environment>(
                 let (answered, answer) = oneshot::channel();
                 batch.last_mut().expect("a batch has a request").answered = Some(answered);
                 // A member that catches up gets full batches as fast as the rate allows.
-                let pause = if batch_bytes < BATCH_BYTES { pause } else { Duration::ZERO };
+                let pause = if batch_bytes < BATCH_BYTES {
+                    pause
+                } else {
+                    Duration::ZERO
+                };
                 let waiting = async {
                     let _ = E::timeout(awaited_for(out.len()), answer).await;
                     drop(permit);
                     E::sleep(pause).await;
                 };
-                let (written, ()) = futures::future::join(write(&mut send, &out, batch, &sent), waiting).await;
+                let (written, ()) =
+                    futures::future::join(write(&mut send, &out, batch, &sent), waiting).await;
                 out = BytesMut::new();
                 written
             }
@@ -96,7 +112,12 @@ fn command_bytes<E: Environment>(request: &AppendEntriesRequest<Group<E>>) -> us
     sizes.sum()
 }
 
-async fn write(send: &mut Outgoing, frames: &[u8], batch: Vec<Sent>, sent: &mpsc::Sender<Sent>) -> Option<()> {
+async fn write(
+    send: &mut Outgoing,
+    frames: &[u8],
+    batch: Vec<Sent>,
+    sent: &mpsc::Sender<Sent>,
+) -> Option<()> {
     for request in batch {
         sent.send(request).await.ok()?;
     }
@@ -121,9 +142,17 @@ mod tests {
 
     fn request(entries: u64, bytes: usize) -> AppendEntriesRequest<Group<Real>> {
         let payload = EntryPayload::Normal(Logged(Bytes::from(vec![0; bytes]), None));
-        let entry = |index| Entry { log_id: LogId::new(CommittedLeaderId::new(1), index), payload: payload.clone() };
+        let entry = |index| Entry {
+            log_id: LogId::new(CommittedLeaderId::new(1), index),
+            payload: payload.clone(),
+        };
         let entries = (0..entries).map(entry).collect();
-        AppendEntriesRequest { vote: Vote::new(1, 1), prev_log_id: None, leader_commit: None, entries }
+        AppendEntriesRequest {
+            vote: Vote::new(1, 1),
+            prev_log_id: None,
+            leader_commit: None,
+            entries,
+        }
     }
 
     /// Returns the heartbeats to a member of a group whose voters are 1 and 2.
@@ -137,17 +166,40 @@ mod tests {
     async fn the_time_limit_grows_with_the_size_of_a_request() {
         let ((sent, mut times), sink) = (mpsc::channel(2), Box::new(tokio::io::sink()));
         let input = futures::stream::iter([request(1, 1), request(1, 1 << 20)]);
-        write_appends(sink, input, sent, to(2, None), Learners::new(Arc::default())).await;
+        write_appends(
+            sink,
+            input,
+            sent,
+            to(2, None),
+            Learners::new(Arc::default()),
+        )
+        .await;
         assert_eq!(times.recv().await.unwrap().transfer_time.as_secs(), 0);
-        assert_eq!(times.recv().await.unwrap().transfer_time.as_secs(), 32, "1 MiB at 32 KiB/s");
-        assert_eq!(snapshot_timeout(1 << 20), SNAPSHOT_TIMEOUT + Duration::from_secs(32));
+        assert_eq!(
+            times.recv().await.unwrap().transfer_time.as_secs(),
+            32,
+            "1 MiB at 32 KiB/s"
+        );
+        assert_eq!(
+            snapshot_timeout(1 << 20),
+            SNAPSHOT_TIMEOUT + Duration::from_secs(32)
+        );
     }
 
     #[tokio::test]
     async fn entries_that_compress_well_count_with_their_full_size() {
         let ((send, _recv), (sent, mut times)) = (tokio::io::duplex(1), mpsc::channel(2));
-        let (input, learners) = ([(); 2].map(|()| request(16, 64 << 10)), Learners::new(Arc::new(true.into())));
-        let writing = write_appends(Box::new(send), futures::stream::iter(input), sent, to(3, None), learners);
+        let (input, learners) = (
+            [(); 2].map(|()| request(16, 64 << 10)),
+            Learners::new(Arc::new(true.into())),
+        );
+        let writing = write_appends(
+            Box::new(send),
+            futures::stream::iter(input),
+            sent,
+            to(3, None),
+            learners,
+        );
         // Nothing reads, so it stops in its first write.
         assert!(writing.now_or_never().is_none());
         assert_eq!(times.recv().await.unwrap().transfer_time.as_secs(), 32);
@@ -158,10 +210,23 @@ mod tests {
     async fn only_learners_get_compressed_entries_and_only_from_level_3_on() {
         for (node, has_third_level, blocks) in [(2, true, 0), (3, false, 0), (3, true, 4)] {
             let ((send, mut recv), (sent, _times)) = (tokio::io::duplex(1 << 20), mpsc::channel(1));
-            let (input, learners) = ([request(200, 50)], Learners::new(Arc::new(has_third_level.into())));
-            write_appends(Box::new(send), futures::stream::iter(input), sent, to(node, None), learners).await;
+            let (input, learners) = (
+                [request(200, 50)],
+                Learners::new(Arc::new(has_third_level.into())),
+            );
+            write_appends(
+                Box::new(send),
+                futures::stream::iter(input),
+                sent,
+                to(node, None),
+                learners,
+            )
+            .await;
 
-            let frame = read_frame::<Real>(&mut recv, &mut BytesMut::new()).await.unwrap().unwrap();
+            let frame = read_frame::<Real>(&mut recv, &mut BytesMut::new())
+                .await
+                .unwrap()
+                .unwrap();
             let received = Received::<Real>::decode(&frame).unwrap();
             assert_eq!(received.blocks.len(), blocks, "node {node}");
             assert_eq!(received.expand().unwrap().entries, request(200, 50).entries);
@@ -170,13 +235,22 @@ mod tests {
 
     #[tokio::test]
     async fn silent_learners_of_a_large_group_delay_the_others_only_briefly() {
-        let ((sent, mut announced), learners) = (mpsc::channel(AWAITED_MAX + 1), Learners::new(Arc::default()));
+        let ((sent, mut announced), learners) = (
+            mpsc::channel(AWAITED_MAX + 1),
+            Learners::new(Arc::default()),
+        );
         let start = std::time::Instant::now();
         for _ in 0..=AWAITED_MAX {
             // Nothing reads from it, so the write never ends.
-            let ((send, recv), input) = (tokio::io::duplex(1), futures::stream::iter([request(1, 1)]));
-            let writing =
-                write_appends(Box::new(send), input, sent.clone(), to(3, Some(Duration::ZERO)), learners.clone());
+            let ((send, recv), input) =
+                (tokio::io::duplex(1), futures::stream::iter([request(1, 1)]));
+            let writing = write_appends(
+                Box::new(send),
+                input,
+                sent.clone(),
+                to(3, Some(Duration::ZERO)),
+                learners.clone(),
+            );
             tokio::spawn(async move { (writing.await, recv) });
         }
 
@@ -185,6 +259,9 @@ mod tests {
             let next = tokio::time::timeout(Duration::from_secs(60), announced.recv()).await;
             unanswered.push(next.expect("silent learners keep their places").unwrap());
         }
-        assert!(start.elapsed() >= awaited_for(0), "more answers were awaited than allowed");
+        assert!(
+            start.elapsed() >= awaited_for(0),
+            "more answers were awaited than allowed"
+        );
     }
 }

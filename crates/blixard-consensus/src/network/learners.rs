@@ -63,18 +63,31 @@ pub(super) struct Turn<'a> {
 impl Learners {
     /// `may_compress` has to be true only when all members can read compressed entries.
     pub(crate) fn new(may_compress: Arc<AtomicBool>) -> Self {
-        let [awaited, snapshots] = [AWAITED_MAX, SNAPSHOTS_MAX].map(|permits| Arc::new(Semaphore::new(permits)));
-        Self { awaited, snapshots, sends: Arc::default(), may_compress }
+        let [awaited, snapshots] =
+            [AWAITED_MAX, SNAPSHOTS_MAX].map(|permits| Arc::new(Semaphore::new(permits)));
+        Self {
+            awaited,
+            snapshots,
+            sends: Arc::default(),
+            may_compress,
+        }
     }
 
     /// Waits until one more answer may be awaited.
     pub(super) async fn await_answer(&self) -> SemaphorePermit<'_> {
-        self.awaited.acquire().await.expect("the semaphore is never closed")
+        self.awaited
+            .acquire()
+            .await
+            .expect("the semaphore is never closed")
     }
 
     /// Waits until one more snapshot may be sent.
     pub(super) async fn begin_snapshot(&self) -> OwnedSemaphorePermit {
-        self.snapshots.clone().acquire_owned().await.expect("the semaphore is never closed")
+        self.snapshots
+            .clone()
+            .acquire_owned()
+            .await
+            .expect("the semaphore is never closed")
     }
 
     /// Waits for the turns of earlier callers, and for the rate.
@@ -84,13 +97,18 @@ impl Learners {
         if !wait.is_zero() {
             E::sleep(wait).await;
         }
-        Turn { sends, may_compress: self.may_compress.load(Ordering::Relaxed) }
+        Turn {
+            sends,
+            may_compress: self.may_compress.load(Ordering::Relaxed),
+        }
     }
 }
 
 impl Sends {
     fn wait(&self, now: Instant) -> Duration {
-        self.busy_until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now + CREDIT))
+        self.busy_until.map_or(Duration::ZERO, |until| {
+            until.saturating_duration_since(now + CREDIT)
+        })
     }
 }
 
@@ -101,13 +119,18 @@ impl Turn<'_> {
         buffer: &mut BytesMut,
         request: AppendEntriesRequest<Group<E>>,
     ) -> io::Result<()> {
-        if self.may_compress { self.sends.blocks.put(buffer, request) } else { put_frame(buffer, &request) }
+        if self.may_compress {
+            self.sends.blocks.put(buffer, request)
+        } else {
+            put_frame(buffer, &request)
+        }
     }
 
     /// Counts a send of this many bytes.
     pub(super) fn end(mut self, bytes: usize, now: Instant) {
         let begin = self.sends.busy_until.map_or(now, |until| until.max(now));
-        self.sends.busy_until = Some(begin + SEND_COST + Duration::from_secs_f64(bytes as f64 / BYTES_PER_S));
+        self.sends.busy_until =
+            Some(begin + SEND_COST + Duration::from_secs_f64(bytes as f64 / BYTES_PER_S));
     }
 }
 
@@ -118,15 +141,27 @@ mod tests {
 
     #[test]
     fn all_learners_share_one_rate_of_sends_and_of_bytes() {
-        let (learners, now, ms) = (Learners::new(Arc::default()), Instant::now(), Duration::from_millis(1));
+        let (learners, now, ms) = (
+            Learners::new(Arc::default()),
+            Instant::now(),
+            Duration::from_millis(1),
+        );
         let wait_after = |sends, bytes, at| {
             for _ in 0..sends {
-                Turn { sends: learners.sends.try_lock().unwrap(), may_compress: false }.end(bytes, at);
+                Turn {
+                    sends: learners.sends.try_lock().unwrap(),
+                    may_compress: false,
+                }
+                .end(bytes, at);
             }
             learners.sends.try_lock().unwrap().wait(at)
         };
         assert_eq!(wait_after(128, 0, now), Duration::ZERO);
         assert_eq!(wait_after(2000, 0, now), 1000 * ms);
-        assert_eq!(wait_after(2, 32 << 20, now + 9000 * ms), 937 * ms, "time without sends is saved up");
+        assert_eq!(
+            wait_after(2, 32 << 20, now + 9000 * ms),
+            937 * ms,
+            "time without sends is saved up"
+        );
     }
 }

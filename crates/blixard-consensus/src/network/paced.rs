@@ -22,7 +22,10 @@ use crate::wire::Request;
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The answer of the member, and the stream for the next heartbeat.
-type Answered<E> = (Result<AppendEntriesResponse<Group<E>>, RPCError<Group<E>>>, Option<UnaryStream>);
+type Answered<E> = (
+    Result<AppendEntriesResponse<Group<E>>, RPCError<Group<E>>>,
+    Option<UnaryStream>,
+);
 
 /// The last heartbeat to one member.
 #[derive(Default)]
@@ -42,7 +45,10 @@ impl<E: Environment> Peer<E> {
         let known = request.prev_log_id;
         loop {
             let Some((named, answer)) = &mut self.paced.awaited else {
-                let waited = self.paced.sent_at.map_or(Duration::MAX, |at| E::now().saturating_duration_since(at));
+                let waited = self
+                    .paced
+                    .sent_at
+                    .map_or(Duration::MAX, |at| E::now().saturating_duration_since(at));
                 if let Some(wait) = pause.max(REPEAT_EVERY).checked_sub(waited) {
                     E::sleep(wait).await;
                 }
@@ -64,13 +70,33 @@ impl<E: Environment> Peer<E> {
     }
 
     fn send_paced(&mut self, request: AppendEntriesRequest<Group<E>>) {
-        let (link, heartbeats, paced) = (self.link.clone(), self.heartbeats.clone(), PacedHeartbeat::default());
+        let (link, heartbeats, paced) = (
+            self.link.clone(),
+            self.heartbeats.clone(),
+            PacedHeartbeat::default(),
+        );
         let (stream, learners) = (self.stream.take(), self.learners.clone());
-        let mut sender = Self { link, endpoint: self.endpoint, stream, heartbeats, learners, paced };
+        let mut sender = Self {
+            link,
+            endpoint: self.endpoint,
+            stream,
+            heartbeats,
+            learners,
+            paced,
+        };
         let (done, answer) = oneshot::channel();
-        self.paced = PacedHeartbeat { sent_at: Some(E::now()), awaited: Some((request.prev_log_id, answer)) };
+        self.paced = PacedHeartbeat {
+            sent_at: Some(E::now()),
+            awaited: Some((request.prev_log_id, answer)),
+        };
         E::spawn(async move {
-            let answer = sender.call(Request::Append(request), Bytes::new(), E::answer_timeout(TIMEOUT)).await;
+            let answer = sender
+                .call(
+                    Request::Append(request),
+                    Bytes::new(),
+                    E::answer_timeout(TIMEOUT),
+                )
+                .await;
             // The member may have been removed meanwhile.
             let _ = done.send((answer, sender.stream));
         });
@@ -102,12 +128,17 @@ mod tests {
         let answer = handler(move |connection| {
             let counted = counted.clone();
             async move {
-                let ((mut send, mut recv), mut buffer) = (connection.accept_bi().await.unwrap(), BytesMut::new());
+                let ((mut send, mut recv), mut buffer) =
+                    (connection.accept_bi().await.unwrap(), BytesMut::new());
                 recv.read_u8().await.unwrap();
                 while let Ok(Some(_)) = read_frame::<Real>(&mut recv, &mut buffer).await {
                     counted.fetch_add(1, Ordering::Relaxed);
                     let mut out = BytesMut::new();
-                    put_frame(&mut out, &Ok::<_, String>(AppendEntriesResponse::<Group<Real>>::Success)).unwrap();
+                    put_frame(
+                        &mut out,
+                        &Ok::<_, String>(AppendEntriesResponse::<Group<Real>>::Success),
+                    )
+                    .unwrap();
                     send.write_all(&out).await.unwrap();
                 }
             }
@@ -117,17 +148,47 @@ mod tests {
         leader.learn(&member.address());
         leader.connect(member.id(), Protocol::Raft).await.unwrap();
 
-        let mut network = Network::<Real>::new(Arc::new(leader), Default::default(), Learners::new(Arc::default()));
-        let mut peer = network.new_client(2, &openraft::BasicNode::new(member.id())).await;
-        let request =
-            || AppendEntriesRequest { vote: Vote::new(1, 1), prev_log_id: None, leader_commit: None, entries: vec![] };
+        let mut network = Network::<Real>::new(
+            Arc::new(leader),
+            Default::default(),
+            Learners::new(Arc::default()),
+        );
+        let mut peer = network
+            .new_client(2, &openraft::BasicNode::new(member.id()))
+            .await;
+        let request = || AppendEntriesRequest {
+            vote: Vote::new(1, 1),
+            prev_log_id: None,
+            leader_commit: None,
+            entries: vec![],
+        };
         let pause = Duration::from_secs(3600);
-        (0..20).for_each(|_| assert!(peer.paced_heartbeat(request(), pause).now_or_never().is_none()));
-        assert!(matches!(peer.paced_heartbeat(request(), pause).await, Ok(Ok(None))));
-        assert!(peer.paced_heartbeat(request(), pause).now_or_never().is_none() && peer.paced.awaited.is_none());
+        (0..20).for_each(|_| {
+            assert!(
+                peer.paced_heartbeat(request(), pause)
+                    .now_or_never()
+                    .is_none()
+            )
+        });
+        assert!(matches!(
+            peer.paced_heartbeat(request(), pause).await,
+            Ok(Ok(None))
+        ));
+        assert!(
+            peer.paced_heartbeat(request(), pause)
+                .now_or_never()
+                .is_none()
+                && peer.paced.awaited.is_none()
+        );
         assert_eq!(received.load(Ordering::Relaxed), 1);
 
-        let early = tokio::time::timeout(Duration::from_secs(60), peer.paced_heartbeat(request(), REPEAT_EVERY));
-        assert!(matches!(early.await, Ok(Ok(Ok(None)))), "a call before the next heartbeat is due never ends");
+        let early = tokio::time::timeout(
+            Duration::from_secs(60),
+            peer.paced_heartbeat(request(), REPEAT_EVERY),
+        );
+        assert!(
+            matches!(early.await, Ok(Ok(Ok(None)))),
+            "a call before the next heartbeat is due never ends"
+        );
     }
 }

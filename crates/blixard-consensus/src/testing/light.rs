@@ -10,7 +10,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use blixard_core::{Actor, Change, Command, DiskId, EndpointId, NodeId, Observed, Outcome, Phase, VmId};
+use blixard_core::{
+    Actor, Change, Command, DiskId, EndpointId, NodeId, Observed, Outcome, Phase, VmId,
+};
 use blixard_runtime::clock;
 use blixard_transport::{Protocol, Transport, handler};
 use bytes::{Bytes, BytesMut};
@@ -41,11 +43,21 @@ pub struct LightMembers {
 impl LightMembers {
     /// Prepares members for a cluster with these voters.
     pub fn new(voters: BTreeMap<NodeId, EndpointId>) -> Arc<Self> {
-        Arc::new(Self { voters, leader: AtomicU64::new(0), decoded: AtomicU64::new(0), placed: Mutex::default() })
+        Arc::new(Self {
+            voters,
+            leader: AtomicU64::new(0),
+            decoded: AtomicU64::new(0),
+            placed: Mutex::default(),
+        })
     }
 
     /// Starts a member. Its transport must know the voters, and the caller has it admitted.
-    pub fn start(self: &Arc<Self>, node: NodeId, transport: &Transport, documents: blixard_transport::Handler) {
+    pub fn start(
+        self: &Arc<Self>,
+        node: NodeId,
+        transport: &Transport,
+        documents: blixard_transport::Handler,
+    ) {
         let (send, placed) = mpsc::unbounded_channel();
         self.placed.lock().unwrap().insert(node, send);
         let members = self.clone();
@@ -57,7 +69,10 @@ impl LightMembers {
                 }
             }
         });
-        transport.serve(vec![(Protocol::Raft, serve), (Protocol::Documents, documents)]);
+        transport.serve(vec![
+            (Protocol::Raft, serve),
+            (Protocol::Documents, documents),
+        ]);
         tokio::spawn(self.clone().report(node, transport.clone(), placed));
     }
 
@@ -67,14 +82,28 @@ impl LightMembers {
             let mut out = BytesMut::new();
             if kind == KIND_APPEND {
                 let request = self.expand(&frame)?;
-                let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-                put_frame(&mut out, &self.append(&request).into_stream_result(request.prev_log_id, last))?;
+                let last = request
+                    .entries
+                    .last()
+                    .map(|entry| entry.log_id)
+                    .or(request.prev_log_id);
+                put_frame(
+                    &mut out,
+                    &self
+                        .append(&request)
+                        .into_stream_result(request.prev_log_id, last),
+                )?;
             } else {
                 match decode::<Request<Real>>(&frame)? {
-                    Request::Append(request) => put_frame(&mut out, &Ok::<_, String>(self.append(&request)))?,
+                    Request::Append(request) => {
+                        put_frame(&mut out, &Ok::<_, String>(self.append(&request)))?
+                    }
                     Request::Snapshot(vote, _, len) => {
                         read_bytes(&mut recv, &mut buffer, len).await?;
-                        put_frame(&mut out, &Ok::<_, String>(SnapshotResponse::<Group<Real>>::new(vote)))?;
+                        put_frame(
+                            &mut out,
+                            &Ok::<_, String>(SnapshotResponse::<Group<Real>>::new(vote)),
+                        )?;
                     }
                     _ => break,
                 }
@@ -87,32 +116,66 @@ impl LightMembers {
     /// Decodes a request. It lacks all blocks but the last one if another member has received its entries.
     fn expand(&self, frame: &[u8]) -> io::Result<AppendEntriesRequest<Group<Real>>> {
         let mut received = Received::decode(frame)?;
-        received.blocks.drain(..received.blocks.len().saturating_sub(1));
+        received
+            .blocks
+            .drain(..received.blocks.len().saturating_sub(1));
         let request = received.expand()?;
-        let is_new = request.entries.last().is_some_and(|it| it.log_id.index > self.decoded.load(Ordering::Relaxed));
-        if is_new { Received::decode(frame)?.expand() } else { Ok(request) }
+        let is_new = request
+            .entries
+            .last()
+            .is_some_and(|it| it.log_id.index > self.decoded.load(Ordering::Relaxed));
+        if is_new {
+            Received::decode(frame)?.expand()
+        } else {
+            Ok(request)
+        }
     }
 
-    fn append(&self, request: &AppendEntriesRequest<Group<Real>>) -> AppendEntriesResponse<Group<Real>> {
-        self.leader.store(request.vote.leader_id.voted_for, Ordering::Relaxed);
-        if request.prev_log_id.is_some_and(|id| id.index > self.decoded.load(Ordering::Relaxed)) {
+    fn append(
+        &self,
+        request: &AppendEntriesRequest<Group<Real>>,
+    ) -> AppendEntriesResponse<Group<Real>> {
+        self.leader
+            .store(request.vote.leader_id.voted_for, Ordering::Relaxed);
+        if request
+            .prev_log_id
+            .is_some_and(|id| id.index > self.decoded.load(Ordering::Relaxed))
+        {
             return AppendEntriesResponse::Conflict;
         }
         for entry in &request.entries {
-            if self.decoded.fetch_max(entry.log_id.index, Ordering::Relaxed) < entry.log_id.index
+            if self
+                .decoded
+                .fetch_max(entry.log_id.index, Ordering::Relaxed)
+                < entry.log_id.index
                 && let EntryPayload::Normal(logged) = &entry.payload
-                && let Change::PlaceVm { id, node, epoch } = Command::decode(&logged.0).unwrap().change
+                && let Change::PlaceVm { id, node, epoch } =
+                    Command::decode(&logged.0).unwrap().change
             {
-                self.placed.lock().unwrap()[&node].send((id, epoch)).unwrap();
+                self.placed.lock().unwrap()[&node]
+                    .send((id, epoch))
+                    .unwrap();
             }
         }
         AppendEntriesResponse::Success
     }
 
-    async fn ask<T: serde::de::DeserializeOwned + Send>(&self, transport: &Transport, request: &Request<Real>) -> bool {
-        let Some(leader) = self.voters.get(&NodeId(self.leader.load(Ordering::Relaxed))) else { return false };
+    async fn ask<T: serde::de::DeserializeOwned + Send>(
+        &self,
+        transport: &Transport,
+        request: &Request<Real>,
+    ) -> bool {
+        let Some(leader) = self
+            .voters
+            .get(&NodeId(self.leader.load(Ordering::Relaxed)))
+        else {
+            return false;
+        };
         let asking = network::ask(transport, *leader, request, Instant::now() + ANSWER_TIMEOUT);
-        matches!(tokio::time::timeout(ANSWER_TIMEOUT, asking).await, Ok(Ok(Forwarded::<T>::Done(_))))
+        matches!(
+            tokio::time::timeout(ANSWER_TIMEOUT, asking).await,
+            Ok(Ok(Forwarded::<T>::Done(_)))
+        )
     }
 
     /// Reports the disk and the running guest of each VM, as an agent does.
@@ -131,11 +194,30 @@ impl LightMembers {
                 _ = placed.recv_many(&mut vms, 64) => {}
             }
             let reports = vms.iter().flat_map(|&(id, epoch)| {
-                let observed = Observed { epoch, run: 1, phase: Phase::Running, since: clock::now(), restarts: 0 };
-                let disk = Change::ReportVmDisk { disk: DiskId::of_vm(id), node, epoch, present: true };
+                let observed = Observed {
+                    epoch,
+                    run: 1,
+                    phase: Phase::Running,
+                    since: clock::now(),
+                    restarts: 0,
+                };
+                let disk = Change::ReportVmDisk {
+                    disk: DiskId::of_vm(id),
+                    node,
+                    epoch,
+                    present: true,
+                };
                 [disk, Change::ReportVm { id, node, observed }]
             });
-            let encode = |change| Command { request: None, at: clock::now(), by: Actor::Node(node), change }.encode();
+            let encode = |change| {
+                Command {
+                    request: None,
+                    at: clock::now(),
+                    by: Actor::Node(node),
+                    change,
+                }
+                .encode()
+            };
             let request = Request::ProposeAll(reports.map(encode).map(Bytes::from).collect());
             while !vms.is_empty() && !self.ask::<(u64, Vec<Outcome>)>(&transport, &request).await {
                 tokio::time::sleep(RETRY_WAIT).await;

@@ -3,8 +3,8 @@
 use crate::audit::OBJECT_CHARS_MAX;
 use crate::limits::listed;
 use crate::{
-    AUDIT_MAX, Actor, AuditEntry, AuditOperation, Change, Command, JobTask, Outcome, RestoreSource, State,
-    VmDefinition, VmId,
+    AUDIT_MAX, Actor, AuditEntry, AuditOperation, Change, Command, JobTask, Outcome, RestoreSource,
+    State, VmDefinition, VmId,
 };
 
 impl State {
@@ -12,7 +12,9 @@ impl State {
     pub(super) fn audit_entry(&self, command: &Command) -> Option<AuditEntry> {
         let (deed, object) = self.audited_operation(command)?;
         let by = match &command.change {
-            Change::RecordDeed { client, .. } | Change::Recover { client, .. } => Actor::Client(*client),
+            Change::RecordDeed { client, .. } | Change::Recover { client, .. } => {
+                Actor::Client(*client)
+            }
             _ => command.by,
         };
         let client_name = match by {
@@ -20,13 +22,22 @@ impl State {
             Actor::Node(_) => None,
         };
         let object = object.chars().take(OBJECT_CHARS_MAX).collect();
-        Some(AuditEntry { number: 0, at: command.at, by, client_name, deed, object, rejection: None })
+        Some(AuditEntry {
+            number: 0,
+            at: command.at,
+            by,
+            client_name,
+            deed,
+            object,
+            rejection: None,
+        })
     }
 
     /// Stores an entry with the outcome of its command.
     pub(super) fn keep_entry(&mut self, entry: AuditEntry, outcome: &Outcome) {
         // A rejected admission or report of an operation is only a claim of its sender. No client requested it.
-        let is_claim = (entry.deed == AuditOperation::AdmitNode || entry.deed.is_of_one_node()) && outcome.is_err();
+        let is_claim = (entry.deed == AuditOperation::AdmitNode || entry.deed.is_of_one_node())
+            && outcome.is_err();
         if is_claim || self.cluster.is_none() {
             return;
         }
@@ -35,115 +46,217 @@ impl State {
         }
         self.audit.count = self.audit.count.saturating_add(1);
         let (number, rejection) = (self.audit.count, outcome.as_ref().err().cloned());
-        self.audit.entries.push_back(AuditEntry { number, rejection, ..entry });
+        self.audit.entries.push_back(AuditEntry {
+            number,
+            rejection,
+            ..entry
+        });
     }
 
     /// Returns the operation of a command and its object, or `None` if the command is not audited.
     fn audited_operation(&self, command: &Command) -> Option<(AuditOperation, String)> {
-        let vm = |id: &VmId| self.vms.get(id).map_or_else(|| id.to_string(), |vm| vm.name.to_string());
+        let vm = |id: &VmId| {
+            self.vms
+                .get(id)
+                .map_or_else(|| id.to_string(), |vm| vm.name.to_string())
+        };
         Some(match &command.change {
-            Change::InitCluster { cluster, .. } => (AuditOperation::FoundCluster, cluster.to_string()),
-            Change::ChangeSettings(settings) => {
-                (AuditOperation::ChangeSettings, format!("voters={} copies={}", settings.voters, settings.copies))
+            Change::InitCluster { cluster, .. } => {
+                (AuditOperation::FoundCluster, cluster.to_string())
             }
+            Change::ChangeSettings(settings) => (
+                AuditOperation::ChangeSettings,
+                format!("voters={} copies={}", settings.voters, settings.copies),
+            ),
             Change::CreateToken(token) => {
-                let uses = token.uses_left.map_or_else(|| "any".to_owned(), |uses| uses.to_string());
-                let end = token
-                    .expires_at
-                    .map_or_else(|| "unlimited".to_owned(), |end| format!("{}s", end.since_ms(command.at) / 1000));
-                (AuditOperation::CreateToken, format!("{} uses={uses} ttl={end}", token.id))
+                let uses = token
+                    .uses_left
+                    .map_or_else(|| "any".to_owned(), |uses| uses.to_string());
+                let end = token.expires_at.map_or_else(
+                    || "unlimited".to_owned(),
+                    |end| format!("{}s", end.since_ms(command.at) / 1000),
+                );
+                (
+                    AuditOperation::CreateToken,
+                    format!("{} uses={uses} ttl={end}", token.id),
+                )
             }
             Change::RevokeToken(id) => (AuditOperation::RevokeToken, id.to_string()),
             // A member that updates its own record does so without a request.
             Change::AdmitNode { node, .. } if self.nodes.contains_key(&node.id) => return None,
             Change::AdmitNode { node, token } => {
-                let token = token.as_ref().map(|(token, _)| format!(" token={token}")).unwrap_or_default();
-                (AuditOperation::AdmitNode, format!("{} key={}{token}", node.id, node.endpoint))
+                let token = token
+                    .as_ref()
+                    .map(|(token, _)| format!(" token={token}"))
+                    .unwrap_or_default();
+                (
+                    AuditOperation::AdmitNode,
+                    format!("{} key={}{token}", node.id, node.endpoint),
+                )
             }
-            Change::RemoveNode { node, force } => {
-                (AuditOperation::RemoveNode, format!("{node}{}", if *force { " force" } else { "" }))
-            }
-            Change::Recover { node, lost, .. } => {
-                (AuditOperation::RecoverCluster, format!("node={node} lost={}", listed(lost.iter())))
-            }
-            Change::GrantClient(client) => {
-                (AuditOperation::GrantClient, format!("{} role={} name={}", client.key, client.role, client.name))
-            }
+            Change::RemoveNode { node, force } => (
+                AuditOperation::RemoveNode,
+                format!("{node}{}", if *force { " force" } else { "" }),
+            ),
+            Change::Recover { node, lost, .. } => (
+                AuditOperation::RecoverCluster,
+                format!("node={node} lost={}", listed(lost.iter())),
+            ),
+            Change::GrantClient(client) => (
+                AuditOperation::GrantClient,
+                format!("{} role={} name={}", client.key, client.role, client.name),
+            ),
             Change::RevokeClient(key) => {
-                let name = self.clients.get(key).map(|client| format!(" name={}", client.name)).unwrap_or_default();
+                let name = self
+                    .clients
+                    .get(key)
+                    .map(|client| format!(" name={}", client.name))
+                    .unwrap_or_default();
                 (AuditOperation::RevokeClient, format!("{key}{name}"))
             }
-            Change::AddImage(image) | Change::AddImageWithMode { image, .. } => {
-                (AuditOperation::AddImage, format!("{} id={}", image.name, image.id))
-            }
+            Change::AddImage(image) | Change::AddImageWithMode { image, .. } => (
+                AuditOperation::AddImage,
+                format!("{} id={}", image.name, image.id),
+            ),
             Change::DeleteImage(id) => {
-                let name = self.images.get(id).map(|image| format!("{} ", image.name)).unwrap_or_default();
+                let name = self
+                    .images
+                    .get(id)
+                    .map(|image| format!("{} ", image.name))
+                    .unwrap_or_default();
                 (AuditOperation::DeleteImage, format!("{name}id={id}"))
             }
             #[allow(deprecated, reason = "logs have this command")]
             Change::CreateVm { name, spec, .. } => {
-                let image = self.images.get(&spec.image).map_or("unknown", |image| image.name.as_str());
+                let image = self
+                    .images
+                    .get(&spec.image)
+                    .map_or("unknown", |image| image.name.as_str());
                 (AuditOperation::CreateVm, format!("{name} image={image}"))
             }
             Change::StartVm(id) => (AuditOperation::StartVm, vm(id)),
-            Change::StopVm { id, timeout_ms } => (AuditOperation::StopVm, format!("{} timeout={timeout_ms}ms", vm(id))),
-            Change::RestartVm { id, timeout_ms } => {
-                (AuditOperation::RestartVm, format!("{} timeout={timeout_ms}ms", vm(id)))
+            Change::StopVm { id, timeout_ms } => (
+                AuditOperation::StopVm,
+                format!("{} timeout={timeout_ms}ms", vm(id)),
+            ),
+            Change::RestartVm { id, timeout_ms } => (
+                AuditOperation::RestartVm,
+                format!("{} timeout={timeout_ms}ms", vm(id)),
+            ),
+            Change::DeleteVm(id) | Change::DeleteVmAt { id, .. } => {
+                (AuditOperation::DeleteVm, vm(id))
             }
-            Change::DeleteVm(id) | Change::DeleteVmAt { id, .. } => (AuditOperation::DeleteVm, vm(id)),
             // Clients of release 0.1.0 cannot decode an entry with a new operation. `AuditEntry::action` tells these apart.
-            Change::ChangeVm { id, change } => {
-                (AuditOperation::ChangeSettings, format!("vm={}{}", vm(id), change.summary()))
-            }
+            Change::ChangeVm { id, change } => (
+                AuditOperation::ChangeSettings,
+                format!("vm={}{}", vm(id), change.summary()),
+            ),
             Change::DefineVm(command) if command.is_new => {
                 let VmDefinition { name, image, .. } = &command.definition;
                 (AuditOperation::CreateVm, format!("{name} image={image}"))
             }
             Change::DefineVm(command) => {
                 let differences = self.requested_differences(command);
-                let words: String = differences.iter().map(|it| format!(" {}={}", it.property, it.to)).collect();
-                (AuditOperation::ChangeSettings, format!("vm={}{words}", vm(&command.id)))
+                let words: String = differences
+                    .iter()
+                    .map(|it| format!(" {}={}", it.property, it.to))
+                    .collect();
+                (
+                    AuditOperation::ChangeSettings,
+                    format!("vm={}{words}", vm(&command.id)),
+                )
             }
-            Change::AddRecipient { name, recipient } => {
-                (AuditOperation::ChangeSettings, format!("recipient={name} added kind={}", recipient.kind.word()))
-            }
-            Change::RemoveRecipient(name) => (AuditOperation::ChangeSettings, format!("recipient={name} removed")),
+            Change::AddRecipient { name, recipient } => (
+                AuditOperation::ChangeSettings,
+                format!("recipient={name} added kind={}", recipient.kind.word()),
+            ),
+            Change::RemoveRecipient(name) => (
+                AuditOperation::ChangeSettings,
+                format!("recipient={name} removed"),
+            ),
             Change::RotateLogins(_) if matches!(command.by, Actor::Client(_)) => {
                 (AuditOperation::ChangeSettings, "logins rotated".to_owned())
             }
-            Change::ReportLogin { id, generation, is_exclusive } => {
+            Change::ReportLogin {
+                id,
+                generation,
+                is_exclusive,
+            } => {
                 let others = if *is_exclusive { "removed" } else { "kept" };
-                (AuditOperation::ChangeSettings, format!("logins vm={} secret={generation} earlier={others}", vm(id)))
+                (
+                    AuditOperation::ChangeSettings,
+                    format!("logins vm={} secret={generation} earlier={others}", vm(id)),
+                )
             }
-            Change::AddTarget { name, .. } => (AuditOperation::ChangeSettings, format!("target={name} added")),
-            Change::RemoveTarget(name) => (AuditOperation::ChangeSettings, format!("target={name} removed")),
-            Change::AddJob { id, job } if matches!(command.by, Actor::Client(_)) => {
-                (AuditOperation::ChangeSettings, format!("{} vm={}", self.job_object(*id, &job.task), vm(id)))
-            }
-            Change::DefineVmFrom { vm: new, source, .. } => {
+            Change::AddTarget { name, .. } => (
+                AuditOperation::ChangeSettings,
+                format!("target={name} added"),
+            ),
+            Change::RemoveTarget(name) => (
+                AuditOperation::ChangeSettings,
+                format!("target={name} removed"),
+            ),
+            Change::AddJob { id, job } if matches!(command.by, Actor::Client(_)) => (
+                AuditOperation::ChangeSettings,
+                format!("{} vm={}", self.job_object(*id, &job.task), vm(id)),
+            ),
+            Change::DefineVmFrom {
+                vm: new, source, ..
+            } => {
                 let from = match source {
                     RestoreSource::Vm(id) => vm(id),
                     RestoreSource::Snapshot(id, point) => format!("{} snapshot={point}", vm(id)),
                     RestoreSource::Backup(target, point) => format!("{target} backup={point}"),
                 };
-                (AuditOperation::CreateVm, format!("{} from={from}", new.definition.name))
+                (
+                    AuditOperation::CreateVm,
+                    format!("{} from={from}", new.definition.name),
+                )
             }
             Change::DefineVolume { definition, .. } => {
-                let (name, size, replicas) = (&definition.name, definition.size, definition.replicas);
-                (AuditOperation::ChangeSettings, format!("volume {name} size={size} replicas={replicas}"))
+                let (name, size, replicas) =
+                    (&definition.name, definition.size, definition.replicas);
+                (
+                    AuditOperation::ChangeSettings,
+                    format!("volume {name} size={size} replicas={replicas}"),
+                )
             }
             Change::DeleteVolume(id) => {
-                let name = self.storage.volumes.get(id).map_or(id.to_string(), |it| it.definition.name.to_string());
-                (AuditOperation::ChangeSettings, format!("delete volume {name}"))
+                let name = self
+                    .storage
+                    .volumes
+                    .get(id)
+                    .map_or(id.to_string(), |it| it.definition.name.to_string());
+                (
+                    AuditOperation::ChangeSettings,
+                    format!("delete volume {name}"),
+                )
             }
             Change::FailOver(failover) => {
-                let name = self.disk_group(failover.group).map_or(failover.group.to_string(), |it| it.name.to_string());
-                (AuditOperation::ChangeSettings, format!("failover {name} to={}", failover.to.node))
+                let name = self
+                    .disk_group(failover.group)
+                    .map_or(failover.group.to_string(), |it| it.name.to_string());
+                (
+                    AuditOperation::ChangeSettings,
+                    format!("failover {name} to={}", failover.to.node),
+                )
             }
-            Change::DefineLan(lan) => (AuditOperation::ChangeSettings, format!("network {} {lan}", lan.name)),
-            Change::DeleteLan(name) => (AuditOperation::ChangeSettings, format!("delete network {name}")),
-            Change::CancelJobs(id) => (AuditOperation::ChangeSettings, format!("cancel jobs vm={}", vm(id))),
-            Change::ConnectClient { node, .. } => (AuditOperation::ChangeSettings, format!("connect node={node}")),
+            Change::DefineLan(lan) => (
+                AuditOperation::ChangeSettings,
+                format!("network {} {lan}", lan.name),
+            ),
+            Change::DeleteLan(name) => (
+                AuditOperation::ChangeSettings,
+                format!("delete network {name}"),
+            ),
+            Change::CancelJobs(id) => (
+                AuditOperation::ChangeSettings,
+                format!("cancel jobs vm={}", vm(id)),
+            ),
+            Change::ConnectClient { node, .. } => (
+                AuditOperation::ChangeSettings,
+                format!("connect node={node}"),
+            ),
             Change::Move(change) if matches!(command.by, Actor::Client(_)) => {
                 (AuditOperation::ChangeSettings, self.move_object(change)?)
             }
@@ -182,17 +295,27 @@ impl State {
     /// Returns the first words of the object of a job, by which [`AuditEntry::action`] tells its kind.
     fn job_object(&self, vm: VmId, task: &JobTask) -> String {
         let snapshot = |id| {
-            let found = self.points_of(vm).snapshots.iter().find(|snapshot| snapshot.point.id == id);
+            let found = self
+                .points_of(vm)
+                .snapshots
+                .iter()
+                .find(|snapshot| snapshot.point.id == id);
             found.map_or_else(|| id.to_string(), |snapshot| snapshot.name.to_string())
         };
         match task {
             JobTask::Snapshot(name) => format!("snapshot {name}"),
             JobTask::DeleteSnapshot(id) => format!("delete snapshot {}", snapshot(*id)),
-            JobTask::Backup(target) | JobTask::ScheduledBackup(target) => format!("backup target={target}"),
+            JobTask::Backup(target) | JobTask::ScheduledBackup(target) => {
+                format!("backup target={target}")
+            }
             JobTask::DeleteBackup(target, id) => format!("delete backup {id} target={target}"),
             JobTask::Restore(RestoreSource::Vm(id)) => format!("restore from={id}"),
-            JobTask::Restore(RestoreSource::Snapshot(_, id)) => format!("restore snapshot {}", snapshot(*id)),
-            JobTask::Restore(RestoreSource::Backup(target, id)) => format!("restore backup {id} target={target}"),
+            JobTask::Restore(RestoreSource::Snapshot(_, id)) => {
+                format!("restore snapshot {}", snapshot(*id))
+            }
+            JobTask::Restore(RestoreSource::Backup(target, id)) => {
+                format!("restore backup {id} target={target}")
+            }
         }
     }
 }

@@ -2,60 +2,118 @@
 
 use crate::limits::{self, Checked, EVENT_REASON_BYTES_MAX, LEASE_MS_MAX, listed};
 use crate::{
-    Answer, AvailabilityChange, AvailabilityEvent, AvailabilityEventKind, DiskId, EventKind, Failover, HolderId, Lease,
-    Migration, NodeId, Outcome, Placement, Promotion, Protection, Rejection, State, UnixMs, Vm, VmId, lease_ms,
+    Answer, AvailabilityChange, AvailabilityEvent, AvailabilityEventKind, DiskId, EventKind,
+    Failover, HolderId, Lease, Migration, NodeId, Outcome, Placement, Promotion, Protection,
+    Rejection, State, UnixMs, Vm, VmId, lease_ms,
 };
 
 fn outdated() -> Rejection {
-    Rejection::Impossible("the lease or the protection has changed since this was decided".to_owned())
+    Rejection::Impossible(
+        "the lease or the protection has changed since this was decided".to_owned(),
+    )
 }
 
 fn check_length(length_ms: u64) -> Checked {
-    if length_ms <= LEASE_MS_MAX { Ok(()) } else { limits::invalid(format!("a lease of {length_ms} ms is too long")) }
+    if length_ms <= LEASE_MS_MAX {
+        Ok(())
+    } else {
+        limits::invalid(format!("a lease of {length_ms} ms is too long"))
+    }
 }
 
 impl State {
-    pub(super) fn change_availability(&mut self, change: &AvailabilityChange, at: UnixMs) -> Outcome {
+    pub(super) fn change_availability(
+        &mut self,
+        change: &AvailabilityChange,
+        at: UnixMs,
+    ) -> Outcome {
         match *change {
-            AvailabilityChange::SetHolder { node, epoch, holder, length_ms } => {
+            AvailabilityChange::SetHolder {
+                node,
+                epoch,
+                holder,
+                length_ms,
+            } => {
                 check_length(length_ms)?;
                 self.lease_mut(node, epoch)?;
                 let (epoch, fenced_at) = (self.next_number(), holder.is_none().then_some(at));
-                self.availability.leases.insert(node, Lease { epoch, holder, length_ms, fenced_at });
+                self.availability.leases.insert(
+                    node,
+                    Lease {
+                        epoch,
+                        holder,
+                        length_ms,
+                        fenced_at,
+                    },
+                );
 
                 if holder.is_none() {
-                    self.cancel_moves(|_, it| it.from.node == node || it.to == node, "one of its nodes was fenced");
+                    self.cancel_moves(
+                        |_, it| it.from.node == node || it.to == node,
+                        "one of its nodes was fenced",
+                    );
                 }
                 // The new holder may have a guest of its own, from a copy of the data directory.
                 let protected = self.availability.protections.clone();
-                let is_handed_over =
-                    |vm, it: &Migration| protected.get(&vm).is_some_and(|it| it.is_enforced) && it.from.node == node;
-                self.cancel_moves(is_handed_over, "the lease of its node has passed to another holder");
-                let here: Vec<VmId> = self.protected_vms().filter(|it| it.1.node == node).map(|it| it.0.id).collect();
+                let is_handed_over = |vm, it: &Migration| {
+                    protected.get(&vm).is_some_and(|it| it.is_enforced) && it.from.node == node
+                };
+                self.cancel_moves(
+                    is_handed_over,
+                    "the lease of its node has passed to another holder",
+                );
+                let here: Vec<VmId> = self
+                    .protected_vms()
+                    .filter(|it| it.1.node == node)
+                    .map(|it| it.0.id)
+                    .collect();
                 for vm in here {
                     self.protection_mut(vm)?.obstacle = None;
                 }
             }
-            AvailabilityChange::SetLength { node, epoch, length_ms } => {
+            AvailabilityChange::SetLength {
+                node,
+                epoch,
+                length_ms,
+            } => {
                 check_length(length_ms)?;
                 self.lease_mut(node, epoch)?.length_ms = length_ms;
             }
             AvailabilityChange::Protect(id) => {
                 let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
-                let is_new = self.definition(vm).ha && !self.availability.protections.contains_key(&id);
+                let is_new =
+                    self.definition(vm).ha && !self.availability.protections.contains_key(&id);
                 // The new node of a move may have prepared a guest without the lease.
                 self.check_not_moving(id)?;
                 self.add_lease(vm.placement.filter(|_| is_new).ok_or_else(outdated)?.node);
                 let number = self.next_number();
-                self.availability.protections.insert(id, Protection { number, is_enforced: false, obstacle: None });
+                self.availability.protections.insert(
+                    id,
+                    Protection {
+                        number,
+                        is_enforced: false,
+                        obstacle: None,
+                    },
+                );
             }
-            AvailabilityChange::Unprotect(id) => drop(self.availability.protections.remove(&id).ok_or_else(outdated)?),
+            AvailabilityChange::Unprotect(id) => drop(
+                self.availability
+                    .protections
+                    .remove(&id)
+                    .ok_or_else(outdated)?,
+            ),
             AvailabilityChange::Enforced { vm, at, number } => {
                 let is_here = self.vms.get(&vm).is_some_and(|vm| vm.placement == Some(at));
-                let protection = Some(self.protection_mut(vm)?).filter(|it| is_here && it.number == number);
+                let protection =
+                    Some(self.protection_mut(vm)?).filter(|it| is_here && it.number == number);
                 protection.ok_or_else(outdated)?.is_enforced = true;
             }
-            AvailabilityChange::MoveVm { vm, epoch, to, point_at } => return self.move_vm(vm, epoch, to, point_at),
+            AvailabilityChange::MoveVm {
+                vm,
+                epoch,
+                to,
+                point_at,
+            } => return self.move_vm(vm, epoch, to, point_at),
             AvailabilityChange::Strand { vm, ref reason } => {
                 limits::at_most("bytes in a reason", reason.len(), EVENT_REASON_BYTES_MAX)?;
                 self.vm_on_fenced_node(vm)?;
@@ -71,16 +129,28 @@ impl State {
     }
 
     fn lease_mut(&mut self, node: NodeId, epoch: u64) -> Result<&mut Lease, Rejection> {
-        self.availability.leases.get_mut(&node).filter(|lease| lease.epoch == epoch).ok_or_else(outdated)
+        self.availability
+            .leases
+            .get_mut(&node)
+            .filter(|lease| lease.epoch == epoch)
+            .ok_or_else(outdated)
     }
 
     fn protection_mut(&mut self, vm: VmId) -> Result<&mut Protection, Rejection> {
-        self.availability.protections.get_mut(&vm).ok_or_else(outdated)
+        self.availability
+            .protections
+            .get_mut(&vm)
+            .ok_or_else(outdated)
     }
 
     pub(super) fn add_lease(&mut self, node: NodeId) {
         if !self.availability.leases.contains_key(&node) {
-            let lease = Lease { epoch: self.next_number(), holder: None, length_ms: lease_ms(250), fenced_at: None };
+            let lease = Lease {
+                epoch: self.next_number(),
+                holder: None,
+                length_ms: lease_ms(250),
+                fenced_at: None,
+            };
             self.availability.leases.insert(node, lease);
         }
     }
@@ -88,21 +158,51 @@ impl State {
     /// Returns a VM whose guest certainly does not execute, because its guard enforces a lease that has ended.
     fn vm_on_fenced_node(&self, id: VmId) -> Result<(&Vm, Placement), Rejection> {
         let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
-        let is_enforced = self.availability.protections.get(&id).is_some_and(|protection| protection.is_enforced);
-        Ok((vm, vm.placement.filter(|at| is_enforced && self.is_fenced(at.node)).ok_or_else(outdated)?))
+        let is_enforced = self
+            .availability
+            .protections
+            .get(&id)
+            .is_some_and(|protection| protection.is_enforced);
+        Ok((
+            vm,
+            vm.placement
+                .filter(|at| is_enforced && self.is_fenced(at.node))
+                .ok_or_else(outdated)?,
+        ))
     }
 
-    fn move_vm(&mut self, id: VmId, epoch: u64, to: Promotion, point_at: Option<UnixMs>) -> Outcome {
+    fn move_vm(
+        &mut self,
+        id: VmId,
+        epoch: u64,
+        to: Promotion,
+        point_at: Option<UnixMs>,
+    ) -> Outcome {
         let (vm, from) = self.vm_on_fenced_node(id)?;
-        if from.epoch != epoch || !vm.should_run() || !self.definition(vm).ha || self.is_fenced(to.node) {
+        if from.epoch != epoch
+            || !vm.should_run()
+            || !self.definition(vm).ha
+            || self.is_fenced(to.node)
+        {
             return Err(outdated());
         }
-        let node = self.nodes.get(&to.node).ok_or(Rejection::UnknownNode(to.node))?;
+        let node = self
+            .nodes
+            .get(&to.node)
+            .ok_or(Rejection::UnknownNode(to.node))?;
         self.can_restart(node, vm, &self.load_of(to.node), |_| true)
-            .map_err(|reason| Rejection::DoesNotFit { node: to.node, reason: reason.to_string() })?;
+            .map_err(|reason| Rejection::DoesNotFit {
+                node: to.node,
+                reason: reason.to_string(),
+            })?;
 
         match point_at {
-            Some(point_at) => self.fail_over(&Failover::new(DiskId::of_vm(id), Some(from.node), to, point_at)),
+            Some(point_at) => self.fail_over(&Failover::new(
+                DiskId::of_vm(id),
+                Some(from.node),
+                to,
+                point_at,
+            )),
             None if self.is_stateless(vm) => Ok(self.place_anew(id, to.node)),
             None => Err(outdated()),
         }
@@ -118,16 +218,28 @@ impl State {
 
     /// Returns true if the lease of its node still lets a protected guest of the VM execute.
     pub fn runs_under_lease(&self, vm: &Vm) -> bool {
-        let is_enforced = self.availability.protections.get(&vm.id).is_some_and(|protection| protection.is_enforced);
-        let has_no_guest = vm.is_run_over() || self.storage.promotions.contains_key(&DiskId::of_vm(vm.id));
+        let is_enforced = self
+            .availability
+            .protections
+            .get(&vm.id)
+            .is_some_and(|protection| protection.is_enforced);
+        let has_no_guest =
+            vm.is_run_over() || self.storage.promotions.contains_key(&DiskId::of_vm(vm.id));
         is_enforced && !has_no_guest && vm.placement.is_some_and(|at| !self.is_fenced(at.node))
     }
 
     /// Checks that the node of a VM may hand it to another one, given the holder in the node's permit. A copy of a data
     /// directory may not while the original can execute the guest.
     pub fn check_handover(&self, vm: VmId, holder: Option<HolderId>) -> Result<(), &'static str> {
-        let is_enforced = self.availability.protections.get(&vm).is_some_and(|protection| protection.is_enforced);
-        let lease = self.vms.get(&vm).and_then(|vm| self.availability.leases.get(&vm.placement?.node));
+        let is_enforced = self
+            .availability
+            .protections
+            .get(&vm)
+            .is_some_and(|protection| protection.is_enforced);
+        let lease = self
+            .vms
+            .get(&vm)
+            .and_then(|vm| self.availability.leases.get(&vm.placement?.node));
         match is_enforced && lease.is_some_and(|lease| lease.holder != holder) {
             true => Err("its node does not hold its lease yet; try again in some seconds"),
             false => Ok(()),
@@ -136,7 +248,11 @@ impl State {
 
     /// Checks that no protected guest may execute on a node that is to be removed. Its VMs could start elsewhere at once.
     pub(super) fn check_lease_ended(&self, node: NodeId) -> Checked {
-        let vms = listed(self.vms_on(node).filter(|vm| self.runs_under_lease(vm)).map(|vm| &vm.name));
+        let vms = listed(
+            self.vms_on(node)
+                .filter(|vm| self.runs_under_lease(vm))
+                .map(|vm| &vm.name),
+        );
         if vms.is_empty() {
             return Ok(());
         }
@@ -152,17 +268,30 @@ impl State {
 
         let protection = |vm: &VmId| self.availability.protections.get(vm);
         let (id, what) = match change {
-            AvailabilityChange::SetHolder { node, holder, .. } if holder.is_none() != self.is_fenced(*node) => {
+            AvailabilityChange::SetHolder { node, holder, .. }
+                if holder.is_none() != self.is_fenced(*node) =>
+            {
                 let what = if holder.is_none() { Fenced } else { Unfenced };
-                return Some(EventKind::Availability(AvailabilityEvent { node: *node, vm: None, what }));
+                return Some(EventKind::Availability(AvailabilityEvent {
+                    node: *node,
+                    vm: None,
+                    what,
+                }));
             }
-            AvailabilityChange::Enforced { vm, .. } if !protection(vm)?.is_enforced => (vm, Protected),
+            AvailabilityChange::Enforced { vm, .. } if !protection(vm)?.is_enforced => {
+                (vm, Protected)
+            }
             AvailabilityChange::Unprotect(vm) if protection(vm)?.is_enforced => (vm, Unprotected),
             AvailabilityChange::Strand { vm, reason } if protection(vm)?.obstacle.is_none() => {
                 (vm, Stranded(reason.clone()))
             }
-            AvailabilityChange::MoveVm { vm, to, point_at, .. } => {
-                let what = Restarted { from: self.vms.get(vm)?.placement?.node, point_at: *point_at };
+            AvailabilityChange::MoveVm {
+                vm, to, point_at, ..
+            } => {
+                let what = Restarted {
+                    from: self.vms.get(vm)?.placement?.node,
+                    point_at: *point_at,
+                };
                 return self.vm_event(*vm, to.node, what);
             }
             _ => return None,
@@ -170,19 +299,44 @@ impl State {
         self.vm_event(*id, self.vms.get(id)?.placement?.node, what)
     }
 
-    pub(super) fn vm_event(&self, vm: VmId, node: NodeId, what: AvailabilityEventKind) -> Option<EventKind> {
-        Some(EventKind::Availability(AvailabilityEvent { node, vm: Some(self.vms.get(&vm)?.name.clone()), what }))
+    pub(super) fn vm_event(
+        &self,
+        vm: VmId,
+        node: NodeId,
+        what: AvailabilityEventKind,
+    ) -> Option<EventKind> {
+        Some(EventKind::Availability(AvailabilityEvent {
+            node,
+            vm: Some(self.vms.get(&vm)?.name.clone()),
+            what,
+        }))
     }
 
     /// Checks that leases and protections belong to what exists.
     pub(crate) fn check_availability(&self) -> Result<(), String> {
         let (leases, protections) = (&self.availability.leases, &self.availability.protections);
-        let with_lease = self.protected_vms().filter(|(_, at, _)| leases.contains_key(&at.node));
+        let with_lease = self
+            .protected_vms()
+            .filter(|(_, at, _)| leases.contains_key(&at.node));
         let rules = [
-            (leases.keys().all(|node| self.nodes.contains_key(node)), "an unknown node has a lease"),
-            (leases.values().all(|it| it.holder.is_none() || it.fenced_at.is_none()), "a fenced node holds its lease"),
-            (with_lease.count() == protections.len(), "a protected VM has no node with a lease"),
+            (
+                leases.keys().all(|node| self.nodes.contains_key(node)),
+                "an unknown node has a lease",
+            ),
+            (
+                leases
+                    .values()
+                    .all(|it| it.holder.is_none() || it.fenced_at.is_none()),
+                "a fenced node holds its lease",
+            ),
+            (
+                with_lease.count() == protections.len(),
+                "a protected VM has no node with a lease",
+            ),
         ];
-        rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, broken)| Err((*broken).to_owned()))
+        rules
+            .iter()
+            .find(|(holds, _)| !holds)
+            .map_or(Ok(()), |(_, broken)| Err((*broken).to_owned()))
     }
 }

@@ -2,8 +2,8 @@
 
 use crate::limits::{self, CLIENTS_MAX, check_limit};
 use crate::{
-    Answer, Client, ClientRole, ClusterId, DocumentsSecret, EndpointId, Node, Outcome, Rejection, Settings, State,
-    UnixMs,
+    Answer, Client, ClientRole, ClusterId, DocumentsSecret, EndpointId, Node, Outcome, Rejection,
+    Settings, State, UnixMs,
 };
 
 impl State {
@@ -26,8 +26,20 @@ impl State {
         }
         self.cluster = Some(cluster);
         self.settings = *settings;
-        self.nodes.insert(node.id, Node { joined_at: at, ..node.clone() });
-        self.clients.insert(client.key, Client { added_at: at, ..client.clone() });
+        self.nodes.insert(
+            node.id,
+            Node {
+                joined_at: at,
+                ..node.clone()
+            },
+        );
+        self.clients.insert(
+            client.key,
+            Client {
+                added_at: at,
+                ..client.clone()
+            },
+        );
         Ok(Answer::Done)
     }
 
@@ -56,7 +68,13 @@ impl State {
             return Ok(Answer::Done);
         }
         check_limit(self.clients.len(), CLIENTS_MAX, "client keys")?;
-        self.clients.insert(client.key, Client { added_at: at, ..client.clone() });
+        self.clients.insert(
+            client.key,
+            Client {
+                added_at: at,
+                ..client.clone()
+            },
+        );
         Ok(Answer::Done)
     }
 
@@ -74,7 +92,10 @@ impl State {
 
     /// Returns true if this key belongs to the only admin. Without one, no client could grant access any more.
     fn is_last_admin(&self, key: EndpointId) -> bool {
-        let mut admins = self.clients.values().filter(|client| client.role == ClientRole::Admin);
+        let mut admins = self
+            .clients
+            .values()
+            .filter(|client| client.role == ClientRole::Admin);
         admins.next().is_some_and(|admin| admin.key == key) && admins.next().is_none()
     }
 }

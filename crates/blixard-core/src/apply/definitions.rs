@@ -3,8 +3,9 @@
 use crate::definition::{Record, check};
 use crate::limits::{self, VMS_MAX, check_limit};
 use crate::{
-    Answer, Applies, Change, ConfigFile, ConfigSource, DefineVm, Difference, DiskId, FeatureLevel, GuestSize, Image,
-    ImageId, Mebibytes, Network, Outcome, Rejection, Resize, Revision, State, UnixMs, Vm, VmDefinition, VmId,
+    Answer, Applies, Change, ConfigFile, ConfigSource, DefineVm, Difference, DiskId, FeatureLevel,
+    GuestSize, Image, ImageId, Mebibytes, Network, Outcome, Rejection, Resize, Revision, State,
+    UnixMs, Vm, VmDefinition, VmId,
 };
 
 /// Result that a [`DefineVm`] would have.
@@ -42,7 +43,10 @@ impl State {
         }
         let (image, definition, files) = self.completed(command, None)?;
         let record = self.new_record(command.id, definition, image.id, files)?;
-        Ok(DefinitionPlan { record, differences: Vec::new() })
+        Ok(DefinitionPlan {
+            record,
+            differences: Vec::new(),
+        })
     }
 
     /// Returns the change that carries out a command. Below feature level 3, a VM that release 0.1.0 can describe is
@@ -56,30 +60,52 @@ impl State {
             let record = Record::new(command.id, definition, image.id, files, UnixMs(0));
             if let Some(spec) = Self::whole_spec(&record) {
                 let (id, name, start) = (command.id, record.vm.name.clone(), command.start);
-                return Ok(Change::CreateVm { id, name, spec: spec.clone(), start });
+                return Ok(Change::CreateVm {
+                    id,
+                    name,
+                    spec: spec.clone(),
+                    start,
+                });
             }
         }
         Ok(Change::DefineVm(Box::new(command)))
     }
 
     pub(super) fn define_vm(&mut self, command: &DefineVm, at: UnixMs) -> Outcome {
-        let DefinitionPlan { record, differences } = self.plan_definition(command)?;
+        let DefinitionPlan {
+            record,
+            differences,
+        } = self.plan_definition(command)?;
         if command.is_new {
             return self.add_vm(record, command.start, at);
         }
-        let ends_backups = differences.iter().any(|it| it.property == "backup") && record.definition.backup.is_none();
-        if let Some(points) = self.points.vms.get_mut(&command.id).filter(|_| ends_backups) {
+        let ends_backups = differences.iter().any(|it| it.property == "backup")
+            && record.definition.backup.is_none();
+        if let Some(points) = self
+            .points
+            .vms
+            .get_mut(&command.id)
+            .filter(|_| ends_backups)
+        {
             points.backup_failure = None;
         }
         self.replace_vm(record)?;
-        Ok(Answer::Redefined { id: command.id, differences })
+        Ok(Answer::Redefined {
+            id: command.id,
+            differences,
+        })
     }
 
     /// Returns the differences that a command asks for, whether or not they are possible.
     pub(super) fn requested_differences(&self, command: &DefineVm) -> Vec<Difference> {
-        let Some(vm) = self.vms.get(&command.id) else { return Vec::new() };
-        let completed = self.completed(command, Some(vm)).map(|(_, definition, _)| definition);
-        self.definition(vm).differences(completed.as_ref().unwrap_or(&command.definition))
+        let Some(vm) = self.vms.get(&command.id) else {
+            return Vec::new();
+        };
+        let completed = self
+            .completed(command, Some(vm))
+            .map(|(_, definition, _)| definition);
+        self.definition(vm)
+            .differences(completed.as_ref().unwrap_or(&command.definition))
     }
 
     pub(super) fn add_vm(&mut self, mut record: Record, start: bool, at: UnixMs) -> Outcome {
@@ -106,7 +132,11 @@ impl State {
         image: ImageId,
         files: Vec<ConfigFile>,
     ) -> Result<Record, Rejection> {
-        check::definition(&definition, &files, self.images.get(&image).ok_or(Rejection::UnknownImage)?)?;
+        check::definition(
+            &definition,
+            &files,
+            self.images.get(&image).ok_or(Rejection::UnknownImage)?,
+        )?;
         self.check_pin(&definition)?;
         self.check_policy(&definition)?;
         if self.vms.contains_key(&id) || self.storage.volumes.contains_key(&DiskId::of_vm(id)) {
@@ -129,26 +159,52 @@ impl State {
         definition: VmDefinition,
         files: Vec<ConfigFile>,
     ) -> Result<Record, Rejection> {
-        self.check_not_moving(before.id).and(self.check_not_suspended(before.id))?;
-        check::definition(&definition, &files, self.images.get(&before.image()).ok_or(Rejection::UnknownImage)?)?;
+        self.check_not_moving(before.id)
+            .and(self.check_not_suspended(before.id))?;
+        check::definition(
+            &definition,
+            &files,
+            self.images
+                .get(&before.image())
+                .ok_or(Rejection::UnknownImage)?,
+        )?;
         self.check_policy(&definition)?;
-        self.check_volumes(before.id, before.placement.map(|placement| placement.node), &definition)?;
+        self.check_volumes(
+            before.id,
+            before.placement.map(|placement| placement.node),
+            &definition,
+        )?;
         self.check_cards(before.id, &definition)?;
         self.check_cds(&definition)?;
         let mut record = Record::replacing(before, definition, files);
 
         let (to, reserved) = (record.definition.size(), before.reserved_size());
-        if before.may_have_guest() && (to != self.wanted_size(before) || self.pending_resize(before).is_some()) {
+        if before.may_have_guest()
+            && (to != self.wanted_size(before) || self.pending_resize(before).is_some())
+        {
             // A guest of an earlier run may still be shutting down, so the reservation does not shrink yet.
-            let (vcpus, memory_mib) = (to.vcpus.max(reserved.vcpus), to.memory_mib.max(reserved.memory_mib));
+            let (vcpus, memory_mib) = (
+                to.vcpus.max(reserved.vcpus),
+                to.memory_mib.max(reserved.memory_mib),
+            );
             record.vm.reserve(GuestSize { vcpus, memory_mib });
             let last_run = before.desired.run;
-            record.resize = Some(Resize { last_run, from: self.size_in_run(before, last_run), to });
+            record.resize = Some(Resize {
+                last_run,
+                from: self.size_in_run(before, last_run),
+                to,
+            });
         }
 
-        if let Some(node) = before.placement.and_then(|placement| self.nodes.get(&placement.node)) {
+        if let Some(node) = before
+            .placement
+            .and_then(|placement| self.nodes.get(&placement.node))
+        {
             let refusal = self.can_grow(node, before, &record);
-            refusal.map_err(|reason| Rejection::DoesNotFit { node: node.id, reason: reason.to_string() })?;
+            refusal.map_err(|reason| Rejection::DoesNotFit {
+                node: node.id,
+                reason: reason.to_string(),
+            })?;
         }
         Ok(record)
     }
@@ -168,9 +224,15 @@ impl State {
         }
         if differences.is_empty() {
             // Another order of ports or keys leaves the revision as it is.
-            let record =
-                Record { vm: before.clone(), definition: old.into_owned(), resize: self.pending_resize(before) };
-            return Ok(DefinitionPlan { record, differences });
+            let record = Record {
+                vm: before.clone(),
+                definition: old.into_owned(),
+                resize: self.pending_resize(before),
+            };
+            return Ok(DefinitionPlan {
+                record,
+                differences,
+            });
         }
 
         if new.name != before.name && self.vm_named(&new.name).is_some() {
@@ -180,14 +242,26 @@ impl State {
         if new.placement.node != old.placement.node {
             self.check_pin(&new)?;
         }
-        Ok(DefinitionPlan { record: self.changed_record(before, new, files)?, differences })
+        Ok(DefinitionPlan {
+            record: self.changed_record(before, new, files)?,
+            differences,
+        })
     }
 
     /// Adapts a difference to the state of its VM. Rejects one that can never take effect.
-    fn refine(&self, difference: &mut Difference, vm: &Vm, new: &VmDefinition) -> Result<(), Rejection> {
-        let Difference { property, from, to, .. } = &*difference;
+    fn refine(
+        &self,
+        difference: &mut Difference,
+        vm: &Vm,
+        new: &VmDefinition,
+    ) -> Result<(), Rejection> {
+        let Difference {
+            property, from, to, ..
+        } = &*difference;
         // A VM that waits for the restore of its disk may have no node yet.
-        let is_blank = !vm.has_been_started() && !self.points_of(vm.id).is_restoring() && !self.awaits_failover(vm);
+        let is_blank = !vm.has_been_started()
+            && !self.points_of(vm.id).is_restoring()
+            && !self.awaits_failover(vm);
         let (applies, note) = match difference.applies {
             Applies::Never if property != "image" && is_blank => (Applies::NextStart, None),
             Applies::Never if property == "disks" => {
@@ -210,37 +284,66 @@ impl State {
                 )));
             }
             // The choice to configure the network at each boot reaches cloud-init only after it has configured it.
-            Applies::NextStart if property == "network_cards.network" && !is_blank && self.gets_first_lan(vm, new) => {
-                (Applies::NextStart, Some("cloud-init configures the new card at the second boot from now".to_owned()))
-            }
-            Applies::NextStart if vm.may_have_guest() && self.grows(vm, new, property) => {
-                (Applies::NextStart, Some("a running guest gets it at once if it can".to_owned()))
-            }
-            Applies::Now if property == "volumes" && vm.may_have_guest() && self.loses_volume(vm, new) => {
-                (Applies::Now, Some("a guest keeps a volume while it may have it mounted".to_owned()))
-            }
-            Applies::Now if property == "hardware.cds" && self.changes_drives(vm, new) => {
-                (Applies::NextStart, Some("a running guest keeps its number of drives".to_owned()))
-            }
             Applies::NextStart
-                if property == "hardware.secure_boot" && !is_blank && new.hardware.secure_boot == Some(true) =>
+                if property == "network_cards.network"
+                    && !is_blank
+                    && self.gets_first_lan(vm, new) =>
             {
                 (
                     Applies::NextStart,
-                    Some("UEFI variables without keys are replaced, with their boot entries".to_owned()),
+                    Some(
+                        "cloud-init configures the new card at the second boot from now".to_owned(),
+                    ),
+                )
+            }
+            Applies::NextStart if vm.may_have_guest() && self.grows(vm, new, property) => (
+                Applies::NextStart,
+                Some("a running guest gets it at once if it can".to_owned()),
+            ),
+            Applies::Now
+                if property == "volumes" && vm.may_have_guest() && self.loses_volume(vm, new) =>
+            {
+                (
+                    Applies::Now,
+                    Some("a guest keeps a volume while it may have it mounted".to_owned()),
+                )
+            }
+            Applies::Now if property == "hardware.cds" && self.changes_drives(vm, new) => (
+                Applies::NextStart,
+                Some("a running guest keeps its number of drives".to_owned()),
+            ),
+            Applies::NextStart
+                if property == "hardware.secure_boot"
+                    && !is_blank
+                    && new.hardware.secure_boot == Some(true) =>
+            {
+                (
+                    Applies::NextStart,
+                    Some(
+                        "UEFI variables without keys are replaced, with their boot entries"
+                            .to_owned(),
+                    ),
                 )
             }
             Applies::FirstBoot if vm.has_been_started() => (
                 Applies::FirstBoot,
-                Some("the guest has had its first boot, which cloud-init does not repeat".to_owned()),
+                Some(
+                    "the guest has had its first boot, which cloud-init does not repeat".to_owned(),
+                ),
             ),
-            Applies::NextPlacement => match vm.placement.and_then(|placement| self.nodes.get(&placement.node)) {
+            Applies::NextPlacement => match vm
+                .placement
+                .and_then(|placement| self.nodes.get(&placement.node))
+            {
                 None => (Applies::Now, None),
                 Some(node) => match self.breaks_rules(node, vm, new) {
                     None => (Applies::Now, None),
                     Some(reason) => (
                         Applies::NextPlacement,
-                        Some(format!("the VM stays on node {} until `blixard vm migrate`: {reason}", node.id)),
+                        Some(format!(
+                            "the VM stays on node {} until `blixard vm migrate`: {reason}",
+                            node.id
+                        )),
                     ),
                 },
             },
@@ -251,7 +354,13 @@ impl State {
     }
 
     fn changes_drives(&self, vm: &Vm, new: &VmDefinition) -> bool {
-        let drives = |definition: &VmDefinition| definition.hardware.cds.len().max(self.boot_mode(vm).cdrom.into());
+        let drives = |definition: &VmDefinition| {
+            definition
+                .hardware
+                .cds
+                .len()
+                .max(self.boot_mode(vm).cdrom.into())
+        };
         vm.may_have_guest() && drives(&self.definition(vm)) != drives(new)
     }
 
@@ -260,13 +369,17 @@ impl State {
     }
 
     fn loses_volume(&self, vm: &Vm, new: &VmDefinition) -> bool {
-        self.definition(vm).volumes.iter().any(|name| !new.volumes.contains(name))
+        self.definition(vm)
+            .volumes
+            .iter()
+            .any(|name| !new.volumes.contains(name))
     }
 
     /// Returns true if the property is a size that a running guest may be able to take.
     fn grows(&self, vm: &Vm, new: &VmDefinition, property: &str) -> bool {
         let running = self.size_in_run(vm, vm.desired.run);
-        property == "vcpus" && new.vcpus > running.vcpus || property == "memory" && new.memory.0 > running.memory_mib
+        property == "vcpus" && new.vcpus > running.vcpus
+            || property == "memory" && new.memory.0 > running.memory_mib
     }
 
     /// Returns the image that a command names, its definition with what follows from the image and the present VM, and
@@ -284,7 +397,10 @@ impl State {
         let image = image.ok_or(Rejection::UnknownImage)?;
 
         let is_cd = definition.cdrom || self.boot_mode_of_image(image.id).cdrom;
-        let base_mib = image.manifest.disk().map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20));
+        let base_mib = image
+            .manifest
+            .disk()
+            .map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20));
         match (definition.disks.first(), before) {
             (None, Some(vm)) => definition.disks.clone_from(&self.definition(vm).disks),
             (None, None) if is_cd => {
@@ -312,40 +428,74 @@ impl State {
             };
         }
 
-        let (hardware, present) = (&mut definition.hardware, before.map(|vm| self.definition(vm)));
+        let (hardware, present) = (
+            &mut definition.hardware,
+            before.map(|vm| self.definition(vm)),
+        );
         match present {
             Some(present) => {
                 hardware.balloon = hardware.balloon.or(present.hardware.balloon);
                 hardware.secure_boot = hardware.secure_boot.or(present.hardware.secure_boot);
             }
-            None => hardware.balloon = hardware.balloon.or((self.level >= FeatureLevel::THIRD).then_some(true)),
+            None => {
+                hardware.balloon = hardware
+                    .balloon
+                    .or((self.level >= FeatureLevel::THIRD).then_some(true))
+            }
         }
 
-        let known = || command.files.iter().chain(before.map_or(&[][..], Vm::config_files));
+        let known = || {
+            command
+                .files
+                .iter()
+                .chain(before.map_or(&[][..], Vm::config_files))
+        };
         let file = |source: &ConfigSource| match known().find(|file| file.source == *source) {
             Some(file) => Ok(file.clone()),
-            None => Err(Rejection::Impossible(format!("the content of {} was not read: try again", source.path))),
+            None => Err(Rejection::Impossible(format!(
+                "the content of {} was not read: try again",
+                source.path
+            ))),
         };
-        limits::at_most("files from documents", definition.first_boot.files.len(), limits::CONFIG_FILES_MAX)?;
-        let files = definition.first_boot.files.iter().map(file).collect::<Result<_, _>>()?;
+        limits::at_most(
+            "files from documents",
+            definition.first_boot.files.len(),
+            limits::CONFIG_FILES_MAX,
+        )?;
+        let files = definition
+            .first_boot
+            .files
+            .iter()
+            .map(file)
+            .collect::<Result<_, _>>()?;
         Ok((image, definition, files))
     }
 
     fn check_cds(&self, definition: &VmDefinition) -> Result<(), Rejection> {
-        definition.hardware.cd_images().try_for_each(|name| self.disk_image_named(name).map(drop))
+        definition
+            .hardware
+            .cd_images()
+            .try_for_each(|name| self.disk_image_named(name).map(drop))
     }
 
     fn check_pin(&self, definition: &VmDefinition) -> Result<(), Rejection> {
-        let unknown = definition.placement.node.filter(|node| !self.nodes.contains_key(node));
+        let unknown = definition
+            .placement
+            .node
+            .filter(|node| !self.nodes.contains_key(node));
         unknown.map_or(Ok(()), |node| Err(Rejection::UnknownNode(node)))
     }
 }
 
-pub(super) fn check_revision(definition: &VmDefinition, expected: Option<Revision>) -> Result<(), Rejection> {
+pub(super) fn check_revision(
+    definition: &VmDefinition,
+    expected: Option<Revision>,
+) -> Result<(), Rejection> {
     match expected.map(|expected| (expected, definition.revision())) {
-        Some((expected, revision)) if expected != revision => {
-            Err(Rejection::StaleRevision { vm: definition.name.clone(), revision })
-        }
+        Some((expected, revision)) if expected != revision => Err(Rejection::StaleRevision {
+            vm: definition.name.clone(),
+            revision,
+        }),
         _ => Ok(()),
     }
 }

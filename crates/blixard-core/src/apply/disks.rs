@@ -2,13 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use crate::{Answer, Disk, DiskId, FeatureLevel, NodeId, Outcome, Phase, Placement, Rejection, State, VmId};
+use crate::{
+    Answer, Disk, DiskId, FeatureLevel, NodeId, Outcome, Phase, Placement, Rejection, State, VmId,
+};
 
 impl State {
     /// Adds the record of a placed VM's own disk, if the feature level has such records.
     pub(super) fn add_disk_of(&mut self, vm: VmId) {
         if self.level >= FeatureLevel::THIRD {
-            self.disks.entry(DiskId::of_vm(vm)).or_insert(Disk { vm, holders: BTreeSet::new(), is_made: false });
+            self.disks.entry(DiskId::of_vm(vm)).or_insert(Disk {
+                vm,
+                holders: BTreeSet::new(),
+                is_made: false,
+            });
         }
     }
 
@@ -18,13 +24,28 @@ impl State {
     /// reports it. A wrong guess would keep a VM from its first start.
     pub(super) fn add_disks_of_placed_vms(&mut self) {
         for vm in self.vms.values() {
-            let Some(placement) = vm.placement else { continue };
-            let is_running = vm.observed.as_ref().is_some_and(|observed| observed.phase == Phase::Running);
-            let has_base = self.images.get(&vm.image()).is_some_and(|image| image.manifest.disk().is_some());
+            let Some(placement) = vm.placement else {
+                continue;
+            };
+            let is_running = vm
+                .observed
+                .as_ref()
+                .is_some_and(|observed| observed.phase == Phase::Running);
+            let has_base = self
+                .images
+                .get(&vm.image())
+                .is_some_and(|image| image.manifest.disk().is_some());
 
             let is_made = is_running && has_base;
             let holders = is_made.then_some(placement.node).into_iter().collect();
-            self.disks.insert(DiskId::of_vm(vm.id), Disk { vm: vm.id, holders, is_made });
+            self.disks.insert(
+                DiskId::of_vm(vm.id),
+                Disk {
+                    vm: vm.id,
+                    holders,
+                    is_made,
+                },
+            );
         }
     }
 
@@ -33,7 +54,13 @@ impl State {
         self.disks.remove(&DiskId::of_vm(vm));
     }
 
-    pub(super) fn report_vm_disk(&mut self, id: DiskId, node: NodeId, epoch: u64, present: bool) -> Outcome {
+    pub(super) fn report_vm_disk(
+        &mut self,
+        id: DiskId,
+        node: NodeId,
+        epoch: u64,
+        present: bool,
+    ) -> Outcome {
         let disk = self.disks.get_mut(&id).ok_or(Rejection::UnknownVm)?;
         let vm = self.vms.get(&disk.vm).ok_or(Rejection::UnknownVm)?;
         if vm.placement != Some(Placement { node, epoch }) {

@@ -6,10 +6,19 @@ use crate::{Answer, DiskId, GuestReport, NodeId, Outcome, Phase, Power, Rejectio
 impl State {
     /// Frees the reservation of a vm's old size once no guest has that size.
     pub(super) fn finish_resize(&mut self, id: VmId) {
-        let Some((vm, resize)) = self.vms.get(&id).and_then(|vm| Some((vm, self.pending_resize(vm)?))) else { return };
-        let has_ended = vm.placement.is_none() || vm.desired.power == Power::Off && vm.is_run_over();
-        let has_new_guest =
-            vm.observed.as_ref().is_some_and(|seen| seen.run > resize.last_run && seen.phase == Phase::Running);
+        let Some((vm, resize)) = self
+            .vms
+            .get(&id)
+            .and_then(|vm| Some((vm, self.pending_resize(vm)?)))
+        else {
+            return;
+        };
+        let has_ended =
+            vm.placement.is_none() || vm.desired.power == Power::Off && vm.is_run_over();
+        let has_new_guest = vm
+            .observed
+            .as_ref()
+            .is_some_and(|seen| seen.run > resize.last_run && seen.phase == Phase::Running);
         if has_ended || has_new_guest {
             self.end_resize(id);
         }
@@ -23,7 +32,12 @@ impl State {
         self.logins.unfinished.remove(&id);
         self.points.vms.remove(&id);
         self.moves.ended.remove(&id);
-        for drain in self.moves.cordons.values_mut().filter_map(|cordon| cordon.drain.as_mut()) {
+        for drain in self
+            .moves
+            .cordons
+            .values_mut()
+            .filter_map(|cordon| cordon.drain.as_mut())
+        {
             drain.failures.remove(&id);
         }
         self.availability.protections.remove(&id);
@@ -34,13 +48,26 @@ impl State {
         }
     }
 
-    pub(super) fn report_guest(&mut self, id: VmId, node: NodeId, run: u64, report: &GuestReport) -> Outcome {
+    pub(super) fn report_guest(
+        &mut self,
+        id: VmId,
+        node: NodeId,
+        run: u64,
+        report: &GuestReport,
+    ) -> Outcome {
         limits::at_most("addresses", report.addresses.len(), GUEST_ADDRESSES_MAX)?;
-        if let Some(error) = report.cloud_init.as_ref().and_then(|progress| progress.error.as_ref()) {
+        if let Some(error) = report
+            .cloud_init
+            .as_ref()
+            .and_then(|progress| progress.error.as_ref())
+        {
             limits::reason(error)?;
         }
         let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
-        let is_running = vm.observed.as_ref().is_some_and(|seen| seen.run == run && seen.phase == Phase::Running);
+        let is_running = vm
+            .observed
+            .as_ref()
+            .is_some_and(|seen| seen.run == run && seen.phase == Phase::Running);
         if !is_running || vm.placement.is_none_or(|placement| placement.node != node) {
             return Err(Rejection::StaleEpoch { epoch: vm.epoch });
         }

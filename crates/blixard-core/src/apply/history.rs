@@ -2,14 +2,16 @@
 
 use crate::limits::{self, ADOPTED_MAX, EVENT_REASON_BYTES_MAX, EVENTS_MAX, NODES_MAX, at_most};
 use crate::{
-    Actor, Answer, Change, Command, Difference, DiskId, Event, EventKind, FeatureLevel, ImageId, ImageName, JobResult,
-    JobTask, NodeId, Note, Observed, Outcome, Phase, PointId, Power, PrefetchReason, Rejection, State, Vm, VmId,
-    VmName, VmOrder,
+    Actor, Answer, Change, Command, Difference, DiskId, Event, EventKind, FeatureLevel, ImageId,
+    ImageName, JobResult, JobTask, NodeId, Note, Observed, Outcome, Phase, PointId, Power,
+    PrefetchReason, Rejection, State, Vm, VmId, VmName, VmOrder,
 };
 
 /// Cuts a reason to the length that an event may keep.
 fn short(reason: &str) -> String {
-    let end = (0..=EVENT_REASON_BYTES_MAX.min(reason.len())).rev().find(|end| reason.is_char_boundary(*end));
+    let end = (0..=EVENT_REASON_BYTES_MAX.min(reason.len()))
+        .rev()
+        .find(|end| reason.is_char_boundary(*end));
     reason[..end.unwrap_or(0)].to_owned()
 }
 
@@ -21,7 +23,9 @@ impl State {
         match &command.change {
             Change::InitCluster { node, .. } => one(EventKind::Founded { node: node.id }),
             Change::ChangeSettings(settings) if *settings != self.settings => {
-                one(EventKind::SettingsChanged { settings: *settings })
+                one(EventKind::SettingsChanged {
+                    settings: *settings,
+                })
             }
             Change::CreateToken(token) => one(EventKind::TokenMade { token: token.id }),
             Change::RevokeToken(id) if self.tokens.get(id).is_some_and(|token| !token.revoked) => {
@@ -32,64 +36,128 @@ impl State {
             }
             Change::RemoveNode { node, force } => self.removal_events(*node, *force),
             Change::Recover { node, lost, .. } => {
-                let what = EventKind::Recovered { node: *node, lost: lost.clone() };
-                let removals = lost.iter().flat_map(|node| self.removal_events(*node, true));
-                one(what).into_iter().chain(removals).take(EVENTS_MAX / 2).collect()
+                let what = EventKind::Recovered {
+                    node: *node,
+                    lost: lost.clone(),
+                };
+                let removals = lost
+                    .iter()
+                    .flat_map(|node| self.removal_events(*node, true));
+                one(what)
+                    .into_iter()
+                    .chain(removals)
+                    .take(EVENTS_MAX / 2)
+                    .collect()
             }
             Change::GrantClient(client)
-                if self.clients.get(&client.key).is_none_or(|known| known.role != client.role) =>
+                if self
+                    .clients
+                    .get(&client.key)
+                    .is_none_or(|known| known.role != client.role) =>
             {
-                one(EventKind::ClientGranted { name: client.name.clone(), role: client.role })
+                one(EventKind::ClientGranted {
+                    name: client.name.clone(),
+                    role: client.role,
+                })
             }
             Change::RevokeClient(key) => self
                 .clients
                 .get(key)
-                .map(|client| EventKind::ClientRevoked { name: client.name.clone() })
+                .map(|client| EventKind::ClientRevoked {
+                    name: client.name.clone(),
+                })
                 .into_iter()
                 .collect(),
             Change::AddImage(image) | Change::AddImageWithMode { image, .. } => {
                 let known = self.images.get(&image.id);
-                let is_new = |node: &&NodeId| known.is_none_or(|known| !known.holders.contains(node));
+                let is_new =
+                    |node: &&NodeId| known.is_none_or(|known| !known.holders.contains(node));
                 let happened = |(at, node): (usize, &NodeId)| match (known, at) {
-                    (None, 0) => EventKind::ImageAdded { image: image.name.clone(), node: *node },
-                    _ => EventKind::ImageFetched { image: image.name.clone(), node: *node },
+                    (None, 0) => EventKind::ImageAdded {
+                        image: image.name.clone(),
+                        node: *node,
+                    },
+                    _ => EventKind::ImageFetched {
+                        image: image.name.clone(),
+                        node: *node,
+                    },
                 };
-                image.holders.iter().filter(is_new).enumerate().map(happened).collect()
+                image
+                    .holders
+                    .iter()
+                    .filter(is_new)
+                    .enumerate()
+                    .map(happened)
+                    .collect()
             }
-            Change::DeleteImage(id) => {
-                self.image_name(*id).map(|image| EventKind::ImageRemoved { image }).into_iter().collect()
-            }
+            Change::DeleteImage(id) => self
+                .image_name(*id)
+                .map(|image| EventKind::ImageRemoved { image })
+                .into_iter()
+                .collect(),
             Change::WantCopy { image, node } => self.copy_events(*image, *node, CopyChange::Wanted),
-            Change::Prefetch { image, node, reason } => self.prefetch_events(*image, *node, reason),
-            Change::ReportCopy { image, node, present: true } => self.copy_events(*image, *node, CopyChange::Fetched),
-            Change::ReportCopy { image, node, present: false } => self.copy_events(*image, *node, CopyChange::Dropped),
-            Change::ReleaseCopy { image, node } => self.copy_events(*image, *node, CopyChange::Dropped),
+            Change::Prefetch {
+                image,
+                node,
+                reason,
+            } => self.prefetch_events(*image, *node, reason),
+            Change::ReportCopy {
+                image,
+                node,
+                present: true,
+            } => self.copy_events(*image, *node, CopyChange::Fetched),
+            Change::ReportCopy {
+                image,
+                node,
+                present: false,
+            } => self.copy_events(*image, *node, CopyChange::Dropped),
+            Change::ReleaseCopy { image, node } => {
+                self.copy_events(*image, *node, CopyChange::Dropped)
+            }
             Change::CreateVm { name, .. } => one(EventKind::VmCreated { vm: name.clone() }),
             Change::StartVm(id) => self.order_events(*id, VmOrder::Start),
             Change::StopVm { id, .. } => self.order_events(*id, VmOrder::Stop),
             Change::RestartVm { id, .. } => self.order_events(*id, VmOrder::Restart),
-            Change::DeleteVm(id) | Change::DeleteVmAt { id, .. } => self.order_events(*id, VmOrder::Delete),
-            Change::PlaceVm { id, node, .. } => {
-                self.vm_name(*id).map(|vm| EventKind::VmPlaced { vm, node: *node }).into_iter().collect()
+            Change::DeleteVm(id) | Change::DeleteVmAt { id, .. } => {
+                self.order_events(*id, VmOrder::Delete)
             }
-            Change::ReportVm { id, node, observed } => self.report_event(*id, *node, observed).into_iter().collect(),
-            Change::ForgetVm { id, .. } => {
-                self.vm_name(*id).map(|vm| EventKind::VmDeleted { vm }).into_iter().collect()
+            Change::PlaceVm { id, node, .. } => self
+                .vm_name(*id)
+                .map(|vm| EventKind::VmPlaced { vm, node: *node })
+                .into_iter()
+                .collect(),
+            Change::ReportVm { id, node, observed } => self
+                .report_event(*id, *node, observed)
+                .into_iter()
+                .collect(),
+            Change::ForgetVm { id, .. } => self
+                .vm_name(*id)
+                .map(|vm| EventKind::VmDeleted { vm })
+                .into_iter()
+                .collect(),
+            Change::RaiseLevel { level } if *level > self.level => {
+                one(EventKind::LevelRaised { level: *level })
             }
-            Change::RaiseLevel { level } if *level > self.level => one(EventKind::LevelRaised { level: *level }),
             Change::Note(note) => self.note_events(command, note),
-            Change::DefineVm(command) if command.is_new => {
-                one(EventKind::VmCreated { vm: command.definition.name.clone() })
-            }
-            Change::DefineVm(command) => {
-                self.change_events(command.id, &command.definition.name, &self.requested_differences(command))
-            }
+            Change::DefineVm(command) if command.is_new => one(EventKind::VmCreated {
+                vm: command.definition.name.clone(),
+            }),
+            Change::DefineVm(command) => self.change_events(
+                command.id,
+                &command.definition.name,
+                &self.requested_differences(command),
+            ),
             // Release 0.2.0 has no events for the next three commands.
             Change::ChangeVm { id, change } if self.level >= FeatureLevel::THIRD => {
-                let Some((vm, after)) = self.vms.get(id).zip(self.record_after(*id, change).ok()) else {
+                let Some((vm, after)) = self.vms.get(id).zip(self.record_after(*id, change).ok())
+                else {
                     return Vec::new();
                 };
-                self.change_events(*id, &after.vm.name, &self.definition(vm).differences(&after.definition))
+                self.change_events(
+                    *id,
+                    &after.vm.name,
+                    &self.definition(vm).differences(&after.definition),
+                )
             }
             Change::AddRecipient { name, .. } if self.level >= FeatureLevel::THIRD => {
                 one(EventKind::RecipientAdded { name: name.clone() })
@@ -98,15 +166,29 @@ impl State {
                 one(EventKind::RecipientRemoved { name: name.clone() })
             }
             // The founder of a cluster sets the first secret.
-            Change::RotateLogins(_) if matches!(command.by, Actor::Client(_)) => one(EventKind::LoginsRotated),
+            Change::RotateLogins(_) if matches!(command.by, Actor::Client(_)) => {
+                one(EventKind::LoginsRotated)
+            }
             Change::AddTarget { name, .. } => one(EventKind::TargetAdded { name: name.clone() }),
             Change::RemoveTarget(name) => one(EventKind::TargetRemoved { name: name.clone() }),
-            Change::DefineVmFrom { vm, .. } => one(EventKind::VmCreated { vm: vm.definition.name.clone() }),
-            Change::EndJob { id, node, job, result } => self.job_event(*id, *node, *job, result).into_iter().collect(),
+            Change::DefineVmFrom { vm, .. } => one(EventKind::VmCreated {
+                vm: vm.definition.name.clone(),
+            }),
+            Change::EndJob {
+                id,
+                node,
+                job,
+                result,
+            } => self
+                .job_event(*id, *node, *job, result)
+                .into_iter()
+                .collect(),
             Change::DefineVolume { .. }
             | Change::DeleteVolume(_)
             | Change::FailOver(_)
-            | Change::ReportStorage { .. } => self.storage_event(&command.change).into_iter().collect(),
+            | Change::ReportStorage { .. } => {
+                self.storage_event(&command.change).into_iter().collect()
+            }
             Change::Move(change) => self.move_event(change).into_iter().collect(),
             Change::Availability(change) => self.availability_event(change).into_iter().collect(),
             Change::ChangeSettings(_)
@@ -146,7 +228,12 @@ impl State {
             while self.history.events.len() >= EVENTS_MAX {
                 self.history.events.pop_front();
             }
-            let event = Event { number: self.history.count, at: command.at, by: command.by, what };
+            let event = Event {
+                number: self.history.count,
+                at: command.at,
+                by: command.by,
+                what,
+            };
             self.history.events.push_back(event);
         }
         match &command.change {
@@ -158,9 +245,15 @@ impl State {
 
     /// Applies a note, for facts that no other command shows. A repeated note changes nothing.
     pub(super) fn note(&mut self, by: Actor, note: &Note) -> Outcome {
-        let Actor::Node(me) = by else { return Ok(Answer::Done) };
-        let member =
-            |node: &NodeId| self.nodes.contains_key(node).then_some(*node).ok_or(Rejection::UnknownNode(*node));
+        let Actor::Node(me) = by else {
+            return Ok(Answer::Done);
+        };
+        let member = |node: &NodeId| {
+            self.nodes
+                .contains_key(node)
+                .then_some(*node)
+                .ok_or(Rejection::UnknownNode(*node))
+        };
         match note {
             Note::Leads { term } => {
                 // A leader that was replaced may send this late.
@@ -200,34 +293,69 @@ impl State {
     /// Returns the events of a change, after which the VM has the name `vm`.
     fn change_events(&self, id: VmId, vm: &VmName, differences: &[Difference]) -> Vec<EventKind> {
         let old_name = self.vm_name(id).filter(|old| old != vm);
-        let renamed = old_name.map(|from| EventKind::VmRenamed { vm: vm.clone(), from });
+        let renamed = old_name.map(|from| EventKind::VmRenamed {
+            vm: vm.clone(),
+            from,
+        });
 
-        let names = differences.iter().map(|difference| &difference.property).filter(|property| *property != "name");
+        let names = differences
+            .iter()
+            .map(|difference| &difference.property)
+            .filter(|property| *property != "name");
         let properties = Some(limits::listed(names)).filter(|names| !names.is_empty());
-        let changed = properties.map(|properties| EventKind::VmChanged { vm: vm.clone(), properties });
+        let changed = properties.map(|properties| EventKind::VmChanged {
+            vm: vm.clone(),
+            properties,
+        });
         renamed.into_iter().chain(changed).collect()
     }
 
-    fn job_event(&self, id: VmId, node: NodeId, job: PointId, result: &JobResult) -> Option<EventKind> {
+    fn job_event(
+        &self,
+        id: VmId,
+        node: NodeId,
+        job: PointId,
+        result: &JobResult,
+    ) -> Option<EventKind> {
         let task = self.job(id, job)?.task.clone();
-        let failure = if let JobResult::Failed(reason) = result { Some(short(reason)) } else { None };
+        let failure = if let JobResult::Failed(reason) = result {
+            Some(short(reason))
+        } else {
+            None
+        };
         // Scheduled backups would evict all other events, so they have one only when their outcome changes.
         let is_as_before = failure.is_some() == self.points_of(id).backup_failure.is_some();
         if matches!(task, JobTask::ScheduledBackup(_)) && is_as_before {
             return None;
         }
-        Some(EventKind::JobEnded { vm: self.vm_name(id)?, node, task, failure })
+        Some(EventKind::JobEnded {
+            vm: self.vm_name(id)?,
+            node,
+            task,
+            failure,
+        })
     }
 
     fn removal_events(&self, node: NodeId, force: bool) -> Vec<EventKind> {
         let is_lost = |vm: &&Vm| !self.has_whole_replica(DiskId::of_vm(vm.id));
-        let lost = self.vms_on(node).filter(is_lost).map(|vm| EventKind::VmLost { vm: vm.name.clone(), node });
+        let lost = self
+            .vms_on(node)
+            .filter(is_lost)
+            .map(|vm| EventKind::VmLost {
+                vm: vm.name.clone(),
+                node,
+            });
         // More would only evict each other from the events.
-        [EventKind::NodeRemoved { node, force }].into_iter().chain(lost.take(EVENTS_MAX / 2)).collect()
+        [EventKind::NodeRemoved { node, force }]
+            .into_iter()
+            .chain(lost.take(EVENTS_MAX / 2))
+            .collect()
     }
 
     fn copy_events(&self, image: ImageId, node: NodeId, change: CopyChange) -> Vec<EventKind> {
-        let Some(known) = self.images.get(&image) else { return Vec::new() };
+        let Some(known) = self.images.get(&image) else {
+            return Vec::new();
+        };
         let image = known.name.clone();
         let (is_held, is_wanted) = (known.holders.contains(&node), known.wanted.contains(&node));
         let happened = match change {
@@ -239,14 +367,29 @@ impl State {
         vec![happened]
     }
 
-    fn prefetch_events(&self, image: ImageId, node: NodeId, reason: &PrefetchReason) -> Vec<EventKind> {
-        let event = |image| EventKind::ImageAhead { image, node, reason: short(&reason.to_string()) };
+    fn prefetch_events(
+        &self,
+        image: ImageId,
+        node: NodeId,
+        reason: &PrefetchReason,
+    ) -> Vec<EventKind> {
+        let event = |image| EventKind::ImageAhead {
+            image,
+            node,
+            reason: short(&reason.to_string()),
+        };
         let is_known = self.prefetches_of(image).any(|(known, _)| known == node);
-        self.image_name(image).filter(|_| !is_known).map(event).into_iter().collect()
+        self.image_name(image)
+            .filter(|_| !is_known)
+            .map(event)
+            .into_iter()
+            .collect()
     }
 
     fn order_events(&self, id: VmId, order: VmOrder) -> Vec<EventKind> {
-        let Some(vm) = self.vms.get(&id) else { return Vec::new() };
+        let Some(vm) = self.vms.get(&id) else {
+            return Vec::new();
+        };
         let changes = match order {
             VmOrder::Start => vm.desired.power == Power::Off || vm.is_run_over(),
             VmOrder::Stop => vm.desired.power == Power::On,
@@ -260,7 +403,10 @@ impl State {
         match (order, vm.placement) {
             // The vm has no files on any node, so it is deleted at once.
             (VmOrder::Delete, None) => vec![EventKind::VmDeleted { vm: vm_name() }],
-            _ => vec![EventKind::VmOrdered { vm: vm_name(), order }],
+            _ => vec![EventKind::VmOrdered {
+                vm: vm_name(),
+                order,
+            }],
         }
     }
 
@@ -268,53 +414,99 @@ impl State {
     /// started again and is in the same phase.
     fn report_event(&self, id: VmId, node: NodeId, observed: &Observed) -> Option<EventKind> {
         let known = self.vms.get(&id)?;
-        let is_same = known.observed.as_ref().is_some_and(|before| before.is_same_phase_as(observed));
+        let is_same = known
+            .observed
+            .as_ref()
+            .is_some_and(|before| before.is_same_phase_as(observed));
         let vm = known.name.clone();
         match &observed.phase {
             _ if is_same => None,
-            Phase::Running => Some(EventKind::VmStarted { vm, node, restarts: observed.restarts }),
-            Phase::Stopped { reason } => {
-                Some(EventKind::VmStopped { vm, node, reason: short(reason.as_deref().unwrap_or_default()) })
-            }
-            Phase::Failed { reason, retrying } => {
-                Some(EventKind::VmFailed { vm, node, reason: short(reason), retrying: *retrying })
-            }
+            Phase::Running => Some(EventKind::VmStarted {
+                vm,
+                node,
+                restarts: observed.restarts,
+            }),
+            Phase::Stopped { reason } => Some(EventKind::VmStopped {
+                vm,
+                node,
+                reason: short(reason.as_deref().unwrap_or_default()),
+            }),
+            Phase::Failed { reason, retrying } => Some(EventKind::VmFailed {
+                vm,
+                node,
+                reason: short(reason),
+                retrying: *retrying,
+            }),
             Phase::Preparing | Phase::Stopping => None,
         }
     }
 
     fn note_events(&self, command: &Command, note: &Note) -> Vec<EventKind> {
-        let Actor::Node(me) = command.by else { return Vec::new() };
+        let Actor::Node(me) = command.by else {
+            return Vec::new();
+        };
         let history = &self.history;
         match note {
             Note::Leads { term } => match history.leader {
                 Some((_, known)) if known >= *term => Vec::new(),
                 // The same node leads in a later term. It was elected again, which is no event.
                 Some((leader, _)) if leader == me => Vec::new(),
-                _ => vec![EventKind::LeaderChanged { node: me, term: *term }],
+                _ => vec![EventKind::LeaderChanged {
+                    node: me,
+                    term: *term,
+                }],
             },
             Note::Voters(voters) if history.voters != *voters => {
-                vec![EventKind::VotersChanged { voters: voters.clone() }]
+                vec![EventKind::VotersChanged {
+                    voters: voters.clone(),
+                }]
             }
-            Note::Lost(node) if !history.lost.contains(node) => vec![EventKind::NodeLost { node: *node }],
-            Note::Back(node) if history.lost.contains(node) => vec![EventKind::NodeBack { node: *node }],
+            Note::Lost(node) if !history.lost.contains(node) => {
+                vec![EventKind::NodeLost { node: *node }]
+            }
+            Note::Back(node) if history.lost.contains(node) => {
+                vec![EventKind::NodeBack { node: *node }]
+            }
             Note::Started { adopted } => {
                 // A node repeats this note when the answer was lost, with the same time.
                 let started = EventKind::NodeStarted { node: me };
-                if history.events.iter().any(|event| event.at == command.at && event.what == started) {
+                if history
+                    .events
+                    .iter()
+                    .any(|event| event.at == command.at && event.what == started)
+                {
                     return Vec::new();
                 }
                 let names = adopted.iter().filter_map(|id| self.vm_name(*id));
-                let adopted = names.map(|vm| EventKind::VmAdopted { vm, node: me }).take(EVENTS_MAX / 2);
-                [EventKind::NodeStarted { node: me }].into_iter().chain(adopted).collect()
+                let adopted = names
+                    .map(|vm| EventKind::VmAdopted { vm, node: me })
+                    .take(EVENTS_MAX / 2);
+                [EventKind::NodeStarted { node: me }]
+                    .into_iter()
+                    .chain(adopted)
+                    .collect()
             }
-            Note::ImageFailing { image, reason, retrying } => {
-                let failing =
-                    |image| EventKind::ImageFailing { image, node: me, reason: short(reason), retrying: *retrying };
+            Note::ImageFailing {
+                image,
+                reason,
+                retrying,
+            } => {
+                let failing = |image| EventKind::ImageFailing {
+                    image,
+                    node: me,
+                    reason: short(reason),
+                    retrying: *retrying,
+                };
                 self.image_name(*image).map(failing).into_iter().collect()
             }
-            Note::Path { to, is_direct } if history.indirect_peers(me).contains(to) == *is_direct => {
-                vec![EventKind::PathChanged { node: me, to: *to, is_direct: *is_direct }]
+            Note::Path { to, is_direct }
+                if history.indirect_peers(me).contains(to) == *is_direct =>
+            {
+                vec![EventKind::PathChanged {
+                    node: me,
+                    to: *to,
+                    is_direct: *is_direct,
+                }]
             }
             Note::Voters(_) | Note::Lost(_) | Note::Back(_) | Note::Path { .. } => Vec::new(),
         }

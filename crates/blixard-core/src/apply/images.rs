@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use crate::boot;
 use crate::limits::{self, IMAGES_MAX, check_limit, listed};
 use crate::{
-    Answer, BootRecord, Image, ImageId, NodeId, Outcome, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX, Prefetch,
-    PrefetchReason, Rejection, State, UnixMs,
+    Answer, BootRecord, Image, ImageId, NodeId, Outcome, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX,
+    Prefetch, PrefetchReason, Rejection, State, UnixMs,
 };
 
 impl State {
@@ -16,7 +16,11 @@ impl State {
         if image.holders.is_empty() {
             return limits::invalid(format!("no node holds image {}", image.name));
         }
-        if let Some(node) = image.holders.iter().find(|node| !self.nodes.contains_key(node)) {
+        if let Some(node) = image
+            .holders
+            .iter()
+            .find(|node| !self.nodes.contains_key(node))
+        {
             return Err(Rejection::UnknownNode(*node));
         }
         if let Some(known) = self.images.get_mut(&image.id) {
@@ -27,14 +31,24 @@ impl State {
                 known.wanted.remove(node);
                 known.holders.insert(*node);
             }
-            image.holders.iter().for_each(|node| self.forget_prefetch(image.id, *node));
+            image
+                .holders
+                .iter()
+                .for_each(|node| self.forget_prefetch(image.id, *node));
             return Ok(Answer::Image(image.id));
         }
         if self.image_named(&image.name).is_some() {
             return Err(Rejection::ImageNameTaken(image.name.clone()));
         }
         check_limit(self.images.len(), IMAGES_MAX, "images")?;
-        self.images.insert(image.id, Image { added_at: at, wanted: BTreeSet::new(), ..image.clone() });
+        self.images.insert(
+            image.id,
+            Image {
+                added_at: at,
+                wanted: BTreeSet::new(),
+                ..image.clone()
+            },
+        );
         Ok(Answer::Image(image.id))
     }
 
@@ -42,7 +56,10 @@ impl State {
         let image = self.images.get(&id).ok_or(Rejection::UnknownImage)?;
         if self.vms_using(id).next().is_some() {
             let vms = listed(self.vms_using(id).map(|vm| &vm.name));
-            return Err(Rejection::ImageInUse { image: image.name.clone(), vms });
+            return Err(Rejection::ImageInUse {
+                image: image.name.clone(),
+                vms,
+            });
         }
         if let Some(volume) = self.volumes_awaiting(id).next() {
             let (image, volume) = (&image.name, &volume.definition.name);
@@ -74,7 +91,13 @@ impl State {
     }
 
     /// Adds a prefetch. The limits are checked again, because other commands were applied since the leader decided.
-    pub(super) fn prefetch(&mut self, id: ImageId, node: NodeId, reason: &PrefetchReason, at: UnixMs) -> Outcome {
+    pub(super) fn prefetch(
+        &mut self,
+        id: ImageId,
+        node: NodeId,
+        reason: &PrefetchReason,
+        at: UnixMs,
+    ) -> Outcome {
         let member = self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
         let image = self.images.get(&id).ok_or(Rejection::UnknownImage)?;
         let is_assigned = self.prefetches_of(id).any(|(known, _)| known == node);
@@ -86,18 +109,41 @@ impl State {
         }
         limits::prefetch_reason(reason)?;
         let in_progress = self.prefetches_in_progress();
-        check_limit(in_progress.values().sum(), PREFETCHES_MAX, "copies ahead of need")?;
+        check_limit(
+            in_progress.values().sum(),
+            PREFETCHES_MAX,
+            "copies ahead of need",
+        )?;
         let on_node = in_progress.get(&node).copied().unwrap_or(0);
-        check_limit(on_node, PREFETCHES_PER_NODE_MAX, "copies ahead of need on one node")?;
-        let prefetch = Prefetch { reason: reason.clone(), at, is_refused: false };
-        self.prefetches.entry(id).or_default().insert(node, prefetch);
+        check_limit(
+            on_node,
+            PREFETCHES_PER_NODE_MAX,
+            "copies ahead of need on one node",
+        )?;
+        let prefetch = Prefetch {
+            reason: reason.clone(),
+            at,
+            is_refused: false,
+        };
+        self.prefetches
+            .entry(id)
+            .or_default()
+            .insert(node, prefetch);
         Ok(Answer::Done)
     }
 
     /// Ends a prefetch. With `refused_at`, the node has refused it at that time, and the refusal is kept. Without it,
     /// the prefetch is removed.
-    pub(super) fn end_prefetch(&mut self, id: ImageId, node: NodeId, refused_at: Option<UnixMs>) -> Outcome {
-        let known = self.prefetches.get_mut(&id).and_then(|nodes| nodes.get_mut(&node));
+    pub(super) fn end_prefetch(
+        &mut self,
+        id: ImageId,
+        node: NodeId,
+        refused_at: Option<UnixMs>,
+    ) -> Outcome {
+        let known = self
+            .prefetches
+            .get_mut(&id)
+            .and_then(|nodes| nodes.get_mut(&node));
         match (known, refused_at) {
             (Some(prefetch), Some(at)) => (prefetch.is_refused, prefetch.at) = (true, at),
             (Some(_), None) => self.forget_prefetch(id, node),
@@ -125,7 +171,11 @@ impl State {
     pub(super) fn release_copy(&mut self, id: ImageId, node: NodeId) -> Outcome {
         let image = self.images.get(&id).ok_or(Rejection::UnknownImage)?;
         if let Err(reason) = self.may_release(id, node) {
-            return Err(Rejection::CopyNeeded { image: image.name.clone(), node, reason: reason.to_string() });
+            return Err(Rejection::CopyNeeded {
+                image: image.name.clone(),
+                node,
+                reason: reason.to_string(),
+            });
         }
         if let Some(image) = self.images.get_mut(&id) {
             image.holders.remove(&node);
@@ -149,8 +199,14 @@ impl State {
 
     /// Returns true if the cluster should store this record for the image.
     pub fn wants_boot(&self, image: ImageId, record: &BootRecord) -> bool {
-        let fits = self.images.get(&image).is_some_and(|image| boot::check(record, image).is_ok());
-        fits && self.boots.get(&image).is_none_or(|known| record.is_better_than(known))
+        let fits = self
+            .images
+            .get(&image)
+            .is_some_and(|image| boot::check(record, image).is_ok());
+        fits && self
+            .boots
+            .get(&image)
+            .is_none_or(|known| record.is_better_than(known))
     }
 
     /// Records what a boot reads. Two nodes may report a boot at the same time. The second gets the same answer as the

@@ -6,7 +6,9 @@ impl State {
     /// Returns the next feature level, if the records of all members allow it.
     pub fn plan_level(&self) -> Option<FeatureLevel> {
         self.cluster?;
-        self.level.next().filter(|next| next.held_back_by(self.nodes.values()).is_none())
+        self.level
+            .next()
+            .filter(|next| next.held_back_by(self.nodes.values()).is_none())
     }
 
     /// Checks that every member can read a change. The leader calls this before it writes the change to the log: a

@@ -5,7 +5,8 @@ use crate::{Answer, LoginGeneration, LoginSecret, Outcome, Rejection, State, Vm,
 impl State {
     /// Returns the secret that release 0.2.0 uses for logins.
     pub fn first_login(&self) -> Option<LoginGeneration> {
-        self.documents_secret.map(|secret| LoginGeneration::new(0, LoginSecret(secret.0)))
+        self.documents_secret
+            .map(|secret| LoginGeneration::new(0, LoginSecret(secret.0)))
     }
 
     /// Returns the secret that new guests get.
@@ -15,12 +16,20 @@ impl State {
 
     /// Returns the newest secret that a VM's guest trusts.
     pub fn trusted_login(&self, vm: VmId) -> Option<LoginGeneration> {
-        self.logins.unfinished.get(&vm).copied().or_else(|| self.current_login())
+        self.logins
+            .unfinished
+            .get(&vm)
+            .copied()
+            .or_else(|| self.current_login())
     }
 
     /// Returns the VMs with logins whose guests may still trust an earlier secret.
     pub fn vms_with_earlier_login(&self) -> impl Iterator<Item = &Vm> {
-        let vms = self.logins.unfinished.keys().filter_map(|id| self.vms.get(id));
+        let vms = self
+            .logins
+            .unfinished
+            .keys()
+            .filter_map(|id| self.vms.get(id));
         vms.filter(|vm| !vm.desired.deleting && self.definition(vm).first_boot.login)
     }
 
@@ -33,16 +42,29 @@ impl State {
             }
         }
 
-        let number = earlier.map_or(0, |earlier| earlier.number).saturating_add(1);
+        let number = earlier
+            .map_or(0, |earlier| earlier.number)
+            .saturating_add(1);
         self.logins.current = Some(LoginGeneration::new(number, secret));
         Ok(Answer::Done)
     }
 
-    pub(super) fn report_login(&mut self, id: VmId, generation: u64, is_exclusive: bool) -> Outcome {
+    pub(super) fn report_login(
+        &mut self,
+        id: VmId,
+        generation: u64,
+        is_exclusive: bool,
+    ) -> Outcome {
         self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
-        let current = self.current_login().filter(|current| current.number == generation);
-        let current = current.ok_or_else(|| Rejection::Impossible("the login secret has been rotated again".into()))?;
-        let Some(trusted) = self.logins.unfinished.get_mut(&id) else { return Ok(Answer::Done) };
+        let current = self
+            .current_login()
+            .filter(|current| current.number == generation);
+        let current = current.ok_or_else(|| {
+            Rejection::Impossible("the login secret has been rotated again".into())
+        })?;
+        let Some(trusted) = self.logins.unfinished.get_mut(&id) else {
+            return Ok(Answer::Done);
+        };
 
         if is_exclusive {
             self.logins.unfinished.remove(&id);

@@ -4,9 +4,9 @@ use super::check_reporter;
 use crate::limits::{self, Checked, EVENT_REASON_BYTES_MAX, STOP_TIMEOUT_MS_DEFAULT};
 use crate::move_plan::ATTEMPTS_MAX;
 use crate::{
-    Actor, Answer, Cordon, Departure, DiskId, Drain, EndedMove, EventKind, Hypervisor, Migration, MoveChange,
-    MoveEvent, MoveEventKind, MoveMode, MoveStage, MoveStep, NodeId, Observed, Outcome, PointId, Power, Promotion,
-    Rejection, Replica, State, UnixMs, VmId,
+    Actor, Answer, Cordon, Departure, DiskId, Drain, EndedMove, EventKind, Hypervisor, Migration,
+    MoveChange, MoveEvent, MoveEventKind, MoveMode, MoveStage, MoveStep, NodeId, Observed, Outcome,
+    PointId, Power, Promotion, Rejection, Replica, State, UnixMs, VmId,
 };
 
 /// Machine types and CPU models of a hypervisor, and the length of each of its texts.
@@ -22,11 +22,27 @@ fn check_reason(reason: &str) -> Checked {
 }
 
 fn check_hypervisor(hypervisor: &Hypervisor) -> Checked {
-    let Hypervisor { accelerator, version, processor, machine_types, cpu_models, lacks_tpm: _, lacks_secure_boot: _ } =
-        hypervisor;
-    limits::at_most("machine types and CPU models", machine_types.len() + cpu_models.len(), HYPERVISOR_NAMES_MAX)?;
-    let mut texts = machine_types.iter().chain(cpu_models).chain([accelerator, version, processor]);
-    texts.try_for_each(|text| limits::at_most("bytes in a name", text.len(), HYPERVISOR_TEXT_BYTES_MAX))
+    let Hypervisor {
+        accelerator,
+        version,
+        processor,
+        machine_types,
+        cpu_models,
+        lacks_tpm: _,
+        lacks_secure_boot: _,
+    } = hypervisor;
+    limits::at_most(
+        "machine types and CPU models",
+        machine_types.len() + cpu_models.len(),
+        HYPERVISOR_NAMES_MAX,
+    )?;
+    let mut texts = machine_types
+        .iter()
+        .chain(cpu_models)
+        .chain([accelerator, version, processor]);
+    texts.try_for_each(|text| {
+        limits::at_most("bytes in a name", text.len(), HYPERVISOR_TEXT_BYTES_MAX)
+    })
 }
 
 impl State {
@@ -35,29 +51,50 @@ impl State {
             MoveChange::Begin(vm, migration) => self.begin_move(*vm, *migration)?,
             MoveChange::Step(vm, id, step) => self.step_move(*vm, *id, step, by)?,
             MoveChange::Vacated(id) => {
-                check_reporter(by, self.moves.departures.get(id).ok_or_else(outdated)?.at.node)?;
+                check_reporter(
+                    by,
+                    self.moves.departures.get(id).ok_or_else(outdated)?.at.node,
+                )?;
                 self.moves.departures.remove(id);
             }
             MoveChange::Suspend(vm) => return self.suspend(*vm),
             MoveChange::NotSuspended(id, run, reason) => {
                 check_reason(reason)?;
                 let is_awaited = self.moves.suspended.get(id) == Some(run);
-                let vm = self.vms.get_mut(id).filter(|_| is_awaited).ok_or(Rejection::UnknownVm)?;
+                let vm = self
+                    .vms
+                    .get_mut(id)
+                    .filter(|_| is_awaited)
+                    .ok_or(Rejection::UnknownVm)?;
                 check_reporter(by, vm.placement.ok_or(Rejection::UnknownVm)?.node)?;
                 vm.desired.power = Power::On;
                 self.moves.suspended.remove(id);
             }
             MoveChange::Cordon(node) => self.set_cordon(*node, Some(Cordon::default()))?,
             MoveChange::Drain(node, allows_cold) => {
-                let volumes = self.moves.drain_of(*node).map(|drain| drain.volumes.clone()).unwrap_or_default();
-                let drain = Drain { allows_cold: *allows_cold, volumes, ..Drain::default() };
+                let volumes = self
+                    .moves
+                    .drain_of(*node)
+                    .map(|drain| drain.volumes.clone())
+                    .unwrap_or_default();
+                let drain = Drain {
+                    allows_cold: *allows_cold,
+                    volumes,
+                    ..Drain::default()
+                };
                 self.set_cordon(*node, Some(Cordon { drain: Some(drain) }))?;
             }
             MoveChange::Uncordon(node) => self.set_cordon(*node, None)?,
             MoveChange::SendVolume(id, to) => {
                 let node = self.storage.volumes.get(id).and_then(|volume| volume.node);
-                let node = node.filter(|node| node != to && self.nodes.contains_key(to)).ok_or_else(outdated)?;
-                let drain = self.moves.cordons.get_mut(&node).and_then(|cordon| cordon.drain.as_mut());
+                let node = node
+                    .filter(|node| node != to && self.nodes.contains_key(to))
+                    .ok_or_else(outdated)?;
+                let drain = self
+                    .moves
+                    .cordons
+                    .get_mut(&node)
+                    .and_then(|cordon| cordon.drain.as_mut());
                 drain.ok_or_else(outdated)?.volumes.insert(*id, *to);
             }
             MoveChange::ReportHypervisor(node, hypervisor) => {
@@ -80,18 +117,34 @@ impl State {
 
     fn begin_move(&mut self, id: VmId, migration: Migration) -> Checked {
         let (vm, to) = (self.vms.get(&id).ok_or(Rejection::UnknownVm)?, migration.to);
-        let refusal = |reason: String| Rejection::Impossible(format!("VM {} cannot move: {reason}", vm.name));
-        let mode = self.move_mode(vm, !migration.is_live).map_err(|obstacle| refusal(obstacle.reason))?;
-        let is_current = vm.placement == Some(migration.from) && migration.is_live == (mode == MoveMode::Live);
+        let refusal =
+            |reason: String| Rejection::Impossible(format!("VM {} cannot move: {reason}", vm.name));
+        let mode = self
+            .move_mode(vm, !migration.is_live)
+            .map_err(|obstacle| refusal(obstacle.reason))?;
+        let is_current =
+            vm.placement == Some(migration.from) && migration.is_live == (mode == MoveMode::Live);
         let is_new = migration.stage == MoveStage::Copying && !self.is_move_id_taken(migration.id);
         if !is_current || !is_new || to == migration.from.node {
-            return Err(refusal("it has changed since the move was planned; try again".to_owned()));
+            return Err(refusal(
+                "it has changed since the move was planned; try again".to_owned(),
+            ));
         }
         // Only the VM's node knows the hardware of the guest. The new node checks that before it copies anything.
-        self.check_target(vm, MoveMode::Cold, (to, &self.load_of(to)), &self.nodes.keys().copied().collect(), None)
-            .map_err(|obstacle| refusal(format!("node {to}: {}", obstacle.reason)))?;
+        self.check_target(
+            vm,
+            MoveMode::Cold,
+            (to, &self.load_of(to)),
+            &self.nodes.keys().copied().collect(),
+            None,
+        )
+        .map_err(|obstacle| refusal(format!("node {to}: {}", obstacle.reason)))?;
 
-        for disk in self.disk_group(DiskId::of_vm(id)).into_iter().flat_map(|group| group.disks) {
+        for disk in self
+            .disk_group(DiskId::of_vm(id))
+            .into_iter()
+            .flat_map(|group| group.disks)
+        {
             self.add_replica(disk.id, to, Replica::Copying);
         }
         if self.availability.protections.contains_key(&id) {
@@ -103,9 +156,17 @@ impl State {
 
     fn is_move_id_taken(&self, id: PointId) -> bool {
         self.moves.departures.contains_key(&id)
-            || self.moves.active.values().any(|migration| migration.id == id)
+            || self
+                .moves
+                .active
+                .values()
+                .any(|migration| migration.id == id)
             || self.moves.ended.values().any(|ended| ended.id == id)
-            || self.storage.promotions.values().any(|promotion| promotion.id == id)
+            || self
+                .storage
+                .promotions
+                .values()
+                .any(|promotion| promotion.id == id)
     }
 
     fn step_move(&mut self, vm: VmId, id: PointId, step: &MoveStep, by: Actor) -> Checked {
@@ -121,8 +182,13 @@ impl State {
             (MoveStep::ShutDown, MoveStage::Copying, false) => {
                 check_reporter(by, migration.to)?;
                 // The last stop of a user may have had no patience.
-                let running = self.vms.get_mut(&vm).filter(|vm| vm.desired.power == Power::On);
-                running.into_iter().for_each(|vm| vm.desired.stop_timeout_ms = STOP_TIMEOUT_MS_DEFAULT);
+                let running = self
+                    .vms
+                    .get_mut(&vm)
+                    .filter(|vm| vm.desired.power == Power::On);
+                running
+                    .into_iter()
+                    .for_each(|vm| vm.desired.stop_timeout_ms = STOP_TIMEOUT_MS_DEFAULT);
                 MoveStage::Stopping
             }
             (MoveStep::Stopped, MoveStage::Stopping, _) => {
@@ -141,15 +207,25 @@ impl State {
             }
             _ => return Err(outdated()),
         };
-        self.moves.active.insert(vm, Migration { stage, ..migration });
+        self.moves
+            .active
+            .insert(vm, Migration { stage, ..migration });
         Ok(())
     }
 
     /// Notes a cancelled move in the drain of its node. A drain does not repeat what a user has cancelled.
     fn count_failure(&mut self, vm: VmId, migration: &Migration, reason: &str, by: Actor) {
-        let drain = self.moves.cordons.get_mut(&migration.from.node).and_then(|cordon| cordon.drain.as_mut());
+        let drain = self
+            .moves
+            .cordons
+            .get_mut(&migration.from.node)
+            .and_then(|cordon| cordon.drain.as_mut());
         if let Some((count, last)) = drain.map(|drain| drain.failures.entry(vm).or_default()) {
-            *count = if matches!(by, Actor::Client(_)) { ATTEMPTS_MAX } else { count.saturating_add(1) };
+            *count = if matches!(by, Actor::Client(_)) {
+                ATTEMPTS_MAX
+            } else {
+                count.saturating_add(1)
+            };
             reason.clone_into(last);
         }
     }
@@ -161,11 +237,24 @@ impl State {
         disks: &[DiskId],
         point: Option<(PointId, UnixMs)>,
     ) -> Checked {
-        let (vm, group) = (self.vms.get(&id).ok_or(Rejection::UnknownVm)?, self.disk_group(DiskId::of_vm(id)));
-        let has_all = group.iter().flat_map(|group| &group.disks).map(|disk| &disk.id).eq(disks)
-            && disks.iter().all(|disk| self.replica(*disk, migration.to).is_some_and(Replica::is_whole));
+        let (vm, group) = (
+            self.vms.get(&id).ok_or(Rejection::UnknownVm)?,
+            self.disk_group(DiskId::of_vm(id)),
+        );
+        let has_all = group
+            .iter()
+            .flat_map(|group| &group.disks)
+            .map(|disk| &disk.id)
+            .eq(disks)
+            && disks.iter().all(|disk| {
+                self.replica(*disk, migration.to)
+                    .is_some_and(Replica::is_whole)
+            });
         if !has_all || point.is_none() != disks.is_empty() || self.is_fenced(migration.to) {
-            return Err(Rejection::Impossible(format!("node {} lacks a disk of VM {}", migration.to, vm.name)));
+            return Err(Rejection::Impossible(format!(
+                "node {} lacks a disk of VM {}",
+                migration.to, vm.name
+            )));
         }
 
         let (observed, report) = (vm.observed.clone(), self.guests.get(&id).cloned());
@@ -176,12 +265,21 @@ impl State {
         }
         self.moves.active.remove(&id);
         self.place_anew(id, migration.to);
-        self.moves
-            .departures
-            .insert(migration.id, Departure { vm: id, at: migration.from, disks: disks.to_vec(), point });
+        self.moves.departures.insert(
+            migration.id,
+            Departure {
+                vm: id,
+                at: migration.from,
+                disks: disks.to_vec(),
+                point,
+            },
+        );
 
         if let Some(vm) = self.vms.get_mut(&id).filter(|_| migration.is_live) {
-            vm.observed = observed.map(|observed| Observed { epoch: vm.epoch, ..observed });
+            vm.observed = observed.map(|observed| Observed {
+                epoch: vm.epoch,
+                ..observed
+            });
             self.guests.extend(report.map(|report| (id, report)));
         }
         Ok(())
@@ -189,14 +287,32 @@ impl State {
 
     /// Ends the move of a VM, if it has one: with the pause that was measured, or with the reason for its failure.
     pub(super) fn end_move(&mut self, vm: VmId, result: Result<Option<u64>, &str>) {
-        let Some(Migration { id, from, to, .. }) = self.moves.active.remove(&vm) else { return };
+        let Some(Migration { id, from, to, .. }) = self.moves.active.remove(&vm) else {
+            return;
+        };
         let (pause_ms, failure) = (result.ok().flatten(), result.err().map(str::to_owned));
-        self.moves.ended.insert(vm, EndedMove { id, from: from.node, to, pause_ms, failure });
+        self.moves.ended.insert(
+            vm,
+            EndedMove {
+                id,
+                from: from.node,
+                to,
+                pause_ms,
+                failure,
+            },
+        );
     }
 
     /// Ends the moves of the selected VMs that are not committed.
-    pub(super) fn cancel_moves(&mut self, is_selected: impl Fn(VmId, &Migration) -> bool, reason: &str) {
-        let selected = self.moves.arrivals().filter(|(vm, migration)| is_selected(*vm, migration));
+    pub(super) fn cancel_moves(
+        &mut self,
+        is_selected: impl Fn(VmId, &Migration) -> bool,
+        reason: &str,
+    ) {
+        let selected = self
+            .moves
+            .arrivals()
+            .filter(|(vm, migration)| is_selected(*vm, migration));
         for vm in selected.map(|(vm, _)| vm).collect::<Vec<_>>() {
             self.end_move(vm, Err(reason));
         }
@@ -209,21 +325,36 @@ impl State {
     }
 
     pub(super) fn remove_moves_of(&mut self, node: NodeId) {
-        self.cancel_moves(|_, migration| migration.to == node, "its new node was removed");
-        self.moves.departures.retain(|_, departure| departure.at.node != node);
+        self.cancel_moves(
+            |_, migration| migration.to == node,
+            "its new node was removed",
+        );
+        self.moves
+            .departures
+            .retain(|_, departure| departure.at.node != node);
         self.moves.cordons.remove(&node);
         self.moves.hypervisors.remove(&node);
-        for drain in self.moves.cordons.values_mut().filter_map(|cordon| cordon.drain.as_mut()) {
+        for drain in self
+            .moves
+            .cordons
+            .values_mut()
+            .filter_map(|cordon| cordon.drain.as_mut())
+        {
             drain.volumes.retain(|_, to| *to != node);
         }
     }
 
     fn suspend(&mut self, id: VmId) -> Outcome {
         self.check_not_moving(id)?;
-        let shrinks = self.vms.get(&id).is_some_and(|vm| self.wanted_size(vm) != vm.reserved_size());
+        let shrinks = self
+            .vms
+            .get(&id)
+            .is_some_and(|vm| self.wanted_size(vm) != vm.reserved_size());
         let is_suspended = self.moves.suspended.contains_key(&id);
-        let has_nvme =
-            self.vms.get(&id).is_some_and(|vm| self.definition(vm).hardware.disk_bus == crate::DiskBus::Nvme);
+        let has_nvme = self
+            .vms
+            .get(&id)
+            .is_some_and(|vm| self.definition(vm).hardware.disk_bus == crate::DiskBus::Nvme);
         let vm = self.vms.get_mut(&id).ok_or(Rejection::UnknownVm)?;
         if vm.is_running() && shrinks {
             return Err(Rejection::Impossible(format!(
@@ -239,13 +370,21 @@ impl State {
             (vm.desired.power, vm.desired.stop_timeout_ms) = (Power::Off, STOP_TIMEOUT_MS_DEFAULT);
             self.moves.suspended.insert(id, vm.desired.run);
         } else if !is_suspended || vm.desired.power == Power::On {
-            return Err(Rejection::Impossible(format!("VM {} does not run, so it cannot be suspended", vm.name)));
+            return Err(Rejection::Impossible(format!(
+                "VM {} does not run, so it cannot be suspended",
+                vm.name
+            )));
         }
-        Ok(Answer::Vm { id, run: vm.desired.run })
+        Ok(Answer::Vm {
+            id,
+            run: vm.desired.run,
+        })
     }
 
     pub(super) fn check_not_moving(&self, id: VmId) -> Checked {
-        let Some((vm, migration)) = self.vms.get(&id).zip(self.moves.active.get(&id)) else { return Ok(()) };
+        let Some((vm, migration)) = self.vms.get(&id).zip(self.moves.active.get(&id)) else {
+            return Ok(());
+        };
         let (name, to) = (&vm.name, migration.to);
         Err(Rejection::Impossible(format!(
             "VM {name} is moving to node {to}: wait, or run `blixard vm migrate {name} --cancel`"
@@ -254,7 +393,12 @@ impl State {
 
     /// Checks that no saved guest depends on the hardware and the disks of a VM.
     pub(super) fn check_not_suspended(&self, id: VmId) -> Checked {
-        let Some(name) = self.vms.get(&id).filter(|_| self.moves.suspended.contains_key(&id)).map(|vm| &vm.name) else {
+        let Some(name) = self
+            .vms
+            .get(&id)
+            .filter(|_| self.moves.suspended.contains_key(&id))
+            .map(|vm| &vm.name)
+        else {
             return Ok(());
         };
         Err(Rejection::Impossible(format!(
@@ -266,19 +410,29 @@ impl State {
     pub(super) fn move_event(&self, change: &MoveChange) -> Option<EventKind> {
         let node_of = |vm: &VmId| Some(self.vms.get(vm)?.placement?.node);
         let (vm, node, what) = match change {
-            MoveChange::Begin(vm, it) => (Some(vm), it.from.node, MoveEventKind::Began(it.to, it.is_live)),
-            MoveChange::Step(vm, _, MoveStep::Cancel(reason)) => {
-                (Some(vm), node_of(vm)?, MoveEventKind::Cancelled(reason.clone()))
-            }
-            MoveChange::Step(vm, id, MoveStep::Arrived(pause_ms)) => {
-                (Some(vm), node_of(vm)?, MoveEventKind::Moved(self.migration(*vm, *id)?.from.node, *pause_ms))
-            }
+            MoveChange::Begin(vm, it) => (
+                Some(vm),
+                it.from.node,
+                MoveEventKind::Began(it.to, it.is_live),
+            ),
+            MoveChange::Step(vm, _, MoveStep::Cancel(reason)) => (
+                Some(vm),
+                node_of(vm)?,
+                MoveEventKind::Cancelled(reason.clone()),
+            ),
+            MoveChange::Step(vm, id, MoveStep::Arrived(pause_ms)) => (
+                Some(vm),
+                node_of(vm)?,
+                MoveEventKind::Moved(self.migration(*vm, *id)?.from.node, *pause_ms),
+            ),
             MoveChange::Suspend(vm) if self.vms.get(vm)?.is_running() => {
                 (Some(vm), node_of(vm)?, MoveEventKind::Suspending)
             }
-            MoveChange::NotSuspended(vm, _, reason) => {
-                (Some(vm), node_of(vm)?, MoveEventKind::NotSuspended(reason.clone()))
-            }
+            MoveChange::NotSuspended(vm, _, reason) => (
+                Some(vm),
+                node_of(vm)?,
+                MoveEventKind::NotSuspended(reason.clone()),
+            ),
             MoveChange::Cordon(node) => (None, *node, MoveEventKind::Cordoned),
             MoveChange::Drain(node, _) => (None, *node, MoveEventKind::Draining),
             MoveChange::Uncordon(node) if self.moves.cordons.contains_key(node) => {
@@ -286,14 +440,24 @@ impl State {
             }
             _ => return None,
         };
-        Some(EventKind::Move(MoveEvent { node, vm: vm.and_then(|vm| Some(self.vms.get(vm)?.name.clone())), what }))
+        Some(EventKind::Move(MoveEvent {
+            node,
+            vm: vm.and_then(|vm| Some(self.vms.get(vm)?.name.clone())),
+            what,
+        }))
     }
 
     /// Returns the object of the audit entry for a request of a client.
     pub(super) fn move_object(&self, change: &MoveChange) -> Option<String> {
-        let name = |id: &VmId| self.vms.get(id).map_or_else(|| id.to_string(), |vm| vm.name.to_string());
+        let name = |id: &VmId| {
+            self.vms
+                .get(id)
+                .map_or_else(|| id.to_string(), |vm| vm.name.to_string())
+        };
         Some(match change {
-            MoveChange::Begin(vm, it) => format!("migrate vm={} to={} live={}", name(vm), it.to, it.is_live),
+            MoveChange::Begin(vm, it) => {
+                format!("migrate vm={} to={} live={}", name(vm), it.to, it.is_live)
+            }
             MoveChange::Step(vm, _, MoveStep::Cancel(_)) => format!("cancel vm={}", name(vm)),
             MoveChange::Suspend(vm) => format!("suspend vm={}", name(vm)),
             MoveChange::Cordon(node) => format!("cordon node={node}"),
@@ -306,20 +470,50 @@ impl State {
     /// Checks that moves, cordons and saved guests belong to what exists.
     pub(crate) fn check_moves(&self) -> Result<(), String> {
         let (moves, is_member) = (&self.moves, |node: &NodeId| self.nodes.contains_key(node));
-        let placement = |vm: &VmId| self.vms.get(vm).filter(|vm| !vm.desired.deleting).and_then(|vm| vm.placement);
+        let placement = |vm: &VmId| {
+            self.vms
+                .get(vm)
+                .filter(|vm| !vm.desired.deleting)
+                .and_then(|vm| vm.placement)
+        };
         let is_placed = |(vm, it): (&VmId, &Migration)| match placement(vm) {
             Some(at) if it.is_committed() => (at.node, at.epoch) == (it.to, it.from.epoch + 1),
             at => at == Some(it.from) && is_member(&it.to),
         };
-        let mut nodes =
-            moves.departures.values().map(|it| &it.at.node).chain(moves.cordons.keys()).chain(moves.hypervisors.keys());
+        let mut nodes = moves
+            .departures
+            .values()
+            .map(|it| &it.at.node)
+            .chain(moves.cordons.keys())
+            .chain(moves.hypervisors.keys());
         let rules = [
-            (moves.active.iter().all(is_placed), "a VM is not where its move has it"),
-            (moves.ended.keys().all(|vm| self.vms.contains_key(vm)), "an unknown VM has moved"),
-            (nodes.all(is_member), "an unknown node has files, a cordon or a hypervisor"),
-            (moves.suspended.keys().all(|vm| placement(vm).is_some()), "a suspended VM has no node"),
-            (moves.suspended.keys().all(|vm| !moves.active.contains_key(vm)), "a suspended VM moves"),
+            (
+                moves.active.iter().all(is_placed),
+                "a VM is not where its move has it",
+            ),
+            (
+                moves.ended.keys().all(|vm| self.vms.contains_key(vm)),
+                "an unknown VM has moved",
+            ),
+            (
+                nodes.all(is_member),
+                "an unknown node has files, a cordon or a hypervisor",
+            ),
+            (
+                moves.suspended.keys().all(|vm| placement(vm).is_some()),
+                "a suspended VM has no node",
+            ),
+            (
+                moves
+                    .suspended
+                    .keys()
+                    .all(|vm| !moves.active.contains_key(vm)),
+                "a suspended VM moves",
+            ),
         ];
-        rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, broken)| Err((*broken).to_owned()))
+        rules
+            .iter()
+            .find(|(holds, _)| !holds)
+            .map_or(Ok(()), |(_, broken)| Err((*broken).to_owned()))
     }
 }

@@ -16,7 +16,9 @@ impl State {
     pub fn check_lan(&self, lan: &LanDefinition) -> Result<(), Rejection> {
         let LanDefinition { name, bridge, vlan } = lan;
         if !matches!(name.as_str().parse(), Ok(Network::Lan(_))) {
-            return limits::invalid(format!("the network {name} is built in: choose another name"));
+            return limits::invalid(format!(
+                "the network {name} is built in: choose another name"
+            ));
         }
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
         let begins_well = bridge.starts_with(|c: char| c.is_ascii_alphanumeric());
@@ -39,7 +41,13 @@ impl State {
 
     pub(super) fn define_lan(&mut self, lan: &LanDefinition) -> Outcome {
         self.check_lan(lan)?;
-        if self.lans.defined.insert(lan.name.clone(), lan.clone()).as_ref() != Some(lan) {
+        if self
+            .lans
+            .defined
+            .insert(lan.name.clone(), lan.clone())
+            .as_ref()
+            != Some(lan)
+        {
             self.forget_offers(&lan.name);
         }
         Ok(Answer::Done)
@@ -53,19 +61,29 @@ impl State {
         Ok(Answer::Done)
     }
 
-    pub(super) fn report_networks(&mut self, node: NodeId, networks: &BTreeSet<Network>) -> Outcome {
-        let exists = |network: &&Network| !matches!(network, Network::Lan(name) if self.lan(name).is_err());
+    pub(super) fn report_networks(
+        &mut self,
+        node: NodeId,
+        networks: &BTreeSet<Network>,
+    ) -> Outcome {
+        let exists =
+            |network: &&Network| !matches!(network, Network::Lan(name) if self.lan(name).is_err());
         let networks = networks.iter().filter(exists).cloned().collect();
         self.lans.offered.insert(node, networks);
         Ok(Answer::Done)
     }
 
     pub(super) fn connect_client(&mut self, by: Actor, node: NodeId, session: u32) -> Outcome {
-        let Actor::Client(key) = by else { return Err(Rejection::NotAllowed("only a client connects".into())) };
+        let Actor::Client(key) = by else {
+            return Err(Rejection::NotAllowed("only a client connects".into()));
+        };
         if !self.nodes.contains_key(&node) {
             return Err(Rejection::UnknownNode(node));
         }
-        match self.network.connect(key, node, session, self.choose_subnet()) {
+        match self
+            .network
+            .connect(key, node, session, self.choose_subnet())
+        {
             Some(()) => Ok(Answer::Done),
             None => limits::invalid("the private network has no free address: delete VMs".into()),
         }
@@ -82,6 +100,9 @@ impl State {
 
     fn forget_offers(&mut self, name: &LanName) {
         let network = Network::Lan(name.clone());
-        self.lans.offered.values_mut().for_each(|networks| networks.retain(|own| *own != network));
+        self.lans
+            .offered
+            .values_mut()
+            .for_each(|networks| networks.retain(|own| *own != network));
     }
 }

@@ -4,14 +4,18 @@ use std::collections::BTreeSet;
 
 use crate::limits::{self, NODES_MAX, RECOVERIES_MAX, REMOVED_MAX, check_limit, listed};
 use crate::{
-    Answer, DiskId, ImageId, LogPosition, Node, NodeId, Outcome, Power, Rejection, SecretHash, State, TokenId, UnixMs,
-    VmId,
+    Answer, DiskId, ImageId, LogPosition, Node, NodeId, Outcome, Power, Rejection, SecretHash,
+    State, TokenId, UnixMs, VmId,
 };
 
 impl State {
     pub(super) fn name_host(&mut self, node: NodeId, name: &str) -> Outcome {
         self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
-        crate::limits::at_most("bytes in the name of a host", name.len(), crate::limits::HOST_NAME_BYTES_MAX)?;
+        crate::limits::at_most(
+            "bytes in the name of a host",
+            name.len(),
+            crate::limits::HOST_NAME_BYTES_MAX,
+        )?;
         self.host_names.insert(node, name.to_owned());
         Ok(Answer::Done)
     }
@@ -45,7 +49,12 @@ impl State {
         self.check_token(presented, at)
     }
 
-    pub(super) fn admit_node(&mut self, node: &Node, presented: Option<&(TokenId, SecretHash)>, at: UnixMs) -> Outcome {
+    pub(super) fn admit_node(
+        &mut self,
+        node: &Node,
+        presented: Option<&(TokenId, SecretHash)>,
+        at: UnixMs,
+    ) -> Outcome {
         self.may_admit(node, presented, at)?;
         if self.nodes.contains_key(&node.id) {
             return self.update_node(node);
@@ -53,7 +62,13 @@ impl State {
         if let Some(token) = presented.and_then(|(id, _)| self.tokens.get_mut(id)) {
             token.uses_left = token.uses_left.map(|uses| uses.saturating_sub(1));
         }
-        self.nodes.insert(node.id, Node { joined_at: at, ..node.clone() });
+        self.nodes.insert(
+            node.id,
+            Node {
+                joined_at: at,
+                ..node.clone()
+            },
+        );
         Ok(Answer::Done)
     }
 
@@ -62,16 +77,26 @@ impl State {
     pub(super) fn update_node(&mut self, node: &Node) -> Outcome {
         limits::node(node)?;
         self.check_version(node)?;
-        let known = self.nodes.get_mut(&node.id).ok_or(Rejection::UnknownNode(node.id))?;
+        let known = self
+            .nodes
+            .get_mut(&node.id)
+            .ok_or(Rejection::UnknownNode(node.id))?;
         if known.endpoint != node.endpoint {
             return Err(Rejection::NodeIdTaken(node.id));
         }
-        *known = Node { joined_at: known.joined_at, ..node.clone() };
+        *known = Node {
+            joined_at: known.joined_at,
+            ..node.clone()
+        };
         Ok(Answer::Done)
     }
 
     pub(super) fn remove_node(&mut self, id: NodeId, force: bool) -> Outcome {
-        let endpoint = self.nodes.get(&id).ok_or(Rejection::UnknownNode(id))?.endpoint;
+        let endpoint = self
+            .nodes
+            .get(&id)
+            .ok_or(Rejection::UnknownNode(id))?
+            .endpoint;
         if self.nodes.len() == 1 {
             return Err(Rejection::LastNode(id));
         }
@@ -94,7 +119,12 @@ impl State {
     }
 
     /// Applies the first command of a generation: removes the lost nodes, with all data on them.
-    pub(super) fn recover(&mut self, node: NodeId, lost: &BTreeSet<NodeId>, after: LogPosition) -> Outcome {
+    pub(super) fn recover(
+        &mut self,
+        node: NodeId,
+        lost: &BTreeSet<NodeId>,
+        after: LogPosition,
+    ) -> Outcome {
         if lost.contains(&node) {
             return limits::invalid(format!("node {node} goes on, and cannot be lost"));
         }
@@ -117,16 +147,27 @@ impl State {
             let vms = listed(self.vms_on(id).map(|vm| &vm.name));
             return Err(Rejection::NodeHasVms { node: id, vms });
         }
-        let volumes = self.storage.volumes.values().filter(|volume| volume.is_made && volume.node == Some(id));
+        let volumes = self
+            .storage
+            .volumes
+            .values()
+            .filter(|volume| volume.is_made && volume.node == Some(id));
         let volumes = listed(volumes.map(|volume| &volume.definition.name));
         if !volumes.is_empty() {
             return Err(Rejection::Impossible(format!(
                 "node {id} has the volumes {volumes}: run `blixard cluster drain {id}`, delete them, or add --force"
             )));
         }
-        let last = || self.images.values().filter(|image| image.holders.iter().eq([&id]));
+        let last = || {
+            self.images
+                .values()
+                .filter(|image| image.holders.iter().eq([&id]))
+        };
         if last().next().is_some() {
-            return Err(Rejection::NodeHasLastCopy { node: id, images: listed(last().map(|image| &image.name)) });
+            return Err(Rejection::NodeHasLastCopy {
+                node: id,
+                images: listed(last().map(|image| &image.name)),
+            });
         }
         Ok(())
     }
@@ -152,7 +193,9 @@ impl State {
             self.cancel_jobs(vm, "the VM's node was removed");
             self.abandon_run(vm, "its node was removed");
             self.assign_volumes(vm);
-            self.disks.entry(DiskId::of_vm(vm)).and_modify(|disk| disk.holders.clear());
+            self.disks
+                .entry(DiskId::of_vm(vm))
+                .and_modify(|disk| disk.holders.clear());
             if !self.has_whole_replica(DiskId::of_vm(vm)) {
                 self.forget_own_disk(vm);
             }
@@ -168,7 +211,10 @@ impl State {
         self.forget_disk_of(vm);
         self.leave_salvages_of(vm);
         self.drop_replicas_of(DiskId::of_vm(vm));
-        self.points.vms.entry(vm).and_modify(|points| points.snapshots.clear());
+        self.points
+            .vms
+            .entry(vm)
+            .and_modify(|points| points.snapshots.clear());
         self.logins.unfinished.remove(&vm);
     }
 
@@ -176,7 +222,9 @@ impl State {
     /// so that users see what those vms lack. If no vm uses it, it is removed.
     fn remove_copies_of(&mut self, id: NodeId) {
         let images: Vec<ImageId> = self.prefetches.keys().copied().collect();
-        images.into_iter().for_each(|image| self.forget_prefetch(image, id));
+        images
+            .into_iter()
+            .for_each(|image| self.forget_prefetch(image, id));
         let mut lost = Vec::new();
         for image in self.images.values_mut() {
             image.wanted.remove(&id);
@@ -185,7 +233,9 @@ impl State {
             }
         }
         for image in lost {
-            if self.vms_using(image).next().is_none() && self.volumes_awaiting(image).next().is_none() {
+            if self.vms_using(image).next().is_none()
+                && self.volumes_awaiting(image).next().is_none()
+            {
                 self.forget_image(image);
             }
         }

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use crate::limits::{
-    self, Checked, ENDED_JOBS_MAX, JOBS_PER_VM_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_VM_MAX, TARGETS_MAX, check_limit,
-    listed,
+    self, Checked, ENDED_JOBS_MAX, JOBS_PER_VM_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_VM_MAX,
+    TARGETS_MAX, check_limit, listed,
 };
 use crate::{
-    Answer, BackupFailure, BackupTarget, DefineVm, Disk, DiskId, EndedJob, Job, JobResult, JobTask, LastBackup, NodeId,
-    Outcome, PointId, PointLogin, PointVolume, Power, Rejection, RestoreSource, Snapshot, State, TargetName, Topic,
-    UnixMs, Vm, VmDefinition, VmId, VmPoints,
+    Answer, BackupFailure, BackupTarget, DefineVm, Disk, DiskId, EndedJob, Job, JobResult, JobTask,
+    LastBackup, NodeId, Outcome, PointId, PointLogin, PointVolume, Power, Rejection, RestoreSource,
+    Snapshot, State, TargetName, Topic, UnixMs, Vm, VmDefinition, VmId, VmPoints,
 };
 
 fn impossible<T>(text: String) -> Result<T, Rejection> {
@@ -27,12 +27,21 @@ impl VmPoints {
 
     /// Ends jobs without a report of their node.
     fn cancel(&mut self, is_affected: impl Fn(&JobTask) -> bool, reason: &str) {
-        let affected: Vec<PointId> = self.jobs.iter().filter(|job| is_affected(&job.task)).map(|job| job.id).collect();
-        affected.into_iter().for_each(|id| self.record_end(id, Some(reason.to_owned())));
+        let affected: Vec<PointId> = self
+            .jobs
+            .iter()
+            .filter(|job| is_affected(&job.task))
+            .map(|job| job.id)
+            .collect();
+        affected
+            .into_iter()
+            .for_each(|id| self.record_end(id, Some(reason.to_owned())));
     }
 
     fn has_snapshot(&self, id: PointId) -> bool {
-        self.snapshots.iter().any(|snapshot| snapshot.point.id == id)
+        self.snapshots
+            .iter()
+            .any(|snapshot| snapshot.point.id == id)
     }
 }
 
@@ -50,8 +59,14 @@ impl State {
     pub fn check_new_target(&self, name: &TargetName, target: &BackupTarget) -> Checked {
         target.check()?;
         match self.points.targets.get(name) {
-            None => check_limit(self.points.targets.len(), TARGETS_MAX, "targets for backups"),
-            Some(known) if (&known.location, &known.key) == (&target.location, &target.key) => Ok(()),
+            None => check_limit(
+                self.points.targets.len(),
+                TARGETS_MAX,
+                "targets for backups",
+            ),
+            Some(known) if (&known.location, &known.key) == (&target.location, &target.key) => {
+                Ok(())
+            }
             Some(_) => impossible(format!(
                 "a target named {name} exists with another location or key: choose another name, or remove it first"
             )),
@@ -63,12 +78,20 @@ impl State {
     /// # Errors
     /// When the cluster has none of this name.
     pub fn target(&self, name: &TargetName) -> Result<&BackupTarget, Rejection> {
-        self.points.targets.get(name).ok_or_else(|| Rejection::UnknownTarget(name.clone()))
+        self.points
+            .targets
+            .get(name)
+            .ok_or_else(|| Rejection::UnknownTarget(name.clone()))
     }
 
     /// Returns the VMs whose policy names a target.
     pub fn vms_backed_up_to<'a>(&'a self, name: &'a TargetName) -> impl Iterator<Item = &'a Vm> {
-        self.vms.values().filter(move |vm| self.definition(vm).backup.as_ref().is_some_and(|it| it.target == *name))
+        self.vms.values().filter(move |vm| {
+            self.definition(vm)
+                .backup
+                .as_ref()
+                .is_some_and(|it| it.target == *name)
+        })
     }
 
     pub(super) fn remove_target(&mut self, name: &TargetName) -> Outcome {
@@ -81,8 +104,16 @@ impl State {
         }
         // Only its node knows whether a restore has already replaced the disk.
         let reads_it = |job: &Job| job.task.target() == Some(name) && !job.task.is_background();
-        if self.points.vms.values().flat_map(|points| &points.jobs).any(reads_it) {
-            return impossible(format!("a restore reads from target {name}: wait until it has ended"));
+        if self
+            .points
+            .vms
+            .values()
+            .flat_map(|points| &points.jobs)
+            .any(reads_it)
+        {
+            return impossible(format!(
+                "a restore reads from target {name}: wait until it has ended"
+            ));
         }
 
         self.points.targets.remove(name);
@@ -94,7 +125,10 @@ impl State {
     }
 
     pub(super) fn check_policy(&self, definition: &VmDefinition) -> Checked {
-        definition.backup.iter().try_for_each(|policy| self.target(&policy.target).map(drop))
+        definition
+            .backup
+            .iter()
+            .try_for_each(|policy| self.target(&policy.target).map(drop))
     }
 
     /// Checks that a VM has a disk of which a point can be made.
@@ -107,16 +141,26 @@ impl State {
             return Err(Rejection::VmDeleting(name.clone()));
         }
         if self.definition(vm).disks.is_empty() {
-            return impossible(format!("VM {name} has no disk: `blixard vm set {name} --disk SIZE` adds one"));
+            return impossible(format!(
+                "VM {name} has no disk: `blixard vm set {name} --disk SIZE` adds one"
+            ));
         }
         if vm.placement.is_none() || !self.is_disk_made(vm.id) {
-            return impossible(format!("VM {name} has no disk yet: its first start makes one"));
+            return impossible(format!(
+                "VM {name} has no disk yet: its first start makes one"
+            ));
         }
         Ok(())
     }
 
     pub(super) fn check_not_restoring(&self, id: VmId) -> Checked {
-        let Some(vm) = self.vms.get(&id).filter(|_| self.points_of(id).is_restoring()) else { return Ok(()) };
+        let Some(vm) = self
+            .vms
+            .get(&id)
+            .filter(|_| self.points_of(id).is_restoring())
+        else {
+            return Ok(());
+        };
         impossible(format!(
             "the disk of VM {0} is being restored: `blixard vm status {0}` shows when that ends",
             vm.name
@@ -130,8 +174,12 @@ impl State {
         let points = self.points.vms.entry(id).or_default();
         points.jobs.push(job.clone());
         match &job.task {
-            JobTask::DeleteSnapshot(point) => points.snapshots.retain(|snapshot| snapshot.point.id != *point),
-            JobTask::DeleteBackup(_, point) => drop(points.last_backup.take_if(|last| last.point.id == *point)),
+            JobTask::DeleteSnapshot(point) => points
+                .snapshots
+                .retain(|snapshot| snapshot.point.id != *point),
+            JobTask::DeleteBackup(_, point) => {
+                drop(points.last_backup.take_if(|last| last.point.id == *point))
+            }
             JobTask::Restore(_) => self.hold_for_restore(id),
             JobTask::Snapshot(_) | JobTask::Backup(_) | JobTask::ScheduledBackup(_) => {}
         }
@@ -141,7 +189,13 @@ impl State {
     pub(super) fn cancel_points(&mut self, id: VmId, at: UnixMs) -> Outcome {
         let name = &self.vms.get(&id).ok_or(Rejection::UnknownVm)?.name;
         let can_end = |task: &JobTask| task.is_backup() || matches!(task, JobTask::Snapshot(_));
-        let jobs = Vec::from_iter(self.points_of(id).jobs.iter().filter(|job| can_end(&job.task)).cloned());
+        let jobs = Vec::from_iter(
+            self.points_of(id)
+                .jobs
+                .iter()
+                .filter(|job| can_end(&job.task))
+                .cloned(),
+        );
         if jobs.is_empty() {
             return impossible(format!("VM {name} has no snapshot or backup in progress"));
         }
@@ -152,11 +206,17 @@ impl State {
             match task {
                 // Its node may have stored a part of it, or all.
                 JobTask::Snapshot(_) => {
-                    points.jobs.push(Job::new(PointId(id.0.map(|byte| !byte)), JobTask::DeleteSnapshot(id)));
+                    points.jobs.push(Job::new(
+                        PointId(id.0.map(|byte| !byte)),
+                        JobTask::DeleteSnapshot(id),
+                    ));
                 }
                 // Without a failure, the schedule would repeat it at once.
                 JobTask::ScheduledBackup(_) => {
-                    points.backup_failure = Some(BackupFailure { at, reason: reason.to_owned() });
+                    points.backup_failure = Some(BackupFailure {
+                        at,
+                        reason: reason.to_owned(),
+                    });
                 }
                 _ => {}
             }
@@ -166,7 +226,9 @@ impl State {
 
     /// Keeps a VM off. It counts as started from now on, because its disk will have the data of a guest.
     fn hold_for_restore(&mut self, id: VmId) {
-        let Some(vm) = self.vms.get_mut(&id) else { return };
+        let Some(vm) = self.vms.get_mut(&id) else {
+            return;
+        };
         vm.desired.power = Power::Off;
         vm.desired.run = vm.desired.run.max(1);
     }
@@ -178,53 +240,90 @@ impl State {
         }
         self.check_not_moving(vm.id)?;
         if self.awaits_failover(vm) || self.storage.promotions.contains_key(&DiskId::of_vm(vm.id)) {
-            return impossible(format!("VM {name} waits for a failover: see `blixard vm status {name}`"));
+            return impossible(format!(
+                "VM {name} waits for a failover: see `blixard vm status {name}`"
+            ));
         }
         if points.jobs.len() >= JOBS_PER_VM_MAX {
-            return impossible(format!("{JOBS_PER_VM_MAX} jobs wait for VM {name}: see `blixard vm status {name}`"));
+            return impossible(format!(
+                "{JOBS_PER_VM_MAX} jobs wait for VM {name}: see `blixard vm status {name}`"
+            ));
         }
         if points.jobs.iter().any(|known| known.id == job.id) || points.has_snapshot(job.id) {
-            return limits::invalid(format!("VM {name} has a job or snapshot with the id {} already", job.id));
+            return limits::invalid(format!(
+                "VM {name} has a job or snapshot with the id {} already",
+                job.id
+            ));
         }
-        job.task.target().map(|target| self.target(target)).transpose()?;
+        job.task
+            .target()
+            .map(|target| self.target(target))
+            .transpose()?;
 
         match &job.task {
             JobTask::Snapshot(snapshot) => {
                 self.check_has_disk(vm)?;
-                if points.snapshot(snapshot).is_some() || points.jobs.iter().any(|known| known.task == job.task) {
-                    return impossible(format!("VM {name} has a snapshot named {snapshot}: choose another name"));
+                if points.snapshot(snapshot).is_some()
+                    || points.jobs.iter().any(|known| known.task == job.task)
+                {
+                    return impossible(format!(
+                        "VM {name} has a snapshot named {snapshot}: choose another name"
+                    ));
                 }
                 let count = |points: &VmPoints| {
                     points.snapshots.len()
-                        + points.jobs.iter().filter(|it| matches!(it.task, JobTask::Snapshot(_))).count()
+                        + points
+                            .jobs
+                            .iter()
+                            .filter(|it| matches!(it.task, JobTask::Snapshot(_)))
+                            .count()
                 };
                 if count(points) >= SNAPSHOTS_PER_VM_MAX {
                     return impossible(format!(
                         "VM {name} has {SNAPSHOTS_PER_VM_MAX} snapshots, the limit: delete one"
                     ));
                 }
-                check_limit(self.points.vms.values().map(count).sum(), SNAPSHOTS_MAX, "snapshots")
+                check_limit(
+                    self.points.vms.values().map(count).sum(),
+                    SNAPSHOTS_MAX,
+                    "snapshots",
+                )
             }
             JobTask::DeleteSnapshot(point) => {
                 self.snapshot(vm, *point)?;
                 let reading = JobTask::Restore(RestoreSource::Snapshot(vm.id, *point));
-                if self.points.vms.values().flat_map(|points| &points.jobs).any(|known| known.task == reading) {
-                    return impossible("a restore or clone reads this snapshot: wait until it has ended".to_owned());
+                if self
+                    .points
+                    .vms
+                    .values()
+                    .flat_map(|points| &points.jobs)
+                    .any(|known| known.task == reading)
+                {
+                    return impossible(
+                        "a restore or clone reads this snapshot: wait until it has ended"
+                            .to_owned(),
+                    );
                 }
                 Ok(())
             }
             JobTask::Backup(_) | JobTask::ScheduledBackup(_) => {
                 if points.jobs.iter().any(|known| known.task == job.task) {
-                    return impossible(format!("a backup of VM {name} is in progress: see `blixard vm status {name}`"));
+                    return impossible(format!(
+                        "a backup of VM {name} is in progress: see `blixard vm status {name}`"
+                    ));
                 }
                 self.check_has_disk(vm)
             }
             JobTask::DeleteBackup(..) => Ok(()),
             JobTask::Restore(source) => {
-                self.check_not_restoring(vm.id).and(self.check_not_suspended(vm.id))?;
-                let is_off = vm.is_run_over() || vm.desired.power == Power::Off && !vm.has_been_started();
+                self.check_not_restoring(vm.id)
+                    .and(self.check_not_suspended(vm.id))?;
+                let is_off =
+                    vm.is_run_over() || vm.desired.power == Power::Off && !vm.has_been_started();
                 if !is_off {
-                    return impossible(format!("VM {name} is not stopped: run `blixard vm stop {name}` first"));
+                    return impossible(format!(
+                        "VM {name} is not stopped: run `blixard vm stop {name}` first"
+                    ));
                 }
                 match source {
                     RestoreSource::Backup(..) => Ok(()),
@@ -238,8 +337,15 @@ impl State {
     }
 
     fn snapshot(&self, vm: &Vm, point: PointId) -> Result<&Snapshot, Rejection> {
-        let found = self.points_of(vm.id).snapshots.iter().find(|snapshot| snapshot.point.id == point);
-        found.ok_or_else(|| Rejection::UnknownSnapshot { vm: vm.name.clone(), snapshot: point.to_string() })
+        let found = self
+            .points_of(vm.id)
+            .snapshots
+            .iter()
+            .find(|snapshot| snapshot.point.id == point);
+        found.ok_or_else(|| Rejection::UnknownSnapshot {
+            vm: vm.name.clone(),
+            snapshot: point.to_string(),
+        })
     }
 
     /// Creates a VM that is off, and whose disk only a restore may make.
@@ -257,17 +363,26 @@ impl State {
             );
         }
         let mut command = command.clone();
-        command.definition.volumes = self.add_volumes_for(&command.definition.name, job, volumes, at)?;
+        command.definition.volumes =
+            self.add_volumes_for(&command.definition.name, job, volumes, at)?;
         self.add_vm_from(&command, job, source, at)
             .inspect_err(|_| self.remove_new_volumes(&command.definition.volumes))
     }
 
-    fn add_vm_from(&mut self, command: &DefineVm, job: PointId, source: &RestoreSource, at: UnixMs) -> Outcome {
+    fn add_vm_from(
+        &mut self,
+        command: &DefineVm,
+        job: PointId,
+        source: &RestoreSource,
+        at: UnixMs,
+    ) -> Outcome {
         let plan = self.plan_definition(command)?;
         let node = match source {
             RestoreSource::Backup(target, _) => self.target(target).map(|_| None)?,
             RestoreSource::Vm(of) => Some(self.node_of_original(*of, None, plan.vm())?),
-            RestoreSource::Snapshot(of, point) => Some(self.node_of_original(*of, Some(*point), plan.vm())?),
+            RestoreSource::Snapshot(of, point) => {
+                Some(self.node_of_original(*of, Some(*point), plan.vm())?)
+            }
         };
 
         let (id, network) = (command.id, self.network.clone());
@@ -278,14 +393,31 @@ impl State {
             self.network = network;
             return Err(rejection);
         }
-        self.disks.insert(DiskId::of_vm(id), Disk { vm: id, holders: BTreeSet::new(), is_made: true });
-        self.points.vms.entry(id).or_default().jobs.push(Job::new(job, JobTask::Restore(source.clone())));
+        self.disks.insert(
+            DiskId::of_vm(id),
+            Disk {
+                vm: id,
+                holders: BTreeSet::new(),
+                is_made: true,
+            },
+        );
+        self.points
+            .vms
+            .entry(id)
+            .or_default()
+            .jobs
+            .push(Job::new(job, JobTask::Restore(source.clone())));
         self.hold_for_restore(id);
         Ok(Answer::Vm { id, run: 1 })
     }
 
     /// Checks that a VM or its snapshot can be cloned. Returns the node on which that happens.
-    fn node_of_original(&self, id: VmId, snapshot: Option<PointId>, clone: &Vm) -> Result<NodeId, Rejection> {
+    fn node_of_original(
+        &self,
+        id: VmId,
+        snapshot: Option<PointId>,
+        clone: &Vm,
+    ) -> Result<NodeId, Rejection> {
         let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
         self.check_has_disk(vm).and(self.check_not_moving(id))?;
         match snapshot {
@@ -295,7 +427,9 @@ impl State {
         if vm.image() != clone.image() {
             return limits::invalid(format!("a clone needs the image of VM {}", vm.name));
         }
-        vm.placement.map(|placement| placement.node).ok_or(Rejection::UnknownVm)
+        vm.placement
+            .map(|placement| placement.node)
+            .ok_or(Rejection::UnknownVm)
     }
 
     /// Returns a job that has not ended.
@@ -303,10 +437,22 @@ impl State {
         self.points_of(vm).jobs.iter().find(|job| job.id == id)
     }
 
-    pub(super) fn end_job(&mut self, id: VmId, node: NodeId, job: PointId, result: &JobResult, at: UnixMs) -> Outcome {
+    pub(super) fn end_job(
+        &mut self,
+        id: VmId,
+        node: NodeId,
+        job: PointId,
+        result: &JobResult,
+        at: UnixMs,
+    ) -> Outcome {
         let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
         let is_here = vm.placement.is_some_and(|placement| placement.node == node);
-        let task = self.job(id, job).filter(|_| is_here).ok_or(Rejection::StaleEpoch { epoch: vm.epoch })?.task.clone();
+        let task = self
+            .job(id, job)
+            .filter(|_| is_here)
+            .ok_or(Rejection::StaleEpoch { epoch: vm.epoch })?
+            .task
+            .clone();
         let (name, had_failed) = (vm.name.clone(), self.points_of(id).backup_failure.is_some());
 
         let points = self.points.vms.entry(id).or_default();
@@ -317,13 +463,24 @@ impl State {
                 failure = Some(reason.clone());
             }
             (JobTask::Snapshot(name), JobResult::Made(point)) if point.id == job => {
-                points.snapshots.push(Snapshot { name: name.clone(), point: point.clone() });
+                points.snapshots.push(Snapshot {
+                    name: name.clone(),
+                    point: point.clone(),
+                });
             }
-            (JobTask::Backup(target) | JobTask::ScheduledBackup(target), JobResult::Made(point)) if point.id == job => {
-                points.last_backup = Some(LastBackup { target: target.clone(), point: point.clone() });
+            (
+                JobTask::Backup(target) | JobTask::ScheduledBackup(target),
+                JobResult::Made(point),
+            ) if point.id == job => {
+                points.last_backup = Some(LastBackup {
+                    target: target.clone(),
+                    point: point.clone(),
+                });
             }
             (JobTask::DeleteSnapshot(_) | JobTask::DeleteBackup(..), JobResult::Deleted) => {}
-            (JobTask::Restore(_), JobResult::Restored(login)) => self.record_restore(id, node, *login),
+            (JobTask::Restore(_), JobResult::Restored(login)) => {
+                self.record_restore(id, node, *login)
+            }
             _ => return limits::invalid(format!("this result does not belong to the {task}")),
         }
 
@@ -334,16 +491,26 @@ impl State {
         }
         points.backup_failure = failure.clone().map(|reason| BackupFailure { at, reason });
         if had_failed != failure.is_some() {
-            let state = failure.map_or("has succeeded again".to_owned(), |reason| format!("has failed: {reason}"));
+            let state = failure.map_or("has succeeded again".to_owned(), |reason| {
+                format!("has failed: {reason}")
+            });
             // Clients of release 0.2.0 cannot decode a new topic, and its recipients would not get one.
             let subject = (Topic::VmFailed, had_failed, Some(node), Some(name.clone()));
-            self.notifications.add(at, subject, format!("vm {name}: the {task} {state}"));
+            self.notifications
+                .add(at, subject, format!("vm {name}: the {task} {state}"));
         }
         Ok(Answer::Done)
     }
 
     pub(super) fn record_restore(&mut self, id: VmId, node: NodeId, login: Option<PointLogin>) {
-        self.disks.insert(DiskId::of_vm(id), Disk { vm: id, holders: [node].into(), is_made: true });
+        self.disks.insert(
+            DiskId::of_vm(id),
+            Disk {
+                vm: id,
+                holders: [node].into(),
+                is_made: true,
+            },
+        );
         match login {
             Some(login) if login.is_exclusive && Some(login.trusted) == self.current_login() => {
                 self.logins.unfinished.remove(&id);
@@ -355,24 +522,46 @@ impl State {
 
     /// Ends all jobs of a VM that has lost its node.
     pub(super) fn cancel_jobs(&mut self, id: VmId, reason: &str) {
-        self.points.vms.entry(id).and_modify(|points| points.cancel(|_| true, reason));
+        self.points
+            .vms
+            .entry(id)
+            .and_modify(|points| points.cancel(|_| true, reason));
     }
 
     /// Checks that points and jobs belong to what exists, and keep their limits.
     pub(crate) fn check_points(&self) -> Result<(), String> {
         for (id, points) in &self.points.vms {
-            let vm = self.vms.get(id).ok_or_else(|| format!("there are points of the unknown VM {id}"))?;
-            let names: BTreeSet<_> = points.snapshots.iter().map(|snapshot| &snapshot.name).collect();
+            let vm = self
+                .vms
+                .get(id)
+                .ok_or_else(|| format!("there are points of the unknown VM {id}"))?;
+            let names: BTreeSet<_> = points
+                .snapshots
+                .iter()
+                .map(|snapshot| &snapshot.name)
+                .collect();
             let mut targets = points.jobs.iter().filter_map(|job| job.task.target());
             let broken = [
-                (names.len() != points.snapshots.len(), "two snapshots of one name"),
+                (
+                    names.len() != points.snapshots.len(),
+                    "two snapshots of one name",
+                ),
                 (
                     names.len() > SNAPSHOTS_PER_VM_MAX || points.jobs.len() > JOBS_PER_VM_MAX,
                     "too many snapshots or jobs",
                 ),
-                (!names.is_empty() && vm.placement.is_none() && !self.awaits_failover(vm), "snapshots, but no node"),
-                (points.is_restoring() && vm.desired.power == Power::On, "a restore while it is on"),
-                (targets.any(|target| self.target(target).is_err()), "a job for an unknown target"),
+                (
+                    !names.is_empty() && vm.placement.is_none() && !self.awaits_failover(vm),
+                    "snapshots, but no node",
+                ),
+                (
+                    points.is_restoring() && vm.desired.power == Power::On,
+                    "a restore while it is on",
+                ),
+                (
+                    targets.any(|target| self.target(target).is_err()),
+                    "a job for an unknown target",
+                ),
             ];
             if let Some((_, what)) = broken.iter().find(|(is_broken, _)| *is_broken) {
                 return Err(format!("VM {} has {what}", vm.name));

@@ -6,12 +6,23 @@
 use super::definitions::normalize;
 use crate::definition::{Record, check};
 use crate::{
-    ImageKind, Outcome, Rejection, State, UnixMs, Vm, VmChange, VmDefinition, VmId, VmName, VmOptions, VmSpec, limits,
+    ImageKind, Outcome, Rejection, State, UnixMs, Vm, VmChange, VmDefinition, VmId, VmName,
+    VmOptions, VmSpec, limits,
 };
 
 impl State {
-    pub(super) fn create_vm(&mut self, id: VmId, name: &VmName, spec: &VmSpec, start: bool, at: UnixMs) -> Outcome {
-        let image = self.images.get(&spec.image).ok_or(Rejection::UnknownImage)?;
+    pub(super) fn create_vm(
+        &mut self,
+        id: VmId,
+        name: &VmName,
+        spec: &VmSpec,
+        start: bool,
+        at: UnixMs,
+    ) -> Outcome {
+        let image = self
+            .images
+            .get(&spec.image)
+            .ok_or(Rejection::UnknownImage)?;
         let mut definition = VmDefinition::from_released(name, spec, &VmOptions::default());
         definition.image = image.name.clone();
 
@@ -38,23 +49,32 @@ impl State {
         if before.desired.deleting {
             return Err(Rejection::VmDeleting(before.name.clone()));
         }
-        let image = self.images.get(&before.image()).ok_or(Rejection::UnknownImage)?;
+        let image = self
+            .images
+            .get(&before.image())
+            .ok_or(Rejection::UnknownImage)?;
         let name = change.name.as_ref().unwrap_or(&before.name);
         if *name != before.name && self.vm_named(name).is_some() {
             return Err(Rejection::VmNameTaken(name.clone()));
         }
-        if (change.firmware.is_some() || change.cdrom.is_some()) && image.manifest.kind() != ImageKind::Disk {
+        if (change.firmware.is_some() || change.cdrom.is_some())
+            && image.manifest.kind() != ImageKind::Disk
+        {
             return limits::invalid(check::kernel_has_no_firmware(image));
         }
 
         let mut definition = self.definition(before).into_owned();
         let disk_mib = definition.disk_mib();
         if change.disk_mib.is_some_and(|mib| mib < disk_mib) && before.placement.is_some() {
-            return limits::invalid(format!("the disk of vm {name} has {disk_mib} MiB, and cannot shrink"));
+            return limits::invalid(format!(
+                "the disk of vm {name} has {disk_mib} MiB, and cannot shrink"
+            ));
         }
         change.edit(&mut definition)?;
         if (change.cdrom.is_some() || change.login.is_some()) && before.has_been_started() {
-            return limits::invalid(format!("vm {name} has been started: its CD and its login cannot change"));
+            return limits::invalid(format!(
+                "vm {name} has been started: its CD and its login cannot change"
+            ));
         }
         limits::labels(&definition.labels)?;
         check::description(&definition.description)?;

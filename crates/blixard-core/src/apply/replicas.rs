@@ -4,18 +4,24 @@ use std::collections::BTreeSet;
 
 use crate::limits::{self, Checked};
 use crate::{
-    Answer, Change, DiskGroup, DiskId, EventKind, Failover, GroupName, NodeId, Outcome, Phase, Placement, PointId,
-    PointLogin, Power, Promotion, Rejection, Replica, Salvage, State, StorageEvent, StorageEventKind, StorageReport,
-    Vm, VmId,
+    Answer, Change, DiskGroup, DiskId, EventKind, Failover, GroupName, NodeId, Outcome, Phase,
+    Placement, PointId, PointLogin, Power, Promotion, Rejection, Replica, Salvage, State,
+    StorageEvent, StorageEventKind, StorageReport, Vm, VmId,
 };
 
 impl State {
     fn existing_group(&self, id: DiskId) -> Result<DiskGroup, Rejection> {
-        self.disk_group(id).ok_or_else(|| Rejection::Impossible(format!("no VM or detached volume has the id {id}")))
+        self.disk_group(id).ok_or_else(|| {
+            Rejection::Impossible(format!("no VM or detached volume has the id {id}"))
+        })
     }
 
     fn replica_mut(&mut self, disk: DiskId, node: NodeId) -> Option<&mut Replica> {
-        self.storage.replicas.get_mut(&disk)?.get_mut(&node).filter(|replica| replica.is_wanted())
+        self.storage
+            .replicas
+            .get_mut(&disk)?
+            .get_mut(&node)
+            .filter(|replica| replica.is_wanted())
     }
 
     /// Gives a node a replica in this state, unless it has one.
@@ -24,12 +30,21 @@ impl State {
     }
 
     pub(super) fn set_replica(&mut self, disk: DiskId, node: NodeId, replica: Replica) {
-        self.storage.replicas.entry(disk).or_default().insert(node, replica);
+        self.storage
+            .replicas
+            .entry(disk)
+            .or_default()
+            .insert(node, replica);
         self.reindex_disk(disk);
     }
 
     pub(super) fn forget_replica(&mut self, disk: DiskId, node: NodeId) {
-        if self.storage.replicas.get_mut(&disk).is_some_and(|all| all.remove(&node).is_some() && all.is_empty()) {
+        if self
+            .storage
+            .replicas
+            .get_mut(&disk)
+            .is_some_and(|all| all.remove(&node).is_some() && all.is_empty())
+        {
             self.storage.replicas.remove(&disk);
         }
         self.reindex_disk(disk);
@@ -41,22 +56,42 @@ impl State {
             return Err(Rejection::UnknownNode(*unknown));
         }
         // A decision from before a failover or the removal of a node must not drop the copies that are left.
-        let drops_target = group.vm().and(group.destination).is_some_and(|to| !nodes.contains(&to));
-        if group.node.is_none_or(|own| nodes.contains(&own)) || drops_target || self.promotion_of(&group).is_some() {
-            return Err(Rejection::Impossible(format!("{} has changed its node", group.name)));
+        let drops_target = group
+            .vm()
+            .and(group.destination)
+            .is_some_and(|to| !nodes.contains(&to));
+        if group.node.is_none_or(|own| nodes.contains(&own))
+            || drops_target
+            || self.promotion_of(&group).is_some()
+        {
+            return Err(Rejection::Impossible(format!(
+                "{} has changed its node",
+                group.name
+            )));
         }
         let existing = self.replicas_of(&group);
-        let whole = existing.iter().filter(|(node, replica)| replica.is_whole() && nodes.contains(node)).count();
-        if whole < usize::from(group.replicas) && existing.keys().any(|node| !nodes.contains(node)) {
-            return Err(Rejection::Impossible(format!("too few whole replicas of {} would remain", group.name)));
+        let whole = existing
+            .iter()
+            .filter(|(node, replica)| replica.is_whole() && nodes.contains(node))
+            .count();
+        if whole < usize::from(group.replicas) && existing.keys().any(|node| !nodes.contains(node))
+        {
+            return Err(Rejection::Impossible(format!(
+                "too few whole replicas of {} would remain",
+                group.name
+            )));
         }
 
         for disk in &group.disks {
             for node in existing.keys().filter(|node| !nodes.contains(node)) {
-                self.replica_mut(disk.id, *node).into_iter().for_each(|replica| *replica = Replica::Dropped);
+                self.replica_mut(disk.id, *node)
+                    .into_iter()
+                    .for_each(|replica| *replica = Replica::Dropped);
             }
             self.reindex_disk(disk.id);
-            nodes.iter().for_each(|node| self.add_replica(disk.id, *node, Replica::Copying));
+            nodes
+                .iter()
+                .for_each(|node| self.add_replica(disk.id, *node, Replica::Copying));
         }
         Ok(Answer::Done)
     }
@@ -64,8 +99,15 @@ impl State {
     /// Orders the deletion of all replicas of a disk that no longer exists.
     pub(super) fn drop_replicas_of(&mut self, disk: DiskId) {
         self.storage.promotions.remove(&disk);
-        let replicas = self.storage.replicas.get_mut(&disk).into_iter().flat_map(|replicas| replicas.values_mut());
-        replicas.filter(|replica| replica.is_wanted()).for_each(|replica| *replica = Replica::Dropped);
+        let replicas = self
+            .storage
+            .replicas
+            .get_mut(&disk)
+            .into_iter()
+            .flat_map(|replicas| replicas.values_mut());
+        replicas
+            .filter(|replica| replica.is_wanted())
+            .for_each(|replica| *replica = Replica::Dropped);
         self.reindex_disk(disk);
     }
 
@@ -81,8 +123,12 @@ impl State {
             replicas.remove(&node);
             !replicas.is_empty()
         });
-        self.storage.promotions.retain(|_, promotion| promotion.node != node);
-        self.storage.salvages.retain(|_, salvage| salvage.at.node != node);
+        self.storage
+            .promotions
+            .retain(|_, promotion| promotion.node != node);
+        self.storage
+            .salvages
+            .retain(|_, salvage| salvage.at.node != node);
         self.storage
             .volumes
             .values_mut()
@@ -100,16 +146,26 @@ impl State {
         match report {
             StorageReport::VolumeMade(id) => return self.report_made(*id, node),
             StorageReport::VolumeReleased(id, vm) => return self.report_released(*id, node, *vm),
-            StorageReport::VolumeArrived { volume, releases, promotion } => {
+            StorageReport::VolumeArrived {
+                volume,
+                releases,
+                promotion,
+            } => {
                 return self.report_arrival(*volume, Promotion::new(*promotion, node), *releases);
             }
-            StorageReport::Salvaged(id, point) => return self.report_salvaged(*id, node, point.as_ref()),
-            StorageReport::NotSalvaged(id, reason) => return self.report_not_salvaged(*id, node, reason),
+            StorageReport::Salvaged(id, point) => {
+                return self.report_salvaged(*id, node, point.as_ref());
+            }
+            StorageReport::NotSalvaged(id, reason) => {
+                return self.report_not_salvaged(*id, node, reason);
+            }
             StorageReport::Collected(id) => return self.report_collected(*id, node),
             StorageReport::Copied { disks, is_whole } => {
                 for disk in disks {
                     // Without the disk's node, a replica cannot change. An operator decides what it is still worth.
-                    let has_node = self.disk_group(self.group_id_of(*disk)).is_some_and(|it| it.node.is_some());
+                    let has_node = self
+                        .disk_group(self.group_id_of(*disk))
+                        .is_some_and(|it| it.node.is_some());
                     if let Some(replica) = self.replica_mut(*disk, node).filter(|_| has_node) {
                         *replica = Replica::wanted(*is_whole, replica.is_behind());
                     }
@@ -117,17 +173,30 @@ impl State {
             }
             StorageReport::Deleted(disk, state) => {
                 if state.is_wanted() || self.replica(*disk, node) != Some(*state) {
-                    return Err(Rejection::Impossible(format!("node {node} has no such order for disk {disk}")));
+                    return Err(Rejection::Impossible(format!(
+                        "node {node} has no such order for disk {disk}"
+                    )));
                 }
                 self.forget_replica(*disk, node);
             }
-            StorageReport::Promoted { id, snapshots, login } => {
+            StorageReport::Promoted {
+                id,
+                snapshots,
+                login,
+            } => {
                 self.end_promotion(Promotion::new(*id, node), snapshots, *login)?;
             }
-            StorageReport::Lag { group, replica, is_behind } => {
+            StorageReport::Lag {
+                group,
+                replica,
+                is_behind,
+            } => {
                 let group = self.existing_group(*group)?;
                 if group.node != Some(node) {
-                    return Err(Rejection::Impossible(format!("{} is not on node {node}", group.name)));
+                    return Err(Rejection::Impossible(format!(
+                        "{} is not on node {node}",
+                        group.name
+                    )));
                 }
                 for disk in &group.disks {
                     if let Some(replica) = self.replica_mut(disk.id, *replica) {
@@ -143,7 +212,12 @@ impl State {
     pub fn group_for_failover(&self, id: DiskId) -> Option<DiskGroup> {
         let mut group = self.disk_group(id)?;
         if group.vm().is_some() {
-            group.disks.retain(|disk| self.storage.volumes.get(&disk.id).is_none_or(|it| !self.is_detaching(it)));
+            group.disks.retain(|disk| {
+                self.storage
+                    .volumes
+                    .get(&disk.id)
+                    .is_none_or(|it| !self.is_detaching(it))
+            });
         }
         Some(group).filter(|group| !group.disks.is_empty())
     }
@@ -154,27 +228,51 @@ impl State {
     /// The reason why apply would reject the failover.
     pub fn check_failover(&self, group: &DiskGroup, to: NodeId) -> Checked {
         let node = self.nodes.get(&to).ok_or(Rejection::UnknownNode(to))?;
-        if !self.replicas_of(group).get(&to).is_some_and(|replica| replica.is_whole()) {
-            return Err(Rejection::Impossible(format!("node {to} has no whole replica of {}", group.name)));
+        if !self
+            .replicas_of(group)
+            .get(&to)
+            .is_some_and(|replica| replica.is_whole())
+        {
+            return Err(Rejection::Impossible(format!(
+                "node {to} has no whole replica of {}",
+                group.name
+            )));
         }
-        let Some(vm) = group.vm().and_then(|vm| self.vms.get(&vm)) else { return Ok(()) };
+        let Some(vm) = group.vm().and_then(|vm| self.vms.get(&vm)) else {
+            return Ok(());
+        };
         if self.runs_under_lease(vm) {
             let name = &group.name;
-            return Err(Rejection::Impossible(format!("{name} is protected, and its node still has a lease: wait")));
+            return Err(Rejection::Impossible(format!(
+                "{name} is protected, and its node still has a lease: wait"
+            )));
         }
         if self.is_fenced(to) {
             return Err(Rejection::Impossible(format!("node {to} is fenced")));
         }
-        self.can_take_over(node, vm).map_err(|reason| Rejection::DoesNotFit { node: to, reason: reason.to_string() })
+        self.can_take_over(node, vm)
+            .map_err(|reason| Rejection::DoesNotFit {
+                node: to,
+                reason: reason.to_string(),
+            })
     }
 
     pub(super) fn fail_over(&mut self, failover: &Failover) -> Outcome {
-        let group = self.group_for_failover(failover.group).ok_or(Rejection::UnknownVm)?;
+        let group = self
+            .group_for_failover(failover.group)
+            .ok_or(Rejection::UnknownVm)?;
         if group.node != failover.from {
-            return Err(Rejection::Impossible(format!("{} has changed its node meanwhile", group.name)));
+            return Err(Rejection::Impossible(format!(
+                "{} has changed its node meanwhile",
+                group.name
+            )));
         }
         let id = failover.to.id;
-        if self.storage.promotions.values().any(|promotion| promotion.id == id)
+        if self
+            .storage
+            .promotions
+            .values()
+            .any(|promotion| promotion.id == id)
             || self.storage.salvages.contains_key(&id)
         {
             return limits::invalid(format!("a promotion with the id {id} exists already"));
@@ -182,24 +280,42 @@ impl State {
         self.check_failover(&group, failover.to.node)?;
 
         self.add_salvage(&group, failover);
-        group.disks.iter().for_each(|disk| self.begin_promotion(disk.id, failover.to));
-        Ok(group.vm().map_or(Answer::Done, |vm| self.place_anew(vm, failover.to.node)))
+        group
+            .disks
+            .iter()
+            .for_each(|disk| self.begin_promotion(disk.id, failover.to));
+        Ok(group
+            .vm()
+            .map_or(Answer::Done, |vm| self.place_anew(vm, failover.to.node)))
     }
 
     /// Gives a VM to another node, without its files.
     pub(super) fn place_anew(&mut self, id: VmId, node: NodeId) -> Answer {
-        let Some(vm) = self.vms.get_mut(&id) else { return Answer::Done };
-        let has_stopped = vm.observed.as_ref().is_some_and(|seen| matches!(seen.phase, Phase::Stopped { .. }));
+        let Some(vm) = self.vms.get_mut(&id) else {
+            return Answer::Done;
+        };
+        let has_stopped = vm
+            .observed
+            .as_ref()
+            .is_some_and(|seen| matches!(seen.phase, Phase::Stopped { .. }));
         if has_stopped && vm.is_run_over() {
             vm.desired.power = Power::Off;
         }
         vm.epoch += 1;
-        (vm.placement, vm.observed) = (Some(Placement { node, epoch: vm.epoch }), None);
+        (vm.placement, vm.observed) = (
+            Some(Placement {
+                node,
+                epoch: vm.epoch,
+            }),
+            None,
+        );
 
         let run = vm.desired.run;
         self.reindex(id);
         self.guests.remove(&id);
-        self.disks.entry(DiskId::of_vm(id)).and_modify(|disk| disk.holders.clear());
+        self.disks
+            .entry(DiskId::of_vm(id))
+            .and_modify(|disk| disk.holders.clear());
         self.cancel_jobs(id, "the VM has failed over to another node");
         self.abandon_run(id, "it has failed over");
         self.assign_volumes(id);
@@ -209,15 +325,30 @@ impl State {
 
     pub(super) fn begin_promotion(&mut self, disk: DiskId, promotion: Promotion) {
         self.storage.promotions.insert(disk, promotion);
-        self.storage.volumes.entry(disk).and_modify(|volume| volume.node = Some(promotion.node));
+        self.storage
+            .volumes
+            .entry(disk)
+            .and_modify(|volume| volume.node = Some(promotion.node));
         self.reindex_disk(disk);
     }
 
-    fn end_promotion(&mut self, promotion: Promotion, snapshots: &[PointId], login: Option<PointLogin>) -> Checked {
-        let waiting = self.storage.promotions.iter().filter(|(_, known)| **known == promotion);
+    fn end_promotion(
+        &mut self,
+        promotion: Promotion,
+        snapshots: &[PointId],
+        login: Option<PointLogin>,
+    ) -> Checked {
+        let waiting = self
+            .storage
+            .promotions
+            .iter()
+            .filter(|(_, known)| **known == promotion);
         let disks: Vec<DiskId> = waiting.map(|(disk, _)| *disk).collect();
         if disks.is_empty() {
-            return Err(Rejection::Impossible(format!("no disk waits for the promotion {}", promotion.id)));
+            return Err(Rejection::Impossible(format!(
+                "no disk waits for the promotion {}",
+                promotion.id
+            )));
         }
 
         for disk in disks {
@@ -226,7 +357,10 @@ impl State {
             let vm = VmId(disk.0);
             if self.vms.contains_key(&vm) {
                 self.record_restore(vm, promotion.node, login);
-                self.points.vms.entry(vm).and_modify(|it| it.snapshots.retain(|it| snapshots.contains(&it.point.id)));
+                self.points
+                    .vms
+                    .entry(vm)
+                    .and_modify(|it| it.snapshots.retain(|it| snapshots.contains(&it.point.id)));
             }
         }
         Ok(())
@@ -236,28 +370,67 @@ impl State {
     pub(super) fn storage_event(&self, change: &Change) -> Option<EventKind> {
         use StorageEventKind::*;
 
-        let volume = |id: &DiskId| Some(GroupName::Volume(self.storage.volumes.get(id)?.definition.name.clone()));
+        let volume = |id: &DiskId| {
+            Some(GroupName::Volume(
+                self.storage.volumes.get(id)?.definition.name.clone(),
+            ))
+        };
         let (of, node, what) = match change {
             Change::DefineVolume { id, definition } => {
                 let what = volume(id).map_or(VolumeCreated, |_| VolumeChanged);
                 (GroupName::Volume(definition.name.clone()), None, what)
             }
             Change::DeleteVolume(id) => (volume(id)?, None, VolumeDeleted),
-            Change::FailOver(Failover { group, to, point_at, .. }) => {
-                (self.disk_group(*group)?.name, Some(to.node), FailedOver(*point_at))
-            }
-            Change::ReportStorage { node, report: StorageReport::VolumeArrived { volume: id, .. } } => {
-                (volume(id)?, Some(*node), VolumeMoved)
-            }
-            Change::ReportStorage { node, report: StorageReport::Copied { disks, is_whole: true } } => {
+            Change::FailOver(Failover {
+                group,
+                to,
+                point_at,
+                ..
+            }) => (
+                self.disk_group(*group)?.name,
+                Some(to.node),
+                FailedOver(*point_at),
+            ),
+            Change::ReportStorage {
+                node,
+                report: StorageReport::VolumeArrived { volume: id, .. },
+            } => (volume(id)?, Some(*node), VolumeMoved),
+            Change::ReportStorage {
+                node,
+                report:
+                    StorageReport::Copied {
+                        disks,
+                        is_whole: true,
+                    },
+            } => {
                 let group = self.disk_group(self.group_id_of(*disks.first()?))?;
-                self.replicas_of(&group).get(node).filter(|replica| !replica.is_whole() && group.replicas > 0)?;
+                self.replicas_of(&group)
+                    .get(node)
+                    .filter(|replica| !replica.is_whole() && group.replicas > 0)?;
                 (group.name, Some(*node), ReplicaWhole)
             }
-            Change::ReportStorage { report: StorageReport::Lag { group, replica, is_behind }, .. } => {
+            Change::ReportStorage {
+                report:
+                    StorageReport::Lag {
+                        group,
+                        replica,
+                        is_behind,
+                    },
+                ..
+            } => {
                 let group = self.disk_group(*group)?;
-                self.replicas_of(&group).get(replica).filter(|known| known.is_behind() != *is_behind)?;
-                (group.name, Some(*replica), if *is_behind { ReplicaBehind } else { ReplicaCaughtUp })
+                self.replicas_of(&group)
+                    .get(replica)
+                    .filter(|known| known.is_behind() != *is_behind)?;
+                (
+                    group.name,
+                    Some(*replica),
+                    if *is_behind {
+                        ReplicaBehind
+                    } else {
+                        ReplicaCaughtUp
+                    },
+                )
             }
             Change::ReportStorage { node, report } => return self.salvage_event(*node, report),
             _ => return None,
@@ -268,40 +441,98 @@ impl State {
     /// Checks that volumes, replicas and promotions belong to what exists.
     pub(crate) fn check_storage(&self) -> Result<(), String> {
         let (storage, is_member) = (&self.storage, |node: &NodeId| self.nodes.contains_key(node));
-        let names: BTreeSet<_> = storage.volumes.values().map(|volume| &volume.definition.name).collect();
-        let held: BTreeSet<_> = storage.volumes.iter().filter_map(|(id, volume)| Some((volume.vm?, *id))).collect();
-        let indexed = storage.by_vm.iter().flat_map(|(vm, volumes)| volumes.iter().map(|id| (*vm, *id)));
+        let names: BTreeSet<_> = storage
+            .volumes
+            .values()
+            .map(|volume| &volume.definition.name)
+            .collect();
+        let held: BTreeSet<_> = storage
+            .volumes
+            .iter()
+            .filter_map(|(id, volume)| Some((volume.vm?, *id)))
+            .collect();
+        let indexed = storage
+            .by_vm
+            .iter()
+            .flat_map(|(vm, volumes)| volumes.iter().map(|id| (*vm, *id)));
         let has_listed = |vm: &Vm| {
-            let has = |name| self.volume_named(name).is_ok_and(|(_, volume)| volume.vm == Some(vm.id));
+            let has = |name| {
+                self.volume_named(name)
+                    .is_ok_and(|(_, volume)| volume.vm == Some(vm.id))
+            };
             self.definition(vm).volumes.iter().all(has)
         };
 
         let node_of = |disk: &DiskId| match storage.volumes.get(disk) {
             Some(volume) => Some(volume.node),
-            None => self.vms.get(&VmId(disk.0)).map(|vm| vm.placement.map(|placement| placement.node)),
+            None => self
+                .vms
+                .get(&VmId(disk.0))
+                .map(|vm| vm.placement.map(|placement| placement.node)),
         };
-        let mut replicas = storage.replicas.iter().flat_map(|(disk, on)| on.iter().map(move |entry| (disk, entry)));
+        let mut replicas = storage
+            .replicas
+            .iter()
+            .flat_map(|(disk, on)| on.iter().map(move |entry| (disk, entry)));
         let may_exist = |(disk, (node, replica)): (&DiskId, (&NodeId, &Replica))| {
             let is_own = node_of(disk) == Some(Some(*node));
-            let may_be_wanted = node_of(disk).is_some() && (!is_own || storage.promotions.contains_key(disk));
-            is_member(node) && if replica.is_wanted() { may_be_wanted } else { !is_own || *replica == Replica::Dropped }
+            let may_be_wanted =
+                node_of(disk).is_some() && (!is_own || storage.promotions.contains_key(disk));
+            is_member(node)
+                && if replica.is_wanted() {
+                    may_be_wanted
+                } else {
+                    !is_own || *replica == Replica::Dropped
+                }
         };
         let is_promotable = |(disk, Promotion { node, .. }): (&DiskId, &Promotion)| {
-            node_of(disk) == Some(Some(*node)) && self.replica(*disk, *node).is_some_and(Replica::is_wanted)
+            node_of(disk) == Some(Some(*node))
+                && self.replica(*disk, *node).is_some_and(Replica::is_wanted)
         };
 
         let is_known = |it: &Salvage| is_member(&it.at.node) && self.vms.contains_key(&it.vm);
 
         let rules = [
-            (storage.salvages.values().all(is_known), "old files belong to an unknown VM or node"),
-            (names.len() == storage.volumes.len(), "two volumes have one name"),
-            (storage.volumes.values().flat_map(|it| &it.node).all(is_member), "a volume is on an unknown node"),
-            (indexed.eq(held.iter().copied()), "the volumes by VM differ from the VMs of the volumes"),
-            (held.iter().all(|(vm, _)| self.vms.contains_key(vm)), "an unknown VM has a volume"),
-            (self.vms.values().all(has_listed), "a VM lists a volume that it does not have"),
-            (replicas.all(may_exist), "a replica has no disk or no node, or is on the node of its disk"),
-            (storage.promotions.iter().all(is_promotable), "a promotion has no replica on the node of its disk"),
+            (
+                storage.salvages.values().all(is_known),
+                "old files belong to an unknown VM or node",
+            ),
+            (
+                names.len() == storage.volumes.len(),
+                "two volumes have one name",
+            ),
+            (
+                storage
+                    .volumes
+                    .values()
+                    .flat_map(|it| &it.node)
+                    .all(is_member),
+                "a volume is on an unknown node",
+            ),
+            (
+                indexed.eq(held.iter().copied()),
+                "the volumes by VM differ from the VMs of the volumes",
+            ),
+            (
+                held.iter().all(|(vm, _)| self.vms.contains_key(vm)),
+                "an unknown VM has a volume",
+            ),
+            (
+                self.vms.values().all(has_listed),
+                "a VM lists a volume that it does not have",
+            ),
+            (
+                replicas.all(may_exist),
+                "a replica has no disk or no node, or is on the node of its disk",
+            ),
+            (
+                storage.promotions.iter().all(is_promotable),
+                "a promotion has no replica on the node of its disk",
+            ),
         ];
-        rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, broken)| Err((*broken).to_owned()))
+        rules
+            .iter()
+            .find(|(holds, _)| !holds)
+            .map_or(Ok(()), |(_, broken)| Err((*broken).to_owned()))
     }
 }

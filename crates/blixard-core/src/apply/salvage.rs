@@ -2,8 +2,9 @@
 
 use crate::limits::{self, EVENT_REASON_BYTES_MAX, SALVAGES_PER_VM_MAX, SNAPSHOTS_PER_VM_MAX};
 use crate::{
-    Answer, AvailabilityEventKind, DiskGroup, DiskId, EventKind, Failover, JobTask, NodeId, Outcome, Point, PointId,
-    PointVolume, Rejection, Replica, Salvage, Snapshot, SnapshotName, State, StorageReport, VmId,
+    Answer, AvailabilityEventKind, DiskGroup, DiskId, EventKind, Failover, JobTask, NodeId,
+    Outcome, Point, PointId, PointVolume, Rejection, Replica, Salvage, Snapshot, SnapshotName,
+    State, StorageReport, VmId,
 };
 
 fn unknown(id: PointId) -> Rejection {
@@ -13,22 +14,56 @@ fn unknown(id: PointId) -> Rejection {
 impl State {
     /// Records the files of a VM that is about to fail over, if its node has any of its own.
     pub(super) fn add_salvage(&mut self, group: &DiskGroup, failover: &Failover) {
-        let Some((vm, at)) = group.vm().and_then(|vm| Some((vm, self.vms.get(&vm)?.placement?))) else { return };
+        let Some((vm, at)) = group
+            .vm()
+            .and_then(|vm| Some((vm, self.vms.get(&vm)?.placement?)))
+        else {
+            return;
+        };
         // The guest of a move writes before its node reports the promotion.
-        let may_have_written = self.promotion_of(group).is_none() || self.moves.active.contains_key(&vm);
+        let may_have_written =
+            self.promotion_of(group).is_none() || self.moves.active.contains_key(&vm);
         let has_own_disk = group.disks.iter().any(|disk| disk.id == group.id) && may_have_written;
-        if !has_own_disk || self.storage.salvages.values().filter(|it| it.vm == vm).count() >= SALVAGES_PER_VM_MAX {
+        if !has_own_disk
+            || self
+                .storage
+                .salvages
+                .values()
+                .filter(|it| it.vm == vm)
+                .count()
+                >= SALVAGES_PER_VM_MAX
+        {
             return;
         }
-        let volumes = group.disks.iter().filter_map(|it| Some((it.id, PointVolume::new(it.serial.clone()?, it.size))));
-        let salvage = Salvage { vm, at, point_at: failover.point_at, volumes: volumes.collect(), saved: None };
+        let volumes = group
+            .disks
+            .iter()
+            .filter_map(|it| Some((it.id, PointVolume::new(it.serial.clone()?, it.size))));
+        let salvage = Salvage {
+            vm,
+            at,
+            point_at: failover.point_at,
+            volumes: volumes.collect(),
+            saved: None,
+        };
         self.storage.salvages.insert(failover.to.id, salvage);
     }
 
-    pub(super) fn report_salvaged(&mut self, id: PointId, node: NodeId, point: Option<&Point>) -> Outcome {
-        let is_valid =
-            |it: &&mut Salvage| it.at.node == node && it.saved.is_none() && point.is_none_or(|it| it.id == id);
-        let salvage = self.storage.salvages.get_mut(&id).filter(is_valid).ok_or_else(|| unknown(id))?;
+    pub(super) fn report_salvaged(
+        &mut self,
+        id: PointId,
+        node: NodeId,
+        point: Option<&Point>,
+    ) -> Outcome {
+        let is_valid = |it: &&mut Salvage| {
+            it.at.node == node && it.saved.is_none() && point.is_none_or(|it| it.id == id)
+        };
+        let salvage = self
+            .storage
+            .salvages
+            .get_mut(&id)
+            .filter(is_valid)
+            .ok_or_else(|| unknown(id))?;
         salvage.saved = point.cloned();
         let (vm, disks): (_, Vec<DiskId>) = (salvage.vm, salvage.disks().collect());
         if point.is_none() {
@@ -47,9 +82,18 @@ impl State {
         Ok(Answer::Done)
     }
 
-    pub(super) fn report_not_salvaged(&mut self, id: PointId, node: NodeId, reason: &str) -> Outcome {
+    pub(super) fn report_not_salvaged(
+        &mut self,
+        id: PointId,
+        node: NodeId,
+        reason: &str,
+    ) -> Outcome {
         limits::at_most("bytes in a reason", reason.len(), EVENT_REASON_BYTES_MAX)?;
-        self.storage.salvages.get(&id).filter(|salvage| salvage.at.node == node).ok_or_else(|| unknown(id))?;
+        self.storage
+            .salvages
+            .get(&id)
+            .filter(|salvage| salvage.at.node == node)
+            .ok_or_else(|| unknown(id))?;
         self.storage.salvages.remove(&id);
         Ok(Answer::Done)
     }
@@ -58,35 +102,72 @@ impl State {
     ///
     /// # Errors
     /// When this node does not have to get it, or the VM has too many snapshots.
-    pub fn snapshot_to_collect(&self, id: PointId, node: NodeId) -> Result<(VmId, Snapshot), Rejection> {
-        let salvage = self.storage.salvages.get(&id).filter(|it| self.collector_of(it) == Some(node));
-        let (salvage, point) = salvage.and_then(|it| Some((it, it.saved.clone()?))).ok_or_else(|| unknown(id))?;
+    pub fn snapshot_to_collect(
+        &self,
+        id: PointId,
+        node: NodeId,
+    ) -> Result<(VmId, Snapshot), Rejection> {
+        let salvage = self
+            .storage
+            .salvages
+            .get(&id)
+            .filter(|it| self.collector_of(it) == Some(node));
+        let (salvage, point) = salvage
+            .and_then(|it| Some((it, it.saved.clone()?)))
+            .ok_or_else(|| unknown(id))?;
 
         let points = self.points_of(salvage.vm);
-        let queued =
-            points.jobs.iter().filter_map(|job| if let JobTask::Snapshot(it) = &job.task { Some(it) } else { None });
-        let taken: Vec<&SnapshotName> = points.snapshots.iter().map(|snapshot| &snapshot.name).chain(queued).collect();
-        let names = [format!("before-failover-{}", salvage.at.epoch), format!("before-failover-{id}")];
-        let name = names.iter().filter_map(|name| name.parse().ok()).find(|name| !taken.contains(&name));
-        let name = name.filter(|_| taken.len() < SNAPSHOTS_PER_VM_MAX).ok_or_else(|| {
-            let (vm, old) = (&self.vms[&salvage.vm].name, salvage.at.node);
-            Rejection::Impossible(format!(
-                "VM {vm} has too many snapshots for its last writes on node {old}: delete one"
-            ))
-        })?;
+        let queued = points.jobs.iter().filter_map(|job| {
+            if let JobTask::Snapshot(it) = &job.task {
+                Some(it)
+            } else {
+                None
+            }
+        });
+        let taken: Vec<&SnapshotName> = points
+            .snapshots
+            .iter()
+            .map(|snapshot| &snapshot.name)
+            .chain(queued)
+            .collect();
+        let names = [
+            format!("before-failover-{}", salvage.at.epoch),
+            format!("before-failover-{id}"),
+        ];
+        let name = names
+            .iter()
+            .filter_map(|name| name.parse().ok())
+            .find(|name| !taken.contains(&name));
+        let name = name
+            .filter(|_| taken.len() < SNAPSHOTS_PER_VM_MAX)
+            .ok_or_else(|| {
+                let (vm, old) = (&self.vms[&salvage.vm].name, salvage.at.node);
+                Rejection::Impossible(format!(
+                    "VM {vm} has too many snapshots for its last writes on node {old}: delete one"
+                ))
+            })?;
         Ok((salvage.vm, Snapshot { name, point }))
     }
 
     pub(super) fn report_collected(&mut self, id: PointId, node: NodeId) -> Outcome {
         let (vm, snapshot) = self.snapshot_to_collect(id, node)?;
         self.storage.salvages.remove(&id);
-        self.points.vms.entry(vm).or_default().snapshots.push(snapshot);
+        self.points
+            .vms
+            .entry(vm)
+            .or_default()
+            .snapshots
+            .push(snapshot);
         Ok(Answer::Done)
     }
 
     /// Forgets the old files of a VM that has lost its disk. They stay, because they may be all that is left of it.
     pub(super) fn leave_salvages_of(&mut self, vm: VmId) {
-        let ended: Vec<_> = self.storage.salvages.extract_if(.., |_, salvage| salvage.vm == vm).collect();
+        let ended: Vec<_> = self
+            .storage
+            .salvages
+            .extract_if(.., |_, salvage| salvage.vm == vm)
+            .collect();
         for (_, salvage) in ended {
             self.forget_replica(DiskId::of_vm(vm), salvage.at.node);
         }
@@ -95,10 +176,13 @@ impl State {
     /// Returns the event of a report about old files that is about to be applied.
     pub(super) fn salvage_event(&self, node: NodeId, report: &StorageReport) -> Option<EventKind> {
         let (id, what) = match report {
-            StorageReport::Collected(id) => {
-                (id, AvailabilityEventKind::Salvaged(self.snapshot_to_collect(*id, node).ok()?.1.name))
+            StorageReport::Collected(id) => (
+                id,
+                AvailabilityEventKind::Salvaged(self.snapshot_to_collect(*id, node).ok()?.1.name),
+            ),
+            StorageReport::NotSalvaged(id, reason) => {
+                (id, AvailabilityEventKind::NotSalvaged(reason.clone()))
             }
-            StorageReport::NotSalvaged(id, reason) => (id, AvailabilityEventKind::NotSalvaged(reason.clone())),
             _ => return None,
         };
         let salvage = self.storage.salvages.get(id)?;

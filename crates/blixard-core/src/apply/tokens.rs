@@ -23,21 +23,39 @@ impl State {
         if self.tokens.contains_key(&token.id) {
             return limits::invalid(format!("a token {} exists already", token.id));
         }
-        let kept = self.tokens.values().filter(|known| !known.is_removable(at)).count();
+        let kept = self
+            .tokens
+            .values()
+            .filter(|known| !known.is_removable(at))
+            .count();
         check_limit(kept, TOKENS_MAX, "join tokens")?;
         self.tokens.retain(|_, known| !known.is_removable(at));
-        self.tokens.insert(token.id, Token { created_at: at, revoked: false, ..token.clone() });
+        self.tokens.insert(
+            token.id,
+            Token {
+                created_at: at,
+                revoked: false,
+                ..token.clone()
+            },
+        );
         Ok(Answer::Done)
     }
 
     pub(super) fn revoke_token(&mut self, id: TokenId) -> Outcome {
-        self.tokens.get_mut(&id).ok_or(Rejection::UnknownToken(id))?.revoked = true;
+        self.tokens
+            .get_mut(&id)
+            .ok_or(Rejection::UnknownToken(id))?
+            .revoked = true;
         Ok(Answer::Done)
     }
 
     /// Checks that the presented token admits a node at the time `at`. The secret is checked first, so that a token's
     /// id alone does not reveal the token's state.
-    pub(super) fn check_token(&self, presented: Option<&(TokenId, SecretHash)>, at: UnixMs) -> Result<(), Rejection> {
+    pub(super) fn check_token(
+        &self,
+        presented: Option<&(TokenId, SecretHash)>,
+        at: UnixMs,
+    ) -> Result<(), Rejection> {
         let (id, secret_hash) = presented.ok_or(Rejection::TokenMissing)?;
         let token = self.tokens.get(id).ok_or(Rejection::UnknownToken(*id))?;
         if token.secret_hash != *secret_hash {

@@ -2,19 +2,29 @@
 
 use super::definitions::check_revision;
 use crate::{
-    Answer, DiskId, NodeId, Observed, Outcome, Phase, Placement, Power, Rejection, Revision, State, UnixMs, Vm, VmId,
-    limits,
+    Answer, DiskId, NodeId, Observed, Outcome, Phase, Placement, Power, Rejection, Revision, State,
+    UnixMs, Vm, VmId, limits,
 };
 
 impl Vm {
     fn answer(&self) -> Outcome {
-        Ok(Answer::Vm { id: self.id, run: self.desired.run })
+        Ok(Answer::Vm {
+            id: self.id,
+            run: self.desired.run,
+        })
     }
 
     /// Returns true if the present run is over and only a user can begin another.
     pub(crate) fn is_run_over(&self) -> bool {
         self.observed.as_ref().is_some_and(|observed| {
-            let over = matches!(observed.phase, Phase::Stopped { .. } | Phase::Failed { retrying: false, .. });
+            let over = matches!(
+                observed.phase,
+                Phase::Stopped { .. }
+                    | Phase::Failed {
+                        retrying: false,
+                        ..
+                    }
+            );
             over && observed.run == self.desired.run
         })
     }
@@ -29,7 +39,11 @@ impl State {
     /// Returns the vm, if it accepts orders: it must not be in deletion.
     fn vm_not_deleting(&mut self, id: VmId) -> Result<&mut Vm, Rejection> {
         let vm = self.vms.get_mut(&id).ok_or(Rejection::UnknownVm)?;
-        if vm.desired.deleting { Err(Rejection::VmDeleting(vm.name.clone())) } else { Ok(vm) }
+        if vm.desired.deleting {
+            Err(Rejection::VmDeleting(vm.name.clone()))
+        } else {
+            Ok(vm)
+        }
     }
 
     /// Returns the vm, if it is placed on `node` under `epoch`.
@@ -90,7 +104,11 @@ impl State {
     pub fn check_deletion(&self, id: VmId, expected: Option<Revision>) -> Result<(), Rejection> {
         let definition = self.definition(self.vms.get(&id).ok_or(Rejection::UnknownVm)?);
         check_revision(&definition, expected)?;
-        if definition.protect { Err(Rejection::VmProtected(definition.name.clone())) } else { Ok(()) }
+        if definition.protect {
+            Err(Rejection::VmProtected(definition.name.clone()))
+        } else {
+            Ok(())
+        }
     }
 
     /// Deletes a vm. A placed vm stays in the state until its node has removed every file.
@@ -120,13 +138,20 @@ impl State {
             return Err(Rejection::AlreadyPlaced(placement.node));
         }
         if self.awaits_failover(vm) {
-            return Err(Rejection::Impossible(format!("VM {} waits for a failover to its replica", vm.name)));
+            return Err(Rejection::Impossible(format!(
+                "VM {} waits for a failover to its replica",
+                vm.name
+            )));
         }
         if vm.epoch.checked_add(1) != Some(epoch) {
             return Err(Rejection::StaleEpoch { epoch: vm.epoch });
         }
         let member = self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
-        self.can_carry(member, vm).map_err(|reason| Rejection::DoesNotFit { node, reason: reason.to_string() })?;
+        self.can_carry(member, vm)
+            .map_err(|reason| Rejection::DoesNotFit {
+                node,
+                reason: reason.to_string(),
+            })?;
         let vm = self.vm_not_deleting(id)?;
         vm.epoch = epoch;
         vm.placement = Some(Placement { node, epoch });
@@ -136,7 +161,10 @@ impl State {
         self.add_disk_of(id);
         self.drop_replicas_of(DiskId::of_vm(id));
         self.assign_volumes(id);
-        assert!(self.is_within_capacity(id, node), "the vms on node {node} exceed its capacity");
+        assert!(
+            self.is_within_capacity(id, node),
+            "the vms on node {node} exceed its capacity"
+        );
         answer
     }
 
@@ -144,17 +172,35 @@ impl State {
     /// beyond the node's capacity. A resource that the vm does not take may be over capacity already, if the node has
     /// shrunk.
     fn is_within_capacity(&self, id: VmId, node: NodeId) -> bool {
-        let (Some(vm), Some(member)) = (self.vms.get(&id), self.nodes.get(&node)) else { return false };
-        let (needs, used, offered) = (vm.reserved(), self.used_on(node), member.capacity.allocatable());
+        let (Some(vm), Some(member)) = (self.vms.get(&id), self.nodes.get(&node)) else {
+            return false;
+        };
+        let (needs, used, offered) = (
+            vm.reserved(),
+            self.used_on(node),
+            member.capacity.allocatable(),
+        );
         used.vcpus <= offered.vcpus
             && used.memory_mib <= offered.memory_mib
             && (needs.disk_mib == 0 || used.disk_mib <= offered.disk_mib)
     }
 
-    pub(super) fn report_vm(&mut self, id: VmId, node: NodeId, observed: &Observed, at: UnixMs) -> Outcome {
+    pub(super) fn report_vm(
+        &mut self,
+        id: VmId,
+        node: NodeId,
+        observed: &Observed,
+        at: UnixMs,
+    ) -> Outcome {
         match &observed.phase {
-            Phase::Stopped { reason: Some(reason) } | Phase::Failed { reason, .. } => limits::reason(reason)?,
-            Phase::Stopped { reason: None } | Phase::Preparing | Phase::Running | Phase::Stopping => {}
+            Phase::Stopped {
+                reason: Some(reason),
+            }
+            | Phase::Failed { reason, .. } => limits::reason(reason)?,
+            Phase::Stopped { reason: None }
+            | Phase::Preparing
+            | Phase::Running
+            | Phase::Stopping => {}
         }
         let vm = self.vm_placed(id, node, observed.epoch)?;
         if observed.run > vm.desired.run {
@@ -164,16 +210,29 @@ impl State {
                 vm.name
             ));
         }
-        if vm.observed.as_ref().is_some_and(|known| known.run > observed.run) {
+        if vm
+            .observed
+            .as_ref()
+            .is_some_and(|known| known.run > observed.run)
+        {
             return Err(Rejection::StaleEpoch { epoch: vm.epoch });
         }
-        let is_new_phase = !vm.observed.as_ref().is_some_and(|before| before.is_same_phase_as(observed));
+        let is_new_phase = !vm
+            .observed
+            .as_ref()
+            .is_some_and(|before| before.is_same_phase_as(observed));
         let image = vm.image();
         vm.observed = Some(observed.clone());
         if observed.phase == Phase::Running && is_new_phase {
             self.count_start(image, node, at);
         }
-        if observed.phase == Phase::Running && self.moves.suspended.get(&id).is_some_and(|run| *run < observed.run) {
+        if observed.phase == Phase::Running
+            && self
+                .moves
+                .suspended
+                .get(&id)
+                .is_some_and(|run| *run < observed.run)
+        {
             self.moves.suspended.remove(&id);
         }
         if is_new_phase {

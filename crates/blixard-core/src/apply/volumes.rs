@@ -2,10 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::limits::{self, Checked, DISK_MIB_MAX, REPLICAS_MAX, VOLUMES_MAX, VOLUMES_PER_VM_MAX, at_most, check_limit};
+use crate::limits::{
+    self, Checked, DISK_MIB_MAX, REPLICAS_MAX, VOLUMES_MAX, VOLUMES_PER_VM_MAX, at_most,
+    check_limit,
+};
 use crate::{
-    Answer, DiskId, ImageId, NodeId, Outcome, PointId, PointVolume, Promotion, Rejection, Replica, State, UnixMs, Vm,
-    VmDefinition, VmId, VmName, Volume, VolumeDefinition, VolumeName,
+    Answer, DiskId, ImageId, NodeId, Outcome, PointId, PointVolume, Promotion, Rejection, Replica,
+    State, UnixMs, Vm, VmDefinition, VmId, VmName, Volume, VolumeDefinition, VolumeName,
 };
 
 fn impossible<T>(text: String) -> Result<T, Rejection> {
@@ -31,7 +34,8 @@ impl State {
         let VolumeDefinition { name, size, .. } = definition;
         check_definition(definition)?;
         let Ok((known_id, known)) = self.volume_named(name) else {
-            let is_taken = self.storage.volumes.contains_key(&id) || self.storage.replicas.contains_key(&id);
+            let is_taken =
+                self.storage.volumes.contains_key(&id) || self.storage.replicas.contains_key(&id);
             if is_taken || self.vms.contains_key(&VmId(id.0)) {
                 return limits::invalid(format!("a disk with the id {id} exists already"));
             }
@@ -40,20 +44,41 @@ impl State {
         };
 
         if known_id != id {
-            return impossible(format!("a volume named {name} exists already: choose another name"));
+            return impossible(format!(
+                "a volume named {name} exists already: choose another name"
+            ));
         }
         let Some(more_mib) = size.0.checked_sub(known.definition.size.0) else {
-            return impossible(format!("volume {name} has {}, and cannot shrink to {size}", known.definition.size));
+            return impossible(format!(
+                "volume {name} has {}, and cannot shrink to {size}",
+                known.definition.size
+            ));
         };
-        known.node.map_or(Ok(()), |node| self.check_space(node, more_mib))
+        known
+            .node
+            .map_or(Ok(()), |node| self.check_space(node, more_mib))
     }
 
-    pub(super) fn define_volume(&mut self, id: DiskId, definition: &VolumeDefinition, at: UnixMs) -> Outcome {
+    pub(super) fn define_volume(
+        &mut self,
+        id: DiskId,
+        definition: &VolumeDefinition,
+        at: UnixMs,
+    ) -> Outcome {
         self.check_volume(id, definition)?;
-        let stored = VolumeDefinition { image: None, ..definition.clone() };
+        let stored = VolumeDefinition {
+            image: None,
+            ..definition.clone()
+        };
         match self.storage.volumes.get_mut(&id) {
             Some(volume) => volume.definition = stored,
-            None => self.add_volume(id, stored, definition.name.clone(), self.source_of(definition)?, at),
+            None => self.add_volume(
+                id,
+                stored,
+                definition.name.clone(),
+                self.source_of(definition)?,
+                at,
+            ),
         }
         self.reindex_disk(id);
         Ok(Answer::Done)
@@ -61,9 +86,14 @@ impl State {
 
     /// Returns the image that a new volume is a copy of, if it fits.
     fn source_of(&self, definition: &VolumeDefinition) -> Result<Option<ImageId>, Rejection> {
-        let Some(name) = &definition.image else { return Ok(None) };
+        let Some(name) = &definition.image else {
+            return Ok(None);
+        };
         let image = self.disk_image_named(name)?;
-        let mib = image.manifest.disk().map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20));
+        let mib = image
+            .manifest
+            .disk()
+            .map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20));
         if definition.size.0 < mib {
             return impossible(format!(
                 "image {name} does not fit into {}: choose at least {mib} MiB",
@@ -81,13 +111,24 @@ impl State {
         source: Option<ImageId>,
         created_at: UnixMs,
     ) {
-        let volume =
-            Volume { definition, serial, created_at, node: None, is_made: false, vm: None, releases: 0, source };
+        let volume = Volume {
+            definition,
+            serial,
+            created_at,
+            node: None,
+            is_made: false,
+            vm: None,
+            releases: 0,
+            source,
+        };
         self.storage.volumes.insert(id, volume);
     }
 
     fn volume(&self, id: DiskId) -> Result<&Volume, Rejection> {
-        self.storage.volumes.get(&id).ok_or_else(|| Rejection::Impossible("the volume was deleted".to_owned()))
+        self.storage
+            .volumes
+            .get(&id)
+            .ok_or_else(|| Rejection::Impossible("the volume was deleted".to_owned()))
     }
 
     pub(super) fn delete_volume(&mut self, id: DiskId) -> Outcome {
@@ -108,14 +149,25 @@ impl State {
     }
 
     fn check_unused(&self, volume: &Volume) -> Checked {
-        let (name, Some(vm)) = (&volume.definition.name, volume.vm.and_then(|vm| self.vms.get(&vm))) else {
+        let (name, Some(vm)) = (
+            &volume.definition.name,
+            volume.vm.and_then(|vm| self.vms.get(&vm)),
+        ) else {
             return Ok(());
         };
-        impossible(format!("VM {} has volume {name}: run `blixard volume detach {name}` first", vm.name))
+        impossible(format!(
+            "VM {} has volume {name}: run `blixard volume detach {name}` first",
+            vm.name
+        ))
     }
 
     /// Checks that a VM on this node can have the volumes of its definition.
-    pub(super) fn check_volumes(&self, vm: VmId, node: Option<NodeId>, definition: &VmDefinition) -> Checked {
+    pub(super) fn check_volumes(
+        &self,
+        vm: VmId,
+        node: Option<NodeId>,
+        definition: &VmDefinition,
+    ) -> Checked {
         let mut all: Vec<&Volume> = self.volumes_of(vm).map(|(_, volume)| volume).collect();
         let (mut listed, mut more_mib) = (BTreeSet::new(), 0_u64);
         for name in &definition.volumes {
@@ -135,14 +187,25 @@ impl State {
                     "volumes {other} and {name} have the serial number {serial}: detach {other} first"
                 ));
             }
-            more_mib += if volume.node == node { 0 } else { volume.definition.size.0 };
+            more_mib += if volume.node == node {
+                0
+            } else {
+                volume.definition.size.0
+            };
             all.push(volume);
         }
-        if all.iter().any(|volume| !listed.contains(&volume.definition.name)) {
+        if all
+            .iter()
+            .any(|volume| !listed.contains(&volume.definition.name))
+        {
             self.check_not_restoring(vm)?;
         }
 
-        at_most("volumes, with those that are being detached", all.len(), VOLUMES_PER_VM_MAX)?;
+        at_most(
+            "volumes, with those that are being detached",
+            all.len(),
+            VOLUMES_PER_VM_MAX,
+        )?;
         node.map_or(Ok(()), |node| self.check_space(node, more_mib))
     }
 
@@ -150,16 +213,27 @@ impl State {
     /// cannot have.
     pub(super) fn assign_volumes(&mut self, id: VmId) {
         let Some(vm) = self.vms.get(&id) else { return };
-        let (node, listed) = (vm.placement.map(|placement| placement.node), self.definition(vm).volumes.clone());
-        let is_elsewhere = |volume: &Volume| !volume.is_made || volume.node.is_none() || volume.node != node;
-        let unused = self.volumes_of(id).filter(|(_, volume)| self.is_detaching(volume) && is_elsewhere(volume));
+        let (node, listed) = (
+            vm.placement.map(|placement| placement.node),
+            self.definition(vm).volumes.clone(),
+        );
+        let is_elsewhere =
+            |volume: &Volume| !volume.is_made || volume.node.is_none() || volume.node != node;
+        let unused = self
+            .volumes_of(id)
+            .filter(|(_, volume)| self.is_detaching(volume) && is_elsewhere(volume));
         for disk in unused.map(|(disk, _)| disk).collect::<Vec<_>>() {
             self.release(disk);
         }
 
-        let disks: Vec<DiskId> = listed.iter().filter_map(|name| Some(self.volume_named(name).ok()?.0)).collect();
+        let disks: Vec<DiskId> = listed
+            .iter()
+            .filter_map(|name| Some(self.volume_named(name).ok()?.0))
+            .collect();
         for disk in disks {
-            let Some(volume) = self.storage.volumes.get_mut(&disk) else { continue };
+            let Some(volume) = self.storage.volumes.get_mut(&disk) else {
+                continue;
+            };
             volume.vm = Some(id);
             if !volume.is_made {
                 volume.node = node;
@@ -170,16 +244,27 @@ impl State {
     }
 
     pub(super) fn release(&mut self, id: DiskId) {
-        let Some(volume) = self.storage.volumes.get_mut(&id) else { return };
+        let Some(volume) = self.storage.volumes.get_mut(&id) else {
+            return;
+        };
         let Some(vm) = volume.vm.take() else { return };
         volume.releases += 1;
-        if self.storage.by_vm.get_mut(&vm).is_some_and(|volumes| volumes.remove(&id) && volumes.is_empty()) {
+        if self
+            .storage
+            .by_vm
+            .get_mut(&vm)
+            .is_some_and(|volumes| volumes.remove(&id) && volumes.is_empty())
+        {
             self.storage.by_vm.remove(&vm);
         }
     }
 
     fn volume_on(&mut self, id: DiskId, node: NodeId) -> Result<&mut Volume, Rejection> {
-        let volume = self.storage.volumes.get_mut(&id).filter(|volume| volume.node == Some(node));
+        let volume = self
+            .storage
+            .volumes
+            .get_mut(&id)
+            .filter(|volume| volume.node == Some(node));
         volume.ok_or_else(|| Rejection::Impossible(format!("volume {id} is not on node {node}")))
     }
 
@@ -197,13 +282,26 @@ impl State {
         Ok(Answer::Done)
     }
 
-    pub(super) fn report_arrival(&mut self, id: DiskId, promotion: Promotion, releases: u64) -> Outcome {
-        let group =
-            self.disk_group(id).filter(|group| group.vm().is_none() && group.destination == Some(promotion.node));
+    pub(super) fn report_arrival(
+        &mut self,
+        id: DiskId,
+        promotion: Promotion,
+        releases: u64,
+    ) -> Outcome {
+        let group = self
+            .disk_group(id)
+            .filter(|group| group.vm().is_none() && group.destination == Some(promotion.node));
         let group = group.filter(|group| self.promotion_of(group).is_none());
-        let is_whole = self.replica(id, promotion.node).is_some_and(Replica::is_whole);
-        let Some(group) = group.filter(|_| is_whole && self.volume(id).is_ok_and(|it| it.releases == releases)) else {
-            return impossible(format!("volume {id} does not move to node {} with this content", promotion.node));
+        let is_whole = self
+            .replica(id, promotion.node)
+            .is_some_and(Replica::is_whole);
+        let Some(group) =
+            group.filter(|_| is_whole && self.volume(id).is_ok_and(|it| it.releases == releases))
+        else {
+            return impossible(format!(
+                "volume {id} does not move to node {} with this content",
+                promotion.node
+            ));
         };
         self.retire(id, group.node);
         self.begin_promotion(id, promotion);
@@ -216,10 +314,15 @@ impl State {
     /// When it lacks one.
     pub fn check_volumes_of_point(&self, vm: &Vm, volumes: &[PointVolume]) -> Checked {
         let has = |wanted: &PointVolume| {
-            let fits = |volume: &Volume| volume.serial == wanted.serial && volume.definition.size >= wanted.size;
-            self.volumes_of(vm.id).any(|(_, volume)| fits(volume) && !self.is_detaching(volume))
+            let fits = |volume: &Volume| {
+                volume.serial == wanted.serial && volume.definition.size >= wanted.size
+            };
+            self.volumes_of(vm.id)
+                .any(|(_, volume)| fits(volume) && !self.is_detaching(volume))
         };
-        let Some(PointVolume { serial, size }) = volumes.iter().find(|wanted| !has(wanted)) else { return Ok(()) };
+        let Some(PointVolume { serial, size }) = volumes.iter().find(|wanted| !has(wanted)) else {
+            return Ok(());
+        };
         impossible(format!(
             "VM {} had volume {serial} then: attach a volume of that name with at least {size}, or restore as a new VM",
             vm.name
@@ -238,11 +341,22 @@ impl State {
         let mut names = Vec::new();
         for PointVolume { serial, size } in volumes {
             let mut id = DiskId([0; 16]);
-            blake3::Hasher::new().update(&job.0).update(serial.as_str().as_bytes()).finalize_xof().fill(&mut id.0);
-            let choices =
-                [serial.to_string(), format!("{vm}-{serial}")].into_iter().filter_map(|name| name.parse().ok());
-            let name = choices.into_iter().find(|name| self.volume_named(name).is_err());
-            let name = name.unwrap_or_else(|| id.to_string().parse().expect("hexadecimal digits are a name"));
+            blake3::Hasher::new()
+                .update(&job.0)
+                .update(serial.as_str().as_bytes())
+                .finalize_xof()
+                .fill(&mut id.0);
+            let choices = [serial.to_string(), format!("{vm}-{serial}")]
+                .into_iter()
+                .filter_map(|name| name.parse().ok());
+            let name = choices
+                .into_iter()
+                .find(|name| self.volume_named(name).is_err());
+            let name = name.unwrap_or_else(|| {
+                id.to_string()
+                    .parse()
+                    .expect("hexadecimal digits are a name")
+            });
 
             let definition = VolumeDefinition::new(name.clone(), *size);
             let is_new = !self.storage.volumes.contains_key(&id);
@@ -263,6 +377,8 @@ impl State {
 
     /// Removes volumes that no VM has got yet, so that no node has them.
     pub(super) fn remove_new_volumes(&mut self, names: &[VolumeName]) {
-        self.storage.volumes.retain(|_, volume| !names.contains(&volume.definition.name));
+        self.storage
+            .volumes
+            .retain(|_, volume| !names.contains(&volume.definition.name));
     }
 }

@@ -77,8 +77,20 @@ pub struct Chunker {
 impl Chunker {
     /// Creates a chunker for a new blob.
     pub fn new(rule: Rule) -> Self {
-        let (block, open) = (Vec::with_capacity(BLOCK_BYTES), Vec::with_capacity(CHUNK_BYTES_MAX + BLOCK_BYTES));
-        Self { rule, chunks: Vec::new(), blob_bytes: 0, block, zero_bytes: 0, open, seen_bytes: 0, rolling: 0 }
+        let (block, open) = (
+            Vec::with_capacity(BLOCK_BYTES),
+            Vec::with_capacity(CHUNK_BYTES_MAX + BLOCK_BYTES),
+        );
+        Self {
+            rule,
+            chunks: Vec::new(),
+            blob_bytes: 0,
+            block,
+            zero_bytes: 0,
+            open,
+            seen_bytes: 0,
+            rolling: 0,
+        }
     }
 
     /// Adds the next bytes of the blob.
@@ -113,7 +125,11 @@ impl Chunker {
         self.take(&block);
         self.end_chunk(self.open.len());
         self.end_zeros();
-        ChunkIndex { blob, blob_bytes: self.blob_bytes, chunks: self.chunks }
+        ChunkIndex {
+            blob,
+            blob_bytes: self.blob_bytes,
+            chunks: self.chunks,
+        }
     }
 
     fn take(&mut self, block: &[u8]) {
@@ -140,7 +156,11 @@ impl Chunker {
         let begin = self.seen_bytes.max(CHUNK_BYTES_MIN);
         for (at, byte) in self.open.iter().enumerate().take(end).skip(begin) {
             self.rolling = (self.rolling << 1).wrapping_add(GEAR[usize::from(*byte)]);
-            let mask = if at < CHUNK_BYTES_AVERAGE { MASK_SHORT } else { MASK_LONG };
+            let mask = if at < CHUNK_BYTES_AVERAGE {
+                MASK_SHORT
+            } else {
+                MASK_LONG
+            };
             if self.rolling & mask == 0 {
                 return Some(at + 1);
             }
@@ -154,7 +174,10 @@ impl Chunker {
         if bytes > 0 {
             let fingerprint = Some(Fingerprint::of(&self.open[..bytes]));
             self.open.drain(..bytes);
-            self.chunks.push(Chunk { bytes: bytes as u64, print: fingerprint });
+            self.chunks.push(Chunk {
+                bytes: bytes as u64,
+                print: fingerprint,
+            });
         }
         (self.seen_bytes, self.rolling) = (0, 0);
     }

@@ -73,7 +73,14 @@ impl Change {
     /// only nodes may propose.
     pub fn least_role(&self) -> Option<ClientRole> {
         match self {
-            Self::AddJob { job: Job { task: JobTask::DeleteBackup(..) | JobTask::ScheduledBackup(_), .. }, .. }
+            Self::AddJob {
+                job:
+                    Job {
+                        task: JobTask::DeleteBackup(..) | JobTask::ScheduledBackup(_),
+                        ..
+                    },
+                ..
+            }
             | Self::ChangeSettings(_)
             | Self::CreateToken(_)
             | Self::RevokeToken(_)
@@ -105,7 +112,11 @@ impl Change {
             | Self::DeleteVolume(_)
             | Self::FailOver(_)
             | Self::ConnectClient { .. }
-            | Self::Move(MoveChange::Begin(..) | MoveChange::Step(.., MoveStep::Cancel(_)) | MoveChange::Suspend(_))
+            | Self::Move(
+                MoveChange::Begin(..)
+                | MoveChange::Step(.., MoveStep::Cancel(_))
+                | MoveChange::Suspend(_),
+            )
             | Self::CancelJobs(_)
             | Self::DeleteVm(_) => Some(ClientRole::Operator),
             Self::InitCluster { .. }

@@ -18,8 +18,15 @@ const WEEK_S: u64 = 7 * DAY_S;
 const INTERVAL_S_MIN: u64 = 10;
 const INTERVAL_S_MAX: u64 = 366 * DAY_S;
 /// Intervals with a name, and the units of all others.
-const NAMED_INTERVALS: [(&str, u64); 3] = [("hourly", HOUR_S), ("daily", DAY_S), ("weekly", WEEK_S)];
-const INTERVAL_UNITS: [(&str, u64); 5] = [("w", WEEK_S), ("d", DAY_S), ("h", HOUR_S), ("m", MINUTE_S), ("s", 1)];
+const NAMED_INTERVALS: [(&str, u64); 3] =
+    [("hourly", HOUR_S), ("daily", DAY_S), ("weekly", WEEK_S)];
+const INTERVAL_UNITS: [(&str, u64); 5] = [
+    ("w", WEEK_S),
+    ("d", DAY_S),
+    ("h", HOUR_S),
+    ("m", MINUTE_S),
+    ("s", 1),
+];
 /// Units of a retention: single backups, hours, days, weeks, months and years.
 const RETENTION_UNITS: [&str; 6] = ["", "h", "d", "w", "mo", "y"];
 
@@ -47,7 +54,11 @@ pub struct BackupPolicy {
 impl BackupPolicy {
     /// Creates a policy with the default schedule and retention.
     pub fn new(target: TargetName) -> Self {
-        Self { target, every: Schedule::default(), keep: Retention::default() }
+        Self {
+            target,
+            every: Schedule::default(),
+            keep: Retention::default(),
+        }
     }
 }
 
@@ -79,7 +90,10 @@ impl Schedule {
 
 impl Default for Schedule {
     fn default() -> Self {
-        Self { interval_s: DAY_S, offset_s: 0 }
+        Self {
+            interval_s: DAY_S,
+            offset_s: 0,
+        }
     }
 }
 
@@ -88,21 +102,37 @@ impl FromStr for Schedule {
 
     fn from_str(given: &str) -> Result<Self, String> {
         let text = given.trim().to_ascii_lowercase();
-        let (interval, time) =
-            text.split_once('@').map_or((&text[..], None), |(interval, time)| (interval, Some(time)));
+        let (interval, time) = text
+            .split_once('@')
+            .map_or((&text[..], None), |(interval, time)| (interval, Some(time)));
         let read = || {
-            let named = NAMED_INTERVALS.iter().find(|(name, _)| *name == interval).map(|(_, seconds)| *seconds);
-            let counted =
-                |(unit, seconds): &(&str, u64)| interval.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(*seconds);
+            let named = NAMED_INTERVALS
+                .iter()
+                .find(|(name, _)| *name == interval)
+                .map(|(_, seconds)| *seconds);
+            let counted = |(unit, seconds): &(&str, u64)| {
+                interval
+                    .strip_suffix(unit)?
+                    .parse::<u64>()
+                    .ok()?
+                    .checked_mul(*seconds)
+            };
             let interval_s = named.or_else(|| INTERVAL_UNITS.iter().find_map(counted))?;
-            let offset_s =
-                time.map_or(Some(0), |time| time_of_day(time).filter(|_| matches!(interval_s, DAY_S | WEEK_S)))?;
-            Some(Self { interval_s, offset_s })
+            let offset_s = time.map_or(Some(0), |time| {
+                time_of_day(time).filter(|_| matches!(interval_s, DAY_S | WEEK_S))
+            })?;
+            Some(Self {
+                interval_s,
+                offset_s,
+            })
         };
 
-        let schedule = read().ok_or_else(|| format!("{:?} is not {}", shortened(given), Self::EXPECTED))?;
+        let schedule =
+            read().ok_or_else(|| format!("{:?} is not {}", shortened(given), Self::EXPECTED))?;
         if !(INTERVAL_S_MIN..=INTERVAL_S_MAX).contains(&schedule.interval_s) {
-            return Err(format!("backups every {schedule} are not possible: choose 10s to 366d"));
+            return Err(format!(
+                "backups every {schedule} are not possible: choose 10s to 366d"
+            ));
         }
         Ok(schedule)
     }
@@ -110,23 +140,34 @@ impl FromStr for Schedule {
 
 /// Parses `HH:MM` to seconds.
 fn time_of_day(text: &str) -> Option<u64> {
-    let (hours, minutes) = text.split_once(':').filter(|(_, minutes)| minutes.len() == 2)?;
+    let (hours, minutes) = text
+        .split_once(':')
+        .filter(|(_, minutes)| minutes.len() == 2)?;
     let (hours, minutes) = (hours.parse::<u64>().ok()?, minutes.parse::<u64>().ok()?);
     (hours < 24 && minutes < 60).then(|| hours * HOUR_S + minutes * MINUTE_S)
 }
 
 impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some((name, _)) = NAMED_INTERVALS.iter().find(|(_, seconds)| *seconds == self.interval_s) {
+        if let Some((name, _)) = NAMED_INTERVALS
+            .iter()
+            .find(|(_, seconds)| *seconds == self.interval_s)
+        {
             f.write_str(name)?;
-        } else if let Some((unit, seconds)) =
-            INTERVAL_UNITS.iter().find(|(_, unit)| self.interval_s.is_multiple_of(*unit))
+        } else if let Some((unit, seconds)) = INTERVAL_UNITS
+            .iter()
+            .find(|(_, unit)| self.interval_s.is_multiple_of(*unit))
         {
             write!(f, "{}{unit}", self.interval_s / seconds)?;
         }
         match self.offset_s {
             0 => Ok(()),
-            offset_s => write!(f, "@{:02}:{:02}", offset_s / HOUR_S, offset_s % HOUR_S / MINUTE_S),
+            offset_s => write!(
+                f,
+                "@{:02}:{:02}",
+                offset_s / HOUR_S,
+                offset_s % HOUR_S / MINUTE_S
+            ),
         }
     }
 }
@@ -155,15 +196,32 @@ impl Retention {
         let mut is_kept = vec![self == Self::ALL; times.len()];
         for (unit, count) in self.0.into_iter().enumerate() {
             let period = |position: usize| {
-                let every = |interval_s| Schedule { interval_s, offset_s: 0 }.period(times[position]);
+                let every = |interval_s| {
+                    Schedule {
+                        interval_s,
+                        offset_s: 0,
+                    }
+                    .period(times[position])
+                };
                 let month = month_of(times[position]);
-                [position as u64, every(HOUR_S), every(DAY_S), every(WEEK_S), month, month / 12][unit]
+                [
+                    position as u64,
+                    every(HOUR_S),
+                    every(DAY_S),
+                    every(WEEK_S),
+                    month,
+                    month / 12,
+                ][unit]
             };
-            let newest =
-                (0..times.len()).filter(|position| *position == 0 || period(*position) != period(position - 1));
-            newest.take(count.into()).for_each(|position| is_kept[position] = true);
+            let newest = (0..times.len())
+                .filter(|position| *position == 0 || period(*position) != period(position - 1));
+            newest
+                .take(count.into())
+                .for_each(|position| is_kept[position] = true);
         }
-        (0..times.len()).filter(|position| !is_kept[*position]).collect()
+        (0..times.len())
+            .filter(|position| !is_kept[*position])
+            .collect()
     }
 }
 
@@ -175,8 +233,22 @@ fn month_of(at: UnixMs) -> u64 {
     let (mut month, mut days) = (days / CYCLE_DAYS * 400 * 12, days % CYCLE_DAYS);
     loop {
         let year = 1970 + month / 12;
-        let is_leap = year.is_multiple_of(4) && !year.is_multiple_of(100) || year.is_multiple_of(400);
-        let length = [31, 28 + u64::from(is_leap), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31][(month % 12) as usize];
+        let is_leap =
+            year.is_multiple_of(4) && !year.is_multiple_of(100) || year.is_multiple_of(400);
+        let length = [
+            31,
+            28 + u64::from(is_leap),
+            31,
+            30,
+            31,
+            30,
+            31,
+            31,
+            30,
+            31,
+            30,
+            31,
+        ][(month % 12) as usize];
         if days < length {
             return month;
         }
@@ -200,8 +272,14 @@ impl FromStr for Retention {
         }
 
         for rule in text.split(',').map(str::trim) {
-            let (count, unit) = rule.split_at(rule.find(|c: char| !c.is_ascii_digit()).unwrap_or(rule.len()));
-            let unit = RETENTION_UNITS.iter().position(|known| *known == unit).filter(|unit| retention.0[*unit] == 0);
+            let (count, unit) = rule.split_at(
+                rule.find(|c: char| !c.is_ascii_digit())
+                    .unwrap_or(rule.len()),
+            );
+            let unit = RETENTION_UNITS
+                .iter()
+                .position(|known| *known == unit)
+                .filter(|unit| retention.0[*unit] == 0);
             let Some((count @ 1.., unit)) = count.parse::<u16>().ok().zip(unit) else {
                 let (given, expected) = (shortened(given), Self::EXPECTED);
                 return Err(format!(
@@ -216,9 +294,19 @@ impl FromStr for Retention {
 
 impl fmt::Display for Retention {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let rules = self.0.iter().zip(RETENTION_UNITS).filter(|(count, _)| **count > 0);
-        let rules: Vec<String> = rules.map(|(count, unit)| format!("{count}{unit}")).collect();
-        if rules.is_empty() { f.write_str("all") } else { f.write_str(&rules.join(",")) }
+        let rules = self
+            .0
+            .iter()
+            .zip(RETENTION_UNITS)
+            .filter(|(count, _)| **count > 0);
+        let rules: Vec<String> = rules
+            .map(|(count, unit)| format!("{count}{unit}"))
+            .collect();
+        if rules.is_empty() {
+            f.write_str("all")
+        } else {
+            f.write_str(&rules.join(","))
+        }
     }
 }
 

@@ -21,7 +21,10 @@ pub struct CardDefinition {
     /// `private` for the network of all guests, `user` for a NAT of the guest's own, or the name of a LAN. Without a value,
     /// a new VM gets `private`, and an existing VM keeps its network.
     #[serde(skip_serializing_if = "is_default", with = "text::optional")]
-    #[schemars(with = "Option<String>", regex(pattern = "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$"))]
+    #[schemars(
+        with = "Option<String>",
+        regex(pattern = "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$")
+    )]
     pub network: Option<Network>,
     /// Published ports of the guest, each as `[ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp][@NODE|@KEY=VALUE|@all]`. Without
     /// `@`, the VM's own host listens.
@@ -48,7 +51,10 @@ pub struct CardDefinition {
     pub gateway: Option<Ipv4Addr>,
     /// Hardware address. Without a value, a random one that stays as long as the VM.
     #[serde(skip_serializing_if = "is_default", with = "text::optional")]
-    #[schemars(with = "Option<String>", regex(pattern = "^([0-9a-f]{2}:){5}[0-9a-f]{2}$"))]
+    #[schemars(
+        with = "Option<String>",
+        regex(pattern = "^([0-9a-f]{2}:){5}[0-9a-f]{2}$")
+    )]
     pub mac: Option<MacAddress>,
     /// Model of the card: `virtio`, or `e1000e` for a guest without that driver.
     #[serde(skip_serializing_if = "is_default", with = "text::one")]
@@ -140,13 +146,18 @@ impl CardDefinition {
 
     /// Returns the LAN that the card is in.
     pub fn lan(&self) -> Option<&LanName> {
-        if let Some(Network::Lan(name)) = &self.network { Some(name) } else { None }
+        if let Some(Network::Lan(name)) = &self.network {
+            Some(name)
+        } else {
+            None
+        }
     }
 
     /// Returns the hardware address that a VM has with this card in a LAN.
     pub fn lan_mac(&self, vm: VmId) -> MacAddress {
         self.mac.unwrap_or_else(|| {
-            let hash = blake3::hash(&[&vm.0, self.lan().map_or("", LanName::as_str).as_bytes()].concat());
+            let hash =
+                blake3::hash(&[&vm.0, self.lan().map_or("", LanName::as_str).as_bytes()].concat());
             let [a, b, c, d, e, ..] = *hash.as_bytes();
             // A locally administered address of one card.
             MacAddress([0x52, a, b, c, d, e])
@@ -217,14 +228,20 @@ impl Ports {
 fn label(text: &str) -> Option<(String, String)> {
     let (key, value) = text.split_once('=')?;
     let is_word = |word: &str| !word.is_empty() && word.len() <= limits::WORD_CHARS_MAX * 4;
-    (is_word(key) && is_word(value) && !text.contains(char::is_control)).then(|| (key.to_owned(), value.to_owned()))
+    (is_word(key) && is_word(value) && !text.contains(char::is_control))
+        .then(|| (key.to_owned(), value.to_owned()))
 }
 
 impl Text for Network {
     const EXPECTED: &str = "private, user or the name of a LAN";
 
     fn parse(text: &str) -> Result<Self, String> {
-        let lan = |error| text.to_ascii_lowercase().parse().map(Self::Lan).map_err(|_| error);
+        let lan = |error| {
+            text.to_ascii_lowercase()
+                .parse()
+                .map(Self::Lan)
+                .map_err(|_| error)
+        };
         text::one_of([Self::Private, Self::User], text).or_else(lan)
     }
 
@@ -259,16 +276,24 @@ impl Text for Publication {
     const EXPECTED: &str = "ports such as \"8080:80/tcp\"";
 
     fn parse(text: &str) -> Result<Self, String> {
-        let (ports, nodes) = text.split_once('@').map_or((text, None), |(ports, nodes)| (ports, Some(nodes)));
+        let (ports, nodes) = text
+            .split_once('@')
+            .map_or((text, None), |(ports, nodes)| (ports, Some(nodes)));
         let port = PublishedPort::with_any_ports(&ports.to_ascii_lowercase());
         let port = port.ok_or_else(|| PublishedPort::refusal(&shortened(text)))?;
         let listeners = |nodes: &str| match (nodes.parse(), label(nodes)) {
             _ if nodes.eq_ignore_ascii_case("all") => Ok(Listeners::All),
             (Ok(node), _) => Ok(Listeners::Node(node)),
             (_, Some((key, value))) => Ok(Listeners::Label(key, value)),
-            _ => Err(format!("{:?} names no nodes after the @: expected a number, KEY=VALUE or all", shortened(text))),
+            _ => Err(format!(
+                "{:?} names no nodes after the @: expected a number, KEY=VALUE or all",
+                shortened(text)
+            )),
         };
-        Ok(Self { port, at: nodes.map(listeners).transpose()? })
+        Ok(Self {
+            port,
+            at: nodes.map(listeners).transpose()?,
+        })
     }
 
     fn text(&self) -> String {
@@ -287,7 +312,11 @@ impl FromStr for Publication {
     fn from_str(text: &str) -> Result<Self, String> {
         let parsed = Self::parse(text)?;
         let has_ports = parsed.port.host_port != 0 && parsed.port.guest_port != 0;
-        if has_ports { Ok(parsed) } else { Err(PublishedPort::refusal(text)) }
+        if has_ports {
+            Ok(parsed)
+        } else {
+            Err(PublishedPort::refusal(text))
+        }
     }
 }
 
@@ -297,15 +326,25 @@ impl Text for Ports {
     fn parse(text: &str) -> Result<Self, String> {
         let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
         let (first, last) = range.split_once('-').unwrap_or((range, range));
-        let protocol = [Protocol::Tcp, Protocol::Udp].into_iter().find(|it| it.word().eq_ignore_ascii_case(protocol));
+        let protocol = [Protocol::Tcp, Protocol::Udp]
+            .into_iter()
+            .find(|it| it.word().eq_ignore_ascii_case(protocol));
         match (protocol, first.parse(), last.parse()) {
-            (Some(protocol), Ok(first @ 1..), Ok(last)) if first <= last => Ok(Self { protocol, first, last }),
+            (Some(protocol), Ok(first @ 1..), Ok(last)) if first <= last => Ok(Self {
+                protocol,
+                first,
+                last,
+            }),
             _ => Err(format!("{:?} is not {}", shortened(text), Self::EXPECTED)),
         }
     }
 
     fn text(&self) -> String {
-        let last = if self.first == self.last { String::new() } else { format!("-{}", self.last) };
+        let last = if self.first == self.last {
+            String::new()
+        } else {
+            format!("-{}", self.last)
+        };
         format!("{}{last}/{}", self.first, self.protocol.word())
     }
 }
@@ -314,17 +353,25 @@ impl Text for Allow {
     const EXPECTED: &str = "a rule such as \"web:5432\", \"tier=app:53/udp\" or \"web\"";
 
     fn parse(text: &str) -> Result<Self, String> {
-        let (from, ports) = text.rsplit_once(':').map_or((text, None), |(from, ports)| (from, Some(ports)));
+        let (from, ports) = text
+            .rsplit_once(':')
+            .map_or((text, None), |(from, ports)| (from, Some(ports)));
         let from = match (from.parse(), label(from)) {
             (Ok(name), _) => Selector::Name(name),
             (_, Some((key, value))) => Selector::Label(key, value),
             _ => return Err(format!("{:?} is not {}", shortened(text), Self::EXPECTED)),
         };
-        Ok(Self { from, ports: ports.map(Ports::parse).transpose()? })
+        Ok(Self {
+            from,
+            ports: ports.map(Ports::parse).transpose()?,
+        })
     }
 
     fn text(&self) -> String {
-        let ports = self.ports.map(|ports| format!(":{ports}")).unwrap_or_default();
+        let ports = self
+            .ports
+            .map(|ports| format!(":{ports}"))
+            .unwrap_or_default();
         match &self.from {
             Selector::Name(name) => format!("{name}{ports}"),
             Selector::Label(key, value) => format!("{key}={value}{ports}"),

@@ -2,9 +2,10 @@
 
 use super::{CardDefinition, FirstBoot, Publication, VmDefinition};
 use crate::limits::{
-    CDS_MAX, CONFIG_FILES_MAX, Checked, DESCRIPTION_CHARS_MAX, DISK_MIB_MAX, DISKS_MAX, MEMORY_MIB_MAX, MEMORY_MIB_MIN,
-    NETWORK_CARDS_MAX, PUBLISH_MAX, REPLICAS_MAX, RULES_MAX, SEED_BYTES_MAX, SSH_KEYS_MAX, VCPUS_MAX,
-    VOLUMES_PER_VM_MAX, WORD_CHARS_MAX, at_most, invalid, labels, text, word,
+    CDS_MAX, CONFIG_FILES_MAX, Checked, DESCRIPTION_CHARS_MAX, DISK_MIB_MAX, DISKS_MAX,
+    MEMORY_MIB_MAX, MEMORY_MIB_MIN, NETWORK_CARDS_MAX, PUBLISH_MAX, REPLICAS_MAX, RULES_MAX,
+    SEED_BYTES_MAX, SSH_KEYS_MAX, VCPUS_MAX, VOLUMES_PER_VM_MAX, WORD_CHARS_MAX, at_most, invalid,
+    labels, text, word,
 };
 use crate::{ConfigFile, DiskBus, Firmware, Image, ImageKind, OnHostShutdown};
 
@@ -12,26 +13,46 @@ use crate::{ConfigFile, DiskBus, Firmware, Image, ImageKind, OnHostShutdown};
 const BANDWIDTH_MIB_MAX: u64 = 1 << 20;
 
 /// Checks a complete definition, with the content of its files and its image.
-pub(crate) fn definition(definition: &VmDefinition, files: &[ConfigFile], image: &Image) -> Checked {
+pub(crate) fn definition(
+    definition: &VmDefinition,
+    files: &[ConfigFile],
+    image: &Image,
+) -> Checked {
     if !(1..=VCPUS_MAX).contains(&definition.vcpus) {
-        return invalid(format!("{} vcpus are not possible: choose 1 to {VCPUS_MAX}", definition.vcpus));
+        return invalid(format!(
+            "{} vcpus are not possible: choose 1 to {VCPUS_MAX}",
+            definition.vcpus
+        ));
     }
     let mib = definition.memory.0;
     if !(MEMORY_MIB_MIN..=MEMORY_MIB_MAX).contains(&mib) {
-        return invalid(format!("{mib} MiB of memory are not possible: choose {MEMORY_MIB_MIN} to {MEMORY_MIB_MAX}"));
+        return invalid(format!(
+            "{mib} MiB of memory are not possible: choose {MEMORY_MIB_MIN} to {MEMORY_MIB_MAX}"
+        ));
     }
 
     at_most("disks", definition.disks.len(), DISKS_MAX)?;
     // A disk smaller than the image's disk would cut off the end of the guest's file system.
-    let base_mib = image.manifest.disk().map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20));
+    let base_mib = image
+        .manifest
+        .disk()
+        .map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20));
     let mib = definition.disk_mib();
     if !(base_mib..=DISK_MIB_MAX).contains(&mib) {
-        return invalid(format!("a disk of {mib} MiB is not possible: choose {base_mib} to {DISK_MIB_MAX} MiB"));
+        return invalid(format!(
+            "a disk of {mib} MiB is not possible: choose {base_mib} to {DISK_MIB_MAX} MiB"
+        ));
     }
 
-    at_most("network cards", definition.network_cards.len(), NETWORK_CARDS_MAX)?;
+    at_most(
+        "network cards",
+        definition.network_cards.len(),
+        NETWORK_CARDS_MAX,
+    )?;
     if definition.network_cards.is_empty() {
-        return invalid("a VM needs a network card: leave out `network_cards` for the default one".into());
+        return invalid(
+            "a VM needs a network card: leave out `network_cards` for the default one".into(),
+        );
     }
     cards(&definition.network_cards)?;
 
@@ -67,28 +88,47 @@ fn hardware(definition: &VmDefinition) -> Checked {
             hardware.secure_boot == Some(true) && definition.firmware == Some(Firmware::Bios),
             "Secure Boot needs UEFI: add --firmware uefi, or --secure-boot=off",
         ),
-        (hardware.tpm && definition.disks.is_empty(), "the state of a TPM is kept with the VM's disk: add --disk"),
+        (
+            hardware.tpm && definition.disks.is_empty(),
+            "the state of a TPM is kept with the VM's disk: add --disk",
+        ),
         (
             hardware.huge_pages && !definition.memory.0.is_multiple_of(2),
             "huge pages have 2 MiB: choose an even number of MiB of memory",
         ),
         (
-            hardware.disk_bus == DiskBus::Nvme && definition.on_host_shutdown == OnHostShutdown::Suspend,
+            hardware.disk_bus == DiskBus::Nvme
+                && definition.on_host_shutdown == OnHostShutdown::Suspend,
             "QEMU cannot suspend a guest with NVMe: choose another --disk-bus, or --on-host-shutdown shutdown",
         ),
-        (hardware.disk_iops == Some(0), "a limit of 0 operations would stop the guest: choose at least 1"),
         (
-            hardware.disk_bandwidth.is_some_and(|mib| !(1..=BANDWIDTH_MIB_MAX).contains(&mib.0)),
+            hardware.disk_iops == Some(0),
+            "a limit of 0 operations would stop the guest: choose at least 1",
+        ),
+        (
+            hardware
+                .disk_bandwidth
+                .is_some_and(|mib| !(1..=BANDWIDTH_MIB_MAX).contains(&mib.0)),
             "this limit of the disks' bandwidth is not possible: choose 1M to 1T",
         ),
     ];
-    problems.into_iter().find(|(holds, _)| *holds).map_or(Ok(()), |(_, problem)| invalid(problem.into()))
+    problems
+        .into_iter()
+        .find(|(holds, _)| *holds)
+        .map_or(Ok(()), |(_, problem)| invalid(problem.into()))
 }
 
 /// Checks that a VM without a seed disk has nothing that would be on it.
 fn seed_disk(definition: &VmDefinition) -> Checked {
-    let without_seed = FirstBoot { enabled: false, login: false, ..FirstBoot::default() };
-    let has_address = definition.network_cards.iter().any(|card| card.ip.is_some());
+    let without_seed = FirstBoot {
+        enabled: false,
+        login: false,
+        ..FirstBoot::default()
+    };
+    let has_address = definition
+        .network_cards
+        .iter()
+        .any(|card| card.ip.is_some());
     if !definition.first_boot.enabled && (definition.first_boot != without_seed || has_address) {
         return invalid("without cloud-init, a VM has no user data, keys, files, login or static address: remove them, or add --cloud-init".into());
     }
@@ -96,18 +136,37 @@ fn seed_disk(definition: &VmDefinition) -> Checked {
 }
 
 pub(crate) fn kernel_has_no_firmware(image: &Image) -> String {
-    format!("image {} is a kernel, which boots without firmware or CD", image.name)
+    format!(
+        "image {} is a kernel, which boots without firmware or CD",
+        image.name
+    )
 }
 
 pub(crate) fn description(text: &str) -> Checked {
-    if text.is_empty() { Ok(()) } else { word("the description", text, DESCRIPTION_CHARS_MAX) }
+    if text.is_empty() {
+        Ok(())
+    } else {
+        word("the description", text, DESCRIPTION_CHARS_MAX)
+    }
 }
 
 fn cards(cards: &[CardDefinition]) -> Checked {
     for (index, card) in cards.iter().enumerate() {
-        match (card.lan(), cards.iter().take(index).any(|other| other.lan() == card.lan())) {
-            (Some(name), true) => return invalid(format!("two cards are in network {name}: remove one")),
-            (None, true) => return invalid("only one card can be in the network private or user: remove one".into()),
+        match (
+            card.lan(),
+            cards
+                .iter()
+                .take(index)
+                .any(|other| other.lan() == card.lan()),
+        ) {
+            (Some(name), true) => {
+                return invalid(format!("two cards are in network {name}: remove one"));
+            }
+            (None, true) => {
+                return invalid(
+                    "only one card can be in the network private or user: remove one".into(),
+                );
+            }
             (Some(_), false) => lan_card(card)?,
             (None, false) => main_card(card)?,
         }
@@ -117,28 +176,39 @@ fn cards(cards: &[CardDefinition]) -> Checked {
 
 fn lan_card(card: &CardDefinition) -> Checked {
     if card.has_rules() || !card.allow.is_empty() || !card.publish.is_empty() {
-        return invalid("a card in a LAN has no ports and rules: give them to the card in the private network".into());
+        return invalid(
+            "a card in a LAN has no ports and rules: give them to the card in the private network"
+                .into(),
+        );
     }
     match (card.ip, card.gateway) {
         (None, Some(_)) => invalid("a gateway needs a static address: add --ip".into()),
-        (Some(ip), Some(gateway)) if ip.address == gateway => {
-            invalid(format!("{gateway} is both address and gateway: give the address of the LAN's router"))
-        }
+        (Some(ip), Some(gateway)) if ip.address == gateway => invalid(format!(
+            "{gateway} is both address and gateway: give the address of the LAN's router"
+        )),
         _ => Ok(()),
     }
 }
 
 fn main_card(card: &CardDefinition) -> Checked {
     if card.ip.is_some() || card.gateway.is_some() {
-        return invalid("only a card in a LAN has addresses of your choice: add --net with the name of a LAN".into());
+        return invalid(
+            "only a card in a LAN has addresses of your choice: add --net with the name of a LAN"
+                .into(),
+        );
     }
     publish(&card.publish)?;
     at_most("rules", card.allow.len(), RULES_MAX)?;
     if !card.allow.is_empty() && !card.isolate {
-        return invalid("rules have no effect on a VM that all others reach: add --isolate, or remove them".into());
+        return invalid(
+            "rules have no effect on a VM that all others reach: add --isolate, or remove them"
+                .into(),
+        );
     }
     if card.needs_router() && !card.is_private() {
-        return invalid("rules, and ports on other nodes, need the private network: add --net private".into());
+        return invalid(
+            "rules, and ports on other nodes, need the private network: add --net private".into(),
+        );
     }
     Ok(())
 }
@@ -147,10 +217,18 @@ fn publish(ports: &[Publication]) -> Checked {
     at_most("published ports", ports.len(), PUBLISH_MAX)?;
     for (index, port) in ports.iter().enumerate() {
         if port.port.host_port == 0 || port.port.guest_port == 0 {
-            return invalid(format!("{port} is not a published port: ports are 1 to 65535"));
+            return invalid(format!(
+                "{port} is not a published port: ports are 1 to 65535"
+            ));
         }
-        if let Some(other) = ports.iter().take(index).find(|other| other.collides_with(port)) {
-            return invalid(format!("the published ports {other} and {port} cannot both listen on the host"));
+        if let Some(other) = ports
+            .iter()
+            .take(index)
+            .find(|other| other.collides_with(port))
+        {
+            return invalid(format!(
+                "the published ports {other} and {port} cannot both listen on the host"
+            ));
         }
     }
     Ok(())
@@ -160,8 +238,14 @@ fn config_files(files: &[ConfigFile]) -> Checked {
     at_most("files from documents", files.len(), CONFIG_FILES_MAX)?;
     for (index, file) in files.iter().enumerate() {
         let path = &file.source.path;
-        if files.iter().take(index).any(|other| other.source.path == *path) {
-            return invalid(format!("{path} is named twice among the files from documents"));
+        if files
+            .iter()
+            .take(index)
+            .any(|other| other.source.path == *path)
+        {
+            return invalid(format!(
+                "{path} is named twice among the files from documents"
+            ));
         }
     }
     Ok(())
@@ -174,10 +258,18 @@ fn first_boot(seed: &FirstBoot, files: &[ConfigFile]) -> Checked {
     }
     let keys: usize = seed.ssh_keys.iter().map(String::len).sum();
     let files: usize = files.iter().map(|file| file.content.len()).sum();
-    let bytes = keys.saturating_add(seed.user_data.as_ref().map_or(0, String::len)).saturating_add(files);
+    let bytes = keys
+        .saturating_add(seed.user_data.as_ref().map_or(0, String::len))
+        .saturating_add(files);
     if bytes > SEED_BYTES_MAX {
-        let given = if files == 0 { "user data and ssh keys" } else { "user data, ssh keys and files from documents" };
-        return invalid(format!("{given} are {bytes} bytes; at most {SEED_BYTES_MAX} are allowed"));
+        let given = if files == 0 {
+            "user data and ssh keys"
+        } else {
+            "user data, ssh keys and files from documents"
+        };
+        return invalid(format!(
+            "{given} are {bytes} bytes; at most {SEED_BYTES_MAX} are allowed"
+        ));
     }
     Ok(())
 }

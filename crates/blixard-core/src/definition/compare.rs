@@ -7,7 +7,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::text::Text;
-use super::{CardDefinition, DiskDefinition, FirstBoot, Hardware, Network, PlacementRules, VmDefinition};
+use super::{
+    CardDefinition, DiskDefinition, FirstBoot, Hardware, Network, PlacementRules, VmDefinition,
+};
 use crate::{BlobHash, CardModel};
 
 /// Time at which a change of a property takes effect.
@@ -69,15 +71,27 @@ struct Property {
 }
 
 impl Property {
-    fn new(path: &'static str, applies: Applies, items: impl IntoIterator<Item = impl ToString>) -> Self {
-        Self { path, applies, items: items.into_iter().map(|item| item.to_string()).collect(), summary: None }
+    fn new(
+        path: &'static str,
+        applies: Applies,
+        items: impl IntoIterator<Item = impl ToString>,
+    ) -> Self {
+        Self {
+            path,
+            applies,
+            items: items.into_iter().map(|item| item.to_string()).collect(),
+            summary: None,
+        }
     }
 
     /// Shows a count and a hash in place of a value that is long or secret.
     fn summarized(self, count: usize, unit: &str) -> Self {
         let hash = BlobHash(*blake3::hash(self.items.join("\n").as_bytes()).as_bytes());
         let plural = if count == 1 { "" } else { "s" };
-        Self { summary: Some(format!("{count} {unit}{plural} ({})", hash.short())), ..self }
+        Self {
+            summary: Some(format!("{count} {unit}{plural} ({})", hash.short())),
+            ..self
+        }
     }
 
     fn text(self) -> String {
@@ -94,17 +108,28 @@ impl VmDefinition {
     /// effect for a VM that has been started. The order of ports, keys and files makes no difference.
     pub fn differences(&self, new: &Self) -> Vec<Difference> {
         let shrinks = self.disks.len() > new.disks.len()
-            || self.disks.iter().zip(&new.disks).any(|(old, new)| new.size < old.size);
+            || self
+                .disks
+                .iter()
+                .zip(&new.disks)
+                .any(|(old, new)| new.size < old.size);
 
         let pairs = self.properties().into_iter().zip(new.properties());
         let difference = |(old, new): (Property, Property)| Difference {
             property: old.path.to_owned(),
-            applies: if old.path == "disks" && shrinks { Applies::Never } else { old.applies },
+            applies: if old.path == "disks" && shrinks {
+                Applies::Never
+            } else {
+                old.applies
+            },
             from: old.text(),
             to: new.text(),
             note: None,
         };
-        pairs.filter(|(old, new)| old.items != new.items).map(difference).collect()
+        pairs
+            .filter(|(old, new)| old.items != new.items)
+            .map(difference)
+            .collect()
     }
 
     fn properties(&self) -> Vec<Property> {
@@ -124,8 +149,21 @@ impl VmDefinition {
             cdrom,
             screen,
             lazy,
-            first_boot: FirstBoot { user_data, ssh_keys, files, login, enabled },
-            placement: PlacementRules { node, require, anti_affinity, strategy },
+            first_boot:
+                FirstBoot {
+                    user_data,
+                    ssh_keys,
+                    files,
+                    login,
+                    enabled,
+                },
+            placement:
+                PlacementRules {
+                    node,
+                    require,
+                    anti_affinity,
+                    strategy,
+                },
             restart,
             protect,
             backup,
@@ -153,30 +191,63 @@ impl VmDefinition {
             disk_bandwidth,
             disk_iops,
         } = hardware;
-        let cds = cds.iter().map(|drive| drive.image.as_ref().map_or("empty", |image| image.as_str()));
+        let cds = cds
+            .iter()
+            .map(|drive| drive.image.as_ref().map_or("empty", |image| image.as_str()));
         let models = network_cards
             .iter()
             .filter(|card| card.model != CardModel::Virtio)
             .map(|card| in_network(card.model, card));
         let disks = disks.iter().map(|DiskDefinition { size }| size);
-        let CardDefinition { network: _, publish, isolate, allow, outbound, ip: _, gateway: _, mac: _, model: _ } =
-            self.card();
-        let ports = if publish.is_empty() { "no ports".to_owned() } else { sorted(publish).join(" ") };
-        let networks = network_cards.iter().map(|card| card.network.as_ref().unwrap_or(&Network::User));
+        let CardDefinition {
+            network: _,
+            publish,
+            isolate,
+            allow,
+            outbound,
+            ip: _,
+            gateway: _,
+            mac: _,
+            model: _,
+        } = self.card();
+        let ports = if publish.is_empty() {
+            "no ports".to_owned()
+        } else {
+            sorted(publish).join(" ")
+        };
+        let networks = network_cards
+            .iter()
+            .map(|card| card.network.as_ref().unwrap_or(&Network::User));
 
         vec![
             Property::new("name", Now, [name]),
             Property::new("image", Never, [image]),
-            Property::new("description", Now, Some(description).filter(|text| !text.is_empty())),
+            Property::new(
+                "description",
+                Now,
+                Some(description).filter(|text| !text.is_empty()),
+            ),
             Property::new("labels", Now, pairs(labels)),
             Property::new("vcpus", NextStart, [vcpus]),
             Property::new("memory", NextStart, [memory]),
             Property::new("disks", Now, disks),
             Property::new("network_cards", Now, [ports]),
             Property::new("network_cards.network", NextStart, networks),
-            Property::new("network_cards.ip", NextStart, of_cards(network_cards, |card| card.ip)),
-            Property::new("network_cards.gateway", NextStart, of_cards(network_cards, |card| card.gateway)),
-            Property::new("network_cards.mac", NextStart, of_cards(network_cards, |card| card.mac)),
+            Property::new(
+                "network_cards.ip",
+                NextStart,
+                of_cards(network_cards, |card| card.ip),
+            ),
+            Property::new(
+                "network_cards.gateway",
+                NextStart,
+                of_cards(network_cards, |card| card.gateway),
+            ),
+            Property::new(
+                "network_cards.mac",
+                NextStart,
+                of_cards(network_cards, |card| card.mac),
+            ),
             Property::new("network_cards.model", NextStart, models),
             Property::new("network_cards.isolate", Now, [isolate]),
             Property::new("network_cards.allow", Now, sorted(allow)),
@@ -223,12 +294,19 @@ impl VmDefinition {
     }
 }
 
-fn of_cards<T: fmt::Display>(cards: &[CardDefinition], value: fn(&CardDefinition) -> Option<T>) -> Vec<String> {
-    cards.iter().filter_map(|card| Some(in_network(value(card)?, card))).collect()
+fn of_cards<T: fmt::Display>(
+    cards: &[CardDefinition],
+    value: fn(&CardDefinition) -> Option<T>,
+) -> Vec<String> {
+    cards
+        .iter()
+        .filter_map(|card| Some(in_network(value(card)?, card)))
+        .collect()
 }
 
 fn in_network(value: impl fmt::Display, card: &CardDefinition) -> String {
-    card.lan().map_or_else(|| value.to_string(), |lan| format!("{value} in {lan}"))
+    card.lan()
+        .map_or_else(|| value.to_string(), |lan| format!("{value} in {lan}"))
 }
 
 fn pairs(labels: &BTreeMap<String, String>) -> impl Iterator<Item = String> {

@@ -45,8 +45,12 @@ impl FromStr for CpuModel {
     fn from_str(text: &str) -> Result<Self, String> {
         let is_name = text.len() <= CHARS_MAX
             && text.starts_with(|c: char| c.is_ascii_alphanumeric())
-            && text.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
-        let word = [HOST, CLUSTER].into_iter().find(|word| word.eq_ignore_ascii_case(text));
+            && text
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
+        let word = [HOST, CLUSTER]
+            .into_iter()
+            .find(|word| word.eq_ignore_ascii_case(text));
         is_name
             .then(|| Self(word.unwrap_or(text).to_owned()))
             .ok_or_else(|| format!("{:?} is not {}", shortened(text), Self::EXPECTED))
@@ -81,7 +85,11 @@ impl FromStr for OnHostShutdown {
 
 impl fmt::Display for OnHostShutdown {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(if *self == Self::Suspend { "suspend" } else { "shutdown" })
+        f.pad(if *self == Self::Suspend {
+            "suspend"
+        } else {
+            "shutdown"
+        })
     }
 }
 

@@ -30,7 +30,10 @@ pub struct Hardware {
     pub boot: BootDevice,
     /// UUID in the guest's SMBIOS tables. Without a value, one that stays as long as the VM.
     #[serde(skip_serializing_if = "is_default", with = "text::optional")]
-    #[schemars(with = "Option<String>", regex(pattern = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"))]
+    #[schemars(
+        with = "Option<String>",
+        regex(pattern = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$")
+    )]
     pub uuid: Option<SystemUuid>,
     /// True for a TPM 2.0.
     #[serde(skip_serializing_if = "is_default")]
@@ -142,14 +145,30 @@ impl VmDefinition {
         (hardware.local_time, hardware.hyperv, hardware.balloon) = (true, true, Some(false));
         (self.firmware, self.screen) = (Some(Firmware::Uefi), true);
         (self.first_boot.enabled, self.first_boot.login) = (false, false);
-        self.network_cards.iter_mut().for_each(|card| card.model = CardModel::E1000e);
+        self.network_cards
+            .iter_mut()
+            .for_each(|card| card.model = CardModel::E1000e);
     }
 
     /// Returns true if the VM has hardware that only the standard PC can have.
     pub(crate) fn needs_pc(&self) -> bool {
-        let Hardware { disk_bus, cds, tpm, huge_pages, .. } = &self.hardware;
-        let has_pci_card = self.network_cards.iter().any(|card| card.model != CardModel::Virtio);
-        self.screen || !disk_bus.is_virtio() || !cds.is_empty() || *tpm || *huge_pages || has_pci_card
+        let Hardware {
+            disk_bus,
+            cds,
+            tpm,
+            huge_pages,
+            ..
+        } = &self.hardware;
+        let has_pci_card = self
+            .network_cards
+            .iter()
+            .any(|card| card.model != CardModel::Virtio);
+        self.screen
+            || !disk_bus.is_virtio()
+            || !cds.is_empty()
+            || *tpm
+            || *huge_pages
+            || has_pci_card
     }
 }
 
@@ -179,7 +198,12 @@ impl Text for CardModel {
     }
 
     fn text(&self) -> String {
-        if *self == Self::Virtio { "virtio" } else { "e1000e" }.to_owned()
+        if *self == Self::Virtio {
+            "virtio"
+        } else {
+            "e1000e"
+        }
+        .to_owned()
     }
 }
 
@@ -200,12 +224,19 @@ impl Text for SystemUuid {
 
     fn parse(text: &str) -> Result<Self, String> {
         let digits = text.trim_matches(['{', '}']).replace(['-', ' '], "");
-        let bytes = HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok());
-        bytes.map(Self).ok_or_else(|| format!("{:?} is not {}", shortened(text), Self::EXPECTED))
+        let bytes = HEXLOWER_PERMISSIVE
+            .decode(digits.as_bytes())
+            .ok()
+            .and_then(|bytes| bytes.try_into().ok());
+        bytes
+            .map(Self)
+            .ok_or_else(|| format!("{:?} is not {}", shortened(text), Self::EXPECTED))
     }
 
     fn text(&self) -> String {
-        [0..4, 4..6, 6..8, 8..10, 10..16].map(|group| HEXLOWER.encode(&self.0[group])).join("-")
+        [0..4, 4..6, 6..8, 8..10, 10..16]
+            .map(|group| HEXLOWER.encode(&self.0[group]))
+            .join("-")
     }
 }
 

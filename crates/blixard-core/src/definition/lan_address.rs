@@ -37,12 +37,20 @@ impl LanAddress {
 }
 
 impl Text for LanAddress {
-    const EXPECTED: &str = "a host's IPv4 address with the length of its prefix, such as 192.168.1.50/24";
+    const EXPECTED: &str =
+        "a host's IPv4 address with the length of its prefix, such as 192.168.1.50/24";
 
     fn parse(text: &str) -> Result<Self, String> {
-        let read =
-            |(address, bits): (&str, &str)| Some(Self { address: address.parse().ok()?, bits: bits.parse().ok()? });
-        let parsed = text.split_once('/').and_then(read).filter(|it| (1..=32).contains(&it.bits) && it.is_of_a_host());
+        let read = |(address, bits): (&str, &str)| {
+            Some(Self {
+                address: address.parse().ok()?,
+                bits: bits.parse().ok()?,
+            })
+        };
+        let parsed = text
+            .split_once('/')
+            .and_then(read)
+            .filter(|it| (1..=32).contains(&it.bits) && it.is_of_a_host());
         parsed.ok_or_else(|| format!("{:?} is not {}", shortened(text), Self::EXPECTED))
     }
 
@@ -52,15 +60,23 @@ impl Text for LanAddress {
 }
 
 impl Text for MacAddress {
-    const EXPECTED: &str = "the hardware address of one card, such as 52:54:00:12:34:56, whose first byte is even";
+    const EXPECTED: &str =
+        "the hardware address of one card, such as 52:54:00:12:34:56, whose first byte is even";
 
     fn parse(text: &str) -> Result<Self, String> {
-        let is_byte = |part: &str| part.len() == 2 && part.bytes().all(|digit| digit.is_ascii_hexdigit());
+        let is_byte =
+            |part: &str| part.len() == 2 && part.bytes().all(|digit| digit.is_ascii_hexdigit());
         let byte = |part: &str| u8::from_str_radix(part, 16).ok().filter(|_| is_byte(part));
-        let bytes = text.splitn(7, [':', '-']).map(byte).collect::<Option<Vec<u8>>>();
-        let parsed =
-            bytes.and_then(|bytes| <[u8; 6]>::try_from(bytes).ok()).filter(|it| it[0] & 1 == 0 && *it != [0; 6]);
-        parsed.map(Self).ok_or_else(|| format!("{:?} is not {}", shortened(text), Self::EXPECTED))
+        let bytes = text
+            .splitn(7, [':', '-'])
+            .map(byte)
+            .collect::<Option<Vec<u8>>>();
+        let parsed = bytes
+            .and_then(|bytes| <[u8; 6]>::try_from(bytes).ok())
+            .filter(|it| it[0] & 1 == 0 && *it != [0; 6]);
+        parsed
+            .map(Self)
+            .ok_or_else(|| format!("{:?} is not {}", shortened(text), Self::EXPECTED))
     }
 
     fn text(&self) -> String {

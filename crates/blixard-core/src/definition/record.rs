@@ -1,5 +1,8 @@
 //! A VM together with its definition, and the facts that the released form of a VM keeps beside the definition.
-#![allow(deprecated, reason = "this module reads and writes the deprecated field of a VM")]
+#![allow(
+    deprecated,
+    reason = "this module reads and writes the deprecated field of a VM"
+)]
 
 use std::collections::BTreeMap;
 
@@ -7,7 +10,9 @@ use serde_json::{Map, Value};
 
 use super::VmDefinition;
 use crate::limits::STOP_TIMEOUT_MS_DEFAULT;
-use crate::{ConfigFile, Desired, GuestSize, ImageId, Power, Resize, Resources, UnixMs, Vm, VmId, VmOptions};
+use crate::{
+    ConfigFile, Desired, GuestSize, ImageId, Power, Resize, Resources, UnixMs, Vm, VmId, VmOptions,
+};
 
 /// Fields of a definition as JSON, by name. `null` stands for the default.
 pub(crate) type Fields = Map<String, Value>;
@@ -33,18 +38,53 @@ pub(crate) struct Record {
 
 impl Record {
     /// Returns the record of a new VM, which is off.
-    pub(crate) fn new(id: VmId, definition: VmDefinition, image: ImageId, files: Vec<ConfigFile>, at: UnixMs) -> Self {
-        let desired = Desired { power: Power::Off, run: 0, stop_timeout_ms: STOP_TIMEOUT_MS_DEFAULT, deleting: false };
+    pub(crate) fn new(
+        id: VmId,
+        definition: VmDefinition,
+        image: ImageId,
+        files: Vec<ConfigFile>,
+        at: UnixMs,
+    ) -> Self {
+        let desired = Desired {
+            power: Power::Off,
+            run: 0,
+            stop_timeout_ms: STOP_TIMEOUT_MS_DEFAULT,
+            deleting: false,
+        };
         let (name, spec) = (definition.name.clone(), definition.to_spec(image, files));
-        let vm = Vm { id, name, spec, desired, placement: None, epoch: 0, observed: None, created_at: at };
-        Self { vm, definition, resize: None }
+        let vm = Vm {
+            id,
+            name,
+            spec,
+            desired,
+            placement: None,
+            epoch: 0,
+            observed: None,
+            created_at: at,
+        };
+        Self {
+            vm,
+            definition,
+            resize: None,
+        }
     }
 
     /// Returns the record of a VM with another definition. It reserves exactly what the definition asks for.
     pub(crate) fn replacing(before: &Vm, definition: VmDefinition, files: Vec<ConfigFile>) -> Self {
-        let mut record = Self::new(before.id, definition, before.image(), files, before.created_at);
+        let mut record = Self::new(
+            before.id,
+            definition,
+            before.image(),
+            files,
+            before.created_at,
+        );
         let Vm { name, spec, .. } = record.vm;
-        record.vm = Vm { name, spec, observed: before.observed.clone(), ..*before };
+        record.vm = Vm {
+            name,
+            spec,
+            observed: before.observed.clone(),
+            ..*before
+        };
         record
     }
 
@@ -72,7 +112,10 @@ impl Vm {
     }
 
     pub(crate) fn reserved_size(&self) -> GuestSize {
-        GuestSize { vcpus: self.spec.vcpus, memory_mib: self.spec.memory_mib }
+        GuestSize {
+            vcpus: self.spec.vcpus,
+            memory_mib: self.spec.memory_mib,
+        }
     }
 
     pub(crate) fn reserve(&mut self, size: GuestSize) {

@@ -6,13 +6,18 @@
 
 use super::{Mebibytes, VmDefinition};
 use crate::limits::{self, PUBLISH_MAX};
-use crate::{ConfigFile, GuestSize, ImageId, Rejection, Resize, Seed, VmChange, VmName, VmOptions, VmSpec};
+use crate::{
+    ConfigFile, GuestSize, ImageId, Rejection, Resize, Seed, VmChange, VmName, VmOptions, VmSpec,
+};
 
 impl VmDefinition {
     /// Returns the definition that the released forms of a VM describe.
     pub(crate) fn from_released(name: &VmName, spec: &VmSpec, options: &VmOptions) -> Self {
         let mut definition = Self::new(name.clone(), spec.image_name.clone());
-        let reserved = GuestSize { vcpus: spec.vcpus, memory_mib: spec.memory_mib };
+        let reserved = GuestSize {
+            vcpus: spec.vcpus,
+            memory_mib: spec.memory_mib,
+        };
         let size = options.resize.map_or(reserved, |resize| resize.to);
         (definition.vcpus, definition.memory) = (size.vcpus, Mebibytes(size.memory_mib));
         if spec.disk_mib > 0 {
@@ -24,7 +29,11 @@ impl VmDefinition {
         let first_boot = &mut definition.first_boot;
         first_boot.user_data.clone_from(&spec.seed.user_data);
         first_boot.ssh_keys.clone_from(&spec.seed.ssh_keys);
-        first_boot.files = spec.config_files.iter().map(|file| file.source.clone()).collect();
+        first_boot.files = spec
+            .config_files
+            .iter()
+            .map(|file| file.source.clone())
+            .collect();
         first_boot.login = !options.no_login;
 
         let placement = &mut definition.placement;
@@ -34,7 +43,8 @@ impl VmDefinition {
 
         definition.labels.clone_from(&options.labels);
         definition.description.clone_from(&options.description);
-        (definition.firmware, definition.cdrom, definition.screen) = (options.firmware, options.cdrom, options.screen);
+        (definition.firmware, definition.cdrom, definition.screen) =
+            (options.firmware, options.cdrom, options.screen);
         definition
     }
 
@@ -47,7 +57,10 @@ impl VmDefinition {
             memory_mib: self.memory.0,
             disk_mib: self.disk_mib(),
             publish: self.ports().copied().collect(),
-            seed: Seed { user_data: self.first_boot.user_data.clone(), ssh_keys: self.first_boot.ssh_keys.clone() },
+            seed: Seed {
+                user_data: self.first_boot.user_data.clone(),
+                ssh_keys: self.first_boot.ssh_keys.clone(),
+            },
             require: self.placement.require.clone(),
             anti_affinity: self.placement.anti_affinity.clone(),
             strategy: self.placement.strategy,
@@ -82,13 +95,27 @@ impl VmChange {
             definition.name = name.clone();
         }
 
-        limits::at_most("published ports", self.publish.len().max(self.unpublish.len()), PUBLISH_MAX)?;
-        if let Some(port) =
-            self.unpublish.iter().find(|port| definition.card().publish.iter().all(|own| own.port.host_port != **port))
-        {
-            return limits::invalid(format!("vm {} does not publish port {port} of its host", definition.name));
+        limits::at_most(
+            "published ports",
+            self.publish.len().max(self.unpublish.len()),
+            PUBLISH_MAX,
+        )?;
+        if let Some(port) = self.unpublish.iter().find(|port| {
+            definition
+                .card()
+                .publish
+                .iter()
+                .all(|own| own.port.host_port != **port)
+        }) {
+            return limits::invalid(format!(
+                "vm {} does not publish port {port} of its host",
+                definition.name
+            ));
         }
-        definition.card_mut().publish.retain(|own| !self.unpublish.contains(&own.port.host_port));
+        definition
+            .card_mut()
+            .publish
+            .retain(|own| !self.unpublish.contains(&own.port.host_port));
         definition.publish(&self.publish);
 
         definition.vcpus = self.vcpus.unwrap_or(definition.vcpus);

@@ -35,9 +35,16 @@ impl FromStr for Rpo {
 
     fn from_str(given: &str) -> Result<Self, String> {
         let text = given.trim().to_ascii_lowercase();
-        let counted =
-            |(unit, seconds): &(&str, u32)| text.strip_suffix(unit)?.parse::<u32>().ok()?.checked_mul(*seconds);
-        let seconds = UNITS.iter().find_map(counted).filter(|seconds| (1..=SECONDS_MAX).contains(seconds));
+        let counted = |(unit, seconds): &(&str, u32)| {
+            text.strip_suffix(unit)?
+                .parse::<u32>()
+                .ok()?
+                .checked_mul(*seconds)
+        };
+        let seconds = UNITS
+            .iter()
+            .find_map(counted)
+            .filter(|seconds| (1..=SECONDS_MAX).contains(seconds));
         seconds
             .map(|seconds| Self { seconds })
             .ok_or_else(|| format!("{:?} is not {}", shortened(given), Self::EXPECTED))
@@ -46,8 +53,10 @@ impl FromStr for Rpo {
 
 impl fmt::Display for Rpo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (unit, seconds) =
-            UNITS.into_iter().find(|(_, unit)| self.seconds.is_multiple_of(*unit)).unwrap_or(("s", 1));
+        let (unit, seconds) = UNITS
+            .into_iter()
+            .find(|(_, unit)| self.seconds.is_multiple_of(*unit))
+            .unwrap_or(("s", 1));
         write!(f, "{}{unit}", self.seconds / seconds)
     }
 }

@@ -32,13 +32,24 @@ impl FromStr for Mebibytes {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let expected = || "expected a number with a unit, such as 512M, 1.5G or 1T (powers of 1024)".to_owned();
+        let expected = || {
+            "expected a number with a unit, such as 512M, 1.5G or 1T (powers of 1024)".to_owned()
+        };
         let too_large = || "the size is too large".to_owned();
-        let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
+        let (number, unit) = text.split_at(
+            text.find(|c: char| !c.is_ascii_digit() && c != '.')
+                .unwrap_or(text.len()),
+        );
 
         let unit = unit.trim().to_ascii_uppercase();
-        let unit = ["IB", "I", "B"].iter().find_map(|suffix| unit.strip_suffix(suffix)).unwrap_or(&unit);
-        let (_, shift) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(expected)?;
+        let unit = ["IB", "I", "B"]
+            .iter()
+            .find_map(|suffix| unit.strip_suffix(suffix))
+            .unwrap_or(&unit);
+        let (_, shift) = UNITS
+            .iter()
+            .find(|(name, _)| *name == unit)
+            .ok_or_else(expected)?;
 
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         let digits = [whole, fraction].concat();
@@ -61,7 +72,8 @@ impl Text for Mebibytes {
     const EXPECTED: &str = "a size with a unit, such as 512M or 2G";
 
     fn parse(text: &str) -> Result<Self, String> {
-        text.parse().map_err(|error| format!("{:?} is not a size: {error}", text::shortened(text)))
+        text.parse()
+            .map_err(|error| format!("{:?} is not a size: {error}", text::shortened(text)))
     }
 
     fn text(&self) -> String {

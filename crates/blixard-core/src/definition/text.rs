@@ -50,8 +50,13 @@ pub(super) fn shortened(text: &str) -> String {
 }
 
 /// Returns the one of `values` that has this text.
-pub(super) fn one_of<T: Text>(values: impl IntoIterator<Item = T>, text: &str) -> Result<T, String> {
-    let found = values.into_iter().find(|value| value.text().eq_ignore_ascii_case(text));
+pub(super) fn one_of<T: Text>(
+    values: impl IntoIterator<Item = T>,
+    text: &str,
+) -> Result<T, String> {
+    let found = values
+        .into_iter()
+        .find(|value| value.text().eq_ignore_ascii_case(text));
     found.ok_or_else(|| format!("{:?} is not {}", shortened(text), T::EXPECTED))
 }
 
@@ -87,7 +92,8 @@ impl Text for RestartPolicy {
     const EXPECTED: &str = "always, never, on-failure or on-failure:LIMIT";
 
     fn parse(text: &str) -> Result<Self, String> {
-        text.parse().map_err(|error| format!("{:?} is not a restart policy: {error}", shortened(text)))
+        text.parse()
+            .map_err(|error| format!("{:?} is not a restart policy: {error}", shortened(text)))
     }
 
     fn text(&self) -> String {
@@ -99,7 +105,8 @@ impl Text for ConfigSource {
     const EXPECTED: &str = "PATH=doc:DOCUMENT/KEY";
 
     fn parse(text: &str) -> Result<Self, String> {
-        text.parse().map_err(|error: crate::ConfigSourceError| error.to_string())
+        text.parse()
+            .map_err(|error: crate::ConfigSourceError| error.to_string())
     }
 
     fn text(&self) -> String {
@@ -127,18 +134,25 @@ impl<'de, T: Text> Deserialize<'de> for Parsed<T> {
             }
         }
 
-        deserializer.deserialize_string(Visitor(PhantomData)).map(Self)
+        deserializer
+            .deserialize_string(Visitor(PhantomData))
+            .map(Self)
     }
 }
 
 pub(super) mod one {
     use super::*;
 
-    pub(in crate::definition) fn serialize<S: Serializer>(value: &impl Text, to: S) -> Result<S::Ok, S::Error> {
+    pub(in crate::definition) fn serialize<S: Serializer>(
+        value: &impl Text,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
         value.text().serialize(to)
     }
 
-    pub(in crate::definition) fn deserialize<'de, T: Text, D: Deserializer<'de>>(from: D) -> Result<T, D::Error> {
+    pub(in crate::definition) fn deserialize<'de, T: Text, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<T, D::Error> {
         Parsed::deserialize(from).map(|Parsed(value)| value)
     }
 }
@@ -146,7 +160,10 @@ pub(super) mod one {
 pub(super) mod optional {
     use super::*;
 
-    pub(in crate::definition) fn serialize<S: Serializer>(value: &Option<impl Text>, to: S) -> Result<S::Ok, S::Error> {
+    pub(in crate::definition) fn serialize<S: Serializer>(
+        value: &Option<impl Text>,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
         value.as_ref().map(Text::text).serialize(to)
     }
 
@@ -160,11 +177,19 @@ pub(super) mod optional {
 pub(super) mod list {
     use super::*;
 
-    pub(in crate::definition) fn serialize<S: Serializer>(values: &[impl Text], to: S) -> Result<S::Ok, S::Error> {
+    pub(in crate::definition) fn serialize<S: Serializer>(
+        values: &[impl Text],
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
         to.collect_seq(values.iter().map(Text::text))
     }
 
-    pub(in crate::definition) fn deserialize<'de, T: Text, D: Deserializer<'de>>(from: D) -> Result<Vec<T>, D::Error> {
-        Ok(Vec::deserialize(from)?.into_iter().map(|Parsed(value)| value).collect())
+    pub(in crate::definition) fn deserialize<'de, T: Text, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Vec<T>, D::Error> {
+        Ok(Vec::deserialize(from)?
+            .into_iter()
+            .map(|Parsed(value)| value)
+            .collect())
     }
 }

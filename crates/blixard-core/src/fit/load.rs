@@ -23,13 +23,18 @@ pub(crate) struct Load<'a> {
 impl<'a> Load<'a> {
     pub(crate) fn add(&mut self, state: &'a State, vm: &Vm) {
         self.used = self.used.plus(vm.reserved());
-        self.vms.extend(Some(state.definition(vm)).filter(|it| it.is_exclusive()));
+        self.vms
+            .extend(Some(state.definition(vm)).filter(|it| it.is_exclusive()));
     }
 
     /// Adds a VM that moves here, with the disk space that no replica has reserved.
     pub(crate) fn add_moving(&mut self, state: &'a State, vm: &Vm, disk_mib: u64) {
-        self.used = self.used.plus(Resources { disk_mib, ..vm.reserved() });
-        self.vms.extend(Some(state.definition(vm)).filter(|it| it.is_exclusive()));
+        self.used = self.used.plus(Resources {
+            disk_mib,
+            ..vm.reserved()
+        });
+        self.vms
+            .extend(Some(state.definition(vm)).filter(|it| it.is_exclusive()));
     }
 
     pub(crate) fn add_disk(&mut self, mib: u64) {
@@ -38,7 +43,10 @@ impl<'a> Load<'a> {
 
     /// Removes the guest of a VM. Its disks may stay as a replica.
     pub(crate) fn remove(&mut self, vm: &Vm) {
-        self.used = self.used.minus(Resources { disk_mib: 0, ..vm.reserved() });
+        self.used = self.used.minus(Resources {
+            disk_mib: 0,
+            ..vm.reserved()
+        });
         self.vms.retain(|other| other.name != vm.name);
     }
 
@@ -66,6 +74,7 @@ fn share(used: u64, offered: u64) -> u64 {
     match (used, offered) {
         (0, _) => 0,
         (_, 0) => u64::MAX,
-        _ => u64::try_from(u128::from(used) * u128::from(WHOLE_PPM) / u128::from(offered)).unwrap_or(u64::MAX),
+        _ => u64::try_from(u128::from(used) * u128::from(WHOLE_PPM) / u128::from(offered))
+            .unwrap_or(u64::MAX),
     }
 }

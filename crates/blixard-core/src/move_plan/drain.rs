@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 use super::target::Loads;
 use super::{MoveKind, MoveMode, Obstacle, PlannedMove};
-use crate::{Change, DiskGroup, DiskId, Drain, Image, Migration, MoveChange, NodeId, PointId, State, UnixMs, Vm};
+use crate::{
+    Change, DiskGroup, DiskId, Drain, Image, Migration, MoveChange, NodeId, PointId, State, UnixMs,
+    Vm,
+};
 
 /// Moves that leave one node at a time. More would only share its link.
 const MOVES_AT_ONCE: usize = 2;
@@ -16,45 +19,108 @@ type Line = (PlannedMove, Option<Change>);
 
 impl State {
     /// Returns what has to leave a node, as far as it is still there. `open` has the nodes that answer.
-    pub fn plan_drain(&self, node: NodeId, allows_cold: bool, open: &BTreeSet<NodeId>) -> Vec<PlannedMove> {
-        let drain = Drain { allows_cold, ..self.moves.drain_of(node).cloned().unwrap_or_default() };
+    pub fn plan_drain(
+        &self,
+        node: NodeId,
+        allows_cold: bool,
+        open: &BTreeSet<NodeId>,
+    ) -> Vec<PlannedMove> {
+        let drain = Drain {
+            allows_cold,
+            ..self.moves.drain_of(node).cloned().unwrap_or_default()
+        };
         let lines = self.drain_lines(node, &drain, open, UnixMs(0));
-        lines.into_iter().map(|(line, _)| line).chain(self.replica_lines(node, open)).collect()
+        lines
+            .into_iter()
+            .map(|(line, _)| line)
+            .chain(self.replica_lines(node, open))
+            .collect()
     }
 
     /// Returns the next decisions of the leader for all drains. [`plan_replicas`](Self::plan_replicas) moves replicas.
     pub fn plan_drains(&self, open: &BTreeSet<NodeId>, now: UnixMs) -> Vec<Change> {
         let mut changes = Vec::new();
-        for (node, drain) in self.moves.cordons.iter().filter_map(|(node, it)| Some((*node, it.drain.as_ref()?))) {
-            let active = self.moves.active.values().filter(|migration| migration.from.node == node).count();
-            let lines = self.drain_lines(node, drain, open, now).into_iter().filter(|(line, _)| !line.is_active);
-            let (vms, others): (Vec<Line>, _) = lines.partition(|(line, _)| line.kind == MoveKind::Vm);
-            changes.extend(vms.into_iter().filter_map(|(_, change)| change).take(MOVES_AT_ONCE.saturating_sub(active)));
+        for (node, drain) in self
+            .moves
+            .cordons
+            .iter()
+            .filter_map(|(node, it)| Some((*node, it.drain.as_ref()?)))
+        {
+            let active = self
+                .moves
+                .active
+                .values()
+                .filter(|migration| migration.from.node == node)
+                .count();
+            let lines = self
+                .drain_lines(node, drain, open, now)
+                .into_iter()
+                .filter(|(line, _)| !line.is_active);
+            let (vms, others): (Vec<Line>, _) =
+                lines.partition(|(line, _)| line.kind == MoveKind::Vm);
+            changes.extend(
+                vms.into_iter()
+                    .filter_map(|(_, change)| change)
+                    .take(MOVES_AT_ONCE.saturating_sub(active)),
+            );
             changes.extend(others.into_iter().filter_map(|(_, change)| change));
         }
         changes
     }
 
-    fn drain_lines(&self, node: NodeId, drain: &Drain, open: &BTreeSet<NodeId>, now: UnixMs) -> Vec<Line> {
+    fn drain_lines(
+        &self,
+        node: NodeId,
+        drain: &Drain,
+        open: &BTreeSet<NodeId>,
+        now: UnixMs,
+    ) -> Vec<Line> {
         let mut vms: Vec<&Vm> = self.vms_on(node).collect();
         let is_detached = |group: &DiskGroup| group.vm().is_none();
         let volumes: Vec<DiskGroup> = self.groups_on(node).filter(is_detached).collect();
-        let mut loads = if vms.is_empty() && volumes.is_empty() { Loads::new() } else { self.loads(None) };
+        let mut loads = if vms.is_empty() && volumes.is_empty() {
+            Loads::new()
+        } else {
+            self.loads(None)
+        };
 
         // Large VMs come first, while other nodes have the most room.
         vms.sort_by_key(|vm| (std::cmp::Reverse(vm.reserved().memory_mib), &vm.name));
-        let mut lines: Vec<Line> =
-            vms.into_iter().filter_map(|vm| self.vm_line(vm, drain, &mut loads, open, now)).collect();
-        for migration in self.moves.active.iter().filter(|(_, it)| it.from.node == node && it.is_committed()) {
-            lines.extend(self.vms.get(migration.0).map(|vm| (active_line(vm, migration.1), None)));
+        let mut lines: Vec<Line> = vms
+            .into_iter()
+            .filter_map(|vm| self.vm_line(vm, drain, &mut loads, open, now))
+            .collect();
+        for migration in self
+            .moves
+            .active
+            .iter()
+            .filter(|(_, it)| it.from.node == node && it.is_committed())
+        {
+            lines.extend(
+                self.vms
+                    .get(migration.0)
+                    .map(|vm| (active_line(vm, migration.1), None)),
+            );
         }
-        lines.extend(volumes.iter().map(|volume| self.volume_line(node, volume, &mut loads, open)));
+        lines.extend(
+            volumes
+                .iter()
+                .map(|volume| self.volume_line(node, volume, &mut loads, open)),
+        );
 
         let is_last = |image: &&Image| {
             image.holders.contains(&node)
-                && image.holders.iter().all(|it| *it == node || self.moves.drain_of(*it).is_some())
+                && image
+                    .holders
+                    .iter()
+                    .all(|it| *it == node || self.moves.drain_of(*it).is_some())
         };
-        lines.extend(self.images.values().filter(is_last).map(|image| self.image_line(node, image, open)));
+        lines.extend(
+            self.images
+                .values()
+                .filter(is_last)
+                .map(|image| self.image_line(node, image, open)),
+        );
         lines
     }
 
@@ -67,7 +133,12 @@ impl State {
         now: UnixMs,
     ) -> Option<Line> {
         let at = vm.placement?;
-        if let Some(migration) = self.moves.active.get(&vm.id).filter(|migration| migration.from == at) {
+        if let Some(migration) = self
+            .moves
+            .active
+            .get(&vm.id)
+            .filter(|migration| migration.from == at)
+        {
             return Some((active_line(vm, migration), None));
         }
 
@@ -76,91 +147,196 @@ impl State {
             Ok((self.best_target(vm, mode, loads, open, None)?, mode))
         };
         let planned: Result<_, Obstacle> = match drain.failures.get(&vm.id) {
-            Some((ATTEMPTS_MAX.., reason)) => Err(Obstacle::lasting(format!("its move was cancelled: {reason}"))),
+            Some((ATTEMPTS_MAX.., reason)) => Err(Obstacle::lasting(format!(
+                "its move was cancelled: {reason}"
+            ))),
             Some((failures, _)) if drain.allows_cold && failures + 1 == ATTEMPTS_MAX => plan(true),
-            _ => plan(false)
-                .or_else(|it: Obstacle| if drain.allows_cold && !it.is_passing { plan(true) } else { Err(it) }),
+            _ => plan(false).or_else(|it: Obstacle| {
+                if drain.allows_cold && !it.is_passing {
+                    plan(true)
+                } else {
+                    Err(it)
+                }
+            }),
         };
 
         let change = planned.as_ref().ok().map(|(to, mode)| {
-            loads.entry(*to).and_modify(|load| load.add_moving(self, vm, self.mib_to_copy(vm, *to)));
+            loads
+                .entry(*to)
+                .and_modify(|load| load.add_moving(self, vm, self.mib_to_copy(vm, *to)));
             let (facts, mut id) = (format!("{} {} {}", vm.id, at.epoch, now.0), PointId([0; 8]));
-            blake3::Hasher::new().update(facts.as_bytes()).finalize_xof().fill(&mut id.0);
-            Change::Move(MoveChange::Begin(vm.id, Migration::new(id, at, *to, *mode == MoveMode::Live)))
+            blake3::Hasher::new()
+                .update(facts.as_bytes())
+                .finalize_xof()
+                .fill(&mut id.0);
+            Change::Move(MoveChange::Begin(
+                vm.id,
+                Migration::new(id, at, *to, *mode == MoveMode::Live),
+            ))
         });
         Some((PlannedMove::of_vm(vm, at.node, planned), change))
     }
 
-    fn volume_line(&self, node: NodeId, volume: &DiskGroup, loads: &mut Loads<'_>, open: &BTreeSet<NodeId>) -> Line {
+    fn volume_line(
+        &self,
+        node: NodeId,
+        volume: &DiskGroup,
+        loads: &mut Loads<'_>,
+        open: &BTreeSet<NodeId>,
+    ) -> Line {
         let line = |to| PlannedMove::new(MoveKind::Volume, volume.name.as_str(), node, to);
-        if let Some(to) = volume.destination.filter(|to| open.contains(to) && self.moves.drain_of(*to).is_none()) {
-            return (PlannedMove { is_active: true, ..line(Ok(to)) }, None);
+        if let Some(to) = volume
+            .destination
+            .filter(|to| open.contains(to) && self.moves.drain_of(*to).is_none())
+        {
+            return (
+                PlannedMove {
+                    is_active: true,
+                    ..line(Ok(to))
+                },
+                None,
+            );
         }
 
-        let mib_for = |to| if self.replica(volume.id, to).is_some_and(|it| it.is_wanted()) { 0 } else { volume.mib() };
+        let mib_for = |to| {
+            if self.replica(volume.id, to).is_some_and(|it| it.is_wanted()) {
+                0
+            } else {
+                volume.mib()
+            }
+        };
         let rank = |to: &NodeId| {
-            let free_mib = self.nodes.get(to)?.capacity.allocatable().minus(loads.get(to)?.used()).disk_mib;
+            let free_mib = self
+                .nodes
+                .get(to)?
+                .capacity
+                .allocatable()
+                .minus(loads.get(to)?.used())
+                .disk_mib;
             (free_mib >= mib_for(*to)).then_some((mib_for(*to), std::cmp::Reverse(free_mib), *to))
         };
-        let best = self.takers(node, open).iter().filter_map(rank).min().filter(|_| open.contains(&node));
+        let best = self
+            .takers(node, open)
+            .iter()
+            .filter_map(rank)
+            .min()
+            .filter(|_| open.contains(&node));
         let Some((mib, _, to)) = best else {
             return (
-                line(Err(Obstacle::lasting("its node does not answer, or no other one has the disk space"))),
+                line(Err(Obstacle::lasting(
+                    "its node does not answer, or no other one has the disk space",
+                ))),
                 None,
             );
         };
         loads.entry(to).and_modify(|load| load.add_disk(mib));
-        (line(Ok(to)), Some(Change::Move(MoveChange::SendVolume(volume.id, to))))
+        (
+            line(Ok(to)),
+            Some(Change::Move(MoveChange::SendVolume(volume.id, to))),
+        )
     }
 
     fn image_line(&self, node: NodeId, image: &Image, open: &BTreeSet<NodeId>) -> Line {
         let line = |to| PlannedMove::new(MoveKind::Image, image.name.as_str(), node, to);
         let takers = self.sharing_nodes(&self.takers(node, open));
         if let Some(to) = image.wanted.intersection(&takers).next() {
-            return (PlannedMove { is_active: true, ..line(Ok(*to)) }, None);
+            return (
+                PlannedMove {
+                    is_active: true,
+                    ..line(Ok(*to))
+                },
+                None,
+            );
         }
 
-        let (held, can_send) = (self.held_bytes(), !image.holders.is_disjoint(&self.sharing_nodes(open)));
-        match takers.into_iter().min_by_key(|to| held.get(to)).filter(|_| can_send) {
-            Some(to) => (line(Ok(to)), Some(Change::WantCopy { image: image.id, node: to })),
-            None => (line(Err(Obstacle::lasting("two nodes that answer and share images are needed"))), None),
+        let (held, can_send) = (
+            self.held_bytes(),
+            !image.holders.is_disjoint(&self.sharing_nodes(open)),
+        );
+        match takers
+            .into_iter()
+            .min_by_key(|to| held.get(to))
+            .filter(|_| can_send)
+        {
+            Some(to) => (
+                line(Ok(to)),
+                Some(Change::WantCopy {
+                    image: image.id,
+                    node: to,
+                }),
+            ),
+            None => (
+                line(Err(Obstacle::lasting(
+                    "two nodes that answer and share images are needed",
+                ))),
+                None,
+            ),
         }
     }
 
     fn replica_lines(&self, node: NodeId, open: &BTreeSet<NodeId>) -> Vec<PlannedMove> {
-        let here = self.storage.replicas.iter().filter(|(_, on)| on.get(&node).is_some_and(|it| it.is_wanted()));
+        let here = self
+            .storage
+            .replicas
+            .iter()
+            .filter(|(_, on)| on.get(&node).is_some_and(|it| it.is_wanted()));
         let groups: BTreeSet<DiskId> = here.map(|(disk, _)| self.group_id_of(*disk)).collect();
-        let groups = groups.into_iter().filter_map(|id| self.disk_group(id)).filter(|it| it.node != Some(node));
+        let groups = groups
+            .into_iter()
+            .filter_map(|id| self.disk_group(id))
+            .filter(|it| it.node != Some(node));
         let takers = self.takers(node, open);
 
         let line = |group: DiskGroup| {
             let existing = self.replicas_of(&group);
             let nodes = self.replica_nodes_among(&group, &takers);
-            let new = nodes.iter().copied().find(|to| *to != node && !existing.get(to).is_some_and(|it| it.is_whole()));
+            let new = nodes
+                .iter()
+                .copied()
+                .find(|to| *to != node && !existing.get(to).is_some_and(|it| it.is_whole()));
             let to = match new {
                 _ if group.node.is_none_or(|own| !open.contains(&own)) => {
                     Err(Obstacle::lasting("its original does not answer"))
                 }
                 Some(to) => Ok(to),
-                None if nodes.contains(&node) && group.destination != Some(node) => Err(Obstacle::lasting(
-                    "no other node can keep it: add one, lower --replicas, or leave it until this node is back",
-                )),
+                None if nodes.contains(&node) && group.destination != Some(node) => {
+                    Err(Obstacle::lasting(
+                        "no other node can keep it: add one, lower --replicas, or leave it until this node is back",
+                    ))
+                }
                 None => Err(Obstacle::passing("it is no longer needed")),
             };
             let is_active = new.is_some_and(|to| existing.contains_key(&to));
-            PlannedMove { is_active, ..PlannedMove::new(MoveKind::Replica, group.name.as_str(), node, to) }
+            PlannedMove {
+                is_active,
+                ..PlannedMove::new(MoveKind::Replica, group.name.as_str(), node, to)
+            }
         };
         groups.map(line).collect()
     }
 
     /// Returns the nodes that may get what leaves a node.
     fn takers(&self, node: NodeId, open: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        open.iter().copied().filter(|to| *to != node && !self.moves.cordons.contains_key(to)).collect()
+        open.iter()
+            .copied()
+            .filter(|to| *to != node && !self.moves.cordons.contains_key(to))
+            .collect()
     }
 }
 
 fn active_line(vm: &Vm, migration: &Migration) -> PlannedMove {
-    let cold = if vm.should_run() { MoveMode::Cold } else { MoveMode::Stopped };
-    let mode = if migration.is_live { MoveMode::Live } else { cold };
-    PlannedMove { is_active: true, ..PlannedMove::of_vm(vm, migration.from.node, Ok((migration.to, mode))) }
+    let cold = if vm.should_run() {
+        MoveMode::Cold
+    } else {
+        MoveMode::Stopped
+    };
+    let mode = if migration.is_live {
+        MoveMode::Live
+    } else {
+        cold
+    };
+    PlannedMove {
+        is_active: true,
+        ..PlannedMove::of_vm(vm, migration.from.node, Ok((migration.to, mode)))
+    }
 }

@@ -14,11 +14,18 @@ use crate::{Migration, NodeId, PointId, State, VmId};
 impl State {
     /// Returns the move of a VM, if it has this id.
     pub fn migration(&self, vm: VmId, id: PointId) -> Option<Migration> {
-        self.moves.active.get(&vm).copied().filter(|migration| migration.id == id)
+        self.moves
+            .active
+            .get(&vm)
+            .copied()
+            .filter(|migration| migration.id == id)
     }
 
     /// Returns the VMs that are about to move to a node.
     pub(crate) fn vms_moving_to(&self, node: NodeId) -> impl Iterator<Item = &crate::Vm> {
-        self.moves.arrivals().filter(move |(_, it)| it.to == node).filter_map(|(vm, _)| self.vms.get(&vm))
+        self.moves
+            .arrivals()
+            .filter(move |(_, it)| it.to == node)
+            .filter_map(|(vm, _)| self.vms.get(&vm))
     }
 }

@@ -28,15 +28,30 @@ impl State {
     /// Returns the moves in the order in which they have to be made, and the VMs that break a rule and cannot move.
     pub fn plan_rebalancing(&self, open: &BTreeSet<NodeId>) -> Vec<PlannedMove> {
         let moved = self.moves.active.keys().copied().collect();
-        let mut plan = Rebalancing { state: self, open, loads: self.loads(None), moved, lines: Vec::new() };
+        let mut plan = Rebalancing {
+            state: self,
+            open,
+            loads: self.loads(None),
+            moved,
+            lines: Vec::new(),
+        };
         let mut vms: Vec<&Vm> = self.vms.values().collect();
         vms.sort_by_key(|vm| (vm.reserved().memory_mib, &vm.name));
         vms.iter().for_each(|vm| plan.restore_rules(vm));
 
         // A node of which no VM can move stays as it is.
-        let mut nodes: Vec<NodeId> = self.nodes.keys().copied().filter(|node| open.contains(node)).collect();
+        let mut nodes: Vec<NodeId> = self
+            .nodes
+            .keys()
+            .copied()
+            .filter(|node| open.contains(node))
+            .collect();
         let limit = plan.lines.len() + MOVES_MAX;
-        while let Some(fullest) = nodes.iter().copied().max_by_key(|node| (plan.share(*node), Reverse(*node))) {
+        while let Some(fullest) = nodes
+            .iter()
+            .copied()
+            .max_by_key(|node| (plan.share(*node), Reverse(*node)))
+        {
             if plan.lines.len() >= limit || !plan.relieve(fullest, &vms) {
                 nodes.retain(|node| *node != fullest);
             }
@@ -52,11 +67,20 @@ impl<'a> Rebalancing<'a> {
 
     fn restore_rules(&mut self, vm: &Vm) {
         let state = self.state;
-        let Some(node) = vm.placement.and_then(|at| state.nodes.get(&at.node)) else { return };
+        let Some(node) = vm.placement.and_then(|at| state.nodes.get(&at.node)) else {
+            return;
+        };
         let broken = state.breaks_rules_beside(node, vm, &self.loads[&node.id]);
-        let Some(broken) = broken.filter(|_| !self.moved.contains(&vm.id)) else { return };
+        let Some(broken) = broken.filter(|_| !self.moved.contains(&vm.id)) else {
+            return;
+        };
 
-        let target = |mode| Ok((state.best_target(vm, mode, &self.loads, self.open, None)?, mode));
+        let target = |mode| {
+            Ok((
+                state.best_target(vm, mode, &self.loads, self.open, None)?,
+                mode,
+            ))
+        };
         let line = PlannedMove::of_vm(vm, node.id, state.move_mode(vm, false).and_then(target));
         self.add(vm, line, broken.to_string());
     }
@@ -65,30 +89,56 @@ impl<'a> Rebalancing<'a> {
     /// there is none.
     fn relieve(&mut self, from: NodeId, vms: &[&Vm]) -> bool {
         let (state, share) = (self.state, self.share(from));
-        let emptier: Vec<NodeId> =
-            self.loads.keys().copied().filter(|to| self.share(*to) + EVEN_WITHIN_PPM <= share).collect();
+        let emptier: Vec<NodeId> = self
+            .loads
+            .keys()
+            .copied()
+            .filter(|to| self.share(*to) + EVEN_WITHIN_PPM <= share)
+            .collect();
         let may_move = |vm: &&&Vm| {
-            let is_here = vm.placement.is_some_and(|at| at.node == from) && !self.moved.contains(&vm.id);
+            let is_here =
+                vm.placement.is_some_and(|at| at.node == from) && !self.moved.contains(&vm.id);
             is_here && state.definition(vm).placement.strategy == Strategy::Spread
         };
 
         let mut choices = Vec::new();
         for vm in vms.iter().filter(|_| !emptier.is_empty()).filter(may_move) {
-            let Ok(mode) = state.move_mode(vm, false) else { continue };
+            let Ok(mode) = state.move_mode(vm, false) else {
+                continue;
+            };
             let mut rest: Load<'_> = self.loads[&from].clone();
             rest.remove(vm);
             let left = rest.guest_share_ppm(&state.nodes[&from].capacity, Default::default());
             let rank = |to: &NodeId| {
-                let filled = self.loads[to].guest_share_ppm(&state.nodes[to].capacity, vm.reserved());
+                let filled =
+                    self.loads[to].guest_share_ppm(&state.nodes[to].capacity, vm.reserved());
                 // Among equal moves, that of a running guest also moves real load.
-                let rank = (left.max(filled), mode != MoveMode::Live, state.mib_to_copy(vm, *to), filled, *to);
-                let fits = || state.check_target(vm, mode, (*to, &self.loads[to]), self.open, None).is_ok();
+                let rank = (
+                    left.max(filled),
+                    mode != MoveMode::Live,
+                    state.mib_to_copy(vm, *to),
+                    filled,
+                    *to,
+                );
+                let fits = || {
+                    state
+                        .check_target(vm, mode, (*to, &self.loads[to]), self.open, None)
+                        .is_ok()
+                };
                 (rank.0 < share && fits()).then_some(rank)
             };
-            choices.extend(emptier.iter().filter_map(rank).min().map(|rank| (rank, *vm, mode)));
+            choices.extend(
+                emptier
+                    .iter()
+                    .filter_map(rank)
+                    .min()
+                    .map(|rank| (rank, *vm, mode)),
+            );
         }
 
-        let Some(((.., to), vm, mode)) = choices.into_iter().min_by_key(|(rank, ..)| *rank) else { return false };
+        let Some(((.., to), vm, mode)) = choices.into_iter().min_by_key(|(rank, ..)| *rank) else {
+            return false;
+        };
         let (full, empty) = (share / PPM_PER_PERCENT, self.share(to) / PPM_PER_PERCENT);
         let reason = format!("node {from} is {full} % full, and node {to} {empty} %");
         self.add(vm, PlannedMove::of_vm(vm, from, Ok((to, mode))), reason);
@@ -98,10 +148,17 @@ impl<'a> Rebalancing<'a> {
     fn add(&mut self, vm: &Vm, line: PlannedMove, reason: String) {
         if let Some(to) = line.to {
             let state: &'a State = self.state;
-            self.loads.entry(line.from).and_modify(|load| load.remove(vm));
-            self.loads.entry(to).and_modify(|load| load.add_moving(state, vm, state.mib_to_copy(vm, to)));
+            self.loads
+                .entry(line.from)
+                .and_modify(|load| load.remove(vm));
+            self.loads
+                .entry(to)
+                .and_modify(|load| load.add_moving(state, vm, state.mib_to_copy(vm, to)));
         }
         self.moved.insert(vm.id);
-        self.lines.push(PlannedMove { reason: Some(reason), ..line });
+        self.lines.push(PlannedMove {
+            reason: Some(reason),
+            ..line
+        });
     }
 }

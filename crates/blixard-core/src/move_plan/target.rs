@@ -83,28 +83,53 @@ pub struct PlannedMove {
 
 impl Obstacle {
     pub(super) fn lasting(reason: impl Into<String>) -> Self {
-        Self { reason: reason.into(), is_passing: false }
+        Self {
+            reason: reason.into(),
+            is_passing: false,
+        }
     }
 
     pub(super) fn passing(reason: impl Into<String>) -> Self {
-        Self { reason: reason.into(), is_passing: true }
+        Self {
+            reason: reason.into(),
+            is_passing: true,
+        }
     }
 }
 
 impl PlannedMove {
-    pub(super) fn new(kind: MoveKind, name: &str, from: NodeId, to: Result<NodeId, Obstacle>) -> Self {
+    pub(super) fn new(
+        kind: MoveKind,
+        name: &str,
+        from: NodeId,
+        to: Result<NodeId, Obstacle>,
+    ) -> Self {
         let (name, to, obstacle) = (name.to_owned(), to.as_ref().ok().copied(), to.err());
-        Self { kind, name, from, to, mode: None, is_active: false, reason: None, obstacle }
+        Self {
+            kind,
+            name,
+            from,
+            to,
+            mode: None,
+            is_active: false,
+            reason: None,
+            obstacle,
+        }
     }
 
     pub(super) fn of_vm(vm: &Vm, from: NodeId, plan: Result<(NodeId, MoveMode), Obstacle>) -> Self {
         let mode = plan.as_ref().ok().map(|(_, mode)| *mode);
-        Self { mode, ..Self::new(MoveKind::Vm, vm.name.as_str(), from, plan.map(|(to, _)| to)) }
+        Self {
+            mode,
+            ..Self::new(MoveKind::Vm, vm.name.as_str(), from, plan.map(|(to, _)| to))
+        }
     }
 
     /// Returns true if it does not move until a user acts.
     pub fn is_blocked(&self) -> bool {
-        self.obstacle.as_ref().is_some_and(|obstacle| !obstacle.is_passing)
+        self.obstacle
+            .as_ref()
+            .is_some_and(|obstacle| !obstacle.is_passing)
     }
 }
 
@@ -135,7 +160,9 @@ impl Vm {
     /// Returns true if the guest of the wanted run executes, as far as the state knows.
     pub(crate) fn is_running(&self) -> bool {
         let is_wanted = |run| self.desired.power == Power::On && run == self.desired.run;
-        self.observed.as_ref().is_some_and(|seen| seen.phase == Phase::Running && is_wanted(seen.run))
+        self.observed
+            .as_ref()
+            .is_some_and(|seen| seen.phase == Phase::Running && is_wanted(seen.run))
     }
 }
 
@@ -155,7 +182,9 @@ impl State {
     ) -> Result<(NodeId, MoveMode), Obstacle> {
         let mode = self.move_mode(vm, is_cold)?;
         if let Some(node) = only.filter(|node| !self.nodes.contains_key(node)) {
-            return Err(Obstacle::lasting(format!("there is no node {node}: `blixard cluster status` lists them")));
+            return Err(Obstacle::lasting(format!(
+                "there is no node {node}: `blixard cluster status` lists them"
+            )));
         }
         if let Some(node) = only.filter(|node| vm.placement.is_some_and(|at| at.node == *node)) {
             return Err(Obstacle::lasting(format!("it is on node {node} already")));
@@ -168,29 +197,64 @@ impl State {
     /// Checks all that does not depend on the new node.
     pub(crate) fn move_mode(&self, vm: &Vm, is_cold: bool) -> Result<MoveMode, Obstacle> {
         let (id, name) = (vm.id, &vm.name);
-        let at = vm.placement.ok_or_else(|| Obstacle::lasting("it has no node"))?;
+        let at = vm
+            .placement
+            .ok_or_else(|| Obstacle::lasting("it has no node"))?;
         let reads_it = |task: &JobTask| matches!(task, JobTask::Restore(RestoreSource::Vm(of) | RestoreSource::Snapshot(of, _)) if *of == id);
         let has_job = !self.points_of(id).jobs.is_empty()
-            || self.points.vms.values().flat_map(|points| &points.jobs).any(|job| reads_it(&job.task));
-        let is_promoting = self.disk_group(DiskId::of_vm(id)).is_some_and(|it| self.promotion_of(&it).is_some());
-        let lacks_image = self.images.get(&vm.image()).is_some_and(|image| !image.holders.contains(&at.node));
+            || self
+                .points
+                .vms
+                .values()
+                .flat_map(|points| &points.jobs)
+                .any(|job| reads_it(&job.task));
+        let is_promoting = self
+            .disk_group(DiskId::of_vm(id))
+            .is_some_and(|it| self.promotion_of(&it).is_some());
+        let lacks_image = self
+            .images
+            .get(&vm.image())
+            .is_some_and(|image| !image.holders.contains(&at.node));
         let passing = [
             (vm.desired.deleting, "it is being deleted"),
             (self.moves.active.contains_key(&id), "it is moving already"),
-            (has_job, "a snapshot, backup, clone or restore of it is in progress"),
+            (
+                has_job,
+                "a snapshot, backup, clone or restore of it is in progress",
+            ),
             (is_promoting, "its failover is in progress"),
-            (self.awaited_volume(id).is_some_and(|it| it.node.is_some()), "one of its volumes is on its way to it"),
-            (lacks_image && vm.has_been_started(), "its node is still fetching its image"),
+            (
+                self.awaited_volume(id).is_some_and(|it| it.node.is_some()),
+                "one of its volumes is on its way to it",
+            ),
+            (
+                lacks_image && vm.has_been_started(),
+                "its node is still fetching its image",
+            ),
         ];
         let lasting = if self.moves.suspended.contains_key(&id) {
-            Some(format!("it is suspended: run `blixard vm resume {name}` first"))
-        } else if let Some((_, volume)) = self.volumes_of(id).find(|(_, it)| it.node.is_none() || self.is_detaching(it))
+            Some(format!(
+                "it is suspended: run `blixard vm resume {name}` first"
+            ))
+        } else if let Some((_, volume)) = self
+            .volumes_of(id)
+            .find(|(_, it)| it.node.is_none() || self.is_detaching(it))
         {
-            Some(format!("its volume {} is lost or being detached: see `blixard volume list`", volume.definition.name))
+            Some(format!(
+                "its volume {} is lost or being detached: see `blixard volume list`",
+                volume.definition.name
+            ))
         } else {
-            let salvage = self.storage.salvages.values().find(|salvage| salvage.vm == id);
+            let salvage = self
+                .storage
+                .salvages
+                .values()
+                .find(|salvage| salvage.vm == id);
             salvage.map(|it| {
-                format!("node {} has its last writes from before a failover: start or remove that node", it.at.node)
+                format!(
+                    "node {} has its last writes from before a failover: start or remove that node",
+                    it.at.node
+                )
             })
         };
         if let Some(reason) = lasting {
@@ -203,11 +267,13 @@ impl State {
         match vm.observed.as_ref().map(|seen| &seen.phase) {
             _ if !vm.may_have_guest() => Ok(MoveMode::Stopped),
             _ if is_cold => Ok(MoveMode::Cold),
-            _ if self.definition(vm).hardware.disk_bus == crate::DiskBus::Nvme => {
-                Err(Obstacle::lasting("QEMU cannot move a running guest with NVMe: add --cold"))
-            }
+            _ if self.definition(vm).hardware.disk_bus == crate::DiskBus::Nvme => Err(
+                Obstacle::lasting("QEMU cannot move a running guest with NVMe: add --cold"),
+            ),
             _ if vm.is_running() => Ok(MoveMode::Live),
-            Some(Phase::Failed { .. }) => Err(Obstacle::lasting("its guest has failed: add --cold")),
+            Some(Phase::Failed { .. }) => {
+                Err(Obstacle::lasting("its guest has failed: add --cold"))
+            }
             _ => Err(Obstacle::passing("its guest is starting or stopping")),
         }
     }
@@ -221,33 +287,65 @@ impl State {
         open: &BTreeSet<NodeId>,
         run: Option<&RunHardware>,
     ) -> Result<NodeId, Obstacle> {
-        let (strategy, from) = (self.definition(vm).placement.strategy, vm.placement.map(|at| at.node));
+        let (strategy, from) = (
+            self.definition(vm).placement.strategy,
+            vm.placement.map(|at| at.node),
+        );
         if let Some(node) = from.filter(|node| !open.contains(node)) {
-            return Err(Obstacle::lasting(format!("its node {node} does not answer")));
+            return Err(Obstacle::lasting(format!(
+                "its node {node} does not answer"
+            )));
         }
 
         let rank = |(node, load): (&NodeId, &Load<'_>)| {
             let fit = self.check_target(vm, mode, (*node, load), open, run);
-            (*node, fit.map(|fit| (self.mib_to_copy(vm, *node), fit.cost(strategy))))
+            (
+                *node,
+                fit.map(|fit| (self.mib_to_copy(vm, *node), fit.cost(strategy))),
+            )
         };
-        let ranks: Vec<_> = loads.iter().filter(|(node, _)| Some(**node) != from).map(rank).collect();
-        if let Some((_, best)) = ranks.iter().filter_map(|(node, rank)| Some((rank.as_ref().ok()?, *node))).min() {
+        let ranks: Vec<_> = loads
+            .iter()
+            .filter(|(node, _)| Some(**node) != from)
+            .map(rank)
+            .collect();
+        if let Some((_, best)) = ranks
+            .iter()
+            .filter_map(|(node, rank)| Some((rank.as_ref().ok()?, *node)))
+            .min()
+        {
             return Ok(best);
         }
 
-        let refusals: Vec<_> = ranks.into_iter().filter_map(|(node, rank)| Some((node, rank.err()?))).collect();
-        let listed = refusals.iter().take(REASONS_MAX).map(|(node, it)| format!("node {node}: {}", it.reason));
+        let refusals: Vec<_> = ranks
+            .into_iter()
+            .filter_map(|(node, rank)| Some((node, rank.err()?)))
+            .collect();
+        let listed = refusals
+            .iter()
+            .take(REASONS_MAX)
+            .map(|(node, it)| format!("node {node}: {}", it.reason));
         let mut reason = Vec::from_iter(listed).join("; ");
-        let fits_cold =
-            |(node, _): &(NodeId, _)| self.check_target(vm, MoveMode::Cold, (*node, &loads[node]), open, None).is_ok();
+        let fits_cold = |(node, _): &(NodeId, _)| {
+            self.check_target(vm, MoveMode::Cold, (*node, &loads[node]), open, None)
+                .is_ok()
+        };
         if refusals.is_empty() {
             reason += "the cluster has no other node";
-        } else if self.definition(vm).placement.node.is_some() && self.definition(vm).placement.node == from {
-            reason = format!("it is pinned to its node: run `blixard vm set {} --unset node` first", vm.name);
+        } else if self.definition(vm).placement.node.is_some()
+            && self.definition(vm).placement.node == from
+        {
+            reason = format!(
+                "it is pinned to its node: run `blixard vm set {} --unset node` first",
+                vm.name
+            );
         } else if refusals.iter().any(fits_cold) {
             reason += "; --cold moves it with a reboot";
         }
-        Err(Obstacle { reason, is_passing: refusals.iter().any(|(_, it)| it.is_passing) })
+        Err(Obstacle {
+            reason,
+            is_passing: refusals.iter().any(|(_, it)| it.is_passing),
+        })
     }
 
     /// Checks that a node with a load can take a VM.
@@ -259,18 +357,31 @@ impl State {
         open: &BTreeSet<NodeId>,
         run: Option<&RunHardware>,
     ) -> Result<Fit, Obstacle> {
-        let node = self.nodes.get(&to).filter(|_| open.contains(&to) && !self.is_fenced(to));
+        let node = self
+            .nodes
+            .get(&to)
+            .filter(|_| open.contains(&to) && !self.is_fenced(to));
         let node = node.ok_or_else(|| Obstacle::lasting("not reachable"))?;
-        let fit = self.can_move(node, vm, load, open).map_err(|reason| Obstacle::lasting(reason.to_string()))?;
+        let fit = self
+            .can_move(node, vm, load, open)
+            .map_err(|reason| Obstacle::lasting(reason.to_string()))?;
         if mode == MoveMode::Live {
             if !self.moves.hypervisors.contains_key(&to) {
                 return Err(Obstacle::passing("has not reported its hypervisor yet"));
             }
             let run = run.cloned().or_else(|| self.likely_hardware(vm));
-            run.map_or(Ok(()), |run| self.check_hardware(vm, &run, to)).map_err(Obstacle::lasting)?;
+            run.map_or(Ok(()), |run| self.check_hardware(vm, &run, to))
+                .map_err(Obstacle::lasting)?;
         }
-        match self.moves.departures.values().any(|left| (left.vm, left.at.node) == (vm.id, to)) {
-            true => Err(Obstacle::passing("still has the files of the VM's last move")),
+        match self
+            .moves
+            .departures
+            .values()
+            .any(|left| (left.vm, left.at.node) == (vm.id, to))
+        {
+            true => Err(Obstacle::passing(
+                "still has the files of the VM's last move",
+            )),
             false => Ok(fit),
         }
     }
@@ -278,7 +389,13 @@ impl State {
     /// Returns the size of a VM's disks of which a node has no replica, in MiB.
     pub fn mib_to_copy(&self, vm: &Vm, node: NodeId) -> u64 {
         let own = (DiskId::of_vm(vm.id), vm.reserved().disk_mib);
-        let disks = self.volumes_of(vm.id).map(|(id, volume)| (id, volume.definition.size.0)).chain([own]);
-        disks.filter(|(id, _)| !self.replica(*id, node).is_some_and(|it| it.is_wanted())).map(|(_, mib)| mib).sum()
+        let disks = self
+            .volumes_of(vm.id)
+            .map(|(id, volume)| (id, volume.definition.size.0))
+            .chain([own]);
+        disks
+            .filter(|(id, _)| !self.replica(*id, node).is_some_and(|it| it.is_wanted()))
+            .map(|(_, mib)| mib)
+            .sum()
     }
 }

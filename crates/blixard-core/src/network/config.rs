@@ -7,7 +7,8 @@ use std::net::Ipv4Addr;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Allow, EndpointId, NodeId, Outbound, Ports, Protocol, PublishedPort, State, Subnet, Vm, VmDefinition, VmId,
+    Allow, EndpointId, NodeId, Outbound, Ports, Protocol, PublishedPort, State, Subnet, Vm,
+    VmDefinition, VmId,
 };
 
 /// All that the router of one node knows about the cluster. Routers outlive an upgrade, so a new field needs a default.
@@ -102,8 +103,16 @@ impl RouterConfig {
     /// Returns a configuration with one isolated guest, `sample`, with which a router tests its host.
     pub fn sample(subnet: Subnet) -> Self {
         let address = subnet.address(0);
-        let (guests, names) = (vec![RoutedGuest::client(address)], [("sample".to_owned(), address)].into());
-        Self { subnet, guests, names, ..Self::default() }
+        let (guests, names) = (
+            vec![RoutedGuest::client(address)],
+            [("sample".to_owned(), address)].into(),
+        );
+        Self {
+            subnet,
+            guests,
+            names,
+            ..Self::default()
+        }
     }
 }
 
@@ -132,9 +141,20 @@ impl Member<'_> {
 impl State {
     /// Returns the configuration of a node's router and its routes, or none while the cluster has no private network.
     pub fn network_of(&self, me: NodeId) -> Option<(RouterConfig, MeshRoutes)> {
-        let (subnet, node, members) = (self.network.subnet()?, self.nodes.get(&me)?, self.network_members());
-        let mut config = RouterConfig { subnet, node: me.0, ..RouterConfig::default() };
-        let mut routes = MeshRoutes { subnet, ..MeshRoutes::default() };
+        let (subnet, node, members) = (
+            self.network.subnet()?,
+            self.nodes.get(&me)?,
+            self.network_members(),
+        );
+        let mut config = RouterConfig {
+            subnet,
+            node: me.0,
+            ..RouterConfig::default()
+        };
+        let mut routes = MeshRoutes {
+            subnet,
+            ..MeshRoutes::default()
+        };
         for member in &members {
             let (address, is_here) = (member.address, member.node() == Some(me));
             config.names.insert(member.vm.name.to_string(), address);
@@ -145,7 +165,12 @@ impl State {
                 routes.hosts.insert(address, host.endpoint);
             }
 
-            if self.moves.active.get(&member.vm.id).is_some_and(|it| it.is_live && it.to == me && !is_here) {
+            if self
+                .moves
+                .active
+                .get(&member.vm.id)
+                .is_some_and(|it| it.is_live && it.to == me && !is_here)
+            {
                 config.guests.push(self.routed_guest(member, &members));
                 config.arriving.insert(address);
             }
@@ -156,14 +181,29 @@ impl State {
             }
             for published in &member.definition.card().publish {
                 let target = (address, published.port.protocol, published.port.guest_port);
-                if published.at.as_ref().map_or(is_here, |nodes| nodes.include(node)) {
+                if published
+                    .at
+                    .as_ref()
+                    .map_or(is_here, |nodes| nodes.include(node))
+                {
                     let hides_clients = member.definition.lan_cards().next().is_some();
-                    config.ports.push(ListenedPort { port: published.port, guest: address, hides_clients });
+                    config.ports.push(ListenedPort {
+                        port: published.port,
+                        guest: address,
+                        hides_clients,
+                    });
                     routes.listened.insert(target);
                 }
                 if let Some(nodes) = published.at.as_ref().filter(|_| is_here) {
-                    let others = self.nodes.values().filter(|other| other.id != me && nodes.include(other));
-                    routes.listeners.entry(target).or_default().extend(others.map(|other| other.endpoint));
+                    let others = self
+                        .nodes
+                        .values()
+                        .filter(|other| other.id != me && nodes.include(other));
+                    routes
+                        .listeners
+                        .entry(target)
+                        .or_default()
+                        .extend(others.map(|other| other.endpoint));
                 }
             }
         }
@@ -182,7 +222,12 @@ impl State {
     fn network_members(&self) -> Vec<Member<'_>> {
         let member = |id: &VmId| {
             let (vm, address) = (self.vms.get(id)?, self.network.address(*id)?);
-            Some(Member { vm, definition: self.definition(vm), address }).filter(|it| it.definition.card().is_private())
+            Some(Member {
+                vm,
+                definition: self.definition(vm),
+                address,
+            })
+            .filter(|it| it.definition.card().is_private())
         };
         self.network.vms().filter_map(member).collect()
     }
@@ -190,21 +235,44 @@ impl State {
     fn routed_guest(&self, member: &Member<'_>, members: &[Member<'_>]) -> RoutedGuest {
         let card = member.definition.card();
         let grant = |rule: &Allow| {
-            let vms = members.iter().filter(|it| rule.admits(&it.definition)).map(|it| it.address);
-            let is_admitted = |key| self.clients.get(key).is_some_and(|client| rule.admits_client(&client.name));
-            let clients = self.network.clients().iter().filter(|(key, _)| is_admitted(*key)).map(|(_, it)| it.address);
+            let vms = members
+                .iter()
+                .filter(|it| rule.admits(&it.definition))
+                .map(|it| it.address);
+            let is_admitted = |key| {
+                self.clients
+                    .get(key)
+                    .is_some_and(|client| rule.admits_client(&client.name))
+            };
+            let clients = self
+                .network
+                .clients()
+                .iter()
+                .filter(|(key, _)| is_admitted(*key))
+                .map(|(_, it)| it.address);
             let sources: Vec<_> = vms.chain(clients).collect();
-            (!sources.is_empty()).then_some(Grant { sources, ports: rule.ports })
+            (!sources.is_empty()).then_some(Grant {
+                sources,
+                ports: rule.ports,
+            })
         };
         let remote = card.publish.iter().filter(|it| it.at.is_some());
         // A card after the main one was added later, and the guest may not have configured it yet.
-        let mut leading = member.definition.network_cards.iter().take_while(|card| card.lan().is_some());
+        let mut leading = member
+            .definition
+            .network_cards
+            .iter()
+            .take_while(|card| card.lan().is_some());
         RoutedGuest {
             vm: Some(member.vm.id),
             address: member.address,
             outbound: card.outbound,
-            grants: card.isolate.then(|| card.allow.iter().filter_map(grant).collect()),
-            remote_ports: remote.map(|it| (it.port.protocol, it.port.guest_port)).collect(),
+            grants: card
+                .isolate
+                .then(|| card.allow.iter().filter_map(grant).collect()),
+            remote_ports: remote
+                .map(|it| (it.port.protocol, it.port.guest_port))
+                .collect(),
             has_lan: member.definition.lan_cards().next().is_some(),
             has_lan_gateway: leading.any(|card| card.ip.is_none() || card.gateway.is_some()),
         }

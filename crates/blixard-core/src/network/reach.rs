@@ -34,7 +34,11 @@ pub struct Reachability {
 impl State {
     /// Says whether a VM reaches ports of another. Without ports, the answer is about `ping`.
     pub fn reachability(&self, from: &Vm, to: &Vm, ports: Option<Ports>) -> Reachability {
-        let address = |vm: &Vm| self.network.address(vm.id).filter(|_| self.definition(vm).card().is_private());
+        let address = |vm: &Vm| {
+            self.network
+                .address(vm.id)
+                .filter(|_| self.definition(vm).card().is_private())
+        };
         let (is_allowed, reason, advice) = match self.decide_reach(from, to, ports) {
             Ok(reason) => (true, reason, None),
             Err((reason, advice)) => (false, reason, Some(advice)),
@@ -52,15 +56,33 @@ impl State {
         }
     }
 
-    fn decide_reach(&self, from: &Vm, to: &Vm, ports: Option<Ports>) -> Result<String, (String, String)> {
-        if let Some(Vm { name, .. }) = [from, to].into_iter().find(|vm| !self.definition(vm).card().is_private()) {
+    fn decide_reach(
+        &self,
+        from: &Vm,
+        to: &Vm,
+        ports: Option<Ports>,
+    ) -> Result<String, (String, String)> {
+        if let Some(Vm { name, .. }) = [from, to]
+            .into_iter()
+            .find(|vm| !self.definition(vm).card().is_private())
+        {
             let advice = format!("stop it, and run `blixard vm set {name} --net private`");
             return Err((format!("{name} is not in the private network"), advice));
         }
 
         let (client, server, name) = (self.definition(from), self.definition(to), &to.name);
-        let covers = |rule: &&Allow| rule.ports.zip(ports).is_none_or(|(open, wanted)| open.contain(&wanted));
-        let reason = match server.card().allow.iter().filter(|rule| rule.admits(&client)).find(covers) {
+        let covers = |rule: &&Allow| {
+            rule.ports
+                .zip(ports)
+                .is_none_or(|(open, wanted)| open.contain(&wanted))
+        };
+        let reason = match server
+            .card()
+            .allow
+            .iter()
+            .filter(|rule| rule.admits(&client))
+            .find(covers)
+        {
             _ if from.id == to.id => format!("{name} connects to itself"),
             _ if !server.card().isolate => format!("{name} is not isolated"),
             Some(rule) => format!("{name} has the rule {rule}"),
@@ -73,15 +95,23 @@ impl State {
                 };
                 let ports = ports.map(|ports| format!(":{ports}")).unwrap_or_default();
                 let advice = format!("`blixard vm set {name} --allow {}{ports}`", from.name);
-                return Err((format!("{name} is isolated, and no rule allows it ({rules})"), advice));
+                return Err((
+                    format!("{name} is isolated, and no rule allows it ({rules})"),
+                    advice,
+                ));
             }
         };
 
-        let runs = |vm: &Vm| vm.observed.as_ref().is_some_and(|observed| observed.phase == Phase::Running);
+        let runs = |vm: &Vm| {
+            vm.observed
+                .as_ref()
+                .is_some_and(|observed| observed.phase == Phase::Running)
+        };
         match [from, to].into_iter().find(|vm| !runs(vm)) {
-            Some(Vm { name, .. }) => {
-                Err((format!("{reason}, but {name} does not run"), format!("see `blixard vm status {name}`")))
-            }
+            Some(Vm { name, .. }) => Err((
+                format!("{reason}, but {name} does not run"),
+                format!("see `blixard vm status {name}`"),
+            )),
             None => Ok(reason),
         }
     }

@@ -54,14 +54,30 @@ pub struct Enforcer {
 impl Enforcer {
     /// Begins a run. With the number of a protection, the guest must have been started paused.
     pub fn new(protection: Option<u64>) -> Self {
-        let guest = if protection.is_some() { Guest::Paused } else { Guest::Running };
+        let guest = if protection.is_some() {
+            Guest::Paused
+        } else {
+            Guest::Running
+        };
         let (number, is_enforced) = (protection.unwrap_or(0), protection.is_some());
-        Self { number, is_enforced, end_ms: 0, timer_ms: None, guest, has_retry: false, is_held: false }
+        Self {
+            number,
+            is_enforced,
+            end_ms: 0,
+            timer_ms: None,
+            guest,
+            has_retry: false,
+            is_held: false,
+        }
     }
 
     /// Begins a run whose guest was started paused, and is held.
     pub fn held(protection: Option<u64>) -> Self {
-        Self { guest: Guest::Paused, is_held: true, ..Self::new(protection) }
+        Self {
+            guest: Guest::Paused,
+            is_held: true,
+            ..Self::new(protection)
+        }
     }
 
     /// Resumes the guest no more. The hypervisor has paused it for a move.
@@ -117,25 +133,38 @@ impl Enforcer {
 
     /// Returns the actions that are due.
     pub fn steps(&mut self, now_ms: u64) -> Vec<GuardStep> {
-        let (may_run, has_retry) = (!self.is_enforced || self.is_valid(now_ms), std::mem::take(&mut self.has_retry));
+        let (may_run, has_retry) = (
+            !self.is_enforced || self.is_valid(now_ms),
+            std::mem::take(&mut self.has_retry),
+        );
         let (guest, step) = match self.guest {
             Guest::Paused if may_run && !self.is_held => (Guest::Running, Some(GuardStep::Resume)),
             Guest::Running if !may_run => (Guest::Pausing, Some(GuardStep::Pause)),
-            Guest::Running => (Guest::Running, (has_retry && !self.is_held).then_some(GuardStep::Resume)),
+            Guest::Running => (
+                Guest::Running,
+                (has_retry && !self.is_held).then_some(GuardStep::Resume),
+            ),
             unchanged => (unchanged, None),
         };
         self.guest = guest;
 
         let timer_ms = (self.is_enforced && guest != Guest::Paused).then_some(self.end_ms);
         let is_new = std::mem::replace(&mut self.timer_ms, timer_ms) != timer_ms;
-        is_new.then_some(GuardStep::SetTimer(timer_ms)).into_iter().chain(step).collect()
+        is_new
+            .then_some(GuardStep::SetTimer(timer_ms))
+            .into_iter()
+            .chain(step)
+            .collect()
     }
 
     /// Returns the time from now until the permit has to be read again.
     pub fn next_look_ms(&self, now_ms: u64) -> Option<u64> {
         let left_ms = self.end_ms.saturating_sub(now_ms + PAUSE_MARGIN_MS);
-        let look_ms =
-            if left_ms == 0 { URGENT_LOOK_EVERY_MS } else { (left_ms / 2).max(URGENT_LOOK_EVERY_MS).min(left_ms) };
+        let look_ms = if left_ms == 0 {
+            URGENT_LOOK_EVERY_MS
+        } else {
+            (left_ms / 2).max(URGENT_LOOK_EVERY_MS).min(left_ms)
+        };
         self.is_enforced.then_some(look_ms.min(LOOK_EVERY_MS))
     }
 }

@@ -18,7 +18,11 @@ const LONGER_COUNTS_MS: u64 = 10_000;
 
 /// Returns the length of a lease that outlasts a few elections with this timeout.
 pub fn lease_ms(election_timeout_ms: u64) -> u64 {
-    election_timeout_ms.saturating_mul(4).saturating_add(BASE_MS).min(LEASE_MS_MAX).next_multiple_of(STEP_MS)
+    election_timeout_ms
+        .saturating_mul(4)
+        .saturating_add(BASE_MS)
+        .min(LEASE_MS_MAX)
+        .next_multiple_of(STEP_MS)
 }
 
 /// Returns the time after which a grant has certainly ended, if no clock is more than 10 % off.
@@ -41,8 +45,9 @@ impl LeaderContacts {
     /// at the end of an outage, the old leader is often heard just before an election replaces it.
     fn last_lasting_ms(self, lease_ms: u64) -> Option<u64> {
         let last_ms = self.last_ms?;
-        let outage =
-            self.gap_ms.filter(|(start_ms, end_ms)| *end_ms > start_ms + lease_ms && last_ms < end_ms + lease_ms);
+        let outage = self.gap_ms.filter(|(start_ms, end_ms)| {
+            *end_ms > start_ms + lease_ms && last_ms < end_ms + lease_ms
+        });
         Some(outage.map_or(last_ms, |(start_ms, _)| start_ms))
     }
 }
@@ -98,9 +103,16 @@ impl Grants {
 
     /// Returns the time at which the node has to be fenced, unless it gets a grant.
     fn fence_ms(&self, lease: &Lease, outage_end_ms: Option<u64>) -> Option<u64> {
-        let first_grant_ms = self.needed_since_ms.filter(|_| lease.fenced_at.is_none())? + wait_ms(lease.length_ms);
-        let grace_ms = outage_end_ms.filter(|end_ms| self.granted_ms < Some(*end_ms)).map(|end_ms| end_ms + GRACE_MS);
-        let earliest_ms = if self.granted_ms >= self.needed_since_ms { 0 } else { first_grant_ms };
+        let first_grant_ms =
+            self.needed_since_ms.filter(|_| lease.fenced_at.is_none())? + wait_ms(lease.length_ms);
+        let grace_ms = outage_end_ms
+            .filter(|end_ms| self.granted_ms < Some(*end_ms))
+            .map(|end_ms| end_ms + GRACE_MS);
+        let earliest_ms = if self.granted_ms >= self.needed_since_ms {
+            0
+        } else {
+            first_grant_ms
+        };
         Some(self.ended_ms.max(earliest_ms).max(grace_ms.unwrap_or(0)))
     }
 
@@ -120,16 +132,31 @@ impl Grantor {
     ///
     /// `usual_ms` is the length that this node would ask for. A lease of another node may be much shorter, because each
     /// node measures its own distance to the voters.
-    pub fn confirm(&mut self, state: &State, term: u64, now_ms: u64, heard: LeaderContacts, usual_ms: u64) -> bool {
+    pub fn confirm(
+        &mut self,
+        state: &State,
+        term: u64,
+        now_ms: u64,
+        heard: LeaderContacts,
+        usual_ms: u64,
+    ) -> bool {
         if term > self.term {
             (self.term, self.nodes) = (term, BTreeMap::new());
         }
         // No lease is shorter, so most calls look at none.
-        if self.confirmed_ms.is_none_or(|last_ms| now_ms > last_ms + BASE_MS) {
-            self.outage_ends_ms.retain(|_, end_ms| now_ms < *end_ms + GRACE_MS);
+        if self
+            .confirmed_ms
+            .is_none_or(|last_ms| now_ms > last_ms + BASE_MS)
+        {
+            self.outage_ends_ms
+                .retain(|_, end_ms| now_ms < *end_ms + GRACE_MS);
             for (node, lease) in &state.availability.leases {
                 let lease_ms = lease.length_ms.min(usual_ms);
-                if self.confirmed_ms.max(heard.last_lasting_ms(lease_ms)).is_none_or(|ms| now_ms > ms + lease_ms) {
+                if self
+                    .confirmed_ms
+                    .max(heard.last_lasting_ms(lease_ms))
+                    .is_none_or(|ms| now_ms > ms + lease_ms)
+                {
                     self.outage_ends_ms.insert(*node, now_ms);
                 }
             }
@@ -139,7 +166,10 @@ impl Grantor {
     }
 
     fn grants(&mut self, node: NodeId, lease: &Lease, now_ms: u64) -> &mut Grants {
-        let grants = self.nodes.entry(node).or_insert_with(|| Grants::new(lease, now_ms));
+        let grants = self
+            .nodes
+            .entry(node)
+            .or_insert_with(|| Grants::new(lease, now_ms));
         if grants.epoch != lease.epoch {
             *grants = Grants::new(lease, now_ms);
         }
@@ -154,7 +184,11 @@ impl Grantor {
         mut request: LeaseRequest,
         (arrived_ms, now_ms): (u64, u64),
     ) -> Option<u64> {
-        let lease = state.availability.leases.get(&node).filter(|lease| lease.epoch == request.epoch)?;
+        let lease = state
+            .availability
+            .leases
+            .get(&node)
+            .filter(|lease| lease.epoch == request.epoch)?;
         let grants = self.grants(node, lease, now_ms);
         request.length_ms = request.length_ms.clamp(BASE_MS, LEASE_MS_MAX);
         if lease.holder != Some(request.holder) {
@@ -165,7 +199,10 @@ impl Grantor {
             return None;
         }
 
-        if grants.wanted.is_none_or(|(ms, at_ms)| request.length_ms >= ms || now_ms > at_ms + LONGER_COUNTS_MS) {
+        if grants
+            .wanted
+            .is_none_or(|(ms, at_ms)| request.length_ms >= ms || now_ms > at_ms + LONGER_COUNTS_MS)
+        {
             grants.wanted = Some((request.length_ms, now_ms));
         }
         let length_ms = request.length_ms.min(grants.length_ms(lease));
@@ -177,27 +214,43 @@ impl Grantor {
     /// Returns the changes that are due, and the time of the next fence.
     pub fn decide(&mut self, state: &State, now_ms: u64) -> (Vec<AvailabilityChange>, Option<u64>) {
         let needing: BTreeSet<NodeId> = state.protected_vms().map(|(_, at, _)| at.node).collect();
-        self.nodes.retain(|node, _| state.availability.leases.contains_key(node));
+        self.nodes
+            .retain(|node, _| state.availability.leases.contains_key(node));
 
         let (mut changes, mut fences) = (Vec::new(), Vec::new());
         for (&node, lease) in &state.availability.leases {
             let outage_end_ms = self.outage_ends_ms.get(&node).copied();
             let (grants, epoch) = (self.grants(node, lease, now_ms), lease.epoch);
-            grants.needed_since_ms = needing.contains(&node).then(|| grants.needed_since_ms.unwrap_or(now_ms));
+            grants.needed_since_ms = needing
+                .contains(&node)
+                .then(|| grants.needed_since_ms.unwrap_or(now_ms));
             let fence_ms = grants.fence_ms(lease, outage_end_ms);
 
             // A host that has rebooted in time keeps its VMs, and with them all their writes.
             let is_free = lease.holder.is_none() || now_ms >= grants.ended_ms;
-            let candidate = grants.candidate.filter(|(it, at_ms)| is_free && now_ms <= at_ms + it.length_ms / 2);
+            let candidate = grants
+                .candidate
+                .filter(|(it, at_ms)| is_free && now_ms <= at_ms + it.length_ms / 2);
             let next = candidate.map(|(request, _)| (Some(request.holder), request.length_ms));
-            let next = next.or(fence_ms.filter(|ms| now_ms >= *ms).map(|_| (None, lease.length_ms)));
+            let next = next.or(fence_ms
+                .filter(|ms| now_ms >= *ms)
+                .map(|_| (None, lease.length_ms)));
             if let Some((holder, length_ms)) = next {
-                grants.closing.get_or_insert(AvailabilityChange::SetHolder { node, epoch, holder, length_ms });
+                grants.closing.get_or_insert(AvailabilityChange::SetHolder {
+                    node,
+                    epoch,
+                    holder,
+                    length_ms,
+                });
             }
 
             changes.extend(grants.closing.clone().or_else(|| {
                 fences.extend(fence_ms);
-                Some(AvailabilityChange::SetLength { node, epoch, length_ms: grants.new_length_ms(lease, now_ms)? })
+                Some(AvailabilityChange::SetLength {
+                    node,
+                    epoch,
+                    length_ms: grants.new_length_ms(lease, now_ms)?,
+                })
             }));
         }
         (changes, fences.into_iter().min())
@@ -206,7 +259,9 @@ impl Grantor {
     /// Records that a change was applied. No earlier one can follow it in the log.
     pub fn applied(&mut self, change: &AvailabilityChange) {
         if let AvailabilityChange::SetLength { node, .. } = change {
-            self.nodes.entry(*node).and_modify(|grants| grants.shorter_ms = None);
+            self.nodes
+                .entry(*node)
+                .and_modify(|grants| grants.shorter_ms = None);
         }
     }
 }

@@ -9,7 +9,10 @@ use serde::{Deserialize, Serialize};
 use crate::fit::Load;
 use crate::index_tables::VmSet;
 use crate::limits::EVENT_REASON_BYTES_MAX;
-use crate::{AvailabilityChange, DiskId, EventKind, NodeId, Placement, Power, Replica, State, UnixMs, Vm, VmId};
+use crate::{
+    AvailabilityChange, DiskId, EventKind, NodeId, Placement, Power, Replica, State, UnixMs, Vm,
+    VmId,
+};
 
 /// Voters below which the loss of a host can end the majority, so that a lease would only pause guests.
 const VOTERS_MIN: usize = 3;
@@ -61,7 +64,10 @@ impl CopyAge {
 impl ProtectionGap {
     /// Creates a reason with its advice.
     pub fn new(reason: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self { reason: reason.into(), advice: advice.into() }
+        Self {
+            reason: reason.into(),
+            advice: advice.into(),
+        }
     }
 }
 
@@ -92,12 +98,18 @@ impl State {
     }
 
     fn replicas_for_failover(&self, vm: &Vm) -> BTreeMap<NodeId, Replica> {
-        self.group_for_failover(DiskId::of_vm(vm.id)).map(|group| self.replicas_of(&group)).unwrap_or_default()
+        self.group_for_failover(DiskId::of_vm(vm.id))
+            .map(|group| self.replicas_of(&group))
+            .unwrap_or_default()
     }
 
     /// Returns the nodes with a whole replica of a VM.
     pub fn whole_replicas(&self, vm: &Vm) -> BTreeSet<NodeId> {
-        self.replicas_for_failover(vm).into_iter().filter(|(_, it)| it.is_whole()).map(|(node, _)| node).collect()
+        self.replicas_for_failover(vm)
+            .into_iter()
+            .filter(|(_, it)| it.is_whole())
+            .map(|(node, _)| node)
+            .collect()
     }
 
     /// Returns the reason why no failover of a VM with `ha` is possible, so that its guest need not depend on a lease.
@@ -105,14 +117,23 @@ impl State {
         let name = &vm.name;
         if voters < VOTERS_MIN {
             let advice = "add hosts, or a small one with `blixard node --witness`, and see `blixard cluster voters`";
-            return Some(ProtectionGap::new(format!("the cluster has fewer than {VOTERS_MIN} voters"), advice));
+            return Some(ProtectionGap::new(
+                format!("the cluster has fewer than {VOTERS_MIN} voters"),
+                advice,
+            ));
         }
         if let Some(node) = self.definition(vm).placement.node {
             let advice = format!("run `blixard vm set {name} --unset node`");
-            return Some(ProtectionGap::new(format!("it is pinned to node {node}"), advice));
+            return Some(ProtectionGap::new(
+                format!("it is pinned to node {node}"),
+                advice,
+            ));
         }
         if vm.placement.is_none() {
-            return Some(ProtectionGap::new("it has no node", format!("see `blixard vm explain {name}`")));
+            return Some(ProtectionGap::new(
+                "it has no node",
+                format!("see `blixard vm explain {name}`"),
+            ));
         }
 
         let replicas = self.replicas_for_failover(vm);
@@ -138,8 +159,13 @@ impl State {
     pub fn plan_protections(&self, voters: usize) -> Vec<AvailabilityChange> {
         let change = |vm: &Vm| {
             let is_wanted = self.definition(vm).ha && self.lacks_for_failover(vm, voters).is_none();
-            match (is_wanted, self.availability.protections.contains_key(&vm.id)) {
-                (true, false) if !vm.desired.deleting && !self.moves.active.contains_key(&vm.id) => {
+            match (
+                is_wanted,
+                self.availability.protections.contains_key(&vm.id),
+            ) {
+                (true, false)
+                    if !vm.desired.deleting && !self.moves.active.contains_key(&vm.id) =>
+                {
                     Some(AvailabilityChange::Protect(vm.id))
                 }
                 (false, true) => Some(AvailabilityChange::Unprotect(vm.id)),
@@ -147,28 +173,52 @@ impl State {
             }
         };
         let protected = self.availability.protections.keys().copied();
-        let ids: BTreeSet<VmId> = self.vms_in(VmSet::Replicated).map(|vm| vm.id).chain(protected).collect();
-        ids.iter().filter_map(|id| change(self.vms.get(id)?)).collect()
+        let ids: BTreeSet<VmId> = self
+            .vms_in(VmSet::Replicated)
+            .map(|vm| vm.id)
+            .chain(protected)
+            .collect();
+        ids.iter()
+            .filter_map(|id| change(self.vms.get(id)?))
+            .collect()
     }
 
     /// Returns the nodes that were lost several times lately. They get VMs and replicas only if no other node can.
     pub fn nodes_set_aside(&self, now: UnixMs) -> BTreeSet<NodeId> {
         let mut losses: BTreeMap<NodeId, usize> = BTreeMap::new();
         // A cluster that has never protected a VM places VMs as earlier releases did.
-        let events = self.history.events.iter().filter(|_| !self.availability.leases.is_empty());
+        let events = self
+            .history
+            .events
+            .iter()
+            .filter(|_| !self.availability.leases.is_empty());
         for event in events.filter(|event| now.since_ms(event.at) < SET_ASIDE_MS) {
             if let EventKind::NodeLost { node } = event.what {
                 *losses.entry(node).or_default() += 1;
             }
         }
-        losses.into_iter().filter(|(_, count)| *count >= SET_ASIDE_LOSSES).map(|(node, _)| node).collect()
+        losses
+            .into_iter()
+            .filter(|(_, count)| *count >= SET_ASIDE_LOSSES)
+            .map(|(node, _)| node)
+            .collect()
     }
 
     /// Returns the VMs of these nodes that fail over by themselves, in the order in which they do.
     pub fn movable_vms(&self, nodes: &BTreeSet<NodeId>) -> Vec<&Vm> {
-        let is_enforced = |vm: &&Vm| self.availability.protections.get(&vm.id).is_some_and(|it| it.is_enforced);
-        let enforced = nodes.iter().flat_map(|node| self.vms_on(*node)).filter(is_enforced);
-        let mut vms: Vec<&Vm> = enforced.filter(|vm| vm.should_run() && self.definition(vm).ha).collect();
+        let is_enforced = |vm: &&Vm| {
+            self.availability
+                .protections
+                .get(&vm.id)
+                .is_some_and(|it| it.is_enforced)
+        };
+        let enforced = nodes
+            .iter()
+            .flat_map(|node| self.vms_on(*node))
+            .filter(is_enforced);
+        let mut vms: Vec<&Vm> = enforced
+            .filter(|vm| vm.should_run() && self.definition(vm).ha)
+            .collect();
         vms.sort_by_key(|vm| (Reverse(self.definition(vm).priority), vm.created_at, vm.id));
         vms
     }
@@ -182,7 +232,13 @@ impl State {
         now: UnixMs,
         copy: impl Fn(VmId, NodeId) -> Option<CopyAge>,
     ) -> Vec<Move> {
-        self.moves(&self.loads(None), lost, open, (now, &self.nodes_set_aside(now)), &copy)
+        self.moves(
+            &self.loads(None),
+            lost,
+            open,
+            (now, &self.nodes_set_aside(now)),
+            &copy,
+        )
     }
 
     fn moves<'a>(
@@ -193,21 +249,50 @@ impl State {
         (now, set_aside): (UnixMs, &BTreeSet<NodeId>),
         copy: &dyn Fn(VmId, NodeId) -> Option<CopyAge>,
     ) -> Vec<Move> {
-        let mut room = Room { before: loads, changed: BTreeMap::new() };
-        let is_open = |node: &NodeId| open.contains(node) && !lost.contains(node) && !self.is_fenced(*node);
+        let mut room = Room {
+            before: loads,
+            changed: BTreeMap::new(),
+        };
+        let is_open =
+            |node: &NodeId| open.contains(node) && !lost.contains(node) && !self.is_fenced(*node);
 
         let mut moves = Vec::new();
-        for (vm, from) in self.movable_vms(lost).into_iter().filter_map(|vm| Some((vm, vm.placement?))) {
+        for (vm, from) in self
+            .movable_vms(lost)
+            .into_iter()
+            .filter_map(|vm| Some((vm, vm.placement?)))
+        {
             let (is_stateless, definition) = (self.is_stateless(vm), self.definition(vm));
-            let nodes = if is_stateless { self.nodes.keys().copied().collect() } else { self.whole_replicas(vm) };
+            let nodes = if is_stateless {
+                self.nodes.keys().copied().collect()
+            } else {
+                self.whole_replicas(vm)
+            };
             // The guest has written nothing since the fence.
-            let fenced_at = self.availability.leases.get(&from.node).and_then(|lease| lease.fenced_at);
-            let age_ms_max = definition.max_loss().ms().saturating_add(fenced_at.map_or(0, |at| now.since_ms(at)));
+            let fenced_at = self
+                .availability
+                .leases
+                .get(&from.node)
+                .and_then(|lease| lease.fenced_at);
+            let age_ms_max = definition
+                .max_loss()
+                .ms()
+                .saturating_add(fenced_at.map_or(0, |at| now.since_ms(at)));
 
             let choice = |node: NodeId| {
-                let member = self.nodes.get(&node).filter(|_| is_open(&node)).ok_or("it is lost")?;
-                let fit = self.can_restart(member, vm, room.load(node), is_open).map_err(|why| why.to_string())?;
-                let copy = if is_stateless { None } else { Some(copy(vm.id, node).ok_or("it reports no point")?) };
+                let member = self
+                    .nodes
+                    .get(&node)
+                    .filter(|_| is_open(&node))
+                    .ok_or("it is lost")?;
+                let fit = self
+                    .can_restart(member, vm, room.load(node), is_open)
+                    .map_err(|why| why.to_string())?;
+                let copy = if is_stateless {
+                    None
+                } else {
+                    Some(copy(vm.id, node).ok_or("it reports no point")?)
+                };
                 if copy.is_some_and(|copy| copy.age_ms > age_ms_max) {
                     let (limit, name) = (definition.max_loss(), &vm.name);
                     return Err(format!(
@@ -215,19 +300,49 @@ impl State {
                     ));
                 }
                 let age_ms = copy.map(|copy| copy.age_ms);
-                Ok(((set_aside.contains(&node), age_ms, fit.cost(definition.placement.strategy), node), copy))
+                Ok((
+                    (
+                        set_aside.contains(&node),
+                        age_ms,
+                        fit.cost(definition.placement.strategy),
+                        node,
+                    ),
+                    copy,
+                ))
             };
-            let choices: Vec<_> = nodes.into_iter().filter(|it| *it != from.node).map(|it| (it, choice(it))).collect();
+            let choices: Vec<_> = nodes
+                .into_iter()
+                .filter(|it| *it != from.node)
+                .map(|it| (it, choice(it)))
+                .collect();
 
-            let best = choices.iter().filter_map(|(_, choice)| choice.as_ref().ok()).min_by_key(|(rank, _)| *rank);
+            let best = choices
+                .iter()
+                .filter_map(|(_, choice)| choice.as_ref().ok())
+                .min_by_key(|(rank, _)| *rank);
             moves.push(match best.copied() {
                 Some(((.., node), copy)) => {
-                    room.changed.entry(node).or_insert_with(|| loads[&node].clone()).add(self, vm);
-                    Move { vm: vm.id, from, to: Ok(node), copy }
+                    room.changed
+                        .entry(node)
+                        .or_insert_with(|| loads[&node].clone())
+                        .add(self, vm);
+                    Move {
+                        vm: vm.id,
+                        from,
+                        to: Ok(node),
+                        copy,
+                    }
                 }
                 None => {
-                    let refusals = choices.into_iter().filter_map(|(node, choice)| Some((node, choice.err()?)));
-                    Move { vm: vm.id, from, to: Err(summary(refusals)), copy: None }
+                    let refusals = choices
+                        .into_iter()
+                        .filter_map(|(node, choice)| Some((node, choice.err()?)));
+                    Move {
+                        vm: vm.id,
+                        from,
+                        to: Err(summary(refusals)),
+                        copy: None,
+                    }
                 }
             });
         }
@@ -235,65 +350,130 @@ impl State {
     }
 
     /// Returns an entry for each selected VM with `ha`: none if it is protected, otherwise the reason.
-    pub fn protection_gaps(&self, is_selected: impl Fn(&Vm) -> bool) -> BTreeMap<VmId, Option<ProtectionGap>> {
-        let vms: Vec<&Vm> =
-            self.vms_in(VmSet::Replicated).filter(|vm| is_selected(vm) && self.definition(vm).ha).collect();
-        let nodes: BTreeSet<NodeId> = vms.iter().filter_map(|vm| Some(vm.placement?.node)).collect();
-        let loads = if nodes.is_empty() { BTreeMap::new() } else { self.loads(None) };
-        let open = self.nodes.keys().copied().filter(|node| !self.history.lost.contains(node)).collect();
+    pub fn protection_gaps(
+        &self,
+        is_selected: impl Fn(&Vm) -> bool,
+    ) -> BTreeMap<VmId, Option<ProtectionGap>> {
+        let vms: Vec<&Vm> = self
+            .vms_in(VmSet::Replicated)
+            .filter(|vm| is_selected(vm) && self.definition(vm).ha)
+            .collect();
+        let nodes: BTreeSet<NodeId> = vms
+            .iter()
+            .filter_map(|vm| Some(vm.placement?.node))
+            .collect();
+        let loads = if nodes.is_empty() {
+            BTreeMap::new()
+        } else {
+            self.loads(None)
+        };
+        let open = self
+            .nodes
+            .keys()
+            .copied()
+            .filter(|node| !self.history.lost.contains(node))
+            .collect();
 
         // The state does not know the ages of replicas. It knows those that have fallen behind.
         let fresh = |_, _| Some(CopyAge::new(UnixMs(0), 0));
-        let moves_of = |node| self.moves(&loads, &[node].into(), &open, (UnixMs(0), &BTreeSet::new()), &fresh);
-        let mut moves: BTreeMap<VmId, Move> = nodes.into_iter().flat_map(moves_of).map(|it| (it.vm, it)).collect();
-        vms.into_iter().map(|vm| (vm.id, self.gap(vm, moves.remove(&vm.id)))).collect()
+        let moves_of = |node| {
+            self.moves(
+                &loads,
+                &[node].into(),
+                &open,
+                (UnixMs(0), &BTreeSet::new()),
+                &fresh,
+            )
+        };
+        let mut moves: BTreeMap<VmId, Move> = nodes
+            .into_iter()
+            .flat_map(moves_of)
+            .map(|it| (it.vm, it))
+            .collect();
+        vms.into_iter()
+            .map(|vm| (vm.id, self.gap(vm, moves.remove(&vm.id))))
+            .collect()
     }
 
     fn gap(&self, vm: &Vm, planned: Option<Move>) -> Option<ProtectionGap> {
-        const ROOM: &str = "start or add a node, or make room; `blixard cluster what-if` shows the plan";
+        const ROOM: &str =
+            "start or add a node, or make room; `blixard cluster what-if` shows the plan";
 
-        let voters = self.history.voters.iter().filter(|voter| self.nodes.contains_key(voter)).count();
+        let voters = self
+            .history
+            .voters
+            .iter()
+            .filter(|voter| self.nodes.contains_key(voter))
+            .count();
         if let Some(gap) = self.lacks_for_failover(vm, voters) {
             return Some(gap);
         }
         let (name, definition) = (&vm.name, self.definition(vm));
-        let protection = self.availability.protections.get(&vm.id).filter(|protection| protection.is_enforced);
+        let protection = self
+            .availability
+            .protections
+            .get(&vm.id)
+            .filter(|protection| protection.is_enforced);
         let lost = self.history.voters.intersection(&self.history.lost).count();
-        let is_voter = |at: Placement| self.history.voters.contains(&at.node) && !self.history.lost.contains(&at.node);
-        let is_behind = !self.replicas_for_failover(vm).values().any(|replica| *replica == Replica::Whole);
+        let is_voter = |at: Placement| {
+            self.history.voters.contains(&at.node) && !self.history.lost.contains(&at.node)
+        };
+        let is_behind = !self
+            .replicas_for_failover(vm)
+            .values()
+            .any(|replica| *replica == Replica::Whole);
 
-        Some(match (protection.map(|protection| &protection.obstacle), planned.map(|planned| planned.to)) {
-            (None, _) if !vm.should_run() => {
-                ProtectionGap::new("it does not run", "protection begins with its next start")
-            }
-            (None, _) => ProtectionGap::new(
-                "its guard does not enforce the lease yet",
-                "wait a moment; if this lasts, `blixard doctor` on its node says why",
-            ),
-            (Some(Some(obstacle)), _) => {
-                ProtectionGap::new(format!("it cannot leave its lost node ({obstacle})"), ROOM)
-            }
-            (_, Some(Err(reason))) => ProtectionGap::new(format!("no other node could take it ({reason})"), ROOM),
-            _ if (lost + usize::from(vm.placement.is_some_and(is_voter))) * 2 >= voters => {
-                ProtectionGap::new("the loss of its node would end the majority", "bring back the lost voters")
-            }
-            _ if self.is_stateless(vm) => return None,
-            _ if is_behind => ProtectionGap::new(
-                "its replica has fallen behind",
-                format!("`blixard vm status {name}` shows the cause"),
-            ),
-            _ if definition.rpo.ms() > definition.max_loss().ms() => ProtectionGap::new(
-                format!("its replica may lack {}, and a failover accepts {}", definition.rpo, definition.max_loss()),
-                format!("change --rpo or --max-loss with `blixard vm set {name}`"),
-            ),
-            _ => return None,
-        })
+        Some(
+            match (
+                protection.map(|protection| &protection.obstacle),
+                planned.map(|planned| planned.to),
+            ) {
+                (None, _) if !vm.should_run() => {
+                    ProtectionGap::new("it does not run", "protection begins with its next start")
+                }
+                (None, _) => ProtectionGap::new(
+                    "its guard does not enforce the lease yet",
+                    "wait a moment; if this lasts, `blixard doctor` on its node says why",
+                ),
+                (Some(Some(obstacle)), _) => {
+                    ProtectionGap::new(format!("it cannot leave its lost node ({obstacle})"), ROOM)
+                }
+                (_, Some(Err(reason))) => {
+                    ProtectionGap::new(format!("no other node could take it ({reason})"), ROOM)
+                }
+                _ if (lost + usize::from(vm.placement.is_some_and(is_voter))) * 2 >= voters => {
+                    ProtectionGap::new(
+                        "the loss of its node would end the majority",
+                        "bring back the lost voters",
+                    )
+                }
+                _ if self.is_stateless(vm) => return None,
+                _ if is_behind => ProtectionGap::new(
+                    "its replica has fallen behind",
+                    format!("`blixard vm status {name}` shows the cause"),
+                ),
+                _ if definition.rpo.ms() > definition.max_loss().ms() => ProtectionGap::new(
+                    format!(
+                        "its replica may lack {}, and a failover accepts {}",
+                        definition.rpo,
+                        definition.max_loss()
+                    ),
+                    format!("change --rpo or --max-loss with `blixard vm set {name}`"),
+                ),
+                _ => return None,
+            },
+        )
     }
 }
 
 /// Joins the reasons of nodes, as far as they fit into an event.
 fn summary(refusals: impl Iterator<Item = (NodeId, String)>) -> String {
-    let mut text = Vec::from_iter(refusals.map(|(node, reason)| format!("node {node}: {reason}"))).join("; ");
+    let mut text =
+        Vec::from_iter(refusals.map(|(node, reason)| format!("node {node}: {reason}"))).join("; ");
     text.truncate(text.floor_char_boundary(EVENT_REASON_BYTES_MAX));
-    if text.is_empty() { "no other node has a whole replica".to_owned() } else { text }
+    if text.is_empty() {
+        "no other node has a whole replica".to_owned()
+    } else {
+        text
+    }
 }

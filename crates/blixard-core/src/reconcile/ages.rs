@@ -33,7 +33,9 @@ impl Ages {
         for (id, vm) in &mut local.vms {
             // This estimate is for a state seen for the first time. Unless this is the first look, the state began
             // after the last one.
-            let since_last_look = self.looked_ms.map_or(u64::MAX, |looked_ms| steady_ms.saturating_sub(looked_ms));
+            let since_last_look = self
+                .looked_ms
+                .map_or(u64::MAX, |looked_ms| steady_ms.saturating_sub(looked_ms));
             vm.for_ms = match dated(&vm.state) {
                 Some(date) if date <= now => now.since_ms(date).min(since_last_look),
                 // A date in the future does not show how long ago something happened, and no vm should wait because of
@@ -45,12 +47,24 @@ impl Ages {
                 // The order may fail, and then the vm is still in its previous state.
                 continue;
             }
-            let age = self.vms.entry(*id).or_insert_with(|| Age { was: vm.clone(), first_seen_ms: steady_ms });
-            let at_first = LocalVm { for_ms: age.was.for_ms, ..vm.clone() };
+            let age = self.vms.entry(*id).or_insert_with(|| Age {
+                was: vm.clone(),
+                first_seen_ms: steady_ms,
+            });
+            let at_first = LocalVm {
+                for_ms: age.was.for_ms,
+                ..vm.clone()
+            };
             if at_first == age.was {
-                vm.for_ms = age.was.for_ms.saturating_add(steady_ms.saturating_sub(age.first_seen_ms));
+                vm.for_ms = age
+                    .was
+                    .for_ms
+                    .saturating_add(steady_ms.saturating_sub(age.first_seen_ms));
             } else {
-                *age = Age { was: vm.clone(), first_seen_ms: steady_ms };
+                *age = Age {
+                    was: vm.clone(),
+                    first_seen_ms: steady_ms,
+                };
             }
         }
         self.looked_ms = Some(steady_ms);

@@ -9,16 +9,24 @@ use crate::{Change, DiskId, NodeId, Placement, State, Vm, VmId};
 impl State {
     /// Returns true if a VM's own disk is known to have been made, so that a node must not create it.
     pub fn is_disk_made(&self, vm: VmId) -> bool {
-        self.disks.get(&DiskId::of_vm(vm)).is_some_and(|disk| disk.is_made)
+        self.disks
+            .get(&DiskId::of_vm(vm))
+            .is_some_and(|disk| disk.is_made)
     }
 
     /// Returns the VMs on a node whose disk was made, and is no longer there.
     pub fn vms_with_missing_disk(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
-        let is_on_its_way =
-            |vm: VmId| self.points_of(vm).is_restoring() || self.storage.promotions.contains_key(&DiskId::of_vm(vm));
-        self.vms_on(node).filter(move |vm| !is_on_its_way(vm.id)).filter(move |vm| {
-            self.disks.get(&DiskId::of_vm(vm.id)).is_some_and(|disk| disk.is_made && !disk.holders.contains(&node))
-        })
+        let is_on_its_way = |vm: VmId| {
+            self.points_of(vm).is_restoring()
+                || self.storage.promotions.contains_key(&DiskId::of_vm(vm))
+        };
+        self.vms_on(node)
+            .filter(move |vm| !is_on_its_way(vm.id))
+            .filter(move |vm| {
+                self.disks
+                    .get(&DiskId::of_vm(vm.id))
+                    .is_some_and(|disk| disk.is_made && !disk.holders.contains(&node))
+            })
     }
 }
 
@@ -27,27 +35,49 @@ impl LocalView {
     /// operator removes them.
     pub fn stray_vms<'a>(&'a self, me: NodeId, state: &'a State) -> impl Iterator<Item = VmId> {
         let node_of = |id: &VmId| Some(state.vms.get(id)?.placement?.node);
-        self.vms.keys().copied().filter(move |id| node_of(id) != Some(me))
+        self.vms
+            .keys()
+            .copied()
+            .filter(move |id| node_of(id) != Some(me))
     }
 }
 
 /// Reports whether this host has the disk of a VM that is placed here, unless the state already says the same.
 pub(super) fn report(vm: VmId, at: Placement, state: &State, local: &LocalView, plan: &mut Plan) {
     // During a launch, a new file may be visible before it is durable.
-    if local.vms.get(&vm).is_some_and(|found| matches!(found.state, LocalVmState::Busy { .. })) {
+    if local
+        .vms
+        .get(&vm)
+        .is_some_and(|found| matches!(found.state, LocalVmState::Busy { .. }))
+    {
         return;
     }
 
     let disk = DiskId::of_vm(vm);
     let present = local.disks.contains(&disk);
-    if state.disks.get(&disk).is_some_and(|record| record.holders.contains(&at.node) != present) {
-        plan.push(Action::Propose(Change::ReportVmDisk { disk, node: at.node, epoch: at.epoch, present }));
+    if state
+        .disks
+        .get(&disk)
+        .is_some_and(|record| record.holders.contains(&at.node) != present)
+    {
+        plan.push(Action::Propose(Change::ReportVmDisk {
+            disk,
+            node: at.node,
+            epoch: at.epoch,
+            present,
+        }));
     }
 }
 
 /// Returns true for the folder that a VM without a disk has left behind in a failover. It has only records and logs.
 pub(super) fn is_obsolete(id: VmId, found: &LocalVm, state: &State, local: &LocalView) -> bool {
-    let Some(vm) = state.vms.get(&id).filter(|vm| (1..vm.epoch).contains(&found.epoch)) else { return false };
+    let Some(vm) = state
+        .vms
+        .get(&id)
+        .filter(|vm| (1..vm.epoch).contains(&found.epoch))
+    else {
+        return false;
+    };
     let definition = state.definition(vm);
     definition.ha && definition.disks.is_empty() && !local.disks.contains(&DiskId::of_vm(id))
 }
@@ -57,7 +87,9 @@ pub(super) fn delete(vm: VmId, found: &LocalVm, plan: &mut Plan) {
     match found.state {
         LocalVmState::Busy { .. } => {}
         LocalVmState::Running { .. } => plan.push(Action::Kill { vm }),
-        LocalVmState::Exited { .. } | LocalVmState::LaunchFailed { .. } | LocalVmState::Damaged { .. } => {
+        LocalVmState::Exited { .. }
+        | LocalVmState::LaunchFailed { .. }
+        | LocalVmState::Damaged { .. } => {
             plan.push(Action::Remove { vm });
         }
     }

@@ -10,11 +10,23 @@ use crate::{Change, ImageId, NodeId, State, UnixMs};
 const FAILURE_LOOK_MS: u64 = 1000;
 
 /// Plans the actions for every image that is here or should be.
-pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, needs: &Needs, now: UnixMs, plan: &mut Plan) {
+pub(super) fn reconcile(
+    me: NodeId,
+    state: &State,
+    local: &LocalView,
+    needs: &Needs,
+    now: UnixMs,
+    plan: &mut Plan,
+) {
     // A vm that the state no longer contains may still have a disk based on an image that the catalog no longer
     // contains.
     let has_strays = local.vms.keys().any(|id| !state.vms.contains_key(id));
-    let ids: BTreeSet<ImageId> = local.images.keys().chain(state.images.keys()).copied().collect();
+    let ids: BTreeSet<ImageId> = local
+        .images
+        .keys()
+        .chain(state.images.keys())
+        .copied()
+        .collect();
     for id in ids {
         let here = local.images.get(&id);
         let Some(image) = state.images.get(&id) else {
@@ -27,25 +39,48 @@ pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, needs: &Ne
         // While the image is being imported or given up here, the command for that reports the change.
         let is_reported = matches!(here, Some(LocalImage::Importing | LocalImage::Evicting));
         if !is_reported && present != image.holders.contains(&me) {
-            plan.push(Action::Propose(Change::ReportCopy { image: id, node: me, present }));
+            plan.push(Action::Propose(Change::ReportCopy {
+                image: id,
+                node: me,
+                present,
+            }));
         }
-        if let Some(record) = local.boots.get(&id).filter(|record| state.wants_boot(id, record)) {
-            plan.push(Action::Propose(Change::RecordBoot { image: id, node: me, record: record.clone() }));
+        if let Some(record) = local
+            .boots
+            .get(&id)
+            .filter(|record| state.wants_boot(id, record))
+        {
+            plan.push(Action::Propose(Change::RecordBoot {
+                image: id,
+                node: me,
+                record: record.clone(),
+            }));
         }
         let copy = image.wanted.contains(&me).then_some(Need::Copy);
         let Some(need) = needs.get(&id).copied().max(copy) else {
-            let is_assigned = state.prefetches_of(id).any(|(node, prefetch)| node == me && !prefetch.is_refused);
+            let is_assigned = state
+                .prefetches_of(id)
+                .any(|(node, prefetch)| node == me && !prefetch.is_refused);
             match here {
                 None if is_assigned => plan.push(Action::Prefetch { image: id }),
-                Some(LocalImage::Prefetching) if !is_assigned => plan.push(Action::CancelPrefetch { image: id }),
-                Some(LocalImage::Fetching { need: Some(_), .. }) => plan.push(Action::CancelFetch { image: id }),
+                Some(LocalImage::Prefetching) if !is_assigned => {
+                    plan.push(Action::CancelPrefetch { image: id })
+                }
+                Some(LocalImage::Fetching { need: Some(_), .. }) => {
+                    plan.push(Action::CancelFetch { image: id })
+                }
                 _ => {}
             }
             continue;
         };
         match here {
-            None | Some(LocalImage::Prefetching) => plan.push(Action::FetchImage { image: id, need }),
-            Some(LocalImage::Fetching { need: known, failure }) => {
+            None | Some(LocalImage::Prefetching) => {
+                plan.push(Action::FetchImage { image: id, need })
+            }
+            Some(LocalImage::Fetching {
+                need: known,
+                failure,
+            }) => {
                 if *known != Some(need) {
                     plan.push(Action::FetchImage { image: id, need });
                 }

@@ -3,16 +3,18 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Action, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan, disks};
+use super::{
+    Action, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan, disks,
+};
 use crate::limits::REASON_BYTES_MAX;
 use crate::{
-    Change, DiskId, ImageId, ImageName, Migration, MoveChange, MoveStage, MoveStep, NodeId, Observed, Phase, Placement,
-    Power, RestartPolicy, State, UnixMs, Vm, VmDefinition, VmId, Volume,
+    Change, DiskId, ImageId, ImageName, Migration, MoveChange, MoveStage, MoveStep, NodeId,
+    Observed, Phase, Placement, Power, RestartPolicy, State, UnixMs, Vm, VmDefinition, VmId,
+    Volume,
 };
 
 /// Advice that follows the reason why a vm's folder cannot be used. Only a person can judge whether its disk is intact.
-const DAMAGED_ADVICE: &str =
-    ". Its disk is left as it is in the vm's folder: restore that file, or delete the vm to give the disk up";
+const DAMAGED_ADVICE: &str = ". Its disk is left as it is in the vm's folder: restore that file, or delete the vm to give the disk up";
 /// Reason of a VM whose folder is from an earlier time on this host. The VM may have run elsewhere since.
 const EARLIER_PLACEMENT: &str = "its node still has its files from an earlier placement, which may be outdated: move \
     the vm's folder out of vms/ in the node's data directory to start from the image, or delete the vm";
@@ -44,18 +46,43 @@ pub(super) fn plan_removed_node(local: &LocalView, plan: &mut Plan) {
 }
 
 /// Plans the actions for every vm that is here or should be, and returns the images that they need.
-pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixMs, plan: &mut Plan) -> Needs {
-    let mut needs: Needs =
-        state.vms_copied_to(me).flat_map(|vm| state.images_of(vm)).map(|image| (image, Need::Copy)).collect();
-    let mut boot_slots = BOOTING_MAX.saturating_sub(local.vms.values().filter(|vm| is_booting(vm)).count());
-    let ids: BTreeSet<VmId> = local.vms.keys().copied().chain(state.vms_on(me).map(|vm| vm.id)).collect();
+pub(super) fn reconcile(
+    me: NodeId,
+    state: &State,
+    local: &LocalView,
+    now: UnixMs,
+    plan: &mut Plan,
+) -> Needs {
+    let mut needs: Needs = state
+        .vms_copied_to(me)
+        .flat_map(|vm| state.images_of(vm))
+        .map(|image| (image, Need::Copy))
+        .collect();
+    let mut boot_slots =
+        BOOTING_MAX.saturating_sub(local.vms.values().filter(|vm| is_booting(vm)).count());
+    let ids: BTreeSet<VmId> = local
+        .vms
+        .keys()
+        .copied()
+        .chain(state.vms_on(me).map(|vm| vm.id))
+        .collect();
     // Guests of a higher priority get the first of the boot slots.
     let mut ids = Vec::from_iter(ids);
-    ids.sort_by_cached_key(|id| Reverse(state.vms.get(id).map_or(0, |vm| state.definition(vm).priority)));
+    ids.sort_by_cached_key(|id| {
+        Reverse(
+            state
+                .vms
+                .get(id)
+                .map_or(0, |vm| state.definition(vm).priority),
+        )
+    });
     for id in ids {
         let here = local.vms.get(&id);
-        let placed =
-            state.vms.get(&id).and_then(|vm| vm.placement.filter(|placed| placed.node == me).map(|at| (vm, at)));
+        let placed = state.vms.get(&id).and_then(|vm| {
+            vm.placement
+                .filter(|placed| placed.node == me)
+                .map(|at| (vm, at))
+        });
         let reads_lazily = local.lazy.contains(&id);
         if let Some((vm, _)) = placed.filter(|(vm, _)| !vm.desired.deleting) {
             let need = match vm.desired.power {
@@ -66,11 +93,16 @@ pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixM
             };
             for image in state.images_of(vm) {
                 let need = if image == vm.image() { need } else { Need::Vm };
-                needs.entry(image).and_modify(|known| *known = need.max(*known)).or_insert(need);
+                needs
+                    .entry(image)
+                    .and_modify(|known| *known = need.max(*known))
+                    .or_insert(need);
             }
         }
         match (placed, here) {
-            (_, Some(found)) if disks::is_obsolete(id, found, state, local) => disks::delete(id, found, plan),
+            (_, Some(found)) if disks::is_obsolete(id, found, state, local) => {
+                disks::delete(id, found, plan)
+            }
             (Some((_, at)), Some(found)) if found.epoch > at.epoch => {
                 // The host knows a later placement than the replica, which has to catch up first.
             }
@@ -90,7 +122,10 @@ pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixM
                 let definition = state.definition(vm);
                 let is_bootable = local.bootable.contains(&vm.image())
                     && manifest.is_some_and(|manifest| definition.is_lazy(manifest));
-                let cds = definition.hardware.cd_images().filter_map(|name| state.image_named(name));
+                let cds = definition
+                    .hardware
+                    .cd_images()
+                    .filter_map(|name| state.image_named(name));
                 let awaited_cd = cds
                     .map(|cd| (&cd.name, local.images.get(&cd.id)))
                     .find(|(_, here)| *here != Some(&LocalImage::Complete));
@@ -111,27 +146,42 @@ pub(super) fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixM
                     plan,
                 };
                 match (earlier, vm.desired.power) {
-                    _ if is_promoting => context.await_promotion(earlier, migration.is_some_and(|it| it.is_live)),
+                    _ if is_promoting => {
+                        context.await_promotion(earlier, migration.is_some_and(|it| it.is_live))
+                    }
                     (Some(earlier), _) => context.blocked_by(earlier),
-                    _ if let Some((it, reason)) = migration.zip(state.check_handover(id, local.holder).err()) => {
+                    _ if let Some((it, reason)) =
+                        migration.zip(state.check_handover(id, local.holder).err()) =>
+                    {
                         context.take_step(it, MoveStep::Cancel(reason.to_owned()));
                     }
                     _ if migration.is_some_and(|it| it.stage != MoveStage::Copying) => {
                         // A move that does not know of a new disk would leave it behind.
-                        let is_known = !local.disks.contains(&DiskId::of_vm(id)) || state.is_disk_made(id);
-                        context.leave(found, migration.filter(|it| it.stage == MoveStage::Stopping && is_known));
+                        let is_known =
+                            !local.disks.contains(&DiskId::of_vm(id)) || state.is_disk_made(id);
+                        context.leave(
+                            found,
+                            migration.filter(|it| it.stage == MoveStage::Stopping && is_known),
+                        );
                     }
                     // The new node may have the guest already. Another one starts only if the move is cancelled.
-                    _ if let Some(migration) = migration.filter(|it| it.is_live && !has_guest(found)) => {
-                        context.take_step(migration, MoveStep::Cancel("its guest has ended".to_owned()));
+                    _ if let Some(migration) =
+                        migration.filter(|it| it.is_live && !has_guest(found)) =>
+                    {
+                        context.take_step(
+                            migration,
+                            MoveStep::Cancel("its guest has ended".to_owned()),
+                        );
                     }
                     (None, Power::On) => context.on(found),
                     (None, Power::Off) => context.off(found),
                 }
             }
-            (Some((vm, at)), None) => {
-                plan.push(Action::Propose(Change::ForgetVm { id: vm.id, node: me, epoch: at.epoch }))
-            }
+            (Some((vm, at)), None) => plan.push(Action::Propose(Change::ForgetVm {
+                id: vm.id,
+                node: me,
+                epoch: at.epoch,
+            })),
             (Some(_), Some(found)) => disks::delete(id, found, plan),
             (None, Some(found)) => disks::keep(id, found, plan),
             (None, None) => {}
@@ -160,7 +210,12 @@ fn is_blank(found: &LocalVm) -> bool {
 }
 
 fn has_guest(found: Option<&LocalVm>) -> bool {
-    found.is_some_and(|found| matches!(found.state, LocalVmState::Running { .. } | LocalVmState::Busy { .. }))
+    found.is_some_and(|found| {
+        matches!(
+            found.state,
+            LocalVmState::Running { .. } | LocalVmState::Busy { .. }
+        )
+    })
 }
 
 /// A vm that belongs here, with the facts needed to decide about it.
@@ -209,17 +264,44 @@ impl VmContext<'_> {
             Some(found) => match &found.state {
                 LocalVmState::Busy { what } => self.report_busy(found, *what),
                 LocalVmState::Damaged { reason } => self.report_damaged(reason, found.restarts),
-                LocalVmState::Running { stopping, since } if found.run < desired => self.stop(found, *stopping, *since),
-                LocalVmState::Running { stopping, since } => self.report_running(found, *stopping, *since),
+                LocalVmState::Running { stopping, since } if found.run < desired => {
+                    self.stop(found, *stopping, *since)
+                }
+                LocalVmState::Running { stopping, since } => {
+                    self.report_running(found, *stopping, *since)
+                }
                 _ if found.run < desired => self.launch(0),
                 // The guest rebooted, or the node stopped it for a reason of its own, such as a shutdown of the host.
-                LocalVmState::Exited { requested: true, .. } => self.resume(found),
-                LocalVmState::Exited { clean, reason, at, ran_ms, .. } => {
+                LocalVmState::Exited {
+                    requested: true, ..
+                } => self.resume(found),
+                LocalVmState::Exited {
+                    clean,
+                    reason,
+                    at,
+                    ran_ms,
+                    ..
+                } => {
                     let (at, ago_ms, ran_ms) = (*at, found.for_ms, *ran_ms);
-                    self.ended(found, &Ending { is_failure: !clean, reason, at, ago_ms, ran_ms });
+                    self.ended(
+                        found,
+                        &Ending {
+                            is_failure: !clean,
+                            reason,
+                            at,
+                            ago_ms,
+                            ran_ms,
+                        },
+                    );
                 }
                 LocalVmState::LaunchFailed { reason, at } => {
-                    let ending = Ending { is_failure: true, reason, at: *at, ago_ms: found.for_ms, ran_ms: 0 };
+                    let ending = Ending {
+                        is_failure: true,
+                        reason,
+                        at: *at,
+                        ago_ms: found.for_ms,
+                        ran_ms: 0,
+                    };
                     match self.host_failures {
                         Some(failures) => self.host_failed(found, &ending, failures),
                         None => self.ended(found, &ending),
@@ -241,7 +323,9 @@ impl VmContext<'_> {
             LocalVmState::Busy { what } => self.report_busy(found, *what),
             LocalVmState::Running { stopping, since } => self.stop(found, *stopping, *since),
             LocalVmState::Exited { reason, at, .. } | LocalVmState::LaunchFailed { reason, at } => {
-                let phase = Phase::Stopped { reason: Some(cut(reason)) };
+                let phase = Phase::Stopped {
+                    reason: Some(cut(reason)),
+                };
                 self.report(desired, found.restarts, phase, Some(*at));
             }
             LocalVmState::Damaged { reason } => self.report_damaged(reason, found.restarts),
@@ -250,7 +334,9 @@ impl VmContext<'_> {
 
     /// Waits until this host's replica has become the VM's disk. That sets the files of an earlier placement aside.
     fn await_promotion(&mut self, earlier: Option<&LocalVm>, has_guest: bool) {
-        earlier.into_iter().for_each(|earlier| disks::keep(self.vm.id, earlier, self.plan));
+        earlier
+            .into_iter()
+            .for_each(|earlier| disks::keep(self.vm.id, earlier, self.plan));
         if !has_guest {
             self.report(self.vm.desired.run, 0, Phase::Preparing, None);
         }
@@ -260,8 +346,12 @@ impl VmContext<'_> {
     fn leave(&mut self, found: Option<&LocalVm>, waiting: Option<&Migration>) {
         let step = match found.map(|found| (found, &found.state)) {
             Some((found, LocalVmState::Busy { what })) => return self.report_busy(found, *what),
-            Some((found, LocalVmState::Running { stopping, since })) => return self.stop(found, *stopping, *since),
-            Some((_, LocalVmState::Damaged { .. })) => MoveStep::Cancel("its folder is damaged".to_owned()),
+            Some((found, LocalVmState::Running { stopping, since })) => {
+                return self.stop(found, *stopping, *since);
+            }
+            Some((_, LocalVmState::Damaged { .. })) => {
+                MoveStep::Cancel("its folder is damaged".to_owned())
+            }
             _ => MoveStep::Stopped,
         };
         if let Some(migration) = waiting {
@@ -270,15 +360,26 @@ impl VmContext<'_> {
     }
 
     fn take_step(&mut self, migration: &Migration, step: MoveStep) {
-        self.plan.push(Action::Propose(Change::Move(MoveChange::Step(self.vm.id, migration.id, step))));
+        self.plan
+            .push(Action::Propose(Change::Move(MoveChange::Step(
+                self.vm.id,
+                migration.id,
+                step,
+            ))));
     }
 
     /// Ends the guest of an earlier placement, and reports its files, which only a person can judge.
     fn blocked_by(&mut self, earlier: &LocalVm) {
-        if matches!(earlier.state, LocalVmState::Running { .. } | LocalVmState::Busy { .. }) {
+        if matches!(
+            earlier.state,
+            LocalVmState::Running { .. } | LocalVmState::Busy { .. }
+        ) {
             return disks::keep(self.vm.id, earlier, self.plan);
         }
-        let phase = Phase::Failed { reason: EARLIER_PLACEMENT.to_owned(), retrying: false };
+        let phase = Phase::Failed {
+            reason: EARLIER_PLACEMENT.to_owned(),
+            retrying: false,
+        };
         self.report(self.vm.desired.run, 0, phase, None);
     }
 
@@ -287,7 +388,10 @@ impl VmContext<'_> {
     fn stop(&mut self, found: &LocalVm, stopping: bool, since: UnixMs) {
         let timeout_ms = self.vm.desired.stop_timeout_ms;
         if !stopping {
-            return self.plan.push(Action::Stop { vm: self.vm.id, timeout_ms });
+            return self.plan.push(Action::Stop {
+                vm: self.vm.id,
+                timeout_ms,
+            });
         }
         match due(found.for_ms, timeout_ms, self.now) {
             None => self.plan.push(Action::Kill { vm: self.vm.id }),
@@ -303,18 +407,45 @@ impl VmContext<'_> {
         let run = self.vm.desired.run;
         if let Some(lost) = self.awaited_volume.filter(|volume| volume.node.is_none()) {
             let name = &lost.definition.name;
-            let reason =
-                format!("the node of volume {name} was removed: detach it, or `blixard volume failover {name}`");
-            return self.report(run, restarts, Phase::Failed { reason, retrying: true }, None);
+            let reason = format!(
+                "the node of volume {name} was removed: detach it, or `blixard volume failover {name}`"
+            );
+            return self.report(
+                run,
+                restarts,
+                Phase::Failed {
+                    reason,
+                    retrying: true,
+                },
+                None,
+            );
         }
-        let (name, image) = self.awaited_cd.unwrap_or((&self.definition.image, self.image));
+        let (name, image) = self
+            .awaited_cd
+            .unwrap_or((&self.definition.image, self.image));
         match image {
             _ if self.is_ready() => {
-                self.plan.push(Action::Launch { vm: self.vm.id, epoch: self.at.epoch, run, restarts });
+                self.plan.push(Action::Launch {
+                    vm: self.vm.id,
+                    epoch: self.at.epoch,
+                    run,
+                    restarts,
+                });
             }
-            Some(LocalImage::Fetching { failure: Some(reason), .. }) => {
+            Some(LocalImage::Fetching {
+                failure: Some(reason),
+                ..
+            }) => {
                 let reason = cut(&format!("image {name} could not be fetched: {reason}"));
-                self.report(run, restarts, Phase::Failed { reason, retrying: true }, None);
+                self.report(
+                    run,
+                    restarts,
+                    Phase::Failed {
+                        reason,
+                        retrying: true,
+                    },
+                    None,
+                );
             }
             _ => self.report(run, restarts, Phase::Preparing, None),
         }
@@ -340,12 +471,24 @@ impl VmContext<'_> {
         let retrying = self.definition.restart == RestartPolicy::Always
             || (failures < HOST_FAILURES_MAX && !self.vm.is_run_over());
         if retrying {
-            match due(ending.ago_ms, backoff_ms(failures.saturating_sub(1)), self.now) {
+            match due(
+                ending.ago_ms,
+                backoff_ms(failures.saturating_sub(1)),
+                self.now,
+            ) {
                 None => return self.resume(found),
                 Some(retry) => self.plan.look_again(retry),
             }
         }
-        self.report(found.run, found.restarts, Phase::Failed { reason: cut(ending.reason), retrying }, Some(ending.at));
+        self.report(
+            found.run,
+            found.restarts,
+            Phase::Failed {
+                reason: cut(ending.reason),
+                retrying,
+            },
+            Some(ending.at),
+        );
     }
 
     /// Returns true if the vm's volumes are here, and enough of its image to start it.
@@ -354,13 +497,19 @@ impl VmContext<'_> {
             _ if self.awaited_volume.is_some() || self.awaited_cd.is_some() => false,
             Some(LocalImage::Complete) => true,
             Some(LocalImage::Fetching { .. }) => self.is_bootable,
-            Some(LocalImage::Importing | LocalImage::Evicting | LocalImage::Prefetching) | None => false,
+            Some(LocalImage::Importing | LocalImage::Evicting | LocalImage::Prefetching) | None => {
+                false
+            }
         }
     }
 
     /// Applies the restart policy: decides whether a guest that ended by itself is launched again, and when.
     fn ended(&mut self, found: &LocalVm, ending: &Ending<'_>) {
-        let in_a_row = if ending.ran_ms >= WELL_AFTER_MS { 0 } else { found.restarts };
+        let in_a_row = if ending.ran_ms >= WELL_AFTER_MS {
+            0
+        } else {
+            found.restarts
+        };
         let again = match self.definition.restart {
             RestartPolicy::Never => false,
             RestartPolicy::OnFailure { limit } => ending.is_failure && in_a_row < limit,
@@ -374,9 +523,14 @@ impl VmContext<'_> {
         }
         let reason = cut(ending.reason);
         let phase = if again || ending.is_failure {
-            Phase::Failed { reason, retrying: again }
+            Phase::Failed {
+                reason,
+                retrying: again,
+            }
         } else {
-            Phase::Stopped { reason: Some(reason) }
+            Phase::Stopped {
+                reason: Some(reason),
+            }
         };
         self.report(found.run, found.restarts, phase, Some(ending.at));
     }
@@ -399,7 +553,13 @@ impl VmContext<'_> {
         }
         let (phase, since) = match self.halted {
             _ if stopping => (Phase::Stopping, Some(since)),
-            Some(halted) => (Phase::Failed { reason: cut(&halted.reason), retrying: halted.is_temporary }, None),
+            Some(halted) => (
+                Phase::Failed {
+                    reason: cut(&halted.reason),
+                    retrying: halted.is_temporary,
+                },
+                None,
+            ),
             None => (Phase::Running, Some(since)),
         };
         self.report(found.run, found.restarts, phase, since);
@@ -407,8 +567,13 @@ impl VmContext<'_> {
 
     fn report_damaged(&mut self, reason: &str, restarts: u32) {
         let bytes_max = REASON_BYTES_MAX - DAMAGED_ADVICE.len();
-        let text = reason.get(..reason.floor_char_boundary(bytes_max)).unwrap_or_default();
-        let phase = Phase::Failed { reason: format!("{text}{DAMAGED_ADVICE}"), retrying: false };
+        let text = reason
+            .get(..reason.floor_char_boundary(bytes_max))
+            .unwrap_or_default();
+        let phase = Phase::Failed {
+            reason: format!("{text}{DAMAGED_ADVICE}"),
+            retrying: false,
+        };
         self.report(self.vm.desired.run, restarts, phase, None);
     }
 
@@ -425,8 +590,18 @@ impl VmContext<'_> {
                 return;
             }
         }
-        let observed = Observed { epoch: self.at.epoch, run, phase, since: since.unwrap_or(self.now), restarts };
-        self.plan.push(Action::Propose(Change::ReportVm { id: self.vm.id, node: self.me, observed }));
+        let observed = Observed {
+            epoch: self.at.epoch,
+            run,
+            phase,
+            since: since.unwrap_or(self.now),
+            restarts,
+        };
+        self.plan.push(Action::Propose(Change::ReportVm {
+            id: self.vm.id,
+            node: self.me,
+            observed,
+        }));
     }
 }
 
@@ -436,10 +611,15 @@ fn due(ago_ms: u64, wait_ms: u64, now: UnixMs) -> Option<UnixMs> {
 }
 
 fn backoff_ms(restarts: u32) -> u64 {
-    BACKOFF_FIRST_MS.saturating_mul(1_u64.checked_shl(restarts).unwrap_or(u64::MAX)).min(BACKOFF_MAX_MS)
+    BACKOFF_FIRST_MS
+        .saturating_mul(1_u64.checked_shl(restarts).unwrap_or(u64::MAX))
+        .min(BACKOFF_MAX_MS)
 }
 
 /// Cuts a reason to the length that the state accepts, at a character boundary.
 fn cut(reason: &str) -> String {
-    reason.get(..reason.floor_char_boundary(REASON_BYTES_MAX)).unwrap_or_default().to_owned()
+    reason
+        .get(..reason.floor_char_boundary(REASON_BYTES_MAX))
+        .unwrap_or_default()
+        .to_owned()
 }

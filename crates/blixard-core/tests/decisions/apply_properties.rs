@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::{
-    AUDIT_MAX, Actor, Change, Command, EndpointId, ImageId, NodeId, Placement, Rejection, State, TokenId, UnixMs,
+    AUDIT_MAX, Actor, Change, Command, EndpointId, ImageId, NodeId, Placement, Rejection, State,
+    TokenId, UnixMs,
 };
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
@@ -34,20 +35,32 @@ fn replayed(mut state: State, log: &[Command]) -> State {
 fn is_over_capacity(state: &State, node: NodeId) -> bool {
     let capacity = state.nodes[&node].capacity;
     let (mut vcpus, mut memory) = (0_u128, 0_u128);
-    for vm in state.vms.values().filter(|vm| vm.placement.is_some_and(|placed| placed.node == node)) {
+    for vm in state
+        .vms
+        .values()
+        .filter(|vm| vm.placement.is_some_and(|placed| placed.node == node))
+    {
         vcpus += u128::from(vm.spec.vcpus);
         memory += u128::from(vm.spec.memory_mib);
     }
-    vcpus * 100 > u128::from(capacity.physical.vcpus) * u128::from(capacity.overcommit_vcpus_percent)
-        || memory * 100 > u128::from(capacity.physical.memory_mib) * u128::from(capacity.overcommit_memory_percent)
+    vcpus * 100
+        > u128::from(capacity.physical.vcpus) * u128::from(capacity.overcommit_vcpus_percent)
+        || memory * 100
+            > u128::from(capacity.physical.memory_mib)
+                * u128::from(capacity.overcommit_memory_percent)
 }
 
 /// Returns true if a node was right to release an image: no vm there uses it, and enough other nodes that can provide
 /// it still hold it.
 fn is_well_kept(state: &State, image: ImageId, node: NodeId) -> bool {
-    let can_give = |holder: &&NodeId| state.nodes[holder].shares_images && !state.history.lost.contains(*holder);
+    let can_give = |holder: &&NodeId| {
+        state.nodes[holder].shares_images && !state.history.lost.contains(*holder)
+    };
     let left = state.images[&image].holders.iter().filter(can_give).count();
-    let used = state.vms.values().any(|vm| vm.spec.image == image && vm.placement.is_some_and(|at| at.node == node));
+    let used = state
+        .vms
+        .values()
+        .any(|vm| vm.spec.image == image && vm.placement.is_some_and(|at| at.node == node));
     left >= usize::from(state.settings.copies) && !used
 }
 
@@ -273,7 +286,11 @@ proptest! {
 
 /// Returns the first word of a value's debug text, which is the name of its variant.
 fn variant(value: &impl std::fmt::Debug) -> String {
-    format!("{value:?}").split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default().to_owned()
+    format!("{value:?}")
+        .split(|c: char| !c.is_alphanumeric())
+        .next()
+        .unwrap_or_default()
+        .to_owned()
 }
 
 /// The properties above are only as good as the logs on which they are tested. So some log must apply each kind of
@@ -298,12 +315,18 @@ fn generated_logs_cover_all_changes_and_rejections() {
                       UnknownClient ImageNameTaken ImageKnownAs UnknownImage ImageInUse VmNameTaken UnknownVm VmDeleting \
                       StaleEpoch AlreadyPlaced DoesNotFit NotAllowed RequestIdTaken StaleRevision Impossible VmProtected";
     // A new kind of change does not compile without a golden file, and then needs a step in the generator.
-    let changes: Vec<String> = crate::golden::changes().iter().map(|(_, change)| variant(change)).collect();
+    let changes: Vec<String> = crate::golden::changes()
+        .iter()
+        .map(|(_, change)| variant(change))
+        .collect();
     let missed: Vec<&str> = changes
         .iter()
         .map(String::as_str)
         .chain(rejections.split(' '))
         .filter(|kind| !reached.contains_key(*kind))
         .collect();
-    assert!(missed.is_empty(), "never reached: {missed:?}, of {reached:?}");
+    assert!(
+        missed.is_empty(),
+        "never reached: {missed:?}, of {reached:?}"
+    );
 }

@@ -1,8 +1,8 @@
 //! Leases, the decisions of guards, and the failover of protected VMs. The simulator runs them together.
 
 use blixard_core::{
-    AvailabilityChange, Change, CopyAge, Enforcer, Grantor, GuardStep, HolderId, LeaderContacts, LeaseRequest, Move,
-    NodeId, Note, Outcome, Promotion, State, Topic, UnixMs, VmId,
+    AvailabilityChange, Change, CopyAge, Enforcer, Grantor, GuardStep, HolderId, LeaderContacts,
+    LeaseRequest, Move, NodeId, Note, Outcome, Promotion, State, Topic, UnixMs, VmId,
 };
 use proptest::prelude::*;
 
@@ -44,10 +44,18 @@ pub(crate) fn adapt(change: &mut AvailabilityChange, state: &State) {
             (*node, *epoch) = (at.node, state.availability.leases[&at.node].epoch);
         }
         (AvailabilityChange::Protect(_), Some((vm, at, protection))) => {
-            *change = AvailabilityChange::Enforced { vm: vm.id, at, number: protection.number };
+            *change = AvailabilityChange::Enforced {
+                vm: vm.id,
+                at,
+                number: protection.number,
+            };
         }
         (AvailabilityChange::Protect(id), None) => {
-            *id = state.vms.values().find(|vm| state.definition(vm).ha).map_or(*id, |vm| vm.id);
+            *id = state
+                .vms
+                .values()
+                .find(|vm| state.definition(vm).ha)
+                .map_or(*id, |vm| vm.id);
         }
         _ => {}
     }
@@ -60,39 +68,79 @@ impl World {
 
     fn set_holder(&mut self, holder: Option<HolderId>) {
         let epoch = self.state.availability.leases[&HOST].epoch;
-        self.decide(AvailabilityChange::SetHolder { node: HOST, epoch, holder, length_ms: 3_500 }).unwrap();
+        self.decide(AvailabilityChange::SetHolder {
+            node: HOST,
+            epoch,
+            holder,
+            length_ms: 3_500,
+        })
+        .unwrap();
     }
 
     /// Returns a cluster whose VM is protected on node 1, with a replica on node 2.
     fn protected() -> Self {
         let mut world = Self::with_replica();
-        world.apply(&by_node(1, Change::Note(Note::Voters([1, 2, 3].map(NodeId).into())))).unwrap();
-        world.apply(&by_node(2, Change::ReportCopy { image: spec(1).image, node: NodeId(2), present: true })).unwrap();
-        world.edit(1, |vm| (vm.ha, vm.placement.node) = (true, None)).unwrap();
+        world
+            .apply(&by_node(
+                1,
+                Change::Note(Note::Voters([1, 2, 3].map(NodeId).into())),
+            ))
+            .unwrap();
+        world
+            .apply(&by_node(
+                2,
+                Change::ReportCopy {
+                    image: spec(1).image,
+                    node: NodeId(2),
+                    present: true,
+                },
+            ))
+            .unwrap();
+        world
+            .edit(1, |vm| (vm.ha, vm.placement.node) = (true, None))
+            .unwrap();
         assert_eq!(world.state.plan_protections(1), []);
-        world.state.plan_protections(3).into_iter().for_each(|change| drop(world.decide(change).unwrap()));
+        world
+            .state
+            .plan_protections(3)
+            .into_iter()
+            .for_each(|change| drop(world.decide(change).unwrap()));
         world.set_holder(Some(HOLDER));
         let (_, at, protection) = world.state.protected_vms().next().unwrap();
-        world.decide(AvailabilityChange::Enforced { vm: vm_id(1), at, number: protection.number }).unwrap();
+        world
+            .decide(AvailabilityChange::Enforced {
+                vm: vm_id(1),
+                at,
+                number: protection.number,
+            })
+            .unwrap();
         world
     }
 
     fn planned(&self, age_ms: u64) -> Move {
         let (now, open) = (UnixMs(0), self.state.nodes.keys().copied().collect());
         self.state
-            .plan_moves(&[HOST].into(), &open, now, |_, _| Some(CopyAge::new(UnixMs(3_723_000), age_ms)))
+            .plan_moves(&[HOST].into(), &open, now, |_, _| {
+                Some(CopyAge::new(UnixMs(3_723_000), age_ms))
+            })
             .remove(0)
     }
 
     fn request(&self, holder: HolderId, length_ms: u64) -> LeaseRequest {
-        LeaseRequest::new(holder, self.state.availability.leases[&HOST].epoch, length_ms)
+        LeaseRequest::new(
+            holder,
+            self.state.availability.leases[&HOST].epoch,
+            length_ms,
+        )
     }
 }
 
 pub(crate) fn state_after_a_move() -> State {
     let mut world = World::protected();
     world.set_holder(None);
-    world.decide(AvailabilityChange::of_move(world.planned(0), UnixMs(0))).unwrap();
+    world
+        .decide(AvailabilityChange::of_move(world.planned(0), UnixMs(0)))
+        .unwrap();
     world.state
 }
 
@@ -107,7 +155,15 @@ fn leader(world: &World) -> Grantor {
     let mut grantor = Grantor::default();
     assert!(grantor.confirm(&world.state, 5, 0, heard(0, None), 3_500));
     assert_eq!(grantor.decide(&world.state, 0), (Vec::new(), Some(4_575)));
-    assert_eq!(grantor.grant(&world.state, HOST, world.request(HOLDER, 3_500), (1_000, 1_020)), Some(3_500));
+    assert_eq!(
+        grantor.grant(
+            &world.state,
+            HOST,
+            world.request(HOLDER, 3_500),
+            (1_000, 1_020)
+        ),
+        Some(3_500)
+    );
     grantor
 }
 
@@ -115,35 +171,99 @@ fn leader(world: &World) -> Grantor {
 fn a_fence_follows_the_last_grant_by_a_margin_for_clocks_and_ends_all_grants() {
     let world = World::protected();
     let mut grantor = leader(&world);
-    assert_eq!(grantor.decide(&world.state, 5_574), (Vec::new(), Some(5_575)));
-    assert!(matches!(grantor.decide(&world.state, 5_575).0[..], [AvailabilityChange::SetHolder { holder: None, .. }]));
-    assert_eq!(grantor.grant(&world.state, HOST, world.request(HOLDER, 3_500), (5_576, 5_577)), None);
+    assert_eq!(
+        grantor.decide(&world.state, 5_574),
+        (Vec::new(), Some(5_575))
+    );
+    assert!(matches!(
+        grantor.decide(&world.state, 5_575).0[..],
+        [AvailabilityChange::SetHolder { holder: None, .. }]
+    ));
+    assert_eq!(
+        grantor.grant(
+            &world.state,
+            HOST,
+            world.request(HOLDER, 3_500),
+            (5_576, 5_577)
+        ),
+        None
+    );
 }
 
 #[test]
 fn another_holder_waits_like_a_fence_and_another_epoch_gets_nothing() {
     let (world, copy) = (World::protected(), HolderId([2; 16]));
     let mut grantor = leader(&world);
-    assert_eq!(grantor.grant(&world.state, HOST, LeaseRequest::new(HOLDER, 0, 3_500), (2_000, 2_000)), None);
-    assert_eq!(grantor.grant(&world.state, HOST, world.request(copy, 3_500), (5_000, 5_000)), None);
+    assert_eq!(
+        grantor.grant(
+            &world.state,
+            HOST,
+            LeaseRequest::new(HOLDER, 0, 3_500),
+            (2_000, 2_000)
+        ),
+        None
+    );
+    assert_eq!(
+        grantor.grant(
+            &world.state,
+            HOST,
+            world.request(copy, 3_500),
+            (5_000, 5_000)
+        ),
+        None
+    );
     assert_eq!(grantor.decide(&world.state, 5_574).0, []);
     let changes = grantor.decide(&world.state, 5_575).0;
-    assert!(matches!(changes[..], [AvailabilityChange::SetHolder { holder, .. }] if holder == Some(copy)));
+    assert!(
+        matches!(changes[..], [AvailabilityChange::SetHolder { holder, .. }] if holder == Some(copy))
+    );
 }
 
 #[test]
 fn a_longer_lease_is_written_before_it_is_granted_and_shortened_after_it_has_ended() {
     let mut world = World::protected();
     let mut grantor = leader(&world);
-    assert_eq!(grantor.grant(&world.state, HOST, world.request(HOLDER, 60_000), (2_000, 2_000)), Some(3_500));
-    world.decide(grantor.decide(&world.state, 2_000).0.remove(0)).unwrap();
-    assert_eq!(grantor.grant(&world.state, HOST, world.request(HOLDER, 60_000), (3_000, 3_000)), Some(60_000));
+    assert_eq!(
+        grantor.grant(
+            &world.state,
+            HOST,
+            world.request(HOLDER, 60_000),
+            (2_000, 2_000)
+        ),
+        Some(3_500)
+    );
+    world
+        .decide(grantor.decide(&world.state, 2_000).0.remove(0))
+        .unwrap();
+    assert_eq!(
+        grantor.grant(
+            &world.state,
+            HOST,
+            world.request(HOLDER, 60_000),
+            (3_000, 3_000)
+        ),
+        Some(60_000)
+    );
 
-    assert_eq!(grantor.grant(&world.state, HOST, world.request(HOLDER, 3_500), (70_000, 70_000)), Some(3_500));
-    assert_eq!(grantor.decide(&world.state, 73_624), (Vec::new(), Some(78_200)));
+    assert_eq!(
+        grantor.grant(
+            &world.state,
+            HOST,
+            world.request(HOLDER, 3_500),
+            (70_000, 70_000)
+        ),
+        Some(3_500)
+    );
+    assert_eq!(
+        grantor.decide(&world.state, 73_624),
+        (Vec::new(), Some(78_200))
+    );
     assert!(matches!(
         grantor.decide(&world.state, 73_625).0[..],
-        [AvailabilityChange::SetLength { length_ms: 3_500, .. }]
+        [AvailabilityChange::SetLength {
+            length_ms: 3_500,
+            ..
+        }]
     ));
 }
 
@@ -157,9 +277,21 @@ fn no_node_is_fenced_for_a_minute_after_the_majority_is_back() {
         grantor.decide(&world.state, 100_001).1.unwrap()
     };
     assert_eq!(next_fence(heard(90_000, None)), 160_000);
-    assert_eq!(next_fence(heard(99_000, Some((85_000, 98_000)))), 160_000, "the old leader was heard for a moment");
-    assert_eq!(next_fence(heard(99_000, Some((85_000, 95_000)))), 104_576, "the contact has lasted for a lease");
-    assert_eq!(next_fence(heard(99_000, Some((95_000, 98_000)))), 104_576, "the gap was shorter than a lease");
+    assert_eq!(
+        next_fence(heard(99_000, Some((85_000, 98_000)))),
+        160_000,
+        "the old leader was heard for a moment"
+    );
+    assert_eq!(
+        next_fence(heard(99_000, Some((85_000, 95_000)))),
+        104_576,
+        "the contact has lasted for a lease"
+    );
+    assert_eq!(
+        next_fence(heard(99_000, Some((95_000, 98_000)))),
+        104_576,
+        "the gap was shorter than a lease"
+    );
 }
 
 #[test]
@@ -168,7 +300,10 @@ fn an_outage_is_measured_by_the_lease_of_each_node() {
     let world = World::protected();
     let mut grantor = leader(&world);
     grantor.confirm(&world.state, 5, 15_000, heard(0, None), 30_000);
-    assert_eq!(grantor.decide(&world.state, 15_000), (Vec::new(), Some(75_000)));
+    assert_eq!(
+        grantor.decide(&world.state, 15_000),
+        (Vec::new(), Some(75_000))
+    );
 }
 
 #[test]
@@ -176,10 +311,26 @@ fn only_a_request_from_after_an_outage_shows_that_its_node_is_back() {
     let world = World::protected();
     let mut grantor = leader(&world);
     grantor.confirm(&world.state, 5, 15_000, heard(0, None), 3_500);
-    grantor.grant(&world.state, HOST, world.request(HOLDER, 3_500), (1_500, 15_000));
-    assert_eq!(grantor.decide(&world.state, 15_000), (Vec::new(), Some(75_000)));
-    grantor.grant(&world.state, HOST, world.request(HOLDER, 3_500), (16_000, 16_010));
-    assert_eq!(grantor.decide(&world.state, 16_010), (Vec::new(), Some(20_575)));
+    grantor.grant(
+        &world.state,
+        HOST,
+        world.request(HOLDER, 3_500),
+        (1_500, 15_000),
+    );
+    assert_eq!(
+        grantor.decide(&world.state, 15_000),
+        (Vec::new(), Some(75_000))
+    );
+    grantor.grant(
+        &world.state,
+        HOST,
+        world.request(HOLDER, 3_500),
+        (16_000, 16_010),
+    );
+    assert_eq!(
+        grantor.decide(&world.state, 16_010),
+        (Vec::new(), Some(20_575))
+    );
 }
 
 #[test]
@@ -190,14 +341,24 @@ fn a_guest_executes_only_under_a_timer_which_a_confirmed_pause_clears() {
     assert_eq!(enforcer.steps(0), []);
     enforcer.renew(3_500);
     assert_eq!(enforcer.steps(0), [SetTimer(Some(3_500)), Resume]);
-    assert_eq!((enforcer.steps(2_999), enforcer.steps(3_000), enforcer.steps(3_001)), (vec![], vec![Pause], vec![]));
+    assert_eq!(
+        (
+            enforcer.steps(2_999),
+            enforcer.steps(3_000),
+            enforcer.steps(3_001)
+        ),
+        (vec![], vec![Pause], vec![])
+    );
     enforcer.confirm_pause();
     enforcer.retry_write();
     enforcer.release(6);
     assert_eq!(enforcer.steps(3_100), [SetTimer(None)]);
     enforcer.release(7);
     assert_eq!(enforcer.steps(3_200), [Resume]);
-    assert!(!enforcer.enforce(8, 3_200), "without a permit, the order would pause the guest");
+    assert!(
+        !enforcer.enforce(8, 3_200),
+        "without a permit, the order would pause the guest"
+    );
     enforcer.renew(9_000);
     assert!(!enforcer.enforce(7, 3_300) && enforcer.enforce(8, 3_300));
 }
@@ -207,8 +368,23 @@ fn nothing_moves_a_protected_vm_before_the_fence() {
     let mut world = World::protected();
     let change = AvailabilityChange::of_move(world.planned(0), UnixMs(0));
     assert!(world.decide(change.clone()).is_err());
-    assert!(world.fail_over(DB, 2).unwrap_err().to_string().contains("still has a lease"));
-    assert!(world.ask(Change::RemoveNode { node: HOST, force: true }).unwrap_err().to_string().contains("vm1"));
+    assert!(
+        world
+            .fail_over(DB, 2)
+            .unwrap_err()
+            .to_string()
+            .contains("still has a lease")
+    );
+    assert!(
+        world
+            .ask(Change::RemoveNode {
+                node: HOST,
+                force: true
+            })
+            .unwrap_err()
+            .to_string()
+            .contains("vm1")
+    );
 
     world.ask(add_recipient("ops", &[Topic::VmFailed])).unwrap();
     world.set_holder(None);
@@ -223,14 +399,26 @@ fn nothing_moves_a_protected_vm_before_the_fence() {
 #[test]
 fn an_old_replica_needs_a_user_whose_failover_keeps_the_last_writes() {
     let mut world = World::protected();
-    assert_eq!(world.state.protection_gaps(|_| true), [(vm_id(1), None)].into());
+    assert_eq!(
+        world.state.protection_gaps(|_| true),
+        [(vm_id(1), None)].into()
+    );
     assert_eq!(world.planned(300_000).to, Ok(NodeId(2)));
-    assert!(world.planned(300_001).to.unwrap_err().contains("lacks more than 5m"));
+    assert!(
+        world
+            .planned(300_001)
+            .to
+            .unwrap_err()
+            .contains("lacks more than 5m")
+    );
 
     world.set_holder(None);
     world.fail_over(DB, 2).unwrap();
     world.settle();
-    assert_eq!(world.state.points_of(vm_id(1)).snapshots[0].name.as_str(), "before-failover-1");
+    assert_eq!(
+        world.state.points_of(vm_id(1)).snapshots[0].name.as_str(),
+        "before-failover-1"
+    );
     assert!(world.state.storage.salvages.is_empty());
 }
 
@@ -240,9 +428,20 @@ fn a_node_that_was_lost_three_times_is_set_aside_for_ten_minutes() {
     for count in 1..=3 {
         for note in [Note::Lost(NodeId(4)), Note::Back(NodeId(4))] {
             let command = by_node(1, Change::Note(note));
-            world.apply(&blixard_core::Command { at: UnixMs(1_000_000 + count), ..command }).unwrap();
+            world
+                .apply(&blixard_core::Command {
+                    at: UnixMs(1_000_000 + count),
+                    ..command
+                })
+                .unwrap();
         }
-        assert_eq!(world.state.nodes_set_aside(UnixMs(1_600_000)).contains(&NodeId(4)), count == 3);
+        assert_eq!(
+            world
+                .state
+                .nodes_set_aside(UnixMs(1_600_000))
+                .contains(&NodeId(4)),
+            count == 3
+        );
     }
     assert!(world.state.nodes_set_aside(UnixMs(1_600_001)).is_empty());
 }

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::{Cached, Change, ImageId, KeepReason, NodeId, Note, Rejection, Settings, State, UnixMs, VmSpec};
+use blixard_core::{
+    Cached, Change, ImageId, KeepReason, NodeId, Note, Rejection, Settings, State, UnixMs, VmSpec,
+};
 use proptest::prelude::*;
 
 use crate::generator::{by_node, by_user, cluster, manifest, spec, vm_id};
@@ -14,15 +16,35 @@ fn id(index: u8) -> ImageId {
 }
 
 fn add_copy(state: &mut State, node: u64, image: u8) {
-    state.apply(&by_node(node, Change::ReportCopy { image: id(image), node: NodeId(node), present: true })).unwrap();
+    state
+        .apply(&by_node(
+            node,
+            Change::ReportCopy {
+                image: id(image),
+                node: NodeId(node),
+                present: true,
+            },
+        ))
+        .unwrap();
 }
 
 fn release(state: &mut State, node: u64, image: u8) -> Result<(), Rejection> {
-    state.apply(&by_node(node, Change::ReleaseCopy { image: id(image), node: NodeId(node) })).map(drop)
+    state
+        .apply(&by_node(
+            node,
+            Change::ReleaseCopy {
+                image: id(image),
+                node: NodeId(node),
+            },
+        ))
+        .map(drop)
 }
 
 fn cached(minutes_ago: u64) -> Cached {
-    Cached { used_at: UnixMs(NOW.0 - minutes_ago * 60_000), is_pinned: false }
+    Cached {
+        used_at: UnixMs(NOW.0 - minutes_ago * 60_000),
+        is_pinned: false,
+    }
 }
 
 /// Returns a cluster of four nodes that all hold the three images of the pool. The settings ask for two copies.
@@ -39,26 +61,64 @@ fn of_two_concurrent_releases_one_is_rejected() {
     let mut state = four_nodes();
     release(&mut state, 4, 0).unwrap();
     // Both nodes made their decision from this state, in which each of them alone may delete its copy.
-    assert_eq!((state.may_release(id(0), NodeId(2)), state.may_release(id(0), NodeId(3))), (Ok(2), Ok(2)));
+    assert_eq!(
+        (
+            state.may_release(id(0), NodeId(2)),
+            state.may_release(id(0), NodeId(3))
+        ),
+        (Ok(2), Ok(2))
+    );
     release(&mut state, 2, 0).unwrap();
     let refused = release(&mut state, 3, 0).unwrap_err();
-    assert!(refused.to_string().contains("1 other nodes hold it, and 2 copies are to be kept"), "{refused}");
+    assert!(
+        refused
+            .to_string()
+            .contains("1 other nodes hold it, and 2 copies are to be kept"),
+        "{refused}"
+    );
     assert_eq!(state.images[&id(0)].holders, [NodeId(1), NodeId(3)].into());
-    let events: Vec<String> = state.history.events.iter().rev().take(1).map(|event| event.what.to_string()).collect();
+    let events: Vec<String> = state
+        .history
+        .events
+        .iter()
+        .rev()
+        .take(1)
+        .map(|event| event.what.to_string())
+        .collect();
     assert_eq!(events, ["node 2 has image image-0 no more"]);
 }
 
 #[test]
 fn only_copies_that_can_be_provided_count() {
     let mut state = four_nodes();
-    state.apply(&by_node(1, Change::Note(Note::Lost(NodeId(2))))).unwrap();
+    state
+        .apply(&by_node(1, Change::Note(Note::Lost(NodeId(2)))))
+        .unwrap();
     state.nodes.get_mut(&NodeId(3)).unwrap().shares_images = false;
-    let few = KeepReason::FewCopies { others: 1, copies: 2 };
-    assert_eq!(state.may_release(id(0), NodeId(4)), Err(few), "nodes 2 and 3 cannot provide it");
-    state.apply(&by_node(1, Change::Note(Note::Back(NodeId(2))))).unwrap();
+    let few = KeepReason::FewCopies {
+        others: 1,
+        copies: 2,
+    };
+    assert_eq!(
+        state.may_release(id(0), NodeId(4)),
+        Err(few),
+        "nodes 2 and 3 cannot provide it"
+    );
+    state
+        .apply(&by_node(1, Change::Note(Note::Back(NodeId(2)))))
+        .unwrap();
     assert_eq!(state.may_release(id(0), NodeId(4)), Ok(2));
-    let by_other_node = by_node(1, Change::ReleaseCopy { image: id(0), node: NodeId(4) });
-    assert!(matches!(state.apply(&by_other_node), Err(Rejection::NotAllowed(_))));
+    let by_other_node = by_node(
+        1,
+        Change::ReleaseCopy {
+            image: id(0),
+            node: NodeId(4),
+        },
+    );
+    assert!(matches!(
+        state.apply(&by_other_node),
+        Err(Rejection::NotAllowed(_))
+    ));
 }
 
 #[test]
@@ -66,15 +126,56 @@ fn images_of_placed_and_pinned_vms_are_kept() {
     let mut state = four_nodes();
     let create = |state: &mut State, number: u8, spec: VmSpec| {
         let name = format!("vm-{number}").parse().unwrap();
-        state.apply(&by_user(2_000, Change::CreateVm { id: vm_id(number), name, spec, start: false })).unwrap();
+        state
+            .apply(&by_user(
+                2_000,
+                Change::CreateVm {
+                    id: vm_id(number),
+                    name,
+                    spec,
+                    start: false,
+                },
+            ))
+            .unwrap();
     };
     create(&mut state, 1, spec(0));
-    assert_eq!(state.may_release(id(0), NodeId(4)), Ok(3), "it may be placed anywhere");
-    state.apply(&by_node(1, Change::PlaceVm { id: vm_id(1), node: NodeId(4), epoch: 1 })).unwrap();
-    assert_eq!(state.may_release(id(0), NodeId(4)), Err(KeepReason::Used { vms: "vm-1".into() }));
-    assert!(release(&mut state, 4, 0).unwrap_err().to_string().contains("used by vm-1"));
-    create(&mut state, 2, VmSpec { node: Some(NodeId(3)), ..spec(1) });
-    assert_eq!(state.may_release(id(1), NodeId(3)), Err(KeepReason::Used { vms: "vm-2".into() }));
+    assert_eq!(
+        state.may_release(id(0), NodeId(4)),
+        Ok(3),
+        "it may be placed anywhere"
+    );
+    state
+        .apply(&by_node(
+            1,
+            Change::PlaceVm {
+                id: vm_id(1),
+                node: NodeId(4),
+                epoch: 1,
+            },
+        ))
+        .unwrap();
+    assert_eq!(
+        state.may_release(id(0), NodeId(4)),
+        Err(KeepReason::Used { vms: "vm-1".into() })
+    );
+    assert!(
+        release(&mut state, 4, 0)
+            .unwrap_err()
+            .to_string()
+            .contains("used by vm-1")
+    );
+    create(
+        &mut state,
+        2,
+        VmSpec {
+            node: Some(NodeId(3)),
+            ..spec(1)
+        },
+    );
+    assert_eq!(
+        state.may_release(id(1), NodeId(3)),
+        Err(KeepReason::Used { vms: "vm-2".into() })
+    );
     assert_eq!(state.may_release(id(1), NodeId(4)), Ok(3));
 }
 
@@ -87,14 +188,29 @@ fn unused_images_with_many_copies_are_evicted_first() {
     };
     let order = |images: &[u8]| images.iter().map(|image| id(*image)).collect::<Vec<_>>();
     let by_age = [(0, cached(5)), (1, cached(50)), (2, cached(20))];
-    assert_eq!(planned(&state, by_age), (order(&[1, 2, 0]), BTreeMap::new()));
+    assert_eq!(
+        planned(&state, by_age),
+        (order(&[1, 2, 0]), BTreeMap::new())
+    );
     // Two other nodes hold image 1, and three hold image 2.
     release(&mut state, 3, 1).unwrap();
-    assert_eq!(planned(&state, [(0, cached(5)), (1, cached(29)), (2, cached(20))]).0, order(&[2, 1, 0]));
-    assert_eq!(planned(&state, [(0, cached(5)), (1, cached(31)), (2, cached(20))]).0, order(&[1, 2, 0]));
-    let pinned = Cached { is_pinned: true, ..cached(500) };
+    assert_eq!(
+        planned(&state, [(0, cached(5)), (1, cached(29)), (2, cached(20))]).0,
+        order(&[2, 1, 0])
+    );
+    assert_eq!(
+        planned(&state, [(0, cached(5)), (1, cached(31)), (2, cached(20))]).0,
+        order(&[1, 2, 0])
+    );
+    let pinned = Cached {
+        is_pinned: true,
+        ..cached(500)
+    };
     let (first, kept) = planned(&state, [(0, cached(5)), (1, cached(29)), (2, pinned)]);
-    assert_eq!((first, kept), (order(&[1, 0]), [(id(2), KeepReason::Pinned)].into()));
+    assert_eq!(
+        (first, kept),
+        (order(&[1, 0]), [(id(2), KeepReason::Pinned)].into())
+    );
 }
 
 proptest! {

@@ -10,10 +10,11 @@ mod storage;
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::{
-    Actor, AuditOperation, BlobHash, BootRecord, ByteRange, Capacity, Change, Client, ClientRole, ClusterId, Command,
-    ContentHash, DiskFormat, DiskPart, DocumentsSecret, EndpointId, Image, ImageId, LogPosition, Manifest, Node,
-    NodeId, Note, Observed, Part, Phase, PrefetchReason, Protocol, PublishedPort, RequestId, RequestKey, Resources,
-    RestartPolicy, SecretHash, Seed, Settings, State, Strategy as Placing, Token, TokenId, UnixMs, VmId, VmSpec,
+    Actor, AuditOperation, BlobHash, BootRecord, ByteRange, Capacity, Change, Client, ClientRole,
+    ClusterId, Command, ContentHash, DiskFormat, DiskPart, DocumentsSecret, EndpointId, Image,
+    ImageId, LogPosition, Manifest, Node, NodeId, Note, Observed, Part, Phase, PrefetchReason,
+    Protocol, PublishedPort, RequestId, RequestKey, Resources, RestartPolicy, SecretHash, Seed,
+    Settings, State, Strategy as Placing, Token, TokenId, UnixMs, VmId, VmSpec,
 };
 use proptest::collection::{btree_map, btree_set, vec};
 use proptest::option;
@@ -32,7 +33,11 @@ pub(crate) fn vm_id(id: u8) -> VmId {
 }
 
 pub(crate) fn node(id: u64, key: u8) -> Node {
-    let physical = Resources { vcpus: 4, memory_mib: 4096, disk_mib: 20_000 };
+    let physical = Resources {
+        vcpus: 4,
+        memory_mib: 4096,
+        disk_mib: 20_000,
+    };
     Node {
         id: NodeId(id),
         endpoint: endpoint(key),
@@ -53,22 +58,45 @@ pub(crate) fn node(id: u64, key: u8) -> Node {
 
 /// Returns a manifest of the pool: a disk of 1 GiB, a kernel without a disk, or a kernel with one.
 pub(crate) fn manifest(index: u8) -> Manifest {
-    let part = |byte: u8| Part { hash: BlobHash([byte; 32]), bytes: 1000 + u64::from(index) };
+    let part = |byte: u8| Part {
+        hash: BlobHash([byte; 32]),
+        bytes: 1000 + u64::from(index),
+    };
     let chunks = Some(part(101));
-    let disk = DiskPart { part: part(index), format: DiskFormat::Qcow2, virtual_bytes: 1 << 30, chunks };
+    let disk = DiskPart {
+        part: part(index),
+        format: DiskFormat::Qcow2,
+        virtual_bytes: 1 << 30,
+        chunks,
+    };
     match index % 3 {
         0 => Manifest::Disk(disk),
-        1 => Manifest::Kernel { kernel: part(index), initrd: None, root: None, cmdline: "console=ttyS0".into() },
-        _ => {
-            Manifest::Kernel { kernel: part(index), initrd: Some(part(100)), root: Some(disk), cmdline: String::new() }
-        }
+        1 => Manifest::Kernel {
+            kernel: part(index),
+            initrd: None,
+            root: None,
+            cmdline: "console=ttyS0".into(),
+        },
+        _ => Manifest::Kernel {
+            kernel: part(index),
+            initrd: Some(part(100)),
+            root: Some(disk),
+            cmdline: String::new(),
+        },
     }
 }
 
 pub(crate) fn image(index: u8, name: u8, holders: BTreeSet<NodeId>) -> Image {
     let manifest = manifest(index);
     let name = format!("image-{name}").parse().expect("an image name");
-    Image { id: manifest.id(), name, manifest, added_at: UnixMs(0), holders, wanted: BTreeSet::new() }
+    Image {
+        id: manifest.id(),
+        name,
+        manifest,
+        added_at: UnixMs(0),
+        holders,
+        wanted: BTreeSet::new(),
+    }
 }
 
 pub(crate) fn spec(image_index: u8) -> VmSpec {
@@ -91,48 +119,102 @@ pub(crate) fn spec(image_index: u8) -> VmSpec {
 }
 
 pub(crate) fn init() -> Command {
-    let client = Client { key: USER, name: "ada".into(), added_at: UnixMs(0), role: ClientRole::Admin };
+    let client = Client {
+        key: USER,
+        name: "ada".into(),
+        added_at: UnixMs(0),
+        role: ClientRole::Admin,
+    };
     let settings = Settings::default();
-    let change = Change::InitCluster { cluster: ClusterId([9; 32]), node: node(1, 1), client, settings };
-    Command { request: None, at: UnixMs(1_000), by: Actor::Node(NodeId(1)), change }
+    let change = Change::InitCluster {
+        cluster: ClusterId([9; 32]),
+        node: node(1, 1),
+        client,
+        settings,
+    };
+    Command {
+        request: None,
+        at: UnixMs(1_000),
+        by: Actor::Node(NodeId(1)),
+        change,
+    }
 }
 
 /// Returns a command of the user from [`init`].
 pub(crate) fn by_user(at: u64, change: Change) -> Command {
-    Command { request: None, at: UnixMs(at), by: Actor::Client(USER), change }
+    Command {
+        request: None,
+        at: UnixMs(at),
+        by: Actor::Client(USER),
+        change,
+    }
 }
 
 /// Returns a request key made of small numbers.
 pub(crate) fn request_key(id: u8, content: u8) -> RequestKey {
-    RequestKey { id: RequestId([id; 16]), content: ContentHash([content; 16]) }
+    RequestKey {
+        id: RequestId([id; 16]),
+        content: ContentHash([content; 16]),
+    }
 }
 
 /// Returns a command of a node.
 pub(crate) fn by_node(node: u64, change: Change) -> Command {
-    Command { request: None, at: UnixMs(2_000), by: Actor::Node(NodeId(node)), change }
+    Command {
+        request: None,
+        at: UnixMs(2_000),
+        by: Actor::Node(NodeId(node)),
+        change,
+    }
 }
 
 /// Returns the log that creates a cluster of `nodes` nodes with the images of the pool, all held by node 1.
 pub(crate) fn prelude(nodes: u8) -> Vec<Command> {
     let (id, secret_hash) = (TokenId([1; 8]), SecretHash([1; 32]));
     let created_at = UnixMs(0);
-    let token = Token { id, secret_hash, uses_left: None, expires_at: None, revoked: false, created_at };
+    let token = Token {
+        id,
+        secret_hash,
+        uses_left: None,
+        expires_at: None,
+        revoked: false,
+        created_at,
+    };
     let mut log = vec![init(), by_user(1_000, Change::CreateToken(token))];
     for number in 2..=nodes {
         let node = node(number.into(), number);
-        log.push(by_node(1, Change::AdmitNode { node, token: Some((id, secret_hash)) }));
+        log.push(by_node(
+            1,
+            Change::AdmitNode {
+                node,
+                token: Some((id, secret_hash)),
+            },
+        ));
     }
     for index in 0..3 {
-        log.push(by_node(1, Change::AddImage(image(index, index, [NodeId(1)].into()))));
+        log.push(by_node(
+            1,
+            Change::AddImage(image(index, index, [NodeId(1)].into())),
+        ));
     }
     log
 }
 
 /// Returns [`prelude`], after which the nodes are upgraded.
 pub(crate) fn upgraded_prelude(nodes: u8) -> Vec<Command> {
-    let upgrade =
-        |id: u8| by_node(id.into(), Change::UpdateNode(Node { version: NEWEST.into(), ..node(id.into(), id) }));
-    prelude(nodes).into_iter().chain((1..=nodes).map(upgrade)).collect()
+    let upgrade = |id: u8| {
+        by_node(
+            id.into(),
+            Change::UpdateNode(Node {
+                version: NEWEST.into(),
+                ..node(id.into(), id)
+            }),
+        )
+    };
+    prelude(nodes)
+        .into_iter()
+        .chain((1..=nodes).map(upgrade))
+        .collect()
 }
 
 /// Returns the state after [`prelude`].
@@ -163,7 +245,12 @@ impl Step {
             by = Actor::Client(USER);
             adapt(&mut change, &mut by, state);
         }
-        Command { request: self.request, at: UnixMs(*at), by, change }
+        Command {
+            request: self.request,
+            at: UnixMs(*at),
+            by,
+            change,
+        }
     }
 }
 
@@ -191,7 +278,11 @@ fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
         }
         Change::RemoveNode { node, .. } => member(node),
         Change::AddImage(image) => {
-            image.holders = image.holders.iter().map(|id| nearest(&state.nodes, *id)).collect();
+            image.holders = image
+                .holders
+                .iter()
+                .map(|id| nearest(&state.nodes, *id))
+                .collect();
         }
         Change::DeleteImage(image) => known_image(image),
         Change::WantCopy { image, node }
@@ -208,9 +299,10 @@ fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
             known_image(&mut spec.image);
             spec.node.iter_mut().for_each(member);
         }
-        Change::StartVm(id) | Change::StopVm { id, .. } | Change::RestartVm { id, .. } | Change::DeleteVm(id) => {
-            known_vm(id)
-        }
+        Change::StartVm(id)
+        | Change::StopVm { id, .. }
+        | Change::RestartVm { id, .. }
+        | Change::DeleteVm(id) => known_vm(id),
         Change::PlaceVm { id, epoch, node } => {
             known_vm(id);
             member(node);
@@ -221,7 +313,11 @@ fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
             known_vm(id);
             // Some reports are late: from an earlier node of the vm, or under an earlier epoch.
             let is_late = observed.restarts == 2;
-            if let Some((vm, placed)) = state.vms.get(id).and_then(|vm| vm.placement.map(|placed| (vm, placed))) {
+            if let Some((vm, placed)) = state
+                .vms
+                .get(id)
+                .and_then(|vm| vm.placement.map(|placed| (vm, placed)))
+            {
                 if !is_late {
                     (*node, observed.epoch) = (placed.node, placed.epoch);
                 }
@@ -232,7 +328,12 @@ fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
         }
         Change::ForgetVm { id, node, epoch } => {
             known_vm(id);
-            if let Some(placed) = state.vms.get(id).and_then(|vm| vm.placement).filter(|_| *epoch != 3) {
+            if let Some(placed) = state
+                .vms
+                .get(id)
+                .and_then(|vm| vm.placement)
+                .filter(|_| *epoch != 3)
+            {
                 (*node, *epoch) = (placed.node, placed.epoch);
             }
             member(node);
@@ -267,14 +368,29 @@ pub(crate) fn steps(max: usize) -> impl Strategy<Value = Vec<Step>> {
 pub(crate) fn step() -> impl Strategy<Value = Step> {
     let later = prop_oneof![40 => 0_u64..10_000, 1 => Just(90_000_000_u64)];
     // Some requests arrive again unchanged, and some ids are reused for other requests.
-    let request =
-        (0_u8..16, prop_oneof![3 => Just(0), 1 => Just(1)]).prop_map(|(id, content)| request_key(id, content));
-    (option::weighted(0.2, request), later, actor(), change(), proptest::bool::weighted(0.15))
-        .prop_map(|(request, later_ms, by, change, is_random)| Step { request, later_ms, by, change, is_random })
+    let request = (0_u8..16, prop_oneof![3 => Just(0), 1 => Just(1)])
+        .prop_map(|(id, content)| request_key(id, content));
+    (
+        option::weighted(0.2, request),
+        later,
+        actor(),
+        change(),
+        proptest::bool::weighted(0.15),
+    )
+        .prop_map(|(request, later_ms, by, change, is_random)| Step {
+            request,
+            later_ms,
+            by,
+            change,
+            is_random,
+        })
 }
 
 fn actor() -> impl Strategy<Value = Actor> {
-    prop_oneof![node_id().prop_map(Actor::Node), (198_u8..202).prop_map(|key| Actor::Client(endpoint(key)))]
+    prop_oneof![
+        node_id().prop_map(Actor::Node),
+        (198_u8..202).prop_map(|key| Actor::Client(endpoint(key)))
+    ]
 }
 
 fn node_id() -> impl Strategy<Value = NodeId> {
@@ -313,21 +429,23 @@ pub(crate) fn any_node() -> impl Strategy<Value = Node> {
         proptest::bool::weighted(0.9),
         prop_oneof![15 => 0_usize..4, 1 => Just(17)],
     )
-        .prop_map(|(id, key, vcpus, memory, disk, percent, labels, shares_images, addresses)| {
-            let own = u8::try_from(id.0 % 251).expect("below 251");
-            let mut made = node(id.0, key.unwrap_or(own));
-            let physical = Resources {
-                vcpus: vcpus.saturating_mul(2),
-                memory_mib: memory.saturating_mul(1024),
-                disk_mib: disk.saturating_mul(4096),
-            };
-            made.capacity.physical = physical;
-            made.capacity.overcommit_vcpus_percent = percent;
-            made.addresses = vec!["[2001:db8::1]:7001".parse().expect("an address"); addresses];
-            made.labels = labels;
-            made.shares_images = shares_images;
-            made
-        })
+        .prop_map(
+            |(id, key, vcpus, memory, disk, percent, labels, shares_images, addresses)| {
+                let own = u8::try_from(id.0 % 251).expect("below 251");
+                let mut made = node(id.0, key.unwrap_or(own));
+                let physical = Resources {
+                    vcpus: vcpus.saturating_mul(2),
+                    memory_mib: memory.saturating_mul(1024),
+                    disk_mib: disk.saturating_mul(4096),
+                };
+                made.capacity.physical = physical;
+                made.capacity.overcommit_vcpus_percent = percent;
+                made.addresses = vec!["[2001:db8::1]:7001".parse().expect("an address"); addresses];
+                made.labels = labels;
+                made.shares_images = shares_images;
+                made
+            },
+        )
 }
 
 fn secret() -> impl Strategy<Value = u8> {
@@ -338,22 +456,26 @@ fn token() -> impl Strategy<Value = Token> {
     let expires = option::of((0_u64..800_000).prop_map(UnixMs));
     // Most tokens are for one node, so that some nodes find them used up.
     let uses = prop_oneof![1 => Just(0_u32), 6 => Just(1), 2 => Just(2)];
-    (1_u8..4, secret(), option::weighted(0.8, uses), expires, any::<bool>()).prop_map(
-        |(id, secret, uses_left, expires_at, revoked)| Token {
+    (
+        1_u8..4,
+        secret(),
+        option::weighted(0.8, uses),
+        expires,
+        any::<bool>(),
+    )
+        .prop_map(|(id, secret, uses_left, expires_at, revoked)| Token {
             id: TokenId([id; 8]),
             secret_hash: SecretHash([secret; 32]),
             uses_left,
             expires_at,
             revoked,
             created_at: UnixMs(0),
-        },
-    )
+        })
 }
 
 fn client() -> impl Strategy<Value = Client> {
     let name = prop_oneof![5 => Just("grace".to_owned()), 1 => Just(String::new())];
-    let role =
-        prop_oneof![1 => Just(ClientRole::Viewer), 1 => Just(ClientRole::Operator), 2 => Just(ClientRole::Admin)];
+    let role = prop_oneof![1 => Just(ClientRole::Viewer), 1 => Just(ClientRole::Operator), 2 => Just(ClientRole::Admin)];
     (198_u8..202, name, role).prop_map(|(key, name, role)| Client {
         key: endpoint(key),
         name,
@@ -364,47 +486,87 @@ fn client() -> impl Strategy<Value = Client> {
 
 fn any_catalog_image() -> impl Strategy<Value = Image> {
     let ids = || btree_set(node_id(), 0..3);
-    (0_u8..4, 0_u8..4, ids(), ids(), proptest::bool::weighted(0.1)).prop_map(
-        |(index, name, holders, wanted, has_wrong_id)| {
+    (
+        0_u8..4,
+        0_u8..4,
+        ids(),
+        ids(),
+        proptest::bool::weighted(0.1),
+    )
+        .prop_map(|(index, name, holders, wanted, has_wrong_id)| {
             let mut made = image(index, name, holders);
             made.wanted = wanted;
             if has_wrong_id {
                 made.id.0[0] ^= 1;
             }
             made
-        },
-    )
+        })
 }
 
 pub(crate) fn any_spec() -> impl Strategy<Value = VmSpec> {
-    let port = (80_u16..83, prop_oneof![Just(Protocol::Tcp), Just(Protocol::Udp)])
-        .prop_map(|(host_port, protocol)| PublishedPort { host_address: None, host_port, guest_port: 80, protocol });
+    let port = (
+        80_u16..83,
+        prop_oneof![Just(Protocol::Tcp), Just(Protocol::Udp)],
+    )
+        .prop_map(|(host_port, protocol)| PublishedPort {
+            host_address: None,
+            host_port,
+            guest_port: 80,
+            protocol,
+        });
     let restart = prop_oneof![
         Just(RestartPolicy::Never),
         Just(RestartPolicy::Always),
         (0_u32..4).prop_map(|limit| RestartPolicy::OnFailure { limit })
     ];
-    let group = option::weighted(0.3, prop_oneof![Just("db".to_owned()), Just("web".to_owned())]);
+    let group = option::weighted(
+        0.3,
+        prop_oneof![Just("db".to_owned()), Just("web".to_owned())],
+    );
     let vcpus = prop_oneof![20 => 1_u32..5, 1 => Just(0), 1 => Just(u32::MAX)];
-    let memory = prop_oneof![20 => (1_u64..6).prop_map(|n| n * 512), 1 => Just(1), 1 => Just(u64::MAX)];
+    let memory =
+        prop_oneof![20 => (1_u64..6).prop_map(|n| n * 512), 1 => Just(1), 1 => Just(u64::MAX)];
     let disk = prop_oneof![20 => (0_u64..5).prop_map(|n| n * 1024), 1 => Just(u64::MAX)];
     let require = prop_oneof![3 => Just(BTreeMap::new()), 1 => labels()];
     let pin = option::weighted(0.2, node_id());
     let strategy = prop_oneof![Just(Placing::Spread), Just(Placing::Pack)];
-    ((0_u8..4), vcpus, memory, disk, vec(port, 0..2), group, require, strategy, pin, restart).prop_map(
-        |(index, vcpus, memory_mib, disk_mib, publish, anti_affinity, require, strategy, node, restart)| VmSpec {
-            vcpus,
-            memory_mib,
-            disk_mib,
-            publish,
-            anti_affinity,
-            require,
-            strategy,
-            node,
-            restart,
-            ..spec(index)
-        },
+    (
+        (0_u8..4),
+        vcpus,
+        memory,
+        disk,
+        vec(port, 0..2),
+        group,
+        require,
+        strategy,
+        pin,
+        restart,
     )
+        .prop_map(
+            |(
+                index,
+                vcpus,
+                memory_mib,
+                disk_mib,
+                publish,
+                anti_affinity,
+                require,
+                strategy,
+                node,
+                restart,
+            )| VmSpec {
+                vcpus,
+                memory_mib,
+                disk_mib,
+                publish,
+                anti_affinity,
+                require,
+                strategy,
+                node,
+                restart,
+                ..spec(index)
+            },
+        )
 }
 
 pub(crate) fn change() -> impl Strategy<Value = Change> {

@@ -8,11 +8,12 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use blixard_core::{
-    Actor, AuditOperation, AvailabilityChange, BlobHash, BootMode, BootRecord, ByteRange, Change, Client, ClientRole,
-    ClusterId, Command, ConfigFile, DefineVm, DiskId, DocumentsSecret, Failover, FeatureLevel, Firmware, HolderId, Job,
-    JobResult, JobTask, LogPosition, LoginSecret, Mebibytes, NodeId, Note, Observed, Phase, PointVolume,
-    PrefetchReason, Promotion, Replica, RestartPolicy, RestoreSource, Revision, SecretHash, Seed, Settings, State,
-    StorageReport, Strategy, Token, TokenId, Topic, UnixMs, VmId, VmSpec,
+    Actor, AuditOperation, AvailabilityChange, BlobHash, BootMode, BootRecord, ByteRange, Change,
+    Client, ClientRole, ClusterId, Command, ConfigFile, DefineVm, DiskId, DocumentsSecret,
+    Failover, FeatureLevel, Firmware, HolderId, Job, JobResult, JobTask, LogPosition, LoginSecret,
+    Mebibytes, NodeId, Note, Observed, Phase, PointVolume, PrefetchReason, Promotion, Replica,
+    RestartPolicy, RestoreSource, Revision, SecretHash, Seed, Settings, State, StorageReport,
+    Strategy, Token, TokenId, Topic, UnixMs, VmId, VmSpec,
 };
 
 use crate::generator::{USER, endpoint, image, manifest, node, prelude, request_key, spec, vm_id};
@@ -29,13 +30,20 @@ const LINE_DIGITS: usize = 120;
 
 fn check(name: &str, bytes: &[u8]) {
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    let lines: Vec<&str> = hex.as_bytes().chunks(LINE_DIGITS).map(|line| std::str::from_utf8(line).unwrap()).collect();
+    let lines: Vec<&str> = hex
+        .as_bytes()
+        .chunks(LINE_DIGITS)
+        .map(|line| std::str::from_utf8(line).unwrap())
+        .collect();
     let text = lines.join("\n") + "\n";
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(format!("{name}.hex"));
+    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/golden")
+        .join(format!("{name}.hex"));
     if std::env::var_os("BLIXARD_BLESS").is_some() && !path.exists() {
         std::fs::write(&path, &text).unwrap();
     }
-    let known = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("read {}: {error}", path.display()));
+    let known = std::fs::read_to_string(&path)
+        .unwrap_or_else(|error| panic!("read {}: {error}", path.display()));
     assert_eq!(text, known, "the encoding of {name} has changed");
 }
 
@@ -61,8 +69,14 @@ fn token() -> Token {
 
 fn full_spec() -> VmSpec {
     VmSpec {
-        publish: vec!["127.0.0.1:8080:80".parse().unwrap(), "5353:53/udp".parse().unwrap()],
-        seed: Seed { user_data: Some("#cloud-config\n".into()), ssh_keys: vec!["ssh-ed25519 AAAA ada".into()] },
+        publish: vec![
+            "127.0.0.1:8080:80".parse().unwrap(),
+            "5353:53/udp".parse().unwrap(),
+        ],
+        seed: Seed {
+            user_data: Some("#cloud-config\n".into()),
+            ssh_keys: vec!["ssh-ed25519 AAAA ada".into()],
+        },
         require: [("zone".to_owned(), "a".to_owned())].into(),
         anti_affinity: Some("db".into()),
         strategy: Strategy::Pack,
@@ -79,100 +93,223 @@ fn full_spec() -> VmSpec {
 }
 
 fn boot() -> BootRecord {
-    BootRecord { ranges: [(512, 1000), (0, 16)].map(|(start, end)| ByteRange { start, end }).into(), is_whole: true }
+    BootRecord {
+        ranges: [(512, 1000), (0, 16)]
+            .map(|(start, end)| ByteRange { start, end })
+            .into(),
+        is_whole: true,
+    }
 }
 
 /// Returns one change of each kind. The match in [`file_of`] keeps the list complete.
 pub(crate) fn changes() -> Vec<(&'static str, Change)> {
     let (id, image_id, member) = (vm_id(5), manifest(2).id(), NodeId(300));
-    let client =
-        || Client { key: USER, name: "ada".into(), added_at: UnixMs(1_700_000_000_000), role: ClientRole::Admin };
-    let settings = Settings { voters: 5, copies: 3 };
+    let client = || Client {
+        key: USER,
+        name: "ada".into(),
+        added_at: UnixMs(1_700_000_000_000),
+        role: ClientRole::Admin,
+    };
+    let settings = Settings {
+        voters: 5,
+        copies: 3,
+    };
     let observed = Observed {
         epoch: 3,
         run: 2,
-        phase: Phase::Failed { reason: "signal 9".into(), retrying: true },
+        phase: Phase::Failed {
+            reason: "signal 9".into(),
+            retrying: true,
+        },
         since: UnixMs(1_700_000_000_001),
         restarts: 4,
     };
     let shown = Some((TokenId([3; 8]), SecretHash([4; 32])));
-    let wanted = |holders: BTreeSet<NodeId>| blixard_core::Image { wanted: [NodeId(2)].into(), ..image(2, 1, holders) };
+    let wanted = |holders: BTreeSet<NodeId>| blixard_core::Image {
+        wanted: [NodeId(2)].into(),
+        ..image(2, 1, holders)
+    };
     let all = vec![
-        Change::InitCluster { cluster: ClusterId([9; 32]), node: full_node(), client: client(), settings },
+        Change::InitCluster {
+            cluster: ClusterId([9; 32]),
+            node: full_node(),
+            client: client(),
+            settings,
+        },
         Change::ChangeSettings(settings),
         Change::CreateToken(token()),
         Change::RevokeToken(TokenId([3; 8])),
-        Change::AdmitNode { node: full_node(), token: shown },
+        Change::AdmitNode {
+            node: full_node(),
+            token: shown,
+        },
         Change::UpdateNode(full_node()),
-        Change::RemoveNode { node: member, force: true },
+        Change::RemoveNode {
+            node: member,
+            force: true,
+        },
         Change::GrantClient(client()),
         Change::RevokeClient(USER),
         Change::AddImage(wanted([NodeId(1), member].into())),
         Change::DeleteImage(image_id),
-        Change::WantCopy { image: image_id, node: member },
-        Change::ReportCopy { image: image_id, node: member, present: true },
-        Change::CreateVm { id, name: "web-1".parse().unwrap(), spec: full_spec(), start: true },
+        Change::WantCopy {
+            image: image_id,
+            node: member,
+        },
+        Change::ReportCopy {
+            image: image_id,
+            node: member,
+            present: true,
+        },
+        Change::CreateVm {
+            id,
+            name: "web-1".parse().unwrap(),
+            spec: full_spec(),
+            start: true,
+        },
         Change::StartVm(id),
-        Change::StopVm { id, timeout_ms: 30_000 },
+        Change::StopVm {
+            id,
+            timeout_ms: 30_000,
+        },
         Change::RestartVm { id, timeout_ms: 0 },
         Change::DeleteVm(id),
-        Change::PlaceVm { id, node: member, epoch: 3 },
-        Change::ReportVm { id, node: member, observed },
-        Change::ForgetVm { id, node: member, epoch: 3 },
+        Change::PlaceVm {
+            id,
+            node: member,
+            epoch: 3,
+        },
+        Change::ReportVm {
+            id,
+            node: member,
+            observed,
+        },
+        Change::ForgetVm {
+            id,
+            node: member,
+            epoch: 3,
+        },
         Change::Note(Note::Started { adopted: vec![id] }),
         Change::SetDocumentsSecret(DocumentsSecret([8; 32])),
-        Change::ReleaseCopy { image: image_id, node: member },
+        Change::ReleaseCopy {
+            image: image_id,
+            node: member,
+        },
         Change::RecordDeed {
             node: member,
             client: USER,
             deed: AuditOperation::PauseTransfer,
             object: "big on node 300".into(),
         },
-        Change::RecordBoot { image: image_id, node: member, record: boot() },
-        Change::Prefetch { image: image_id, node: member, reason: PrefetchReason::Site("a".into()) },
-        Change::EndPrefetch { image: image_id, node: member, is_refused: true },
+        Change::RecordBoot {
+            image: image_id,
+            node: member,
+            record: boot(),
+        },
+        Change::Prefetch {
+            image: image_id,
+            node: member,
+            reason: PrefetchReason::Site("a".into()),
+        },
+        Change::EndPrefetch {
+            image: image_id,
+            node: member,
+            is_refused: true,
+        },
         Change::Recover {
             node: member,
             client: USER,
             lost: [NodeId(1), NodeId(2)].into(),
-            after: LogPosition { term: 7, index: 300 },
+            after: LogPosition {
+                term: 7,
+                index: 300,
+            },
         },
-        Change::RaiseLevel { level: FeatureLevel::SECOND },
+        Change::RaiseLevel {
+            level: FeatureLevel::SECOND,
+        },
         Change::AddImageWithMode {
             image: wanted([member].into()),
-            mode: BootMode { firmware: Firmware::Uefi, cdrom: true },
+            mode: BootMode {
+                firmware: Firmware::Uefi,
+                cdrom: true,
+            },
         },
-        Change::ChangeVm { id, change: change(FULL_CHANGE) },
-        Change::ReportGuest { id, node: member, run: 2, report: guest_report() },
+        Change::ChangeVm {
+            id,
+            change: change(FULL_CHANGE),
+        },
+        Change::ReportGuest {
+            id,
+            node: member,
+            run: 2,
+            report: guest_report(),
+        },
         add_recipient("ops", &Topic::ALL),
         Change::RemoveRecipient("ops".parse().unwrap()),
-        Change::ReportDelivery { name: "ops".parse().unwrap(), number: 3 },
-        Change::ReportDisk { node: member, is_full: true, free_mib: 70 },
+        Change::ReportDelivery {
+            name: "ops".parse().unwrap(),
+            number: 3,
+        },
+        Change::ReportDisk {
+            node: member,
+            is_full: true,
+            free_mib: 70,
+        },
         Change::DefineVm(Box::new(full_definition(id))),
-        Change::DeleteVmAt { id, revision: Revision([3; 16]) },
-        Change::ReportVmDisk { disk: DiskId::of_vm(id), node: member, epoch: 3, present: true },
+        Change::DeleteVmAt {
+            id,
+            revision: Revision([3; 16]),
+        },
+        Change::ReportVmDisk {
+            disk: DiskId::of_vm(id),
+            node: member,
+            epoch: 3,
+            present: true,
+        },
         Change::RotateLogins(LoginSecret([9; 32])),
-        Change::ReportLogin { id, generation: 2, is_exclusive: true },
+        Change::ReportLogin {
+            id,
+            generation: 2,
+            is_exclusive: true,
+        },
         points::add_nas(),
         Change::RemoveTarget(points::nas()),
-        Change::AddJob { id, job: Job::new(points::id(1), JobTask::DeleteBackup(points::nas(), points::id(2))) },
+        Change::AddJob {
+            id,
+            job: Job::new(
+                points::id(1),
+                JobTask::DeleteBackup(points::nas(), points::id(2)),
+            ),
+        },
         Change::DefineVmFrom {
             vm: Box::new(full_definition(id)),
             job: points::id(1),
             source: RestoreSource::Snapshot(id, points::id(2)),
             volumes: vec![PointVolume::new(storage::name(1), Mebibytes(8))],
         },
-        Change::EndJob { id, node: member, job: points::id(1), result: points::made(1, 7) },
+        Change::EndJob {
+            id,
+            node: member,
+            job: points::id(1),
+            result: points::made(1, 7),
+        },
         storage::define(1, 8, 1),
         Change::DeleteVolume(storage::disk(1)),
-        Change::SetReplicas { group: storage::disk(1), nodes: [member].into() },
+        Change::SetReplicas {
+            group: storage::disk(1),
+            nodes: [member].into(),
+        },
         Change::FailOver(Failover::new(
             storage::disk(1),
             Some(NodeId(1)),
             Promotion::new(points::id(1), member),
             UnixMs(7),
         )),
-        Change::ReportStorage { node: member, report: StorageReport::Deleted(storage::disk(1), Replica::Retired) },
+        Change::ReportStorage {
+            node: member,
+            report: StorageReport::Deleted(storage::disk(1), Replica::Retired),
+        },
         Change::Availability(AvailabilityChange::SetHolder {
             node: member,
             epoch: 3,
@@ -182,17 +319,26 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
         crate::network::define_lan("lan", "br0", Some(20)),
         Change::DeleteLan("lan".parse().unwrap()),
         crate::network::offer(member, &["private", "lan"]),
-        Change::ConnectClient { node: member, session: 7 },
+        Change::ConnectClient {
+            node: member,
+            session: 7,
+        },
         crate::moves::begin(id, 1, 2, true),
-        Change::ReportHostName { node: member, name: "attic".to_owned() },
+        Change::ReportHostName {
+            node: member,
+            name: "attic".to_owned(),
+        },
         Change::CancelJobs(crate::generator::vm_id(1)),
     ];
-    all.into_iter().map(|change| (file_of(&change), change)).collect()
+    all.into_iter()
+        .map(|change| (file_of(&change), change))
+        .collect()
 }
 
 fn full_definition(id: VmId) -> DefineVm {
     let mut command = DefineVm::create(id, serde_json::from_str(crate::definitions::FULL).unwrap());
-    (command.revision, command.files, command.start) = (Some(Revision([3; 16])), full_spec().config_files, true);
+    (command.revision, command.files, command.start) =
+        (Some(Revision([3; 16])), full_spec().config_files, true);
     command
 }
 
@@ -267,17 +413,31 @@ fn file_of(change: &Change) -> &'static str {
 fn each_kind_of_command_keeps_its_encoding() {
     let mut files = BTreeSet::new();
     for (index, (file, change)) in (0_u8..).zip(changes()) {
-        let by = if index % 2 == 0 { Actor::Node(NodeId(300)) } else { Actor::Client(endpoint(7)) };
+        let by = if index % 2 == 0 {
+            Actor::Node(NodeId(300))
+        } else {
+            Actor::Client(endpoint(7))
+        };
         let request = (index % 2 == 1).then_some(request_key(index, index + 100));
-        let command = Command { request, at: UnixMs(1_700_000_000_000), by, change };
+        let command = Command {
+            request,
+            at: UnixMs(1_700_000_000_000),
+            by,
+            change,
+        };
         check(&format!("command_{file}"), &command.encode());
         assert_eq!(Command::decode(&command.encode()), Ok(command));
         files.insert(format!("command_{file}.hex"));
     }
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
-    let found = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let found = std::fs::read_dir(folder)
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let found: BTreeSet<String> = found.filter(|name| !name.starts_with("state")).collect();
-    assert_eq!(found, files, "each kind of change has one file, and there are no others");
+    assert_eq!(
+        found, files,
+        "each kind of change has one file, and there are no others"
+    );
 }
 
 /// Returns a state in which every part has content. Its kept answers include a rejection.
@@ -289,8 +449,12 @@ fn full_state() -> State {
     let mut request = 0;
     let mut apply = |by: Actor, change: Change| {
         request += 1;
-        let command =
-            Command { request: Some(request_key(request, request + 100)), at: UnixMs(1_700_000_000_000), by, change };
+        let command = Command {
+            request: Some(request_key(request, request + 100)),
+            at: UnixMs(1_700_000_000_000),
+            by,
+            change,
+        };
         let _ = state.apply(&command);
     };
     let (user, first) = (Actor::Client(USER), Actor::Node(NodeId(1)));
@@ -299,26 +463,89 @@ fn full_state() -> State {
     labelled.labels.insert("zone".into(), "a".into());
     labelled.labels.insert("site".into(), "b".into());
     apply(first, Change::UpdateNode(labelled));
-    apply(first, Change::WantCopy { image: manifest(0).id(), node: NodeId(2) });
+    apply(
+        first,
+        Change::WantCopy {
+            image: manifest(0).id(),
+            node: NodeId(2),
+        },
+    );
     let reason = PrefetchReason::Failing(NodeId(1));
-    apply(first, Change::Prefetch { image: manifest(1).id(), node: NodeId(2), reason });
+    apply(
+        first,
+        Change::Prefetch {
+            image: manifest(1).id(),
+            node: NodeId(2),
+            reason,
+        },
+    );
     let create = |number: u8, spec: VmSpec| {
         let name = format!("web-{number}").parse().unwrap();
-        Change::CreateVm { id: vm_id(number), name, spec, start: number == 1 }
+        Change::CreateVm {
+            id: vm_id(number),
+            name,
+            spec,
+            start: number == 1,
+        }
     };
     apply(user, create(1, full_spec()));
-    apply(user, create(2, VmSpec { restart: RestartPolicy::Always, ..spec(1) }));
+    apply(
+        user,
+        create(
+            2,
+            VmSpec {
+                restart: RestartPolicy::Always,
+                ..spec(1)
+            },
+        ),
+    );
     apply(user, create(2, spec(1)));
-    apply(first, Change::PlaceVm { id: vm_id(1), node: NodeId(1), epoch: 1 });
-    let observed = Observed { epoch: 1, run: 1, phase: Phase::Running, since: UnixMs(1_700_000_000_005), restarts: 0 };
-    apply(first, Change::ReportVm { id: vm_id(1), node: NodeId(1), observed });
-    apply(user, Change::RemoveNode { node: NodeId(3), force: false });
+    apply(
+        first,
+        Change::PlaceVm {
+            id: vm_id(1),
+            node: NodeId(1),
+            epoch: 1,
+        },
+    );
+    let observed = Observed {
+        epoch: 1,
+        run: 1,
+        phase: Phase::Running,
+        since: UnixMs(1_700_000_000_005),
+        restarts: 0,
+    };
+    apply(
+        first,
+        Change::ReportVm {
+            id: vm_id(1),
+            node: NodeId(1),
+            observed,
+        },
+    );
+    apply(
+        user,
+        Change::RemoveNode {
+            node: NodeId(3),
+            force: false,
+        },
+    );
     apply(user, Change::StartVm(VmId([250; 16])));
     apply(first, Change::Note(Note::Leads { term: 4 }));
-    apply(first, Change::Note(Note::Voters([NodeId(1), NodeId(2)].into())));
+    apply(
+        first,
+        Change::Note(Note::Voters([NodeId(1), NodeId(2)].into())),
+    );
     apply(first, Change::Note(Note::Lost(NodeId(2))));
     apply(first, Change::SetDocumentsSecret(DocumentsSecret([8; 32])));
-    apply(first, Change::RecordBoot { image: manifest(0).id(), node: NodeId(1), record: boot() });
+    apply(
+        first,
+        Change::RecordBoot {
+            image: manifest(0).id(),
+            node: NodeId(1),
+            record: boot(),
+        },
+    );
     state
 }
 
@@ -326,13 +553,30 @@ fn full_state() -> State {
 fn the_whole_state_keeps_its_encoding() {
     let state = full_state();
     assert_eq!(state.check(), Ok(()));
-    let parts = [state.nodes.len(), state.removed.len(), state.tokens.len(), state.images.len(), state.vms.len()];
+    let parts = [
+        state.nodes.len(),
+        state.removed.len(),
+        state.tokens.len(),
+        state.images.len(),
+        state.vms.len(),
+    ];
     assert_eq!(parts, [2, 1, 2, 3, 2]);
     assert!(state.answered.iter().any(|(_, outcome)| outcome.is_err()));
     assert!(state.vms[&vm_id(1)].observed.is_some() && state.boots.len() == 1);
     assert_eq!((state.prefetches.len(), state.starts.len()), (1, 1));
-    assert!(state.audit.entries.iter().any(|entry| entry.rejection.is_some()) && state.audit.entries.len() > 5);
-    assert!(state.history.events.len() > 10 && state.history.leader.is_some() && !state.history.lost.is_empty());
+    assert!(
+        state
+            .audit
+            .entries
+            .iter()
+            .any(|entry| entry.rejection.is_some())
+            && state.audit.entries.len() > 5
+    );
+    assert!(
+        state.history.events.len() > 10
+            && state.history.leader.is_some()
+            && !state.history.lost.is_empty()
+    );
     check("state", &state.encode());
     assert_eq!(State::decode(&state.encode()), Ok(state));
 }
@@ -350,18 +594,44 @@ fn the_state_of_level_2_keeps_its_encoding() {
 fn the_sections_of_level_2_keep_their_encoding() {
     let mut state = full_state();
     crate::level::upgrade_all(&mut state);
-    let (id, node, mode) = (vm_id(1), NodeId(1), BootMode { firmware: Firmware::Uefi, cdrom: false });
-    let image = state.images.values().find(|image| state.vms_using(image.id).next().is_none()).unwrap().clone();
+    let (id, node, mode) = (
+        vm_id(1),
+        NodeId(1),
+        BootMode {
+            firmware: Firmware::Uefi,
+            cdrom: false,
+        },
+    );
+    let image = state
+        .images
+        .values()
+        .find(|image| state.vms_using(image.id).next().is_none())
+        .unwrap()
+        .clone();
     let changes = [
-        Change::RaiseLevel { level: FeatureLevel::SECOND },
+        Change::RaiseLevel {
+            level: FeatureLevel::SECOND,
+        },
         Change::AddImageWithMode { image, mode },
-        Change::ChangeVm { id, change: change(r#"{"memory_mib": 100, "labels": {"a": "b"}, "screen": true}"#) },
-        Change::ReportGuest { id, node, run: 1, report: guest_report() },
+        Change::ChangeVm {
+            id,
+            change: change(r#"{"memory_mib": 100, "labels": {"a": "b"}, "screen": true}"#),
+        },
+        Change::ReportGuest {
+            id,
+            node,
+            run: 1,
+            report: guest_report(),
+        },
     ];
     for change in changes {
         state.apply(&crate::generator::by_node(1, change)).unwrap();
     }
-    assert!(state.vm_options[&id].resize.is_some() && state.boot_modes.len() == 1 && state.guests.len() == 1);
+    assert!(
+        state.vm_options[&id].resize.is_some()
+            && state.boot_modes.len() == 1
+            && state.guests.len() == 1
+    );
     check("state_sections", &state.encode());
     assert_eq!(State::decode(&state.encode()), Ok(state));
 }
@@ -369,7 +639,10 @@ fn the_sections_of_level_2_keep_their_encoding() {
 #[test]
 fn notifications_keep_their_encoding() {
     let mut state = crate::notifications::three_voters();
-    for change in [add_recipient("ops", &Topic::ALL), Change::Note(Note::Lost(NodeId(3)))] {
+    for change in [
+        add_recipient("ops", &Topic::ALL),
+        Change::Note(Note::Lost(NodeId(3))),
+    ] {
         state.apply(&crate::generator::by_node(1, change)).unwrap();
     }
     check("state_notifications", &state.encode());
@@ -390,7 +663,12 @@ fn login_secrets_keep_their_encoding() {
     let mut state = full_state();
     crate::disks::raise_to(&mut state, FeatureLevel::THIRD);
     for byte in [8, 9] {
-        state.apply(&crate::generator::by_user(9, Change::RotateLogins(LoginSecret([byte; 32])))).unwrap();
+        state
+            .apply(&crate::generator::by_user(
+                9,
+                Change::RotateLogins(LoginSecret([byte; 32])),
+            ))
+            .unwrap();
     }
     assert_eq!(state.vms_with_earlier_login().count(), 1);
     check("state_logins", &state.encode());
@@ -402,7 +680,9 @@ fn points_keep_their_encoding() {
     let mut state = full_state();
     crate::disks::raise_to(&mut state, FeatureLevel::THIRD);
     let (id, node) = (vm_id(1), state.vms[&vm_id(1)].placement.unwrap().node);
-    state.apply(&crate::generator::by_user(9, points::add_nas())).unwrap();
+    state
+        .apply(&crate::generator::by_user(9, points::add_nas()))
+        .unwrap();
     let backup = || JobTask::Backup(points::nas());
     let jobs = [
         (points::snapshot("a"), Some(points::made(0, 7))),
@@ -411,9 +691,27 @@ fn points_keep_their_encoding() {
         (points::snapshot("b"), None),
     ];
     for (job, (task, result)) in (0..).map(points::id).zip(jobs) {
-        state.apply(&crate::generator::by_user(9, Change::AddJob { id, job: Job::new(job, task) })).unwrap();
+        state
+            .apply(&crate::generator::by_user(
+                9,
+                Change::AddJob {
+                    id,
+                    job: Job::new(job, task),
+                },
+            ))
+            .unwrap();
         if let Some(result) = result {
-            state.apply(&crate::generator::by_node(node.0, Change::EndJob { id, node, job, result })).unwrap();
+            state
+                .apply(&crate::generator::by_node(
+                    node.0,
+                    Change::EndJob {
+                        id,
+                        node,
+                        job,
+                        result,
+                    },
+                ))
+                .unwrap();
         }
     }
     check("state_points", &state.encode());

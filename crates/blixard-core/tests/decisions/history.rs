@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::limits::EVENTS_MAX;
 use blixard_core::{
-    Actor, Change, Command, HEALTHY_WITHIN_MS, NodeId, Note, Observed, Phase, RaftView, SILENT_AFTER_MS, State, UnixMs,
+    Actor, Change, Command, HEALTHY_WITHIN_MS, NodeId, Note, Observed, Phase, RaftView,
+    SILENT_AFTER_MS, State, UnixMs,
 };
 use proptest::prelude::*;
 
@@ -16,12 +17,28 @@ fn apply(state: &mut State, command: Command) {
 
 /// Returns the events after the first `skipped`, as text.
 fn event_texts(state: &State, skipped: usize) -> Vec<String> {
-    state.history.events.iter().skip(skipped).map(|event| event.what.to_string()).collect()
+    state
+        .history
+        .events
+        .iter()
+        .skip(skipped)
+        .map(|event| event.what.to_string())
+        .collect()
 }
 
 fn report(phase: Phase, restarts: u32) -> Change {
-    let observed = Observed { epoch: 1, run: 1, phase, since: UnixMs(0), restarts };
-    Change::ReportVm { id: vm_id(1), node: NodeId(2), observed }
+    let observed = Observed {
+        epoch: 1,
+        run: 1,
+        phase,
+        since: UnixMs(0),
+        restarts,
+    };
+    Change::ReportVm {
+        id: vm_id(1),
+        node: NodeId(2),
+        observed,
+    }
 }
 
 #[test]
@@ -29,22 +46,93 @@ fn the_events_of_a_vm_cover_its_lifecycle() {
     let mut state = cluster(2);
     let before = state.history.events.len();
     let name = "web".parse().unwrap();
-    apply(&mut state, by_user(5_000, Change::CreateVm { id: vm_id(1), name, spec: spec(1), start: true }));
-    apply(&mut state, by_node(1, Change::PlaceVm { id: vm_id(1), node: NodeId(2), epoch: 1 }));
+    apply(
+        &mut state,
+        by_user(
+            5_000,
+            Change::CreateVm {
+                id: vm_id(1),
+                name,
+                spec: spec(1),
+                start: true,
+            },
+        ),
+    );
+    apply(
+        &mut state,
+        by_node(
+            1,
+            Change::PlaceVm {
+                id: vm_id(1),
+                node: NodeId(2),
+                epoch: 1,
+            },
+        ),
+    );
     apply(&mut state, by_node(2, report(Phase::Preparing, 0)));
     apply(&mut state, by_node(2, report(Phase::Running, 0)));
     // A repeated report, and a start of a vm that is already on, cause no events.
     apply(&mut state, by_node(2, report(Phase::Running, 0)));
     apply(&mut state, by_user(6_000, Change::StartVm(vm_id(1))));
-    let failed = Phase::Failed { reason: "ö".repeat(500), retrying: true };
+    let failed = Phase::Failed {
+        reason: "ö".repeat(500),
+        retrying: true,
+    };
     apply(&mut state, by_node(2, report(failed, 0)));
     apply(&mut state, by_node(2, report(Phase::Running, 1)));
-    apply(&mut state, by_node(2, Change::Note(Note::Started { adopted: vec![vm_id(1), vm_id(9)] })));
-    apply(&mut state, by_user(7_000, Change::StopVm { id: vm_id(1), timeout_ms: 0 }));
-    apply(&mut state, by_user(7_000, Change::StopVm { id: vm_id(1), timeout_ms: 0 }));
-    apply(&mut state, by_node(2, report(Phase::Stopped { reason: Some("forced".into()) }, 1)));
+    apply(
+        &mut state,
+        by_node(
+            2,
+            Change::Note(Note::Started {
+                adopted: vec![vm_id(1), vm_id(9)],
+            }),
+        ),
+    );
+    apply(
+        &mut state,
+        by_user(
+            7_000,
+            Change::StopVm {
+                id: vm_id(1),
+                timeout_ms: 0,
+            },
+        ),
+    );
+    apply(
+        &mut state,
+        by_user(
+            7_000,
+            Change::StopVm {
+                id: vm_id(1),
+                timeout_ms: 0,
+            },
+        ),
+    );
+    apply(
+        &mut state,
+        by_node(
+            2,
+            report(
+                Phase::Stopped {
+                    reason: Some("forced".into()),
+                },
+                1,
+            ),
+        ),
+    );
     apply(&mut state, by_user(8_000, Change::DeleteVm(vm_id(1))));
-    apply(&mut state, by_node(2, Change::ForgetVm { id: vm_id(1), node: NodeId(2), epoch: 1 }));
+    apply(
+        &mut state,
+        by_node(
+            2,
+            Change::ForgetVm {
+                id: vm_id(1),
+                node: NodeId(2),
+                epoch: 1,
+            },
+        ),
+    );
     let cut = "ö".repeat(128);
     assert_eq!(
         event_texts(&state, before),
@@ -63,9 +151,13 @@ fn the_events_of_a_vm_cover_its_lifecycle() {
         ]
     );
     let created = &state.history.events[before];
-    assert_eq!((created.at, created.by), (UnixMs(5_000), Actor::Client(generator::USER)));
+    assert_eq!(
+        (created.at, created.by),
+        (UnixMs(5_000), Actor::Client(generator::USER))
+    );
     assert!(state.history.events.iter().skip(before).all(|event| {
-        event.what.vm().is_some_and(|vm| vm.as_str() == "web") || event.what.node() == Some(NodeId(2))
+        event.what.vm().is_some_and(|vm| vm.as_str() == "web")
+            || event.what.node() == Some(NodeId(2))
     }));
 }
 
@@ -84,12 +176,59 @@ fn changes_of_images_and_nodes_cause_events() {
     );
     let before = state.history.events.len();
     let image = manifest(0).id();
-    apply(&mut state, by_node(1, Change::WantCopy { image, node: NodeId(2) }));
-    apply(&mut state, by_node(1, Change::WantCopy { image, node: NodeId(2) }));
-    apply(&mut state, by_node(2, Change::ReportCopy { image, node: NodeId(2), present: true }));
-    apply(&mut state, by_node(2, Change::ReportCopy { image, node: NodeId(2), present: false }));
+    apply(
+        &mut state,
+        by_node(
+            1,
+            Change::WantCopy {
+                image,
+                node: NodeId(2),
+            },
+        ),
+    );
+    apply(
+        &mut state,
+        by_node(
+            1,
+            Change::WantCopy {
+                image,
+                node: NodeId(2),
+            },
+        ),
+    );
+    apply(
+        &mut state,
+        by_node(
+            2,
+            Change::ReportCopy {
+                image,
+                node: NodeId(2),
+                present: true,
+            },
+        ),
+    );
+    apply(
+        &mut state,
+        by_node(
+            2,
+            Change::ReportCopy {
+                image,
+                node: NodeId(2),
+                present: false,
+            },
+        ),
+    );
     apply(&mut state, by_node(1, Change::Note(Note::Lost(NodeId(3)))));
-    apply(&mut state, by_user(9_000, Change::RemoveNode { node: NodeId(3), force: true }));
+    apply(
+        &mut state,
+        by_user(
+            9_000,
+            Change::RemoveNode {
+                node: NodeId(3),
+                force: true,
+            },
+        ),
+    );
     apply(&mut state, by_user(9_000, Change::DeleteImage(image)));
     assert_eq!(
         event_texts(&state, before),
@@ -102,7 +241,11 @@ fn changes_of_images_and_nodes_cause_events() {
             "image image-0 is gone from the catalog",
         ]
     );
-    assert_eq!(state.check(), Ok(()), "a removed node no longer counts as lost");
+    assert_eq!(
+        state.check(),
+        Ok(()),
+        "a removed node no longer counts as lost"
+    );
     let unknown_key = by_node(1, Change::Note(Note::Lost(NodeId(3))));
     assert!(state.clone().apply(&unknown_key).is_err());
     let user = by_user(9_000, Change::Note(Note::Leads { term: 99 }));
@@ -111,7 +254,10 @@ fn changes_of_images_and_nodes_cause_events() {
 
 fn view(leader: u64, silent_ms: &[(u64, u64)]) -> RaftView {
     let voters: BTreeSet<NodeId> = [1, 2, 3].map(NodeId).into();
-    let silent_ms: BTreeMap<NodeId, u64> = silent_ms.iter().map(|(node, ms)| (NodeId(*node), *ms)).collect();
+    let silent_ms: BTreeMap<NodeId, u64> = silent_ms
+        .iter()
+        .map(|(node, ms)| (NodeId(*node), *ms))
+        .collect();
     RaftView {
         leader: NodeId(leader),
         voters: voters.clone(),
@@ -136,20 +282,46 @@ fn a_leader_notes_each_change_once() {
         event_texts(&state, before)
     };
     let voters = "nodes 1, 2, 3 vote";
-    assert_eq!(new_events(view(1, &[(2, 10), (3, 10)]), 1), ["node 1 leads since term 1", voters]);
+    assert_eq!(
+        new_events(view(1, &[(2, 10), (3, 10)]), 1),
+        ["node 1 leads since term 1", voters]
+    );
     let lost = view(1, &[(2, 10), (3, SILENT_AFTER_MS)]);
-    assert_eq!(new_events(lost.clone(), 1), ["node 3 does not answer the leader"]);
-    assert_eq!(new_events(lost, 2), [""; 0], "elected again, with the same node lost");
+    assert_eq!(
+        new_events(lost.clone(), 1),
+        ["node 3 does not answer the leader"]
+    );
+    assert_eq!(
+        new_events(lost, 2),
+        [""; 0],
+        "elected again, with the same node lost"
+    );
     // Between the two limits no note is made, so that a slow node does not alternate between lost and back.
-    assert_eq!(new_events(view(1, &[(2, HEALTHY_WITHIN_MS + 1), (3, HEALTHY_WITHIN_MS + 1)]), 2), [""; 0]);
+    assert_eq!(
+        new_events(
+            view(1, &[(2, HEALTHY_WITHIN_MS + 1), (3, HEALTHY_WITHIN_MS + 1)]),
+            2
+        ),
+        [""; 0]
+    );
     let changed_leader = new_events(view(3, &[(1, SILENT_AFTER_MS), (2, 10)]), 3);
-    let expected =
-        ["node 3 leads since term 3", "node 1 does not answer the leader", "node 3 answers the leader again"];
+    let expected = [
+        "node 3 leads since term 3",
+        "node 1 does not answer the leader",
+        "node 3 answers the leader again",
+    ];
     assert_eq!(changed_leader, expected);
-    assert_eq!(new_events(view(3, &[(1, 5), (2, 10)]), 3), ["node 1 answers the leader again"]);
+    assert_eq!(
+        new_events(view(3, &[(1, 5), (2, 10)]), 3),
+        ["node 1 answers the leader again"]
+    );
     let late = by_node(2, Change::Note(Note::Leads { term: 2 }));
     apply(&mut state, late);
-    assert_eq!(state.history.leader, Some((NodeId(3), 3)), "notes of an earlier term are ignored");
+    assert_eq!(
+        state.history.leader,
+        Some((NodeId(3), 3)),
+        "notes of an earlier term are ignored"
+    );
 }
 
 #[test]
@@ -158,7 +330,14 @@ fn a_failed_fetch_causes_an_event() {
     let before = state.history.events.len();
     let note = |image, reason: &str, retrying| {
         let reason = reason.to_owned();
-        by_node(2, Change::Note(Note::ImageFailing { image, reason, retrying }))
+        by_node(
+            2,
+            Change::Note(Note::ImageFailing {
+                image,
+                reason,
+                retrying,
+            }),
+        )
     };
     let image = *state.images.keys().next().unwrap();
     let name = state.images[&image].name.clone();
@@ -166,12 +345,21 @@ fn a_failed_fetch_causes_an_event() {
     apply(&mut state, note(image, "it is empty", false));
     let expected = [
         format!("node 2 could not fetch image {name}: no node answers (it is tried again)"),
-        format!("node 2 could not fetch image {name}: it is empty (it is not tried again by itself)"),
+        format!(
+            "node 2 could not fetch image {name}: it is empty (it is not tried again by itself)"
+        ),
     ];
     assert_eq!(event_texts(&state, before), expected);
     let event = state.history.events.back().unwrap();
-    assert_eq!((event.what.image(), event.what.node()), (Some(&name), Some(NodeId(2))));
-    assert!(state.apply(&note(blixard_core::ImageId([77; 32]), "gone", true)).is_err());
+    assert_eq!(
+        (event.what.image(), event.what.node()),
+        (Some(&name), Some(NodeId(2)))
+    );
+    assert!(
+        state
+            .apply(&note(blixard_core::ImageId([77; 32]), "gone", true))
+            .is_err()
+    );
     assert!(state.apply(&note(image, &"x".repeat(2000), true)).is_err());
     assert_eq!(state.history.events.len(), before + 2);
 }
@@ -181,16 +369,38 @@ fn a_changed_network_path_causes_one_event() {
     let mut state = cluster(2);
     let before = state.history.events.len();
     let mut note_path = |is_direct| {
-        apply(&mut state, by_node(1, Change::Note(Note::Path { to: NodeId(2), is_direct })));
+        apply(
+            &mut state,
+            by_node(
+                1,
+                Change::Note(Note::Path {
+                    to: NodeId(2),
+                    is_direct,
+                }),
+            ),
+        );
         state.history.indirect_peers(NodeId(1)).contains(&NodeId(2))
     };
-    assert_eq!([true, false, false, true, true].map(&mut note_path), [false, true, true, false, false]);
+    assert_eq!(
+        [true, false, false, true, true].map(&mut note_path),
+        [false, true, true, false, false]
+    );
     let expected = [
         "nodes 1 and 2 reach each other through a relay or other nodes alone",
         "nodes 1 and 2 reach each other directly",
     ];
     assert_eq!(event_texts(&state, before), expected);
-    assert!(state.apply(&by_node(1, Change::Note(Note::Path { to: NodeId(9), is_direct: false }))).is_err());
+    assert!(
+        state
+            .apply(&by_node(
+                1,
+                Change::Note(Note::Path {
+                    to: NodeId(9),
+                    is_direct: false
+                })
+            ))
+            .is_err()
+    );
 }
 
 #[test]
@@ -198,12 +408,18 @@ fn only_the_last_events_are_kept_and_numbers_continue() {
     let mut state = cluster(1);
     let before = state.history.count;
     for at in 0..EVENTS_MAX as u64 {
-        let start = Command { at: UnixMs(at), ..by_node(1, Change::Note(Note::Started { adopted: vec![] })) };
+        let start = Command {
+            at: UnixMs(at),
+            ..by_node(1, Change::Note(Note::Started { adopted: vec![] }))
+        };
         apply(&mut state, start.clone());
         // The node repeats the note because it lost the answer.
         apply(&mut state, start);
     }
-    assert_eq!((state.history.events.len(), state.history.count), (EVENTS_MAX, before + EVENTS_MAX as u64));
+    assert_eq!(
+        (state.history.events.len(), state.history.count),
+        (EVENTS_MAX, before + EVENTS_MAX as u64)
+    );
     assert_eq!(state.history.events[0].number, before + 1);
     assert_eq!(state.check(), Ok(()));
 }

@@ -2,7 +2,10 @@
 //!
 //! They form one program, because each further one would take as long to compile as all of its tests take to run.
 #![allow(clippy::unwrap_used)]
-#![allow(deprecated, reason = "the commands of earlier releases are tested, too")]
+#![allow(
+    deprecated,
+    reason = "the commands of earlier releases are tested, too"
+)]
 
 mod apply;
 mod apply_properties;

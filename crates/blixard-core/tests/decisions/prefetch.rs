@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use blixard_core::{
-    Action, Change, Command, ImageId, LocalImage, LocalView, Need, NodeId, Observed, PREFETCHES_MAX,
-    PREFETCHES_PER_NODE_MAX, Phase, PrefetchReason, SITE_LABEL, State, UnixMs, VmSpec, reconcile,
+    Action, Change, Command, ImageId, LocalImage, LocalView, Need, NodeId, Observed,
+    PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX, Phase, PrefetchReason, SITE_LABEL, State, UnixMs,
+    VmSpec, reconcile,
 };
 use proptest::prelude::*;
 
@@ -22,27 +23,74 @@ fn nodes(ids: impl IntoIterator<Item = u64>) -> BTreeSet<NodeId> {
 }
 
 fn at(now: UnixMs, node: u64, change: Change) -> Command {
-    Command { at: now, ..by_node(node, change) }
+    Command {
+        at: now,
+        ..by_node(node, change)
+    }
 }
 
 fn add_copy(state: &mut State, node: u64, image: u8) {
-    state.apply(&by_node(node, Change::ReportCopy { image: id(image), node: NodeId(node), present: true })).unwrap();
+    state
+        .apply(&by_node(
+            node,
+            Change::ReportCopy {
+                image: id(image),
+                node: NodeId(node),
+                present: true,
+            },
+        ))
+        .unwrap();
 }
 
 fn set_site(state: &mut State, node: u64, site: &str) {
     let mut record = state.nodes[&NodeId(node)].clone();
     record.labels.insert(SITE_LABEL.to_owned(), site.to_owned());
-    state.apply(&by_node(node, Change::UpdateNode(record))).unwrap();
+    state
+        .apply(&by_node(node, Change::UpdateNode(record)))
+        .unwrap();
 }
 
 /// Creates a vm with an image and reports its first start on a node.
 fn start(state: &mut State, number: u8, image: u8, node: u64, now: UnixMs) {
     let (vm, name) = (vm_id(number), format!("vm-{number}").parse().unwrap());
-    let spec = VmSpec { memory_mib: 16, ..spec(image) };
-    state.apply(&by_user(now.0, Change::CreateVm { id: vm, name, spec, start: true })).unwrap();
-    state.apply(&at(now, node, Change::PlaceVm { id: vm, node: NodeId(node), epoch: 1 })).unwrap();
-    let observed = Observed { epoch: 1, run: 1, phase: Phase::Running, since: now, restarts: 0 };
-    let report = Change::ReportVm { id: vm, node: NodeId(node), observed };
+    let spec = VmSpec {
+        memory_mib: 16,
+        ..spec(image)
+    };
+    state
+        .apply(&by_user(
+            now.0,
+            Change::CreateVm {
+                id: vm,
+                name,
+                spec,
+                start: true,
+            },
+        ))
+        .unwrap();
+    state
+        .apply(&at(
+            now,
+            node,
+            Change::PlaceVm {
+                id: vm,
+                node: NodeId(node),
+                epoch: 1,
+            },
+        ))
+        .unwrap();
+    let observed = Observed {
+        epoch: 1,
+        run: 1,
+        phase: Phase::Running,
+        since: now,
+        restarts: 0,
+    };
+    let report = Change::ReportVm {
+        id: vm,
+        node: NodeId(node),
+        observed,
+    };
     state.apply(&at(now, node, report.clone())).unwrap();
     // A repeated report, for example after a restart of the node, is no further start.
     state.apply(&at(now, node, report)).unwrap();
@@ -51,7 +99,11 @@ fn start(state: &mut State, number: u8, image: u8, node: u64, now: UnixMs) {
 /// Applies the planned prefetches, all of which must be accepted.
 fn apply_plan(state: &mut State, plan: &[(ImageId, NodeId, PrefetchReason)], now: UnixMs) {
     for (image, node, reason) in plan {
-        let change = Change::Prefetch { image: *image, node: *node, reason: reason.clone() };
+        let change = Change::Prefetch {
+            image: *image,
+            node: *node,
+            reason: reason.clone(),
+        };
         state.apply(&at(now, 1, change)).unwrap();
     }
     assert_eq!(state.check(), Ok(()));
@@ -62,30 +114,73 @@ fn images_of_a_silent_node_are_prefetched_until_it_answers() {
     let mut state = cluster(4);
     (0..3).for_each(|image| add_copy(&mut state, 2, image));
     add_copy(&mut state, 3, 2);
-    assert_eq!(state.plan_prefetches(&nodes(1..=4), NOW), [], "all nodes answer");
+    assert_eq!(
+        state.plan_prefetches(&nodes(1..=4), NOW),
+        [],
+        "all nodes answer"
+    );
     let steady = nodes([1, 3, 4]);
     let plan = state.plan_prefetches(&steady, NOW);
     // Image 2 still has copies on nodes 1 and 3. Node 4 holds the least.
     let failing = PrefetchReason::Failing(NodeId(2));
-    let mut expected = [(id(0), NodeId(4), failing.clone()), (id(1), NodeId(3), failing)];
+    let mut expected = [
+        (id(0), NodeId(4), failing.clone()),
+        (id(1), NodeId(3), failing),
+    ];
     expected.sort_by_key(|(image, ..)| *image);
     assert_eq!(
         plan.iter().map(|(image, ..)| *image).collect::<Vec<_>>(),
-        expected.iter().map(|(image, ..)| *image).collect::<Vec<_>>()
+        expected
+            .iter()
+            .map(|(image, ..)| *image)
+            .collect::<Vec<_>>()
     );
-    assert!(plan.iter().all(|(_, node, reason)| node.0 > 2 && *reason == expected[0].2), "{plan:?}");
+    assert!(
+        plan.iter()
+            .all(|(_, node, reason)| node.0 > 2 && *reason == expected[0].2),
+        "{plan:?}"
+    );
     apply_plan(&mut state, &plan, NOW);
-    assert_eq!((state.plan_prefetches(&steady, NOW), state.plan_prefetch_ends(&steady, NOW)), (vec![], vec![]));
+    assert_eq!(
+        (
+            state.plan_prefetches(&steady, NOW),
+            state.plan_prefetch_ends(&steady, NOW)
+        ),
+        (vec![], vec![])
+    );
     // One copy is complete. If the node stays away for good, there are enough copies by then.
     let (image, node, _) = plan[0].clone();
-    state.apply(&by_node(node.0, Change::ReportCopy { image, node, present: true })).unwrap();
-    assert!(state.plan_copies(&steady).iter().all(|(other, _)| *other != image));
+    state
+        .apply(&by_node(
+            node.0,
+            Change::ReportCopy {
+                image,
+                node,
+                present: true,
+            },
+        ))
+        .unwrap();
+    assert!(
+        state
+            .plan_copies(&steady)
+            .iter()
+            .all(|(other, _)| *other != image)
+    );
     // The other copy is now wanted on the node that already prefetches it.
     let (image, node, _) = plan[1].clone();
     assert_eq!(state.plan_copies(&steady), [(image, node)]);
     let back = nodes(1..=4);
     assert_eq!(state.plan_prefetch_ends(&back, NOW), [(image, node)]);
-    state.apply(&by_node(1, Change::EndPrefetch { image, node, is_refused: false })).unwrap();
+    state
+        .apply(&by_node(
+            1,
+            Change::EndPrefetch {
+                image,
+                node,
+                is_refused: false,
+            },
+        ))
+        .unwrap();
     assert!(state.prefetches.is_empty());
 }
 
@@ -100,22 +195,45 @@ fn images_often_started_at_a_site_are_prefetched_there() {
     start(&mut state, 1, 0, 2, NOW);
     start(&mut state, 2, 0, 2, NOW);
     start(&mut state, 3, 0, 1, NOW);
-    assert_eq!(state.plan_prefetches(&all, NOW), [], "two starts are too few");
+    assert_eq!(
+        state.plan_prefetches(&all, NOW),
+        [],
+        "two starts are too few"
+    );
     start(&mut state, 4, 0, 2, day);
     let site = PrefetchReason::Site("fra".into());
     let plan = state.plan_prefetches(&all, day);
-    assert_eq!(plan, [(id(0), NodeId(3), site.clone())], "the previous day counts, and node 2 fetches it for its vms");
+    assert_eq!(
+        plan,
+        [(id(0), NodeId(3), site.clone())],
+        "the previous day counts, and node 2 fetches it for its vms"
+    );
     assert_eq!(site.to_string(), "often started at site fra");
     apply_plan(&mut state, &plan, day);
     assert_eq!(state.plan_prefetches(&all, day), []);
     let mut without = nodes([1, 2, 4, 5]);
-    assert_eq!(state.plan_prefetch_ends(&without, day), [(id(0), NodeId(3))], "node 3 does not answer");
-    assert_eq!(state.plan_prefetches(&without, day), [(id(0), NodeId(4), PrefetchReason::Site("fra".into()))]);
+    assert_eq!(
+        state.plan_prefetch_ends(&without, day),
+        [(id(0), NodeId(3))],
+        "node 3 does not answer"
+    );
+    assert_eq!(
+        state.plan_prefetches(&without, day),
+        [(id(0), NodeId(4), PrefetchReason::Site("fra".into()))]
+    );
     without.remove(&NodeId(1));
-    assert_eq!(state.plan_prefetches(&without, day), [], "the only holder, node 1, does not answer");
+    assert_eq!(
+        state.plan_prefetches(&without, day),
+        [],
+        "the only holder, node 1, does not answer"
+    );
     let later = UnixMs(day.0 + 48 * HOUR_MS);
     assert_eq!(state.plan_prefetch_ends(&all, day), []);
-    assert_eq!(state.plan_prefetch_ends(&all, later), [(id(0), NodeId(3))], "it was started there long ago");
+    assert_eq!(
+        state.plan_prefetch_ends(&all, later),
+        [(id(0), NodeId(3))],
+        "it was started there long ago"
+    );
 }
 
 #[test]
@@ -123,7 +241,11 @@ fn an_empty_site_is_no_reason_for_a_prefetch() {
     let mut state = cluster(4);
     (2..=4).for_each(|node| set_site(&mut state, node, ""));
     (1..=3).for_each(|number| start(&mut state, number, 0, 2, NOW));
-    assert_eq!(state.plan_prefetches(&nodes(1..=4), NOW), [], "apply would reject it");
+    assert_eq!(
+        state.plan_prefetches(&nodes(1..=4), NOW),
+        [],
+        "apply would reject it"
+    );
 }
 
 #[test]
@@ -133,36 +255,99 @@ fn a_node_that_refused_gets_no_prefetch_for_an_hour() {
     let steady = nodes([1, 3, 4]);
     let of_first = |state: &State, now| {
         let plan = state.plan_prefetches(&steady, now).into_iter();
-        plan.filter(|(image, ..)| *image == id(0)).map(|(_, node, _)| node.0).collect::<Vec<_>>()
+        plan.filter(|(image, ..)| *image == id(0))
+            .map(|(_, node, _)| node.0)
+            .collect::<Vec<_>>()
     };
     assert_eq!(of_first(&state, NOW), [3]);
-    apply_plan(&mut state, &[(id(0), NodeId(3), PrefetchReason::Failing(NodeId(2)))], NOW);
-    let refuse = Change::EndPrefetch { image: id(0), node: NodeId(3), is_refused: true };
-    assert!(state.apply(&at(NOW, 4, refuse.clone())).is_err(), "only the node itself can refuse");
+    apply_plan(
+        &mut state,
+        &[(id(0), NodeId(3), PrefetchReason::Failing(NodeId(2)))],
+        NOW,
+    );
+    let refuse = Change::EndPrefetch {
+        image: id(0),
+        node: NodeId(3),
+        is_refused: true,
+    };
+    assert!(
+        state.apply(&at(NOW, 4, refuse.clone())).is_err(),
+        "only the node itself can refuse"
+    );
     state.apply(&at(NOW, 3, refuse)).unwrap();
     assert_eq!(of_first(&state, NOW), [4]);
-    assert_eq!(state.plan_prefetch_ends(&steady, UnixMs(NOW.0 + HOUR_MS - 1)), []);
-    assert_eq!(state.plan_prefetch_ends(&steady, UnixMs(NOW.0 + HOUR_MS)), [(id(0), NodeId(3))]);
+    assert_eq!(
+        state.plan_prefetch_ends(&steady, UnixMs(NOW.0 + HOUR_MS - 1)),
+        []
+    );
+    assert_eq!(
+        state.plan_prefetch_ends(&steady, UnixMs(NOW.0 + HOUR_MS)),
+        [(id(0), NodeId(3))]
+    );
 }
 
 #[test]
 fn a_needed_image_is_fetched_instead_of_prefetched() {
     let mut state = cluster(2);
-    apply_plan(&mut state, &[(id(0), NodeId(2), PrefetchReason::Site("a".into()))], NOW);
+    apply_plan(
+        &mut state,
+        &[(id(0), NodeId(2), PrefetchReason::Site("a".into()))],
+        NOW,
+    );
     let plan = |state: &State, here: Option<LocalImage>| {
         let images = here.map(|here| (id(0), here)).into_iter().collect();
-        let plan = reconcile(NodeId(2), state, &LocalView { images, ..LocalView::default() }, NOW);
-        plan.actions.into_iter().filter(|action| !matches!(action, Action::Propose(_))).collect::<Vec<_>>()
+        let plan = reconcile(
+            NodeId(2),
+            state,
+            &LocalView {
+                images,
+                ..LocalView::default()
+            },
+            NOW,
+        );
+        plan.actions
+            .into_iter()
+            .filter(|action| !matches!(action, Action::Propose(_)))
+            .collect::<Vec<_>>()
     };
-    let (ahead, coming) = (Action::Prefetch { image: id(0) }, Some(LocalImage::Prefetching));
+    let (ahead, coming) = (
+        Action::Prefetch { image: id(0) },
+        Some(LocalImage::Prefetching),
+    );
     assert_eq!(plan(&state, None), [ahead]);
     assert_eq!(plan(&state, coming.clone()), []);
     let mut wanted = state.clone();
-    wanted.apply(&by_node(1, Change::WantCopy { image: id(0), node: NodeId(2) })).unwrap();
+    wanted
+        .apply(&by_node(
+            1,
+            Change::WantCopy {
+                image: id(0),
+                node: NodeId(2),
+            },
+        ))
+        .unwrap();
     assert!(wanted.prefetches.is_empty());
-    assert_eq!(plan(&wanted, coming.clone()), [Action::FetchImage { image: id(0), need: Need::Copy }]);
-    state.apply(&by_node(1, Change::EndPrefetch { image: id(0), node: NodeId(2), is_refused: false })).unwrap();
-    assert_eq!(plan(&state, coming), [Action::CancelPrefetch { image: id(0) }]);
+    assert_eq!(
+        plan(&wanted, coming.clone()),
+        [Action::FetchImage {
+            image: id(0),
+            need: Need::Copy
+        }]
+    );
+    state
+        .apply(&by_node(
+            1,
+            Change::EndPrefetch {
+                image: id(0),
+                node: NodeId(2),
+                is_refused: false,
+            },
+        ))
+        .unwrap();
+    assert_eq!(
+        plan(&state, coming),
+        [Action::CancelPrefetch { image: id(0) }]
+    );
     assert_eq!(plan(&state, None), []);
 }
 

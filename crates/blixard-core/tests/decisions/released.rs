@@ -21,12 +21,17 @@ const LOGS_SEARCHED: usize = 400;
 
 fn line(command: &Command, outcome: &Outcome, state: &State) -> String {
     let result = postcard::to_stdvec(&(outcome, state.encode(), state.digest())).unwrap();
-    format!("{} {}", HEXLOWER.encode(&command.encode()), &blake3::hash(&result).to_hex()[..8])
+    format!(
+        "{} {}",
+        HEXLOWER.encode(&command.encode()),
+        &blake3::hash(&result).to_hex()[..8]
+    )
 }
 
 /// Generates logs, and keeps each up to its last outcome that is of a new kind.
 fn record() -> String {
-    let (mut runner, mut seen, mut logs) = (TestRunner::deterministic(), BTreeSet::new(), Vec::new());
+    let (mut runner, mut seen, mut logs) =
+        (TestRunner::deterministic(), BTreeSet::new(), Vec::new());
     for _ in 0..LOGS_SEARCHED {
         let (mut state, mut at, mut lines, mut kept) = (State::default(), 10_000, Vec::new(), 0);
         for command in upgraded_prelude(3) {
@@ -37,9 +42,11 @@ fn record() -> String {
             let outcome = next.apply(&command);
             let kind = match &outcome {
                 Ok(_) => format!("{:?}", discriminant(&command.change)),
-                Err(rejection) => {
-                    rejection.to_string().split(' ').filter(|word| word.chars().all(char::is_alphabetic)).collect()
-                }
+                Err(rejection) => rejection
+                    .to_string()
+                    .split(' ')
+                    .filter(|word| word.chars().all(char::is_alphabetic))
+                    .collect(),
             };
             let is_new = seen.insert(kind);
             if is_new || outcome.is_ok() {
@@ -65,14 +72,23 @@ fn logs_of_earlier_releases_give_the_same_outcomes_and_states() {
         std::fs::write(own, record()).unwrap();
     }
     assert!(folder.join("0.1.0.log").exists() && folder.join("0.2.0.log").exists());
-    for path in std::fs::read_dir(folder).unwrap().map(|file| file.unwrap().path()) {
+    for path in std::fs::read_dir(folder)
+        .unwrap()
+        .map(|file| file.unwrap().path())
+    {
         for log in std::fs::read_to_string(&path).unwrap().split("\n\n") {
             let mut state = State::default();
             for recorded in log.lines() {
-                let bytes = HEXLOWER.decode(recorded.split_once(' ').unwrap().0.as_bytes()).unwrap();
+                let bytes = HEXLOWER
+                    .decode(recorded.split_once(' ').unwrap().0.as_bytes())
+                    .unwrap();
                 let command = Command::decode(&bytes).unwrap();
                 let outcome = state.apply(&command);
-                assert_eq!(line(&command, &outcome, &state), recorded, "{path:?}: {command:?} gives {outcome:?}");
+                assert_eq!(
+                    line(&command, &outcome, &state),
+                    recorded,
+                    "{path:?}: {command:?} gives {outcome:?}"
+                );
             }
             assert_eq!(State::decode(&state.encode()), Ok(state));
         }

@@ -14,8 +14,8 @@ mod rng;
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::{
-    Actor, Change, Command, LocalImage, LocalVmState, NodeId, Power, RestartPolicy, SITE_LABEL, State, UnixMs, VmId,
-    VmPhase, VmSpec,
+    Actor, Change, Command, LocalImage, LocalVmState, NodeId, Power, RestartPolicy, SITE_LABEL,
+    State, UnixMs, VmId, VmPhase, VmSpec,
 };
 
 use host::Host;
@@ -45,23 +45,44 @@ struct World {
 
 impl World {
     fn new(seed: u64) -> Self {
-        let hosts = (1..=u64::from(NODES)).map(NodeId).map(|id| (id, Host::new(id))).collect();
+        let hosts = (1..=u64::from(NODES))
+            .map(NodeId)
+            .map(|id| (id, Host::new(id)))
+            .collect();
         let (log, proposals) = (Vec::new(), Vec::new());
         let rng = Rng::new(seed);
-        let mut world =
-            Self { rng, now: 10_000, log, truth: State::default(), hosts, proposals, has_faults: true, launches: 0 };
+        let mut world = Self {
+            rng,
+            now: 10_000,
+            log,
+            truth: State::default(),
+            hosts,
+            proposals,
+            has_faults: true,
+            launches: 0,
+        };
         for command in prelude(NODES) {
             world.apply_command(command);
         }
         for id in 1..=u64::from(NODES) {
             let mut node = world.truth.nodes[&NodeId(id)].clone();
-            node.labels.insert(SITE_LABEL.to_owned(), if id % 2 == 0 { "even" } else { "odd" }.to_owned());
+            node.labels.insert(
+                SITE_LABEL.to_owned(),
+                if id % 2 == 0 { "even" } else { "odd" }.to_owned(),
+            );
             let (by, change) = (Actor::Node(NodeId(id)), Change::UpdateNode(node));
-            world.apply_command(Command { request: None, at: UnixMs(world.now), by, change });
+            world.apply_command(Command {
+                request: None,
+                at: UnixMs(world.now),
+                by,
+                change,
+            });
         }
         for index in 0..3 {
             let first = world.hosts.get_mut(&NodeId(1)).unwrap();
-            first.images.insert(manifest(index).id(), LocalImage::Complete);
+            first
+                .images
+                .insert(manifest(index).id(), LocalImage::Complete);
         }
         world
     }
@@ -73,7 +94,12 @@ impl World {
     }
 
     fn request_by_user(&mut self, change: Change) {
-        let command = Command { request: None, at: UnixMs(self.now), by: Actor::Client(USER), change };
+        let command = Command {
+            request: None,
+            at: UnixMs(self.now),
+            by: Actor::Client(USER),
+            change,
+        };
         self.apply_command(command);
     }
 
@@ -86,15 +112,29 @@ impl World {
                 let restart = match self.rng.up_to(3) {
                     0 => RestartPolicy::Never,
                     1 => RestartPolicy::Always,
-                    _ => RestartPolicy::OnFailure { limit: u32::try_from(self.rng.up_to(4)).unwrap() },
+                    _ => RestartPolicy::OnFailure {
+                        limit: u32::try_from(self.rng.up_to(4)).unwrap(),
+                    },
                 };
                 let pinned = NodeId(1 + self.rng.up_to(NODES.into()));
-                let node = Some(pinned).filter(|pinned| self.truth.nodes.contains_key(pinned) && self.rng.one_in(4));
+                let node = Some(pinned)
+                    .filter(|pinned| self.truth.nodes.contains_key(pinned) && self.rng.one_in(4));
                 let anti_affinity = self.rng.one_in(3).then(|| "apart".to_owned());
                 let index = self.rng.below_three();
-                let spec = VmSpec { restart, node, anti_affinity, memory_mib: 1024, ..spec(index) };
+                let spec = VmSpec {
+                    restart,
+                    node,
+                    anti_affinity,
+                    memory_mib: 1024,
+                    ..spec(index)
+                };
                 let name = format!("vm-{id}").parse().unwrap();
-                Change::CreateVm { id, name, spec, start: !self.rng.one_in(4) }
+                Change::CreateVm {
+                    id,
+                    name,
+                    spec,
+                    start: !self.rng.one_in(4),
+                }
             }
             4..7 => Change::StartVm(id),
             7..9 => Change::StopVm { id, timeout_ms },
@@ -116,7 +156,10 @@ impl World {
         if host.is_up && is_member && !host.images.contains_key(&image.id) {
             let id = image.id;
             self.request_by_user(Change::AddImage(image));
-            self.hosts.get_mut(&holder).unwrap().import(id, self.log.len());
+            self.hosts
+                .get_mut(&holder)
+                .unwrap()
+                .import(id, self.log.len());
         }
     }
 
@@ -127,41 +170,78 @@ impl World {
                 host.in_flight.retain(|known| *known != change);
                 continue;
             }
-            let delay_ms = if self.has_faults { self.rng.up_to(8_000) } else { 20 };
+            let delay_ms = if self.has_faults {
+                self.rng.up_to(8_000)
+            } else {
+                20
+            };
             self.proposals.push((self.now + delay_ms, from, change));
         }
     }
 
     /// Acts as the leader: places waiting vms, and assigns copies and prefetches.
     fn lead(&mut self) {
-        let reachable: BTreeSet<NodeId> = self.hosts.values().filter(|host| host.is_up).map(|host| host.id).collect();
-        let Some(leader) = reachable.iter().copied().find(|id| self.truth.nodes.contains_key(id)) else { return };
+        let reachable: BTreeSet<NodeId> = self
+            .hosts
+            .values()
+            .filter(|host| host.is_up)
+            .map(|host| host.id)
+            .collect();
+        let Some(leader) = reachable
+            .iter()
+            .copied()
+            .find(|id| self.truth.nodes.contains_key(id))
+        else {
+            return;
+        };
         let placed = self.truth.schedule(&reachable).into_iter();
         let placed = placed.map(|(id, node, epoch)| Change::PlaceVm { id, node, epoch });
         let wanted = self.truth.plan_copies(&reachable).into_iter();
         let wanted = wanted.map(|(image, node)| Change::WantCopy { image, node });
         let now = UnixMs(self.now);
         let ahead = self.truth.plan_prefetches(&reachable, now).into_iter();
-        let ahead = ahead.map(|(image, node, reason)| Change::Prefetch { image, node, reason });
+        let ahead = ahead.map(|(image, node, reason)| Change::Prefetch {
+            image,
+            node,
+            reason,
+        });
         let ends = self.truth.plan_prefetch_ends(&reachable, now).into_iter();
-        let ends = ends.map(|(image, node)| Change::EndPrefetch { image, node, is_refused: false });
+        let ends = ends.map(|(image, node)| Change::EndPrefetch {
+            image,
+            node,
+            is_refused: false,
+        });
         let host = &self.hosts[&leader];
-        let fresh: Vec<Change> =
-            placed.chain(wanted).chain(ahead).chain(ends).filter(|change| !host.in_flight.contains(change)).collect();
-        self.hosts.get_mut(&leader).unwrap().in_flight.extend(fresh.iter().cloned());
+        let fresh: Vec<Change> = placed
+            .chain(wanted)
+            .chain(ahead)
+            .chain(ends)
+            .filter(|change| !host.in_flight.contains(change))
+            .collect();
+        self.hosts
+            .get_mut(&leader)
+            .unwrap()
+            .in_flight
+            .extend(fresh.iter().cloned());
         self.propose(leader, fresh);
     }
 
     fn deliver(&mut self) {
-        let (mut due, later): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.proposals).into_iter().partition(|proposal| proposal.0 <= self.now);
+        let (mut due, later): (Vec<_>, Vec<_>) = std::mem::take(&mut self.proposals)
+            .into_iter()
+            .partition(|proposal| proposal.0 <= self.now);
         self.proposals = later;
         due.sort_by_key(|(at, ..)| *at);
         for (_, from, change) in due {
             let host = self.hosts.get_mut(&from).unwrap();
             host.in_flight.retain(|known| *known != change);
             host.has_changed = true;
-            let command = Command { request: None, at: UnixMs(self.now), by: Actor::Node(from), change };
+            let command = Command {
+                request: None,
+                at: UnixMs(self.now),
+                by: Actor::Node(from),
+                change,
+            };
             self.apply_command(command);
         }
     }
@@ -169,8 +249,9 @@ impl World {
     fn inject_faults(&mut self) {
         let id = NodeId(1 + self.rng.up_to(NODES.into()));
         let chance = self.rng.up_to(12);
-        let dies_for_good =
-            self.hosts.values().filter(|host| !host.is_dead).count() == usize::from(NODES) && self.rng.one_in(20);
+        let dies_for_good = self.hosts.values().filter(|host| !host.is_dead).count()
+            == usize::from(NODES)
+            && self.rng.one_in(20);
         let host = self.hosts.get_mut(&id).unwrap();
         match chance {
             0 if host.is_up => host.crash(true, self.now, &mut self.rng),
@@ -179,7 +260,10 @@ impl World {
                 host.is_dead = dies_for_good;
             }
             2 if host.is_dead && self.truth.nodes.contains_key(&id) => {
-                self.request_by_user(Change::RemoveNode { node: id, force: true });
+                self.request_by_user(Change::RemoveNode {
+                    node: id,
+                    force: true,
+                });
             }
             3..7 if !host.is_up && !host.is_dead => host.is_up = true,
             _ => {}
@@ -198,15 +282,27 @@ impl World {
                 continue;
             }
             let behind = self.log.len() - host.applied;
-            let lag = if self.has_faults { usize::try_from(self.rng.up_to(1 + behind as u64)).unwrap() } else { 0 };
+            let lag = if self.has_faults {
+                usize::try_from(self.rng.up_to(1 + behind as u64)).unwrap()
+            } else {
+                0
+            };
             host.follow(&self.log, self.log.len() - lag);
             let is_due = host.look_again_at.is_some_and(|at| at <= self.now);
             if !self.has_faults && !host.has_changed && !is_due {
                 continue;
             }
-            let alive = host.guests.values().filter(|guest| guest.is_alive()).count();
+            let alive = host
+                .guests
+                .values()
+                .filter(|guest| guest.is_alive())
+                .count();
             let proposals = host.act(&self.truth, self.now, &mut self.rng);
-            let alive_now = host.guests.values().filter(|guest| guest.is_alive()).count();
+            let alive_now = host
+                .guests
+                .values()
+                .filter(|guest| guest.is_alive())
+                .count();
             self.launches += alive_now.saturating_sub(alive) as u64;
             self.propose(id, proposals);
         }
@@ -250,8 +346,14 @@ impl World {
         for _ in 0..FAULTLESS_EVENTS_MAX {
             let before = self.log.len();
             self.tick();
-            let hosts = self.hosts.values().filter(|host| !host.is_dead).filter_map(Host::next_event);
-            let next = hosts.chain(self.proposals.iter().map(|proposal| proposal.0)).min();
+            let hosts = self
+                .hosts
+                .values()
+                .filter(|host| !host.is_dead)
+                .filter_map(Host::next_event);
+            let next = hosts
+                .chain(self.proposals.iter().map(|proposal| proposal.0))
+                .min();
             match next {
                 Some(at) => self.now = self.now.max(at),
                 None if self.log.len() == before => return,
@@ -277,29 +379,55 @@ impl World {
 
     fn check_desired_state(&self) {
         let alive = self.alive();
-        let up: BTreeSet<NodeId> = self.hosts.values().filter(|host| host.is_up).map(|host| host.id).collect();
+        let up: BTreeSet<NodeId> = self
+            .hosts
+            .values()
+            .filter(|host| host.is_up)
+            .map(|host| host.id)
+            .collect();
         for vm in self.truth.vms.values() {
             let on = alive.get(&vm.id).cloned().unwrap_or_default();
             let Some(placed) = vm.placement else {
                 assert!(on.is_empty(), "{} runs without a placement", vm.name);
-                assert!(self.truth.schedule(&up).iter().all(|(id, ..)| *id != vm.id), "{} was not placed", vm.name);
+                assert!(
+                    self.truth.schedule(&up).iter().all(|(id, ..)| *id != vm.id),
+                    "{} was not placed",
+                    vm.name
+                );
                 continue;
             };
             if !up.contains(&placed.node) {
                 continue;
             }
             assert!(!vm.desired.deleting, "{} was not deleted", vm.name);
-            let image_lost = self.truth.images[&vm.spec.image].holders.iter().all(|holder| !up.contains(holder));
+            let image_lost = self.truth.images[&vm.spec.image]
+                .holders
+                .iter()
+                .all(|holder| !up.contains(holder));
             let observed = vm.observed.as_ref();
             match vm.desired.power {
                 _ if image_lost => {}
                 Power::On => {
-                    assert_eq!(on, vec![placed.node], "{} should run: {observed:?}", vm.name);
+                    assert_eq!(
+                        on,
+                        vec![placed.node],
+                        "{} should run: {observed:?}",
+                        vm.name
+                    );
                     let guest = &self.hosts[&placed.node].guests[&vm.id].local;
                     assert_eq!((guest.run, guest.epoch), (vm.desired.run, placed.epoch));
-                    assert!(matches!(guest.state, LocalVmState::Running { stopping: false, .. }));
+                    assert!(matches!(
+                        guest.state,
+                        LocalVmState::Running {
+                            stopping: false,
+                            ..
+                        }
+                    ));
                     let seen = observed.unwrap();
-                    assert_eq!((vm.phase(), seen.run, seen.restarts), (VmPhase::Running, guest.run, guest.restarts));
+                    assert_eq!(
+                        (vm.phase(), seen.run, seen.restarts),
+                        (VmPhase::Running, guest.run, guest.restarts)
+                    );
                 }
                 Power::Off => {
                     assert_eq!(on, vec![], "{} should not run", vm.name);
@@ -310,11 +438,22 @@ impl World {
         for host in self.hosts.values().filter(|host| host.is_up) {
             for id in host.guests.keys() {
                 let placed = self.truth.vms.get(id).and_then(|vm| vm.placement);
-                assert_eq!(placed.map(|placed| placed.node), Some(host.id), "{id} has files on node {}", host.id);
+                assert_eq!(
+                    placed.map(|placed| placed.node),
+                    Some(host.id),
+                    "{id} has files on node {}",
+                    host.id
+                );
             }
             for (id, image) in &self.truth.images {
                 let is_here = host.images.get(id) == Some(&LocalImage::Complete);
-                assert_eq!(image.holders.contains(&host.id), is_here, "image {} on node {}", image.name, host.id);
+                assert_eq!(
+                    image.holders.contains(&host.id),
+                    is_here,
+                    "image {} on node {}",
+                    image.name,
+                    host.id
+                );
             }
             assert_eq!(host.replica.digest(), self.truth.digest());
         }
@@ -323,7 +462,9 @@ impl World {
 
 #[test]
 fn clusters_reach_the_desired_state_after_faults() {
-    let alone = std::env::var("BLIXARD_SEED").ok().map(|seed| seed.parse::<u64>().unwrap());
+    let alone = std::env::var("BLIXARD_SEED")
+        .ok()
+        .map(|seed| seed.parse::<u64>().unwrap());
     let seeds = alone.map_or(0..SEEDS, |seed| seed..seed + 1);
     let mut launches = 0;
     for seed in seeds.clone() {
@@ -332,10 +473,15 @@ fn clusters_reach_the_desired_state_after_faults() {
             world.run();
             world.launches
         });
-        launches += ran.unwrap_or_else(|_| panic!("seed {seed} failed: run it alone with BLIXARD_SEED={seed}"));
+        launches += ran.unwrap_or_else(|_| {
+            panic!("seed {seed} failed: run it alone with BLIXARD_SEED={seed}")
+        });
     }
     // Runs without launches would prove nothing.
-    assert!(launches > (seeds.end - seeds.start) * 3, "only {launches} launches");
+    assert!(
+        launches > (seeds.end - seeds.start) * 3,
+        "only {launches} launches"
+    );
 }
 
 #[test]

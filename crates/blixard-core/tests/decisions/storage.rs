@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::{
-    Change, Command, Consistency, DefineVm, DiskDuty, DiskId, Failover, FeatureLevel, Mebibytes, Migration, MoveChange,
-    MoveStage, MoveStep, NodeId, Observed, Outcome, Phase, Point, PointId, Promotion, Replica, State, StorageReport,
-    Topic, UnixMs, VmDefinition, VmId, VolumeDefinition, VolumeName,
+    Change, Command, Consistency, DefineVm, DiskDuty, DiskId, Failover, FeatureLevel, Mebibytes,
+    Migration, MoveChange, MoveStage, MoveStep, NodeId, Observed, Outcome, Phase, Point, PointId,
+    Promotion, Replica, State, StorageReport, Topic, UnixMs, VmDefinition, VmId, VolumeDefinition,
+    VolumeName,
 };
 use proptest::prelude::*;
 
@@ -24,7 +25,10 @@ pub(crate) fn name(number: u8) -> VolumeName {
 pub(crate) fn define(number: u8, mib: u64, replicas: u8) -> Change {
     let mut definition = VolumeDefinition::new(name(number), Mebibytes(mib));
     definition.replicas = replicas;
-    Change::DefineVolume { id: disk(number), definition }
+    Change::DefineVolume {
+        id: disk(number),
+        definition,
+    }
 }
 
 /// Files by node and disk. Each has a number that stands for its content.
@@ -46,7 +50,15 @@ impl World {
         let mut state = cluster(nodes);
         raise_to(&mut state, FeatureLevel::THIRD);
         let (disks, replicas, away, expected) = Default::default();
-        Self { state, disks, replicas, away, expected, counter: 0, rounds: 0 }
+        Self {
+            state,
+            disks,
+            replicas,
+            away,
+            expected,
+            counter: 0,
+            rounds: 0,
+        }
     }
 
     pub(crate) fn apply(&mut self, command: &Command) -> Outcome {
@@ -56,13 +68,20 @@ impl World {
         assert_eq!(self.state.check(), Ok(()), "after {command:?}");
         // The old files of a VM that has lost its disk stay for a person.
         if matches!(command.change, Change::RemoveNode { .. }) {
-            let left = before.storage.salvages.values().map(|it| (it.at.node, DiskId::of_vm(it.vm)));
+            let left = before
+                .storage
+                .salvages
+                .values()
+                .map(|it| (it.at.node, DiskId::of_vm(it.vm)));
             for file in left.filter(|(node, disk)| self.state.replica(*disk, *node).is_none()) {
                 self.replicas.remove(&file);
             }
         }
         before.audit = self.state.audit.clone();
-        assert!(outcome.is_ok() || before == self.state, "{command:?} was rejected, and has changed the state");
+        assert!(
+            outcome.is_ok() || before == self.state,
+            "{command:?} was rejected, and has changed the state"
+        );
         outcome
     }
 
@@ -71,7 +90,8 @@ impl World {
     }
 
     pub(crate) fn report(&mut self, node: NodeId, report: StorageReport) -> bool {
-        self.apply(&by_node(node.0, Change::ReportStorage { node, report })).is_ok()
+        self.apply(&by_node(node.0, Change::ReportStorage { node, report }))
+            .is_ok()
     }
 
     fn unique(&mut self) -> u32 {
@@ -84,35 +104,64 @@ impl World {
     }
 
     pub(crate) fn present(&self) -> BTreeSet<NodeId> {
-        self.state.nodes.keys().copied().filter(|node| !self.away.contains(node)).collect()
+        self.state
+            .nodes
+            .keys()
+            .copied()
+            .filter(|node| !self.away.contains(node))
+            .collect()
     }
 
     fn create_vm(&mut self, number: u8, node: Option<u64>) {
         let (id, name) = (vm_id(number), format!("vm{number}").parse().unwrap());
-        let spec = blixard_core::VmSpec { node: node.map(NodeId), ..spec(1) };
-        let _ = self.ask(Change::CreateVm { id, name, spec, start: true });
+        let spec = blixard_core::VmSpec {
+            node: node.map(NodeId),
+            ..spec(1)
+        };
+        let _ = self.ask(Change::CreateVm {
+            id,
+            name,
+            spec,
+            start: true,
+        });
     }
 
     pub(crate) fn edit(&mut self, vm: u8, change: impl FnOnce(&mut VmDefinition)) -> Outcome {
-        let Some(found) = self.state.vms.get(&vm_id(vm)) else { return self.ask(Change::StartVm(vm_id(vm))) };
+        let Some(found) = self.state.vms.get(&vm_id(vm)) else {
+            return self.ask(Change::StartVm(vm_id(vm)));
+        };
         let mut definition = self.state.definition(found).into_owned();
         change(&mut definition);
-        self.ask(Change::DefineVm(Box::new(DefineVm::change(vm_id(vm), definition))))
+        self.ask(Change::DefineVm(Box::new(DefineVm::change(
+            vm_id(vm),
+            definition,
+        ))))
     }
 
     pub(crate) fn fail_over(&mut self, id: DiskId, to: u64) -> Outcome {
-        let (group, to) = (self.state.group_for_failover(id), self.promotion(NodeId(to)));
+        let (group, to) = (
+            self.state.group_for_failover(id),
+            self.promotion(NodeId(to)),
+        );
         let from = group.as_ref().and_then(|group| group.node);
         let answer = self.ask(Change::FailOver(Failover::new(id, from, to, UnixMs(1))))?;
         for disk in group.unwrap().disks {
             // The old node of a move turns its disks into the replica first.
-            let is_left =
-                self.state.moves.departures.values().any(|it| it.at.node == to.node && it.disks.contains(&disk.id));
+            let is_left = self
+                .state
+                .moves
+                .departures
+                .values()
+                .any(|it| it.at.node == to.node && it.disks.contains(&disk.id));
             self.expected.insert(
                 disk.id,
-                if is_left { self.disks.get(&(to.node, disk.id)) } else { None }
-                    .unwrap_or_else(|| &self.replicas[&(to.node, disk.id)])
-                    .to_owned(),
+                if is_left {
+                    self.disks.get(&(to.node, disk.id))
+                } else {
+                    None
+                }
+                .unwrap_or_else(|| &self.replicas[&(to.node, disk.id)])
+                .to_owned(),
             );
         }
         Ok(answer)
@@ -120,11 +169,15 @@ impl World {
 
     pub(crate) fn lead(&mut self) {
         let (present, leader) = (self.present(), self.state.nodes.keys().next().unwrap().0);
-        let placements =
-            self.state.schedule(&present).into_iter().map(|(id, node, epoch)| Change::PlaceVm { id, node, epoch });
+        let placements = self
+            .state
+            .schedule(&present)
+            .into_iter()
+            .map(|(id, node, epoch)| Change::PlaceVm { id, node, epoch });
         let replicas = self.state.plan_replicas(&present, &present).into_iter();
-        for change in
-            placements.chain(replicas.map(|(group, nodes)| Change::SetReplicas { group, nodes })).collect::<Vec<_>>()
+        for change in placements
+            .chain(replicas.map(|(group, nodes)| Change::SetReplicas { group, nodes }))
+            .collect::<Vec<_>>()
         {
             let _ = self.apply(&by_node(leader, change));
         }
@@ -142,28 +195,53 @@ impl World {
             let (id, own, epoch) = (vm.id, DiskId::of_vm(vm.id), vm.epoch);
             if vm.desired.deleting {
                 self.disks.remove(&(node, own));
-                self.apply(&by_node(node.0, Change::ForgetVm { id, node, epoch })).unwrap();
+                self.apply(&by_node(node.0, Change::ForgetVm { id, node, epoch }))
+                    .unwrap();
                 continue;
             }
-            if self.state.moves.active.get(&id).is_some_and(|it| it.stage == MoveStage::Stopped) {
+            if self
+                .state
+                .moves
+                .active
+                .get(&id)
+                .is_some_and(|it| it.stage == MoveStage::Stopped)
+            {
                 continue;
             }
             // Files of an earlier placement keep a guest from getting a new disk, as in `reconcile`.
             let mut departures = self.state.moves.departures.values();
-            if !self.state.is_disk_made(id) && departures.any(|it| it.at.node == node && it.disks.contains(&own)) {
+            if !self.state.is_disk_made(id)
+                && departures.any(|it| it.at.node == node && it.disks.contains(&own))
+            {
                 continue;
             }
             // The third VM is never started.
             if !self.state.is_disk_made(id) && id != vm_id(3) {
                 self.write(node, own);
-                self.apply(&by_node(node.0, Change::ReportVmDisk { disk: own, node, epoch, present: true })).unwrap();
+                self.apply(&by_node(
+                    node.0,
+                    Change::ReportVmDisk {
+                        disk: own,
+                        node,
+                        epoch,
+                        present: true,
+                    },
+                ))
+                .unwrap();
             }
             let volumes = self.state.ready_volumes(id).map(|(disk, _)| disk);
-            for disk in volumes
-                .chain(Some(own).filter(|it| id != vm_id(3) && !self.state.storage.promotions.contains_key(it)))
-                .collect::<Vec<_>>()
+            for disk in
+                volumes
+                    .chain(Some(own).filter(|it| {
+                        id != vm_id(3) && !self.state.storage.promotions.contains_key(it)
+                    }))
+                    .collect::<Vec<_>>()
             {
-                assert_eq!(self.disks.get(&(node, disk)), self.expected.get(&disk), "disk {disk} on node {node}");
+                assert_eq!(
+                    self.disks.get(&(node, disk)),
+                    self.expected.get(&disk),
+                    "disk {disk} on node {node}"
+                );
                 self.write(node, disk);
             }
         }
@@ -185,25 +263,56 @@ impl World {
             DiskDuty::Delete(disk) => {
                 let order = self.state.replica(disk, node).unwrap();
                 self.replicas.remove(&(node, disk));
-                self.disks.retain(|file, _| order != Replica::Retired || *file != (node, disk));
+                self.disks
+                    .retain(|file, _| order != Replica::Retired || *file != (node, disk));
                 StorageReport::Deleted(disk, order)
             }
             DiskDuty::Promote(id) => {
-                let Some(promotion) = self.state.disk_group(id).and_then(|it| self.state.promotion_of(&it)) else {
+                let Some(promotion) = self
+                    .state
+                    .disk_group(id)
+                    .and_then(|it| self.state.promotion_of(&it))
+                else {
                     return;
                 };
-                for (disk, _) in self.state.storage.promotions.iter().filter(|(_, known)| **known == promotion) {
-                    self.disks.insert((node, *disk), self.replicas.remove(&(node, *disk)).unwrap());
+                for (disk, _) in self
+                    .state
+                    .storage
+                    .promotions
+                    .iter()
+                    .filter(|(_, known)| **known == promotion)
+                {
+                    self.disks
+                        .insert((node, *disk), self.replicas.remove(&(node, *disk)).unwrap());
                 }
-                StorageReport::Promoted { id: promotion.id, snapshots: Vec::new(), login: None }
+                StorageReport::Promoted {
+                    id: promotion.id,
+                    snapshots: Vec::new(),
+                    login: None,
+                }
             }
             DiskDuty::Salvage(id) => {
-                let Some(salvage) = self.state.storage.salvages.get(&id).filter(|it| it.saved.is_none()) else {
+                let Some(salvage) = self
+                    .state
+                    .storage
+                    .salvages
+                    .get(&id)
+                    .filter(|it| it.saved.is_none())
+                else {
                     return;
                 };
-                let is_back =
-                    |disk: &DiskId| self.state.storage.volumes.get(disk).is_some_and(|it| it.node == Some(node));
-                for file in salvage.disks().filter(|disk| !is_back(disk)).map(|disk| (node, disk)) {
+                let is_back = |disk: &DiskId| {
+                    self.state
+                        .storage
+                        .volumes
+                        .get(disk)
+                        .is_some_and(|it| it.node == Some(node))
+                };
+                for file in salvage
+                    .disks()
+                    .filter(|disk| !is_back(disk))
+                    .map(|disk| (node, disk))
+                {
                     self.replicas.extend(self.disks.remove_entry(&file));
                 }
                 StorageReport::Salvaged(id, Some(Point::new(id, UnixMs(2), Consistency::Crash)))
@@ -212,7 +321,10 @@ impl World {
                 for disk in self.state.moves.departures[&id].disks.clone() {
                     self.replicas.extend(self.disks.remove_entry(&(node, disk)));
                 }
-                return self.apply(&by_node(node.0, Change::Move(MoveChange::Vacated(id)))).map(drop).unwrap();
+                return self
+                    .apply(&by_node(node.0, Change::Move(MoveChange::Vacated(id))))
+                    .map(drop)
+                    .unwrap();
             }
             DiskDuty::Collect(id) => StorageReport::Collected(id),
             DiskDuty::Replicate(id) => return self.replicate(node, id),
@@ -222,17 +334,49 @@ impl World {
     }
 
     fn replicate(&mut self, node: NodeId, id: DiskId) {
-        let Some(group) = self.state.disk_group(id).filter(|it| self.state.promotion_of(it).is_none()) else { return };
+        let Some(group) = self
+            .state
+            .disk_group(id)
+            .filter(|it| self.state.promotion_of(it).is_none())
+        else {
+            return;
+        };
         let disks: Vec<DiskId> = group.disks.iter().map(|disk| disk.id).collect();
-        let has_all = disks.iter().all(|disk| self.state.replica(*disk, node).is_some_and(Replica::is_wanted));
-        let Some(source) = group.node.filter(|source| has_all && !self.away.contains(source)) else { return };
+        let has_all = disks.iter().all(|disk| {
+            self.state
+                .replica(*disk, node)
+                .is_some_and(Replica::is_wanted)
+        });
+        let Some(source) = group
+            .node
+            .filter(|source| has_all && !self.away.contains(source))
+        else {
+            return;
+        };
         for disk in &disks {
-            self.replicas.insert((node, *disk), self.disks[&(source, *disk)]);
+            self.replicas
+                .insert((node, *disk), self.disks[&(source, *disk)]);
         }
-        assert!(self.report(node, StorageReport::Copied { disks, is_whole: true }));
+        assert!(self.report(
+            node,
+            StorageReport::Copied {
+                disks,
+                is_whole: true
+            }
+        ));
         if group.destination == Some(node) && group.vm().is_none() {
-            let (releases, promotion) = (self.state.storage.volumes[&id].releases, self.promotion(node).id);
-            assert!(self.report(node, StorageReport::VolumeArrived { volume: id, releases, promotion }));
+            let (releases, promotion) = (
+                self.state.storage.volumes[&id].releases,
+                self.promotion(node).id,
+            );
+            assert!(self.report(
+                node,
+                StorageReport::VolumeArrived {
+                    volume: id,
+                    releases,
+                    promotion
+                }
+            ));
         }
     }
 
@@ -245,18 +389,32 @@ impl World {
                 self.carry_out(node, DiskDuty::Promote(own));
                 MoveStep::Arrived(None)
             }
-            _ if !is_new || self.away.contains(&migration.from.node) || migration.stage == MoveStage::Stopping => {
+            _ if !is_new
+                || self.away.contains(&migration.from.node)
+                || migration.stage == MoveStage::Stopping =>
+            {
                 return;
             }
             MoveStage::Copying if !migration.is_live => MoveStep::ShutDown,
             _ => {
                 self.replicate(node, own);
-                let disks =
-                    Vec::from_iter(self.state.disk_group(own).into_iter().flat_map(|it| it.disks).map(|it| it.id));
-                MoveStep::Commit { point: disks.first().map(|_| (migration.id, UnixMs(3))), disks }
+                let disks = Vec::from_iter(
+                    self.state
+                        .disk_group(own)
+                        .into_iter()
+                        .flat_map(|it| it.disks)
+                        .map(|it| it.id),
+                );
+                MoveStep::Commit {
+                    point: disks.first().map(|_| (migration.id, UnixMs(3))),
+                    disks,
+                }
             }
         };
-        let _ = self.apply(&by_node(node.0, Change::Move(MoveChange::Step(vm, migration.id, step))));
+        let _ = self.apply(&by_node(
+            node.0,
+            Change::Move(MoveChange::Step(vm, migration.id, step)),
+        ));
     }
 
     pub(crate) fn begin_move(&mut self, vm: u8, to: u64, is_live: bool) -> Outcome {
@@ -270,7 +428,12 @@ impl World {
     pub(crate) fn work(&mut self, node: NodeId, duties_max: usize) {
         if self.present().contains(&node) {
             self.run_guests(node);
-            self.state.moves.active.clone().into_iter().for_each(|(vm, migration)| self.take_step(node, vm, migration));
+            self.state
+                .moves
+                .active
+                .clone()
+                .into_iter()
+                .for_each(|(vm, migration)| self.take_step(node, vm, migration));
             for duty in self.state.disk_duties(node).into_iter().take(duties_max) {
                 if self.state.disk_duties(node).contains(&duty) {
                     self.carry_out(node, duty);
@@ -282,12 +445,18 @@ impl World {
     pub(crate) fn settle(&mut self) {
         for _ in 0..8 {
             self.lead();
-            self.present().into_iter().for_each(|node| self.work(node, usize::MAX));
+            self.present()
+                .into_iter()
+                .for_each(|node| self.work(node, usize::MAX));
         }
     }
 
     pub(crate) fn replicas_of(&self, id: DiskId) -> Vec<(u64, Replica)> {
-        self.state.replicas_of(&self.state.disk_group(id).unwrap()).into_iter().map(|(node, it)| (node.0, it)).collect()
+        self.state
+            .replicas_of(&self.state.disk_group(id).unwrap())
+            .into_iter()
+            .map(|(node, it)| (node.0, it))
+            .collect()
     }
 
     /// Returns four nodes, of which the first has VM 1 with volume 1. Both have a whole replica.
@@ -295,7 +464,9 @@ impl World {
         let mut world = Self::new(4);
         world.create_vm(1, Some(1));
         world.ask(define(1, 100, 0)).unwrap();
-        world.edit(1, |vm| (vm.replicas, vm.volumes) = (1, vec![name(1)])).unwrap();
+        world
+            .edit(1, |vm| (vm.replicas, vm.volumes) = (1, vec![name(1)]))
+            .unwrap();
         world.settle();
         world
     }
@@ -314,16 +485,42 @@ pub(crate) fn state_in_a_failover() -> State {
 fn a_replica_reserves_space_and_goes_to_another_zone_first() {
     let mut world = World::new(4);
     for (node, zone) in [(1, "a"), (2, "a"), (3, "a"), (4, "b")] {
-        world.state.nodes.get_mut(&NodeId(node)).unwrap().labels.insert("zone".into(), zone.into());
+        world
+            .state
+            .nodes
+            .get_mut(&NodeId(node))
+            .unwrap()
+            .labels
+            .insert("zone".into(), zone.into());
     }
     world.create_vm(1, Some(1));
     world.ask(define(1, 100, 1)).unwrap();
     world.edit(1, |vm| vm.volumes = vec![name(1)]).unwrap();
     world.settle();
-    assert_eq!(world.replicas_of(DB), [(4, Replica::Whole)], "the volume asks for a replica");
-    assert_eq!([1, 2, 4].map(|node| world.state.used_on(NodeId(node)).disk_mib), [1124, 0, 1124]);
-    assert!(world.state.may_release(spec(1).image, NodeId(4)).unwrap_err().to_string().contains("vm1"));
-    assert!(world.ask(define(1, 20_000, 1)).unwrap_err().to_string().contains("MiB disk"));
+    assert_eq!(
+        world.replicas_of(DB),
+        [(4, Replica::Whole)],
+        "the volume asks for a replica"
+    );
+    assert_eq!(
+        [1, 2, 4].map(|node| world.state.used_on(NodeId(node)).disk_mib),
+        [1124, 0, 1124]
+    );
+    assert!(
+        world
+            .state
+            .may_release(spec(1).image, NodeId(4))
+            .unwrap_err()
+            .to_string()
+            .contains("vm1")
+    );
+    assert!(
+        world
+            .ask(define(1, 20_000, 1))
+            .unwrap_err()
+            .to_string()
+            .contains("MiB disk")
+    );
 }
 
 #[test]
@@ -332,9 +529,28 @@ fn the_replica_of_a_lost_node_is_dropped_only_when_another_is_whole() {
     world.away.insert(NodeId(2));
     world.lead();
     world.lead();
-    assert_eq!(world.replicas_of(DB), [(2, Replica::Whole), (3, Replica::Copying)]);
-    assert!(world.apply(&by_node(1, Change::SetReplicas { group: DB, nodes: [NodeId(3)].into() })).is_err());
-    assert!(world.fail_over(DB, 3).unwrap_err().to_string().contains("no whole replica"));
+    assert_eq!(
+        world.replicas_of(DB),
+        [(2, Replica::Whole), (3, Replica::Copying)]
+    );
+    assert!(
+        world
+            .apply(&by_node(
+                1,
+                Change::SetReplicas {
+                    group: DB,
+                    nodes: [NodeId(3)].into()
+                }
+            ))
+            .is_err()
+    );
+    assert!(
+        world
+            .fail_over(DB, 3)
+            .unwrap_err()
+            .to_string()
+            .contains("no whole replica")
+    );
     world.settle();
     assert_eq!(world.replicas_of(DB), [(3, Replica::Whole)]);
 }
@@ -342,28 +558,57 @@ fn the_replica_of_a_lost_node_is_dropped_only_when_another_is_whole() {
 #[test]
 fn a_vm_of_a_removed_node_waits_for_a_failover() {
     let mut world = World::with_replica();
-    world.ask(Change::RemoveNode { node: NodeId(1), force: true }).unwrap();
+    world
+        .ask(Change::RemoveNode {
+            node: NodeId(1),
+            force: true,
+        })
+        .unwrap();
     world.settle();
     assert_eq!(world.state.vms[&vm_id(1)].placement, None);
     world.fail_over(DB, 2).unwrap();
     world.settle();
     assert_eq!(world.state.storage.volumes[&disk(1)].node, Some(NodeId(2)));
-    assert!(world.state.storage.promotions.is_empty() && world.state.awaited_volume(vm_id(1)).is_none());
+    assert!(
+        world.state.storage.promotions.is_empty() && world.state.awaited_volume(vm_id(1)).is_none()
+    );
 }
 
 #[test]
 fn a_failover_starts_no_guest_that_had_shut_down_and_none_before_the_promotion() {
-    for (phase, starts) in [(Phase::Running, true), (Phase::Stopped { reason: None }, false)] {
+    for (phase, starts) in [
+        (Phase::Running, true),
+        (Phase::Stopped { reason: None }, false),
+    ] {
         let mut world = World::with_replica();
-        let observed = Observed { epoch: 1, run: 1, phase, since: UnixMs(1), restarts: 0 };
-        world.apply(&by_node(1, Change::ReportVm { id: vm_id(1), node: NodeId(1), observed })).unwrap();
+        let observed = Observed {
+            epoch: 1,
+            run: 1,
+            phase,
+            since: UnixMs(1),
+            restarts: 0,
+        };
+        world
+            .apply(&by_node(
+                1,
+                Change::ReportVm {
+                    id: vm_id(1),
+                    node: NodeId(1),
+                    observed,
+                },
+            ))
+            .unwrap();
         world.fail_over(DB, 2).unwrap();
 
         let mut local = blixard_core::LocalView::default();
-        local.images.insert(spec(1).image, blixard_core::LocalImage::Complete);
+        local
+            .images
+            .insert(spec(1).image, blixard_core::LocalImage::Complete);
         let launches = |state: &State| {
             let plan = blixard_core::reconcile(NodeId(2), state, &local, UnixMs(1));
-            plan.actions.iter().any(|action| matches!(action, blixard_core::Action::Launch { epoch: 2, .. }))
+            plan.actions
+                .iter()
+                .any(|action| matches!(action, blixard_core::Action::Launch { epoch: 2, .. }))
         };
         assert!(!launches(&world.state));
         world.settle();
@@ -376,21 +621,54 @@ fn a_replica_that_falls_behind_is_announced_once() {
     let mut world = World::with_replica();
     world.ask(add_recipient("ops", &[Topic::VmFailed])).unwrap();
     for is_behind in [true, true, false] {
-        assert!(world.report(NodeId(1), StorageReport::Lag { group: DB, replica: NodeId(2), is_behind }));
+        assert!(world.report(
+            NodeId(1),
+            StorageReport::Lag {
+                group: DB,
+                replica: NodeId(2),
+                is_behind
+            }
+        ));
     }
-    assert!(!world.report(NodeId(2), StorageReport::Lag { group: DB, replica: NodeId(2), is_behind: true }));
-    let texts: Vec<_> = world.state.notifications.queue.iter().map(|it| it.text.as_str()).collect();
+    assert!(!world.report(
+        NodeId(2),
+        StorageReport::Lag {
+            group: DB,
+            replica: NodeId(2),
+            is_behind: true
+        }
+    ));
+    let texts: Vec<_> = world
+        .state
+        .notifications
+        .queue
+        .iter()
+        .map(|it| it.text.as_str())
+        .collect();
     assert_eq!(
         texts,
-        ["the replica of VM vm1 on node 2 has fallen behind", "the replica of VM vm1 on node 2 has caught up"]
+        [
+            "the replica of VM vm1 on node 2 has fallen behind",
+            "the replica of VM vm1 on node 2 has caught up"
+        ]
     );
 }
 
 #[test]
 fn the_rpo_is_read_as_people_write_it() {
-    let read = |text: &str| text.parse::<blixard_core::Rpo>().ok().map(|rpo| (rpo.ms(), rpo.to_string()));
-    assert_eq!([read(" 90S"), read("120s")], [Some((90_000, "90s".into())), Some((120_000, "2m".into()))]);
-    assert_eq!(["0s", "25h", "30", "1.5m", "-1s", "4294967295h"].map(read), [const { None }; 6]);
+    let read = |text: &str| {
+        text.parse::<blixard_core::Rpo>()
+            .ok()
+            .map(|rpo| (rpo.ms(), rpo.to_string()))
+    };
+    assert_eq!(
+        [read(" 90S"), read("120s")],
+        [Some((90_000, "90s".into())), Some((120_000, "2m".into()))]
+    );
+    assert_eq!(
+        ["0s", "25h", "30", "1.5m", "-1s", "4294967295h"].map(read),
+        [const { None }; 6]
+    );
 }
 
 /// Takes steps of a kind with two arguments each, and then deletes everything. `run_guests` compares each disk with
@@ -430,18 +708,38 @@ fn play(steps: &[(u8, u8, u8)]) {
     );
     assert_eq!(&world.state.storage.promotions, &Default::default());
     let vms: Vec<VmId> = world.state.vms.keys().copied().collect();
-    vms.into_iter().try_for_each(|vm| world.ask(Change::DeleteVm(vm)).map(drop)).unwrap();
+    vms.into_iter()
+        .try_for_each(|vm| world.ask(Change::DeleteVm(vm)).map(drop))
+        .unwrap();
     world.settle();
     let volumes: Vec<DiskId> = world.state.storage.volumes.keys().copied().collect();
-    volumes.into_iter().try_for_each(|volume| world.ask(Change::DeleteVolume(volume)).map(drop)).unwrap();
+    volumes
+        .into_iter()
+        .try_for_each(|volume| world.ask(Change::DeleteVolume(volume)).map(drop))
+        .unwrap();
     world.settle();
     assert_eq!(&world.state.storage, &Default::default());
-    assert!(world.replicas.keys().all(|(node, _)| !world.state.nodes.contains_key(node)));
+    assert!(
+        world
+            .replicas
+            .keys()
+            .all(|(node, _)| !world.state.nodes.contains_key(node))
+    );
 }
 
 #[test]
 fn a_vm_may_return_to_its_old_node_when_the_new_one_is_removed_after_a_move() {
-    play(&[(0, 2, 1), (13, 1, 1), (17, 2, 3), (25, 3, 3), (23, 3, 1), (15, 2, 3), (20, 1, 3), (14, 2, 1), (10, 1, 3)]);
+    play(&[
+        (0, 2, 1),
+        (13, 1, 1),
+        (17, 2, 3),
+        (25, 3, 3),
+        (23, 3, 1),
+        (15, 2, 3),
+        (20, 1, 3),
+        (14, 2, 1),
+        (10, 1, 3),
+    ]);
 }
 
 proptest! {

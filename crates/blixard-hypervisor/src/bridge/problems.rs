@@ -19,7 +19,10 @@ pub struct Problem {
 
 impl Problem {
     pub(super) fn new(says: String, advice: impl Into<String>) -> Self {
-        Self { says, advice: advice.into() }
+        Self {
+            says,
+            advice: advice.into(),
+        }
     }
 }
 
@@ -40,7 +43,9 @@ struct VlanRange {
 impl Links {
     /// Returns the problems of a bridge that guests can be connected to. A program that fails adds none.
     pub fn problems(&self, name: &str, vlan: Option<u16>) -> Vec<Problem> {
-        let Some(bridge) = self.find(name) else { return Vec::new() };
+        let Some(bridge) = self.find(name) else {
+            return Vec::new();
+        };
         // Delays are in hundredths of a second. A new port listens for one, and learns for another.
         let blocked_s = bridge.setting("forward_delay") * 2 / 100;
         let stp = (bridge.setting("stp_state") == 1 && blocked_s > 4).then(|| {
@@ -49,28 +54,44 @@ impl Links {
                 format!("`ip link set {name} type bridge forward_delay 200`, or `stp_state 0`"),
             )
         });
-        [self.uplink_problem(name, vlan), stp, filter_problem(bridge)].into_iter().flatten().collect()
+        [self.uplink_problem(name, vlan), stp, filter_problem(bridge)]
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     fn uplink_problem(&self, name: &str, vlan: Option<u16>) -> Option<Problem> {
-        let is_uplink = |link: &&Link| link.master.as_deref() == Some(name) && link.linkinfo.info_kind != "tun";
+        let is_uplink =
+            |link: &&Link| link.master.as_deref() == Some(name) && link.linkinfo.info_kind != "tun";
         let uplinks: Vec<&Link> = self.0.iter().filter(is_uplink).collect();
         let Some(Link { ifname: first, .. }) = uplinks.first() else {
             return Some(Problem::new(
-                format!("bridge {name} has no network card as a port, so its guests reach only this host"),
+                format!(
+                    "bridge {name} has no network card as a port, so its guests reach only this host"
+                ),
                 "add a wired card to it in the host's network settings; a Wi-Fi client cannot be a port",
             ));
         };
         if !uplinks.iter().any(|link| link.has_flag("LOWER_UP")) {
             let says = format!("port {first} of bridge {name} has no link");
-            return Some(Problem::new(says, format!("check its cable, and `ip link set {first} up`")));
+            return Some(Problem::new(
+                says,
+                format!("check its cable, and `ip link set {first} up`"),
+            ));
         }
 
         let vlan = vlan?;
-        let listed = run("bridge", "iproute2", &["-json", "-compressvlans", "vlan", "show"], "").ok()?;
+        let listed = run(
+            "bridge",
+            "iproute2",
+            &["-json", "-compressvlans", "vlan", "show"],
+            "",
+        )
+        .ok()?;
         let mut ports: Vec<PortVlans> = serde_json::from_str(&listed).ok()?;
         ports.retain(|port| uplinks.iter().any(|link| link.ifname == port.ifname));
-        let has_vlan = |range: &VlanRange| (range.vlan..=range.last.unwrap_or(range.vlan)).contains(&vlan);
+        let has_vlan =
+            |range: &VlanRange| (range.vlan..=range.last.unwrap_or(range.vlan)).contains(&vlan);
         (!ports.iter().flat_map(|port| &port.vlans).any(has_vlan)).then(|| {
             let says = format!("no network card of bridge {name} carries VLAN {vlan}");
             Problem::new(says, format!("`bridge vlan add dev {first} vid {vlan}`"))
@@ -81,8 +102,12 @@ impl Links {
 /// Docker passes the frames of all bridges through the host's forward chain, and sets the policy of that to drop.
 fn filter_problem(bridge: &Link) -> Option<Problem> {
     let name = &bridge.ifname;
-    let reads = |path: &str, word: &str| fs::read_to_string(path).is_ok_and(|text| text.lines().any(|it| it == word));
-    if bridge.setting("nf_call_iptables") == 0 && !reads("/proc/sys/net/bridge/bridge-nf-call-iptables", "1") {
+    let reads = |path: &str, word: &str| {
+        fs::read_to_string(path).is_ok_and(|text| text.lines().any(|it| it == word))
+    };
+    if bridge.setting("nf_call_iptables") == 0
+        && !reads("/proc/sys/net/bridge/bridge-nf-call-iptables", "1")
+    {
         return None;
     }
 
@@ -91,8 +116,12 @@ fn filter_problem(bridge: &Link) -> Option<Problem> {
     if reads("/proc/thread-self/net/ip_tables_names", "filter") {
         rules += &run("iptables-legacy", "iptables", &["-S"], "").unwrap_or_default();
     }
-    let drops = |line: &str| line == "-P FORWARD DROP" || line.contains("hook forward") && line.contains("policy drop");
-    let has_exception = rules.split([' ', '"', '\n']).any(|word| word == name || word == "physdev");
+    let drops = |line: &str| {
+        line == "-P FORWARD DROP" || line.contains("hook forward") && line.contains("policy drop")
+    };
+    let has_exception = rules
+        .split([' ', '"', '\n'])
+        .any(|word| word == name || word == "physdev");
     (rules.lines().any(drops) && !has_exception).then(|| {
         Problem::new(
             format!("the host's firewall drops the frames that cross bridge {name}, as Docker sets it up"),

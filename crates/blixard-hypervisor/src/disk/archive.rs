@@ -29,19 +29,31 @@ pub(super) struct Entry {
 
 impl Entry {
     fn new(index: usize, name: &[u8], bytes: u64, content: &mut impl Read) -> Result<Self, Flaw> {
-        let name = String::from_utf8_lossy(name).trim_start_matches("./").to_owned();
+        let name = String::from_utf8_lossy(name)
+            .trim_start_matches("./")
+            .to_owned();
         let role = Role::of(&name, &read_head(content).map_err(damaged)?);
-        Ok(Self { index, name, bytes, role })
+        Ok(Self {
+            index,
+            name,
+            bytes,
+            role,
+        })
     }
 
     /// Returns the name in the archive of a file that this one refers to.
     pub(super) fn sibling(&self, name: &str) -> String {
-        let folder = self.name.rfind('/').map_or("", |slash| &self.name[..=slash]);
+        let folder = self
+            .name
+            .rfind('/')
+            .map_or("", |slash| &self.name[..=slash]);
         format!("{folder}{}", name.trim_start_matches("./"))
     }
 
     pub(super) fn has_ending(&self, ending: &str) -> bool {
-        self.name.rsplit_once('.').is_some_and(|(_, own)| own.eq_ignore_ascii_case(ending))
+        self.name
+            .rsplit_once('.')
+            .is_some_and(|(_, own)| own.eq_ignore_ascii_case(ending))
     }
 }
 
@@ -72,17 +84,34 @@ impl Archive {
             }
 
             // The reader seeks over files, and takes the end of the input for the end of the archive.
-            let stored_bytes = if kind.is_gnu_sparse() { entry.header().entry_size()? } else { entry.size() };
+            let stored_bytes = if kind.is_gnu_sparse() {
+                entry.header().entry_size()?
+            } else {
+                entry.size()
+            };
             if entry.raw_file_position().saturating_add(stored_bytes) > file_bytes {
-                return Err(damaged(format!("it ends within {:?}", String::from_utf8_lossy(&name))));
+                return Err(damaged(format!(
+                    "it ends within {:?}",
+                    String::from_utf8_lossy(&name)
+                )));
             }
 
             // The reader would return such a file without its holes.
-            let mut extensions = entry.pax_extensions().map_err(damaged)?.into_iter().flatten().flatten();
+            let mut extensions = entry
+                .pax_extensions()
+                .map_err(damaged)?
+                .into_iter()
+                .flatten()
+                .flatten();
             if extensions.any(|extension| extension.key_bytes().starts_with(b"GNU.sparse.")) {
-                return Err(Flaw::Refused("it has a sparse file in the PAX format; unpack it first".into()));
+                return Err(Flaw::Refused(
+                    "it has a sparse file in the PAX format; unpack it first".into(),
+                ));
             }
-            add(&mut entries, Entry::new(index, &name, entry.size(), &mut entry)?)?;
+            add(
+                &mut entries,
+                Entry::new(index, &name, entry.size(), &mut entry)?,
+            )?;
         }
         Self::new(Container::Tar(file), entries)
     }
@@ -90,8 +119,9 @@ impl Archive {
     pub(super) fn zip(file: File) -> Result<Self, Flaw> {
         let (mut archive, mut entries) = (zip::ZipArchive::new(file).map_err(damaged)?, Vec::new());
         for index in 0..archive.len() {
-            let mut entry =
-                archive.by_index(index).map_err(|error| Flaw::Refused(format!("{error}; unpack it first")))?;
+            let mut entry = archive
+                .by_index(index)
+                .map_err(|error| Flaw::Refused(format!("{error}; unpack it first")))?;
             if entry.is_file() {
                 let (name, bytes) = (entry.name_raw().to_owned(), entry.size());
                 add(&mut entries, Entry::new(index, &name, bytes, &mut entry)?)?;
@@ -101,12 +131,25 @@ impl Archive {
     }
 
     pub(super) fn folder(path: &Path) -> io::Result<Self> {
-        Ok(Self { container: Container::Folder(path.canonicalize()?), entries: Vec::new(), hashes: HashMap::new() })
+        Ok(Self {
+            container: Container::Folder(path.canonicalize()?),
+            entries: Vec::new(),
+            hashes: HashMap::new(),
+        })
     }
 
     fn new(container: Container, entries: Vec<Entry>) -> Result<Self, Flaw> {
-        let mut archive = Self { container, entries, hashes: HashMap::new() };
-        if let Some(manifest) = archive.entries.iter().find(|entry| entry.has_ending("mf")).cloned() {
+        let mut archive = Self {
+            container,
+            entries,
+            hashes: HashMap::new(),
+        };
+        if let Some(manifest) = archive
+            .entries
+            .iter()
+            .find(|entry| entry.has_ending("mf"))
+            .cloned()
+        {
             archive.verify_by(&manifest)?;
         }
         Ok(archive)
@@ -115,23 +158,34 @@ impl Archive {
     /// Takes the hashes of a manifest for the files that are read from now on.
     pub(super) fn verify_by(&mut self, manifest: &Entry) -> Result<(), Flaw> {
         let text = self.text(manifest)?;
-        self.hashes =
-            text.lines().filter_map(manifest_line).map(|(name, hash)| (manifest.sibling(name), hash)).collect();
+        self.hashes = text
+            .lines()
+            .filter_map(manifest_line)
+            .map(|(name, hash)| (manifest.sibling(name), hash))
+            .collect();
         Ok(())
     }
 
     /// Returns the file with this name.
     pub(super) fn find(&self, name: &str) -> Result<Option<Entry>, Flaw> {
         let Container::Folder(folder) = &self.container else {
-            return Ok(self.entries.iter().find(|entry| entry.name == name).cloned());
+            return Ok(self
+                .entries
+                .iter()
+                .find(|entry| entry.name == name)
+                .cloned());
         };
-        let Some(mut file) = open_within(folder, name)? else { return Ok(None) };
+        let Some(mut file) = open_within(folder, name)? else {
+            return Ok(None);
+        };
         Entry::new(0, name.as_bytes(), file.metadata()?.len(), &mut file).map(Some)
     }
 
     /// Returns a file of a folder itself, after checking it. Returns `None` in an archive, from which it must be copied.
     pub(super) fn in_place(&mut self, entry: &Entry) -> Result<Option<File>, Flaw> {
-        let Container::Folder(folder) = &self.container else { return Ok(None) };
+        let Container::Folder(folder) = &self.container else {
+            return Ok(None);
+        };
         let file = open_within(folder, &entry.name)?;
         if self.hashes.contains_key(&entry.name) {
             self.read(entry, |_| Ok(()))?;
@@ -146,7 +200,12 @@ impl Archive {
     /// Returns the content of a small file.
     pub(super) fn text(&mut self, entry: &Entry) -> Result<String, Flaw> {
         let mut text = Vec::new();
-        self.open(entry, |content| content.take(TEXT_BYTES_MAX).read_to_end(&mut text).map_err(damaged))?;
+        self.open(entry, |content| {
+            content
+                .take(TEXT_BYTES_MAX)
+                .read_to_end(&mut text)
+                .map_err(damaged)
+        })?;
         Ok(decode(&text))
     }
 
@@ -158,12 +217,19 @@ impl Archive {
     ) -> Result<T, Flaw> {
         let expected = self.hashes.get(&entry.name).cloned();
         self.open(entry, |content| {
-            let mut measured = Measured { content, bytes: 0, hasher: expected.as_deref().and_then(Hasher::like) };
+            let mut measured = Measured {
+                content,
+                bytes: 0,
+                hasher: expected.as_deref().and_then(Hasher::like),
+            };
             let consumed = consume(&mut measured)?;
             io::copy(&mut measured, &mut io::sink()).map_err(damaged)?;
 
             if measured.bytes != entry.bytes {
-                return Err(damaged(format!("{:?} should have {} bytes", entry.name, entry.bytes)));
+                return Err(damaged(format!(
+                    "{:?} should have {} bytes",
+                    entry.name, entry.bytes
+                )));
             }
             match measured.hasher.map(Hasher::finish).zip(expected) {
                 Some((found, expected)) if found != expected => Err(damaged(format!(
@@ -177,16 +243,25 @@ impl Archive {
         })
     }
 
-    fn open<T>(&mut self, entry: &Entry, consume: impl FnOnce(&mut dyn Read) -> Result<T, Flaw>) -> Result<T, Flaw> {
+    fn open<T>(
+        &mut self,
+        entry: &Entry,
+        consume: impl FnOnce(&mut dyn Read) -> Result<T, Flaw>,
+    ) -> Result<T, Flaw> {
         match &mut self.container {
-            Container::Folder(folder) => {
-                consume(&mut open_within(folder, &entry.name)?.ok_or_else(|| damaged("it has changed"))?)
+            Container::Folder(folder) => consume(
+                &mut open_within(folder, &entry.name)?.ok_or_else(|| damaged("it has changed"))?,
+            ),
+            Container::Zip(archive) => {
+                consume(&mut archive.by_index(entry.index).map_err(damaged)?)
             }
-            Container::Zip(archive) => consume(&mut archive.by_index(entry.index).map_err(damaged)?),
             Container::Tar(file) => {
                 file.rewind()?;
                 let mut archive = tar::Archive::new(&*file);
-                let found = archive.entries_with_seek()?.nth(entry.index).ok_or_else(|| damaged("it has changed"))?;
+                let found = archive
+                    .entries_with_seek()?
+                    .nth(entry.index)
+                    .ok_or_else(|| damaged("it has changed"))?;
                 consume(&mut found.map_err(damaged)?)
             }
         }
@@ -200,21 +275,36 @@ pub(super) fn decode(text: &[u8]) -> String {
 
 /// Opens a regular file below a folder. Fails for a name or a link that leads out of the folder.
 fn open_within(folder: &Path, name: &str) -> Result<Option<File>, Flaw> {
-    let Ok(path) = folder.join(name).canonicalize() else { return Ok(None) };
+    let Ok(path) = folder.join(name).canonicalize() else {
+        return Ok(None);
+    };
     if !path.starts_with(folder) {
         let advice = "copy the file into that folder, or name the folder that has it";
-        return Err(Flaw::Refused(format!("{name:?} leads out of {}; {advice}", folder.display())));
+        return Err(Flaw::Refused(format!(
+            "{name:?} leads out of {}; {advice}",
+            folder.display()
+        )));
     }
-    let open = || File::open(&path).map_err(|error| Flaw::Refused(format!("open {}: {error}", path.display())));
+    let open = || {
+        File::open(&path)
+            .map_err(|error| Flaw::Refused(format!("open {}: {error}", path.display())))
+    };
     path.is_file().then(open).transpose()
 }
 
 /// Adds an entry, unless it has the attributes that macOS stores beside a file, under a similar name.
 fn add(entries: &mut Vec<Entry>, entry: Entry) -> Result<(), Flaw> {
     if entries.len() >= ENTRIES_MAX {
-        return Err(Flaw::Refused(format!("it has more than {ENTRIES_MAX} files; unpack it, and import the disk")));
+        return Err(Flaw::Refused(format!(
+            "it has more than {ENTRIES_MAX} files; unpack it, and import the disk"
+        )));
     }
-    if !entry.name.rsplit('/').next().is_some_and(|file| file.starts_with("._")) {
+    if !entry
+        .name
+        .rsplit('/')
+        .next()
+        .is_some_and(|file| file.starts_with("._"))
+    {
         entries.push(entry);
     }
     Ok(())
@@ -224,7 +314,12 @@ fn add(entries: &mut Vec<Entry>, entry: Entry) -> Result<(), Flaw> {
 fn manifest_line(line: &str) -> Option<(&str, Vec<u8>)> {
     let (_algorithm, rest) = line.split_once('(')?;
     let (name, hash) = rest.rsplit_once(')')?;
-    Some((name, HEXLOWER_PERMISSIVE.decode(hash.trim().strip_prefix('=')?.trim().as_bytes()).ok()?))
+    Some((
+        name,
+        HEXLOWER_PERMISSIVE
+            .decode(hash.trim().strip_prefix('=')?.trim().as_bytes())
+            .ok()?,
+    ))
 }
 
 enum Hasher {

@@ -20,7 +20,8 @@ const HEAD_BLOCKS: u64 = 18;
 /// Length of the boot code in the first sector.
 const CODE_BYTES: usize = 440;
 /// Partition types of a GPT, as they are stored: the EFI system partition, and GRUB's partition for a BIOS.
-const EFI_PARTITION: &[u8; 16] = b"\x28\x73\x2a\xc1\x1f\xf8\xd2\x11\xba\x4b\x00\xa0\xc9\x3e\xc9\x3b";
+const EFI_PARTITION: &[u8; 16] =
+    b"\x28\x73\x2a\xc1\x1f\xf8\xd2\x11\xba\x4b\x00\xa0\xc9\x3e\xc9\x3b";
 const BIOS_PARTITION: &[u8; 16] = b"Hah!IdontNeedEFI";
 /// Type of the EFI system partition in an MBR, and the platform of a CD for UEFI.
 const EFI: u8 = 0xef;
@@ -38,10 +39,16 @@ pub struct BootNeeds {
 
 /// Returns the needs of an image that [`inspect_disk`](crate::inspect_disk) has accepted, and refuses one that cannot
 /// boot. Reading a qcow2 image takes `qemu_img`; without that tool the result is the default.
-pub fn inspect_boot(path: &Path, format: DiskFormat, qemu_img: &Path) -> Result<BootNeeds, InspectError> {
+pub fn inspect_boot(
+    path: &Path,
+    format: DiskFormat,
+    qemu_img: &Path,
+) -> Result<BootNeeds, InspectError> {
     let found = match (format, search_path(qemu_img)) {
         (DiskFormat::Raw, _) => needs(&|first, count| read_raw(path, first, count)),
-        (DiskFormat::Qcow2, Some(tool)) => needs(&|first, count| read_qcow2(&tool, path, first, count)),
+        (DiskFormat::Qcow2, Some(tool)) => {
+            needs(&|first, count| read_qcow2(&tool, path, first, count))
+        }
         (DiskFormat::Qcow2, None) => Ok(BootNeeds::default()),
     };
     found.map_err(|flaw| InspectError::new(path, flaw))
@@ -53,33 +60,50 @@ fn needs(read: &dyn Fn(u64, u64) -> io::Result<Vec<u8>>) -> Result<BootNeeds, Fl
     let has = |at: usize, mark: &[u8]| head[at..].starts_with(mark);
     let has_table = has(510, &[0x55, 0xaa]);
     let has_code = has_table && head[..CODE_BYTES].iter().any(|&byte| byte != 0);
-    let refused = |what: &str, advice: &str| Err(Flaw::Refused(format!("it cannot boot: {what}; {advice}")));
+    let refused =
+        |what: &str, advice: &str| Err(Flaw::Refused(format!("it cannot boot: {what}; {advice}")));
     let with_kernel = "a root disk needs `blixard image import --kernel FILE --root DISK`";
     if has(16 * BLOCK_BYTES + 1, b"CD001") {
         if has_code {
             return Ok(BootNeeds::default());
         }
         if !has(17 * BLOCK_BYTES, b"\0CD001\x01EL TORITO") {
-            return refused("it is a CD without a boot record", "`blixard image import --data` adds it for a CD drive");
+            return refused(
+                "it is a CD without a boot record",
+                "`blixard image import --data` adds it for a CD drive",
+            );
         }
         let catalog = std::array::from_fn(|at| head[17 * BLOCK_BYTES + 71 + at]);
-        return Ok(BootNeeds { uefi: read(u32::from_le_bytes(catalog).into(), 1)?[1] == EFI, cdrom: true });
+        return Ok(BootNeeds {
+            uefi: read(u32::from_le_bytes(catalog).into(), 1)?[1] == EFI,
+            cdrom: true,
+        });
     }
     if has(512, b"EFI PART") {
         let partitions = || head[1024..1024 + 128 * 128].chunks(128);
         // Partitioning tools write boot code whether or not it has anything to start.
-        let is_for_bios = |entry: &[u8]| entry.starts_with(BIOS_PARTITION) || entry[48] & 0b100 != 0;
+        let is_for_bios =
+            |entry: &[u8]| entry.starts_with(BIOS_PARTITION) || entry[48] & 0b100 != 0;
         return match partitions().any(|entry| entry.starts_with(EFI_PARTITION)) {
-            true => Ok(BootNeeds { uefi: !(has_code && partitions().any(is_for_bios)), cdrom: false }),
+            true => Ok(BootNeeds {
+                uefi: !(has_code && partitions().any(is_for_bios)),
+                cdrom: false,
+            }),
             false if has_code => Ok(BootNeeds::default()),
-            false => refused("it has neither boot code nor an EFI system partition", with_kernel),
+            false => refused(
+                "it has neither boot code nor an EFI system partition",
+                with_kernel,
+            ),
         };
     }
     // An empty disk is accepted: a BIOS shows that it cannot boot, and users create such images to try Blixard.
     if !has_table && head.iter().any(|&byte| byte != 0) {
         return refused("it has no boot sector", with_kernel);
     }
-    Ok(BootNeeds { uefi: !has_code && (0..4).any(|entry| head[450 + 16 * entry] == EFI), cdrom: false })
+    Ok(BootNeeds {
+        uefi: !has_code && (0..4).any(|entry| head[450 + 16 * entry] == EFI),
+        cdrom: false,
+    })
 }
 
 /// Reads the boot records of a raw disk in memory.
@@ -94,7 +118,9 @@ fn read_raw(path: &Path, first: u64, count: u64) -> io::Result<Vec<u8>> {
 fn read_blocks(mut file: impl Read + Seek, first: u64, count: u64) -> io::Result<Vec<u8>> {
     file.seek(SeekFrom::Start(first * BLOCK_BYTES as u64))?;
     let mut bytes = vec![];
-    file.chain(io::repeat(0)).take(count * BLOCK_BYTES as u64).read_to_end(&mut bytes)?;
+    file.chain(io::repeat(0))
+        .take(count * BLOCK_BYTES as u64)
+        .read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
@@ -105,16 +131,32 @@ pub(super) fn qcow2_head(tool: &Path, path: &Path) -> io::Result<Vec<u8>> {
 
 fn read_qcow2(tool: &Path, path: &Path, first: u64, count: u64) -> io::Result<Vec<u8>> {
     let part = tempfile::NamedTempFile::new()?;
-    let operand = |name: &str, path: &Path| [name.as_ref(), path.as_os_str()].into_iter().collect::<OsString>();
+    let operand = |name: &str, path: &Path| {
+        [name.as_ref(), path.as_os_str()]
+            .into_iter()
+            .collect::<OsString>()
+    };
     let mut command: Vec<OsString> = vec![tool.into()];
     command.extend(["dd", "-U", "-f", "qcow2", "-O", "raw"].map(OsString::from));
     // The count includes the skipped blocks.
     command.extend(
-        [format!("bs={BLOCK_BYTES}"), format!("skip={first}"), format!("count={}", first + count)].map(Into::into),
+        [
+            format!("bs={BLOCK_BYTES}"),
+            format!("skip={first}"),
+            format!("count={}", first + count),
+        ]
+        .map(Into::into),
     );
-    command.extend([operand("if=", &path.canonicalize()?), operand("of=", part.path())]);
+    command.extend([
+        operand("if=", &path.canonicalize()?),
+        operand("of=", part.path()),
+    ]);
     let ran = process::run_tool(&command, &[], READ_TIMEOUT)?;
-    if ran.status.success() { read_raw(part.path(), 0, count) } else { Err(io::Error::other(ran.stderr)) }
+    if ran.status.success() {
+        read_raw(part.path(), 0, count)
+    } else {
+        Err(io::Error::other(ran.stderr))
+    }
 }
 
 #[cfg(test)]
@@ -163,9 +205,16 @@ mod tests {
         assert_eq!(inspect(&[TABLE, &[(450, &[EFI])]]), Ok((true, false)));
         assert_eq!(inspect(&[TABLE, gpt, efi]), Ok((true, false)));
         assert_eq!(inspect(&[CODE, gpt, efi]), Ok((true, false)));
-        assert_eq!(inspect(&[CODE, gpt, efi, &[(1024 + 13 * 128, BIOS_PARTITION)]]), Ok((false, false)));
+        assert_eq!(
+            inspect(&[CODE, gpt, efi, &[(1024 + 13 * 128, BIOS_PARTITION)]]),
+            Ok((false, false))
+        );
         assert!(inspect(&[TABLE, gpt]).unwrap_err().contains("--kernel"));
-        assert!(inspect(&[&[(1080, &[0x53, 0xef])]]).unwrap_err().contains("no boot sector"));
+        assert!(
+            inspect(&[&[(1080, &[0x53, 0xef])]])
+                .unwrap_err()
+                .contains("no boot sector")
+        );
     }
 
     #[test]
@@ -173,8 +222,19 @@ mod tests {
         let cd: &[(usize, &[u8])] = &[(32_769, b"CD001")];
         let record: &[(usize, &[u8])] = &[(34_816, b"\0CD001\x01EL TORITO"), (34_887, &[200])];
         assert_eq!(inspect(&[cd, record]), Ok((false, true)));
-        assert_eq!(inspect(&[cd, record, &[(200 * BLOCK_BYTES, &[1, EFI])]]), Ok((true, true)));
-        assert_eq!(inspect(&[CODE, cd, record]), Ok((false, false)), "a hybrid image also boots as a disk");
-        assert!(inspect(&[cd]).unwrap_err().contains("without a boot record"));
+        assert_eq!(
+            inspect(&[cd, record, &[(200 * BLOCK_BYTES, &[1, EFI])]]),
+            Ok((true, true))
+        );
+        assert_eq!(
+            inspect(&[CODE, cd, record]),
+            Ok((false, false)),
+            "a hybrid image also boots as a disk"
+        );
+        assert!(
+            inspect(&[cd])
+                .unwrap_err()
+                .contains("without a boot record")
+        );
     }
 }

@@ -28,19 +28,37 @@ const VHD_DYNAMIC: u8 = 3;
 
 /// Returns the options with which `qemu-img` reads a disk, or `None` when the disk is not converted. A raw disk is
 /// converted only if it was unpacked or has large holes: most of such a disk is zeros, which need not be sent.
-pub(super) fn options(kind: Option<Kind>, head: &[u8], file: &File, is_unpacked: bool) -> Result<Option<Value>, Flaw> {
+pub(super) fn options(
+    kind: Option<Kind>,
+    head: &[u8],
+    file: &File,
+    is_unpacked: bool,
+) -> Result<Option<Value>, Flaw> {
     let bytes = file.metadata()?.len();
     let holes_bytes = bytes.saturating_sub(file.metadata()?.blocks() * SECTOR_BYTES);
     // A node can use a sparse disk as it is, so the tool is not required for it.
-    let is_sparse = holes_bytes >= HOLES_BYTES_MIN.max(bytes / 2) && super::search_path("qemu-img".as_ref()).is_some();
-    let Some(before_last) = bytes.checked_sub(SECTOR_BYTES) else { return Ok(None) };
+    let is_sparse = holes_bytes >= HOLES_BYTES_MIN.max(bytes / 2)
+        && super::search_path("qemu-img".as_ref()).is_some();
+    let Some(before_last) = bytes.checked_sub(SECTOR_BYTES) else {
+        return Ok(None);
+    };
     let mut last = [0; SECTOR_BYTES as usize];
     file.read_exact_at(&mut last, before_last)?;
     let vhd_type = last.starts_with(VHD_MARK).then_some(last[VHD_TYPE_AT]);
-    let number = |at: usize| head[at..at + 4].iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte));
-    let has = |text: &str| head.windows(text.len()).any(|window| window.eq_ignore_ascii_case(text.as_bytes()));
+    let number = |at: usize| {
+        head[at..at + 4]
+            .iter()
+            .rev()
+            .fold(0, |number, byte| number << 8 | u64::from(*byte))
+    };
+    let has = |text: &str| {
+        head.windows(text.len())
+            .any(|window| window.eq_ignore_ascii_case(text.as_bytes()))
+    };
     Ok(Some(match kind {
-        Some(Kind::Raw) if vhd_type == Some(VHD_FIXED) => json!({ "driver": "raw", "size": before_last }),
+        Some(Kind::Raw) if vhd_type == Some(VHD_FIXED) => {
+            json!({ "driver": "raw", "size": before_last })
+        }
         Some(Kind::Raw) if (is_unpacked || is_sparse) && bytes.is_multiple_of(SECTOR_BYTES) => {
             json!({ "driver": "raw" })
         }
@@ -70,7 +88,9 @@ pub(super) fn options(kind: Option<Kind>, head: &[u8], file: &File, is_unpacked:
 /// Returns the refusal of a disk that is not whole without other files.
 pub(super) fn needs_other_files() -> Flaw {
     let advice = "make one file of them with `qemu-img convert -O qcow2`";
-    Flaw::Refused(format!("it is a snapshot or a part of a disk, and needs other files; {advice}"))
+    Flaw::Refused(format!(
+        "it is a snapshot or a part of a disk, and needs other files; {advice}"
+    ))
 }
 
 /// Converts a disk that `qemu-img` reads with these options.
@@ -85,13 +105,35 @@ pub(super) fn to_qcow2(disk: File, options: Value, scratch: &Scratch) -> Result<
         // The conversion would read missing grains as zeros.
         input.run(CONVERTING, &["check", &input.source], scratch)?;
     }
-    input.run(CONVERTING, &["convert", "-q", "-O", "qcow2", &input.source, "/proc/self/fd/1"], scratch)
+    input.run(
+        CONVERTING,
+        &[
+            "convert",
+            "-q",
+            "-O",
+            "qcow2",
+            &input.source,
+            "/proc/self/fd/1",
+        ],
+        scratch,
+    )
 }
 
 /// Converts a checked qcow2 image to a sparse file with the disk's bytes.
 pub(super) fn to_raw(disk: File, scratch: &Scratch) -> Result<File, Flaw> {
     let input = Input::new(disk, json!({ "driver": "qcow2", "backing": null }), scratch)?;
-    input.run("reading the image", &["convert", "-q", "-O", "raw", &input.source, "/proc/self/fd/1"], scratch)
+    input.run(
+        "reading the image",
+        &[
+            "convert",
+            "-q",
+            "-O",
+            "raw",
+            &input.source,
+            "/proc/self/fd/1",
+        ],
+        scratch,
+    )
 }
 
 /// Decompresses all clusters of a checked qcow2 image, if the tool is installed. Damage that `qemu-img check` misses
@@ -101,9 +143,22 @@ pub(super) fn read_clusters(disk: &File, scratch: &Scratch) -> Result<(), Flaw> 
         return Ok(());
     }
 
-    let input = Input::new(disk.try_clone()?, json!({ "driver": "qcow2", "backing": null }), scratch)?;
+    let input = Input::new(
+        disk.try_clone()?,
+        json!({ "driver": "qcow2", "backing": null }),
+        scratch,
+    )?;
     let nowhere = format!("driver=null-co,size={DISK_BYTES_MAX}");
-    let arguments = ["convert", "-q", "-n", "-W", "--target-is-zero", &input.source, "--target-image-opts", &nowhere];
+    let arguments = [
+        "convert",
+        "-q",
+        "-n",
+        "-W",
+        "--target-is-zero",
+        &input.source,
+        "--target-image-opts",
+        &nowhere,
+    ];
     input.run("checking", &arguments, scratch).map(drop)
 }
 
@@ -121,19 +176,28 @@ impl Input {
             disk = scratch.copy("copying", disk)?;
         }
         options["file"] = json!({ "driver": "file", "filename": "/proc/self/fd/0" });
-        Ok(Self { disk, source: format!("json:{options}") })
+        Ok(Self {
+            disk,
+            source: format!("json:{options}"),
+        })
     }
 
     /// Runs the tool, and returns its standard output.
     fn run(&self, step: &str, arguments: &[&str], scratch: &Scratch) -> Result<File, Flaw> {
         let output = scratch.file()?;
-        let mut tool = Converter::start("qemu-img", arguments, self.disk.try_clone()?, output.try_clone()?.into())?;
+        let mut tool = Converter::start(
+            "qemu-img",
+            arguments,
+            self.disk.try_clone()?,
+            output.try_clone()?.into(),
+        )?;
         while tool.is_running()? {
             scratch.advance(step, output.metadata()?.len())?;
             std::thread::sleep(POLL);
         }
 
-        tool.finish()?.map_err(|reason| damaged(reason.replace(&self.source, "the disk")))?;
+        tool.finish()?
+            .map_err(|reason| damaged(reason.replace(&self.source, "the disk")))?;
         Ok(output)
     }
 }

@@ -49,43 +49,82 @@ pub(super) fn list(archive: &mut Archive, descriptor: &Entry) -> Result<Vec<Exte
     let mut extents = Vec::new();
     for line in text.lines() {
         let mut quoted = line.split('"');
-        let words: Vec<&str> = quoted.next().unwrap_or_default().split_whitespace().collect();
-        let ["RW" | "RDONLY" | "NOACCESS", sectors, kind] = words[..] else { continue };
+        let words: Vec<&str> = quoted
+            .next()
+            .unwrap_or_default()
+            .split_whitespace()
+            .collect();
+        let ["RW" | "RDONLY" | "NOACCESS", sectors, kind] = words[..] else {
+            continue;
+        };
         let bytes_of = |sectors: &str| {
-            let bytes = sectors.parse::<u64>().ok().and_then(|sectors| sectors.checked_mul(SECTOR_BYTES));
-            bytes.filter(|bytes| *bytes <= DISK_BYTES_MAX).ok_or_else(|| damaged(format!("it has the extent {line:?}")))
+            let bytes = sectors
+                .parse::<u64>()
+                .ok()
+                .and_then(|sectors| sectors.checked_mul(SECTOR_BYTES));
+            bytes
+                .filter(|bytes| *bytes <= DISK_BYTES_MAX)
+                .ok_or_else(|| damaged(format!("it has the extent {line:?}")))
         };
 
         let name = descriptor.sibling(quoted.next().unwrap_or_default());
-        let file = archive.find(&name)?.ok_or_else(|| damaged(format!("{name:?} is missing")));
-        let offset = quoted.next().and_then(|rest| rest.split_whitespace().next()).unwrap_or("0");
+        let file = archive
+            .find(&name)?
+            .ok_or_else(|| damaged(format!("{name:?} is missing")));
+        let offset = quoted
+            .next()
+            .and_then(|rest| rest.split_whitespace().next())
+            .unwrap_or("0");
         let storage = match kind {
             "ZERO" => Storage::Zeros,
-            "FLAT" | "VMFS" => Storage::Flat { file: file?, skipped_bytes: bytes_of(offset)? },
+            "FLAT" | "VMFS" => Storage::Flat {
+                file: file?,
+                skipped_bytes: bytes_of(offset)?,
+            },
             "SPARSE" => Storage::Sparse(file?),
             _ => return Err(needs_other_files()),
         };
-        extents.push(Extent { bytes: bytes_of(sectors)?, storage });
+        extents.push(Extent {
+            bytes: bytes_of(sectors)?,
+            storage,
+        });
     }
     Ok(extents)
 }
 
 /// Returns the raw disk that consists of these extents.
-pub(super) fn join(archive: &mut Archive, extents: &[Extent], scratch: &Scratch) -> Result<File, Flaw> {
+pub(super) fn join(
+    archive: &mut Archive,
+    extents: &[Extent],
+    scratch: &Scratch,
+) -> Result<File, Flaw> {
     let (disk, mut start) = (scratch.file()?, 0);
     for Extent { bytes, storage } in extents {
         match storage {
             Storage::Zeros => {}
-            Storage::Flat { file, skipped_bytes } if file.bytes < skipped_bytes + bytes => {
-                return Err(damaged(format!("{:?} should have {} bytes", file.name, skipped_bytes + bytes)));
+            Storage::Flat {
+                file,
+                skipped_bytes,
+            } if file.bytes < skipped_bytes + bytes => {
+                return Err(damaged(format!(
+                    "{:?} should have {} bytes",
+                    file.name,
+                    skipped_bytes + bytes
+                )));
             }
-            Storage::Flat { file, skipped_bytes } => archive.read(file, |content| {
+            Storage::Flat {
+                file,
+                skipped_bytes,
+            } => archive.read(file, |content| {
                 io::copy(&mut content.take(*skipped_bytes), &mut io::sink()).map_err(damaged)?;
-                scratch.write(UNPACKING, &disk, start, content.take(*bytes)).map(drop)
+                scratch
+                    .write(UNPACKING, &disk, start, content.take(*bytes))
+                    .map(drop)
             })?,
             Storage::Sparse(file) => {
                 let extent = archive.read(file, |content| scratch.copy(UNPACKING, content))?;
-                let write = |at, grain: &[u8]| scratch.write(UNPACKING, &disk, start + at, grain).map(drop);
+                let write =
+                    |at, grain: &[u8]| scratch.write(UNPACKING, &disk, start + at, grain).map(drop);
                 read_grains(&extent, &format!("{:?}", file.name), *bytes, write)?;
             }
         }
@@ -105,12 +144,17 @@ pub(super) fn check_grains(disk: &File) -> Result<(), Flaw> {
     if number(&header[8..12]) & COMPRESSED != 0 {
         return Ok(());
     }
-    let bytes = number(&header[12..20]).saturating_mul(SECTOR_BYTES).min(DISK_BYTES_MAX);
+    let bytes = number(&header[12..20])
+        .saturating_mul(SECTOR_BYTES)
+        .min(DISK_BYTES_MAX);
     read_grains(disk, "the file", bytes, |_, _| Ok(()))
 }
 
 fn number(little_endian: &[u8]) -> u64 {
-    little_endian.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte))
+    little_endian
+        .iter()
+        .rev()
+        .fold(0, |number, byte| number << 8 | u64::from(*byte))
 }
 
 /// Passes each stored grain of a sparse extent to `write`, with its offset among the extent's `bytes`.
@@ -122,7 +166,10 @@ fn read_grains(
 ) -> Result<(), Flaw> {
     let read = |at: u64, length: u64| {
         let mut buffer = vec![0; length as usize];
-        extent.read_exact_at(&mut buffer, at).map(|()| buffer).map_err(|_| damaged(format!("{name} is cut off")))
+        extent
+            .read_exact_at(&mut buffer, at)
+            .map(|()| buffer)
+            .map_err(|_| damaged(format!("{name} is cut off")))
     };
 
     let header = read(0, SECTOR_BYTES)?;
@@ -135,7 +182,9 @@ fn read_grains(
         || !(1..=GRAIN_SECTORS_MAX).contains(&grain_sectors)
         || !(1..=TABLE_ENTRIES_MAX).contains(&table_entries)
     {
-        return Err(damaged(format!("the header of {name} does not fit its descriptor")));
+        return Err(damaged(format!(
+            "the header of {name} does not fit its descriptor"
+        )));
     }
 
     // The directory has the sector of each table, and a table the sector of each grain.
@@ -145,11 +194,16 @@ fn read_grains(
             0 | 1 => continue,
             sector => read(sector * SECTOR_BYTES, 4 * table_entries)?,
         };
-        for (grain_index, sector) in (table_index * table_entries..).zip(table.chunks(4).map(number)) {
+        for (grain_index, sector) in
+            (table_index * table_entries..).zip(table.chunks(4).map(number))
+        {
             let at = grain_index * grain_bytes;
             // Sectors 0 and 1 stand for zeros.
             if sector > 1 && at < bytes {
-                write(at, &read(sector * SECTOR_BYTES, grain_bytes.min(bytes - at))?)?;
+                write(
+                    at,
+                    &read(sector * SECTOR_BYTES, grain_bytes.min(bytes - at))?,
+                )?;
             }
         }
     }

@@ -27,10 +27,14 @@ pub fn raw_image(mut image: File, format: DiskFormat, folder: &Path) -> io::Resu
     image.rewind()?;
     let bytes = image.metadata()?.len();
     let checked = qcow2::check(&mut image, bytes).and_then(|_| Ok(image.rewind()?));
-    checked.and_then(|()| convert::to_raw(image, &Scratch::new(folder, &|_, _| ()))).map_err(|flaw| match flaw {
-        Flaw::Read(error) => error,
-        Flaw::Refused(reason) => io::Error::other(format!("the image cannot be used: {reason}")),
-    })
+    checked
+        .and_then(|()| convert::to_raw(image, &Scratch::new(folder, &|_, _| ())))
+        .map_err(|flaw| match flaw {
+            Flaw::Read(error) => error,
+            Flaw::Refused(reason) => {
+                io::Error::other(format!("the image cannot be used: {reason}"))
+            }
+        })
 }
 
 /// Writes the one disk of a point to the empty file `output`, on top of the result of [`raw_image`]. Returns the
@@ -40,12 +44,24 @@ pub fn flatten(
     pieces: &mut dyn Iterator<Item = io::Result<Piece>>,
     output: &File,
 ) -> io::Result<FirmwareFiles> {
-    let misplaced = || io::Error::new(io::ErrorKind::InvalidData, "the pieces do not describe a disk");
+    let misplaced = || {
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the pieces do not describe a disk",
+        )
+    };
     let (firmware, first) = FirmwareFile::take_all(&mut || pieces.next().transpose())?;
-    let Some(Piece::Disk { bytes: disk_bytes @ ..=DISK_BYTES_MAX, is_incremental: false, .. }) = first else {
+    let Some(Piece::Disk {
+        bytes: disk_bytes @ ..=DISK_BYTES_MAX,
+        is_incremental: false,
+        ..
+    }) = first
+    else {
         return Err(misplaced());
     };
-    let image_bytes = image.map_or(Ok(0), |image| image.metadata().map(|facts| facts.len()))?.min(disk_bytes);
+    let image_bytes = image
+        .map_or(Ok(0), |image| image.metadata().map(|facts| facts.len()))?
+        .min(disk_bytes);
     let mut writer = Writer::new(output, disk_bytes)?;
     let mut next = 0;
     loop {
@@ -56,15 +72,21 @@ pub fn flatten(
             None => (u64::MAX, None),
         };
         if let Some(image) = image {
-            for start in (next..chunk.min(image_bytes.div_ceil(CHUNK_BYTES))).map(|chunk| chunk * CHUNK_BYTES) {
+            for start in (next..chunk.min(image_bytes.div_ceil(CHUNK_BYTES)))
+                .map(|chunk| chunk * CHUNK_BYTES)
+            {
                 let mut content = vec![0; CHUNK_BYTES.min(image_bytes - start) as usize];
                 image.read_exact_at(&mut content, start)?;
                 writer.write(start, &content)?;
             }
         }
 
-        let Some(content) = content else { return writer.finish().map(|()| firmware) };
-        let room = disk_bytes.saturating_sub(chunk.saturating_mul(CHUNK_BYTES)).min(CHUNK_BYTES);
+        let Some(content) = content else {
+            return writer.finish().map(|()| firmware);
+        };
+        let room = disk_bytes
+            .saturating_sub(chunk.saturating_mul(CHUNK_BYTES))
+            .min(CHUNK_BYTES);
         if chunk < next || room == 0 || content.len() as u64 > room {
             return Err(misplaced());
         }
@@ -87,20 +109,34 @@ struct Writer<'a> {
 impl<'a> Writer<'a> {
     fn new(file: &'a File, disk_bytes: u64) -> io::Result<Self> {
         let layout = Layout::empty(disk_bytes, false)?;
-        Ok(Self { file, l1: vec![0; layout.l1_entries as usize * 8], layout, end: CLUSTER_BYTES, l2: None })
+        Ok(Self {
+            file,
+            l1: vec![0; layout.l1_entries as usize * 8],
+            layout,
+            end: CLUSTER_BYTES,
+            l2: None,
+        })
     }
 
     /// Writes content that begins at a cluster. Clusters of zeros take no space.
     fn write(&mut self, start: u64, content: &[u8]) -> io::Result<()> {
-        let clusters = (start..).step_by(CLUSTER_BYTES as usize).zip(content.chunks(CLUSTER_BYTES as usize));
+        let clusters = (start..)
+            .step_by(CLUSTER_BYTES as usize)
+            .zip(content.chunks(CLUSTER_BYTES as usize));
         for (position, cluster) in clusters.filter(|(_, cluster)| !is_zeros(cluster)) {
             let table = position / L1_ENTRY_BYTES;
             if self.l2.as_ref().is_some_and(|(open, _)| *open != table) {
                 self.close_l2()?;
             }
             let at = self.append(cluster)?;
-            let (_, entries) = self.l2.get_or_insert_with(|| (table, vec![0; CLUSTER_BYTES as usize]));
-            set_entry(entries, position % L1_ENTRY_BYTES / CLUSTER_BYTES, at | IS_ONLY_REFERENCE);
+            let (_, entries) = self
+                .l2
+                .get_or_insert_with(|| (table, vec![0; CLUSTER_BYTES as usize]));
+            set_entry(
+                entries,
+                position % L1_ENTRY_BYTES / CLUSTER_BYTES,
+                at | IS_ONLY_REFERENCE,
+            );
         }
         Ok(())
     }
@@ -133,9 +169,14 @@ impl<'a> Writer<'a> {
         while blocks * BLOCK_CLUSTERS < used + blocks + table_clusters(blocks) {
             blocks += 1;
         }
-        let (clusters, mut table) = (used + blocks + table_clusters(blocks), vec![0; blocks as usize * 8]);
+        let (clusters, mut table) = (
+            used + blocks + table_clusters(blocks),
+            vec![0; blocks as usize * 8],
+        );
         for block in 0..blocks {
-            let counted = clusters.saturating_sub(block * BLOCK_CLUSTERS).min(BLOCK_CLUSTERS);
+            let counted = clusters
+                .saturating_sub(block * BLOCK_CLUSTERS)
+                .min(BLOCK_CLUSTERS);
             let mut counts = 1_u16.to_be_bytes().repeat(counted as usize);
             counts.resize(CLUSTER_BYTES as usize, 0);
             set_entry(&mut table, block, self.append(&counts)?);
@@ -159,7 +200,12 @@ mod tests {
     use super::*;
 
     fn disk(bytes: u64) -> Piece {
-        Piece::Disk { volume: None, bytes, chunks: 0, is_incremental: false }
+        Piece::Disk {
+            volume: None,
+            bytes,
+            chunks: 0,
+            is_incremental: false,
+        }
     }
 
     #[test]
@@ -173,12 +219,27 @@ mod tests {
         writer.end += hole * CLUSTER_BYTES;
         writer.finish().unwrap();
 
-        let command = ["qemu-img".as_ref(), "check".as_ref(), "--output=json".as_ref(), file.path().as_os_str()];
-        let ran =
-            crate::process::run_tool(&command.map(std::ffi::OsStr::to_owned), &[], std::time::Duration::from_secs(60));
+        let command = [
+            "qemu-img".as_ref(),
+            "check".as_ref(),
+            "--output=json".as_ref(),
+            file.path().as_os_str(),
+        ];
+        let ran = crate::process::run_tool(
+            &command.map(std::ffi::OsStr::to_owned),
+            &[],
+            std::time::Duration::from_secs(60),
+        );
         let report: serde_json::Value = serde_json::from_slice(&ran.unwrap().stdout).unwrap();
-        assert_eq!((&report["leaks"], &report["allocated-clusters"]), (&hole.into(), &2.into()), "{report}");
-        assert!(report["corruptions"].is_null() && report["check-errors"] == 0, "{report}");
+        assert_eq!(
+            (&report["leaks"], &report["allocated-clusters"]),
+            (&hole.into(), &2.into()),
+            "{report}"
+        );
+        assert!(
+            report["corruptions"].is_null() && report["check-errors"] == 0,
+            "{report}"
+        );
     }
 
     #[test]
@@ -191,7 +252,11 @@ mod tests {
             vec![disk(2 << 20), data(u64::MAX, 1)],
             vec![disk(512), data(0, 513)],
         ] {
-            let refused = flatten(None, &mut pieces.into_iter().map(Ok), &tempfile::tempfile().unwrap());
+            let refused = flatten(
+                None,
+                &mut pieces.into_iter().map(Ok),
+                &tempfile::tempfile().unwrap(),
+            );
             assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::InvalidData);
         }
     }

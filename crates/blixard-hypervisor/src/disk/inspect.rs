@@ -69,11 +69,17 @@ impl InspectError {
 /// slash. The image is not rejected when the tool is missing.
 pub fn inspect_disk(path: &Path, qemu_img: &Path) -> Result<DiskFacts, InspectError> {
     let facts = inspect(path).map_err(|flaw| InspectError::new(path, flaw))?;
-    let Some(tool) = (facts.format == DiskFormat::Qcow2).then(|| search_path(qemu_img)).flatten() else {
+    let Some(tool) = (facts.format == DiskFormat::Qcow2)
+        .then(|| search_path(qemu_img))
+        .flatten()
+    else {
         return Ok(facts);
     };
     confirm(path, &tool, &facts).map_err(|flaw| InspectError::new(path, flaw))?;
-    Ok(DiskFacts { is_confirmed: true, ..facts })
+    Ok(DiskFacts {
+        is_confirmed: true,
+        ..facts
+    })
 }
 
 fn inspect(path: &Path) -> Result<DiskFacts, Flaw> {
@@ -86,7 +92,10 @@ fn inspect(path: &Path) -> Result<DiskFacts, Flaw> {
 }
 
 /// Inspects the content of a file that has `file_bytes` bytes.
-pub(crate) fn inspect_content(file: &mut (impl Read + Seek), file_bytes: u64) -> Result<DiskFacts, Flaw> {
+pub(crate) fn inspect_content(
+    file: &mut (impl Read + Seek),
+    file_bytes: u64,
+) -> Result<DiskFacts, Flaw> {
     let refused = |reason: String| Err(Flaw::Refused(reason));
     let head = read_head(file)?;
     match Kind::of(&head) {
@@ -94,15 +103,34 @@ pub(crate) fn inspect_content(file: &mut (impl Read + Seek), file_bytes: u64) ->
         Some(Kind::Qcow2) => {
             file.seek(SeekFrom::Start(0))?;
             let virtual_bytes = qcow2::check(file, file_bytes)?.virtual_bytes;
-            return Ok(DiskFacts { format: DiskFormat::Qcow2, virtual_bytes, file_bytes, is_confirmed: false });
+            return Ok(DiskFacts {
+                format: DiskFormat::Qcow2,
+                virtual_bytes,
+                file_bytes,
+                is_confirmed: false,
+            });
         }
         Some(kind @ (Kind::Unsupported(_) | Kind::VmdkDescriptor)) => {
-            return refused(format!("it is {kind}; make a qcow2 of it with `qemu-img convert -O qcow2`"));
+            return refused(format!(
+                "it is {kind}; make a qcow2 of it with `qemu-img convert -O qcow2`"
+            ));
         }
-        Some(kind @ Kind::UnsupportedArchive(_)) => return refused(format!("it is {kind}; unpack it first")),
-        Some(kind @ Kind::WebPage) => return refused(format!("it is {kind}; download the file that it links to")),
-        Some(kind) => return refused(format!("it is {kind}; `blixard image import` converts it when it is a file")),
-        None => return refused("it is neither a qcow2 nor a raw disk with a boot sector or a file system".into()),
+        Some(kind @ Kind::UnsupportedArchive(_)) => {
+            return refused(format!("it is {kind}; unpack it first"));
+        }
+        Some(kind @ Kind::WebPage) => {
+            return refused(format!("it is {kind}; download the file that it links to"));
+        }
+        Some(kind) => {
+            return refused(format!(
+                "it is {kind}; `blixard image import` converts it when it is a file"
+            ));
+        }
+        None => {
+            return refused(
+                "it is neither a qcow2 nor a raw disk with a boot sector or a file system".into(),
+            );
+        }
     }
 
     length::check(&head, file_bytes)?;
@@ -111,7 +139,12 @@ pub(crate) fn inspect_content(file: &mut (impl Read + Seek), file_bytes: u64) ->
             "it is a raw disk of {file_bytes} bytes, which is not a whole number of sectors: is it complete?"
         ));
     }
-    Ok(DiskFacts { format: DiskFormat::Raw, virtual_bytes: file_bytes, file_bytes, is_confirmed: false })
+    Ok(DiskFacts {
+        format: DiskFormat::Raw,
+        virtual_bytes: file_bytes,
+        file_bytes,
+        is_confirmed: false,
+    })
 }
 
 fn confirm(path: &Path, tool: &Path, facts: &DiskFacts) -> Result<(), Flaw> {
@@ -120,11 +153,14 @@ fn confirm(path: &Path, tool: &Path, facts: &DiskFacts) -> Result<(), Flaw> {
     let run = |verb: &str| {
         let mut command: Vec<OsString> = vec![tool.into()];
         // `-f` names the format, because the tool would otherwise guess it. `-U` allows an image that a vm uses.
-        command.extend([verb, "-U", "-f", facts.format.qemu_name(), "--output=json"].map(OsString::from));
+        command.extend(
+            [verb, "-U", "-f", facts.format.qemu_name(), "--output=json"].map(OsString::from),
+        );
         command.push(path.clone().into());
         process::run_tool(&command, &[], QEMU_IMG_TIMEOUT)
     };
-    let refused = |what: &str, detail: &str| Err(Flaw::Refused(format!("qemu-img {what}: {detail}")));
+    let refused =
+        |what: &str, detail: &str| Err(Flaw::Refused(format!("qemu-img {what}: {detail}")));
     let info = run("info")?;
     if !info.status.success() {
         return refused("cannot read it", &info.stderr);
@@ -133,7 +169,11 @@ fn confirm(path: &Path, tool: &Path, facts: &DiskFacts) -> Result<(), Flaw> {
     if report["virtual-size"].as_u64() != Some(facts.virtual_bytes) {
         return refused("reports another size", &report["virtual-size"].to_string());
     }
-    for key in ["/backing-filename", "/full-backing-filename", "/format-specific/data/data-file"] {
+    for key in [
+        "/backing-filename",
+        "/full-backing-filename",
+        "/format-specific/data/data-file",
+    ] {
         if let Some(other) = report.pointer(key) {
             return refused("reports that it refers to another file", &other.to_string());
         }
@@ -164,7 +204,12 @@ mod tests {
     fn unsupported_and_compressed_formats_are_named() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("image");
-        for (mark, name) in [("KDMV", "VMDK"), ("vhdxfile", "VHDX"), ("QED\0", "QED"), ("BZh", "bzip2")] {
+        for (mark, name) in [
+            ("KDMV", "VMDK"),
+            ("vhdxfile", "VHDX"),
+            ("QED\0", "QED"),
+            ("BZh", "bzip2"),
+        ] {
             std::fs::write(&path, mark).unwrap();
             assert!(reason(&path).contains(name), "{name}");
         }
@@ -184,7 +229,10 @@ mod tests {
             bytes[*at..at + mark.len()].copy_from_slice(mark);
             std::fs::write(&path, &bytes).unwrap();
             let facts = inspect_disk(&path, Path::new("qemu-img")).unwrap();
-            assert_eq!((facts.format, facts.virtual_bytes), (DiskFormat::Raw, 128 * 1024));
+            assert_eq!(
+                (facts.format, facts.virtual_bytes),
+                (DiskFormat::Raw, 128 * 1024)
+            );
             bytes.pop();
             std::fs::write(&path, &bytes).unwrap();
             assert!(reason(&path).contains("is it complete?"));
@@ -202,12 +250,29 @@ mod tests {
             std::fs::set_permissions(&tool, std::fs::Permissions::from_mode(0o755)).unwrap();
             inspect_disk(&image, &tool)
         };
-        assert!(answer("echo '{\"virtual-size\": 1048576}'").unwrap().is_confirmed);
-        assert!(answer("echo '{\"virtual-size\": 1}'").unwrap_err().to_string().contains("another size"));
-        let refers = answer("echo '{\"virtual-size\": 1048576, \"backing-filename\": \"/etc/passwd\"}'").unwrap_err();
+        assert!(
+            answer("echo '{\"virtual-size\": 1048576}'")
+                .unwrap()
+                .is_confirmed
+        );
+        assert!(
+            answer("echo '{\"virtual-size\": 1}'")
+                .unwrap_err()
+                .to_string()
+                .contains("another size")
+        );
+        let refers =
+            answer("echo '{\"virtual-size\": 1048576, \"backing-filename\": \"/etc/passwd\"}'")
+                .unwrap_err();
         assert!(refers.to_string().contains("another file"), "{refers}");
-        let damaged = answer("echo '{\"virtual-size\": 1048576}'; test $1 = info || { echo bad >&2; exit 2; }");
+        let damaged = answer(
+            "echo '{\"virtual-size\": 1048576}'; test $1 = info || { echo bad >&2; exit 2; }",
+        );
         assert!(damaged.unwrap_err().to_string().contains("damaged: bad"));
-        assert!(!inspect_disk(&image, Path::new("no-such-tool")).unwrap().is_confirmed);
+        assert!(
+            !inspect_disk(&image, Path::new("no-such-tool"))
+                .unwrap()
+                .is_confirmed
+        );
     }
 }

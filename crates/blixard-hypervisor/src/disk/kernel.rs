@@ -45,8 +45,13 @@ pub(crate) fn inspect(file: &mut (impl Read + Seek)) -> Result<KernelFormat, Fla
     let has = |at: usize, mark: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(mark));
     if has(0x202, b"HdrS") && has(510, &[0x55, 0xaa]) {
         // Since version 2.12 of the boot protocol, a flag shows whether the kernel runs in 64-bit mode.
-        let is_64_bit = little(&head, 0x206, 2) >= Some(0x20c) && little(&head, 0x236, 2).is_some_and(|f| f & 1 == 1);
-        return if is_64_bit { Ok(KernelFormat::BzImage) } else { refused("it is not a 64-bit kernel") };
+        let is_64_bit = little(&head, 0x206, 2) >= Some(0x20c)
+            && little(&head, 0x236, 2).is_some_and(|f| f & 1 == 1);
+        return if is_64_bit {
+            Ok(KernelFormat::BzImage)
+        } else {
+            refused("it is not a 64-bit kernel")
+        };
     }
     if has(0, b"\x7fELF") {
         if !has(4, &[2, 1]) || little(&head, 18, 2) != Some(ELF_MACHINE_X86_64) {
@@ -55,7 +60,9 @@ pub(crate) fn inspect(file: &mut (impl Read + Seek)) -> Result<KernelFormat, Fla
         return if has_entry_note(file, &head)? {
             Ok(KernelFormat::Elf)
         } else {
-            refused("it has no entry point for hypervisors (CONFIG_PVH); use its bzImage (vmlinuz) instead")
+            refused(
+                "it has no entry point for hypervisors (CONFIG_PVH); use its bzImage (vmlinuz) instead",
+            )
         };
     }
     if has(56, b"ARM\x64") {
@@ -68,20 +75,27 @@ pub(crate) fn inspect(file: &mut (impl Read + Seek)) -> Result<KernelFormat, Fla
 }
 
 fn has_entry_note(file: &mut (impl Read + Seek), head: &[u8]) -> Result<bool, Flaw> {
-    let (Some(table), Some(entry_bytes), Some(entries)) =
-        (little(head, 32, 8), little(head, 54, 2), little(head, 56, 2))
-    else {
+    let (Some(table), Some(entry_bytes), Some(entries)) = (
+        little(head, 32, 8),
+        little(head, 54, 2),
+        little(head, 56, 2),
+    ) else {
         return Ok(false);
     };
     for index in 0..entries.min(PROGRAM_HEADERS_MAX) {
-        let Some(at) = table.checked_add(index * entry_bytes) else { break };
-        let header = read_at(file, at, 56)?;
-        let (Some(kind), Some(offset), Some(bytes)) =
-            (little(&header, 0, 4), little(&header, 8, 8), little(&header, 32, 8))
-        else {
+        let Some(at) = table.checked_add(index * entry_bytes) else {
             break;
         };
-        if kind == PT_NOTE && notes_name_entry(&read_at(file, offset, bytes.min(NOTES_BYTES_MAX))?) {
+        let header = read_at(file, at, 56)?;
+        let (Some(kind), Some(offset), Some(bytes)) = (
+            little(&header, 0, 4),
+            little(&header, 8, 8),
+            little(&header, 32, 8),
+        ) else {
+            break;
+        };
+        if kind == PT_NOTE && notes_name_entry(&read_at(file, offset, bytes.min(NOTES_BYTES_MAX))?)
+        {
             return Ok(true);
         }
     }
@@ -90,9 +104,11 @@ fn has_entry_note(file: &mut (impl Read + Seek), head: &[u8]) -> Result<bool, Fl
 
 fn notes_name_entry(notes: &[u8]) -> bool {
     let mut at = 0;
-    while let (Some(name_bytes), Some(value_bytes), Some(kind)) =
-        (little(notes, at, 4), little(notes, at + 4, 4), little(notes, at + 8, 4))
-    {
+    while let (Some(name_bytes), Some(value_bytes), Some(kind)) = (
+        little(notes, at, 4),
+        little(notes, at + 4, 4),
+        little(notes, at + 8, 4),
+    ) {
         if kind == XEN_ELFNOTE_PHYS32_ENTRY && notes[at + 12..].starts_with(b"Xen\0") {
             return true;
         }
@@ -116,7 +132,12 @@ fn read_at(file: &mut (impl Read + Seek), at: u64, bytes: u64) -> Result<Vec<u8>
 /// Reads a little-endian number of at most 8 bytes; none when it is out of range.
 fn little(bytes: &[u8], at: usize, count: usize) -> Option<u64> {
     let field = bytes.get(at..)?.get(..count)?;
-    Some(field.iter().rev().fold(0, |value, &byte| value << 8 | u64::from(byte)))
+    Some(
+        field
+            .iter()
+            .rev()
+            .fold(0, |value, &byte| value << 8 | u64::from(byte)),
+    )
 }
 
 #[cfg(test)]
@@ -161,7 +182,10 @@ mod tests {
 
     #[test]
     fn kernels_are_recognised_by_their_headers() {
-        assert_eq!(inspect(&mut Cursor::new(bz_image())).unwrap(), KernelFormat::BzImage);
+        assert_eq!(
+            inspect(&mut Cursor::new(bz_image())).unwrap(),
+            KernelFormat::BzImage
+        );
         assert_eq!(inspect(&mut Cursor::new(elf())).unwrap(), KernelFormat::Elf);
         let bent = |image: Vec<u8>, at: usize, value: u8| {
             let mut image = image;

@@ -42,7 +42,11 @@ pub(super) const SIGNATURES: &[(usize, &[u8], Kind)] = &[
     (64, &[0x7f, 0x10, 0xda, 0xbe], Kind::Vdi),
     (0, b"# Disk DescriptorFile", Kind::VmdkDescriptor),
     (0, b"QED\0", Kind::Unsupported("a QED image")),
-    (0, b"WithoutFreeSpace", Kind::Unsupported("a Parallels image")),
+    (
+        0,
+        b"WithoutFreeSpace",
+        Kind::Unsupported("a Parallels image"),
+    ),
     (0, b"LUKS\xba\xbe", Kind::Unsupported("encrypted with LUKS")),
     (0, &[0x1f, 0x8b], Kind::Compressed("gzip")),
     (0, b"\xfd7zXZ\0", Kind::Compressed("xz")),
@@ -51,10 +55,26 @@ pub(super) const SIGNATURES: &[(usize, &[u8], Kind)] = &[
     (0, b"BZh", Kind::Compressed("bzip2")),
     (0, b"PK\x03\x04", Kind::Zip),
     (257, b"ustar", Kind::Tar),
-    (0, b"7z\xbc\xaf\x27\x1c", Kind::UnsupportedArchive("a 7z archive")),
-    (0, b"Rar!\x1a\x07", Kind::UnsupportedArchive("a RAR archive")),
-    (0, &[0x04, 0x22, 0x4d, 0x18], Kind::UnsupportedArchive("compressed with lz4")),
-    (0, b"PK\x07\x08", Kind::UnsupportedArchive("a part of a split zip archive")),
+    (
+        0,
+        b"7z\xbc\xaf\x27\x1c",
+        Kind::UnsupportedArchive("a 7z archive"),
+    ),
+    (
+        0,
+        b"Rar!\x1a\x07",
+        Kind::UnsupportedArchive("a RAR archive"),
+    ),
+    (
+        0,
+        &[0x04, 0x22, 0x4d, 0x18],
+        Kind::UnsupportedArchive("compressed with lz4"),
+    ),
+    (
+        0,
+        b"PK\x07\x08",
+        Kind::UnsupportedArchive("a part of a split zip archive"),
+    ),
     (510, &[0x55, 0xaa], Kind::Raw),
     (1080, &[0x53, 0xef], Kind::Raw),             // ext2, ext3, ext4
     (0, b"XFSB", Kind::Raw),                      // xfs
@@ -73,15 +93,24 @@ pub(super) fn read_head(file: &mut impl Read) -> io::Result<Vec<u8>> {
 
 impl Kind {
     pub(super) fn of(head: &[u8]) -> Option<Self> {
-        let found = SIGNATURES.iter().find(|(at, mark, _)| head.get(*at..).is_some_and(|rest| rest.starts_with(mark)));
-        let is_page = || head.windows(5).take(1024).any(|tag| tag.eq_ignore_ascii_case(b"<html"));
-        found.map(|(.., kind)| *kind).or_else(|| is_page().then_some(Self::WebPage))
+        let found = SIGNATURES
+            .iter()
+            .find(|(at, mark, _)| head.get(*at..).is_some_and(|rest| rest.starts_with(mark)));
+        let is_page = || {
+            head.windows(5)
+                .take(1024)
+                .any(|tag| tag.eq_ignore_ascii_case(b"<html"))
+        };
+        found
+            .map(|(.., kind)| *kind)
+            .or_else(|| is_page().then_some(Self::WebPage))
     }
 }
 
 /// Returns true for an ISO 9660 image, which may also have a boot sector.
 pub(super) fn is_cd(head: &[u8]) -> bool {
-    head.get(32_769..).is_some_and(|rest| rest.starts_with(b"CD001"))
+    head.get(32_769..)
+        .is_some_and(|rest| rest.starts_with(b"CD001"))
 }
 
 /// Meaning of a file in an archive.
@@ -106,7 +135,8 @@ impl Role {
     pub(super) fn of(name: &str, head: &[u8]) -> Self {
         let name = name.to_lowercase();
         let mut endings = name.rsplit('.').take(name.matches('.').count());
-        let ending = endings.find(|ending| !matches!(*ending, "gz" | "xz" | "zst" | "bz2" | "lz4" | "7z" | "rar"));
+        let ending = endings
+            .find(|ending| !matches!(*ending, "gz" | "xz" | "zst" | "bz2" | "lz4" | "7z" | "rar"));
         match (Kind::of(head), ending.unwrap_or_default()) {
             (Some(Kind::Compressed(_) | Kind::Tar | Kind::Zip), _) => Self::Packed,
             (Some(Kind::VmdkDescriptor), _) => Self::Descriptor,
@@ -116,9 +146,17 @@ impl Role {
             (Some(Kind::Raw), "flp" | "vfd") => Self::Fragment,
             (Some(Kind::Raw), _) if (head.len() as u64) < HEAD_BYTES => Self::Fragment,
             (Some(Kind::Raw), _) => Self::Disk,
-            (Some(Kind::Qcow2 | Kind::Vmdk | Kind::Vdi | Kind::Vhd | Kind::Vhdx | Kind::Unsupported(_)), _) => {
-                Self::Image
-            }
+            (
+                Some(
+                    Kind::Qcow2
+                    | Kind::Vmdk
+                    | Kind::Vdi
+                    | Kind::Vhd
+                    | Kind::Vhdx
+                    | Kind::Unsupported(_),
+                ),
+                _,
+            ) => Self::Image,
             // A damaged disk has lost its signature, but must not be overlooked.
             (_, "qcow2" | "raw" | "vmdk" | "vdi" | "vhd" | "vhdx") => Self::Disk,
             (_, "img") => Self::Medium,

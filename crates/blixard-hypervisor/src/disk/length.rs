@@ -33,11 +33,22 @@ pub(super) fn check(head: &[u8], disk_bytes: u64) -> Result<(), Flaw> {
 }
 
 fn little_endian(bytes: &[u8], at: usize, length: usize) -> Option<u64> {
-    Some(bytes.get(at..at + length)?.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)))
+    Some(
+        bytes
+            .get(at..at + length)?
+            .iter()
+            .rev()
+            .fold(0, |number, byte| number << 8 | u64::from(*byte)),
+    )
 }
 
 fn big_endian(bytes: &[u8], at: usize, length: usize) -> Option<u64> {
-    Some(bytes.get(at..at + length)?.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
+    Some(
+        bytes
+            .get(at..at + length)?
+            .iter()
+            .fold(0, |number, byte| number << 8 | u64::from(*byte)),
+    )
 }
 
 fn has(head: &[u8], at: usize, mark: &[u8]) -> bool {
@@ -48,7 +59,9 @@ fn has(head: &[u8], at: usize, mark: &[u8]) -> bool {
 fn partitions_end(head: &[u8]) -> Option<u64> {
     let entries = head.get(MBR_ENTRIES)?.chunks(MBR_ENTRY_BYTES);
     // Other boot sectors have code in place of the table. Linux tells them apart by the boot flags too.
-    if !has(head, MBR_ENTRIES.end, &[0x55, 0xaa]) || entries.clone().any(|entry| !matches!(entry[0], 0 | 0x80)) {
+    if !has(head, MBR_ENTRIES.end, &[0x55, 0xaa])
+        || entries.clone().any(|entry| !matches!(entry[0], 0 | 0x80))
+    {
         return None;
     }
 
@@ -73,9 +86,16 @@ fn gpt_end_sector(head: &[u8]) -> Option<u64> {
         return None;
     }
 
-    let entries = head.get(first_sector.checked_mul(SECTOR_BYTES as usize)?..)?.chunks_exact(entry_bytes).take(count);
+    let entries = head
+        .get(first_sector.checked_mul(SECTOR_BYTES as usize)?..)?
+        .chunks_exact(entry_bytes)
+        .take(count);
     let used = entries.filter(|entry| entry[..16] != [0; 16]);
-    Some(used.filter_map(|entry| little_endian(entry, 40, 8)).max()?.saturating_add(1))
+    Some(
+        used.filter_map(|entry| little_endian(entry, 40, 8))
+            .max()?
+            .saturating_add(1),
+    )
 }
 
 /// Returns the length of the file system that fills a disk without partitions.

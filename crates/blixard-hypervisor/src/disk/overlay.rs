@@ -26,17 +26,35 @@ const GROW_TIMEOUT: Duration = Duration::from_secs(60);
 /// Grows an image that is not in use. Its base is not opened, because the file may be incomplete.
 pub(crate) fn grow(path: &Path, disk_bytes: u64) -> io::Result<()> {
     let file = serde_json::json!({ "driver": "file", "filename": path.to_string_lossy() });
-    let image = format!("json:{}", serde_json::json!({ "driver": "qcow2", "backing": null, "file": file }));
+    let image = format!(
+        "json:{}",
+        serde_json::json!({ "driver": "qcow2", "backing": null, "file": file })
+    );
 
     // A bitmap that a killed QEMU has not stored would prevent the growth.
-    let facts: serde_json::Value = serde_json::from_slice(&qemu_img(&["info", "--output=json", &image])?)?;
-    for bitmap in facts["format-specific"]["data"]["bitmaps"].as_array().into_iter().flatten() {
-        let is_lost = bitmap["flags"].as_array().is_some_and(|flags| flags.iter().any(|flag| flag == "in-use"));
+    let facts: serde_json::Value =
+        serde_json::from_slice(&qemu_img(&["info", "--output=json", &image])?)?;
+    for bitmap in facts["format-specific"]["data"]["bitmaps"]
+        .as_array()
+        .into_iter()
+        .flatten()
+    {
+        let is_lost = bitmap["flags"]
+            .as_array()
+            .is_some_and(|flags| flags.iter().any(|flag| flag == "in-use"));
         if let Some(name) = bitmap["name"].as_str().filter(|_| is_lost) {
             qemu_img(&["bitmap", "--remove", "--", &image, name])?;
         }
     }
-    qemu_img(&["resize", "-q", "-f", "qcow2", &image, &disk_bytes.to_string()]).map(drop)
+    qemu_img(&[
+        "resize",
+        "-q",
+        "-f",
+        "qcow2",
+        &image,
+        &disk_bytes.to_string(),
+    ])
+    .map(drop)
 }
 
 /// Copies the content of an image into an empty one that is at least as large, and flushes it.
@@ -47,22 +65,45 @@ pub(crate) fn fill(path: &Path, image: &BaseDisk) -> io::Result<()> {
         source["backing"] = serde_json::Value::Null;
     }
     let source = format!("json:{source}");
-    let arguments = ["convert", "-q", "-n", "--target-is-zero", "-O", "qcow2", &source, "/proc/self/fd/1"];
+    let arguments = [
+        "convert",
+        "-q",
+        "-n",
+        "--target-is-zero",
+        "-O",
+        "qcow2",
+        &source,
+        "/proc/self/fd/1",
+    ];
 
     // The tool has another user, and opens the file again. The folder keeps all other users out.
     let output = OpenOptions::new().read(true).write(true).open(path)?;
     output.set_permissions(Permissions::from_mode(0o666))?;
-    let tool = process::Converter::start("qemu-img", &arguments, File::open(&image.path)?, output.try_clone()?.into())?;
+    let tool = process::Converter::start(
+        "qemu-img",
+        &arguments,
+        File::open(&image.path)?,
+        output.try_clone()?.into(),
+    )?;
     tool.finish()?.map_err(io::Error::other)?;
     output.set_permissions(Permissions::from_mode(0o600))?;
     output.sync_all()
 }
 
 fn qemu_img(arguments: &[&str]) -> io::Result<Vec<u8>> {
-    let command: Vec<_> = ["qemu-img"].iter().chain(arguments).map(Into::into).collect();
+    let command: Vec<_> = ["qemu-img"]
+        .iter()
+        .chain(arguments)
+        .map(Into::into)
+        .collect();
     let ran = process::run_tool(&command, &[], GROW_TIMEOUT);
-    let ran = ran.map_err(|error| io::Error::new(error.kind(), format!("run qemu-img: {error}")))?;
-    if ran.status.success() { Ok(ran.stdout) } else { Err(io::Error::other(ran.stderr)) }
+    let ran =
+        ran.map_err(|error| io::Error::new(error.kind(), format!("run qemu-img: {error}")))?;
+    if ran.status.success() {
+        Ok(ran.stdout)
+    } else {
+        Err(io::Error::other(ran.stderr))
+    }
 }
 
 /// Size of an image, and the positions of its tables in the file.
@@ -80,8 +121,12 @@ pub(super) struct Layout {
 impl Layout {
     /// Returns the layout of an empty image. The size is rounded up to whole sectors.
     pub(super) fn empty(disk_bytes: u64, has_subclusters: bool) -> io::Result<Self> {
-        let too_large =
-            |_| io::Error::new(io::ErrorKind::InvalidInput, format!("a disk of {disk_bytes} bytes is too large"));
+        let too_large = |_| {
+            io::Error::new(
+                io::ErrorKind::InvalidInput,
+                format!("a disk of {disk_bytes} bytes is too large"),
+            )
+        };
         // With subclusters, a level-two entry has twice the length.
         let l1_entry_bytes = L1_ENTRY_BYTES >> u32::from(has_subclusters);
         Ok(Self {
@@ -96,7 +141,11 @@ impl Layout {
 
     /// Returns the header, up to its extensions.
     pub(super) fn header(&self) -> Vec<u8> {
-        let incompatible = if self.has_subclusters { FEATURE_EXTENDED_L2 } else { 0 };
+        let incompatible = if self.has_subclusters {
+            FEATURE_EXTENDED_L2
+        } else {
+            0
+        };
         let fields: [&[u8]; 15] = [
             &MAGIC.to_be_bytes(),
             &3_u32.to_be_bytes(),
@@ -123,7 +172,9 @@ impl Layout {
 pub(crate) fn create(path: &Path, disk_bytes: u64, base: Option<&BaseDisk>) -> io::Result<()> {
     let invalid = |detail: String| io::Error::new(io::ErrorKind::InvalidInput, detail);
     let layout = Layout::empty(disk_bytes, true)?;
-    let l1_clusters = (u64::from(layout.l1_entries) * 8).div_ceil(CLUSTER_BYTES).max(1);
+    let l1_clusters = (u64::from(layout.l1_entries) * 8)
+        .div_ceil(CLUSTER_BYTES)
+        .max(1);
 
     let mut header = layout.header();
     if let Some(base) = base {
@@ -137,7 +188,9 @@ pub(crate) fn create(path: &Path, disk_bytes: u64, base: Option<&BaseDisk>) -> i
     if let Some(base) = base {
         let name = base.path.as_os_str().as_encoded_bytes();
         if name.len() > BACKING_NAME_BYTES_MAX {
-            return Err(invalid(format!("the path of the base has more than {BACKING_NAME_BYTES_MAX} bytes")));
+            return Err(invalid(format!(
+                "the path of the base has more than {BACKING_NAME_BYTES_MAX} bytes"
+            )));
         }
         let (offset, bytes) = (header.len() as u64, name.len() as u32);
         header[BACKING_AT..BACKING_AT + 8].copy_from_slice(&offset.to_be_bytes());
@@ -150,15 +203,22 @@ pub(crate) fn create(path: &Path, disk_bytes: u64, base: Option<&BaseDisk>) -> i
     // The reference count table points to a single block, which counts each cluster of this file once.
     image[CLUSTER_BYTES as usize..][..8].copy_from_slice(&(2 * CLUSTER_BYTES).to_be_bytes());
     for cluster in 0..(3 + l1_clusters) as usize {
-        image[2 * CLUSTER_BYTES as usize + cluster * 2..][..2].copy_from_slice(&1_u16.to_be_bytes());
+        image[2 * CLUSTER_BYTES as usize + cluster * 2..][..2]
+            .copy_from_slice(&1_u16.to_be_bytes());
     }
 
     let temporary = path.with_extension("new");
-    let mut file = OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&temporary)?;
+    let mut file = OpenOptions::new()
+        .create(true)
+        .write(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&temporary)?;
     file.write_all(&image)?;
     file.set_len((3 + l1_clusters) * CLUSTER_BYTES)?;
     file.sync_all()?;
     std::fs::rename(&temporary, path)?;
     // The disk counts as made from now on, so a power loss must not take its name away.
-    path.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+    path.parent()
+        .map_or(Ok(()), |folder| File::open(folder)?.sync_all())
 }

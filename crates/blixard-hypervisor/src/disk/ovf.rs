@@ -11,20 +11,37 @@ pub(super) struct DiskFile {
 /// Returns the files of the disks, as far as the text is valid XML.
 pub(super) fn disk_files(text: &str) -> Vec<DiskFile> {
     let (mut files, mut disk_ids) = (Vec::new(), std::collections::HashSet::new());
-    for event in EventReader::from_str(text).into_iter().map_while(Result::ok) {
-        let XmlEvent::StartElement { name, attributes, .. } = event else { continue };
+    for event in EventReader::from_str(text)
+        .into_iter()
+        .map_while(Result::ok)
+    {
+        let XmlEvent::StartElement {
+            name, attributes, ..
+        } = event
+        else {
+            continue;
+        };
         let attribute = |wanted: &str| {
-            attributes.iter().find(|attribute| attribute.name.local_name == wanted).map(|found| found.value.clone())
+            attributes
+                .iter()
+                .find(|attribute| attribute.name.local_name == wanted)
+                .map(|found| found.value.clone())
         };
         match name.local_name.as_str() {
             "File" => {
                 let bytes = attribute("size").and_then(|size| size.parse().ok());
-                files.extend(attribute("id").zip(attribute("href").map(|name| DiskFile { name, bytes })));
+                files.extend(
+                    attribute("id").zip(attribute("href").map(|name| DiskFile { name, bytes })),
+                );
             }
             // A disk without a file begins empty.
             "Disk" => disk_ids.extend(attribute("fileRef")),
             _ => {}
         }
     }
-    files.into_iter().filter(|(id, _)| disk_ids.contains(id)).map(|(_, file)| file).collect()
+    files
+        .into_iter()
+        .filter(|(id, _)| disk_ids.contains(id))
+        .map(|(_, file)| file)
+        .collect()
 }

@@ -55,7 +55,9 @@ impl Header {
         let mut bytes = [0; HEADER_V3_BYTES];
         file.seek(SeekFrom::Start(0))?;
         let got = read_up_to(file, &mut bytes)?;
-        let u32_at = |at: usize| u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
+        let u32_at = |at: usize| {
+            u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
+        };
         let u64_at = |at: usize| u64::from(u32_at(at)) << 32 | u64::from(u32_at(at + 4));
         if got < HEADER_V2_BYTES || u32_at(0) != MAGIC {
             return refuse("it is not a qcow2 image, or its header is cut off");
@@ -65,22 +67,37 @@ impl Header {
             2 => 0,
             3 if got < HEADER_V3_BYTES => return refuse("its header is cut off"),
             3 => u64_at(72),
-            _ => return refuse(format!("it is qcow2 version {version}; versions 2 and 3 are known")),
+            _ => {
+                return refuse(format!(
+                    "it is qcow2 version {version}; versions 2 and 3 are known"
+                ));
+            }
         };
         let cluster_bits = u32_at(20);
         if !(9..=21).contains(&cluster_bits) {
-            return refuse(format!("its cluster size 2^{cluster_bits} is not between 2^9 and 2^21"));
+            return refuse(format!(
+                "its cluster size 2^{cluster_bits} is not between 2^9 and 2^21"
+            ));
         }
         if u32_at(32) != 0 {
             return refuse("it is encrypted; convert it with `qemu-img convert` first");
         }
         let virtual_bytes = u64_at(24);
         if !(1..=DISK_BYTES_MAX).contains(&virtual_bytes) {
-            return refuse(format!("its size of {virtual_bytes} bytes is not between 1 and {DISK_BYTES_MAX}"));
+            return refuse(format!(
+                "its size of {virtual_bytes} bytes is not between 1 and {DISK_BYTES_MAX}"
+            ));
         }
-        let known = FEATURE_DIRTY | FEATURE_CORRUPT | FEATURE_EXTERNAL_DATA | FEATURE_COMPRESSION | FEATURE_EXTENDED_L2;
+        let known = FEATURE_DIRTY
+            | FEATURE_CORRUPT
+            | FEATURE_EXTERNAL_DATA
+            | FEATURE_COMPRESSION
+            | FEATURE_EXTENDED_L2;
         if incompatible & !known != 0 {
-            return refuse(format!("it needs features that are not known ({:#x})", incompatible & !known));
+            return refuse(format!(
+                "it needs features that are not known ({:#x})",
+                incompatible & !known
+            ));
         }
         let (backing_offset, backing_bytes) = (u64_at(8), u32_at(16) as usize);
         let backing_name = match backing_offset {
@@ -114,7 +131,11 @@ impl Header {
     }
 
     fn l2_entry_bytes(&self) -> u64 {
-        if self.incompatible & FEATURE_EXTENDED_L2 == 0 { 8 } else { 16 }
+        if self.incompatible & FEATURE_EXTENDED_L2 == 0 {
+            8
+        } else {
+            16
+        }
     }
 }
 
@@ -135,7 +156,9 @@ pub(crate) fn check(file: &mut (impl Read + Seek), file_bytes: u64) -> Result<Ch
         ));
     }
     if header.incompatible & FEATURE_EXTERNAL_DATA != 0 {
-        return refuse("it keeps its data in another file; combine them with `qemu-img convert` first");
+        return refuse(
+            "it keeps its data in another file; combine them with `qemu-img convert` first",
+        );
     }
     if header.incompatible & FEATURE_CORRUPT != 0 {
         return refuse("it is marked as corrupt; try `qemu-img check -r all`");
@@ -155,19 +178,33 @@ pub(crate) fn check(file: &mut (impl Read + Seek), file_bytes: u64) -> Result<Ch
         return refuse("it has no reference counts");
     }
     let within = |what: &str, offset: u64, bytes: u64| match offset.checked_add(bytes) {
-        _ if !offset.is_multiple_of(cluster) => refuse(format!("{what} at {offset} does not begin with a cluster")),
+        _ if !offset.is_multiple_of(cluster) => {
+            refuse(format!("{what} at {offset} does not begin with a cluster"))
+        }
         Some(end) if end <= file_bytes => Ok(()),
-        _ => refuse(format!("it is cut off: {what} at {offset} lies beyond its end at {file_bytes}")),
+        _ => refuse(format!(
+            "it is cut off: {what} at {offset} lies beyond its end at {file_bytes}"
+        )),
     };
-    within("the level-one table", header.l1_offset, header.l1_entries * 8)?;
-    within("the reference count table", header.refcount_offset, header.refcount_bytes)?;
+    within(
+        "the level-one table",
+        header.l1_offset,
+        header.l1_entries * 8,
+    )?;
+    within(
+        "the reference count table",
+        header.refcount_offset,
+        header.refcount_bytes,
+    )?;
     for entry in read_table(file, header.refcount_offset, header.refcount_bytes)? {
         if entry != 0 {
             within("a block of reference counts", entry & OFFSET_MASK, cluster)?;
         }
     }
     let (mut seen, mut has_compressed_clusters) = (HashSet::new(), false);
-    for (l1_index, entry) in (0_u64..).zip(read_table(file, header.l1_offset, header.l1_entries * 8)?) {
+    for (l1_index, entry) in
+        (0_u64..).zip(read_table(file, header.l1_offset, header.l1_entries * 8)?)
+    {
         let offset = entry & OFFSET_MASK;
         if offset == 0 {
             continue;
@@ -185,7 +222,10 @@ pub(crate) fn check(file: &mut (impl Read + Seek), file_bytes: u64) -> Result<Ch
             has_compressed_clusters |= entry & COMPRESSED != 0;
         }
     }
-    Ok(Checked { virtual_bytes: header.virtual_bytes, has_compressed_clusters })
+    Ok(Checked {
+        virtual_bytes: header.virtual_bytes,
+        has_compressed_clusters,
+    })
 }
 
 fn check_cluster(
@@ -213,7 +253,10 @@ fn check_cluster(
         return Ok(());
     }
     // The disk can end within a cluster, and the file can then end at the same point.
-    let bytes = header.virtual_bytes.saturating_sub(at).min(header.cluster_bytes());
+    let bytes = header
+        .virtual_bytes
+        .saturating_sub(at)
+        .min(header.cluster_bytes());
     within("data", offset, bytes)
 }
 
@@ -222,7 +265,13 @@ fn read_table(file: &mut (impl Read + Seek), offset: u64, bytes: u64) -> Result<
     file.seek(SeekFrom::Start(offset))?;
     file.read_exact(&mut table)?;
     let entries = table.chunks_exact(8);
-    Ok(entries.map(|entry| entry.iter().fold(0, |value, &byte| value << 8 | u64::from(byte))).collect())
+    Ok(entries
+        .map(|entry| {
+            entry
+                .iter()
+                .fold(0, |value, &byte| value << 8 | u64::from(byte))
+        })
+        .collect())
 }
 
 fn read_up_to(file: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
@@ -312,12 +361,19 @@ mod tests {
     fn an_image_with_a_backing_file_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("disk.qcow2");
-        let base = BaseDisk { path: "/etc/passwd".into(), format: DiskFormat::Raw, lazy: None };
+        let base = BaseDisk {
+            path: "/etc/passwd".into(),
+            format: DiskFormat::Raw,
+            lazy: None,
+        };
         overlay::create(&path, 4096, Some(&base)).unwrap();
         let image = std::fs::read(path).unwrap();
         assert!(reason(&image).contains("/etc/passwd"));
         let header = Header::read(&mut Cursor::new(&image)).unwrap();
-        assert_eq!((header.backing_name.as_deref(), header.virtual_bytes), (Some("/etc/passwd"), 4096));
+        assert_eq!(
+            (header.backing_name.as_deref(), header.virtual_bytes),
+            (Some("/etc/passwd"), 4096)
+        );
     }
 
     proptest! {

@@ -30,7 +30,11 @@ pub(super) struct Scratch<'a> {
 
 impl<'a> Scratch<'a> {
     pub(super) fn new(folder: &'a Path, report: &'a dyn Fn(&str, u64)) -> Self {
-        Self { folder, started: Instant::now(), report }
+        Self {
+            folder,
+            started: Instant::now(),
+            report,
+        }
     }
 
     /// Creates an empty file. A tool of another user can open it again through an inherited descriptor.
@@ -42,21 +46,30 @@ impl<'a> Scratch<'a> {
 
     fn unusable(&self, reason: &dyn std::fmt::Display) -> io::Error {
         let folder = self.folder.display();
-        io::Error::other(format!("write a temporary file in {folder}: {reason}; set TMPDIR to another folder"))
+        io::Error::other(format!(
+            "write a temporary file in {folder}: {reason}; set TMPDIR to another folder"
+        ))
     }
 
     /// Reports the bytes that a step has written. Fails when a limit of size, space or time is reached.
     pub(super) fn advance(&self, step: &str, bytes: u64) -> Result<(), Flaw> {
         (self.report)(step, bytes);
         if bytes > DISK_BYTES_MAX {
-            return Err(Flaw::Refused(format!("it holds more than {} GiB, the largest disk", DISK_BYTES_MAX >> 30)));
+            return Err(Flaw::Refused(format!(
+                "it holds more than {} GiB, the largest disk",
+                DISK_BYTES_MAX >> 30
+            )));
         }
         if self.started.elapsed() > Duration::from_hours(HOURS_MAX) {
-            return Err(Flaw::Refused(format!("{step} has not ended after {HOURS_MAX} hours")));
+            return Err(Flaw::Refused(format!(
+                "{step} has not ended after {HOURS_MAX} hours"
+            )));
         }
         let space = rustix::fs::statvfs(self.folder).map_err(|error| self.unusable(&error))?;
         if space.f_bavail.saturating_mul(space.f_frsize) < FREE_BYTES_MIN {
-            return Err(self.unusable(&format!("less than {} MiB are free", FREE_BYTES_MIN >> 20)).into());
+            return Err(self
+                .unusable(&format!("less than {} MiB are free", FREE_BYTES_MIN >> 20))
+                .into());
         }
         Ok(())
     }
@@ -70,13 +83,25 @@ impl<'a> Scratch<'a> {
 
     /// Writes content to an unwritten part of a file, and returns the offset after it. Zeros are left out, so the caller
     /// sets the length of the file.
-    pub(super) fn write(&self, step: &str, file: &File, mut at: u64, mut content: impl Read) -> Result<u64, Flaw> {
+    pub(super) fn write(
+        &self,
+        step: &str,
+        file: &File,
+        mut at: u64,
+        mut content: impl Read,
+    ) -> Result<u64, Flaw> {
         let mut buffer = Vec::new();
-        while (&mut content).take(STEP_BYTES).read_to_end(&mut buffer).map_err(damaged)? > 0 {
+        while (&mut content)
+            .take(STEP_BYTES)
+            .read_to_end(&mut buffer)
+            .map_err(damaged)?
+            > 0
+        {
             self.advance(step, at)?;
             for block in buffer.chunks(BLOCK_BYTES) {
                 if !ZEROS.starts_with(block) {
-                    file.write_all_at(block, at).map_err(|error| self.unusable(&error))?;
+                    file.write_all_at(block, at)
+                        .map_err(|error| self.unusable(&error))?;
                 }
                 at += block.len() as u64;
             }
@@ -88,5 +113,7 @@ impl<'a> Scratch<'a> {
 
 /// Returns the refusal of a file that cannot be decoded.
 pub(super) fn damaged(reason: impl std::fmt::Display) -> Flaw {
-    Flaw::Refused(format!("it is damaged or incomplete ({reason}); download or export it again"))
+    Flaw::Refused(format!(
+        "it is damaged or incomplete ({reason}); download or export it again"
+    ))
 }

@@ -42,7 +42,9 @@ impl Candidate {
             Content::Stored(chunks) => {
                 let (file, mut end) = (scratch.file()?, 0);
                 for chunk in chunks {
-                    end = archive.read(chunk, |content| scratch.write(UNPACKING, &file, end, content))?;
+                    end = archive.read(chunk, |content| {
+                        scratch.write(UNPACKING, &file, end, content)
+                    })?;
                 }
                 file.set_len(end)?;
                 Ok(file)
@@ -61,10 +63,15 @@ pub(super) fn disk(
     let described = described_disks(&mut archive, &candidates)?;
 
     // Only its content tells whether a packed file is a disk.
-    let mut packed: Vec<_> = candidates.iter_mut().filter(|candidate| candidate.role == Role::Packed).collect();
+    let mut packed: Vec<_> = candidates
+        .iter_mut()
+        .filter(|candidate| candidate.role == Role::Packed)
+        .collect();
     packed.sort_by_key(|candidate| Reverse(candidate.bytes));
     for candidate in packed.into_iter().take(PACKED_MAX) {
-        let Some(mut file) = unpack(candidate.extract(&mut archive, scratch)?)? else { continue };
+        let Some(mut file) = unpack(candidate.extract(&mut archive, scratch)?)? else {
+            continue;
+        };
         file.rewind()?;
         candidate.role = Role::of(&candidate.name, &read_head(&mut file)?);
         if candidate.role.rank().is_some() {
@@ -72,10 +79,21 @@ pub(super) fn disk(
         }
     }
 
-    let Some(chosen) = choose(&candidates, &described)? else { return Ok(None) };
-    let unknown: Vec<&Candidate> = candidates.iter().filter(|other| other.role.rank().is_none()).collect();
-    let unknown_bytes = unknown.iter().map(|other| other.bytes).fold(0, u64::saturating_add);
-    let largest = unknown.iter().max_by_key(|other| other.bytes).map_or("", |other| &other.name);
+    let Some(chosen) = choose(&candidates, &described)? else {
+        return Ok(None);
+    };
+    let unknown: Vec<&Candidate> = candidates
+        .iter()
+        .filter(|other| other.role.rank().is_none())
+        .collect();
+    let unknown_bytes = unknown
+        .iter()
+        .map(|other| other.bytes)
+        .fold(0, u64::saturating_add);
+    let largest = unknown
+        .iter()
+        .max_by_key(|other| other.bytes)
+        .map_or("", |other| &other.name);
     let file = chosen.extract(&mut archive, scratch)?;
 
     // Boot sectors and CDs are also found among the files of an operating system, and beside disks of unknown formats.
@@ -91,22 +109,54 @@ pub(super) fn disk(
 
 /// Groups the files: a descriptor with its extents, and the chunks of one file.
 fn candidates(archive: &mut Archive) -> Result<Vec<Candidate>, Flaw> {
-    let (entries, mut candidates, mut extent_names) = (archive.entries().to_vec(), Vec::new(), HashSet::new());
-    for descriptor in entries.iter().filter(|entry| entry.role == Role::Descriptor) {
+    let (entries, mut candidates, mut extent_names) =
+        (archive.entries().to_vec(), Vec::new(), HashSet::new());
+    for descriptor in entries
+        .iter()
+        .filter(|entry| entry.role == Role::Descriptor)
+    {
         let list = extents::list(archive, descriptor)?;
-        extent_names.extend(list.iter().filter_map(Extent::file).map(|file| file.name.clone()));
+        extent_names.extend(
+            list.iter()
+                .filter_map(Extent::file)
+                .map(|file| file.name.clone()),
+        );
         let (name, bytes) = (descriptor.name.clone(), descriptor.bytes);
-        candidates.push(Candidate { name, role: Role::Image, bytes, content: Content::Extents(list) });
+        candidates.push(Candidate {
+            name,
+            role: Role::Image,
+            bytes,
+            content: Content::Extents(list),
+        });
     }
 
     let stored = |name: String, chunks: Vec<Entry>| {
-        let (role, bytes) = (chunks[0].role, chunks.iter().map(|chunk| chunk.bytes).fold(0, u64::saturating_add));
-        Candidate { name, role, bytes, content: Content::Stored(chunks) }
+        let (role, bytes) = (
+            chunks[0].role,
+            chunks
+                .iter()
+                .map(|chunk| chunk.bytes)
+                .fold(0, u64::saturating_add),
+        );
+        Candidate {
+            name,
+            role,
+            bytes,
+            content: Content::Stored(chunks),
+        }
     };
     let mut chunked: BTreeMap<String, BTreeMap<usize, Entry>> = BTreeMap::new();
-    for entry in entries.into_iter().filter(|entry| !extent_names.contains(&entry.name)) {
+    for entry in entries
+        .into_iter()
+        .filter(|entry| !extent_names.contains(&entry.name))
+    {
         match chunk_of(&entry.name) {
-            Some((name, number)) => drop(chunked.entry(name.to_owned()).or_default().insert(number, entry.clone())),
+            Some((name, number)) => drop(
+                chunked
+                    .entry(name.to_owned())
+                    .or_default()
+                    .insert(number, entry.clone()),
+            ),
             None if entry.role == Role::Descriptor => {}
             None => candidates.push(stored(entry.name.clone(), vec![entry])),
         }
@@ -123,13 +173,20 @@ fn candidates(archive: &mut Archive) -> Result<Vec<Candidate>, Flaw> {
 
 /// Splits a name such as `disk.vmdk.000000001`.
 fn chunk_of(name: &str) -> Option<(&str, usize)> {
-    let (name, digits) = name.rsplit_once('.').filter(|(_, digits)| digits.len() == CHUNK_DIGITS)?;
+    let (name, digits) = name
+        .rsplit_once('.')
+        .filter(|(_, digits)| digits.len() == CHUNK_DIGITS)?;
     Some((name, digits.parse().ok()?))
 }
 
 /// Returns the disks that the descriptor of an appliance lists. Fails if the last chunks of one are missing.
 fn described_disks(archive: &mut Archive, candidates: &[Candidate]) -> Result<Vec<String>, Flaw> {
-    let Some(descriptor) = archive.entries().iter().find(|entry| entry.has_ending("ovf")).cloned() else {
+    let Some(descriptor) = archive
+        .entries()
+        .iter()
+        .find(|entry| entry.has_ending("ovf"))
+        .cloned()
+    else {
         return Ok(vec![]);
     };
 
@@ -138,8 +195,13 @@ fn described_disks(archive: &mut Archive, candidates: &[Candidate]) -> Result<Ve
         let name = descriptor.sibling(&name);
         // The length of a whole file is in the archive. Descriptors that were edited later often have an old one.
         let is_chunked = archive.entries().iter().all(|entry| entry.name != name);
-        let found = candidates.iter().find(|candidate| is_chunked && candidate.name == name);
-        if found.zip(bytes).is_some_and(|(found, bytes)| found.bytes < bytes) {
+        let found = candidates
+            .iter()
+            .find(|candidate| is_chunked && candidate.name == name);
+        if found
+            .zip(bytes)
+            .is_some_and(|(found, bytes)| found.bytes < bytes)
+        {
             return Err(damaged(format!("the last chunks of {name:?} are missing")));
         }
         names.push(name);
@@ -148,15 +210,34 @@ fn described_disks(archive: &mut Archive, candidates: &[Candidate]) -> Result<Ve
 }
 
 /// Returns the only candidate with the highest rank.
-fn choose<'a>(candidates: &'a [Candidate], described: &[String]) -> Result<Option<&'a Candidate>, Flaw> {
-    let disks: Vec<&Candidate> = candidates.iter().filter(|candidate| candidate.role.is_disk()).collect();
+fn choose<'a>(
+    candidates: &'a [Candidate],
+    described: &[String],
+) -> Result<Option<&'a Candidate>, Flaw> {
+    let disks: Vec<&Candidate> = candidates
+        .iter()
+        .filter(|candidate| candidate.role.is_disk())
+        .collect();
     if disks.len() < described.len() {
-        let missing = described.iter().find(|name| disks.iter().all(|disk| disk.name != **name));
-        return Err(damaged(format!("the appliance's disk {:?} is missing", missing.unwrap_or(&described[0]))));
+        let missing = described
+            .iter()
+            .find(|name| disks.iter().all(|disk| disk.name != **name));
+        return Err(damaged(format!(
+            "the appliance's disk {:?} is missing",
+            missing.unwrap_or(&described[0])
+        )));
     }
 
-    let Some(highest) = candidates.iter().filter_map(|candidate| candidate.role.rank()).max() else { return Ok(None) };
-    let mut best = candidates.iter().filter(|candidate| candidate.role.rank() == Some(highest));
+    let Some(highest) = candidates
+        .iter()
+        .filter_map(|candidate| candidate.role.rank())
+        .max()
+    else {
+        return Ok(None);
+    };
+    let mut best = candidates
+        .iter()
+        .filter(|candidate| candidate.role.rank() == Some(highest));
     match (best.next(), best.next()) {
         (Some(first), Some(second)) => Err(Flaw::Refused(format!(
             "the archive has several disks, such as {:?} and {:?}; unpack it, and import the one that boots; `blixard vm import` takes a whole appliance",

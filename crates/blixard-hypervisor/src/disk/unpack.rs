@@ -21,14 +21,24 @@ const TRAILER_BYTES_MAX: u64 = 1 << 20;
 /// Returns the disk in a regular file as a temporary file in `folder`, or `None` when the file needs no unpacking and
 /// no conversion. Refuses a file without a whole disk. Calls `report` with the current step and the bytes that it has
 /// written. It blocks.
-pub fn unpack_disk(path: &Path, folder: &Path, report: &dyn Fn(&str, u64)) -> Result<Option<File>, InspectError> {
-    let prepared = File::open(path).map_err(Flaw::from).and_then(|file| prepare(file, &Scratch::new(folder, report)));
+pub fn unpack_disk(
+    path: &Path,
+    folder: &Path,
+    report: &dyn Fn(&str, u64),
+) -> Result<Option<File>, InspectError> {
+    let prepared = File::open(path)
+        .map_err(Flaw::from)
+        .and_then(|file| prepare(file, &Scratch::new(folder, report)));
     prepared.map_err(|flaw| InspectError::new(path, flaw))
 }
 
 pub(super) fn prepare(mut file: File, scratch: &Scratch) -> Result<Option<File>, Flaw> {
-    let is_packed = matches!(Kind::of(&head_of(&mut file)?), Some(Kind::Compressed(_) | Kind::Tar | Kind::Zip));
-    let no_disk = || Flaw::Refused("no disk was found in the archive; unpack it, and import the disk".into());
+    let is_packed = matches!(
+        Kind::of(&head_of(&mut file)?),
+        Some(Kind::Compressed(_) | Kind::Tar | Kind::Zip)
+    );
+    let no_disk =
+        || Flaw::Refused("no disk was found in the archive; unpack it, and import the disk".into());
     let mut file = unpack(file, 0, scratch)?.ok_or_else(no_disk)?;
 
     let head = head_of(&mut file)?;
@@ -67,7 +77,9 @@ fn unpack(mut file: File, layers: usize, scratch: &Scratch) -> Result<Option<Fil
     let inner = |file| unpack(file, layers + 1, scratch);
     match Kind::of(&head_of(&mut file)?) {
         Some(Kind::Compressed(_) | Kind::Tar | Kind::Zip) if layers == LAYERS_MAX => {
-            Err(Flaw::Refused(format!("it is packed more than {LAYERS_MAX} times; unpack it first")))
+            Err(Flaw::Refused(format!(
+                "it is packed more than {LAYERS_MAX} times; unpack it first"
+            )))
         }
         Some(Kind::Compressed("gzip")) => inner(gunzip(file, scratch)?),
         Some(Kind::Compressed(program)) => inner(decompress(program, file, scratch)?),
@@ -80,7 +92,12 @@ fn unpack(mut file: File, layers: usize, scratch: &Scratch) -> Result<Option<Fil
 fn gunzip(file: File, scratch: &Scratch) -> Result<File, Flaw> {
     let (mut input, output, mut end) = (BufReader::new(file), scratch.file()?, 0);
     while input.fill_buf()?.first() == Some(&0x1f) {
-        end = scratch.write(UNPACKING, &output, end, flate2::bufread::GzDecoder::new(&mut input))?;
+        end = scratch.write(
+            UNPACKING,
+            &output,
+            end,
+            flate2::bufread::GzDecoder::new(&mut input),
+        )?;
     }
     output.set_len(end)?;
 
@@ -88,8 +105,14 @@ fn gunzip(file: File, scratch: &Scratch) -> Result<File, Flaw> {
     let mut rest = Vec::new();
     input.take(TRAILER_BYTES_MAX).read_to_end(&mut rest)?;
     let is_padding = rest.iter().all(|byte| *byte == 0) && (rest.len() as u64) < TRAILER_BYTES_MAX;
-    let is_metadata = rest.last_chunk::<16>().is_some_and(|trailer| trailer.starts_with(b"FWx0"));
-    if is_padding || is_metadata { Ok(output) } else { Err(damaged("other data follows the compressed data")) }
+    let is_metadata = rest
+        .last_chunk::<16>()
+        .is_some_and(|trailer| trailer.starts_with(b"FWx0"));
+    if is_padding || is_metadata {
+        Ok(output)
+    } else {
+        Err(damaged("other data follows the compressed data"))
+    }
 }
 
 fn decompress(program: &str, file: File, scratch: &Scratch) -> Result<File, Flaw> {

@@ -39,7 +39,8 @@ pub trait Migrator {
 
     /// Starts a hypervisor for a guest of another host, on the replicas of its disks. Returns the stream that it reads.
     /// The launch must have an [`arrival`](Launch::arrival).
-    fn receive(&self, launch: &Launch, guest: &GuestDescription) -> Result<UnixStream, LaunchError>;
+    fn receive(&self, launch: &Launch, guest: &GuestDescription)
+    -> Result<UnixStream, LaunchError>;
 
     /// Waits until that hypervisor has accepted the whole stream.
     fn await_loaded(&self, vm: &str) -> Result<(), GuestError>;

@@ -22,7 +22,9 @@ impl Shared {
     /// Connects a new viewer.
     pub(super) fn open_console(self: &Arc<Self>, vm: &str) -> Result<UnixStream, ConsoleError> {
         let mut guests = self.lock();
-        let seen = self.observe(&mut guests, vm).ok_or_else(|| ConsoleError::Unknown { vm: vm.to_owned() })?;
+        let seen = self
+            .observe(&mut guests, vm)
+            .ok_or_else(|| ConsoleError::Unknown { vm: vm.to_owned() })?;
         if !is_running(&seen) {
             return Err(ConsoleError::NotRunning);
         }
@@ -44,7 +46,12 @@ impl Shared {
     }
 
     /// Writes guest output to the log and to every viewer.
-    pub(super) fn output(guests: &mut Guests, folder: &Folder, vm: &str, bytes: &[u8]) -> io::Result<()> {
+    pub(super) fn output(
+        guests: &mut Guests,
+        folder: &Folder,
+        vm: &str,
+        bytes: &[u8],
+    ) -> io::Result<()> {
         LogWriter::open(folder.path())?.append(bytes)?;
         for viewer in guests.viewers.entry(vm.to_owned()).or_default() {
             // A viewer that does not read in time loses this output.
@@ -60,13 +67,18 @@ impl Shared {
             && got > 0
         {
             let mut guests = self.lock();
-            let Some(folder) = self.folder(vm) else { return };
+            let Some(folder) = self.folder(vm) else {
+                return;
+            };
             let typed = &buffer[..got];
-            let is_poweroff = typed.windows(POWEROFF.len()).any(|window| window == POWEROFF);
-            let done = Self::output(&mut guests, &folder, vm, typed).and_then(|()| match is_poweroff {
-                true => self.end_run(&mut guests, vm, ExitReason::GuestShutdown),
-                false => Ok(true),
-            });
+            let is_poweroff = typed
+                .windows(POWEROFF.len())
+                .any(|window| window == POWEROFF);
+            let done =
+                Self::output(&mut guests, &folder, vm, typed).and_then(|()| match is_poweroff {
+                    true => self.end_run(&mut guests, vm, ExitReason::GuestShutdown),
+                    false => Ok(true),
+                });
             if done.is_err() {
                 return;
             }

@@ -22,8 +22,15 @@ pub(super) struct SteadyRuns {
 
 impl SteadyRuns {
     pub(super) fn open(root: &Path) -> io::Result<Self> {
-        let writer = OpenOptions::new().create(true).append(true).open(root.join(CHANGES_FILE))?;
-        Ok(Self { runs: HashMap::new(), reader: File::open(root.join(CHANGES_FILE))?, writer })
+        let writer = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(root.join(CHANGES_FILE))?;
+        Ok(Self {
+            runs: HashMap::new(),
+            reader: File::open(root.join(CHANGES_FILE))?,
+            writer,
+        })
     }
 
     /// Forgets the runs that other drivers have changed.

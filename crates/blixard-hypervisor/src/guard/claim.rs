@@ -12,7 +12,8 @@ use std::os::unix::net::{SocketAddr, UnixListener};
 use std::time::{Duration, Instant};
 
 use nix::sys::socket::{
-    AddressFamily, SockFlag, SockType, UnixAddr, UnixCredentials, connect, getsockopt, socket, sockopt::PeerCredentials,
+    AddressFamily, SockFlag, SockType, UnixAddr, UnixCredentials, connect, getsockopt, socket,
+    sockopt::PeerCredentials,
 };
 use nix::unistd::geteuid;
 
@@ -33,7 +34,10 @@ pub(super) struct Claim {
 impl Claim {
     /// Returns a claim that is taken later. The guest may come from another node of this host.
     pub(super) fn when_free(vm: &str) -> Claim {
-        Claim { name: format!("blixard-vm-{vm}"), listener: OnceCell::new() }
+        Claim {
+            name: format!("blixard-vm-{vm}"),
+            listener: OnceCell::new(),
+        }
     }
 
     /// Takes the claim. Fails when another guard of this user or of root still holds it after the time limit.
@@ -44,7 +48,9 @@ impl Claim {
         let deadline = Instant::now() + timeout;
         let bound = loop {
             match UnixListener::bind_addr(&address) {
-                Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
+                Err(error)
+                    if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline =>
+                {
                     std::thread::sleep(BIND_POLL);
                 }
                 bound => break bound,
@@ -62,19 +68,25 @@ impl Claim {
             ));
         }
         // Every user of the host can bind the name, and must not be able to keep the vm from starting.
-        Ok(Claim { name, listener: bound.map(OnceCell::from).unwrap_or_default() })
+        Ok(Claim {
+            name,
+            listener: bound.map(OnceCell::from).unwrap_or_default(),
+        })
     }
 
     /// Binds the name if it has become free. Drops the connections of guards that asked for the holder, before they fill
     /// the queue.
     pub(super) fn maintain(&self) {
         if self.listener.get().is_none()
-            && let Ok(listener) = SocketAddr::from_abstract_name(&self.name).and_then(|it| UnixListener::bind_addr(&it))
+            && let Ok(listener) = SocketAddr::from_abstract_name(&self.name)
+                .and_then(|it| UnixListener::bind_addr(&it))
             && listener.set_nonblocking(true).is_ok()
         {
             self.listener.get_or_init(|| listener);
         }
-        let Some(listener) = self.listener.get() else { return };
+        let Some(listener) = self.listener.get() else {
+            return;
+        };
         (0..DROPPED_MAX).all(|_| listener.accept().is_ok());
     }
 }
@@ -83,7 +95,10 @@ impl Claim {
 fn listening_at(name: &str) -> nix::Result<UnixCredentials> {
     let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
     let socket = socket(AddressFamily::Unix, SockType::Stream, flags, None)?;
-    connect(socket.as_raw_fd(), &UnixAddr::new_abstract(name.as_bytes())?)?;
+    connect(
+        socket.as_raw_fd(),
+        &UnixAddr::new_abstract(name.as_bytes())?,
+    )?;
     getsockopt(&socket, PeerCredentials)
 }
 

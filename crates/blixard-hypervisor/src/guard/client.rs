@@ -15,7 +15,12 @@ const ANSWER_BYTES_MAX: u64 = 4096;
 
 /// Sends a stop order. Returns when the guard has accepted it.
 pub(crate) fn order_stop(folder: &Folder, timeout: Duration) -> io::Result<()> {
-    send(folder, Order::Stop { timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX) })
+    send(
+        folder,
+        Order::Stop {
+            timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
+        },
+    )
 }
 
 /// Sends a kill order. Returns when the guard has accepted it.

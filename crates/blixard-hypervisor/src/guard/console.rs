@@ -114,7 +114,12 @@ impl Console {
     pub(super) fn accept(&mut self) {
         while let Ok((stream, _)) = self.listener.accept() {
             if self.viewers.len() < VIEWERS_MAX && stream.set_nonblocking(true).is_ok() {
-                let mut viewer = Viewer { stream, output: self.replay.clone(), sends: true, reads: true };
+                let mut viewer = Viewer {
+                    stream,
+                    output: self.replay.clone(),
+                    sends: true,
+                    reads: true,
+                };
                 viewer.flush();
                 self.viewers.push(viewer);
             }
@@ -134,7 +139,11 @@ impl Console {
                 self.output_with_line_wrap(&buffer[..got]);
                 return true;
             }
-            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
+                ) => {}
             Err(_) => self.serial_is_open = false,
         }
         false
@@ -142,7 +151,10 @@ impl Console {
 
     /// Forwards output, and switches line wrapping on again wherever the BIOS has switched it off.
     fn output_with_line_wrap(&mut self, mut bytes: &[u8]) {
-        while let Some(at) = bytes.iter().position(|byte| self.bios_reset.ends_with(*byte)) {
+        while let Some(at) = bytes
+            .iter()
+            .position(|byte| self.bios_reset.ends_with(*byte))
+        {
             self.output(&bytes[..=at]);
             self.output(LINE_WRAP_ON);
             bytes = &bytes[at + 1..];
@@ -164,7 +176,9 @@ impl Console {
 
     /// Reads a viewer's input and writes its queued output.
     pub(super) fn serve_viewer(&mut self, index: usize, happened: PollFlags) {
-        let Some(viewer) = self.viewers.get_mut(index) else { return };
+        let Some(viewer) = self.viewers.get_mut(index) else {
+            return;
+        };
         viewer.flush();
         if viewer.sends && happened.contains(PollFlags::POLLIN) {
             let mut buffer = [0; 1024];
@@ -235,12 +249,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("console.sock");
         let (ours, mut guest) = UnixStream::pair().unwrap();
-        let mut console = Console::new(ours, socket.to_str().unwrap(), LogWriter::open(dir.path()).unwrap()).unwrap();
+        let mut console = Console::new(
+            ours,
+            socket.to_str().unwrap(),
+            LogWriter::open(dir.path()).unwrap(),
+        )
+        .unwrap();
         let mut idle = UnixStream::connect(&socket).unwrap();
         console.accept();
         let pieces: usize = 2000;
         for piece in 0..pieces {
-            guest.write_all(format!("{piece:0>999}\n").as_bytes()).unwrap();
+            guest
+                .write_all(format!("{piece:0>999}\n").as_bytes())
+                .unwrap();
             assert!(console.serve_serial(|_| ()));
         }
         assert!(console.viewers[0].output.len() <= VIEWER_QUEUE_BYTES_MAX);
@@ -264,13 +285,22 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("console.sock");
         let (ours, mut guest) = UnixStream::pair().unwrap();
-        let mut console = Console::new(ours, socket.to_str().unwrap(), LogWriter::open(dir.path()).unwrap()).unwrap();
-        let awaits_output = |console: &Console| console.serial().unwrap().1.contains(PollFlags::POLLIN);
+        let mut console = Console::new(
+            ours,
+            socket.to_str().unwrap(),
+            LogWriter::open(dir.path()).unwrap(),
+        )
+        .unwrap();
+        let awaits_output =
+            |console: &Console| console.serial().unwrap().1.contains(PollFlags::POLLIN);
         assert!(awaits_output(&console));
         guest.write_all(b"a").unwrap();
         let begin = Instant::now();
         assert!(console.serve_serial(|_| ()));
-        assert!(console.read_again >= Some(begin + GATHER), "the next byte would wake the guard at once");
+        assert!(
+            console.read_again >= Some(begin + GATHER),
+            "the next byte would wake the guard at once"
+        );
         // On a busy machine the pause is over by now, so it is made longer.
         console.read_again = Some(Instant::now() + Duration::from_secs(3600));
         assert!(!awaits_output(&console));
@@ -283,15 +313,25 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("console.sock");
         let (ours, mut guest) = UnixStream::pair().unwrap();
-        let mut console = Console::new(ours, socket.to_str().unwrap(), LogWriter::open(dir.path()).unwrap()).unwrap();
+        let mut console = Console::new(
+            ours,
+            socket.to_str().unwrap(),
+            LogWriter::open(dir.path()).unwrap(),
+        )
+        .unwrap();
         guest.write_all(b"a prompt").unwrap();
         console.serve_serial(|_| ());
-        UnixStream::connect(&socket).unwrap().write_all(b"halt\n").unwrap();
+        UnixStream::connect(&socket)
+            .unwrap()
+            .write_all(b"halt\n")
+            .unwrap();
         console.accept();
         console.sweep();
         console.serve_viewer(0, PollFlags::POLLIN | PollFlags::POLLHUP);
         let mut typed = [0; 5];
-        guest.set_read_timeout(Some(std::time::Duration::from_secs(5))).unwrap();
+        guest
+            .set_read_timeout(Some(std::time::Duration::from_secs(5)))
+            .unwrap();
         guest.read_exact(&mut typed).unwrap();
         assert_eq!(&typed, b"halt\n");
         console.serve_viewer(0, PollFlags::POLLIN | PollFlags::POLLHUP);
@@ -304,7 +344,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("console.sock");
         let (ours, mut guest) = UnixStream::pair().unwrap();
-        let mut console = Console::new(ours, socket.to_str().unwrap(), LogWriter::open(dir.path()).unwrap()).unwrap();
+        let mut console = Console::new(
+            ours,
+            socket.to_str().unwrap(),
+            LogWriter::open(dir.path()).unwrap(),
+        )
+        .unwrap();
         let mut viewer = UnixStream::connect(&socket).unwrap();
         console.accept();
         viewer.write_all(b"ls\n").unwrap();
@@ -319,7 +364,10 @@ mod tests {
         console.serve_serial(|_| ());
         let mut shown = [0; 4];
         viewer.read_exact(&mut shown).unwrap();
-        assert_eq!(&shown, b"file", "a viewer that only reads is still a viewer");
+        assert_eq!(
+            &shown, b"file",
+            "a viewer that only reads is still a viewer"
+        );
         drop(viewer);
         console.serve_viewer(0, PollFlags::POLLHUP);
         console.sweep();

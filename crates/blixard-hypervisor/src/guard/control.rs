@@ -50,7 +50,10 @@ impl Control {
     pub(super) fn bind(path: &str) -> io::Result<Control> {
         let listener = UnixListener::bind(path)?;
         listener.set_nonblocking(true)?;
-        Ok(Control { listener, clients: vec![] })
+        Ok(Control {
+            listener,
+            clients: vec![],
+        })
     }
 
     pub(super) fn listener(&self) -> BorrowedFd<'_> {
@@ -64,14 +67,20 @@ impl Control {
     pub(super) fn accept(&mut self) {
         while let Ok((stream, _)) = self.listener.accept() {
             if self.clients.len() < CLIENTS_MAX && stream.set_nonblocking(true).is_ok() {
-                self.clients.push(Client { stream, inbox: vec![], is_gone: false });
+                self.clients.push(Client {
+                    stream,
+                    inbox: vec![],
+                    is_gone: false,
+                });
             }
         }
     }
 
     /// Reads from one client. Passes each complete order to `execute` and sends back its answer.
     pub(super) fn serve(&mut self, index: usize, mut execute: impl FnMut(Order) -> GuardResponse) {
-        let Some(client) = self.clients.get_mut(index) else { return };
+        let Some(client) = self.clients.get_mut(index) else {
+            return;
+        };
         let mut buffer = [0; 1024];
         match client.stream.read(&mut buffer) {
             Ok(got) if got > 0 => client.inbox.extend_from_slice(&buffer[..got]),
@@ -84,10 +93,12 @@ impl Control {
                 Ok(order) => execute(order),
                 Err(error) => GuardResponse::Refused(format!("not an order: {error}")),
             };
-            let sent = serde_json::to_vec(&answer).map_err(io::Error::from).and_then(|mut line| {
-                line.push(b'\n');
-                client.stream.write_all(&line)
-            });
+            let sent = serde_json::to_vec(&answer)
+                .map_err(io::Error::from)
+                .and_then(|mut line| {
+                    line.push(b'\n');
+                    client.stream.write_all(&line)
+                });
             // The guard does not wait for a client that does not read its answers.
             client.is_gone |= sent.is_err();
         }

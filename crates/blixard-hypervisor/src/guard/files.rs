@@ -21,33 +21,49 @@ use crate::router::{self, GuestRequest, NAMESPACE_FD};
 /// Opens the files and then the sockets of a plan, and adds `last`. The first gets the descriptor [`FIRST_FILE_FD`], each further one the
 /// next number.
 pub(super) fn open(plan: &Plan, rights: &Rights, last: impl AsFd) -> Result<Vec<OwnedFd>, String> {
-    let files = (FIRST_FILE_FD..).zip(&plan.files).map(|(number, file)| open_one(number, file, rights));
-    let sockets = (FIRST_FILE_FD..).skip(plan.files.len()).zip(&plan.sockets).map(|(number, name)| {
-        numbered(UnixListener::bind(name).map_err(|error| format!("listen on {name}: {error}"))?, number)
-    });
-    let last =
-        (FIRST_FILE_FD..).skip(plan.files.len() + plan.sockets.len()).take(1).map(|number| numbered(&last, number));
+    let files = (FIRST_FILE_FD..)
+        .zip(&plan.files)
+        .map(|(number, file)| open_one(number, file, rights));
+    let sockets = (FIRST_FILE_FD..)
+        .skip(plan.files.len())
+        .zip(&plan.sockets)
+        .map(|(number, name)| {
+            numbered(
+                UnixListener::bind(name).map_err(|error| format!("listen on {name}: {error}"))?,
+                number,
+            )
+        });
+    let last = (FIRST_FILE_FD..)
+        .skip(plan.files.len() + plan.sockets.len())
+        .take(1)
+        .map(|number| numbered(&last, number));
     files.chain(sockets).chain(last).collect()
 }
 
 /// Gets the tap of a VM from a router. The guard keeps the router's network namespace open until it ends.
 pub(super) fn tap(router: &Path, vm: Option<VmId>) -> Result<OwnedFd, String> {
     let request = GuestRequest::Tap(vm.ok_or("a router needs the id of a cluster's VM")?);
-    let [tap, namespace] =
-        router::request(router, &request).map_err(|error| format!("get a tap from the router: {error}"))?;
+    let [tap, namespace] = router::request(router, &request)
+        .map_err(|error| format!("get a tap from the router: {error}"))?;
     std::mem::forget(numbered(namespace, NAMESPACE_FD)?);
     numbered(tap, TAP_FD)
 }
 
 /// Creates a tap on a bridge of the host.
 pub(super) fn bridged_tap(port: &Port) -> Result<OwnedFd, String> {
-    numbered(port.open().map_err(|error| format!("connect the guest to its LAN: {error}"))?, port.descriptor)
+    numbered(
+        port.open()
+            .map_err(|error| format!("connect the guest to its LAN: {error}"))?,
+        port.descriptor,
+    )
 }
 
 fn open_one(number: i32, file: &InheritedFile, rights: &Rights) -> Result<OwnedFd, String> {
     let context = |error: io::Error| format!("open {}: {error}", file.path.display());
     let mut options = OpenOptions::new();
-    options.read(true).write(file.handing == FileAccess::ReadWrite);
+    options
+        .read(true)
+        .write(file.handing == FileAccess::ReadWrite);
     if file.handing == FileAccess::Folder {
         // Allows access to files in the folder, but not to list it.
         options.custom_flags((OFlag::O_PATH | OFlag::O_DIRECTORY).bits());
@@ -66,9 +82,14 @@ fn open_one(number: i32, file: &InheritedFile, rights: &Rights) -> Result<OwnedF
 }
 
 pub(super) fn numbered(opened: impl AsFd, number: i32) -> Result<OwnedFd, String> {
-    let fd = fcntl_dupfd_cloexec(opened, number).map_err(|error| format!("open descriptor {number}: {error}"))?;
+    let fd = fcntl_dupfd_cloexec(opened, number)
+        .map_err(|error| format!("open descriptor {number}: {error}"))?;
     // A guard has few descriptors. The number is only taken when the guard inherited an open descriptor.
-    if fd.as_raw_fd() == number { Ok(fd) } else { Err(format!("descriptor {number} is in use")) }
+    if fd.as_raw_fd() == number {
+        Ok(fd)
+    } else {
+        Err(format!("descriptor {number} is in use"))
+    }
 }
 
 #[cfg(test)]
@@ -84,19 +105,51 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("kernel");
         std::fs::write(&path, "a kernel").unwrap();
-        let rights = Rights { account: Some(Account { id: 7, groups: vec![] }), keeps_bind: false };
-        let set_mode = |mode| std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
-        let open_as = |handing, rights: &Rights| open_one(200, &InheritedFile { path: path.clone(), handing }, rights);
+        let rights = Rights {
+            account: Some(Account {
+                id: 7,
+                groups: vec![],
+            }),
+            keeps_bind: false,
+        };
+        let set_mode =
+            |mode| std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
+        let open_as = |handing, rights: &Rights| {
+            open_one(
+                200,
+                &InheritedFile {
+                    path: path.clone(),
+                    handing,
+                },
+                rights,
+            )
+        };
         set_mode(0o640);
         let refused = open_as(FileAccess::Reopen, &rights).unwrap_err();
-        assert!(refused.contains("user 7") && refused.contains("chmod o+r"), "{refused}");
+        assert!(
+            refused.contains("user 7") && refused.contains("chmod o+r"),
+            "{refused}"
+        );
         // A descriptor needs no file mode for that user. A guest that runs as the node's user can read all that the
         // node can.
         drop(open_as(FileAccess::ReadOnly, &rights).unwrap());
-        drop(open_as(FileAccess::Reopen, &Rights { account: None, keeps_bind: false }).unwrap());
+        drop(
+            open_as(
+                FileAccess::Reopen,
+                &Rights {
+                    account: None,
+                    keeps_bind: false,
+                },
+            )
+            .unwrap(),
+        );
         set_mode(0o644);
         let opened_again = open_as(FileAccess::Reopen, &rights).unwrap();
         assert_eq!(opened_again.as_raw_fd(), 200);
-        assert!(open_as(FileAccess::Reopen, &rights).unwrap_err().contains("200 is in use"));
+        assert!(
+            open_as(FileAccess::Reopen, &rights)
+                .unwrap_err()
+                .contains("200 is in use")
+        );
     }
 }

@@ -66,9 +66,11 @@ impl Health {
                 panic.bytes_since += piece.len();
                 panic.halted_at = panic.halted_at.filter(|_| piece.trim_ascii().is_empty());
             }
-            self.panic.take_if(|panic| panic.bytes_since > TRACE_BYTES_MAX);
+            self.panic
+                .take_if(|panic| panic.bytes_since > TRACE_BYTES_MAX);
 
-            self.line.extend(piece.iter().take(LINE_BYTES_MAX - self.line.len()));
+            self.line
+                .extend(piece.iter().take(LINE_BYTES_MAX - self.line.len()));
             if piece.ends_with(b"\n") {
                 self.end_line(now);
             }
@@ -78,9 +80,16 @@ impl Health {
     fn end_line(&mut self, now: Instant) {
         let line = String::from_utf8_lossy(&self.line);
         if let Some((before, message)) = line.split_once(PANIC) {
-            let message = message.trim_end().trim_end_matches("]---").replace(char::is_control, " ");
+            let message = message
+                .trim_end()
+                .trim_end_matches("]---")
+                .replace(char::is_control, " ");
             let halted_at = before.ends_with(PANIC_END).then_some(now);
-            self.panic = Some(Panic { message: message.trim().to_owned(), bytes_since: 0, halted_at });
+            self.panic = Some(Panic {
+                message: message.trim().to_owned(),
+                bytes_since: 0,
+                halted_at,
+            });
         } else if line.contains(REGULAR_REBOOT) {
             self.panic = None;
         }
@@ -98,7 +107,10 @@ impl Health {
             "internal-error" => self.has_internal_error = true,
             "guest-panicked" => self.has_reported_panic = true,
             _ => {
-                self.pause = Some(Pause { status, resumed_at: None });
+                self.pause = Some(Pause {
+                    status,
+                    resumed_at: None,
+                });
                 return false;
             }
         }
@@ -125,26 +137,47 @@ impl Health {
 
     /// Returns the reason why the guest does not execute, if it does not.
     pub(super) fn halt(&self, now: Instant) -> Option<Halt> {
-        let has_lasted = |since: Option<Instant>| since.is_some_and(|since| now >= since + CONFIRM_TIME);
+        let has_lasted =
+            |since: Option<Instant>| since.is_some_and(|since| now >= since + CONFIRM_TIME);
         if has_lasted(self.awaits_lease_since) {
             let reason = "the guest is paused because its node has no lease; it continues when a majority grants one";
-            return Some(Halt { reason: reason.to_owned(), is_temporary: true });
+            return Some(Halt {
+                reason: reason.to_owned(),
+                is_temporary: true,
+            });
         }
         if has_lasted(self.awaits_move_from) {
-            let reason = "the guest is paused for a move; it continues when a majority has decided where";
-            return Some(Halt { reason: reason.to_owned(), is_temporary: true });
+            let reason =
+                "the guest is paused for a move; it continues when a majority has decided where";
+            return Some(Halt {
+                reason: reason.to_owned(),
+                is_temporary: true,
+            });
         }
-        if let Some(Pause { status, .. }) = self.pause.as_ref().filter(|pause| !has_lasted(pause.resumed_at)) {
+        if let Some(Pause { status, .. }) = self
+            .pause
+            .as_ref()
+            .filter(|pause| !has_lasted(pause.resumed_at))
+        {
             let is_temporary = status == "io-error";
             let reason = if is_temporary {
                 "the guest is paused because the disk of its host is full; it continues when there is space".to_owned()
             } else {
                 format!("QEMU has stopped the guest (state \"{status}\")")
             };
-            return Some(Halt { reason, is_temporary });
+            return Some(Halt {
+                reason,
+                is_temporary,
+            });
         }
-        let has_halted = self.panic.as_ref().is_some_and(|panic| has_lasted(panic.halted_at));
-        has_halted.then(|| Halt { reason: self.describe_panic(), is_temporary: false })
+        let has_halted = self
+            .panic
+            .as_ref()
+            .is_some_and(|panic| has_lasted(panic.halted_at));
+        has_halted.then(|| Halt {
+            reason: self.describe_panic(),
+            is_temporary: false,
+        })
     }
 
     /// Returns the next time at which [`halt`](Health::halt) changes without an event.
@@ -155,15 +188,24 @@ impl Health {
             self.pause.as_ref().and_then(|pause| pause.resumed_at),
             self.panic.as_ref().and_then(|panic| panic.halted_at),
         ];
-        changes.into_iter().flatten().map(|at| at + CONFIRM_TIME).filter(|at| *at > now).min()
+        changes
+            .into_iter()
+            .flatten()
+            .map(|at| at + CONFIRM_TIME)
+            .filter(|at| *at > now)
+            .min()
     }
 
     /// Returns the failure that has ended a run, if the exit reason alone does not show it.
     pub(super) fn failure(&self, reason: &ExitReason) -> Option<String> {
         if self.has_internal_error {
-            return Some("QEMU has stopped the guest after an internal error; see the host's kernel log".to_owned());
+            return Some(
+                "QEMU has stopped the guest after an internal error; see the host's kernel log"
+                    .to_owned(),
+            );
         }
-        let has_panicked = self.has_reported_panic || (self.panic.is_some() && *reason == ExitReason::GuestRebooted);
+        let has_panicked = self.has_reported_panic
+            || (self.panic.is_some() && *reason == ExitReason::GuestRebooted);
         has_panicked.then(|| self.describe_panic())
     }
 
@@ -179,43 +221,80 @@ impl Health {
 pub(super) fn abort_message(reason: &ExitReason, error_output: &[u8]) -> Option<String> {
     let output = String::from_utf8_lossy(error_output);
     let line = output.trim().lines().last()?.replace(char::is_control, " ");
-    (*reason == ExitReason::Signal { signal: nix::libc::SIGABRT }).then(|| format!("{reason}: {line:.300}"))
+    (*reason
+        == ExitReason::Signal {
+            signal: nix::libc::SIGABRT,
+        })
+    .then(|| format!("{reason}: {line:.300}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const BEGIN: &str =
-        "[    1.5] Kernel panic - not syncing: VFS: Unable to mount root fs\r\n[    1.6] Call Trace:\r\n";
-    const END: &str = "[    1.7] ---[ end Kernel panic - not syncing: VFS: Unable to mount root fs ]---\r\n";
+    const BEGIN: &str = "[    1.5] Kernel panic - not syncing: VFS: Unable to mount root fs\r\n[    1.6] Call Trace:\r\n";
+    const END: &str =
+        "[    1.7] ---[ end Kernel panic - not syncing: VFS: Unable to mount root fs ]---\r\n";
     const REASON: &str = "the guest's kernel panicked: VFS: Unable to mount root fs";
 
     fn after(output: &[&str], now: Instant) -> Health {
         let mut health = Health::default();
-        output.concat().as_bytes().chunks(7).for_each(|bytes| health.read_console(bytes, now));
+        output
+            .concat()
+            .as_bytes()
+            .chunks(7)
+            .for_each(|bytes| health.read_console(bytes, now));
         health
     }
 
     #[test]
     fn a_panic_halts_a_guest_only_if_nothing_follows() {
         let now = Instant::now();
-        let reason = |output: &[&str], wait| after(output, now).halt(now + wait).map(|halt| halt.reason);
-        assert_eq!(reason(&[BEGIN, END, "\r\n"], CONFIRM_TIME).as_deref(), Some(REASON));
-        assert_eq!(after(&[BEGIN, END], now).next(now), Some(now + CONFIRM_TIME));
+        let reason =
+            |output: &[&str], wait| after(output, now).halt(now + wait).map(|halt| halt.reason);
+        assert_eq!(
+            reason(&[BEGIN, END, "\r\n"], CONFIRM_TIME).as_deref(),
+            Some(REASON)
+        );
+        assert_eq!(
+            after(&[BEGIN, END], now).next(now),
+            Some(now + CONFIRM_TIME)
+        );
         assert_eq!(after(&[BEGIN, END], now).next(now + CONFIRM_TIME), None);
         assert_eq!(reason(&[BEGIN, END], Duration::ZERO), None);
-        assert_eq!(reason(&[BEGIN], CONFIRM_TIME), None, "the kernel may write a dump, or reset");
-        assert_eq!(reason(&["# cat old.log\r\n", BEGIN, END, "# "], CONFIRM_TIME), None);
+        assert_eq!(
+            reason(&[BEGIN], CONFIRM_TIME),
+            None,
+            "the kernel may write a dump, or reset"
+        );
+        assert_eq!(
+            reason(&["# cat old.log\r\n", BEGIN, END, "# "], CONFIRM_TIME),
+            None
+        );
     }
 
     #[test]
     fn a_reset_after_a_panic_is_a_failure() {
         let failure = |output: &[&str], reason| after(output, Instant::now()).failure(&reason);
-        assert_eq!(failure(&[BEGIN], ExitReason::GuestRebooted).as_deref(), Some(REASON));
+        assert_eq!(
+            failure(&[BEGIN], ExitReason::GuestRebooted).as_deref(),
+            Some(REASON)
+        );
         assert_eq!(failure(&[BEGIN], ExitReason::GuestShutdown), None);
-        assert_eq!(failure(&[BEGIN, "[ 99.0] reboot: Restarting system\r\n"], ExitReason::GuestRebooted), None);
-        assert_eq!(failure(&[BEGIN, &"x".repeat(TRACE_BYTES_MAX)], ExitReason::GuestRebooted), None);
+        assert_eq!(
+            failure(
+                &[BEGIN, "[ 99.0] reboot: Restarting system\r\n"],
+                ExitReason::GuestRebooted
+            ),
+            None
+        );
+        assert_eq!(
+            failure(
+                &[BEGIN, &"x".repeat(TRACE_BYTES_MAX)],
+                ExitReason::GuestRebooted
+            ),
+            None
+        );
     }
 
     #[test]
@@ -239,9 +318,16 @@ mod tests {
 
     #[test]
     fn an_abort_is_reported_with_its_assertion() {
-        let message =
-            |signal| abort_message(&ExitReason::Signal { signal }, b"warning\nblock.c:1: Assertion failed.\n");
-        assert_eq!(message(6).as_deref(), Some("the hypervisor was ended by signal 6: block.c:1: Assertion failed."));
+        let message = |signal| {
+            abort_message(
+                &ExitReason::Signal { signal },
+                b"warning\nblock.c:1: Assertion failed.\n",
+            )
+        };
+        assert_eq!(
+            message(6).as_deref(),
+            Some("the hypervisor was ended by signal 6: block.c:1: Assertion failed.")
+        );
         assert_eq!(message(9), None);
     }
 }

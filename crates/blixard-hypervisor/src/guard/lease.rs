@@ -57,17 +57,42 @@ impl LeaseThread {
         spawn: impl FnOnce() -> io::Result<Child> + Send + 'static,
     ) -> io::Result<(Self, Child)> {
         let ((wake, woken), (messages, received)) = (UnixStream::pair()?, mpsc::channel());
-        [&wake, &woken].into_iter().try_for_each(|end| end.set_nonblocking(true))?;
+        [&wake, &woken]
+            .into_iter()
+            .try_for_each(|end| end.set_nonblocking(true))?;
         let ((spawned, child), has_enforced) = (mpsc::sync_channel(1), run.terms.is_some());
 
-        std::thread::Builder::new().name("lease".into()).spawn(move || {
-            // The main thread waits for this result.
-            let _ = spawned.send(spawn());
-            let (number, file) = run.terms.clone().map(|terms| (terms.number, terms.file)).unzip();
-            let enforcer = if run.is_held { Enforcer::held(number) } else { Enforcer::new(number) };
-            Control { run, enforcer, file, timer: None }.run(&woken, &received);
-        })?;
-        Ok((Self { messages, wake, has_enforced }, child.recv().map_err(io::Error::other)??))
+        std::thread::Builder::new()
+            .name("lease".into())
+            .spawn(move || {
+                // The main thread waits for this result.
+                let _ = spawned.send(spawn());
+                let (number, file) = run
+                    .terms
+                    .clone()
+                    .map(|terms| (terms.number, terms.file))
+                    .unzip();
+                let enforcer = if run.is_held {
+                    Enforcer::held(number)
+                } else {
+                    Enforcer::new(number)
+                };
+                Control {
+                    run,
+                    enforcer,
+                    file,
+                    timer: None,
+                }
+                .run(&woken, &received);
+            })?;
+        Ok((
+            Self {
+                messages,
+                wake,
+                has_enforced,
+            },
+            child.recv().map_err(io::Error::other)??,
+        ))
     }
 
     fn send(&self, message: Message) {
@@ -122,7 +147,10 @@ impl Control {
             if self.enforcer.is_enforced() {
                 self.read_permit();
             }
-            let answers: Vec<_> = messages.try_iter().filter_map(|message| self.handle(message)).collect();
+            let answers: Vec<_> = messages
+                .try_iter()
+                .filter_map(|message| self.handle(message))
+                .collect();
             if self.run_steps().is_err() {
                 return;
             }
@@ -131,7 +159,10 @@ impl Control {
                 let _ = answer.send(is_enforced);
             }
 
-            let look_ms = self.enforcer.next_look_ms(boot_time_ms()).and_then(|ms| u16::try_from(ms).ok());
+            let look_ms = self
+                .enforcer
+                .next_look_ms(boot_time_ms())
+                .and_then(|ms| u16::try_from(ms).ok());
             let mut fds = vec![PollFd::new(woken.as_fd(), PollFlags::POLLIN)];
             fds.extend(self.run.monitor.interest());
             // After an error, the next turn polls again.
@@ -143,7 +174,11 @@ impl Control {
     }
 
     fn read_permit(&mut self) {
-        let permit = self.file.as_ref().and_then(PermitFile::read).zip(self.run.vm);
+        let permit = self
+            .file
+            .as_ref()
+            .and_then(PermitFile::read)
+            .zip(self.run.vm);
         if let Some(end_ms) = permit.and_then(|(permit, vm)| permit.end_for(vm, self.run.epoch)) {
             self.enforcer.renew(end_ms);
         }
@@ -191,11 +226,17 @@ impl Control {
 
     /// Has the kernel kill this process at a time, also if it is stopped, or the host was suspended until later.
     fn set_timer(&mut self, end_ms: u64) -> nix::Result<()> {
-        let kill = SigEvent::new(SigevNotify::SigevSignal { signal: Signal::SIGKILL, si_value: 0 });
+        let kill = SigEvent::new(SigevNotify::SigevSignal {
+            signal: Signal::SIGKILL,
+            si_value: 0,
+        });
         let timer = match &mut self.timer {
             Some(timer) => timer,
             none => none.insert(Timer::new(ClockId::CLOCK_BOOTTIME, kill)?),
         };
-        timer.set(Expiration::OneShot(Duration::from_millis(end_ms).into()), TimerSetTimeFlags::TFD_TIMER_ABSTIME)
+        timer.set(
+            Expiration::OneShot(Duration::from_millis(end_ms).into()),
+            TimerSetTimeFlags::TFD_TIMER_ABSTIME,
+        )
     }
 }

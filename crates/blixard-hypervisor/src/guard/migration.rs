@@ -38,7 +38,15 @@ pub(super) struct Migration {
 impl Migration {
     pub(super) fn new(epoch: u64, origin: Origin) -> Self {
         let (is_held, is_loading) = (origin != Origin::Boot, matches!(origin, Origin::File(_)));
-        Self { epoch, is_held, is_loading, saving: None, is_saved: false, cancel_at: None, ask_at: None }
+        Self {
+            epoch,
+            is_held,
+            is_loading,
+            saving: None,
+            is_saved: false,
+            cancel_at: None,
+            ask_at: None,
+        }
     }
 
     /// Carries out the node's order to hold the guest, or to let it go. Returns false if it cannot.
@@ -60,14 +68,25 @@ impl Migration {
         }
 
         let mut options = OpenOptions::new();
-        let file =
-            options.create(true).write(true).truncate(true).mode(0o600).open(parts.folder.path().join(MEMORY_FILE));
+        let file = options
+            .create(true)
+            .write(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(parts.folder.path().join(MEMORY_FILE));
         let file = file.map_err(|error| format!("create {MEMORY_FILE}: {error}"))?;
         self.is_held = true;
-        let begun = parts.lease.hold(true).then(|| parts.monitor.save(file.as_fd()));
+        let begun = parts
+            .lease
+            .hold(true)
+            .then(|| parts.monitor.save(file.as_fd()));
         self.saving = Some(file);
-        let failure = begun.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into())).err();
-        failure.and_then(|error| self.give_up(error.to_string(), parts)).map_or(Ok(()), Err)
+        let failure = begun
+            .unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))
+            .err();
+        failure
+            .and_then(|error| self.give_up(error.to_string(), parts))
+            .map_or(Ok(()), Err)
     }
 
     /// Lets a guest continue that could not be saved. Returns the reason, unless it was not being saved.
@@ -85,15 +104,25 @@ impl Migration {
             "pre-switchover" => self.cancel_at = Some(Instant::now() + SWITCHOVER_TIMEOUT),
             "completed" => {
                 self.cancel_at = None;
-                match self.saving.as_ref()?.sync_all().and_then(|()| SavedGuest::write(parts.folder, self.epoch)) {
+                match self
+                    .saving
+                    .as_ref()?
+                    .sync_all()
+                    .and_then(|()| SavedGuest::write(parts.folder, self.epoch))
+                {
                     Ok(()) => (self.saving, self.is_saved) = (None, true),
-                    Err(error) => return self.give_up(format!("write {MEMORY_FILE}: {error}"), parts),
+                    Err(error) => {
+                        return self.give_up(format!("write {MEMORY_FILE}: {error}"), parts);
+                    }
                 }
                 parts.monitor.quit();
             }
             "failed" | "cancelled" => {
                 self.cancel_at = None;
-                return self.give_up("QEMU could not write its memory; the host's disk may be full".to_owned(), parts);
+                return self.give_up(
+                    "QEMU could not write its memory; the host's disk may be full".to_owned(),
+                    parts,
+                );
             }
             _ => {}
         }
@@ -102,7 +131,8 @@ impl Migration {
 
     /// Handles the run state of a guest that does not execute. Returns true if a migration is the cause.
     pub(super) fn explains(&mut self, status: &str, parts: Parts<'_>) -> bool {
-        let is_cause = self.is_held || ["inmigrate", "finish-migrate", "postmigrate"].contains(&status);
+        let is_cause =
+            self.is_held || ["inmigrate", "finish-migrate", "postmigrate"].contains(&status);
         if self.is_loading {
             self.is_loading = status == "inmigrate" || SavedGuest::discard(parts.folder).is_err();
             self.ask_at = self.is_loading.then(|| Instant::now() + LOAD_POLL);

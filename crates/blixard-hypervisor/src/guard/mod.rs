@@ -63,10 +63,18 @@ const OPEN_FILES_MAX: u64 = 4096;
 
 /// Returns the time limit for the first answer of a hypervisor.
 pub(crate) fn launch_timeout(plan: &Plan) -> Duration {
-    let load_s = if let Origin::File(mib) = plan.origin { mib / LOAD_MIB_PER_S_MIN } else { 0 };
+    let load_s = if let Origin::File(mib) = plan.origin {
+        mib / LOAD_MIB_PER_S_MIN
+    } else {
+        0
+    };
     LAUNCH_TIMEOUT
         + Duration::from_secs(load_s)
-        + if plan.settling.is_some() { LAZY_LAUNCH_TIMEOUT } else { Duration::ZERO }
+        + if plan.settling.is_some() {
+            LAZY_LAUNCH_TIMEOUT
+        } else {
+            Duration::ZERO
+        }
 }
 
 /// Report of a guard to its launcher: the only line on its standard output.
@@ -113,9 +121,14 @@ fn guard(dir: &Path) -> Result<(), String> {
     // From here on every path is relative: socket addresses are short, but the path of a data folder may be long.
     std::env::set_current_dir(dir).map_err(context("enter the folder of the vm"))?;
     let folder = Folder::new(PathBuf::from("."));
-    let lock = folder.lock().map_err(context("lock the folder of the vm"))?;
+    let lock = folder
+        .lock()
+        .map_err(context("lock the folder of the vm"))?;
     let lock: Flock<File> = lock.ok_or("another guard already runs this vm")?;
-    let plan = folder.plan().map_err(|error| error.to_string())?.ok_or("there is no plan.json")?;
+    let plan = folder
+        .plan()
+        .map_err(|error| error.to_string())?
+        .ok_or("there is no plan.json")?;
     let vm = dir.file_name().unwrap_or_default().to_string_lossy();
     let claim = match plan.origin {
         Origin::Host(_) => Claim::when_free(&vm),
@@ -126,11 +139,17 @@ fn guard(dir: &Path) -> Result<(), String> {
         Err(detail) => (ExitReason::LaunchFailed { detail }, None),
     };
     let at_ms = now_ms();
-    let since_ms = folder.guard().ok().flatten().map_or(at_ms, |record| record.since_ms);
+    let since_ms = folder
+        .guard()
+        .ok()
+        .flatten()
+        .map_or(at_ms, |record| record.since_ms);
     let ran_ms = at_ms.saturating_sub(since_ms);
-    let record =
-        ExitRecord::new(plan.epoch, plan.run, reason.clone(), at_ms, ran_ms).with_failure(failure, folder.last_exit());
-    let written = folder.write_exit(&record).map_err(context("write exit.json"));
+    let record = ExitRecord::new(plan.epoch, plan.run, reason.clone(), at_ms, ran_ms)
+        .with_failure(failure, folder.last_exit());
+    let written = folder
+        .write_exit(&record)
+        .map_err(context("write exit.json"));
     // Both are released after the record is written, so that the next run cannot begin before.
     drop(claim);
     drop(lock);
@@ -163,12 +182,19 @@ fn isolate(plan: &Plan) -> Result<Isolation, String> {
         setrlimit(resource, hard, hard)
     };
     limit(Resource::RLIMIT_CORE, 0).map_err(|error| format!("forbid core dumps: {error}"))?;
-    limit(Resource::RLIMIT_NOFILE, OPEN_FILES_MAX).map_err(|error| format!("limit open files: {error}"))?;
+    limit(Resource::RLIMIT_NOFILE, OPEN_FILES_MAX)
+        .map_err(|error| format!("limit open files: {error}"))?;
     let group = plan.group.clone().and_then(|group| {
         // Zero means the writing process. The hypervisor inherits the group, so it never runs outside of it.
         let entered = std::fs::write(group.join("cgroup.procs"), "0");
-        entered.map(|()| group).map_err(|error| format!("enter the control group: {error}"))
+        entered
+            .map(|()| group)
+            .map_err(|error| format!("enter the control group: {error}"))
     });
     let (rights, shared_user) = rights::choose(plan);
-    Ok(Isolation { rights, shared_user, group })
+    Ok(Isolation {
+        rights,
+        shared_user,
+        group,
+    })
 }

@@ -52,14 +52,21 @@ impl Orders {
     /// Records a stop order; returns true for the first one. A later order can only shorten the deadline.
     pub(super) fn stop(&mut self, now: Instant, timeout: Duration) -> bool {
         // A timeout beyond the range of the clock means "never force". A century has the same effect.
-        let deadline = now.checked_add(timeout).unwrap_or(now + Duration::from_secs(100 * 365 * 86_400));
+        let deadline = now
+            .checked_add(timeout)
+            .unwrap_or(now + Duration::from_secs(100 * 365 * 86_400));
         match &mut self.stop {
             Some(stop) => {
                 stop.deadline = stop.deadline.min(deadline);
                 false
             }
             None => {
-                self.stop = Some(Stop { ordered: now, deadline, press: now, quit: None });
+                self.stop = Some(Stop {
+                    ordered: now,
+                    deadline,
+                    press: now,
+                    quit: None,
+                });
                 true
             }
         }
@@ -117,19 +124,32 @@ impl Orders {
             return None;
         }
         let stop = self.stop.as_ref();
-        let stop = stop.map(|stop| stop.quit.map_or(stop.press.min(stop.deadline), |quit| quit + QUIT_GRACE));
+        let stop = stop.map(|stop| {
+            stop.quit
+                .map_or(stop.press.min(stop.deadline), |quit| quit + QUIT_GRACE)
+        });
         stop.into_iter().chain(self.resume).min()
     }
 
     /// Names the exit reason of a hypervisor that had started, from its exit status and the cause that it reported.
-    pub(super) fn exit_reason(&self, status: ExitStatus, cause: Option<ShutdownCause>, stderr: String) -> ExitReason {
-        let by_guest = matches!(cause, Some(ShutdownCause::GuestShutdown | ShutdownCause::GuestReset));
+    pub(super) fn exit_reason(
+        &self,
+        status: ExitStatus,
+        cause: Option<ShutdownCause>,
+        stderr: String,
+    ) -> ExitReason {
+        let by_guest = matches!(
+            cause,
+            Some(ShutdownCause::GuestShutdown | ShutdownCause::GuestReset)
+        );
         match &self.stop {
             // A kill order that arrives after that does not change the reason: the guest was already being forced
             // off.
             Some(stop) if stop.quit.is_some() && !by_guest => {
                 let given = stop.deadline.saturating_duration_since(stop.ordered);
-                return ExitReason::Forced { timeout_ms: u64::try_from(given.as_millis()).unwrap_or(u64::MAX) };
+                return ExitReason::Forced {
+                    timeout_ms: u64::try_from(given.as_millis()).unwrap_or(u64::MAX),
+                };
             }
             _ if self.kill.is_some() => return ExitReason::Killed,
             Some(_) if by_guest => return ExitReason::Stopped,
@@ -141,10 +161,13 @@ impl Orders {
             (_, Some(signal)) => ExitReason::Signal { signal },
             // The hypervisor handled the signal itself and exited with code 0. The signal is not known, so SIGTERM is
             // assumed.
-            (Some(ShutdownCause::HostSignal), None) => {
-                ExitReason::Signal { signal: nix::sys::signal::Signal::SIGTERM as i32 }
-            }
-            (_, None) => ExitReason::Code { code: status.code().unwrap_or(-1), stderr },
+            (Some(ShutdownCause::HostSignal), None) => ExitReason::Signal {
+                signal: nix::sys::signal::Signal::SIGTERM as i32,
+            },
+            (_, None) => ExitReason::Code {
+                code: status.code().unwrap_or(-1),
+                stderr,
+            },
         }
     }
 }
@@ -167,14 +190,32 @@ mod tests {
         assert_eq!(orders.due(start), Some(Step::PressPowerButton));
         assert_eq!((orders.due(start), orders.next()), (None, Some(at(3000))));
         assert_eq!(orders.due(at(3000)), Some(Step::PressPowerButton));
-        assert_eq!((orders.due(at(4999)), orders.next()), (None, Some(at(5000))));
-        assert_eq!(exited(&orders, 0, Some(ShutdownCause::GuestShutdown)), ExitReason::Stopped);
+        assert_eq!(
+            (orders.due(at(4999)), orders.next()),
+            (None, Some(at(5000)))
+        );
+        assert_eq!(
+            exited(&orders, 0, Some(ShutdownCause::GuestShutdown)),
+            ExitReason::Stopped
+        );
         assert_eq!(orders.due(at(5000)), Some(Step::Quit));
-        assert_eq!((orders.due(at(5000)), orders.next()), (None, Some(at(8000))));
-        assert_eq!(exited(&orders, 0, Some(ShutdownCause::Other)), ExitReason::Forced { timeout_ms: 5000 });
-        assert_eq!(exited(&orders, 0, Some(ShutdownCause::GuestShutdown)), ExitReason::Stopped);
+        assert_eq!(
+            (orders.due(at(5000)), orders.next()),
+            (None, Some(at(8000)))
+        );
+        assert_eq!(
+            exited(&orders, 0, Some(ShutdownCause::Other)),
+            ExitReason::Forced { timeout_ms: 5000 }
+        );
+        assert_eq!(
+            exited(&orders, 0, Some(ShutdownCause::GuestShutdown)),
+            ExitReason::Stopped
+        );
         assert_eq!(orders.due(at(8000)), Some(Step::Kill));
-        assert_eq!(exited(&orders, 9, None), ExitReason::Forced { timeout_ms: 5000 });
+        assert_eq!(
+            exited(&orders, 9, None),
+            ExitReason::Forced { timeout_ms: 5000 }
+        );
     }
 
     #[test]
@@ -185,7 +226,10 @@ mod tests {
         assert_eq!(orders.due(start), Some(Step::PressPowerButton));
         assert!(!orders.stop(start, Duration::from_millis(10)));
         assert!(!orders.stop(start, Duration::from_secs(60)));
-        assert_eq!(orders.due(start + Duration::from_millis(10)), Some(Step::Quit));
+        assert_eq!(
+            orders.due(start + Duration::from_millis(10)),
+            Some(Step::Quit)
+        );
     }
 
     #[test]
@@ -221,7 +265,10 @@ mod tests {
             orders.paused(pause);
             // Each write that was in progress reports the pause.
             orders.paused(pause + Duration::from_millis(1));
-            assert_eq!((orders.due(pause), orders.next()), (None, Some(pause + PAUSE)));
+            assert_eq!(
+                (orders.due(pause), orders.next()),
+                (None, Some(pause + PAUSE))
+            );
             assert_eq!(orders.due(pause + PAUSE), Some(Step::Resume));
             assert_eq!((orders.due(pause + PAUSE), orders.next()), (None, None));
         }
@@ -230,10 +277,25 @@ mod tests {
     #[test]
     fn an_exit_without_orders_has_its_own_reason() {
         let none = Orders::default();
-        assert_eq!(exited(&none, 0, Some(ShutdownCause::GuestShutdown)), ExitReason::GuestShutdown);
-        assert_eq!(exited(&none, 0, Some(ShutdownCause::GuestReset)), ExitReason::GuestRebooted);
+        assert_eq!(
+            exited(&none, 0, Some(ShutdownCause::GuestShutdown)),
+            ExitReason::GuestShutdown
+        );
+        assert_eq!(
+            exited(&none, 0, Some(ShutdownCause::GuestReset)),
+            ExitReason::GuestRebooted
+        );
         assert_eq!(exited(&none, 11, None), ExitReason::Signal { signal: 11 });
-        assert_eq!(exited(&none, 0, Some(ShutdownCause::HostSignal)), ExitReason::Signal { signal: 15 });
-        assert_eq!(exited(&none, 1 << 8, None), ExitReason::Code { code: 1, stderr: "words".into() });
+        assert_eq!(
+            exited(&none, 0, Some(ShutdownCause::HostSignal)),
+            ExitReason::Signal { signal: 15 }
+        );
+        assert_eq!(
+            exited(&none, 1 << 8, None),
+            ExitReason::Code {
+                code: 1,
+                stderr: "words".into()
+            }
+        );
     }
 }

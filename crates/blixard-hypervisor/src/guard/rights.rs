@@ -26,20 +26,38 @@ const PRIVILEGED_PORTS_END: u16 = 1024;
 
 /// Chooses the rights of a run's hypervisor. The second value is the reason why it shares the node's user, if it does.
 pub(super) fn choose(plan: &Plan) -> (Rights, Option<String>) {
-    let held = rustix::thread::capabilities(None).map_or(CapabilitySet::empty(), |sets| sets.effective);
+    let held =
+        rustix::thread::capabilities(None).map_or(CapabilitySet::empty(), |sets| sets.effective);
     let account = account(plan.accelerator, held);
     // A user can publish the same ports whether or not the guest is confined.
-    let binds = plan.lowest_port.is_some_and(|port| port < privileged_ports_end());
+    let binds = plan
+        .lowest_port
+        .is_some_and(|port| port < privileged_ports_end());
     let keeps_bind = binds && held.contains(CapabilitySet::NET_BIND_SERVICE);
     match account {
-        Ok(account) => (Rights { account: Some(account), keeps_bind }, None),
-        Err(reason) => (Rights { account: None, keeps_bind }, Some(reason)),
+        Ok(account) => (
+            Rights {
+                account: Some(account),
+                keeps_bind,
+            },
+            None,
+        ),
+        Err(reason) => (
+            Rights {
+                account: None,
+                keeps_bind,
+            },
+            Some(reason),
+        ),
     }
 }
 
 fn account(accelerator: Accelerator, held: CapabilitySet) -> Result<Account, String> {
     if !geteuid().is_root() {
-        return Err("the node does not run as root, and only root can give a guest a user of its own".into());
+        return Err(
+            "the node does not run as root, and only root can give a guest a user of its own"
+                .into(),
+        );
     }
     if !held.contains(CapabilitySet::SETUID | CapabilitySet::SETGID) {
         return Err("the node runs without the capabilities setuid and setgid".into());
@@ -48,12 +66,15 @@ fn account(accelerator: Accelerator, held: CapabilitySet) -> Result<Account, Str
     for map in ["/proc/self/uid_map", "/proc/self/gid_map"] {
         let text = fs::read_to_string(map).map_err(|error| format!("read {map}: {error}"))?;
         if !maps(&text, id) {
-            return Err(format!("the node runs in a user namespace without the user ids from {GUEST_USERS_FIRST} on"));
+            return Err(format!(
+                "the node runs in a user namespace without the user ids from {GUEST_USERS_FIRST} on"
+            ));
         }
     }
     let mut groups = vec![];
     if accelerator == Accelerator::Kvm {
-        let meta = fs::metadata(KVM).map_err(|error| format!("read the metadata of {KVM}: {error}"))?;
+        let meta =
+            fs::metadata(KVM).map_err(|error| format!("read the metadata of {KVM}: {error}"))?;
         groups.extend(kvm_group(meta.mode(), meta.gid())?);
     }
     Ok(Account { id, groups })
@@ -66,7 +87,9 @@ fn kvm_group(mode: u32, group: u32) -> Result<Option<u32>, String> {
         (true, _) => Ok(None),
         // Membership in root's group could allow too much elsewhere.
         (false, true) if group != 0 => Ok(Some(group)),
-        _ => Err(format!("only root can open {KVM}; give it to a group of its own, such as kvm, with mode 0660")),
+        _ => Err(format!(
+            "only root can open {KVM}; give it to a group of its own, such as kvm, with mode 0660"
+        )),
     }
 }
 
@@ -74,15 +97,21 @@ fn kvm_group(mode: u32, group: u32) -> Result<Option<u32>, String> {
 /// and the count.
 fn maps(map: &str, id: u32) -> bool {
     map.lines().any(|line| {
-        let mut numbers = line.split_ascii_whitespace().filter_map(|number| number.parse::<u64>().ok());
+        let mut numbers = line
+            .split_ascii_whitespace()
+            .filter_map(|number| number.parse::<u64>().ok());
         let (first, _, count) = (numbers.next(), numbers.next(), numbers.next());
-        first.zip(count).is_some_and(|(first, count)| (first..first + count).contains(&u64::from(id)))
+        first
+            .zip(count)
+            .is_some_and(|(first, count)| (first..first + count).contains(&u64::from(id)))
     })
 }
 
 fn privileged_ports_end() -> u16 {
     let text = fs::read_to_string(Path::new("/proc/sys/net/ipv4/ip_unprivileged_port_start"));
-    text.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(PRIVILEGED_PORTS_END)
+    text.ok()
+        .and_then(|text| text.trim().parse().ok())
+        .unwrap_or(PRIVILEGED_PORTS_END)
 }
 
 #[cfg(test)]
@@ -93,17 +122,37 @@ mod tests {
     fn the_mode_of_the_device_selects_the_group() {
         assert_eq!(kvm_group(0o020_666, 0), Ok(None));
         assert_eq!(kvm_group(0o020_660, 108), Ok(Some(108)));
-        for (mode, group) in [(0o020_600, 0), (0o020_660, 0), (0o020_600, 108), (0o020_640, 108)] {
-            assert!(kvm_group(mode, group).is_err_and(|reason| reason.contains("/dev/kvm")), "{mode:o} {group}");
+        for (mode, group) in [
+            (0o020_600, 0),
+            (0o020_660, 0),
+            (0o020_600, 108),
+            (0o020_640, 108),
+        ] {
+            assert!(
+                kvm_group(mode, group).is_err_and(|reason| reason.contains("/dev/kvm")),
+                "{mode:o} {group}"
+            );
         }
     }
 
     #[test]
     fn a_namespace_has_the_ids_that_it_maps() {
-        assert!(maps("         0          0 4294967295\n", GUEST_USERS_FIRST));
-        assert!(!maps("         0     100000      65536\n", GUEST_USERS_FIRST));
-        assert!(maps("0 100000 65536\n2100000000 5 10\n", GUEST_USERS_FIRST + 9));
-        assert!(!maps("0 100000 65536\n2100000000 5 10\n", GUEST_USERS_FIRST + 10));
+        assert!(maps(
+            "         0          0 4294967295\n",
+            GUEST_USERS_FIRST
+        ));
+        assert!(!maps(
+            "         0     100000      65536\n",
+            GUEST_USERS_FIRST
+        ));
+        assert!(maps(
+            "0 100000 65536\n2100000000 5 10\n",
+            GUEST_USERS_FIRST + 9
+        ));
+        assert!(!maps(
+            "0 100000 65536\n2100000000 5 10\n",
+            GUEST_USERS_FIRST + 10
+        ));
         assert!(!maps("", 0));
     }
 

@@ -19,19 +19,30 @@ pub(super) fn hypervisor(
     serial: UnixStream,
 ) -> Result<(LeaseThread, Child, Option<Tpm>), String> {
     let pair = UnixStream::pair().and_then(|(ours, theirs)| Ok((PauseMonitor::new(ours)?, theirs)));
-    let (pause_monitor, theirs) = pair.map_err(|error| format!("prepare the third monitor: {error}"))?;
+    let (pause_monitor, theirs) =
+        pair.map_err(|error| format!("prepare the third monitor: {error}"))?;
     let mut files = files::open(plan, &isolation.rights, theirs)?;
     // The working directory is the VM's folder.
-    let vm = std::env::current_dir().ok().and_then(|folder| folder.file_name()?.to_str()?.parse().ok());
-    files.extend(plan.router.as_deref().map(|router| files::tap(router, vm)).transpose()?);
+    let vm = std::env::current_dir()
+        .ok()
+        .and_then(|folder| folder.file_name()?.to_str()?.parse().ok());
+    files.extend(
+        plan.router
+            .as_deref()
+            .map(|router| files::tap(router, vm))
+            .transpose()?,
+    );
     for port in &plan.bridge_ports {
         files.push(files::bridged_tap(port)?);
     }
     let mut tpm = None;
     if let Some(program) = &plan.swtpm {
-        let rights = Rights { keeps_bind: false, ..isolation.rights.clone() };
-        let (started, socket) =
-            Tpm::start(program, ".".as_ref(), &rights).map_err(|error| format!("start swtpm: {error}"))?;
+        let rights = Rights {
+            keeps_bind: false,
+            ..isolation.rights.clone()
+        };
+        let (started, socket) = Tpm::start(program, ".".as_ref(), &rights)
+            .map_err(|error| format!("start swtpm: {error}"))?;
         tpm = Some(started);
         files.push(files::numbered(socket, TPM_FD)?);
     }
@@ -44,9 +55,23 @@ pub(super) fn hypervisor(
         monitor: pause_monitor,
     };
 
-    let (program, argv, rights) = (plan.program.clone(), plan.argv.clone(), isolation.rights.clone());
-    let spawn = move || process::spawn_hypervisor(&program, &argv, monitor.into(), serial.into(), files, &rights);
-    let (lease, child) = LeaseThread::start(run, spawn).map_err(|error| cannot_start(plan, isolation, &error))?;
+    let (program, argv, rights) = (
+        plan.program.clone(),
+        plan.argv.clone(),
+        isolation.rights.clone(),
+    );
+    let spawn = move || {
+        process::spawn_hypervisor(
+            &program,
+            &argv,
+            monitor.into(),
+            serial.into(),
+            files,
+            &rights,
+        )
+    };
+    let (lease, child) =
+        LeaseThread::start(run, spawn).map_err(|error| cannot_start(plan, isolation, &error))?;
     Ok((lease, child, tpm))
 }
 

@@ -99,13 +99,18 @@ pub(super) fn supervise(
     let end = match Supervisor::start(folder, plan, isolation, claim) {
         Ok(mut supervisor) => {
             let reason = supervisor.run();
-            let failure =
-                supervisor.health.failure(&reason).or_else(|| abort_message(&reason, &supervisor.error_output));
+            let failure = supervisor
+                .health
+                .failure(&reason)
+                .or_else(|| abort_message(&reason, &supervisor.error_output));
             (reason, failure)
         }
         Err(detail) => (ExitReason::LaunchFailed { detail }, None),
     };
-    for socket in [CONTROL_SOCKET, CONSOLE_SOCKET].into_iter().chain(plan.sockets.iter().map(String::as_str)) {
+    for socket in [CONTROL_SOCKET, CONSOLE_SOCKET]
+        .into_iter()
+        .chain(plan.sockets.iter().map(String::as_str))
+    {
         // A socket that remains refuses connections, and the next launch removes it.
         let _ = std::fs::remove_file(socket);
     }
@@ -129,25 +134,36 @@ impl<'a> Supervisor<'a> {
         let mut blocked = termination;
         blocked.add(Signal::SIGHUP);
         blocked.add(Signal::SIGPIPE);
-        blocked.thread_block().map_err(|error| format!("block signals: {error}"))?;
-        let signals = SignalFd::with_flags(&termination, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
-            .map_err(|error| format!("open a descriptor for signals: {error}"))?;
+        blocked
+            .thread_block()
+            .map_err(|error| format!("block signals: {error}"))?;
+        let signals =
+            SignalFd::with_flags(&termination, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
+                .map_err(|error| format!("open a descriptor for signals: {error}"))?;
 
-        folder.write_halt(None).map_err(context("write halt.json"))?;
+        folder
+            .write_halt(None)
+            .map_err(context("write halt.json"))?;
         let control = Control::bind(CONTROL_SOCKET).map_err(context("listen on control.sock"))?;
         let (serial, serial_theirs) = UnixStream::pair().map_err(context("make a socket pair"))?;
         // QEMU writes single bytes, and each takes some hundred bytes of the buffer. A full buffer would slow the guest
         // down.
         let _ = setsockopt(&serial_theirs, sockopt::SndBuf, &SERIAL_BUFFER_BYTES);
-        let (monitor, monitor_theirs) = UnixStream::pair().map_err(context("make a socket pair"))?;
+        let (monitor, monitor_theirs) =
+            UnixStream::pair().map_err(context("make a socket pair"))?;
         let log = LogWriter::open(folder.path()).map_err(context("open the console log"))?;
-        let console = Console::new(serial, CONSOLE_SOCKET, log).map_err(context("listen on console.sock"))?;
-        let monitor = Monitor::new(monitor, plan.settling.clone()).map_err(context("prepare the monitor"))?;
-        let (lease, mut child, tpm) = spawn::hypervisor(plan, &isolation, monitor_theirs, serial_theirs)?;
+        let console =
+            Console::new(serial, CONSOLE_SOCKET, log).map_err(context("listen on console.sock"))?;
+        let monitor =
+            Monitor::new(monitor, plan.settling.clone()).map_err(context("prepare the monitor"))?;
+        let (lease, mut child, tpm) =
+            spawn::hypervisor(plan, &isolation, monitor_theirs, serial_theirs)?;
 
         let watched = ProcessIdentity::of(child.id()).and_then(|identity| {
             // The id of a child process is not reused before `wait`, so the handle belongs to the hypervisor.
-            let handle = identity.open().ok_or_else(|| io::Error::other("it ended at once"))?;
+            let handle = identity
+                .open()
+                .ok_or_else(|| io::Error::other("it ended at once"))?;
             Ok((identity, handle))
         });
         let (identity, hypervisor) = match watched {
@@ -157,10 +173,15 @@ impl<'a> Supervisor<'a> {
                 let _ = child.kill();
                 let mut stderr_text = String::new();
                 if let Some(stderr) = child.stderr.take() {
-                    let _ = stderr.take(STDERR_BYTES_MAX as u64).read_to_string(&mut stderr_text);
+                    let _ = stderr
+                        .take(STDERR_BYTES_MAX as u64)
+                        .read_to_string(&mut stderr_text);
                 }
                 let _ = child.wait();
-                return Err(format!("watch the hypervisor: {error}: {}", stderr_text.trim()));
+                return Err(format!(
+                    "watch the hypervisor: {error}: {}",
+                    stderr_text.trim()
+                ));
             }
         };
         let stderr = child.stderr.take();
@@ -170,9 +191,14 @@ impl<'a> Supervisor<'a> {
         let record = GuardRecord {
             epoch: plan.epoch,
             run: plan.run,
-            guard: ProcessIdentity::of(std::process::id()).map_err(context("read /proc/PID/stat"))?,
+            guard: ProcessIdentity::of(std::process::id())
+                .map_err(context("read /proc/PID/stat"))?,
             hypervisor: identity,
-            since_ms: if let Origin::Host(Some(since_ms)) = plan.origin { since_ms } else { now_ms() },
+            since_ms: if let Origin::Host(Some(since_ms)) = plan.origin {
+                since_ms
+            } else {
+                now_ms()
+            },
             ready: false,
             stopping: false,
             lazy: plan.settling.is_some(),
@@ -183,7 +209,9 @@ impl<'a> Supervisor<'a> {
             unlimited: isolation.group.as_ref().err().cloned(),
             group: isolation.group.ok(),
         };
-        folder.write_guard(&record).map_err(context("write guard.json"))?;
+        folder
+            .write_guard(&record)
+            .map_err(context("write guard.json"))?;
         Ok(Supervisor {
             folder,
             claim,
@@ -222,13 +250,23 @@ impl<'a> Supervisor<'a> {
         }
         let status = self.child.wait();
         self.drain_output();
-        let stderr_text = String::from_utf8_lossy(&self.error_output).trim().to_owned();
+        let stderr_text = String::from_utf8_lossy(&self.error_output)
+            .trim()
+            .to_owned();
         match status {
             _ if self.migration.is_saved => ExitReason::Stopped,
-            Ok(status) if self.record.ready => self.orders.exit_reason(status, self.shutdown, stderr_text),
-            _ if !stderr_text.is_empty() => ExitReason::LaunchFailed { detail: stderr_text },
-            Ok(status) => ExitReason::LaunchFailed { detail: format!("the hypervisor did not start ({status})") },
-            Err(error) => ExitReason::LaunchFailed { detail: format!("wait for the hypervisor: {error}") },
+            Ok(status) if self.record.ready => {
+                self.orders.exit_reason(status, self.shutdown, stderr_text)
+            }
+            _ if !stderr_text.is_empty() => ExitReason::LaunchFailed {
+                detail: stderr_text,
+            },
+            Ok(status) => ExitReason::LaunchFailed {
+                detail: format!("the hypervisor did not start ({status})"),
+            },
+            Err(error) => ExitReason::LaunchFailed {
+                detail: format!("wait for the hypervisor: {error}"),
+            },
         }
     }
 
@@ -237,7 +275,8 @@ impl<'a> Supervisor<'a> {
         let deadline = deadline.into_iter().chain(self.console.next_read()).min();
         let timeout = deadline.map_or(PollTimeout::NONE, |deadline| {
             // Rounded up, because the loop would otherwise spin during the last millisecond.
-            let left = deadline.saturating_duration_since(Instant::now()) + Duration::from_millis(1);
+            let left =
+                deadline.saturating_duration_since(Instant::now()) + Duration::from_millis(1);
             PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX)
         });
         for (source, happened) in self.wait(timeout) {
@@ -255,7 +294,11 @@ impl<'a> Supervisor<'a> {
             fds.push(PollFd::new(fd, flags));
         };
         if !self.has_ended {
-            watch(Source::HypervisorEnded, self.hypervisor.as_fd(), PollFlags::POLLIN);
+            watch(
+                Source::HypervisorEnded,
+                self.hypervisor.as_fd(),
+                PollFlags::POLLIN,
+            );
             watch(Source::Signal, self.signals.as_fd(), PollFlags::POLLIN);
         }
         if !self.monitor.is_closed() {
@@ -269,18 +312,32 @@ impl<'a> Supervisor<'a> {
         if let Some(stderr) = &self.stderr {
             watch(Source::Stderr, stderr.as_fd(), PollFlags::POLLIN);
         }
-        watch(Source::ControlListener, self.control.listener(), PollFlags::POLLIN);
+        watch(
+            Source::ControlListener,
+            self.control.listener(),
+            PollFlags::POLLIN,
+        );
         for (index, fd) in self.control.clients().enumerate() {
             watch(Source::ControlClient(index), fd, PollFlags::POLLIN);
         }
-        watch(Source::ConsoleListener, self.console.listener(), PollFlags::POLLIN);
+        watch(
+            Source::ConsoleListener,
+            self.console.listener(),
+            PollFlags::POLLIN,
+        );
         for (index, (fd, flags)) in self.console.viewers().enumerate() {
             watch(Source::Viewer(index), fd, flags);
         }
         // When `poll` is interrupted or out of memory, the next turn polls again, and its deadlines still hold.
         let _ = nix::poll::poll(&mut fds, timeout);
-        let happened = fds.iter().map(|fd| fd.revents().unwrap_or(PollFlags::empty()));
-        sources.into_iter().zip(happened).filter(|(_, happened)| !happened.is_empty()).collect()
+        let happened = fds
+            .iter()
+            .map(|fd| fd.revents().unwrap_or(PollFlags::empty()));
+        sources
+            .into_iter()
+            .zip(happened)
+            .filter(|(_, happened)| !happened.is_empty())
+            .collect()
     }
 
     fn handle_event(&mut self, source: Source, happened: PollFlags) {
@@ -310,9 +367,15 @@ impl<'a> Supervisor<'a> {
     /// Handles some of the hypervisor's monitor output. Returns false when there was none.
     fn read_monitor(&mut self) -> bool {
         self.monitor.flush();
-        let Some(events) = self.monitor.receive() else { return false };
+        let Some(events) = self.monitor.receive() else {
+            return false;
+        };
         for event in events {
-            let parts = Parts { folder: self.folder, monitor: &mut self.monitor, lease: &self.lease };
+            let parts = Parts {
+                folder: self.folder,
+                monitor: &mut self.monitor,
+                lease: &self.lease,
+            };
             match event {
                 Event::Migration(status) => {
                     let failure = self.migration.changed(&status, parts);
@@ -331,7 +394,9 @@ impl<'a> Supervisor<'a> {
                     self.monitor.cancel_points();
                     self.orders.paused(Instant::now());
                 }
-                Event::Stopped(status) if self.lease.has_caused(&status) => self.health.awaits_lease(Instant::now()),
+                Event::Stopped(status) if self.lease.has_caused(&status) => {
+                    self.health.awaits_lease(Instant::now())
+                }
                 Event::Stopped(status) => {
                     if self.health.stopped(status) {
                         self.orders.stop(Instant::now(), Duration::ZERO);
@@ -349,7 +414,8 @@ impl<'a> Supervisor<'a> {
 
     /// Handles some output of the console. Returns false when there was none.
     fn read_serial(&mut self) -> bool {
-        self.console.serve_serial(|output| self.health.read_console(output, Instant::now()))
+        self.console
+            .serve_serial(|output| self.health.read_console(output, Instant::now()))
     }
 
     /// Updates the record of a halt. A write that fails is repeated in the next turn of the loop.
@@ -385,7 +451,9 @@ impl<'a> Supervisor<'a> {
 
     /// Reads some of the hypervisor's standard error. Returns false when there was no output.
     fn read_stderr(&mut self) -> bool {
-        let Some(stderr) = &mut self.stderr else { return false };
+        let Some(stderr) = &mut self.stderr else {
+            return false;
+        };
         let mut buffer = [0; 1024];
         match stderr.read(&mut buffer) {
             Ok(got) if got > 0 => {
@@ -394,7 +462,11 @@ impl<'a> Supervisor<'a> {
                 self.error_output.drain(..excess);
                 return true;
             }
-            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
+                ) => {}
             _ => self.stderr = None,
         }
         false
@@ -438,7 +510,8 @@ impl<'a> Supervisor<'a> {
         }
         if !self.record.ready && now >= self.launch_deadline {
             let waited = self.launch_timeout.as_secs();
-            self.error_output = format!("the hypervisor did not answer within {waited} s").into_bytes();
+            self.error_output =
+                format!("the hypervisor did not answer within {waited} s").into_bytes();
             let _ = self.hypervisor.kill();
             // Postpones the deadline, so that the loop does not repeat this until the process has ended.
             self.launch_deadline = now + self.launch_timeout;

@@ -21,14 +21,23 @@ impl Thaw {
     pub(super) fn check(&mut self, folder: &Folder) {
         self.connection = None;
         let mark = folder.path().join(FROZEN_FILE);
-        let marked_at = mark.metadata().ok().map(|facts| (facts.mtime(), facts.mtime_nsec()));
+        let marked_at = mark
+            .metadata()
+            .ok()
+            .map(|facts| (facts.mtime(), facts.mtime_nsec()));
         if std::mem::replace(&mut self.marked_at, marked_at) != marked_at || marked_at.is_none() {
             return;
         }
 
         // After a failure the mark stays, and the next check tries again.
-        let Ok(mut agent) = folder.connect(AGENT_SOCKET) else { return };
-        let request = [&[AGENT_MARK], Request::new(&GuestFsfreezeThaw {}).line().as_bytes()].concat();
+        let Ok(mut agent) = folder.connect(AGENT_SOCKET) else {
+            return;
+        };
+        let request = [
+            &[AGENT_MARK],
+            Request::new(&GuestFsfreezeThaw {}).line().as_bytes(),
+        ]
+        .concat();
         if agent.write_all(&request).is_ok() {
             let _ = std::fs::remove_file(mark);
             self.connection = Some(agent);

@@ -48,8 +48,14 @@ fn check_controllers(parent: &Path) -> Result<(), String> {
     let available = fs::read_to_string(parent.join("cgroup.controllers"))
         .map_err(|_| format!("{} is not a version 2 control group", parent.display()))?;
     for controller in ["cpu", "memory"] {
-        if !available.split_ascii_whitespace().any(|name| name == controller) {
-            return Err(format!("{} offers no {controller} controller", parent.display()));
+        if !available
+            .split_ascii_whitespace()
+            .any(|name| name == controller)
+        {
+            return Err(format!(
+                "{} offers no {controller} controller",
+                parent.display()
+            ));
         }
     }
     Ok(())
@@ -59,8 +65,12 @@ fn check_controllers(parent: &Path) -> Result<(), String> {
 pub(super) fn enable_controllers(parent: &Path) -> Result<(), String> {
     check_controllers(parent)?;
     if may_enter_subgroup() && own_group().is_ok_and(|(_, own)| own == parent) {
-        move_processes_down(parent)
-            .map_err(|error| format!("move the node to {}: {error}", parent.join(NODE_GROUP).display()))?;
+        move_processes_down(parent).map_err(|error| {
+            format!(
+                "move the node to {}: {error}",
+                parent.join(NODE_GROUP).display()
+            )
+        })?;
     }
     fs::write(parent.join("cgroup.subtree_control"), "+cpu +memory")
         .map_err(|error| format!("enable limits below {}: {error}", parent.display()))
@@ -98,21 +108,39 @@ fn create_below(parent: &Path, launch: &Launch) -> Result<PathBuf, String> {
         _ => {}
     }
 
-    let sizes = launch.disks.iter().filter_map(|disk| disk.bytes).chain(launch.volumes.iter().map(|it| it.bytes));
-    limit_memory(&path, launch.memory_mib, sizes).map_err(|error| format!("limit memory: {error}"))?;
+    let sizes = launch
+        .disks
+        .iter()
+        .filter_map(|disk| disk.bytes)
+        .chain(launch.volumes.iter().map(|it| it.bytes));
+    limit_memory(&path, launch.memory_mib, sizes)
+        .map_err(|error| format!("limit memory: {error}"))?;
     // One more processor than the guest has, for its devices.
     let processors = u64::from(launch.vcpus) + 1;
-    fs::write(path.join("cpu.max"), format!("{} {PERIOD_US}", processors * PERIOD_US))
-        .map_err(|error| format!("limit processors: {error}"))?;
+    fs::write(
+        path.join("cpu.max"),
+        format!("{} {PERIOD_US}", processors * PERIOD_US),
+    )
+    .map_err(|error| format!("limit processors: {error}"))?;
     Ok(path)
 }
 
 /// Limits the memory of a group for a guest with disks of these sizes. The limit of a running guest never falls.
-pub(crate) fn limit_memory(group: &Path, guest_mib: u64, disk_bytes: impl IntoIterator<Item = u64>) -> io::Result<()> {
+pub(crate) fn limit_memory(
+    group: &Path,
+    guest_mib: u64,
+    disk_bytes: impl IntoIterator<Item = u64>,
+) -> io::Result<()> {
     // A cluster of 64 KiB has 16 bytes in the tables of a disk, and 8 in those of its image.
-    let tables_bytes: u64 = disk_bytes.into_iter().map(|bytes| ((bytes >> 16) * 24).min(2 * L2_CACHE_BYTES)).sum();
+    let tables_bytes: u64 = disk_bytes
+        .into_iter()
+        .map(|bytes| ((bytes >> 16) * 24).min(2 * L2_CACHE_BYTES))
+        .sum();
     // The overhead includes the tables of small disks.
-    let mib = guest_mib + OVERHEAD_MIB + guest_mib / PAGE_TABLES_PART + (tables_bytes >> 20).saturating_sub(32);
+    let mib = guest_mib
+        + OVERHEAD_MIB
+        + guest_mib / PAGE_TABLES_PART
+        + (tables_bytes >> 20).saturating_sub(32);
 
     let is_used = fs::read(group.join("cgroup.procs")).is_ok_and(|processes| !processes.is_empty());
     if is_used && read_limits(group).is_ok_and(|limits| limits.memory_mib >= mib) {
@@ -124,33 +152,47 @@ pub(crate) fn limit_memory(group: &Path, guest_mib: u64, disk_bytes: impl IntoIt
 /// Sets the limits of a VM's group again if it exists and has lost them.
 pub(super) fn restore(group: &Path, launch: &Launch) -> Result<(), String> {
     match group.parent() {
-        Some(parent) if group.exists() && read_limits(group).is_err() => create_below(parent, launch).map(drop),
+        Some(parent) if group.exists() && read_limits(group).is_err() => {
+            create_below(parent, launch).map(drop)
+        }
         _ => Ok(()),
     }
 }
 
 /// Returns the limits of a process from its control group, or the reason why it has none.
 pub(crate) fn limits_of(pid: u32, group: &Path) -> Result<Limits, String> {
-    let own = fs::read_to_string(format!("/proc/{pid}/cgroup")).map_err(|error| format!("read its group: {error}"))?;
-    let own = own.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or_default();
+    let own = fs::read_to_string(format!("/proc/{pid}/cgroup"))
+        .map_err(|error| format!("read its group: {error}"))?;
+    let own = own
+        .lines()
+        .find_map(|line| line.strip_prefix("0::"))
+        .unwrap_or_default();
     if Path::new(own).file_name() != group.file_name() {
-        return Err(format!("it is not in its control group {}", group.display()));
+        return Err(format!(
+            "it is not in its control group {}",
+            group.display()
+        ));
     }
     read_limits(group)
 }
 
 fn read_limits(group: &Path) -> Result<Limits, String> {
     let read = |file: &str| {
-        fs::read_to_string(group.join(file)).map_err(|error| format!("read {}: {error}", group.join(file).display()))
+        fs::read_to_string(group.join(file))
+            .map_err(|error| format!("read {}: {error}", group.join(file).display()))
     };
     // A group without a limit has `max` in place of the number.
     let number = |text: Option<&str>| text.and_then(|text| text.trim().parse::<u64>().ok());
-    let memory_bytes = number(Some(&read("memory.max")?)).ok_or("its control group does not limit memory")?;
+    let memory_bytes =
+        number(Some(&read("memory.max")?)).ok_or("its control group does not limit memory")?;
     let processors = read("cpu.max")?;
     let mut processors = processors.split_ascii_whitespace();
     let (quota, period) = (number(processors.next()), number(processors.next()));
     let quota = quota.ok_or("its control group does not limit processors")?;
-    Ok(Limits { memory_mib: memory_bytes >> 20, processors: quota.div_ceil(period.unwrap_or(PERIOD_US).max(1)) })
+    Ok(Limits {
+        memory_mib: memory_bytes >> 20,
+        processors: quota.div_ceil(period.unwrap_or(PERIOD_US).max(1)),
+    })
 }
 
 /// Removes the vm's group, which must have no processes.
@@ -167,10 +209,14 @@ fn group_name(vm: &str) -> String {
 
 /// Returns the mount point of the control groups, and this process's own group.
 fn own_group() -> Result<(PathBuf, PathBuf), String> {
-    let own = fs::read_to_string("/proc/self/cgroup").map_err(|error| format!("read /proc/self/cgroup: {error}"))?;
-    let own =
-        own.lines().find_map(|line| line.strip_prefix("0::/")).ok_or("this host has no version 2 control groups")?;
-    let mounts = fs::read_to_string("/proc/self/mountinfo").map_err(|error| format!("read mountinfo: {error}"))?;
+    let own = fs::read_to_string("/proc/self/cgroup")
+        .map_err(|error| format!("read /proc/self/cgroup: {error}"))?;
+    let own = own
+        .lines()
+        .find_map(|line| line.strip_prefix("0::/"))
+        .ok_or("this host has no version 2 control groups")?;
+    let mounts = fs::read_to_string("/proc/self/mountinfo")
+        .map_err(|error| format!("read mountinfo: {error}"))?;
     let mount = Path::new(cgroup2_mount(&mounts).ok_or("no version 2 control groups are mounted")?);
     Ok((mount.to_owned(), mount.join(own)))
 }
@@ -183,9 +229,16 @@ pub(super) fn memory_allowed_mib() -> Option<u64> {
 }
 
 fn memory_allowed_below(mount: &Path, group: &Path) -> Option<u64> {
-    let groups = group.ancestors().take_while(|group| group.starts_with(mount));
-    let limits =
-        groups.filter_map(|group| fs::read_to_string(group.join("memory.max")).ok()?.trim().parse::<u64>().ok());
+    let groups = group
+        .ancestors()
+        .take_while(|group| group.starts_with(mount));
+    let limits = groups.filter_map(|group| {
+        fs::read_to_string(group.join("memory.max"))
+            .ok()?
+            .trim()
+            .parse::<u64>()
+            .ok()
+    });
     limits.min().map(|bytes| bytes >> 20)
 }
 
@@ -196,8 +249,13 @@ pub(super) fn delegated_parent() -> Result<PathBuf, String> {
     let parent = own.parent().filter(|parent| parent.starts_with(&mount));
 
     // A group that was not delegated belongs to the service manager, even if root could write to it.
-    let delegated = whole.into_iter().chain(parent).find(|group| is_delegated(group));
-    delegated.map(Path::to_owned).ok_or_else(|| "no control group was delegated to this process".to_owned())
+    let delegated = whole
+        .into_iter()
+        .chain(parent)
+        .find(|group| is_delegated(group));
+    delegated
+        .map(Path::to_owned)
+        .ok_or_else(|| "no control group was delegated to this process".to_owned())
 }
 
 /// Returns true when the unit asks this process to move to the subgroup. Only a unit that turns the controllers off after
@@ -232,7 +290,9 @@ pub(super) fn advice() -> &'static str {
 }
 
 fn cgroup2_mount(mountinfo: &str) -> Option<&str> {
-    let line = mountinfo.lines().find(|line| line.contains(" - cgroup2 "))?;
+    let line = mountinfo
+        .lines()
+        .find(|line| line.contains(" - cgroup2 "))?;
     line.split(' ').nth(4)
 }
 
@@ -241,7 +301,8 @@ fn cgroup2_mount(mountinfo: &str) -> Option<&str> {
 fn is_delegated(group: &Path) -> bool {
     ["trusted.delegate", "user.delegate"].iter().any(|name| {
         let mut value = [0_u8; 8];
-        rustix::fs::getxattr(group, *name, &mut value[..]).is_ok_and(|bytes| value[..bytes] == *b"1")
+        rustix::fs::getxattr(group, *name, &mut value[..])
+            .is_ok_and(|bytes| value[..bytes] == *b"1")
     })
 }
 
@@ -254,20 +315,41 @@ mod tests {
     #[test]
     fn a_new_group_has_its_limits() {
         let parent = tempfile::tempdir().unwrap();
-        fs::write(parent.path().join("cgroup.controllers"), "cpuset cpu io memory pids\n").unwrap();
+        fs::write(
+            parent.path().join("cgroup.controllers"),
+            "cpuset cpu io memory pids\n",
+        )
+        .unwrap();
         let launch = sample();
         for _ in 0..2 {
             let group = create_below(parent.path(), &launch).unwrap();
             let read = |file: &str| fs::read_to_string(group.join(file)).unwrap();
             assert_eq!(read("memory.max"), (513_u64 << 20).to_string());
             assert_eq!(read("cpu.max"), "300000 100000");
-            assert_eq!(read_limits(&group), Ok(Limits { memory_mib: 513, processors: 3 }));
+            assert_eq!(
+                read_limits(&group),
+                Ok(Limits {
+                    memory_mib: 513,
+                    processors: 3
+                })
+            );
         }
         let group = create_below(parent.path(), &launch).unwrap();
         fs::write(group.join("memory.max"), "max\n").unwrap();
-        assert!(read_limits(&group).unwrap_err().contains("does not limit memory"));
-        assert!(limits_of(std::process::id(), &group).unwrap_err().contains("not in its control group"));
-        assert_eq!(fs::read_to_string(parent.path().join("cgroup.subtree_control")).unwrap(), "+cpu +memory");
+        assert!(
+            read_limits(&group)
+                .unwrap_err()
+                .contains("does not limit memory")
+        );
+        assert!(
+            limits_of(std::process::id(), &group)
+                .unwrap_err()
+                .contains("not in its control group")
+        );
+        assert_eq!(
+            fs::read_to_string(parent.path().join("cgroup.subtree_control")).unwrap(),
+            "+cpu +memory"
+        );
     }
 
     #[test]
@@ -280,10 +362,23 @@ mod tests {
 
         fs::create_dir(&group).unwrap();
         restore(&group, &launch).unwrap();
-        assert_eq!(read_limits(&group), Ok(Limits { memory_mib: 513, processors: 3 }));
+        assert_eq!(
+            read_limits(&group),
+            Ok(Limits {
+                memory_mib: 513,
+                processors: 3
+            })
+        );
 
         // While a guest grows, its limits are higher than its recorded size.
-        create_below(parent.path(), &Launch { vcpus: 4, ..sample() }).unwrap();
+        create_below(
+            parent.path(),
+            &Launch {
+                vcpus: 4,
+                ..sample()
+            },
+        )
+        .unwrap();
         restore(&group, &launch).unwrap();
         assert_eq!(read_limits(&group).unwrap().processors, 5);
     }
@@ -293,10 +388,20 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         fs::write(parent.path().join("cgroup.controllers"), "cpu memory\n").unwrap();
         let memory_mib = 256 * 1024;
-        let group = create_below(parent.path(), &Launch { memory_mib, ..sample() }).unwrap();
+        let group = create_below(
+            parent.path(),
+            &Launch {
+                memory_mib,
+                ..sample()
+            },
+        )
+        .unwrap();
         let limit_mib = read_limits(&group).unwrap().memory_mib;
         // 8 bytes for each page, in two sets of tables, and QEMU's own memory.
-        assert!(limit_mib >= memory_mib + 2 * memory_mib / 512 + 90, "{limit_mib} MiB");
+        assert!(
+            limit_mib >= memory_mib + 2 * memory_mib / 512 + 90,
+            "{limit_mib} MiB"
+        );
     }
 
     #[test]

@@ -33,7 +33,10 @@ const OUTPUT_PORT: u16 = 0xe9;
 const DONE_PORT: u16 = 0xea;
 
 /// Test guests: name, code, and expected letters.
-const STAGES: [(&str, &[u8], &[u8]); 2] = [("instructions", INSTRUCTIONS, b"pcd"), ("speed", SPEED, b"ab")];
+const STAGES: [(&str, &[u8], &[u8]); 2] = [
+    ("instructions", INSTRUCTIONS, b"pcd"),
+    ("speed", SPEED, b"ab"),
+];
 
 /// Instructions that hardware executes and an interpreter in the kernel does not: SSE2, popcnt, cmpxchg16b.
 const INSTRUCTIONS: &[u8] = &[
@@ -70,8 +73,13 @@ pub(crate) fn open() -> Result<Device, String> {
         let group = std::fs::metadata(DEVICE).ok().map(|meta| meta.gid());
         closed(error.errno(), &error.to_string(), group)
     })?;
-    let meta = std::fs::metadata(DEVICE).map_err(|error| format!("read the metadata of {DEVICE}: {error}"))?;
-    Ok(Device { inode: meta.ino(), changed_s: meta.ctime(), changed_ns: meta.ctime_nsec() })
+    let meta = std::fs::metadata(DEVICE)
+        .map_err(|error| format!("read the metadata of {DEVICE}: {error}"))?;
+    Ok(Device {
+        inode: meta.ino(),
+        changed_s: meta.ctime(),
+        changed_ns: meta.ctime_nsec(),
+    })
 }
 
 /// Returns the reason why the device does not open. For a permission error it names the group that has access; `group`
@@ -99,14 +107,23 @@ pub(crate) struct Failure {
 /// guests could not be tested.
 pub(crate) fn probe(guard_command: &[OsString]) -> io::Result<Result<(), Failure>> {
     for (name, ..) in STAGES {
-        let failure =
-            |detail: String, has_timed_out| Failure { reason: format!("{name} probe: {detail}"), has_timed_out };
+        let failure = |detail: String, has_timed_out| Failure {
+            reason: format!("{name} probe: {detail}"),
+            has_timed_out,
+        };
         let mut command = guard_command.to_vec();
         command.extend([PROBE_ARGUMENT.into(), name.into()]);
         match process::run_tool(&command, &[], STAGE_TIMEOUT) {
             Ok(output) if output.status.success() => {}
-            Ok(output) => return Ok(Err(failure(format!("{} ({})", output.stderr, output.status), false))),
-            Err(error) if error.kind() == io::ErrorKind::TimedOut => return Ok(Err(failure(error.to_string(), true))),
+            Ok(output) => {
+                return Ok(Err(failure(
+                    format!("{} ({})", output.stderr, output.status),
+                    false,
+                )));
+            }
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+                return Ok(Err(failure(error.to_string(), true)));
+            }
             Err(error) => return Err(error),
         }
     }
@@ -115,7 +132,9 @@ pub(crate) fn probe(guard_command: &[OsString]) -> io::Result<Result<(), Failure
 
 /// Runs one test guest, as the main function of its process.
 pub(crate) fn run_stage(stage: Option<&OsStr>) -> ExitCode {
-    let known = STAGES.iter().find(|(name, ..)| stage == Some(OsStr::new(name)));
+    let known = STAGES
+        .iter()
+        .find(|(name, ..)| stage == Some(OsStr::new(name)));
     let result = match known {
         Some((_, code, expected)) => run_guest(code, expected),
         None => Err("there is no such probe".to_owned()),
@@ -134,7 +153,12 @@ pub(crate) fn run_stage(stage: Option<&OsStr>) -> ExitCode {
 fn run_guest(code: &[u8], expected: &[u8]) -> Result<(), String> {
     let context = |doing: &'static str| move |error: kvm_ioctls::Error| format!("{doing}: {error}");
     let kvm = Kvm::new().map_err(context("open /dev/kvm"))?;
-    for capability in [Cap::UserMemory, Cap::Irqchip, Cap::ExtCpuid, Cap::SetTssAddr] {
+    for capability in [
+        Cap::UserMemory,
+        Cap::Irqchip,
+        Cap::ExtCpuid,
+        Cap::SetTssAddr,
+    ] {
         if !kvm.check_extension(capability) {
             return Err(format!("KVM lacks {capability:?}"));
         }
@@ -149,18 +173,33 @@ fn run_guest(code: &[u8], expected: &[u8]) -> Result<(), String> {
         flags: 0,
     };
     set_memory(&vm, region).map_err(context("set its memory"))?;
-    vm.set_tss_address(0xfffb_d000).map_err(context("set the task state address"))?;
-    vm.create_irq_chip().map_err(context("create an interrupt controller"))?;
+    vm.set_tss_address(0xfffb_d000)
+        .map_err(context("set the task state address"))?;
+    vm.create_irq_chip()
+        .map_err(context("create an interrupt controller"))?;
     let mut vcpu = vm.create_vcpu(0).map_err(context("create a processor"))?;
-    let cpuid = kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES).map_err(context("ask for processor features"))?;
-    vcpu.set_cpuid2(&cpuid).map_err(context("set processor features"))?;
+    let cpuid = kvm
+        .get_supported_cpuid(KVM_MAX_CPUID_ENTRIES)
+        .map_err(context("ask for processor features"))?;
+    vcpu.set_cpuid2(&cpuid)
+        .map_err(context("set processor features"))?;
     enter_long_mode(&vcpu).map_err(context("set registers"))?;
     let output = run_to_end(&mut vcpu)?;
-    if output == expected { Ok(()) } else { Err(format!("the guest wrote {:?}", String::from_utf8_lossy(&output))) }
+    if output == expected {
+        Ok(())
+    } else {
+        Err(format!(
+            "the guest wrote {:?}",
+            String::from_utf8_lossy(&output)
+        ))
+    }
 }
 
 #[allow(unsafe_code)]
-fn set_memory(vm: &kvm_ioctls::VmFd, region: kvm_userspace_memory_region) -> Result<(), kvm_ioctls::Error> {
+fn set_memory(
+    vm: &kvm_ioctls::VmFd,
+    region: kvm_userspace_memory_region,
+) -> Result<(), kvm_ioctls::Error> {
     // SAFETY: the region is memory of exactly this size and page alignment. It is leaked, so it outlives the machine,
     // and after this call only the guest reads or writes it.
     unsafe { vm.set_user_memory_region(region) }
@@ -191,12 +230,32 @@ fn guest_memory(code: &[u8]) -> Result<&'static mut [u8], String> {
 }
 
 fn enter_long_mode(vcpu: &VcpuFd) -> Result<(), kvm_ioctls::Error> {
-    let code =
-        kvm_segment { limit: 0xffff_ffff, selector: 8, type_: 11, present: 1, s: 1, l: 1, g: 1, ..Default::default() };
-    let data = kvm_segment { selector: 16, type_: 3, db: 1, l: 0, ..code };
+    let code = kvm_segment {
+        limit: 0xffff_ffff,
+        selector: 8,
+        type_: 11,
+        present: 1,
+        s: 1,
+        l: 1,
+        g: 1,
+        ..Default::default()
+    };
+    let data = kvm_segment {
+        selector: 16,
+        type_: 3,
+        db: 1,
+        l: 0,
+        ..code
+    };
     let mut registers = vcpu.get_sregs()?;
     registers.cs = code;
-    for segment in [&mut registers.ds, &mut registers.es, &mut registers.fs, &mut registers.gs, &mut registers.ss] {
+    for segment in [
+        &mut registers.ds,
+        &mut registers.es,
+        &mut registers.fs,
+        &mut registers.gs,
+        &mut registers.ss,
+    ] {
         *segment = data;
     }
     registers.gdt.base = 0x5000;
@@ -206,7 +265,12 @@ fn enter_long_mode(vcpu: &VcpuFd) -> Result<(), kvm_ioctls::Error> {
     registers.cr0 = 0x8005_0033; // paging, protection, native floating point
     registers.efer = 0x500; // long mode, enabled and active
     vcpu.set_sregs(&registers)?;
-    vcpu.set_regs(&kvm_regs { rip: 0x7000, rsp: 0x8ff0, rflags: 2, ..Default::default() })
+    vcpu.set_regs(&kvm_regs {
+        rip: 0x7000,
+        rsp: 0x8ff0,
+        rflags: 2,
+        ..Default::default()
+    })
 }
 
 fn run_to_end(vcpu: &mut VcpuFd) -> Result<Vec<u8>, String> {
@@ -216,7 +280,8 @@ fn run_to_end(vcpu: &mut VcpuFd) -> Result<Vec<u8>, String> {
             Ok(VcpuExit::IoOut(OUTPUT_PORT, bytes)) => output.extend_from_slice(bytes),
             Ok(VcpuExit::IoOut(DONE_PORT, _)) => return Ok(output),
             Ok(other) => return Err(format!("unexpected exit of the guest: {other:?}")),
-            Err(error) if error.errno() == nix::libc::EINTR || error.errno() == nix::libc::EAGAIN => {}
+            Err(error)
+                if error.errno() == nix::libc::EINTR || error.errno() == nix::libc::EAGAIN => {}
             Err(error) => return Err(format!("run the guest: {error}")),
         }
     }
@@ -230,7 +295,11 @@ mod tests {
 
     #[test]
     fn the_group_that_may_open_the_device_is_named() {
-        let group = Group::from_name("tty").unwrap().expect("every Linux has this group").gid.as_raw();
+        let group = Group::from_name("tty")
+            .unwrap()
+            .expect("every Linux has this group")
+            .gid
+            .as_raw();
         let (denied, missing) = (nix::libc::EACCES, nix::libc::ENOENT);
         assert!(closed(denied, "denied", Some(group)).contains("usermod -aG tty USER"));
         for (errno, group) in [(denied, Some(0)), (denied, None), (missing, Some(group))] {

@@ -37,14 +37,19 @@ pub(crate) struct Probed {
 impl Probed {
     /// Returns true when the test result applies to this device for a caller that asked at `asked`.
     fn is_about(&self, device: kvm::Device, asked: Instant) -> bool {
-        self.device == Some(device) && (self.kvm.is_ok() || self.expires.is_some_and(|expires| asked < expires))
+        self.device == Some(device)
+            && (self.kvm.is_ok() || self.expires.is_some_and(|expires| asked < expires))
     }
 }
 
 /// Returns the time until which a test that failed at `now` counts. A timeout counts only for callers that have waited
 /// for the test, because the next test may find a host that is less busy.
 fn expires(failure: &kvm::Failure, now: Instant) -> Instant {
-    if failure.has_timed_out { now } else { now + FAILURE_COUNTS }
+    if failure.has_timed_out {
+        now
+    } else {
+        now + FAILURE_COUNTS
+    }
 }
 
 /// Sizes of this host.
@@ -79,7 +84,8 @@ pub fn probe(path: &Path) -> io::Result<HostFacts> {
 /// two. `guard_command` is the same as for [`QemuDriver::new`](crate::QemuDriver::new).
 pub fn probe_kvm(guard_command: &[OsString]) -> Result<(), String> {
     kvm::open()?;
-    let tested = kvm::probe(guard_command).map_err(|error| format!("the test could not run: {error}"))?;
+    let tested =
+        kvm::probe(guard_command).map_err(|error| format!("the test could not run: {error}"))?;
     tested.map_err(|failure| failure.reason)
 }
 
@@ -100,8 +106,13 @@ pub fn limits_advice() -> &'static str {
 /// Returns the reason of the first failure, after it has tried all VMs.
 pub fn restore_limits(root: &Path) -> Result<(), String> {
     // A new node has no such folder. The driver reports folders and records that cannot be read.
-    let folders = std::fs::read_dir(root).into_iter().flatten().flatten().map(|entry| Folder::new(entry.path()));
-    let limited = folders.filter_map(|folder| Some((folder.plan().ok()??.group.ok()?, folder.launch().ok()??)));
+    let folders = std::fs::read_dir(root)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| Folder::new(entry.path()));
+    let limited = folders
+        .filter_map(|folder| Some((folder.plan().ok()??.group.ok()?, folder.launch().ok()??)));
 
     let mut restored = Ok(());
     for (group, launch) in limited {
@@ -132,17 +143,34 @@ pub(crate) fn probe_accelerator(
     // An unreadable cache counts as none.
     let known = known.or_else(|| read_record::<Probed>(cache).ok().flatten());
     let known = known.filter(|known| known.boot_id == boot_id);
-    let tsc_khz = known.as_ref().map_or_else(tsc::measure_khz, |known| known.tsc_khz);
+    let tsc_khz = known
+        .as_ref()
+        .map_or_else(tsc::measure_khz, |known| known.tsc_khz);
     let found = match kvm::open() {
-        Err(why) => Probed { boot_id, device: None, kvm: Err(why), expires: None, tsc_khz },
+        Err(why) => Probed {
+            boot_id,
+            device: None,
+            kvm: Err(why),
+            expires: None,
+            tsc_khz,
+        },
         Ok(device) => {
             if let Some(known) = known.as_ref().filter(|known| known.is_about(device, asked)) {
                 return Ok(known.clone());
             }
             let tested = kvm::probe(guard_command)?;
-            let expires = tested.as_ref().err().map(|failure| expires(failure, Instant::now()));
+            let expires = tested
+                .as_ref()
+                .err()
+                .map(|failure| expires(failure, Instant::now()));
             let kvm = tested.map_err(|failure| failure.reason);
-            Probed { boot_id, device: Some(device), kvm, expires, tsc_khz }
+            Probed {
+                boot_id,
+                device: Some(device),
+                kvm,
+                expires,
+                tsc_khz,
+            }
         }
     };
     if known.as_ref() != Some(&found) {
@@ -158,8 +186,14 @@ mod tests {
 
     #[test]
     fn sizes_are_read() {
-        assert_eq!(memory_mib("MemFree: 1 kB\nMemTotal:       24689152 kB\n"), Some(24110));
-        assert_eq!(memory_mib("MemTotal:       24689152 kB\nHugetlb:         2097152 kB\n"), Some(22062));
+        assert_eq!(
+            memory_mib("MemFree: 1 kB\nMemTotal:       24689152 kB\n"),
+            Some(24110)
+        );
+        assert_eq!(
+            memory_mib("MemTotal:       24689152 kB\nHugetlb:         2097152 kB\n"),
+            Some(22062)
+        );
         assert_eq!(memory_mib("MemTotal: many kB\n"), None);
         let facts = probe(Path::new("/")).unwrap();
         assert!(facts.cores >= 1 && facts.memory_mib >= 64);
@@ -168,24 +202,58 @@ mod tests {
 
     #[test]
     fn a_test_result_applies_to_its_device_and_failures_expire() {
-        let device =
-            |inode| serde_json::from_value(serde_json::json!({ "inode": inode, "changed_s": 1, "changed_ns": 2 }));
-        let (tested_device, other): (kvm::Device, kvm::Device) = (device(1).unwrap(), device(2).unwrap());
-        let works =
-            Probed { boot_id: String::new(), device: Some(tested_device), kvm: Ok(()), expires: None, tsc_khz: None };
+        let device = |inode| {
+            serde_json::from_value(
+                serde_json::json!({ "inode": inode, "changed_s": 1, "changed_ns": 2 }),
+            )
+        };
+        let (tested_device, other): (kvm::Device, kvm::Device) =
+            (device(1).unwrap(), device(2).unwrap());
+        let works = Probed {
+            boot_id: String::new(),
+            device: Some(tested_device),
+            kvm: Ok(()),
+            expires: None,
+            tsc_khz: None,
+        };
         let now = Instant::now();
         assert!(works.is_about(tested_device, now));
-        assert!(!works.is_about(other, now), "the module was loaded again, or the permissions changed");
-        let (before, after) = (now - Duration::from_millis(1), now + Duration::from_millis(1));
+        assert!(
+            !works.is_about(other, now),
+            "the module was loaded again, or the permissions changed"
+        );
+        let (before, after) = (
+            now - Duration::from_millis(1),
+            now + Duration::from_millis(1),
+        );
         let fails = |has_timed_out| {
-            let failure = kvm::Failure { reason: "too slow".into(), has_timed_out };
-            Probed { expires: Some(expires(&failure, now)), kvm: Err(failure.reason), ..works.clone() }
+            let failure = kvm::Failure {
+                reason: "too slow".into(),
+                has_timed_out,
+            };
+            Probed {
+                expires: Some(expires(&failure, now)),
+                kvm: Err(failure.reason),
+                ..works.clone()
+            }
         };
         assert!(fails(false).is_about(tested_device, after));
         assert!(!fails(false).is_about(tested_device, now + FAILURE_COUNTS));
-        assert!(fails(true).is_about(tested_device, before), "a caller that waited for the test");
-        assert!(!fails(true).is_about(tested_device, after), "a timeout is remembered");
+        assert!(
+            fails(true).is_about(tested_device, before),
+            "a caller that waited for the test"
+        );
+        assert!(
+            !fails(true).is_about(tested_device, after),
+            "a timeout is remembered"
+        );
         // A result that was read from the cache.
-        assert!(!Probed { expires: None, ..fails(false) }.is_about(tested_device, now));
+        assert!(
+            !Probed {
+                expires: None,
+                ..fails(false)
+            }
+            .is_about(tested_device, now)
+        );
     }
 }

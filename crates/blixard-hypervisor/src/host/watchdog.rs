@@ -35,14 +35,27 @@ impl Watchdog {
     pub fn start(path: &Path) -> io::Result<Self> {
         let kind = std::fs::metadata(path)?.file_type();
         if !kind.is_char_device() && !kind.is_fifo() {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "it is not a device"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "it is not a device",
+            ));
         }
-        let device = OpenOptions::new().write(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(path)?;
-        let mut watchdog = Self { device, timeout: Duration::from_secs(TIMEOUT_S.into()) };
+        let device = OpenOptions::new()
+            .write(true)
+            .custom_flags(OFlag::O_NONBLOCK.bits())
+            .open(path)?;
+        let mut watchdog = Self {
+            device,
+            timeout: Duration::from_secs(TIMEOUT_S.into()),
+        };
         if kind.is_char_device() {
             match watchdog.set_timeout() {
                 Ok(timeout) => watchdog.timeout = timeout,
-                Err(error) => return watchdog.stop().and(Err(io::Error::other(format!("it has no timeout: {error}")))),
+                Err(error) => {
+                    return watchdog
+                        .stop()
+                        .and(Err(io::Error::other(format!("it has no timeout: {error}"))));
+                }
             }
         }
         Ok(watchdog)
@@ -54,7 +67,8 @@ impl Watchdog {
         let (fd, mut seconds) = (self.device.as_raw_fd(), TIMEOUT_S.into());
         // SAFETY: both requests read and write one `int`, which lives until they have returned.
         unsafe {
-            requests::set_timeout(fd, &raw mut seconds).or_else(|_| requests::get_timeout(fd, &raw mut seconds))
+            requests::set_timeout(fd, &raw mut seconds)
+                .or_else(|_| requests::get_timeout(fd, &raw mut seconds))
         }?;
         Ok(Duration::from_secs(seconds.unsigned_abs().into()))
     }
@@ -78,5 +92,6 @@ impl Watchdog {
 /// Returns true if systemd says that it shuts the host down.
 pub fn is_shutting_down() -> bool {
     let command = ["systemctl", "is-system-running"].map(OsString::from);
-    run_tool(&command, &[], SYSTEMCTL_TIMEOUT).is_ok_and(|output| output.stdout.trim_ascii() == b"stopping")
+    run_tool(&command, &[], SYSTEMCTL_TIMEOUT)
+        .is_ok_and(|output| output.stdout.trim_ascii() == b"stopping")
 }

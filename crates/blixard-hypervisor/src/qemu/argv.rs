@@ -10,7 +10,9 @@ use blixard_core::{CardModel, SystemUuid};
 use super::drives::Drives;
 use super::machine::{Device, Machine};
 use crate::devices::TAP_FD;
-use crate::folder::{FIRST_FILE_FD, FileAccess, InheritedFile, MEMORY_FILE, Origin, SEED_FILE, VARIABLES_FILE};
+use crate::folder::{
+    FIRST_FILE_FD, FileAccess, InheritedFile, MEMORY_FILE, Origin, SEED_FILE, VARIABLES_FILE,
+};
 use crate::launch::Launch;
 use crate::observed::Accelerator;
 use crate::qmp::Settling;
@@ -23,7 +25,8 @@ pub(super) const AGENT_CHARDEV: &str = "agent0";
 /// Name of the block node of the UEFI variables.
 pub(super) const VARIABLES_NODE: &str = "variables0";
 /// Filter of system calls that denies all that it can.
-pub(super) const SANDBOX: &str = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny";
+pub(super) const SANDBOX: &str =
+    "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny";
 
 /// Parts of this host that a machine is connected to. They do not change the hardware that the guest sees.
 #[derive(Clone, Copy)]
@@ -54,19 +57,44 @@ pub(super) struct CommandLine {
 /// descriptor 1; both are sockets. The listening sockets of the second monitor and of the guest agent follow the files,
 /// and then the socket of the third monitor.
 pub(super) fn command_line(machine: &Machine, backends: Backends<'_>) -> CommandLine {
-    let drives = Drives { uses_io_uring: backends.uses_io_uring, ..Drives::default() };
-    let mut builder = Builder { machine, backends, argv: vec![], drives, sata_disks: 0, cd_files: vec![] };
+    let drives = Drives {
+        uses_io_uring: backends.uses_io_uring,
+        ..Drives::default()
+    };
+    let mut builder = Builder {
+        machine,
+        backends,
+        argv: vec![],
+        drives,
+        sata_disks: 0,
+        cd_files: vec![],
+    };
     builder.board();
     builder.kernel();
     builder.firmware();
     builder.io_thread();
-    machine.devices.iter().for_each(|device| builder.device(device));
+    machine
+        .devices
+        .iter()
+        .for_each(|device| builder.device(device));
     builder.plugged_hardware();
     builder.incoming();
     builder.process();
 
-    let Builder { argv, drives: Drives { files, settling, .. }, cd_files, .. } = builder;
-    CommandLine { argv, files, settling, cd_files }
+    let Builder {
+        argv,
+        drives: Drives {
+            files, settling, ..
+        },
+        cd_files,
+        ..
+    } = builder;
+    CommandLine {
+        argv,
+        files,
+        settling,
+        cd_files,
+    }
 }
 
 struct Builder<'a> {
@@ -90,7 +118,11 @@ impl Builder<'_> {
 
     /// Adds a virtio device on the bus that the machine has. Each property begins with a comma.
     fn virtio(&mut self, kind: &str, properties: &str) {
-        let bus = if self.machine.is_microvm() { "device" } else { "pci" };
+        let bus = if self.machine.is_microvm() {
+            "device"
+        } else {
+            "pci"
+        };
         self.option("device", format!("virtio-{kind}-{bus}{properties}"));
     }
 
@@ -99,19 +131,44 @@ impl Builder<'_> {
         let (machine, launch) = (self.machine, self.backends.launch);
         self.option("name", launch.name.replace(',', ",,"));
 
-        let flash = if machine.has_uefi { ",pflash0=firmware0,pflash1=variables0" } else { "" };
+        let flash = if machine.has_uefi {
+            ",pflash0=firmware0,pflash1=variables0"
+        } else {
+            ""
+        };
         // This makes the BIOS copy its text, and that of boot loaders, to the serial console. The screen still shows it.
-        let mirror = if machine.kernel_arguments.is_none() { ",graphics=off" } else { "" };
-        let smm = if machine.has_secure_boot { ",smm=on" } else { "" };
-        let memory = if machine.has_huge_pages { ",memory-backend=huge0" } else { "" };
-        self.option("machine", format!("{}{flash}{smm}{mirror}{memory}", machine.machine_type));
+        let mirror = if machine.kernel_arguments.is_none() {
+            ",graphics=off"
+        } else {
+            ""
+        };
+        let smm = if machine.has_secure_boot {
+            ",smm=on"
+        } else {
+            ""
+        };
+        let memory = if machine.has_huge_pages {
+            ",memory-backend=huge0"
+        } else {
+            ""
+        };
+        self.option(
+            "machine",
+            format!("{}{flash}{smm}{mirror}{memory}", machine.machine_type),
+        );
         if machine.has_secure_boot {
             // Only the firmware's code in SMM can then write the variables.
             self.option("global", "driver=cfi.pflash01,property=secure,value=on");
         }
         if machine.has_huge_pages {
             let pages = "hugetlb=on,hugetlbsize=2M,prealloc=on";
-            self.option("object", format!("memory-backend-memfd,id=huge0,size={}M,{pages}", machine.memory_mib));
+            self.option(
+                "object",
+                format!(
+                    "memory-backend-memfd,id=huge0,size={}M,{pages}",
+                    machine.memory_mib
+                ),
+            );
         }
         if machine.has_local_time {
             self.option("rtc", "base=localtime,driftfix=slew");
@@ -125,22 +182,45 @@ impl Builder<'_> {
             // The buffer for translated code has 1 GiB by default. The boot of a distribution fills 80 MiB, and a small
             // system stays below 32.
             Accelerator::Tcg | Accelerator::Fake => {
-                self.option("accel", format!("tcg,tb-size={}", if launch.images().next().is_some() { 96 } else { 32 }));
+                self.option(
+                    "accel",
+                    format!(
+                        "tcg,tb-size={}",
+                        if launch.images().next().is_some() {
+                            96
+                        } else {
+                            32
+                        }
+                    ),
+                );
             }
         }
         self.option("cpu", &machine.cpu);
 
         let more_vcpus = machine.vcpus_max.map(|max| format!(",maxcpus={max}"));
-        self.option("smp", format!("{}{}", machine.vcpus, more_vcpus.unwrap_or_default()));
-        let more_memory = machine.memory_room.map(|room| format!(",slots={},maxmem={}M", room.slots, room.max_mib));
-        self.option("m", format!("{}M{}", machine.memory_mib, more_memory.unwrap_or_default()));
+        self.option(
+            "smp",
+            format!("{}{}", machine.vcpus, more_vcpus.unwrap_or_default()),
+        );
+        let more_memory = machine
+            .memory_room
+            .map(|room| format!(",slots={},maxmem={}M", room.slots, room.max_mib));
+        self.option(
+            "m",
+            format!("{}M{}", machine.memory_mib, more_memory.unwrap_or_default()),
+        );
     }
 
     fn kernel(&mut self) {
-        let (Some(arguments), Some(kernel)) = (&self.machine.kernel_arguments, &self.backends.launch.kernel) else {
+        let (Some(arguments), Some(kernel)) =
+            (&self.machine.kernel_arguments, &self.backends.launch.kernel)
+        else {
             return;
         };
-        for (name, path) in [("kernel", Some(&kernel.path)), ("initrd", kernel.initrd.as_ref())] {
+        for (name, path) in [
+            ("kernel", Some(&kernel.path)),
+            ("initrd", kernel.initrd.as_ref()),
+        ] {
             if let Some(path) = path.map(|path| self.drives.reopen_path(path)) {
                 self.option(name, path);
             }
@@ -149,9 +229,14 @@ impl Builder<'_> {
     }
 
     fn firmware(&mut self) {
-        let Some(firmware) = self.backends.firmware else { return };
+        let Some(firmware) = self.backends.firmware else {
+            return;
+        };
         let code = self.drives.raw_file(firmware, true).named("firmware0");
-        let variables = self.drives.raw_file(Path::new(VARIABLES_FILE), false).named(VARIABLES_NODE);
+        let variables = self
+            .drives
+            .raw_file(Path::new(VARIABLES_FILE), false)
+            .named(VARIABLES_NODE);
         self.blockdev(&code);
         self.blockdev(&variables);
     }
@@ -159,26 +244,44 @@ impl Builder<'_> {
     fn device(&mut self, device: &Device) {
         let launch = self.backends.launch;
         match *device {
-            Device::Disk { index, is_boot_disk } => self.own_disk(index, is_boot_disk),
+            Device::Disk {
+                index,
+                is_boot_disk,
+            } => self.own_disk(index, is_boot_disk),
             Device::SeedDisk => {
-                let node = self.drives.raw_file(Path::new(SEED_FILE), true).named("seed0");
+                let node = self
+                    .drives
+                    .raw_file(Path::new(SEED_FILE), true)
+                    .named("seed0");
                 self.blockdev(&node);
                 self.virtio("blk", ",drive=seed0");
             }
             Device::NetworkCard { index, mac, model } => {
                 let card = launch.network_cards.get(index);
-                let of_router = card.is_some_and(|card| card.router.is_some()).then_some(TAP_FD);
-                if let Some(tap) = launch.bridge_port(index).map(|port| port.descriptor).or(of_router) {
+                let of_router = card
+                    .is_some_and(|card| card.router.is_some())
+                    .then_some(TAP_FD);
+                if let Some(tap) = launch
+                    .bridge_port(index)
+                    .map(|port| port.descriptor)
+                    .or(of_router)
+                {
                     self.option("netdev", format!("tap,id=net{index},fd={tap}"));
                 } else {
                     let ports = card.into_iter().flat_map(|card| &card.publish);
-                    let rules: String = ports.map(|port| format!(",hostfwd={}", forward_rule(port))).collect();
+                    let rules: String = ports
+                        .map(|port| format!(",hostfwd={}", forward_rule(port)))
+                        .collect();
                     self.option("netdev", format!("user,id=net{index}{rules}"));
                 }
 
                 let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
                 // Guests never boot over the network, and the boot ROM of the card would only slow the firmware down.
-                let rom = if self.machine.is_microvm() { "" } else { ",romfile=" };
+                let rom = if self.machine.is_microvm() {
+                    ""
+                } else {
+                    ",romfile="
+                };
                 let properties = format!(",netdev=net{index},mac={mac}{rom}");
                 match model {
                     CardModel::Virtio => self.virtio("net", &properties),
@@ -189,7 +292,10 @@ impl Builder<'_> {
             Device::AgentChannel => {
                 // Each further port costs the guest two queues at its boot.
                 self.virtio("serial", ",max_ports=2");
-                self.option("device", format!("virtserialport,chardev={AGENT_CHARDEV},name=org.qemu.guest_agent.0"));
+                self.option(
+                    "device",
+                    format!("virtserialport,chardev={AGENT_CHARDEV},name=org.qemu.guest_agent.0"),
+                );
             }
             Device::Cdrom { index } => self.cd_drive(index),
             Device::VideoCard { has_vnc } => {
@@ -199,7 +305,9 @@ impl Builder<'_> {
                     self.option("vnc", "none");
                 }
             }
-            Device::Tablet => ["qemu-xhci", "usb-tablet"].into_iter().for_each(|name| self.option("device", name)),
+            Device::Tablet => ["qemu-xhci", "usb-tablet"]
+                .into_iter()
+                .for_each(|name| self.option("device", name)),
             Device::Panic => self.option("device", "pvpanic"),
             Device::ScsiController => self.scsi_controller(),
             Device::Volumes => self.volumes(),
@@ -215,12 +323,26 @@ impl Builder<'_> {
     fn plugged_hardware(&mut self) {
         let machine = self.machine;
         for cpu in &machine.plugged_cpus {
-            let address: String = cpu.address.0.iter().map(|(name, number)| format!(",{name}={number}")).collect();
+            let address: String = cpu
+                .address
+                .0
+                .iter()
+                .map(|(name, number)| format!(",{name}={number}"))
+                .collect();
             self.option("device", format!("{}{address}", cpu.driver));
         }
         for dimm in &machine.dimms {
-            self.option("object", format!("memory-backend-ram,id={},size={}", dimm.backend, dimm.bytes));
-            self.option("device", format!("pc-dimm,memdev={},slot={},addr={}", dimm.backend, dimm.slot, dimm.address));
+            self.option(
+                "object",
+                format!("memory-backend-ram,id={},size={}", dimm.backend, dimm.bytes),
+            );
+            self.option(
+                "device",
+                format!(
+                    "pc-dimm,memdev={},slot={},addr={}",
+                    dimm.backend, dimm.slot, dimm.address
+                ),
+            );
         }
     }
 
@@ -229,7 +351,9 @@ impl Builder<'_> {
             Origin::Boot => {}
             Origin::Host(_) => self.option("incoming", "defer"),
             Origin::File(_) => {
-                let fd = self.drives.inherit(Path::new(MEMORY_FILE), FileAccess::Stream);
+                let fd = self
+                    .drives
+                    .inherit(Path::new(MEMORY_FILE), FileAccess::Stream);
                 self.option("incoming", format!("fd:{fd}"));
             }
         }
@@ -250,23 +374,39 @@ impl Builder<'_> {
                 self.option("add-fd", format!("fd={fd},set={fd}"));
             }
         }
-        for (fd, chardev) in (FIRST_FILE_FD..).skip(accesses.len()).zip(["monitor1", AGENT_CHARDEV]) {
-            self.option("chardev", format!("socket,id={chardev},fd={fd},server=on,wait=off"));
+        for (fd, chardev) in (FIRST_FILE_FD..)
+            .skip(accesses.len())
+            .zip(["monitor1", AGENT_CHARDEV])
+        {
+            self.option(
+                "chardev",
+                format!("socket,id={chardev},fd={fd},server=on,wait=off"),
+            );
         }
         self.option("mon", "chardev=monitor1,mode=control");
-        let fd = (FIRST_FILE_FD..).nth(accesses.len() + 2).unwrap_or_default();
+        let fd = (FIRST_FILE_FD..)
+            .nth(accesses.len() + 2)
+            .unwrap_or_default();
         self.option("chardev", format!("socket,id=monitor2,fd={fd}"));
         self.option("mon", "chardev=monitor2,mode=control");
 
-        let is_paused = self.backends.launch.lease.is_some() || self.backends.origin != Origin::Boot;
+        let is_paused =
+            self.backends.launch.lease.is_some() || self.backends.origin != Origin::Boot;
         self.argv.extend(is_paused.then(|| "-S".to_owned()));
-        self.argv.extend(["-no-reboot", "-nodefaults", "-no-user-config"].map(str::to_owned));
+        self.argv
+            .extend(["-no-reboot", "-nodefaults", "-no-user-config"].map(str::to_owned));
     }
 }
 
 /// Returns QEMU's notation of a published port.
 pub(super) fn forward_rule(port: &PortForward) -> String {
-    format!("{}:{}:{}-:{}", port.protocol.name(), port.host_addr, port.host_port, port.guest_port)
+    format!(
+        "{}:{}:{}-:{}",
+        port.protocol.name(),
+        port.host_addr,
+        port.host_port,
+        port.guest_port
+    )
 }
 
 #[cfg(test)]
@@ -296,7 +436,10 @@ mod tests {
             },
         );
 
-        let words = line.argv.iter().map(|word| format!("{}{word}", if word.starts_with('-') { '\n' } else { ' ' }));
+        let words = line
+            .argv
+            .iter()
+            .map(|word| format!("{}{word}", if word.starts_with('-') { '\n' } else { ' ' }));
         let mut text = words.collect::<String>().trim_start().to_owned() + "\n";
         for (fd, file) in (FIRST_FILE_FD..).zip(line.files) {
             text += &format!("{fd} {:?} {}\n", file.handing, file.path.display());
@@ -305,22 +448,46 @@ mod tests {
             text += &format!("{}\n", serde_json::to_value(step).unwrap());
         }
 
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/qemu/testdata").join(name);
+        let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("src/qemu/testdata")
+            .join(name);
         if std::env::var_os("BLIXARD_UPDATE_TESTDATA").is_some() {
             std::fs::write(&path, &text).unwrap();
         }
-        assert_eq!(text, std::fs::read_to_string(&path).unwrap(), "{name}: set BLIXARD_UPDATE_TESTDATA to accept");
+        assert_eq!(
+            text,
+            std::fs::read_to_string(&path).unwrap(),
+            "{name}: set BLIXARD_UPDATE_TESTDATA to accept"
+        );
     }
 
     fn everything(mut launch: Launch) -> Launch {
         launch.name = "web, the first".into();
-        launch.disks = vec![Disk::new(launch.disks.pop().and_then(|disk| disk.base), Some(10 << 30))];
+        launch.disks = vec![Disk::new(
+            launch.disks.pop().and_then(|disk| disk.base),
+            Some(10 << 30),
+        )];
         launch.volumes = vec![Volume::new("0a", "data", 1 << 30)];
-        launch.seed = Some(Seed { hostname: "web".into(), instance_id: "i-1".into(), ..Seed::default() });
-        let port =
-            PortForward { host_addr: [127, 0, 0, 1].into(), host_port: 8080, guest_port: 80, protocol: Protocol::Tcp };
-        launch.network_cards[0].publish =
-            vec![port, PortForward { host_port: 5353, guest_port: 53, protocol: Protocol::Udp, ..port }];
+        launch.seed = Some(Seed {
+            hostname: "web".into(),
+            instance_id: "i-1".into(),
+            ..Seed::default()
+        });
+        let port = PortForward {
+            host_addr: [127, 0, 0, 1].into(),
+            host_port: 8080,
+            guest_port: 80,
+            protocol: Protocol::Tcp,
+        };
+        launch.network_cards[0].publish = vec![
+            port,
+            PortForward {
+                host_port: 5353,
+                guest_port: 53,
+                protocol: Protocol::Udp,
+                ..port
+            },
+        ];
         launch
     }
 
@@ -329,28 +496,88 @@ mod tests {
         let (tcg, kvm) = (&host(Accelerator::Tcg), &host(Accelerator::Kvm));
         check("kernel-tcg.txt", &sample(), tcg, true);
         check("kernel-kvm.txt", &sample(), kvm, true);
-        check("kernel-everything-tcg.txt", &everything(sample()), tcg, true);
-        check("kernel-q35-kvm.txt", &everything(sample()), &Host { has_microvm: false, ..kvm.clone() }, true);
+        check(
+            "kernel-everything-tcg.txt",
+            &everything(sample()),
+            tcg,
+            true,
+        );
+        check(
+            "kernel-q35-kvm.txt",
+            &everything(sample()),
+            &Host {
+                has_microvm: false,
+                ..kvm.clone()
+            },
+            true,
+        );
 
-        let over = |base| Launch { kernel: None, disks: vec![Disk::new(Some(base), None)], ..sample() };
-        let base = BaseDisk { path: "/images/a, b.qcow2".into(), format: DiskFormat::Qcow2, lazy: None };
-        let lazy = Some(LazyBase { server: "/run/lazy".into(), virtual_bytes: 1 << 30, patience_s: 120 });
-        let lazily = over(BaseDisk { lazy, ..base.clone() });
+        let over = |base| Launch {
+            kernel: None,
+            disks: vec![Disk::new(Some(base), None)],
+            ..sample()
+        };
+        let base = BaseDisk {
+            path: "/images/a, b.qcow2".into(),
+            format: DiskFormat::Qcow2,
+            lazy: None,
+        };
+        let lazy = Some(LazyBase {
+            server: "/run/lazy".into(),
+            virtual_bytes: 1 << 30,
+            patience_s: 120,
+        });
+        let lazily = over(BaseDisk {
+            lazy,
+            ..base.clone()
+        });
         check("disk-lazy-tcg.txt", &lazily, tcg, true);
         check("disk-lazy-old-tcg.txt", &lazily, tcg, false);
         check("disk-tcg.txt", &over(base.clone()), tcg, true);
-        check("disk-everything-kvm.txt", &everything(over(base)), kvm, true);
+        check(
+            "disk-everything-kvm.txt",
+            &everything(over(base)),
+            kvm,
+            true,
+        );
 
         let cdrom = Some(image("/images/installer.iso"));
-        let installer = Launch { kernel: None, cdrom, uefi: true, screen: true, uuid: Some([7; 16]), ..sample() };
-        let mut installer = everything(Launch { memory_mib: 2048, ..installer });
+        let installer = Launch {
+            kernel: None,
+            cdrom,
+            uefi: true,
+            screen: true,
+            uuid: Some([7; 16]),
+            ..sample()
+        };
+        let mut installer = everything(Launch {
+            memory_mib: 2048,
+            ..installer
+        });
         check("cdrom-uefi-kvm.txt", &installer, kvm, true);
 
         let hardware = &mut installer.hardware;
         (hardware.disk_bus, hardware.secure_boot) = (blixard_core::DiskBus::Sata, Some(true));
-        (hardware.tpm, hardware.local_time, hardware.hyperv, hardware.huge_pages) = (true, true, true, true);
-        hardware.cds = vec![installer.cdrom.clone(), None, Some(image("/images/drivers.iso"))];
+        (
+            hardware.tpm,
+            hardware.local_time,
+            hardware.hyperv,
+            hardware.huge_pages,
+        ) = (true, true, true, true);
+        hardware.cds = vec![
+            installer.cdrom.clone(),
+            None,
+            Some(image("/images/drivers.iso")),
+        ];
         installer.network_cards[0].model = CardModel::E1000e;
-        check("windows-kvm.txt", &Launch { seed: None, ..installer }, kvm, true);
+        check(
+            "windows-kvm.txt",
+            &Launch {
+                seed: None,
+                ..installer
+            },
+            kvm,
+            true,
+        );
     }
 }

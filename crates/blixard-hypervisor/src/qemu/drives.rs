@@ -55,7 +55,10 @@ pub(super) struct Drives {
 
 impl Drives {
     pub(super) fn inherit(&mut self, path: &Path, handing: FileAccess) -> usize {
-        self.files.push(InheritedFile { path: path.to_owned(), handing });
+        self.files.push(InheritedFile {
+            path: path.to_owned(),
+            handing,
+        });
         FIRST_FILE_FD as usize + self.files.len() - 1
     }
 
@@ -66,12 +69,20 @@ impl Drives {
 
     /// Adds the file of a block device and returns the name of its descriptor set, which has the descriptor's number.
     fn fdset(&mut self, path: &Path, read_only: bool) -> String {
-        let handing = if read_only { FileAccess::ReadOnly } else { FileAccess::ReadWrite };
+        let handing = if read_only {
+            FileAccess::ReadOnly
+        } else {
+            FileAccess::ReadWrite
+        };
         format!("/dev/fdset/{}", self.inherit(path, handing))
     }
 
     pub(super) fn raw_file(&mut self, path: &Path, read_only: bool) -> BlockNode {
-        BlockNode::new(DiskFormat::Raw, Storage::file(self.fdset(path, read_only)), read_only)
+        BlockNode::new(
+            DiskFormat::Raw,
+            Storage::file(self.fdset(path, read_only)),
+            read_only,
+        )
     }
 
     /// Describes an image that is complete.
@@ -79,13 +90,24 @@ impl Drives {
         let filename = self.fdset(&image.path, true);
         image_node(
             image,
-            Storage::File { filename, node_name: None, read_only: None, discard: None, aio: aio(self.uses_io_uring) },
+            Storage::File {
+                filename,
+                node_name: None,
+                read_only: None,
+                discard: None,
+                aio: aio(self.uses_io_uring),
+            },
         )
     }
 
     /// Describes a VM's disk together with its base, so that QEMU follows no file name in a header. The last node is
     /// the disk.
-    pub(super) fn disk(&mut self, name: &str, base: Option<&BaseDisk>, has_open_timeout: bool) -> Vec<BlockNode> {
+    pub(super) fn disk(
+        &mut self,
+        name: &str,
+        base: Option<&BaseDisk>,
+        has_open_timeout: bool,
+    ) -> Vec<BlockNode> {
         let filename = self.fdset(Path::new(DISK_FILE), false);
         let uses_io_uring = self.uses_io_uring;
         let file = |node_name| writable_file(filename, node_name, uses_io_uring);
@@ -98,18 +120,31 @@ impl Drives {
         // overlay's header.
         let served = image_node(base, self.server(lazy, has_open_timeout)).named(SERVED_NODE);
         self.settling = Some(settling(name, base, uses_io_uring));
-        vec![served, overlay_node(name, file(Some(OVERLAY_NODE.into())), Some(Backing::Named(SERVED_NODE.into())))]
+        vec![
+            served,
+            overlay_node(
+                name,
+                file(Some(OVERLAY_NODE.into())),
+                Some(Backing::Named(SERVED_NODE.into())),
+            ),
+        ]
     }
 
     /// Describes the volume in a folder.
     pub(super) fn volume(&mut self, name: &str, folder: &Path) -> BlockNode {
-        volume_node(name, self.fdset(&folder.join(DISK_FILE), false), self.uses_io_uring)
+        volume_node(
+            name,
+            self.fdset(&folder.join(DISK_FILE), false),
+            self.uses_io_uring,
+        )
     }
 
     fn server(&mut self, lazy: &LazyBase, has_open_timeout: bool) -> Storage {
         let folder = self.inherit(&lazy.server, FileAccess::Folder);
         Storage::Nbd {
-            server: SocketAddress::Unix { path: format!("/proc/self/fd/{folder}/{LAZY_SOCKET}") },
+            server: SocketAddress::Unix {
+                path: format!("/proc/self/fd/{folder}/{LAZY_SOCKET}"),
+            },
             export: String::new(),
             read_only: true,
             reconnect_delay: lazy.patience_s,
@@ -124,17 +159,30 @@ fn aio(uses_io_uring: bool) -> Option<&'static str> {
 
 /// Describes a file that is written through the host's page cache. QEMU passes each flush of the guest on.
 fn writable_file(filename: String, node_name: Option<String>, uses_io_uring: bool) -> Storage {
-    Storage::File { filename, node_name, read_only: None, discard: Some(Discard::Unmap), aio: aio(uses_io_uring) }
+    Storage::File {
+        filename,
+        node_name,
+        read_only: None,
+        discard: Some(Discard::Unmap),
+        aio: aio(uses_io_uring),
+    }
 }
 
 pub(super) fn volume_node(name: &str, filename: String, uses_io_uring: bool) -> BlockNode {
-    overlay_node(name, writable_file(filename, None, uses_io_uring), Some(Backing::Nothing))
+    overlay_node(
+        name,
+        writable_file(filename, None, uses_io_uring),
+        Some(Backing::Nothing),
+    )
 }
 
 pub(super) fn image_node(image: &BaseDisk, file: Storage) -> BlockNode {
     // An image has no backing file. If its header names one, QEMU does not open it.
     let backing = (image.format == DiskFormat::Qcow2).then_some(Backing::Nothing);
-    BlockNode { backing, ..BlockNode::new(image.format, file, true) }
+    BlockNode {
+        backing,
+        ..BlockNode::new(image.format, file, true)
+    }
 }
 
 fn overlay_node(name: &str, file: Storage, backing: Option<Backing>) -> BlockNode {
@@ -150,19 +198,44 @@ fn overlay_node(name: &str, file: Storage, backing: Option<Backing>) -> BlockNod
 /// for some milliseconds.
 fn settling(disk: &str, base: &BaseDisk, uses_io_uring: bool) -> Settling {
     let filename = format!("/dev/fdset/{SETTLED_SET}");
-    let file =
-        Storage::File { filename, node_name: None, read_only: Some(true), discard: None, aio: aio(uses_io_uring) };
-    let overlay = overlay_node(disk, Storage::Named(OVERLAY_NODE.into()), Some(Backing::Named(SETTLED_NODE.into())));
+    let file = Storage::File {
+        filename,
+        node_name: None,
+        read_only: Some(true),
+        discard: None,
+        aio: aio(uses_io_uring),
+    };
+    let overlay = overlay_node(
+        disk,
+        Storage::Named(OVERLAY_NODE.into()),
+        Some(Backing::Named(SETTLED_NODE.into())),
+    );
 
     let steps = vec![
-        Request::new(&AddFd { fdset_id: SETTLED_SET }),
-        Request::new(&BlockdevAdd { node: image_node(base, file).named(SETTLED_NODE) }),
-        Request::new(&BlockdevReopen { options: vec![overlay] }),
-        Request::new(&BlockdevDel { node_name: SERVED_NODE.into() }),
+        Request::new(&AddFd {
+            fdset_id: SETTLED_SET,
+        }),
+        Request::new(&BlockdevAdd {
+            node: image_node(base, file).named(SETTLED_NODE),
+        }),
+        Request::new(&BlockdevReopen {
+            options: vec![overlay],
+        }),
+        Request::new(&BlockdevDel {
+            node_name: SERVED_NODE.into(),
+        }),
     ];
     let undo = vec![
-        Request::new(&BlockdevDel { node_name: SETTLED_NODE.into() }),
-        Request::new(&RemoveFd { fdset_id: SETTLED_SET }),
+        Request::new(&BlockdevDel {
+            node_name: SETTLED_NODE.into(),
+        }),
+        Request::new(&RemoveFd {
+            fdset_id: SETTLED_SET,
+        }),
     ];
-    Settling { base: base.path.clone(), steps, undo }
+    Settling {
+        base: base.path.clone(),
+        steps,
+        undo,
+    }
 }

@@ -46,7 +46,11 @@ struct Program {
 impl Program {
     fn at(path: &Path) -> io::Result<Program> {
         let meta = std::fs::metadata(path)?;
-        Ok(Program { path: path.to_owned(), inode: meta.ino(), changed_s: meta.ctime() })
+        Ok(Program {
+            path: path.to_owned(),
+            inode: meta.ino(),
+            changed_s: meta.ctime(),
+        })
     }
 }
 
@@ -58,26 +62,44 @@ impl Features {
             return Ok(known);
         }
 
-        let requests = [Request::named(&QueryMachines {}), Request::named(&QueryQmpSchema {})];
+        let requests = [
+            Request::named(&QueryMachines {}),
+            Request::named(&QueryQmpSchema {}),
+        ];
         let features = ask(path, &[], &requests, |output| read(program, output))?;
 
         // A build without io_uring ends at this option, and so does an older QEMU on a host that forbids it.
         let file = serde_json::json!({ "driver": "file", "node-name": "probe", "filename": path.to_string_lossy(), "read-only": true, "locking": "off", "aio": "io_uring" });
         let options = ["-blockdev".into(), file.to_string().into()];
-        let probe = ask(path, &options, &[Request::named(&QueryMachines {})], answer_in::<QueryMachines>);
-        Ok(Features { has_io_uring: probe.is_ok(), ..features })
+        let probe = ask(
+            path,
+            &options,
+            &[Request::named(&QueryMachines {})],
+            answer_in::<QueryMachines>,
+        );
+        Ok(Features {
+            has_io_uring: probe.is_ok(),
+            ..features
+        })
     }
 
     /// Returns true if a QEMU without privileges can use io_uring now.
     pub(super) fn can_use_io_uring(&self) -> bool {
-        let setting = |name| std::fs::read_to_string(Path::new("/proc/sys/kernel").join(name)).unwrap_or_default();
-        self.has_io_uring && kernel_has_io_uring(&setting("osrelease"), &setting("io_uring_disabled"))
+        let setting = |name| {
+            std::fs::read_to_string(Path::new("/proc/sys/kernel").join(name)).unwrap_or_default()
+        };
+        self.has_io_uring
+            && kernel_has_io_uring(&setting("osrelease"), &setting("io_uring_disabled"))
     }
 }
 
 /// Before Linux 5.15, rings count as locked memory, and their workers can outlive a killed process.
 fn kernel_has_io_uring(release: &str, disabled: &str) -> bool {
-    let version: Vec<u32> = release.split(['.', '-']).take(2).map_while(|number| number.parse().ok()).collect();
+    let version: Vec<u32> = release
+        .split(['.', '-'])
+        .take(2)
+        .map_while(|number| number.parse().ok())
+        .collect();
     version >= vec![5, 15] && matches!(disabled.trim(), "" | "0")
 }
 
@@ -90,21 +112,48 @@ pub(super) fn ask<T>(
 ) -> io::Result<T> {
     let mut command: Vec<OsString> = vec![path.into()];
     command.extend(
-        ["-machine", "none", "-nodefaults", "-no-user-config", "-display", "none", "-qmp", "stdio"].map(Into::into),
+        [
+            "-machine",
+            "none",
+            "-nodefaults",
+            "-no-user-config",
+            "-display",
+            "none",
+            "-qmp",
+            "stdio",
+        ]
+        .map(Into::into),
     );
     command.extend_from_slice(options);
-    let requests = [&[Request::new(&QmpCapabilities {})], requests, &[Request::new(&Quit {})]].concat();
+    let requests = [
+        &[Request::new(&QmpCapabilities {})],
+        requests,
+        &[Request::new(&Quit {})],
+    ]
+    .concat();
     let input: String = requests.iter().map(Request::line).collect();
     let output = process::run_tool(&command, input.as_bytes(), ANSWER_TIMEOUT)?;
     read(&output.stdout).ok_or_else(|| {
-        let stderr = if output.stderr.is_empty() { "it printed no error".to_owned() } else { output.stderr };
-        io::Error::other(format!("{} does not list its features: {stderr}", path.display()))
+        let stderr = if output.stderr.is_empty() {
+            "it printed no error".to_owned()
+        } else {
+            output.stderr
+        };
+        io::Error::other(format!(
+            "{} does not list its features: {stderr}",
+            path.display()
+        ))
     })
 }
 
 fn read(program: Program, output: &[u8]) -> Option<Features> {
-    let (machines, schema) = (answer_in::<QueryMachines>(output)?, answer_in::<QueryQmpSchema>(output)?);
-    let newest_pc = machines.iter().find(|machine| machine.alias.as_deref() == Some(Q35));
+    let (machines, schema) = (
+        answer_in::<QueryMachines>(output)?,
+        answer_in::<QueryQmpSchema>(output)?,
+    );
+    let newest_pc = machines
+        .iter()
+        .find(|machine| machine.alias.as_deref() == Some(Q35));
     let mut members = schema.iter().flat_map(|entry| &entry.members);
     Some(Features {
         program,
@@ -126,7 +175,13 @@ mod tests {
 
     #[test]
     fn io_uring_needs_a_recent_kernel_that_allows_it() {
-        let hosts = [("6.1.0-13-amd64", ""), ("5.15.0", "0\n"), ("5.10.0-26-amd64", ""), ("6.8.0", "1\n"), ("", "")];
+        let hosts = [
+            ("6.1.0-13-amd64", ""),
+            ("5.15.0", "0\n"),
+            ("5.10.0-26-amd64", ""),
+            ("6.8.0", "1\n"),
+            ("", ""),
+        ];
         assert_eq!(
             hosts.map(|(release, disabled)| kernel_has_io_uring(release, disabled)),
             [true, true, false, false, false]
@@ -135,7 +190,11 @@ mod tests {
 
     #[test]
     fn features_are_read_from_the_answers() {
-        let program = || Program { path: "/bin/qemu".into(), inode: 1, changed_s: 2 };
+        let program = || Program {
+            path: "/bin/qemu".into(),
+            inode: 1,
+            changed_s: 2,
+        };
         let answers = |machine: &str, command: &str, member: &str| {
             let lines = [
                 json!({ "QMP": { "version": {} } }),
@@ -148,12 +207,23 @@ mod tests {
                     { "name": "297", "meta-type": "object", "members": [{ "name": member }] },
                 ], "id": "query-qmp-schema" }),
             ];
-            lines.map(|line| format!("{line}\r\n")).concat().into_bytes()
+            lines
+                .map(|line| format!("{line}\r\n"))
+                .concat()
+                .into_bytes()
         };
-        let new = read(program(), &answers("microvm", "blockdev-reopen", "open-timeout")).unwrap();
+        let new = read(
+            program(),
+            &answers("microvm", "blockdev-reopen", "open-timeout"),
+        )
+        .unwrap();
         assert!(new.has_microvm && new.can_reopen && new.has_open_timeout);
         assert_eq!(new.pc_type, "pc-q35-10.0");
-        let old = read(program(), &answers("pc", "x-blockdev-reopen", "reconnect-delay")).unwrap();
+        let old = read(
+            program(),
+            &answers("pc", "x-blockdev-reopen", "reconnect-delay"),
+        )
+        .unwrap();
         assert!(!old.has_microvm && !old.can_reopen && !old.has_open_timeout);
         assert_eq!(read(program(), br#"{"QMP": {}}"#), None);
     }

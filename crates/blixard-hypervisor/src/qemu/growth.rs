@@ -18,8 +18,8 @@ use crate::host::cgroup;
 use crate::launch::Launch;
 use crate::qmp::Session;
 use crate::qmp::agent::{
-    GuestGetMemoryBlockInfo, GuestGetMemoryBlocks, GuestGetVcpus, GuestSetMemoryBlocks, GuestSetVcpus, MemoryBlock,
-    Vcpu,
+    GuestGetMemoryBlockInfo, GuestGetMemoryBlocks, GuestGetVcpus, GuestSetMemoryBlocks,
+    GuestSetVcpus, MemoryBlock, Vcpu,
 };
 
 /// Time limit for a guest to use its new hardware, and the interval at which it is asked.
@@ -27,7 +27,12 @@ const ONLINE_TIMEOUT: Duration = Duration::from_secs(15);
 const ONLINE_POLL: Duration = Duration::from_millis(100);
 
 impl QemuDriver {
-    pub(super) fn grow_running(&self, vm: &str, vcpus: u32, memory_mib: u64) -> Result<(), GuestError> {
+    pub(super) fn grow_running(
+        &self,
+        vm: &str,
+        vcpus: u32,
+        memory_mib: u64,
+    ) -> Result<(), GuestError> {
         let vm_lock = self.root.vm_lock(vm);
         let lock = || vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let (folder, run) = {
@@ -36,8 +41,18 @@ impl QemuDriver {
             if (launch.vcpus, launch.memory_mib) == (vcpus, memory_mib) {
                 return Ok(());
             }
-            let run = folder.guard().map_err(io::Error::other)?.map(|record| record.hypervisor);
-            self.plug(&folder, &Launch { vcpus, memory_mib, ..launch })?;
+            let run = folder
+                .guard()
+                .map_err(io::Error::other)?
+                .map(|record| record.hypervisor);
+            self.plug(
+                &folder,
+                &Launch {
+                    vcpus,
+                    memory_mib,
+                    ..launch
+                },
+            )?;
             (folder, run)
         };
 
@@ -45,20 +60,35 @@ impl QemuDriver {
         wait_until_online(&folder, vcpus, memory_mib)?;
 
         let _locked = lock();
-        if folder.guard().map_err(io::Error::other)?.map(|record| record.hypervisor) != run {
+        if folder
+            .guard()
+            .map_err(io::Error::other)?
+            .map(|record| record.hypervisor)
+            != run
+        {
             return Err(GuestError::NotRunning);
         }
-        Ok(folder.write_launch(&Launch { vcpus, memory_mib, ..recorded_launch(&folder)? })?)
+        Ok(folder.write_launch(&Launch {
+            vcpus,
+            memory_mib,
+            ..recorded_launch(&folder)?
+        })?)
     }
 
     /// Gives QEMU the hardware that it lacks for a launch. Changes nothing unless all of it is possible.
     fn plug(&self, folder: &Folder, launch: &Launch) -> Result<(), GuestError> {
         let has_agent = agent(folder)?.is_some();
         let mut monitor = monitor(folder)?;
-        let missing = Missing::of(&Hardware::read(&mut monitor)?, launch.vcpus, launch.memory_mib);
+        let missing = Missing::of(
+            &Hardware::read(&mut monitor)?,
+            launch.vcpus,
+            launch.memory_mib,
+        );
         let missing = missing.map_err(GuestError::NeedsRestart)?;
         if !has_agent {
-            return Err(GuestError::NeedsRestart("only a guest with a running guest agent can grow"));
+            return Err(GuestError::NeedsRestart(
+                "only a guest with a running guest agent can grow",
+            ));
         }
         let machine = Machine::read(folder)?;
 
@@ -67,7 +97,9 @@ impl QemuDriver {
         let plugged = missing.plug(&mut monitor);
 
         // A part of the hardware may have been added before an error.
-        let recorded = machine.map_or(Ok(()), |machine| with_plugged_hardware(machine, &mut monitor)?.write(folder));
+        let recorded = machine.map_or(Ok(()), |machine| {
+            with_plugged_hardware(machine, &mut monitor)?.write(folder)
+        });
         Ok(plugged.and(recorded)?)
     }
 }
@@ -76,10 +108,15 @@ fn wait_until_online(folder: &Folder, vcpus: u32, memory_mib: u64) -> Result<(),
     let deadline = Instant::now() + ONLINE_TIMEOUT;
     loop {
         let attempt = || {
-            let mut agent = agent(folder)?.ok_or_else(|| io::Error::other("its agent has ended"))?;
-            let (has_vcpus, has_mib) = (switch_on_vcpus(&mut agent)?, switch_on_memory(&mut agent)?);
+            let mut agent =
+                agent(folder)?.ok_or_else(|| io::Error::other("its agent has ended"))?;
+            let (has_vcpus, has_mib) =
+                (switch_on_vcpus(&mut agent)?, switch_on_memory(&mut agent)?);
             if has_vcpus < vcpus as usize || has_mib < memory_mib {
-                return Err(io::Error::other(format!("it has {has_vcpus} processors and {has_mib} MiB")).into());
+                return Err(io::Error::other(format!(
+                    "it has {has_vcpus} processors and {has_mib} MiB"
+                ))
+                .into());
             }
             Ok::<_, GuestError>(())
         };
@@ -93,9 +130,18 @@ fn wait_until_online(folder: &Folder, vcpus: u32, memory_mib: u64) -> Result<(),
 
 /// Switches on all CPUs of a guest. Returns the number of those that were on before.
 fn switch_on_vcpus(agent: &mut Session) -> io::Result<usize> {
-    let (on, off): (Vec<_>, Vec<_>) = agent.execute(&GuestGetVcpus {})?.into_iter().partition(|vcpu| vcpu.online);
+    let (on, off): (Vec<_>, Vec<_>) = agent
+        .execute(&GuestGetVcpus {})?
+        .into_iter()
+        .partition(|vcpu| vcpu.online);
     if !off.is_empty() {
-        let vcpus = off.into_iter().map(|vcpu| Vcpu { online: true, ..vcpu }).collect();
+        let vcpus = off
+            .into_iter()
+            .map(|vcpu| Vcpu {
+                online: true,
+                ..vcpu
+            })
+            .collect();
         agent.execute(&GuestSetVcpus { vcpus })?;
     }
     Ok(on.len())
@@ -106,7 +152,13 @@ fn switch_on_memory(agent: &mut Session) -> io::Result<u64> {
     let blocks = agent.execute(&GuestGetMemoryBlocks {})?;
     let (on, off): (Vec<_>, Vec<_>) = blocks.into_iter().partition(|block| block.online);
     if !off.is_empty() {
-        let mem_blks = off.into_iter().map(|block| MemoryBlock { online: true, ..block }).collect();
+        let mem_blks = off
+            .into_iter()
+            .map(|block| MemoryBlock {
+                online: true,
+                ..block
+            })
+            .collect();
         agent.execute(&GuestSetMemoryBlocks { mem_blks })?;
     }
     Ok((on.len() as u64).saturating_mul(agent.execute(&GuestGetMemoryBlockInfo {})?.size) >> 20)

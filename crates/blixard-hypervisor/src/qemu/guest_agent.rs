@@ -7,7 +7,9 @@ use serde_json::Value;
 
 use crate::guest::GuestFacts;
 use crate::qmp::Session;
-use crate::qmp::agent::{GuestFileClose, GuestFileOpen, GuestFileRead, GuestNetworkGetInterfaces, Interface};
+use crate::qmp::agent::{
+    GuestFileClose, GuestFileOpen, GuestFileRead, GuestNetworkGetInterfaces, Interface,
+};
 
 /// File in which cloud-init records its stages.
 const STATUS_FILE: &str = "/run/cloud-init/status.json";
@@ -25,18 +27,31 @@ pub(super) fn facts(agent: &mut Session) -> io::Result<GuestFacts> {
 
 fn read_status(agent: &mut Session) -> io::Result<Value> {
     let handle = agent.execute(&GuestFileOpen { path: STATUS_FILE })?;
-    let read = agent.execute(&GuestFileRead { handle, count: STATUS_BYTES_MAX });
+    let read = agent.execute(&GuestFileRead {
+        handle,
+        count: STATUS_BYTES_MAX,
+    });
     agent.execute(&GuestFileClose { handle })?;
-    let content = BASE64.decode(read?.buf_b64.as_bytes()).map_err(io::Error::other)?;
+    let content = BASE64
+        .decode(read?.buf_b64.as_bytes())
+        .map_err(io::Error::other)?;
     Ok(serde_json::from_slice(&content)?)
 }
 
 pub(crate) fn facts_of(interfaces: &[Interface], status: Option<&Value>) -> GuestFacts {
-    let addresses = interfaces.iter().flat_map(|interface| &interface.ip_addresses);
+    let addresses = interfaces
+        .iter()
+        .flat_map(|interface| &interface.ip_addresses);
     let stages = status.map(|status| STAGES.map(|stage| &status["v1"][stage]));
-    let mut errors = stages.into_iter().flatten().filter_map(|stage| stage["errors"].as_array()).flatten();
+    let mut errors = stages
+        .into_iter()
+        .flatten()
+        .filter_map(|stage| stage["errors"].as_array())
+        .flatten();
     GuestFacts {
-        addresses: addresses.filter_map(|address| address.ip_address.parse().ok()).collect(),
+        addresses: addresses
+            .filter_map(|address| address.ip_address.parse().ok())
+            .collect(),
         is_configured: stages.map(|[.., last]| !last["finished"].is_null()),
         configuration_error: errors.find_map(Value::as_str).map(str::to_owned),
         ..GuestFacts::default()
@@ -61,9 +76,15 @@ mod tests {
         } });
         let facts = facts_of(&interfaces, Some(&status));
         assert_eq!(facts.addresses, [std::net::IpAddr::from([10, 0, 2, 15])]);
-        assert_eq!((facts.is_configured, facts.configuration_error.as_deref()), (Some(false), Some("no such user")));
+        assert_eq!(
+            (facts.is_configured, facts.configuration_error.as_deref()),
+            (Some(false), Some("no such user"))
+        );
         status["v1"]["modules-final"]["finished"] = json!(9.5);
-        assert_eq!(facts_of(&interfaces, Some(&status)).is_configured, Some(true));
+        assert_eq!(
+            facts_of(&interfaces, Some(&status)).is_configured,
+            Some(true)
+        );
         assert_eq!(facts_of(&[], None), GuestFacts::default());
     }
 }

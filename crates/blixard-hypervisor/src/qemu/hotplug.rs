@@ -5,8 +5,8 @@ use std::io;
 use super::machine::{Dimm, Machine, PluggedCpu};
 use crate::qmp::Session;
 use crate::qmp::commands::{
-    AddCpu, AddDimm, AddMemory, CpuSlot, GetMemoryLimits, ObjectDel, QueryAcpiOspmStatus, QueryCpusFast,
-    QueryHotpluggableCpus, QueryMemoryDevices, QueryMemorySizeSummary,
+    AddCpu, AddDimm, AddMemory, CpuSlot, GetMemoryLimits, ObjectDel, QueryAcpiOspmStatus,
+    QueryCpusFast, QueryHotpluggableCpus, QueryMemoryDevices, QueryMemorySizeSummary,
 };
 
 /// Unit in which Linux takes new memory.
@@ -30,16 +30,26 @@ impl Hardware {
         // Machines without room refuse these three commands.
         let cpu_slots = cpu_slots(monitor).unwrap_or_default();
         let acpi_slots = monitor.execute(&QueryAcpiOspmStatus {}).unwrap_or_default();
-        let limits = monitor.execute(&GetMemoryLimits { path: "/machine", property: "memory" });
+        let limits = monitor.execute(&GetMemoryLimits {
+            path: "/machine",
+            property: "memory",
+        });
 
         let sizes = monitor.execute(&QueryMemorySizeSummary {})?;
         let dimms = monitor.execute(&QueryMemoryDevices {})?.len();
         Ok(Self {
             vcpus: monitor.execute(&QueryCpusFast {})?.len(),
-            free_cpu_slots: cpu_slots.into_iter().filter(|slot| slot.qom_path.is_none()).collect(),
+            free_cpu_slots: cpu_slots
+                .into_iter()
+                .filter(|slot| slot.qom_path.is_none())
+                .collect(),
             memory_mib: (sizes.base_memory >> 20) + (sizes.plugged_memory >> 20),
             memory_mib_max: limits.map_or(0, |limits| limits.max_size >> 20),
-            has_free_memory_slot: acpi_slots.iter().filter(|slot| slot.slot_type == "DIMM").count() > dimms,
+            has_free_memory_slot: acpi_slots
+                .iter()
+                .filter(|slot| slot.slot_type == "DIMM")
+                .count()
+                > dimms,
         })
     }
 }
@@ -47,7 +57,8 @@ impl Hardware {
 /// Returns all slots for CPUs, in the order in which they are filled.
 fn cpu_slots(monitor: &mut Session) -> io::Result<Vec<CpuSlot>> {
     let mut slots = monitor.execute(&QueryHotpluggableCpus {})?;
-    slots.sort_by_key(|slot| ["socket-id", "core-id"].map(|name| slot.address.0.get(name).copied()));
+    slots
+        .sort_by_key(|slot| ["socket-id", "core-id"].map(|name| slot.address.0.get(name).copied()));
     Ok(slots)
 }
 
@@ -64,7 +75,9 @@ impl Missing {
     /// Returns the hardware that a guest lacks for a size, or the reason why it cannot get that.
     pub(super) fn of(has: &Hardware, vcpus: u32, memory_mib: u64) -> Result<Self, &'static str> {
         const NO_ROOM: &str = "the guest was started without room for this size";
-        let more = (vcpus as usize).checked_sub(has.vcpus).zip(memory_mib.checked_sub(has.memory_mib));
+        let more = (vcpus as usize)
+            .checked_sub(has.vcpus)
+            .zip(memory_mib.checked_sub(has.memory_mib));
         let (more_vcpus, more_mib) = more.ok_or("a running guest cannot shrink")?;
         if more_mib > 0 && !(has.has_free_memory_slot && memory_mib <= has.memory_mib_max) {
             return Err(NO_ROOM);
@@ -73,8 +86,16 @@ impl Missing {
             return Err("the memory of a running guest grows in steps of 128 MiB");
         }
 
-        let cpus = has.free_cpu_slots.get(..more_vcpus).ok_or(NO_ROOM)?.to_vec();
-        Ok(Self { cpus, memory_mib: more_mib, backend: format!("memory{memory_mib}") })
+        let cpus = has
+            .free_cpu_slots
+            .get(..more_vcpus)
+            .ok_or(NO_ROOM)?
+            .to_vec();
+        Ok(Self {
+            cpus,
+            memory_mib: more_mib,
+            backend: format!("memory{memory_mib}"),
+        })
     }
 
     pub(super) fn plug(self, monitor: &mut Session) -> io::Result<()> {
@@ -82,10 +103,20 @@ impl Missing {
             let id = || self.backend.clone();
             // An earlier call may have ended between the two commands.
             let _ = monitor.execute(&ObjectDel { id: id() });
-            monitor.execute(&AddMemory { qom_type: "memory-backend-ram", id: id(), size: self.memory_mib << 20 })?;
-            monitor.execute(&AddDimm { driver: "pc-dimm", memdev: id() })?;
+            monitor.execute(&AddMemory {
+                qom_type: "memory-backend-ram",
+                id: id(),
+                size: self.memory_mib << 20,
+            })?;
+            monitor.execute(&AddDimm {
+                driver: "pc-dimm",
+                memdev: id(),
+            })?;
         }
-        for CpuSlot { driver, address, .. } in self.cpus {
+        for CpuSlot {
+            driver, address, ..
+        } in self.cpus
+        {
             monitor.execute(&AddCpu { driver, address })?;
         }
         Ok(())
@@ -94,27 +125,58 @@ impl Missing {
 
 /// Returns a machine with the CPUs and DIMMs that its QEMU has got since its start. QEMU chooses their addresses, and an
 /// interrupted call may have added some, so the lists come from QEMU.
-pub(super) fn with_plugged_hardware(mut machine: Machine, monitor: &mut Session) -> io::Result<Machine> {
+pub(super) fn with_plugged_hardware(
+    mut machine: Machine,
+    monitor: &mut Session,
+) -> io::Result<Machine> {
     if machine.vcpus_max.is_some() {
-        let is_added = |slot: &CpuSlot| slot.qom_path.as_ref().is_some_and(|path| path.starts_with(ADDED_DEVICES));
+        let is_added = |slot: &CpuSlot| {
+            slot.qom_path
+                .as_ref()
+                .is_some_and(|path| path.starts_with(ADDED_DEVICES))
+        };
         let added = cpu_slots(monitor)?.into_iter().filter(is_added);
-        machine.plugged_cpus = added.map(|CpuSlot { driver, address, .. }| PluggedCpu { driver, address }).collect();
+        machine.plugged_cpus = added
+            .map(
+                |CpuSlot {
+                     driver, address, ..
+                 }| PluggedCpu { driver, address },
+            )
+            .collect();
     }
 
-    let dimms = monitor.execute(&QueryMemoryDevices {})?.into_iter().map(|device| Dimm {
-        backend: device.data.memdev.rsplit('/').next().unwrap_or_default().to_owned(),
-        bytes: device.data.size,
-        slot: device.data.slot,
-        address: device.data.addr,
-    });
+    let dimms = monitor
+        .execute(&QueryMemoryDevices {})?
+        .into_iter()
+        .map(|device| Dimm {
+            backend: device
+                .data
+                .memdev
+                .rsplit('/')
+                .next()
+                .unwrap_or_default()
+                .to_owned(),
+            bytes: device.data.size,
+            slot: device.data.slot,
+            address: device.data.addr,
+        });
     machine.dimms = dimms.collect();
 
     // A guest may have taken over its QEMU. A comma in one of these names would add options to a later command line.
-    let is_plain = |name: &String| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-    let are_cpus =
-        |cpu: &PluggedCpu| is_plain(&cpu.driver) && cpu.driver.ends_with("-cpu") && cpu.address.0.keys().all(is_plain);
-    if !(machine.plugged_cpus.iter().all(are_cpus) && machine.dimms.iter().all(|dimm| is_plain(&dimm.backend))) {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "QEMU lists a CPU or DIMM with an invalid name"));
+    let is_plain = |name: &String| {
+        name.bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+    };
+    let are_cpus = |cpu: &PluggedCpu| {
+        is_plain(&cpu.driver) && cpu.driver.ends_with("-cpu") && cpu.address.0.keys().all(is_plain)
+    };
+    if !(machine.plugged_cpus.iter().all(are_cpus)
+        && machine.dimms.iter().all(|dimm| is_plain(&dimm.backend)))
+    {
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "QEMU lists a CPU or DIMM with an invalid name",
+        ));
     }
     Ok(machine)
 }

@@ -24,18 +24,26 @@ impl QemuDriver {
         let ordered = guard::order_kill(folder);
         if let Some(guard) = guard {
             // A guard that refuses the order may be about to end, and still has to write its exit record.
-            let timeout = if ordered.is_ok() { KILL_TIMEOUT } else { ENDING_TIMEOUT };
+            let timeout = if ordered.is_ok() {
+                KILL_TIMEOUT
+            } else {
+                ENDING_TIMEOUT
+            };
             if !guard.wait(timeout) {
                 guard.kill()?;
             }
             if !guard.wait(KILL_TIMEOUT) {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, "the guard does not end"));
+                return Err(io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    "the guard does not end",
+                ));
             }
         }
         match hypervisor {
-            Some(hypervisor) if !hypervisor.wait(KILL_TIMEOUT) => {
-                Err(io::Error::new(io::ErrorKind::TimedOut, "the hypervisor does not end"))
-            }
+            Some(hypervisor) if !hypervisor.wait(KILL_TIMEOUT) => Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "the hypervisor does not end",
+            )),
             _ => Ok(()),
         }
     }
@@ -43,7 +51,11 @@ impl QemuDriver {
     pub(super) fn kill_locked(&self, vm: &str) -> Result<(), StopError> {
         let unknown = || StopError::Unknown { vm: vm.to_owned() };
         let folder = self.folder(vm).ok_or_else(unknown)?;
-        self.end_run(&folder, vm).map_err(|source| StopError::Guard { doing: format!("kill vm {vm}"), source })
+        self.end_run(&folder, vm)
+            .map_err(|source| StopError::Guard {
+                doing: format!("kill vm {vm}"),
+                source,
+            })
     }
 
     /// Ends the run in a folder. The caller holds the VM's lock.
@@ -64,7 +76,10 @@ fn end_unrecorded(folder: &Folder) -> io::Result<()> {
     let deadline = Instant::now() + KILL_TIMEOUT;
     while folder.lock()?.is_none() {
         if Instant::now() >= deadline {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "the guard does not end"));
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "the guard does not end",
+            ));
         }
         std::thread::sleep(LOCK_POLL);
     }

@@ -33,7 +33,10 @@ const LEFTOVER_TIMEOUT: Duration = Duration::from_secs(5);
 const ADOPT_POLL: Duration = Duration::from_millis(20);
 
 /// Returns the guest that a launch continues. Fails if it has to continue one that is not there.
-fn saved_guest(folder: &Folder, launch: &Launch) -> Result<Option<crate::GuestDescription>, LaunchError> {
+fn saved_guest(
+    folder: &Folder,
+    launch: &Launch,
+) -> Result<Option<crate::GuestDescription>, LaunchError> {
     match SavedGuest::for_launch(folder, launch) {
         Ok(None) if launch.resumes_run.is_some() => {
             let next_step = format!("`blixard vm restart {}` boots it", launch.name);
@@ -41,35 +44,59 @@ fn saved_guest(folder: &Folder, launch: &Launch) -> Result<Option<crate::GuestDe
                 detail: format!("the guest's memory was not saved, or is lost: {next_step}"),
             })
         }
-        read => read.map_err(|source| LaunchError::Prepare { doing: "read the saved guest".to_owned(), source }),
+        read => read.map_err(|source| LaunchError::Prepare {
+            doing: "read the saved guest".to_owned(),
+            source,
+        }),
     }
 }
 
 impl QemuDriver {
     /// Launches a run. The caller holds the vm's lock.
     pub(super) fn launch_locked(&self, launch: &Launch) -> Result<(), LaunchError> {
-        let context = |doing: &'static str| move |source| LaunchError::Prepare { doing: doing.to_owned(), source };
+        let context = |doing: &'static str| {
+            move |source| LaunchError::Prepare {
+                doing: doing.to_owned(),
+                source,
+            }
+        };
         let folder = self
             .root
             .folder(&launch.vm)
-            .ok_or_else(|| LaunchError::Unsuitable { detail: format!("{} is not a vm id", launch.vm) })?;
+            .ok_or_else(|| LaunchError::Unsuitable {
+                detail: format!("{} is not a vm id", launch.vm),
+            })?;
         self.reap();
         if self.is_running_already(&folder, launch)? {
             return Ok(());
         }
         // This needs the record of the last run, which `clear_run` deletes.
         end_leftover(&folder).map_err(|detail| LaunchError::Hypervisor { detail })?;
-        folder.create().map_err(context("create the folder of the vm"))?;
+        folder
+            .create()
+            .map_err(context("create the folder of the vm"))?;
         // The new launch is recorded first, so that the remaining files of the last run no longer count.
-        folder.write_launch(launch).map_err(context("write spec.json"))?;
+        folder
+            .write_launch(launch)
+            .map_err(context("write spec.json"))?;
         folder.mark_disk().map_err(context("write disk.made"))?;
-        folder.clear_run().map_err(context("delete the files of the last run"))?;
+        folder
+            .clear_run()
+            .map_err(context("delete the files of the last run"))?;
         let result = saved_guest(&folder, launch).and_then(|saved| {
-            let launch = &saved.as_ref().map_or_else(|| launch.clone(), |guest| guest.adapt(launch));
+            let launch = &saved
+                .as_ref()
+                .map_or_else(|| launch.clone(), |guest| guest.adapt(launch));
             if saved.is_some() {
-                folder.write_launch(launch).map_err(context("write spec.json"))?;
+                folder
+                    .write_launch(launch)
+                    .map_err(context("write spec.json"))?;
             }
-            let plan = self.prepare(&folder, launch, saved.as_ref().map(|guest| (guest, Place::Volumes)))?;
+            let plan = self.prepare(
+                &folder,
+                launch,
+                saved.as_ref().map(|guest| (guest, Place::Volumes)),
+            )?;
             self.start_guard(&folder, &plan)
         });
         if let Err(error) = &result {
@@ -85,9 +112,14 @@ impl QemuDriver {
                 LaunchCheck::RunsAlready => return Ok(true),
                 LaunchCheck::MayStart => return Ok(false),
                 // An earlier process started this launch, and its guard will soon record the result.
-                LaunchCheck::Starting if Instant::now() < deadline => std::thread::sleep(ADOPT_POLL),
+                LaunchCheck::Starting if Instant::now() < deadline => {
+                    std::thread::sleep(ADOPT_POLL)
+                }
                 LaunchCheck::Starting => {
-                    return Err(LaunchError::AnotherRun { epoch: seen.epoch, run: seen.run });
+                    return Err(LaunchError::AnotherRun {
+                        epoch: seen.epoch,
+                        run: seen.run,
+                    });
                 }
             }
         }
@@ -95,33 +127,47 @@ impl QemuDriver {
     }
 
     pub(super) fn start_guard(&self, folder: &Folder, plan: &Plan) -> Result<(), LaunchError> {
-        let failed = |doing: &str, error: io::Error| LaunchError::Hypervisor { detail: format!("{doing}: {error}") };
-        let stderr = folder.create_guard_stderr().map_err(|error| failed("open guard.stderr", error))?;
+        let failed = |doing: &str, error: io::Error| LaunchError::Hypervisor {
+            detail: format!("{doing}: {error}"),
+        };
+        let stderr = folder
+            .create_guard_stderr()
+            .map_err(|error| failed("open guard.stderr", error))?;
         let mut guard = process::spawn_guard(&self.guard_command, folder.path(), stderr)
             .map_err(|error| failed("start the guard", error))?;
-        let report =
-            guard.stdout.take().ok_or(io::ErrorKind::BrokenPipe.into()).and_then(|stdout| read_report(stdout, plan));
+        let report = guard
+            .stdout
+            .take()
+            .ok_or(io::ErrorKind::BrokenPipe.into())
+            .and_then(|stdout| read_report(stdout, plan));
         let outcome = match report {
             Ok(Report::Running) => Ok(()),
             Ok(Report::Failed(detail)) => Err(explain(detail)),
-            Err(error) => Err(format!("read the report of the guard: {error} {}", folder.guard_stderr())),
+            Err(error) => Err(format!(
+                "read the report of the guard: {error} {}",
+                folder.guard_stderr()
+            )),
         };
         match outcome {
             Ok(()) => {
-                self.children.lock().unwrap_or_else(PoisonError::into_inner).push(guard);
+                self.children
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .push(guard);
                 Ok(())
             }
             Err(detail) => {
                 end_guard(folder, guard);
-                Err(LaunchError::Hypervisor { detail: detail.trim().to_owned() })
+                Err(LaunchError::Hypervisor {
+                    detail: detail.trim().to_owned(),
+                })
             }
         }
     }
 
     /// Records the reason of a failed launch, unless the guard has done so.
     fn record_failure(&self, folder: &Folder, launch: &Launch, error: &LaunchError) {
-        let is_recorded =
-            matches!(folder.exit(), Ok(Some(exit)) if (exit.epoch, exit.run) == (launch.epoch, launch.run));
+        let is_recorded = matches!(folder.exit(), Ok(Some(exit)) if (exit.epoch, exit.run) == (launch.epoch, launch.run));
         if !is_recorded {
             let mut detail = error.to_string();
             if let Some(source) = std::error::Error::source(error) {
@@ -129,7 +175,13 @@ impl QemuDriver {
             }
             let reason = ExitReason::LaunchFailed { detail };
             // A failed write is ignored, because the caller gets the error anyway.
-            let _ = folder.write_exit(&ExitRecord::new(launch.epoch, launch.run, reason, now_ms(), 0));
+            let _ = folder.write_exit(&ExitRecord::new(
+                launch.epoch,
+                launch.run,
+                reason,
+                now_ms(),
+                0,
+            ));
         }
     }
 }
@@ -137,17 +189,33 @@ impl QemuDriver {
 /// Ends the hypervisor of the last run if it is still alive. The kernel kills it when its guard dies, but that can take
 /// a moment, and two hypervisors must never write to one disk.
 fn end_leftover(folder: &Folder) -> Result<(), String> {
-    let Ok(Some(record)) = folder.guard() else { return Ok(()) };
-    let Some(handle) = record.hypervisor.open() else { return Ok(()) };
-    handle.kill().map_err(|error| format!("end the hypervisor of the last run: {error}"))?;
-    if handle.wait(LEFTOVER_TIMEOUT) { Ok(()) } else { Err("the hypervisor of the last run does not end".into()) }
+    let Ok(Some(record)) = folder.guard() else {
+        return Ok(());
+    };
+    let Some(handle) = record.hypervisor.open() else {
+        return Ok(());
+    };
+    handle
+        .kill()
+        .map_err(|error| format!("end the hypervisor of the last run: {error}"))?;
+    if handle.wait(LEFTOVER_TIMEOUT) {
+        Ok(())
+    } else {
+        Err("the hypervisor of the last run does not end".into())
+    }
 }
 
 /// Ends the guard and its hypervisor, and waits for both.
 fn end_guard(folder: &Folder, mut guard: Child) {
     // A guard that has reported a failure ends by itself. Any other guard is killed after one second.
-    let hypervisor = folder.guard().ok().flatten().map(|record| record.hypervisor);
-    let handle = ProcessIdentity::of(guard.id()).ok().and_then(|identity| identity.open());
+    let hypervisor = folder
+        .guard()
+        .ok()
+        .flatten()
+        .map(|record| record.hypervisor);
+    let handle = ProcessIdentity::of(guard.id())
+        .ok()
+        .and_then(|identity| identity.open());
     if !handle.is_none_or(|handle| handle.wait(Duration::from_secs(1))) {
         let _ = guard.kill();
     }
@@ -167,7 +235,10 @@ fn read_report(mut stdout: ChildStdout, plan: &Plan) -> io::Result<Report> {
         }
         let left = deadline.saturating_duration_since(Instant::now());
         let mut fds = [PollFd::new(stdout.as_fd(), PollFlags::POLLIN)];
-        match nix::poll::poll(&mut fds, PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX)) {
+        match nix::poll::poll(
+            &mut fds,
+            PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX),
+        ) {
             Ok(0) => return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out")),
             Ok(_) => {}
             Err(nix::errno::Errno::EINTR) => continue,
@@ -175,7 +246,12 @@ fn read_report(mut stdout: ChildStdout, plan: &Plan) -> io::Result<Report> {
         }
         let mut buffer = [0; 4096];
         match stdout.read(&mut buffer)? {
-            0 => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the guard ended")),
+            0 => {
+                return Err(io::Error::new(
+                    io::ErrorKind::UnexpectedEof,
+                    "the guard ended",
+                ));
+            }
             got => received.extend_from_slice(&buffer[..got]),
         }
         if received.len() > REPORT_BYTES_MAX {
@@ -190,11 +266,18 @@ fn explain(detail: String) -> String {
     if detail.contains("unable to map backing store for guest RAM") {
         return "this host has too few free huge pages: raise vm.nr_hugepages, or set --huge-pages=off".to_owned();
     }
-    let Some(at) = detail.find(FORWARD) else { return detail };
-    let rule = detail[at + FORWARD.len()..].split('\'').next().unwrap_or_default();
+    let Some(at) = detail.find(FORWARD) else {
+        return detail;
+    };
+    let rule = detail[at + FORWARD.len()..]
+        .split('\'')
+        .next()
+        .unwrap_or_default();
     cannot_publish(rule.split('-').next().unwrap_or(rule))
 }
 
 pub(super) fn cannot_publish(port: &str) -> String {
-    format!("port {port} of this host cannot be published: it is in use, or this user may not use it")
+    format!(
+        "port {port} of this host cannot be published: it is in use, or this user may not use it"
+    )
 }

@@ -22,7 +22,9 @@ use crate::launch::Launch;
 use crate::observed::VmState;
 use crate::permit::LeaseTerms;
 use crate::qmp::Session;
-use crate::qmp::commands::{AddClient, BlockResize, Getfd, QueryChardev, QueryStatus, QueryVncServers};
+use crate::qmp::commands::{
+    AddClient, BlockResize, Getfd, QueryChardev, QueryStatus, QueryVncServers,
+};
 use crate::router::{self, GuestRequest};
 use crate::spec::{PortForward, Protocol};
 
@@ -34,17 +36,27 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 const TUNNEL_TRIES: usize = 8;
 
 fn has_pause_monitor(folder: &Folder) -> io::Result<bool> {
-    Ok(folder.plan().map_err(io::Error::other)?.is_some_and(|plan| plan.has_pause_monitor))
+    Ok(folder
+        .plan()
+        .map_err(io::Error::other)?
+        .is_some_and(|plan| plan.has_pause_monitor))
 }
 
 fn router_of(folder: &Folder) -> io::Result<Option<PathBuf>> {
-    Ok(folder.plan().map_err(io::Error::other)?.and_then(|plan| plan.router))
+    Ok(folder
+        .plan()
+        .map_err(io::Error::other)?
+        .and_then(|plan| plan.router))
 }
 
 impl QemuDriver {
     pub(super) fn running(&self, vm: &str) -> Result<Folder, GuestError> {
-        let is_running = self.observe(vm).is_some_and(|seen| matches!(seen.vm.state, VmState::Running(_)));
-        self.folder(vm).filter(|_| is_running).ok_or(GuestError::NotRunning)
+        let is_running = self
+            .observe(vm)
+            .is_some_and(|seen| matches!(seen.vm.state, VmState::Running(_)));
+        self.folder(vm)
+            .filter(|_| is_running)
+            .ok_or(GuestError::NotRunning)
     }
 
     /// Runs work on a running guest, with the lock of its VM.
@@ -58,17 +70,28 @@ impl QemuDriver {
         work(&self.running(vm)?)
     }
 
-    pub(super) fn enforce_running(&self, vm: &str, epoch: u64, terms: &LeaseTerms) -> Result<(), GuestError> {
+    pub(super) fn enforce_running(
+        &self,
+        vm: &str,
+        epoch: u64,
+        terms: &LeaseTerms,
+    ) -> Result<(), GuestError> {
         let folder = self.running(vm)?;
         if !has_pause_monitor(&folder)? {
-            return Err(GuestError::NeedsRestart("an earlier release has started the guest"));
+            return Err(GuestError::NeedsRestart(
+                "an earlier release has started the guest",
+            ));
         }
         Ok(guard::order_enforce(&folder, epoch, terms.clone())?)
     }
 
     pub(super) fn release_running(&self, vm: &str, number: u64) -> Result<(), GuestError> {
         let folder = self.running(vm)?;
-        if has_pause_monitor(&folder)? { Ok(guard::order_release(&folder, number)?) } else { Ok(()) }
+        if has_pause_monitor(&folder)? {
+            Ok(guard::order_release(&folder, number)?)
+        } else {
+            Ok(())
+        }
     }
 
     pub(super) fn open_tunnel(&self, vm: &str, end: TunnelEnd) -> Result<OwnedFd, GuestError> {
@@ -84,11 +107,19 @@ impl QemuDriver {
             TunnelEnd::Port(port) => Ok(connect_to_port(&mut monitor, port)?.into()),
             TunnelEnd::Screen => {
                 let (ours, theirs) = UnixStream::pair()?;
-                if !monitor.execute(&QueryVncServers {}).is_ok_and(|servers| !servers.is_empty()) {
-                    return Err(GuestError::NeedsRestart("the vm was started without a screen"));
+                if !monitor
+                    .execute(&QueryVncServers {})
+                    .is_ok_and(|servers| !servers.is_empty())
+                {
+                    return Err(GuestError::NeedsRestart(
+                        "the vm was started without a screen",
+                    ));
                 }
                 monitor.execute_with_fd(&Getfd { fdname: "viewer" }, theirs.as_fd())?;
-                monitor.execute(&AddClient { protocol: "vnc", fdname: "viewer" })?;
+                monitor.execute(&AddClient {
+                    protocol: "vnc",
+                    fdname: "viewer",
+                })?;
                 Ok(ours.into())
             }
         }
@@ -96,9 +127,15 @@ impl QemuDriver {
 
     pub(super) fn ask_guest(&self, vm: &str) -> Result<Option<GuestFacts>, GuestError> {
         let folder = self.running(vm)?;
-        let Some(mut agent) = agent(&folder)? else { return Ok(None) };
+        let Some(mut agent) = agent(&folder)? else {
+            return Ok(None);
+        };
         let launch = recorded_launch(&folder)?;
-        Ok(Some(GuestFacts { vcpus: launch.vcpus, memory_mib: launch.memory_mib, ..guest_agent::facts(&mut agent)? }))
+        Ok(Some(GuestFacts {
+            vcpus: launch.vcpus,
+            memory_mib: launch.memory_mib,
+            ..guest_agent::facts(&mut agent)?
+        }))
     }
 
     /// Changes the first disk and card step by step. The recorded launch follows each step, so that a repeated call skips it.
@@ -113,13 +150,21 @@ impl QemuDriver {
         let folder = self.running(vm)?;
         let mut launch = recorded_launch(&folder)?;
         let missing = |of: &[PortForward], from: &[PortForward]| -> Vec<PortForward> {
-            of.iter().filter(|port| !from.contains(port)).copied().collect()
+            of.iter()
+                .filter(|port| !from.contains(port))
+                .copied()
+                .collect()
         };
         // The router listens for the ports of its guests.
-        let publish = if router_of(&folder)?.is_some() { &[] } else { publish };
+        let publish = if router_of(&folder)?.is_some() {
+            &[]
+        } else {
+            publish
+        };
         let published = &launch.network_cards[0].publish;
         let (removed, added) = (missing(published, publish), missing(publish, published));
-        let larger = disk_bytes.filter(|_| disk_bytes > launch.disks.first().and_then(|disk| disk.bytes));
+        let larger =
+            disk_bytes.filter(|_| disk_bytes > launch.disks.first().and_then(|disk| disk.bytes));
         if removed.is_empty() && added.is_empty() && larger.is_none() {
             return Ok(());
         }
@@ -130,11 +175,15 @@ impl QemuDriver {
         let mut monitor = monitor(&folder)?;
         for port in removed {
             unpublish(&mut monitor, &port)?;
-            launch.network_cards[0].publish.retain(|known| *known != port);
+            launch.network_cards[0]
+                .publish
+                .retain(|known| *known != port);
             folder.write_launch(&launch)?;
         }
         if let Some(bytes) = larger {
-            let disk = launch.disks.first_mut().ok_or(GuestError::NeedsRestart("the vm was started without a disk"))?;
+            let disk = launch.disks.first_mut().ok_or(GuestError::NeedsRestart(
+                "the vm was started without a disk",
+            ))?;
             resize(&mut monitor, disk_node(0), bytes)?;
             disk.bytes = Some(bytes);
             folder.write_launch(&launch)?;
@@ -159,17 +208,27 @@ pub(super) fn resize(monitor: &mut Session, node_name: String, size: u64) -> io:
 }
 
 pub(super) fn recorded_launch(folder: &Folder) -> Result<Launch, GuestError> {
-    folder.launch().map_err(io::Error::other)?.ok_or(GuestError::NotRunning)
+    folder
+        .launch()
+        .map_err(io::Error::other)?
+        .ok_or(GuestError::NotRunning)
 }
 
 /// Begins a session with the guest's agent, if one runs.
 pub(super) fn agent(folder: &Folder) -> Result<Option<Session>, GuestError> {
     // QEMU does not read from the channel before the guest has opened it, so connections would pile up.
     let channels = monitor(folder)?.execute(&QueryChardev {})?;
-    if !channels.iter().any(|channel| channel.label == AGENT_CHARDEV && channel.frontend_open) {
+    if !channels
+        .iter()
+        .any(|channel| channel.label == AGENT_CHARDEV && channel.frontend_open)
+    {
         return Ok(None);
     }
-    Ok(Some(Session::agent(folder.connect(AGENT_SOCKET)?, AGENT_TIMEOUT, random() as u32)?))
+    Ok(Some(Session::agent(
+        folder.connect(AGENT_SOCKET)?,
+        AGENT_TIMEOUT,
+        random() as u32,
+    )?))
 }
 
 pub(super) fn monitor(folder: &Folder) -> Result<Session, GuestError> {
@@ -180,7 +239,9 @@ pub(super) fn monitor(folder: &Folder) -> Result<Session, GuestError> {
             if plan.is_none_or(|plan| plan.sockets.iter().any(|socket| socket == MONITOR_SOCKET)) {
                 return Err(GuestError::NotRunning);
             }
-            Err(GuestError::NeedsRestart("an earlier release of Blixard started the vm"))
+            Err(GuestError::NeedsRestart(
+                "an earlier release of Blixard started the vm",
+            ))
         }
         stream => Ok(Session::monitor(stream?, MONITOR_TIMEOUT)?),
     }
@@ -188,13 +249,22 @@ pub(super) fn monitor(folder: &Folder) -> Result<Session, GuestError> {
 
 /// Returns false if QEMU cannot listen on the port.
 fn try_publish(monitor: &mut Session, port: &PortForward) -> io::Result<bool> {
-    Ok(monitor.execute_text(&format!("hostfwd_add {}", forward_rule(port)))?.is_empty())
+    Ok(monitor
+        .execute_text(&format!("hostfwd_add {}", forward_rule(port)))?
+        .is_empty())
 }
 
 /// Closes the listening socket of a port, if there is one. Its connections stay open.
 fn unpublish(monitor: &mut Session, port: &PortForward) -> io::Result<()> {
-    let rule = format!("{}:{}:{}", port.protocol.name(), port.host_addr, port.host_port);
-    monitor.execute_text(&format!("hostfwd_remove {rule}")).map(drop)
+    let rule = format!(
+        "{}:{}:{}",
+        port.protocol.name(),
+        port.host_addr,
+        port.host_port
+    );
+    monitor
+        .execute_text(&format!("hostfwd_remove {rule}"))
+        .map(drop)
 }
 
 /// Connects to a port of the guest. QEMU's user network can only be entered through a port of the host, so this
@@ -204,11 +274,17 @@ fn connect_to_port(monitor: &mut Session, guest_port: u16) -> io::Result<TcpStre
         let [a, b, c, high, low, ..] = random().to_le_bytes();
         let host_addr = Ipv4Addr::new(127, a.max(1), b, c.clamp(1, 254)).into();
         let host_port = u16::from_be_bytes([high, low]).max(1024);
-        let port = PortForward { host_addr, host_port, guest_port, protocol: Protocol::Tcp };
+        let port = PortForward {
+            host_addr,
+            host_port,
+            guest_port,
+            protocol: Protocol::Tcp,
+        };
         if !try_publish(monitor, &port)? {
             continue;
         }
-        let stream = TcpStream::connect_timeout(&SocketAddr::new(host_addr, host_port), MONITOR_TIMEOUT);
+        let stream =
+            TcpStream::connect_timeout(&SocketAddr::new(host_addr, host_port), MONITOR_TIMEOUT);
         // QEMU must accept the connection before it closes the listening socket. Each answer takes a turn of its main
         // loop, and the second of these turns has certainly begun after the handshake.
         for _ in 0..2 {

@@ -61,10 +61,20 @@ pub(super) struct Room {
 impl Room {
     /// Returns the room on a host of this size, whose CPUs are described by the text of `/proc/cpuinfo`.
     pub(super) fn on_host(cores: u32, memory_mib: u64, cpuinfo: &str) -> Self {
-        let sizes = cpuinfo.lines().find_map(|line| line.strip_prefix("address sizes")?.split_once(':'));
-        let bits = sizes.and_then(|(_, sizes)| sizes.split_whitespace().next()?.parse::<u32>().ok());
-        let memory_mib = if bits >= Some(ADDRESS_BITS_MIN) { memory_mib.min(MEMORY_MIB_MAX) } else { 0 };
-        Self { vcpus: cores.min(VCPUS_MAX), memory_mib }
+        let sizes = cpuinfo
+            .lines()
+            .find_map(|line| line.strip_prefix("address sizes")?.split_once(':'));
+        let bits =
+            sizes.and_then(|(_, sizes)| sizes.split_whitespace().next()?.parse::<u32>().ok());
+        let memory_mib = if bits >= Some(ADDRESS_BITS_MIN) {
+            memory_mib.min(MEMORY_MIB_MAX)
+        } else {
+            0
+        };
+        Self {
+            vcpus: cores.min(VCPUS_MAX),
+            memory_mib,
+        }
     }
 }
 
@@ -120,7 +130,11 @@ pub(super) struct PluggedVolume {
 
 impl PluggedVolume {
     pub(super) fn new(volume: &Volume, lun: u8) -> Self {
-        Self { id: volume.id.clone(), serial: volume.serial.clone(), lun }
+        Self {
+            id: volume.id.clone(),
+            serial: volume.serial.clone(),
+            lun,
+        }
     }
 
     /// Returns the name of its block node and of its device.
@@ -130,7 +144,15 @@ impl PluggedVolume {
 
     pub(super) fn device(&self) -> ScsiDisk {
         let (id, serial, lun) = (self.node(), self.serial.clone(), self.lun);
-        ScsiDisk { driver: "scsi-hd", drive: id.clone(), id, target: 0, lun, device_id: serial.clone(), serial }
+        ScsiDisk {
+            driver: "scsi-hd",
+            drive: id.clone(),
+            id,
+            target: 0,
+            lun,
+            device_id: serial.clone(),
+            serial,
+        }
     }
 }
 
@@ -203,35 +225,64 @@ impl Machine {
         let hardware = &launch.hardware;
         let is_microvm = launch.kernel.is_some() && host.has_microvm && !needs_pc(launch);
         let has_kvm = host.accelerator == Accelerator::Kvm;
-        let mut room = if !is_microvm && launch.memory_mib >= ROOM_FROM_MIB { host.room } else { Room::default() };
+        let mut room = if !is_microvm && launch.memory_mib >= ROOM_FROM_MIB {
+            host.room
+        } else {
+            Room::default()
+        };
         if hardware.huge_pages {
             room.memory_mib = 0;
         }
         let luns = first_lun(hardware.disk_bus)..;
         Self {
-            machine_type: if is_microvm { MICROVM } else { launch.machine_type.as_ref().unwrap_or(&host.pc_type) }
-                .to_owned(),
+            machine_type: if is_microvm {
+                MICROVM
+            } else {
+                launch.machine_type.as_ref().unwrap_or(&host.pc_type)
+            }
+            .to_owned(),
             accelerator: host.accelerator,
             cpu: match &launch.cpu_model {
                 // A guest that silently lacked a feature of its model would get it on another host.
-                Some(model) => format!("{model},{}", if has_kvm { "enforce=on" } else { "check=off" }),
+                Some(model) => format!(
+                    "{model},{}",
+                    if has_kvm { "enforce=on" } else { "check=off" }
+                ),
                 None => if has_kvm { "host" } else { EMULATED_CPU }.to_owned(),
-            } + if has_kvm && hardware.hyperv { HYPERV } else { "" },
+            } + if has_kvm && hardware.hyperv {
+                HYPERV
+            } else {
+                ""
+            },
             vcpus: launch.vcpus,
             // Without KVM, Linux 6.12 ignores the room for CPUs.
             vcpus_max: (room.vcpus > launch.vcpus && has_kvm).then_some(room.vcpus),
             // With exactly 2 GiB, a microvm gets its initial ramdisk at the very end of the memory, where the firmware
             // overwrites it. With other sizes, QEMU's loader moves it.
-            memory_mib: if is_microvm && launch.memory_mib == 2048 { 2047 } else { launch.memory_mib },
-            memory_room: (room.memory_mib > launch.memory_mib)
-                .then_some(MemoryRoom { slots: MEMORY_SLOTS, max_mib: room.memory_mib }),
+            memory_mib: if is_microvm && launch.memory_mib == 2048 {
+                2047
+            } else {
+                launch.memory_mib
+            },
+            memory_room: (room.memory_mib > launch.memory_mib).then_some(MemoryRoom {
+                slots: MEMORY_SLOTS,
+                max_mib: room.memory_mib,
+            }),
             uuid: launch.uuid,
             has_uefi: launch.uefi,
-            kernel_arguments: launch.kernel.as_ref().map(|kernel| kernel_arguments(&kernel.cmdline, host)),
+            kernel_arguments: launch
+                .kernel
+                .as_ref()
+                .map(|kernel| kernel_arguments(&kernel.cmdline, host)),
             devices: devices(launch, host, is_microvm),
             plugged_cpus: vec![],
             dimms: vec![],
-            volumes: launch.volumes.iter().zip(luns).map(|(volume, lun)| PluggedVolume::new(volume, lun)).collect(),
+            volumes: launch
+                .volumes
+                .iter()
+                .zip(luns)
+                .map(|(volume, lun)| PluggedVolume::new(volume, lun))
+                .collect(),
             disk_bus: hardware.disk_bus,
             disk_queues: Some(launch.vcpus),
             boots_cd_first: hardware.boot == BootDevice::Cd,
@@ -248,7 +299,11 @@ impl Machine {
     /// Reads the record of the last run. Returns none if a release without machine records has launched it.
     pub(super) fn read(folder: &Folder) -> io::Result<Option<Self>> {
         // Such a release leaves the record of an earlier run in the folder.
-        if !folder.plan().map_err(io::Error::other)?.is_some_and(|plan| plan.has_machine_record) {
+        if !folder
+            .plan()
+            .map_err(io::Error::other)?
+            .is_some_and(|plan| plan.has_machine_record)
+        {
             return Ok(None);
         }
         read_record(&folder.path().join(MACHINE_FILE))
@@ -267,8 +322,12 @@ pub(super) fn first_lun(bus: DiskBus) -> u8 {
 /// Returns true if a launch has hardware that a microvm cannot have.
 fn needs_pc(launch: &Launch) -> bool {
     let hardware = &launch.hardware;
-    let has_pci_card = launch.network_cards.iter().any(|card| card.model != CardModel::Virtio);
-    let has_pc_device = !hardware.disk_bus.is_virtio() || !hardware.cds.is_empty() || hardware.tpm || has_pci_card;
+    let has_pci_card = launch
+        .network_cards
+        .iter()
+        .any(|card| card.model != CardModel::Virtio);
+    let has_pc_device =
+        !hardware.disk_bus.is_virtio() || !hardware.cds.is_empty() || hardware.tpm || has_pci_card;
     launch.screen || launch.uefi || hardware.huge_pages || has_pc_device
 }
 
@@ -276,18 +335,30 @@ fn needs_pc(launch: &Launch) -> bool {
 /// So new devices go to the end.
 fn devices(launch: &Launch, host: &Host, is_microvm: bool) -> Vec<Device> {
     let has_boot_loader = launch.kernel.is_none();
-    let disk = |index| Device::Disk { index, is_boot_disk: has_boot_loader && index == 0 };
+    let disk = |index| Device::Disk {
+        index,
+        is_boot_disk: has_boot_loader && index == 0,
+    };
     let cards = launch.network_cards.iter().enumerate();
 
     let hardware = &launch.hardware;
-    let mut devices = Vec::from_iter((hardware.disk_bus == DiskBus::Scsi).then_some(Device::ScsiController));
+    let mut devices =
+        Vec::from_iter((hardware.disk_bus == DiskBus::Scsi).then_some(Device::ScsiController));
     devices.extend((0..launch.disks.len()).map(disk));
     devices.extend(launch.seed.is_some().then_some(Device::SeedDisk));
-    devices.extend(cards.map(|(index, card)| Device::NetworkCard { index, mac: card.mac, model: card.model }));
+    devices.extend(cards.map(|(index, card)| Device::NetworkCard {
+        index,
+        mac: card.mac,
+        model: card.model,
+    }));
     devices.extend([Device::RandomSource, Device::AgentChannel]);
     devices.extend((0..launch.cd_drives().len()).map(|index| Device::Cdrom { index }));
     // GRUB's graphical terminal hangs or resets the machine if there is no video card.
-    devices.extend((has_boot_loader || launch.screen).then_some(Device::VideoCard { has_vnc: host.has_vnc }));
+    devices.extend(
+        (has_boot_loader || launch.screen).then_some(Device::VideoCard {
+            has_vnc: host.has_vnc,
+        }),
+    );
     devices.extend(launch.screen.then_some(Device::Tablet));
     devices.extend((!is_microvm).then_some(Device::Panic));
     devices.extend((hardware.disk_bus == DiskBus::Virtio).then_some(Device::ScsiController));
@@ -301,10 +372,16 @@ fn devices(launch: &Launch, host: &Host, is_microvm: bool) -> Vec<Device> {
 fn kernel_arguments(cmdline: &str, host: &Host) -> String {
     let mut arguments: Vec<String> = cmdline.split_whitespace().map(str::to_owned).collect();
     // Arguments after a double dash are for the init program instead of the kernel.
-    let kernel_end = arguments.iter().position(|argument| argument == "--").unwrap_or(arguments.len());
+    let kernel_end = arguments
+        .iter()
+        .position(|argument| argument == "--")
+        .unwrap_or(arguments.len());
     let for_init = arguments.split_off(kernel_end);
 
-    let mut wanted = vec![("console=", "console=ttyS0".to_owned()), ("panic=", "panic=-1".into())];
+    let mut wanted = vec![
+        ("console=", "console=ttyS0".to_owned()),
+        ("panic=", "panic=-1".into()),
+    ];
     // The machine has no reset line, so the kernel resets it with a triple fault.
     wanted.push(("reboot=", "reboot=t".into()));
     if let (Accelerator::Tcg, Some(khz)) = (host.accelerator, host.tsc_khz) {
@@ -335,40 +412,103 @@ pub(super) mod tests {
             pc_type: "pc-q35-7.2".into(),
             has_microvm: true,
             has_vnc: true,
-            room: Room { vcpus: 8, memory_mib: 16_000 },
+            room: Room {
+                vcpus: 8,
+                memory_mib: 16_000,
+            },
         }
     }
 
     #[test]
     fn only_larger_guests_on_a_pc_get_room_to_grow() {
         let size = |vcpus, memory_mib, accelerator, has_microvm| {
-            let host = Host { has_microvm, ..host(accelerator) };
-            let machine = Machine::new(&Launch { vcpus, memory_mib, ..sample() }, &host);
-            (machine.vcpus_max, machine.memory_mib, machine.memory_room.map(|room| room.max_mib))
+            let host = Host {
+                has_microvm,
+                ..host(accelerator)
+            };
+            let machine = Machine::new(
+                &Launch {
+                    vcpus,
+                    memory_mib,
+                    ..sample()
+                },
+                &host,
+            );
+            (
+                machine.vcpus_max,
+                machine.memory_mib,
+                machine.memory_room.map(|room| room.max_mib),
+            )
         };
-        assert_eq!(size(1, 1024, Accelerator::Kvm, false), (Some(8), 1024, Some(16_000)));
-        assert_eq!(size(1, 1024, Accelerator::Tcg, false), (None, 1024, Some(16_000)));
-        assert_eq!(size(12, 16_000, Accelerator::Kvm, false), (None, 16_000, None));
+        assert_eq!(
+            size(1, 1024, Accelerator::Kvm, false),
+            (Some(8), 1024, Some(16_000))
+        );
+        assert_eq!(
+            size(1, 1024, Accelerator::Tcg, false),
+            (None, 1024, Some(16_000))
+        );
+        assert_eq!(
+            size(12, 16_000, Accelerator::Kvm, false),
+            (None, 16_000, None)
+        );
         assert_eq!(size(1, 1023, Accelerator::Kvm, false), (None, 1023, None));
         assert_eq!(size(1, 1024, Accelerator::Kvm, true), (None, 1024, None));
-        assert_eq!(size(1, 2048, Accelerator::Kvm, true).1, 2047, "the firmware would overwrite the initial ramdisk");
+        assert_eq!(
+            size(1, 2048, Accelerator::Kvm, true).1,
+            2047,
+            "the firmware would overwrite the initial ramdisk"
+        );
     }
 
     #[test]
     fn room_for_memory_needs_long_addresses() {
-        let room = |bits: &str| Room::on_host(96, 1 << 20, &format!("fpu\t: yes\naddress sizes\t: {bits}\n"));
-        assert_eq!(room("39 bits physical, 48 bits virtual"), Room { vcpus: 64, memory_mib: 256 << 10 });
-        assert_eq!([room("36 bits physical, 48 bits virtual").memory_mib, room("").memory_mib], [0, 0]);
+        let room = |bits: &str| {
+            Room::on_host(
+                96,
+                1 << 20,
+                &format!("fpu\t: yes\naddress sizes\t: {bits}\n"),
+            )
+        };
+        assert_eq!(
+            room("39 bits physical, 48 bits virtual"),
+            Room {
+                vcpus: 64,
+                memory_mib: 256 << 10
+            }
+        );
+        assert_eq!(
+            [
+                room("36 bits physical, 48 bits virtual").memory_mib,
+                room("").memory_mib
+            ],
+            [0, 0]
+        );
     }
 
     #[test]
     fn kernel_arguments_of_the_user_take_precedence() {
         let (kvm, tcg) = (&host(Accelerator::Kvm), host(Accelerator::Tcg));
         assert_eq!(kernel_arguments("", kvm), "console=ttyS0 panic=-1 reboot=t");
-        assert_eq!(kernel_arguments("console=ttyS0 panic=0", kvm), "console=ttyS0 panic=0 reboot=t");
-        assert_eq!(kernel_arguments("reboot=k -- panic=5", kvm), "reboot=k console=ttyS0 panic=-1 -- panic=5");
+        assert_eq!(
+            kernel_arguments("console=ttyS0 panic=0", kvm),
+            "console=ttyS0 panic=0 reboot=t"
+        );
+        assert_eq!(
+            kernel_arguments("reboot=k -- panic=5", kvm),
+            "reboot=k console=ttyS0 panic=-1 -- panic=5"
+        );
         let ours = "console=ttyS0 panic=-1 reboot=t tsc_early_khz=2596134 tsc=reliable";
         assert_eq!(kernel_arguments(" quiet  ", &tcg), format!("quiet {ours}"));
-        assert_eq!(kernel_arguments("", &Host { tsc_khz: None, ..tcg }), "console=ttyS0 panic=-1 reboot=t");
+        assert_eq!(
+            kernel_arguments(
+                "",
+                &Host {
+                    tsc_khz: None,
+                    ..tcg
+                }
+            ),
+            "console=ttyS0 panic=-1 reboot=t"
+        );
     }
 }

@@ -20,10 +20,13 @@ use crate::observe::observe;
 use crate::qmp::Session;
 use crate::qmp::commands::{Getfd, QueryStatus};
 use crate::qmp::migration::{
-    AnnounceSelf, CalcDirtyRate, Migrate, MigrateCancel, MigrateContinue, MigrateIncoming, MigrationInfo,
-    QueryDirtyRate, QueryMigrate, QueryVersion, STREAM_NAME, STREAM_URI, SetCapabilities, SetParameters,
+    AnnounceSelf, CalcDirtyRate, Migrate, MigrateCancel, MigrateContinue, MigrateIncoming,
+    MigrationInfo, QueryDirtyRate, QueryMigrate, QueryVersion, STREAM_NAME, STREAM_URI,
+    SetCapabilities, SetParameters,
 };
-use crate::{Departure, GuestDescription, GuestError, Launch, LaunchError, Migrator, Place, VmState, guard};
+use crate::{
+    Departure, GuestDescription, GuestError, Launch, LaunchError, Migrator, Place, VmState, guard,
+};
 
 /// Time for sending the last memory of a paused guest, as QEMU estimates it: at first, and at most. It doubles whenever
 /// some more passes have not been enough.
@@ -40,22 +43,33 @@ const SAVE_POLL: Duration = Duration::from_millis(20);
 const PRE_SWITCHOVER: &str = "pre-switchover";
 
 fn ended_early(info: MigrationInfo) -> GuestError {
-    let cause =
-        info.error_desc.map_or_else(|| "it was cancelled, or took too long".to_owned(), |text| text.replace('\n', " "));
+    let cause = info.error_desc.map_or_else(
+        || "it was cancelled, or took too long".to_owned(),
+        |text| text.replace('\n', " "),
+    );
     io::Error::other(format!("QEMU has ended the migration: {cause}")).into()
 }
 
 /// Gives QEMU one end of a socket pair, and returns the other.
 fn connect_stream(monitor: &mut Session) -> io::Result<UnixStream> {
     let (ours, theirs) = UnixStream::pair()?;
-    monitor.execute_with_fd(&Getfd { fdname: STREAM_NAME }, theirs.as_fd()).map(|_| ours)
+    monitor
+        .execute_with_fd(
+            &Getfd {
+                fdname: STREAM_NAME,
+            },
+            theirs.as_fd(),
+        )
+        .map(|_| ours)
 }
 
 /// Waits until the status of the migration is none of these. Fails at the end of the session's time.
 fn await_other_than(monitor: &mut Session, statuses: &[&str]) -> io::Result<MigrationInfo> {
     loop {
         let info = monitor.execute(&QueryMigrate {})?;
-        if !statuses.contains(&info.status.as_str()) && monitor.execute(&QueryStatus {})?.status != "finish-migrate" {
+        if !statuses.contains(&info.status.as_str())
+            && monitor.execute(&QueryStatus {})?.status != "finish-migrate"
+        {
             return Ok(info);
         }
         std::thread::sleep(POLL);
@@ -63,7 +77,9 @@ fn await_other_than(monitor: &mut Session, statuses: &[&str]) -> io::Result<Migr
 }
 
 fn machine_of(folder: &Folder) -> Result<Machine, GuestError> {
-    Machine::read(folder)?.ok_or(GuestError::NeedsRestart("an earlier release of Blixard has started its guest"))
+    Machine::read(folder)?.ok_or(GuestError::NeedsRestart(
+        "an earlier release of Blixard has started its guest",
+    ))
 }
 
 impl QemuDriver {
@@ -90,18 +106,23 @@ impl Migrator for QemuDriver {
         let (machine, mut hardware) = (machine_of(&folder)?, RunHardware::default());
         // QEMU 10.0 then resets the record of writes for the wrong memory. It may miss some, or abort.
         if machine.accelerator == Accelerator::Tcg && !machine.dimms.is_empty() {
-            return Err(GuestError::NeedsRestart("without KVM, QEMU cannot move memory that was added to the guest"));
+            return Err(GuestError::NeedsRestart(
+                "without KVM, QEMU cannot move memory that was added to the guest",
+            ));
         }
         hardware.version = monitor(&folder)?.execute(&QueryVersion {})?.series();
         hardware.cpu_model = machine.cpu.split(',').next().map(str::to_owned);
-        (hardware.accelerator, hardware.machine_type) = (machine.accelerator.to_string(), Some(machine.machine_type));
+        (hardware.accelerator, hardware.machine_type) =
+            (machine.accelerator.to_string(), Some(machine.machine_type));
         Ok((hardware, GuestDescription::read(&folder)?))
     }
 
     fn send(&self, vm: &str, guest: &GuestDescription) -> Result<UnixStream, GuestError> {
         self.with_guest(vm, |folder| {
             if GuestDescription::read(folder)? != *guest {
-                return Err(io::Error::other("the guest has restarted or changed meanwhile").into());
+                return Err(
+                    io::Error::other("the guest has restarted or changed meanwhile").into(),
+                );
             }
             File::create(folder.path().join(DEPARTURE_FILE))?;
 
@@ -111,7 +132,9 @@ impl Migrator for QemuDriver {
             // The estimate only gives an early warning.
             let _ = monitor.execute(&CalcDirtyRate { calc_time: 1 });
             let stream = connect_stream(&mut monitor)?;
-            Ok(monitor.execute(&Migrate { uri: STREAM_URI }).map(|_| stream)?)
+            Ok(monitor
+                .execute(&Migrate { uri: STREAM_URI })
+                .map(|_| stream)?)
         })
     }
 
@@ -125,11 +148,18 @@ impl Migrator for QemuDriver {
         let (ram, is_paused) = (&info.ram, info.status == PRE_SWITCHOVER);
         let mut dirty_bytes_per_s = ram.dirty_pages_rate.saturating_mul(ram.page_size);
         if !is_paused && dirty_bytes_per_s == 0 {
-            let estimate = monitor.execute(&QueryDirtyRate {}).ok().and_then(|it| it.dirty_rate);
+            let estimate = monitor
+                .execute(&QueryDirtyRate {})
+                .ok()
+                .and_then(|it| it.dirty_rate);
             dirty_bytes_per_s = estimate.unwrap_or(0).saturating_mul(1 << 20);
         }
-        if let doublings @ 1.. = (ram.dirty_sync_count / PASSES_PER_DOWNTIME).min(8) * u64::from(!is_paused) {
-            monitor.execute(&SetParameters::new(DOWNTIME_MS_MAX.min(DOWNTIME_MS_FIRST << doublings)))?;
+        if let doublings @ 1.. =
+            (ram.dirty_sync_count / PASSES_PER_DOWNTIME).min(8) * u64::from(!is_paused)
+        {
+            monitor.execute(&SetParameters::new(
+                DOWNTIME_MS_MAX.min(DOWNTIME_MS_FIRST << doublings),
+            ))?;
         }
         Ok(Departure {
             is_paused,
@@ -149,7 +179,9 @@ impl Migrator for QemuDriver {
             guard::order_hold(folder, true)?;
 
             let mut monitor = monitor(folder)?;
-            let continued = monitor.execute(&MigrateContinue { state: PRE_SWITCHOVER });
+            let continued = monitor.execute(&MigrateContinue {
+                state: PRE_SWITCHOVER,
+            });
             let info = await_other_than(&mut monitor, &[PRE_SWITCHOVER, "device", "active"])?;
             match continued.is_ok()
                 && info.status == "completed"
@@ -162,18 +194,32 @@ impl Migrator for QemuDriver {
     }
 
     fn stay(&self, vm: &str, epoch: u64) -> Result<(), GuestError> {
-        let mark = self.folder(vm).map(|folder| folder.path().join(DEPARTURE_FILE));
-        let Some(mark) = mark.filter(|mark| mark.exists()) else { return Ok(()) };
+        let mark = self
+            .folder(vm)
+            .map(|folder| folder.path().join(DEPARTURE_FILE));
+        let Some(mark) = mark.filter(|mark| mark.exists()) else {
+            return Ok(());
+        };
         let resumed = self.with_guest(vm, |folder| {
             if recorded_launch(folder)?.epoch != epoch {
                 return Ok(());
             }
             let mut monitor = monitor(folder)?;
             monitor.execute(&MigrateCancel {})?;
-            await_other_than(&mut monitor, &["setup", "active", PRE_SWITCHOVER, "device", "cancelling"])?;
+            await_other_than(
+                &mut monitor,
+                &["setup", "active", PRE_SWITCHOVER, "device", "cancelling"],
+            )?;
             guard::order_hold(folder, false)?;
             // The other hypervisor may have announced the guest's cards.
-            Ok(monitor.execute(&AnnounceSelf { initial: 50, max: 550, rounds: 5, step: 100 }).map(drop)?)
+            Ok(monitor
+                .execute(&AnnounceSelf {
+                    initial: 50,
+                    max: 550,
+                    rounds: 5,
+                    step: 100,
+                })
+                .map(drop)?)
         });
         match resumed {
             Ok(()) | Err(GuestError::NotRunning) => Ok(remove_file(&mark).map(drop)?),
@@ -181,21 +227,42 @@ impl Migrator for QemuDriver {
         }
     }
 
-    fn receive(&self, launch: &Launch, guest: &GuestDescription) -> Result<UnixStream, LaunchError> {
-        let context = |doing: &'static str| move |source| LaunchError::Prepare { doing: doing.to_owned(), source };
-        let launch = &Launch { run: guest.run, restarts: guest.restarts, ..guest.adapt(launch) };
+    fn receive(
+        &self,
+        launch: &Launch,
+        guest: &GuestDescription,
+    ) -> Result<UnixStream, LaunchError> {
+        let context = |doing: &'static str| {
+            move |source| LaunchError::Prepare {
+                doing: doing.to_owned(),
+                source,
+            }
+        };
+        let launch = &Launch {
+            run: guest.run,
+            restarts: guest.restarts,
+            ..guest.adapt(launch)
+        };
         launch.validate()?;
         let vm_lock = self.root.vm_lock(&launch.vm);
         let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
 
-        let folder = self.root.stored(Place::Replicas, &launch.vm).map_err(context("find the replica"))?;
+        let folder = self
+            .root
+            .stored(Place::Replicas, &launch.vm)
+            .map_err(context("find the replica"))?;
         let mark = || {
             folder.create()?;
             if folder.lock()?.is_none() {
-                return Err(io::Error::other("the hypervisor of an earlier attempt still runs"));
+                return Err(io::Error::other(
+                    "the hypervisor of an earlier attempt still runs",
+                ));
             }
             folder.clear_run()?;
-            fs::write(folder.path().join(ARRIVAL_FILE), launch.arrival.as_deref().unwrap_or_default())?;
+            fs::write(
+                folder.path().join(ARRIVAL_FILE),
+                launch.arrival.as_deref().unwrap_or_default(),
+            )?;
             folder.write_launch(launch)
         };
         mark().map_err(context("prepare the folder of the replica"))?;
@@ -205,7 +272,9 @@ impl Migrator for QemuDriver {
         let listen = || {
             let mut monitor = monitor(&folder).map_err(io::Error::other)?;
             let stream = connect_stream(&mut monitor)?;
-            monitor.execute(&MigrateIncoming { uri: STREAM_URI }).map(|_| stream)
+            monitor
+                .execute(&MigrateIncoming { uri: STREAM_URI })
+                .map(|_| stream)
         };
         listen().map_err(context("prepare QEMU for the guest"))
     }
@@ -225,9 +294,17 @@ impl Migrator for QemuDriver {
         };
 
         // A QEMU that rejects the guest prints the reason, and ends.
-        let guard = folder.guard().ok().flatten().and_then(|record| record.guard.open());
+        let guard = folder
+            .guard()
+            .ok()
+            .flatten()
+            .and_then(|record| record.guard.open());
         guard.inspect(|guard| _ = guard.wait(RESUME_TIMEOUT));
-        let exit = folder.exit().ok().flatten().map(|exit| exit.reason().to_string().replace('\n', " "));
+        let exit = folder
+            .exit()
+            .ok()
+            .flatten()
+            .map(|exit| exit.reason().to_string().replace('\n', " "));
         Err(exit.map_or(failure, |text| io::Error::other(text).into()))
     }
 
@@ -242,7 +319,9 @@ impl Migrator for QemuDriver {
             guard::order_hold(folder, false)?;
 
             let deadline = Instant::now() + RESUME_TIMEOUT;
-            while ["paused", "prelaunch"].contains(&monitor.execute(&QueryStatus {})?.status.as_str()) {
+            while ["paused", "prelaunch"]
+                .contains(&monitor.execute(&QueryStatus {})?.status.as_str())
+            {
                 if Instant::now() >= deadline {
                     return Ok(false);
                 }
@@ -262,20 +341,25 @@ impl Migrator for QemuDriver {
         let folder = self.folder(vm).ok_or(GuestError::NotRunning)?;
         let is_saved = || folder.path().join(SAVED_FILE).exists();
         let waited = self.with_guest(vm, |folder| {
-            let limit =
-                guard::LAUNCH_TIMEOUT + Duration::from_secs(machine_of(folder)?.memory_mib / SAVE_MIB_PER_S_MIN);
+            let limit = guard::LAUNCH_TIMEOUT
+                + Duration::from_secs(machine_of(folder)?.memory_mib / SAVE_MIB_PER_S_MIN);
             running::end_all(folder)?;
             guard::order_suspend(folder)?;
 
             let begun = Instant::now();
-            while let Some(seen) = observe(folder, vm, true).filter(|seen| matches!(seen.vm.state, VmState::Running(_)))
+            while let Some(seen) = observe(folder, vm, true)
+                .filter(|seen| matches!(seen.vm.state, VmState::Running(_)))
             {
                 if let Some(reason) = seen.guard.and_then(|record| record.unsuspended) {
                     return Err(io::Error::other(reason).into());
                 }
                 if begun.elapsed() > limit && !is_saved() {
                     monitor(folder)?.execute(&MigrateCancel {})?;
-                    return Err(io::Error::other(format!("it has taken more than {} s", limit.as_secs())).into());
+                    return Err(io::Error::other(format!(
+                        "it has taken more than {} s",
+                        limit.as_secs()
+                    ))
+                    .into());
                 }
                 std::thread::sleep(SAVE_POLL);
             }
@@ -287,7 +371,8 @@ impl Migrator for QemuDriver {
     fn discard_memory(&self, vm: &str) -> io::Result<()> {
         let vm_lock = self.root.vm_lock(vm);
         let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        self.folder(vm).map_or(Ok(()), |folder| SavedGuest::discard(&folder))
+        self.folder(vm)
+            .map_or(Ok(()), |folder| SavedGuest::discard(&folder))
     }
 
     fn unfinished(&self) -> io::Result<Vec<String>> {

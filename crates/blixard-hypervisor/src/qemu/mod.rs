@@ -31,8 +31,8 @@ use nix::poll::{PollFd, PollFlags, PollTimeout};
 
 use crate::disk::search_path;
 use crate::driver::{
-    Capabilities, ConsoleError, Driver, GuestError, LaunchError, ListError, LogError, RemoveError, SettleError,
-    StopError,
+    Capabilities, ConsoleError, Driver, GuestError, LaunchError, ListError, LogError, RemoveError,
+    SettleError, StopError,
 };
 use crate::folder::{CONSOLE_SOCKET, DISK_FILE, Folder, read_record, write_record};
 use crate::guard;
@@ -128,7 +128,11 @@ pub struct QemuDriver {
 impl QemuDriver {
     /// Creates a driver that keeps its vms in `root`. `guard_command` is a command that passes its further arguments to
     /// [`guard::run`], such as the path of this program and `guard`.
-    pub fn new(root: &Path, guard_command: Vec<OsString>, options: QemuOptions) -> io::Result<QemuDriver> {
+    pub fn new(
+        root: &Path,
+        guard_command: Vec<OsString>,
+        options: QemuOptions,
+    ) -> io::Result<QemuDriver> {
         let wake = UnixStream::pair()?;
         wake.0.set_nonblocking(true)?;
         wake.1.set_nonblocking(true)?;
@@ -165,7 +169,9 @@ impl QemuDriver {
         let mut features = self.features.lock().unwrap_or_else(PoisonError::into_inner);
         let cache = self.root.path().join(FEATURES_CACHE);
         // An unreadable cache counts as none.
-        let known = features.take().or_else(|| read_record(&cache).ok().flatten());
+        let known = features
+            .take()
+            .or_else(|| read_record(&cache).ok().flatten());
         let found = Features::of(program, known.clone())?;
         if known.as_ref() != Some(&found) {
             write_record(&cache, &found)?;
@@ -193,7 +199,12 @@ impl QemuDriver {
 
     /// Removes the control group of a run that has ended. One that stays is empty, and the next run here uses it.
     fn remove_group(&self, folder: &Folder) {
-        folder.plan().ok().flatten().and_then(|plan| plan.group.ok()).inspect(|group| _ = cgroup::remove(group));
+        folder
+            .plan()
+            .ok()
+            .flatten()
+            .and_then(|plan| plan.group.ok())
+            .inspect(|group| _ = cgroup::remove(group));
     }
 
     fn wake(&self) {
@@ -205,7 +216,13 @@ impl QemuDriver {
 /// Finds QEMU with `find`. The default name is also searched at the path that the RHEL family uses.
 fn find_qemu(wanted: &Path, find: fn(&Path) -> Option<PathBuf>) -> Option<PathBuf> {
     let is_default = wanted == QemuOptions::default().qemu;
-    find(wanted).or_else(|| if is_default { find(Path::new(LIBEXEC_QEMU)) } else { None })
+    find(wanted).or_else(|| {
+        if is_default {
+            find(Path::new(LIBEXEC_QEMU))
+        } else {
+            None
+        }
+    })
 }
 
 impl Driver for QemuDriver {
@@ -220,7 +237,12 @@ impl Driver for QemuDriver {
         result
     }
 
-    fn adjust(&self, vm: &str, publish: &[PortForward], disk_bytes: Option<u64>) -> Result<(), GuestError> {
+    fn adjust(
+        &self,
+        vm: &str,
+        publish: &[PortForward],
+        disk_bytes: Option<u64>,
+    ) -> Result<(), GuestError> {
         self.adjust_running(vm, publish, disk_bytes)
     }
 
@@ -249,7 +271,9 @@ impl Driver for QemuDriver {
     }
 
     fn demote(&self, id: &str, is_vm: bool) -> Result<(), GuestError> {
-        self.folder(id).filter(|_| is_vm).inspect(|folder| self.remove_group(folder));
+        self.folder(id)
+            .filter(|_| is_vm)
+            .inspect(|folder| self.remove_group(folder));
         Ok(self.root.demote(id, is_vm).inspect(|()| self.wake())?)
     }
 
@@ -294,7 +318,12 @@ impl Driver for QemuDriver {
         self.unplug(vm, volume)
     }
 
-    fn read_stored(&self, disk: &StoredDisk, tracking: Option<&Tracking>, sink: Sink<'_>) -> Result<(), GuestError> {
+    fn read_stored(
+        &self,
+        disk: &StoredDisk,
+        tracking: Option<&Tracking>,
+        sink: Sink<'_>,
+    ) -> Result<(), GuestError> {
         Ok(self.read_stored_disk(disk, tracking, sink)?)
     }
 
@@ -307,7 +336,11 @@ impl Driver for QemuDriver {
     }
 
     fn changed_bytes(&self, vm: &str, receiver: &str, mark: &str) -> Option<u64> {
-        point::bitmaps::marked_bytes(&mut live::monitor(&self.running(vm).ok()?).ok()?, receiver, mark)
+        point::bitmaps::marked_bytes(
+            &mut live::monitor(&self.running(vm).ok()?).ok()?,
+            receiver,
+            mark,
+        )
     }
 
     fn restore_point(&self, launch: &Launch, pieces: Pieces<'_>) -> Result<(), GuestError> {
@@ -317,7 +350,9 @@ impl Driver for QemuDriver {
     }
 
     fn has_disk(&self, vm: &str) -> bool {
-        self.root.folder(vm).is_some_and(|folder| folder.path().join(DISK_FILE).exists())
+        self.root
+            .folder(vm)
+            .is_some_and(|folder| folder.path().join(DISK_FILE).exists())
     }
 
     fn stop(&self, vm: &str, timeout: Duration) -> Result<(), StopError> {
@@ -330,7 +365,10 @@ impl Driver for QemuDriver {
             Ok(()) => Ok(()),
             // The vm may have ended after the first check.
             Err(_) if self.observe(vm).is_none_or(|seen| seen.guard.is_none()) => Ok(()),
-            Err(source) => Err(StopError::Guard { doing: format!("stop vm {vm}"), source }),
+            Err(source) => Err(StopError::Guard {
+                doing: format!("stop vm {vm}"),
+                source,
+            }),
         }
     }
 
@@ -342,7 +380,10 @@ impl Driver for QemuDriver {
 
     fn settle(&self, vm: &str) -> Result<(), SettleError> {
         let unknown = || SettleError::Unknown { vm: vm.to_owned() };
-        let guard_error = |source| SettleError::Guard { doing: format!("settle vm {vm}"), source };
+        let guard_error = |source| SettleError::Guard {
+            doing: format!("settle vm {vm}"),
+            source,
+        };
         let vm_lock = self.root.vm_lock(vm);
         let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let folder = self.folder(vm).ok_or_else(unknown)?;
@@ -351,7 +392,9 @@ impl Driver for QemuDriver {
         loop {
             // A vm that has ended, or already reads the file, needs no switch.
             let record = observe(&folder, vm, true).ok_or_else(unknown)?.guard;
-            let Some(record) = record.filter(|record| record.lazy) else { return Ok(()) };
+            let Some(record) = record.filter(|record| record.lazy) else {
+                return Ok(());
+            };
             if !is_ordered {
                 guard::order_settle(&folder).map_err(guard_error)?;
                 is_ordered = true;
@@ -374,7 +417,10 @@ impl Driver for QemuDriver {
 
     fn capabilities(&self) -> Capabilities {
         // A QEMU that is missing or does not answer counts as able. The launch hits the same error and reports it.
-        let is_too_old = |program: &PathBuf| self.features(program).is_ok_and(|features| !features.can_reopen);
+        let is_too_old = |program: &PathBuf| {
+            self.features(program)
+                .is_ok_and(|features| !features.can_reopen)
+        };
         let lazy_boot = match self.options.program().filter(is_too_old) {
             None => Ok(()),
             Some(program) => Err(format!(
@@ -386,10 +432,21 @@ impl Driver for QemuDriver {
     }
 
     fn list(&self) -> Result<Vec<ObservedVm>, ListError> {
-        let context = |source| ListError { root: self.root.path().display().to_string(), source };
-        let seen: Vec<Observation> =
-            self.root.vms().map_err(context)?.iter().filter_map(|vm| self.observe(vm)).collect();
-        let alive = seen.iter().filter_map(|seen| seen.guard.as_ref()).map(|record| record.guard.clone());
+        let context = |source| ListError {
+            root: self.root.path().display().to_string(),
+            source,
+        };
+        let seen: Vec<Observation> = self
+            .root
+            .vms()
+            .map_err(context)?
+            .iter()
+            .filter_map(|vm| self.observe(vm))
+            .collect();
+        let alive = seen
+            .iter()
+            .filter_map(|seen| seen.guard.as_ref())
+            .map(|record| record.guard.clone());
         *self.watched.lock().unwrap_or_else(PoisonError::into_inner) = alive.collect();
         Ok(seen.into_iter().map(|seen| seen.vm).collect())
     }
@@ -397,7 +454,9 @@ impl Driver for QemuDriver {
     fn remove(&self, vm: &str) -> Result<(), RemoveError> {
         let vm_lock = self.root.vm_lock(vm);
         let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(folder) = self.folder(vm) else { return Ok(()) };
+        let Some(folder) = self.folder(vm) else {
+            return Ok(());
+        };
         self.kill_locked(vm)?;
         self.reap();
         if let Ok(Some(plan)) = folder.plan()
@@ -411,7 +470,11 @@ impl Driver for QemuDriver {
     }
 
     fn wait_change(&self, timeout: Duration) -> bool {
-        let watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let watched = self
+            .watched
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
         let mut handles = vec![];
         for identity in &watched {
             match identity.open() {
@@ -425,8 +488,10 @@ impl Driver for QemuDriver {
                 }
             }
         }
-        let mut fds: Vec<PollFd<'_>> =
-            handles.iter().map(|handle| PollFd::new(handle.as_fd(), PollFlags::POLLIN)).collect();
+        let mut fds: Vec<PollFd<'_>> = handles
+            .iter()
+            .map(|handle| PollFd::new(handle.as_fd(), PollFlags::POLLIN))
+            .collect();
         fds.push(PollFd::new(self.wake.1.as_fd(), PollFlags::POLLIN));
         let timeout = PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX);
         // An interrupted `poll` counts as a possible change.
@@ -440,18 +505,29 @@ impl Driver for QemuDriver {
         let unknown = || ConsoleError::Unknown { vm: vm.to_owned() };
         let folder = self.folder(vm).ok_or_else(unknown)?;
         match self.observe(vm).ok_or_else(unknown)?.vm.state {
-            VmState::Running(_) => folder.connect(CONSOLE_SOCKET).map_err(ConsoleError::Connect),
+            VmState::Running(_) => folder
+                .connect(CONSOLE_SOCKET)
+                .map_err(ConsoleError::Connect),
             _ => Err(ConsoleError::NotRunning),
         }
     }
 
     fn log_span(&self, vm: &str) -> Result<LogSpan, LogError> {
-        let folder = self.folder(vm).ok_or_else(|| LogError::Unknown { vm: vm.to_owned() })?;
+        let folder = self
+            .folder(vm)
+            .ok_or_else(|| LogError::Unknown { vm: vm.to_owned() })?;
         log::span(folder.path()).map_err(LogError::Read)
     }
 
-    fn read_log(&self, vm: &str, from: LogPosition, bytes_max: usize) -> Result<LogChunk, LogError> {
-        let folder = self.folder(vm).ok_or_else(|| LogError::Unknown { vm: vm.to_owned() })?;
+    fn read_log(
+        &self,
+        vm: &str,
+        from: LogPosition,
+        bytes_max: usize,
+    ) -> Result<LogChunk, LogError> {
+        let folder = self
+            .folder(vm)
+            .ok_or_else(|| LogError::Unknown { vm: vm.to_owned() })?;
         log::read(folder.path(), from, bytes_max).map_err(LogError::Read)
     }
 }
@@ -466,8 +542,15 @@ mod tests {
         let default = QemuOptions::default().qemu;
         let only_there = |path: &Path| (path == Path::new(LIBEXEC_QEMU)).then(|| path.to_owned());
         assert_eq!(find_qemu(&default, only_there), Some(LIBEXEC_QEMU.into()));
-        assert_eq!(find_qemu(Path::new("/opt/qemu"), only_there), None, "the settings name another one");
-        assert_eq!(find_qemu(&default, |path: &Path| Some(path.to_owned())), Some(default.clone()));
+        assert_eq!(
+            find_qemu(Path::new("/opt/qemu"), only_there),
+            None,
+            "the settings name another one"
+        );
+        assert_eq!(
+            find_qemu(&default, |path: &Path| Some(path.to_owned())),
+            Some(default.clone())
+        );
     }
 
     #[test]
@@ -475,9 +558,15 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let driver = QemuDriver::new(root.path(), vec![], QemuOptions::default()).unwrap();
         let own = ProcessIdentity::of(std::process::id()).unwrap();
-        let ended = ProcessIdentity { start_ticks: own.start_ticks - 1, ..own };
+        let ended = ProcessIdentity {
+            start_ticks: own.start_ticks - 1,
+            ..own
+        };
         *driver.watched.lock().unwrap() = vec![ended];
         assert!(driver.wait_change(Duration::ZERO));
-        assert!(!driver.wait_change(Duration::ZERO), "the end is reported again");
+        assert!(
+            !driver.wait_change(Duration::ZERO),
+            "the end is reported again"
+        );
     }
 }

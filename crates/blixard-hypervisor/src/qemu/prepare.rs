@@ -13,7 +13,9 @@ use crate::GuestDescription;
 use crate::disk::overlay;
 use crate::disk::qcow2::{Flaw, Header};
 use crate::driver::LaunchError;
-use crate::folder::{AGENT_SOCKET, DISK_FILE, Folder, MONITOR_SOCKET, Origin, Plan, SEED_FILE, VARIABLES_FILE};
+use crate::folder::{
+    AGENT_SOCKET, DISK_FILE, Folder, MONITOR_SOCKET, Origin, Plan, SEED_FILE, VARIABLES_FILE,
+};
 use crate::host::{self, cgroup};
 use crate::launch::{DISKS_MAX, Disk, Launch};
 use crate::observed::Accelerator;
@@ -24,7 +26,10 @@ use crate::spec::{BaseDisk, DiskFormat};
 /// Unit to which QEMU rounds up the size of a raw disk.
 const SECTOR_BYTES: u64 = 512;
 
-const _: () = assert!(DISKS_MAX == 1, "each disk needs a file name of its own, here and in drives.rs");
+const _: () = assert!(
+    DISKS_MAX == 1,
+    "each disk needs a file name of its own, here and in drives.rs"
+);
 
 impl QemuDriver {
     /// A guest that has run before comes with the place of its volumes: replicas for that of another host.
@@ -39,28 +44,46 @@ impl QemuDriver {
             Some((guest, Place::Replicas)) => (Origin::Host(guest.since_ms), Place::Replicas),
             Some((guest, place)) => (Origin::File(guest.memory_mib), place),
         };
-        for path in launch.kernel.iter().flat_map(|kernel| std::iter::once(&kernel.path).chain(&kernel.initrd)) {
+        for path in launch
+            .kernel
+            .iter()
+            .flat_map(|kernel| std::iter::once(&kernel.path).chain(&kernel.initrd))
+        {
             File::open(path).map_err(context(format!("open {}", path.display())))?;
         }
         let program = self.options.program().ok_or_else(|| {
-            unsuitable(format!("there is no {} on this host; install QEMU", self.options.qemu.display()))
+            unsuitable(format!(
+                "there is no {} on this host; install QEMU",
+                self.options.qemu.display()
+            ))
         })?;
-        let can_have_cd = launch.kernel.is_none() && launch.lazy_image().is_none() && !launch.disks.is_empty();
+        let can_have_cd =
+            launch.kernel.is_none() && launch.lazy_image().is_none() && !launch.disks.is_empty();
         if launch.cdrom.is_some() && !can_have_cd {
-            return Err(unsuitable("a CD needs a complete disk image, and a size for the vm's own disk".into()));
+            return Err(unsuitable(
+                "a CD needs a complete disk image, and a size for the vm's own disk".into(),
+            ));
         }
 
         for disk in &launch.disks {
             prepare_disk(folder, disk)?;
         }
         for volume in &launch.volumes {
-            let sized = self.root.stored(place, &volume.id).and_then(|folder| grow_to(&folder, volume.bytes));
+            let sized = self
+                .root
+                .stored(place, &volume.id)
+                .and_then(|folder| grow_to(&folder, volume.bytes));
             sized.map_err(|error| unsuitable(format!("volume {}: {error}", volume.serial)))?;
         }
         if let Some(seed) = launch.seed.as_ref().filter(|_| earlier.is_none()) {
             let authority = launch.login_authority.as_deref();
-            seed::write(&folder.path().join(SEED_FILE), seed, authority, &launch.network_cards)
-                .map_err(context("write the seed disk"))?;
+            seed::write(
+                &folder.path().join(SEED_FILE),
+                seed,
+                authority,
+                &launch.network_cards,
+            )
+            .map_err(context("write the seed disk"))?;
         }
 
         // If QEMU does not answer, all features are assumed. The launch then reports QEMU's error.
@@ -69,20 +92,38 @@ impl QemuDriver {
             Some((guest, _)) => restore_machine(folder, launch, guest)?,
             None => Machine::new(launch, &self.host(features.as_ref())?),
         };
-        machine.write(folder).map_err(context("write machine.json"))?;
+        machine
+            .write(folder)
+            .map_err(context("write machine.json"))?;
 
         // A guest that has run before keeps the variables that it has read.
         let switch = launch.hardware.secure_boot.filter(|_| earlier.is_none());
-        let firmware = machine.has_uefi.then(|| prepare_firmware(folder, &machine, switch)).transpose()?;
-        let no_swtpm = || unsuitable("the VM has a TPM, and this host has no swtpm; install the package swtpm".into());
-        let swtpm =
-            machine.devices.contains(&Device::Tpm).then(|| crate::tpm::program().ok_or_else(no_swtpm)).transpose()?;
+        let firmware = machine
+            .has_uefi
+            .then(|| prepare_firmware(folder, &machine, switch))
+            .transpose()?;
+        let no_swtpm = || {
+            unsuitable(
+                "the VM has a TPM, and this host has no swtpm; install the package swtpm".into(),
+            )
+        };
+        let swtpm = machine
+            .devices
+            .contains(&Device::Tpm)
+            .then(|| crate::tpm::program().ok_or_else(no_swtpm))
+            .transpose()?;
 
         let uses_io_uring = features.as_ref().is_some_and(Features::can_use_io_uring);
         let has_open_timeout = features.is_none_or(|features| features.has_open_timeout);
         let volumes = &place.folder(self.root.path());
-        let backends =
-            Backends { launch, firmware: firmware.as_deref(), volumes, has_open_timeout, uses_io_uring, origin };
+        let backends = Backends {
+            launch,
+            firmware: firmware.as_deref(),
+            volumes,
+            has_open_timeout,
+            uses_io_uring,
+            origin,
+        };
         let command_line = argv::command_line(&machine, backends);
         let plan = Plan {
             epoch: launch.epoch,
@@ -94,40 +135,60 @@ impl QemuDriver {
             settling: command_line.settling,
             accelerator: machine.accelerator,
             group: cgroup::create(self.options.cgroup_parent.as_deref(), launch),
-            lowest_port: launch.network_cards.iter().flat_map(|card| &card.publish).map(|port| port.host_port).min(),
+            lowest_port: launch
+                .network_cards
+                .iter()
+                .flat_map(|card| &card.publish)
+                .map(|port| port.host_port)
+                .min(),
             has_machine_record: true,
             has_pause_monitor: true,
             lease: launch.lease.clone(),
-            router: launch.network_cards.iter().find_map(|card| card.router.clone()),
-            bridge_ports: (0..launch.network_cards.len()).filter_map(|index| launch.bridge_port(index)).collect(),
+            router: launch
+                .network_cards
+                .iter()
+                .find_map(|card| card.router.clone()),
+            bridge_ports: (0..launch.network_cards.len())
+                .filter_map(|index| launch.bridge_port(index))
+                .collect(),
             origin,
             suspends_with_host: launch.suspends_with_host,
             swtpm,
             cd_files: command_line.cd_files,
         };
-        folder.write_plan(&plan).map(|()| plan).map_err(context("write plan.json"))
+        folder
+            .write_plan(&plan)
+            .map(|()| plan)
+            .map_err(context("write plan.json"))
     }
 
     pub(super) fn accelerator(&self, probed: &host::Probed) -> Result<Accelerator, LaunchError> {
         match (self.options.accelerator, &probed.kvm) {
             (AcceleratorChoice::Tcg, _) | (AcceleratorChoice::Auto, Err(_)) => Ok(Accelerator::Tcg),
             (AcceleratorChoice::Auto | AcceleratorChoice::Kvm, Ok(())) => Ok(Accelerator::Kvm),
-            (AcceleratorChoice::Kvm, Err(reason)) => {
-                Err(unsuitable(format!("KVM is required by the settings but does not work here: {reason}")))
-            }
+            (AcceleratorChoice::Kvm, Err(reason)) => Err(unsuitable(format!(
+                "KVM is required by the settings but does not work here: {reason}"
+            ))),
         }
     }
 
     fn host(&self, features: Option<&Features>) -> Result<Host, LaunchError> {
-        let probed = self.probed().map_err(context("probe the accelerators of this host"))?;
+        let probed = self
+            .probed()
+            .map_err(context("probe the accelerators of this host"))?;
         let accelerator = self.accelerator(&probed)?;
         // Without these facts, guests only cannot grow while they run.
-        let sizes = host::probe(Path::new("/")).ok().zip(fs::read_to_string("/proc/cpuinfo").ok());
-        let room = sizes.map(|(sizes, cpuinfo)| Room::on_host(sizes.cores, sizes.memory_mib, &cpuinfo));
+        let sizes = host::probe(Path::new("/"))
+            .ok()
+            .zip(fs::read_to_string("/proc/cpuinfo").ok());
+        let room =
+            sizes.map(|(sizes, cpuinfo)| Room::on_host(sizes.cores, sizes.memory_mib, &cpuinfo));
         Ok(Host {
             accelerator,
             tsc_khz: probed.tsc_khz,
-            pc_type: features.map_or(Q35, |features| &features.pc_type).to_owned(),
+            pc_type: features
+                .map_or(Q35, |features| &features.pc_type)
+                .to_owned(),
             has_microvm: features.is_none_or(|features| features.has_microvm),
             has_vnc: features.is_none_or(|features| features.has_vnc),
             room: room.unwrap_or_default(),
@@ -136,36 +197,63 @@ impl QemuDriver {
 }
 
 /// Returns the hardware of a guest that has run before, and writes its seed disk.
-fn restore_machine(folder: &Folder, launch: &Launch, guest: &GuestDescription) -> Result<Machine, LaunchError> {
+fn restore_machine(
+    folder: &Folder,
+    launch: &Launch,
+    guest: &GuestDescription,
+) -> Result<Machine, LaunchError> {
     let machine = serde_json::from_value::<Machine>(guest.machine.clone()).map_err(|error| {
-        unsuitable(format!("this release cannot read the guest's hardware ({error}): upgrade the node"))
+        unsuitable(format!(
+            "this release cannot read the guest's hardware ({error}): upgrade the node"
+        ))
     })?;
     let is_listed = |id: &String| launch.volumes.iter().any(|volume| volume.id == *id);
     if let Some(volume) = machine.volumes.iter().find(|volume| !is_listed(&volume.id)) {
-        return Err(io::Error::other(format!("the guest has volume {}, and its VM does not", volume.serial)))
-            .map_err(context("continue the guest"));
+        return Err(io::Error::other(format!(
+            "the guest has volume {}, and its VM does not",
+            volume.serial
+        )))
+        .map_err(context("continue the guest"));
     }
-    if guest.has_tap != launch.network_cards.iter().any(|card| card.router.is_some()) {
-        let reason = "only one of the guest and this host has the private network: see `blixard doctor`";
+    if guest.has_tap
+        != launch
+            .network_cards
+            .iter()
+            .any(|card| card.router.is_some())
+    {
+        let reason =
+            "only one of the guest and this host has the private network: see `blixard doctor`";
         return Err(context("continue the guest")(io::Error::other(reason)));
     }
 
-    guest.write_seed(folder).map_err(context("write the seed disk"))?;
+    guest
+        .write_seed(folder)
+        .map_err(context("write the seed disk"))?;
     Ok(machine)
 }
 
 /// Prepares the VM's UEFI variables, and returns the file of the firmware.
-fn prepare_firmware(folder: &Folder, machine: &Machine, switch: Option<bool>) -> Result<PathBuf, LaunchError> {
-    uefi::prepare(&folder.path().join(VARIABLES_FILE), machine.has_secure_boot, switch).map_err(|error| {
-        match error.kind() {
-            io::ErrorKind::Unsupported => unsuitable(format!("prepare the UEFI firmware: {error}")),
-            _ => context("prepare the UEFI firmware")(error),
-        }
+fn prepare_firmware(
+    folder: &Folder,
+    machine: &Machine,
+    switch: Option<bool>,
+) -> Result<PathBuf, LaunchError> {
+    uefi::prepare(
+        &folder.path().join(VARIABLES_FILE),
+        machine.has_secure_boot,
+        switch,
+    )
+    .map_err(|error| match error.kind() {
+        io::ErrorKind::Unsupported => unsuitable(format!("prepare the UEFI firmware: {error}")),
+        _ => context("prepare the UEFI firmware")(error),
     })
 }
 
 fn context(doing: impl Into<String>) -> impl FnOnce(io::Error) -> LaunchError {
-    move |source| LaunchError::Prepare { doing: doing.into(), source }
+    move |source| LaunchError::Prepare {
+        doing: doing.into(),
+        source,
+    }
 }
 
 fn unsuitable(detail: String) -> LaunchError {
@@ -176,7 +264,10 @@ fn unsuitable(detail: String) -> LaunchError {
 fn prepare_disk(folder: &Folder, disk: &Disk) -> Result<(), LaunchError> {
     let (path, base) = (&folder.path().join(DISK_FILE), disk.base.as_ref());
     let base_bytes = base.map(base_bytes).transpose()?.unwrap_or(0);
-    let disk_bytes = disk.bytes.unwrap_or(base_bytes).next_multiple_of(SECTOR_BYTES);
+    let disk_bytes = disk
+        .bytes
+        .unwrap_or(base_bytes)
+        .next_multiple_of(SECTOR_BYTES);
     if disk_bytes < base_bytes {
         return Err(unsuitable(format!(
             "a disk of {disk_bytes} bytes is smaller than its image, which has {base_bytes}"
@@ -192,11 +283,19 @@ fn prepare_disk(folder: &Folder, disk: &Disk) -> Result<(), LaunchError> {
     }
 
     let header = read_header(path).map_err(|error| prepare_error("read the disk", error))?;
-    let name = |path: &Path| path.file_name().map(|name| name.to_string_lossy().into_owned());
+    let name = |path: &Path| {
+        path.file_name()
+            .map(|name| name.to_string_lossy().into_owned())
+    };
     // The folder of the images can change, but the image itself must not: the overlay would then show a mixture of two
     // images.
-    let (had, wanted) =
-        (header.backing_name.as_deref().and_then(|had| name(Path::new(had))), base.and_then(|base| name(&base.path)));
+    let (had, wanted) = (
+        header
+            .backing_name
+            .as_deref()
+            .and_then(|had| name(Path::new(had))),
+        base.and_then(|base| name(&base.path)),
+    );
     if had != wanted {
         let shown = |name: Option<String>| name.unwrap_or_else(|| "no image".into());
         return Err(unsuitable(format!(
@@ -225,9 +324,9 @@ fn base_bytes(base: &BaseDisk) -> Result<u64, LaunchError> {
         return Ok(lazy.virtual_bytes.next_multiple_of(SECTOR_BYTES));
     }
     match base.format {
-        DiskFormat::Qcow2 => {
-            read_header(&base.path).map(|header| header.virtual_bytes).map_err(|error| prepare_error(&doing, error))
-        }
+        DiskFormat::Qcow2 => read_header(&base.path)
+            .map(|header| header.virtual_bytes)
+            .map_err(|error| prepare_error(&doing, error)),
         DiskFormat::Raw => fs::metadata(&base.path)
             .map(|meta| meta.len().next_multiple_of(SECTOR_BYTES))
             .map_err(|source| LaunchError::Prepare { doing, source }),
@@ -240,7 +339,10 @@ fn read_header(path: &Path) -> Result<Header, Flaw> {
 
 fn prepare_error(doing: &str, error: Flaw) -> LaunchError {
     match error {
-        Flaw::Read(source) => LaunchError::Prepare { doing: doing.to_owned(), source },
+        Flaw::Read(source) => LaunchError::Prepare {
+            doing: doing.to_owned(),
+            source,
+        },
         Flaw::Refused(detail) => unsuitable(format!("{doing}: {detail}")),
     }
 }

@@ -19,7 +19,9 @@ use crate::folder::{DISK_FILE, FIRST_FILE_FD, Folder};
 use crate::launch::{VOLUMES_MAX, Volume};
 use crate::point::Place;
 use crate::qmp::agent::GuestGetFsinfo;
-use crate::qmp::commands::{AddFd, AddScsiDisk, BlockdevAdd, DeviceDel, QomList, QueryNamedBlockNodes, RemoveFd};
+use crate::qmp::commands::{
+    AddFd, AddScsiDisk, BlockdevAdd, DeviceDel, QomList, QueryNamedBlockNodes, RemoveFd,
+};
 use crate::spec::BaseDisk;
 
 /// Descriptor set of the first volume that a running guest gets. Those of points are below it.
@@ -31,7 +33,11 @@ const FIXED_BUS: &str = "a guest with SATA or NVMe gets and loses volumes only a
 impl QemuDriver {
     pub(super) fn create_empty_volume(&self, volume: &Volume) -> io::Result<()> {
         volume.validate().map_err(io::Error::other)?;
-        create_if_missing(&self.root.stored(Place::Volumes, &volume.id)?, volume.bytes, None)
+        create_if_missing(
+            &self.root.stored(Place::Volumes, &volume.id)?,
+            volume.bytes,
+            None,
+        )
     }
 
     pub(super) fn copy_image(&self, image: &BaseDisk, volume: &Volume) -> io::Result<()> {
@@ -42,11 +48,17 @@ impl QemuDriver {
             return Ok(());
         }
         folder.create()?;
-        let copied = overlay::create(&copy, volume.bytes, None).and_then(|()| overlay::fill(&copy, image));
+        let copied =
+            overlay::create(&copy, volume.bytes, None).and_then(|()| overlay::fill(&copy, image));
         // The next attempt replaces a file that remains.
         copied.inspect_err(|_| drop(std::fs::remove_file(&copy)))?;
         crate::root::rename(&copy, &path)?;
-        folder.path().ancestors().skip(1).take(2).try_for_each(|parent| std::fs::File::open(parent)?.sync_all())
+        folder
+            .path()
+            .ancestors()
+            .skip(1)
+            .take(2)
+            .try_for_each(|parent| std::fs::File::open(parent)?.sync_all())
     }
 
     pub(super) fn plug_all(&self, vm: &str, volumes: &[Volume]) -> Result<(), GuestError> {
@@ -55,17 +67,29 @@ impl QemuDriver {
         let folder = self.running(vm)?;
         let machine = Machine::read(&folder)?
             .filter(|it| it.devices.contains(&Device::ScsiController) || !it.disk_bus.is_virtio());
-        let mut machine = machine.ok_or(GuestError::NeedsRestart("an earlier release of Blixard started the vm"))?;
+        let mut machine = machine.ok_or(GuestError::NeedsRestart(
+            "an earlier release of Blixard started the vm",
+        ))?;
 
         for volume in volumes {
             volume.validate().map_err(io::Error::other)?;
-            let plugged = match machine.volumes.iter().find(|plugged| plugged.id == volume.id) {
+            let plugged = match machine
+                .volumes
+                .iter()
+                .find(|plugged| plugged.id == volume.id)
+            {
                 Some(plugged) => plugged.clone(),
-                None if !machine.disk_bus.is_virtio() => return Err(GuestError::NeedsRestart(FIXED_BUS)),
+                None if !machine.disk_bus.is_virtio() => {
+                    return Err(GuestError::NeedsRestart(FIXED_BUS));
+                }
                 None => {
                     let mut luns = (first_lun(machine.disk_bus)..).take(VOLUMES_MAX);
-                    let lun = luns.find(|lun| machine.volumes.iter().all(|other| other.lun != *lun));
-                    let plugged = PluggedVolume::new(volume, lun.ok_or_else(|| io::Error::other("too many volumes"))?);
+                    let lun =
+                        luns.find(|lun| machine.volumes.iter().all(|other| other.lun != *lun));
+                    let plugged = PluggedVolume::new(
+                        volume,
+                        lun.ok_or_else(|| io::Error::other("too many volumes"))?,
+                    );
                     machine.volumes.push(plugged.clone());
                     machine.write(&folder)?;
                     plugged
@@ -76,28 +100,45 @@ impl QemuDriver {
         Ok(())
     }
 
-    fn plug_volume(&self, folder: &Folder, volume: &PluggedVolume, bytes: u64) -> Result<(), GuestError> {
+    fn plug_volume(
+        &self,
+        folder: &Folder,
+        volume: &PluggedVolume,
+        bytes: u64,
+    ) -> Result<(), GuestError> {
         let name = volume.node();
         let size = || {
             let nodes = monitor(folder)?.execute(&QueryNamedBlockNodes { flat: true })?;
             Ok::<_, GuestError>(
-                nodes.into_iter().find(|node| node.node_name == name).map(|node| node.image.virtual_size),
+                nodes
+                    .into_iter()
+                    .find(|node| node.node_name == name)
+                    .map(|node| node.image.virtual_size),
             )
         };
 
         if size()?.is_none() {
-            let path = self.root.stored(Place::Volumes, &volume.id)?.path().join(DISK_FILE);
+            let path = self
+                .root
+                .stored(Place::Volumes, &volume.id)?
+                .path()
+                .join(DISK_FILE);
             let file = OpenOptions::new().read(true).write(true).open(&path);
-            let file = file.map_err(|error| io::Error::other(format!("open {}: {error}", path.display())))?;
+            let file = file
+                .map_err(|error| io::Error::other(format!("open {}: {error}", path.display())))?;
 
-            let features = self.options.program().and_then(|program| self.features(&program).ok());
+            let features = self
+                .options
+                .program()
+                .and_then(|program| self.features(&program).ok());
             let uses_io_uring = features.is_some_and(|features| features.can_use_io_uring());
             let (mut monitor, fdset_id) = (monitor(folder)?, FIRST_SET + u32::from(volume.lun));
             // QEMU refuses this unless an earlier call has left the set behind.
             let _ = monitor.execute(&RemoveFd { fdset_id });
             monitor.execute_with_fd(&AddFd { fdset_id }, file.as_fd())?;
-            monitor
-                .execute(&BlockdevAdd { node: volume_node(&name, format!("/dev/fdset/{fdset_id}"), uses_io_uring) })?;
+            monitor.execute(&BlockdevAdd {
+                node: volume_node(&name, format!("/dev/fdset/{fdset_id}"), uses_io_uring),
+            })?;
         }
         if size()? < Some(bytes) {
             running::end_all(folder)?;
@@ -105,40 +146,72 @@ impl QemuDriver {
         }
 
         let mut monitor = monitor(folder)?;
-        if !monitor.execute(&QomList { path: "/machine/peripheral" })?.iter().any(|device| device.name == name) {
-            monitor.execute(&AddScsiDisk { disk: volume.device() })?;
+        if !monitor
+            .execute(&QomList {
+                path: "/machine/peripheral",
+            })?
+            .iter()
+            .any(|device| device.name == name)
+        {
+            monitor.execute(&AddScsiDisk {
+                disk: volume.device(),
+            })?;
         }
         Ok(())
     }
 
     /// Returns the folder and the record of a running guest, with a volume that it has.
-    fn holder(&self, vm: &str, volume: &str) -> Result<Option<(Folder, Machine, PluggedVolume)>, GuestError> {
-        let Some(folder) = self.folder(vm) else { return Ok(None) };
+    fn holder(
+        &self,
+        vm: &str,
+        volume: &str,
+    ) -> Result<Option<(Folder, Machine, PluggedVolume)>, GuestError> {
+        let Some(folder) = self.folder(vm) else {
+            return Ok(None);
+        };
         if folder.lock()?.is_some() {
             return Ok(None);
         }
-        let Some(machine) = Machine::read(&folder)? else { return Ok(None) };
-        let plugged = machine.volumes.iter().find(|plugged| plugged.id == volume).cloned();
+        let Some(machine) = Machine::read(&folder)? else {
+            return Ok(None);
+        };
+        let plugged = machine
+            .volumes
+            .iter()
+            .find(|plugged| plugged.id == volume)
+            .cloned();
         Ok(plugged.map(|plugged| (folder, machine, plugged)))
     }
 
-    pub(super) fn mounts_of(&self, vm: &str, volume: &str) -> Result<Option<Vec<String>>, GuestError> {
+    pub(super) fn mounts_of(
+        &self,
+        vm: &str,
+        volume: &str,
+    ) -> Result<Option<Vec<String>>, GuestError> {
         let holder = {
             // The check for a guard takes the folder's lock for a moment, which must not disturb a launch.
             let vm_lock = self.root.vm_lock(vm);
             let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
             self.holder(vm, volume)?
         };
-        let Some((folder, machine, plugged)) = holder else { return Ok(Some(Vec::new())) };
+        let Some((folder, machine, plugged)) = holder else {
+            return Ok(Some(Vec::new()));
+        };
         if !machine.disk_bus.is_virtio() {
             return Ok(None);
         }
 
         // An agent may also be too busy to answer, or have this command turned off.
-        let all = agent(&folder).ok().flatten().and_then(|mut agent| agent.execute(&GuestGetFsinfo {}).ok());
+        let all = agent(&folder)
+            .ok()
+            .flatten()
+            .and_then(|mut agent| agent.execute(&GuestGetFsinfo {}).ok());
         Ok(all.map(|all| {
             let on_it = all.into_iter().filter(|file_system| {
-                file_system.disk.iter().any(|disk| disk.bus_type == "scsi" && disk.unit == i64::from(plugged.lun))
+                file_system
+                    .disk
+                    .iter()
+                    .any(|disk| disk.bus_type == "scsi" && disk.unit == i64::from(plugged.lun))
             });
             on_it.map(|file_system| file_system.mountpoint).collect()
         }))
@@ -147,7 +220,9 @@ impl QemuDriver {
     pub(super) fn unplug(&self, vm: &str, volume: &str) -> Result<(), GuestError> {
         let vm_lock = self.root.vm_lock(vm);
         let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some((folder, mut machine, plugged)) = self.holder(vm, volume)? else { return Ok(()) };
+        let Some((folder, mut machine, plugged)) = self.holder(vm, volume)? else {
+            return Ok(());
+        };
         if !machine.disk_bus.is_virtio() {
             return Err(GuestError::NeedsRestart(FIXED_BUS));
         }
@@ -162,9 +237,15 @@ impl QemuDriver {
         // Its folder was that of a replica then, if the guest has moved here.
         let path = std::path::Path::new(volume).join(DISK_FILE);
         let inherited = folder.plan().map_err(io::Error::other)?.and_then(|plan| {
-            (FIRST_FILE_FD as u32..).zip(plan.files).find(|(_, file)| file.path.ends_with(&path)).map(|(fd, _)| fd)
+            (FIRST_FILE_FD as u32..)
+                .zip(plan.files)
+                .find(|(_, file)| file.path.ends_with(&path))
+                .map(|(fd, _)| fd)
         });
-        for fdset_id in inherited.into_iter().chain([FIRST_SET + u32::from(plugged.lun)]) {
+        for fdset_id in inherited
+            .into_iter()
+            .chain([FIRST_SET + u32::from(plugged.lun)])
+        {
             let _ = monitor.execute(&RemoveFd { fdset_id });
         }
 

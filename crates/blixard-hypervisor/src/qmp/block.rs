@@ -56,7 +56,11 @@ pub(crate) fn point_name(slot: usize, index: usize) -> String {
 
 /// Node with the bytes of an image.
 #[derive(Serialize)]
-#[serde(tag = "driver", rename_all = "kebab-case", rename_all_fields = "kebab-case")]
+#[serde(
+    tag = "driver",
+    rename_all = "kebab-case",
+    rename_all_fields = "kebab-case"
+)]
 pub(crate) enum Storage {
     File {
         filename: String,
@@ -118,17 +122,28 @@ impl BlockNode {
     }
 
     pub(crate) fn named(self, name: &str) -> Self {
-        Self { node_name: Some(name.to_owned()), ..self }
+        Self {
+            node_name: Some(name.to_owned()),
+            ..self
+        }
     }
 
     /// Returns the value of `-blockdev`.
     pub(crate) fn argument(&self) -> String {
-        serde_json::to_value(self).expect("plain data always encodes into memory").to_string()
+        serde_json::to_value(self)
+            .expect("plain data always encodes into memory")
+            .to_string()
     }
 }
 
 impl Storage {
     pub(crate) fn file(filename: String) -> Self {
-        Self::File { filename, node_name: None, read_only: None, discard: None, aio: None }
+        Self::File {
+            filename,
+            node_name: None,
+            read_only: None,
+            discard: None,
+            aio: None,
+        }
     }
 }

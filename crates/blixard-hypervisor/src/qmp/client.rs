@@ -22,7 +22,13 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) fn new(stream: UnixStream, message_bytes_max: usize) -> Self {
-        Self { stream, inbox: vec![], outbox: vec![], message_bytes_max, received_bytes: 0 }
+        Self {
+            stream,
+            inbox: vec![],
+            outbox: vec![],
+            message_bytes_max,
+            received_bytes: 0,
+        }
     }
 
     pub(super) fn stream(&self) -> &UnixStream {
@@ -49,8 +55,17 @@ impl Client {
         self.flush()?;
 
         let (line, fds) = (request.line(), [fd.as_raw_fd()]);
-        let (parts, with) = ([IoSlice::new(line.as_bytes())], [ControlMessage::ScmRights(&fds)]);
-        let sent = sendmsg::<()>(self.stream.as_raw_fd(), &parts, &with, MsgFlags::MSG_NOSIGNAL, None)?;
+        let (parts, with) = (
+            [IoSlice::new(line.as_bytes())],
+            [ControlMessage::ScmRights(&fds)],
+        );
+        let sent = sendmsg::<()>(
+            self.stream.as_raw_fd(),
+            &parts,
+            &with,
+            MsgFlags::MSG_NOSIGNAL,
+            None,
+        )?;
         self.outbox.extend_from_slice(&line.as_bytes()[sent..]);
         Ok(())
     }
@@ -64,7 +79,9 @@ impl Client {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(error),
                 ended => {
                     self.outbox.clear();
-                    return Err(ended.err().unwrap_or_else(|| io::ErrorKind::WriteZero.into()));
+                    return Err(ended
+                        .err()
+                        .unwrap_or_else(|| io::ErrorKind::WriteZero.into()));
                 }
             }
         }
@@ -87,7 +104,11 @@ impl Client {
                 messages.extend(Message::decode(&std::mem::take(&mut self.inbox)));
             }
         }
-        if self.inbox.len() > self.message_bytes_max { Err(too_long()) } else { Ok(messages) }
+        if self.inbox.len() > self.message_bytes_max {
+            Err(too_long())
+        } else {
+            Ok(messages)
+        }
     }
 }
 

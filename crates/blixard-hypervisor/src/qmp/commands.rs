@@ -85,7 +85,12 @@ commands! {
 
 /// Part of a transaction.
 #[derive(Serialize)]
-#[serde(tag = "type", content = "data", rename_all = "kebab-case", rename_all_fields = "kebab-case")]
+#[serde(
+    tag = "type",
+    content = "data",
+    rename_all = "kebab-case",
+    rename_all_fields = "kebab-case"
+)]
 pub(crate) enum Action {
     /// Starts a job that copies a node. With `sync` set to `none`, it copies only what the guest is about to overwrite.
     BlockdevBackup {

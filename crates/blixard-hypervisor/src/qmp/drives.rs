@@ -48,7 +48,16 @@ pub(crate) struct SetThrottle {
 
 impl SetThrottle {
     pub(crate) fn new(id: String, bps: u64, iops: u64) -> Self {
-        Self { id, group: "disks", bps, bps_rd: 0, bps_wr: 0, iops, iops_rd: 0, iops_wr: 0 }
+        Self {
+            id,
+            group: "disks",
+            bps,
+            bps_rd: 0,
+            bps_wr: 0,
+            iops,
+            iops_rd: 0,
+            iops_wr: 0,
+        }
     }
 }
 

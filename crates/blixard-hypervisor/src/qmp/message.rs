@@ -47,8 +47,13 @@ pub(crate) struct Request {
 
 impl Request {
     pub(crate) fn new<C: Command>(command: &C) -> Self {
-        let arguments = serde_json::to_value(command).expect("plain data always encodes into memory");
-        Self { execute: C::NAME.to_owned(), arguments, id: None }
+        let arguments =
+            serde_json::to_value(command).expect("plain data always encodes into memory");
+        Self {
+            execute: C::NAME.to_owned(),
+            arguments,
+            id: None,
+        }
     }
 
     /// Encodes a command whose answer [`answer_in`] can find.
@@ -57,7 +62,10 @@ impl Request {
     }
 
     pub(super) fn with_id(self, id: &str) -> Self {
-        Self { id: Some(id.to_owned()), ..self }
+        Self {
+            id: Some(id.to_owned()),
+            ..self
+        }
     }
 
     /// Returns the request as a line, with its end.
@@ -86,8 +94,12 @@ pub(super) struct Reply {
 impl Reply {
     /// Decodes the answer to a command.
     pub(super) fn answer<C: Command>(self) -> io::Result<C::Output> {
-        serde_json::from_value(self.result.map_err(io::Error::other)?)
-            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, format!("answer to {}: {error}", C::NAME)))
+        serde_json::from_value(self.result.map_err(io::Error::other)?).map_err(|error| {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("answer to {}: {error}", C::NAME),
+            )
+        })
     }
 }
 
@@ -151,7 +163,14 @@ impl Message {
     /// Decodes a line. Returns none for an unknown event, and for a line that is no message.
     pub(super) fn decode(line: &[u8]) -> Option<Self> {
         let after_mark = line.rsplit(|&byte| byte == AGENT_MARK).next()?;
-        let Envelope { greeting, answer, error, id, event, data } = serde_json::from_slice(after_mark).ok()?;
+        let Envelope {
+            greeting,
+            answer,
+            error,
+            id,
+            event,
+            data,
+        } = serde_json::from_slice(after_mark).ok()?;
         if greeting.is_some() {
             return Some(Self::Greeting);
         }
@@ -174,7 +193,9 @@ impl QemuEvent {
             "RESUME" => Self::Resume,
             "SUSPEND" => Self::Suspend,
             "GUEST_PANICKED" => Self::GuestPanicked,
-            "BLOCK_IO_ERROR" => Self::BlockIoError { has_paused: data.action.as_deref() == Some("stop") },
+            "BLOCK_IO_ERROR" => Self::BlockIoError {
+                has_paused: data.action.as_deref() == Some("stop"),
+            },
             "JOB_STATUS_CHANGE" => Self::JobStatusChange,
             "MIGRATION" => Self::Migration(data.status.clone()?),
             "SHUTDOWN" => Self::Shutdown(match data.reason.as_deref() {
@@ -190,8 +211,12 @@ impl QemuEvent {
 
 /// Finds the answer to a [named](Request::named) request in the whole output of a monitor.
 pub(crate) fn answer_in<C: Command>(output: &[u8]) -> Option<C::Output> {
-    output.split(|&byte| byte == b'\n').find_map(|line| match Message::decode(line)? {
-        Message::Reply(reply) if reply.id.as_deref() == Some(C::NAME) => reply.answer::<C>().ok(),
-        _ => None,
-    })
+    output
+        .split(|&byte| byte == b'\n')
+        .find_map(|line| match Message::decode(line)? {
+            Message::Reply(reply) if reply.id.as_deref() == Some(C::NAME) => {
+                reply.answer::<C>().ok()
+            }
+            _ => None,
+        })
 }

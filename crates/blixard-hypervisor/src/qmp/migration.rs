@@ -43,15 +43,28 @@ pub(crate) struct Capability {
 impl SetCapabilities {
     /// Turns events on. `is_live` slows a busy guest down, and waits for [`MigrateContinue`] once it is paused.
     pub(crate) fn new(is_live: bool) -> Self {
-        let all = [("events", true), ("pause-before-switchover", is_live), ("auto-converge", is_live)];
-        Self { capabilities: all.map(|(capability, state)| Capability { capability, state }).into() }
+        let all = [
+            ("events", true),
+            ("pause-before-switchover", is_live),
+            ("auto-converge", is_live),
+        ];
+        Self {
+            capabilities: all
+                .map(|(capability, state)| Capability { capability, state })
+                .into(),
+        }
     }
 }
 
 impl SetParameters {
     pub(crate) fn new(downtime_limit: u64) -> Self {
         let (cpu_throttle_initial, cpu_throttle_increment) = (THROTTLE_STEP, THROTTLE_STEP);
-        Self { max_bandwidth: BYTES_PER_S_MAX, downtime_limit, cpu_throttle_initial, cpu_throttle_increment }
+        Self {
+            max_bandwidth: BYTES_PER_S_MAX,
+            downtime_limit,
+            cpu_throttle_initial,
+            cpu_throttle_increment,
+        }
     }
 }
 

@@ -10,7 +10,9 @@ use super::commands::{
     Cont, Getfd, JobCancel, QmpCapabilities, QueryStatus, Quit, Stop, SystemPowerdown, SystemWakeup,
 };
 use super::message::{Message, QemuEvent, Reply, Request, ShutdownCause};
-use super::migration::{Migrate, MigrateCancel, STREAM_NAME, STREAM_URI, SetCapabilities, SetParameters};
+use super::migration::{
+    Migrate, MigrateCancel, STREAM_NAME, STREAM_URI, SetCapabilities, SetParameters,
+};
 use super::settle::{Progress, Settling, Switch};
 
 /// Maximum length of a message. The answers to a guard's commands have a few hundred bytes.
@@ -71,7 +73,12 @@ impl Monitor {
     pub(crate) fn new(stream: UnixStream, settling: Option<Settling>) -> io::Result<Monitor> {
         stream.set_nonblocking(true)?;
         let client = Client::new(stream, MESSAGE_BYTES_MAX);
-        Ok(Monitor { client, is_ready: false, is_closed: false, switch: settling.map(Switch::new) })
+        Ok(Monitor {
+            client,
+            is_ready: false,
+            is_closed: false,
+            switch: settling.map(Switch::new),
+        })
     }
 
     /// Returns true once the hypervisor has closed the monitor, because it is ending.
@@ -95,7 +102,9 @@ impl Monitor {
 
     /// Cancels the jobs of all points. The guest's writes then no longer need space for copies.
     pub(crate) fn cancel_points(&mut self) {
-        for id in (0..POINT_SLOTS).flat_map(|slot| (0..POINT_NODES).map(move |index| point_name(slot, index))) {
+        for id in (0..POINT_SLOTS)
+            .flat_map(|slot| (0..POINT_NODES).map(move |index| point_name(slot, index)))
+        {
             self.execute(&Request::new(&JobCancel { id }));
         }
     }
@@ -113,21 +122,40 @@ impl Monitor {
     /// Begins to switch the guest to the file of its base, unless that is in progress or done. The result follows as
     /// [`Event::Settled`].
     pub(crate) fn settle(&mut self) -> Result<(), String> {
-        let Some(switch) = &mut self.switch else { return Ok(()) };
+        let Some(switch) = &mut self.switch else {
+            return Ok(());
+        };
         switch.begin(|step, file| {
             if !self.is_ready || self.is_closed {
-                return Err(io::Error::new(io::ErrorKind::WouldBlock, "the hypervisor does not accept commands now"));
+                return Err(io::Error::new(
+                    io::ErrorKind::WouldBlock,
+                    "the hypervisor does not accept commands now",
+                ));
             }
-            self.client.send_with_fd(&step.with_id(SETTLE_ID), file.as_fd())
+            self.client
+                .send_with_fd(&step.with_id(SETTLE_ID), file.as_fd())
         })
     }
 
     /// Pauses the guest, and begins to write it to a file. The result follows as an event.
     pub(crate) fn save(&mut self, file: BorrowedFd<'_>) -> io::Result<()> {
-        self.client.send_with_fd(&Request::new(&Getfd { fdname: STREAM_NAME }).with_id(SAVE_ID), file)?;
-        let (capabilities, parameters) =
-            (Request::new(&SetCapabilities::new(false)), Request::new(&SetParameters::new(1)));
-        for request in [capabilities, parameters, Request::new(&Stop {}), Request::new(&Migrate { uri: STREAM_URI })] {
+        self.client.send_with_fd(
+            &Request::new(&Getfd {
+                fdname: STREAM_NAME,
+            })
+            .with_id(SAVE_ID),
+            file,
+        )?;
+        let (capabilities, parameters) = (
+            Request::new(&SetCapabilities::new(false)),
+            Request::new(&SetParameters::new(1)),
+        );
+        for request in [
+            capabilities,
+            parameters,
+            Request::new(&Stop {}),
+            Request::new(&Migrate { uri: STREAM_URI }),
+        ] {
             self.execute(&request.with_id(SAVE_ID));
         }
         Ok(())
@@ -168,8 +196,20 @@ impl Monitor {
             return None;
         }
         match self.client.receive() {
-            Ok(messages) => Some(messages.into_iter().filter_map(|message| self.handle(message)).collect()),
-            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => None,
+            Ok(messages) => Some(
+                messages
+                    .into_iter()
+                    .filter_map(|message| self.handle(message))
+                    .collect(),
+            ),
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
+                ) =>
+            {
+                None
+            }
             // The hypervisor has ended, or does not follow the protocol. The vm can still be killed without a monitor.
             Err(_) => {
                 self.is_closed = true;
@@ -192,7 +232,9 @@ impl Monitor {
             Message::Event(QemuEvent::Resume) => Some(Event::Resumed),
             Message::Event(QemuEvent::Suspend) => Some(Event::Suspended),
             Message::Event(QemuEvent::GuestPanicked) => Some(Event::Panicked),
-            Message::Event(QemuEvent::BlockIoError { has_paused }) => has_paused.then_some(Event::Paused),
+            Message::Event(QemuEvent::BlockIoError { has_paused }) => {
+                has_paused.then_some(Event::Paused)
+            }
             Message::Event(QemuEvent::Shutdown(cause)) => Some(Event::Shutdown(cause)),
             Message::Event(QemuEvent::Migration(status)) => Some(Event::Migration(status)),
             Message::Event(QemuEvent::JobStatusChange) => None,
@@ -210,10 +252,14 @@ impl Monitor {
             STATUS_ID => match reply.answer::<QueryStatus>().ok()?.status.as_str() {
                 "running" => None,
                 "suspended" => Some(Event::Suspended),
-                status => Some(Event::Stopped(status.chars().take(STATUS_CHARS_MAX).collect())),
+                status => Some(Event::Stopped(
+                    status.chars().take(STATUS_CHARS_MAX).collect(),
+                )),
             },
             SAVE_ID => reply.result.err().map(Event::NotSaved),
-            SETTLE_ID => self.continue_switch(reply.result.map(drop)).map(Event::Settled),
+            SETTLE_ID => self
+                .continue_switch(reply.result.map(drop))
+                .map(Event::Settled),
             _ => None,
         }
     }
@@ -279,12 +325,24 @@ mod tests {
         assert_eq!(monitor.receive(), Some(vec![]));
         let mut received = [0; 256];
         let got = theirs.read(&mut received).unwrap();
-        assert!(!String::from_utf8_lossy(&received[..got]).contains("system_powerdown"), "sent before it was ready");
-        theirs.write_all(b"urn\": {}, \"id\": \"ready\"}\n").unwrap();
+        assert!(
+            !String::from_utf8_lossy(&received[..got]).contains("system_powerdown"),
+            "sent before it was ready"
+        );
+        theirs
+            .write_all(b"urn\": {}, \"id\": \"ready\"}\n")
+            .unwrap();
         assert_eq!(monitor.receive(), Some(vec![Event::Ready]));
-        theirs.write_all(b"not json\n{\"event\": \"SHUTDOWN\", \"data\": {\"reason\": \"guest-reset\"}}\n").unwrap();
+        theirs
+            .write_all(
+                b"not json\n{\"event\": \"SHUTDOWN\", \"data\": {\"reason\": \"guest-reset\"}}\n",
+            )
+            .unwrap();
         drop(theirs);
-        assert_eq!(monitor.receive(), Some(vec![Event::Shutdown(ShutdownCause::GuestReset)]));
+        assert_eq!(
+            monitor.receive(),
+            Some(vec![Event::Shutdown(ShutdownCause::GuestReset)])
+        );
         assert!(!monitor.is_closed());
         assert_eq!(monitor.receive(), Some(vec![]));
         assert!(monitor.is_closed());
@@ -297,7 +355,8 @@ mod tests {
         let mut monitor = Monitor::new(ours, None).unwrap();
         // An error that the guest gets to see does not pause it.
         let events = ["report", "stop"].map(|action| {
-            let event = json!({ "event": "BLOCK_IO_ERROR", "data": { "device": "", "action": action } });
+            let event =
+                json!({ "event": "BLOCK_IO_ERROR", "data": { "device": "", "action": action } });
             format!("{event}\n")
         });
         theirs.write_all(events.concat().as_bytes()).unwrap();
@@ -311,11 +370,22 @@ mod tests {
         theirs.set_nonblocking(true).unwrap();
         let ready = b"{\"return\": {}, \"id\": \"ready\"}\n";
         let shutdown = b"{\"event\": \"SHUTDOWN\"}\n";
-        while theirs.write_all(&[&ready[..], &shutdown[..]].concat()).is_ok() {}
+        while theirs
+            .write_all(&[&ready[..], &shutdown[..]].concat())
+            .is_ok()
+        {}
         let first_events = monitor.receive().unwrap();
-        assert!((1..=RECEIVE_BYTES / shutdown.len()).contains(&first_events.len()), "{}", first_events.len());
+        assert!(
+            (1..=RECEIVE_BYTES / shutdown.len()).contains(&first_events.len()),
+            "{}",
+            first_events.len()
+        );
         let rest: Vec<Event> = std::iter::from_fn(|| monitor.receive()).flatten().collect();
-        let times_ready = first_events.iter().chain(&rest).filter(|event| **event == Event::Ready).count();
+        let times_ready = first_events
+            .iter()
+            .chain(&rest)
+            .filter(|event| **event == Event::Ready)
+            .count();
         assert_eq!(times_ready, 1, "readiness is reported once");
     }
 
@@ -327,7 +397,10 @@ mod tests {
         while !monitor.is_closed() {
             theirs.write_all(&[b'a'; RECEIVE_BYTES]).unwrap();
             sent += RECEIVE_BYTES;
-            assert!(sent <= MESSAGE_BYTES_MAX + RECEIVE_BYTES, "{sent} bytes are kept of one message");
+            assert!(
+                sent <= MESSAGE_BYTES_MAX + RECEIVE_BYTES,
+                "{sent} bytes are kept of one message"
+            );
             monitor.receive();
         }
         assert!(sent > MESSAGE_BYTES_MAX);

@@ -41,7 +41,14 @@ impl PauseMonitor {
     pub(crate) fn new(stream: UnixStream) -> io::Result<Self> {
         stream.set_nonblocking(true)?;
         let client = Client::new(stream, MESSAGE_BYTES_MAX);
-        Ok(Self { client, is_idle: false, is_closed: false, unsent: None, is_pausing: false, is_migrating: false })
+        Ok(Self {
+            client,
+            is_idle: false,
+            is_closed: false,
+            unsent: None,
+            is_pausing: false,
+            is_migrating: false,
+        })
     }
 
     pub(crate) fn resume(&mut self) {
@@ -94,7 +101,10 @@ impl PauseMonitor {
     pub(crate) fn serve(&mut self) -> bool {
         let _ = self.client.flush();
         let messages = self.client.receive().unwrap_or_else(|error| {
-            self.is_closed |= !matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted);
+            self.is_closed |= !matches!(
+                error.kind(),
+                io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
+            );
             Vec::new()
         });
         let mut has_stopped = false;
@@ -109,7 +119,8 @@ impl PauseMonitor {
         match message {
             Message::Greeting => self.send(&Request::new(&QmpCapabilities {}).with_id(READY_ID)),
             Message::Event(QemuEvent::Migration(status)) => {
-                self.is_migrating = !["completed", "cancelled", "failed"].contains(&status.as_str());
+                self.is_migrating =
+                    !["completed", "cancelled", "failed"].contains(&status.as_str());
             }
             // The event comes before QEMU flushes the disks, which may take longer than the lease has left.
             Message::Event(event) => return event == QemuEvent::Stop && !self.is_migrating,
@@ -124,7 +135,9 @@ impl PauseMonitor {
                     Ok(_) => return true,
                 }
             }
-            Message::Reply(reply) => self.is_idle |= matches!(reply.id.as_deref(), Some(READY_ID | RESUME_ID)),
+            Message::Reply(reply) => {
+                self.is_idle |= matches!(reply.id.as_deref(), Some(READY_ID | RESUME_ID))
+            }
         }
         false
     }
@@ -150,9 +163,15 @@ mod tests {
         monitor.pause();
 
         assert!(!says(&mut monitor, r#"{"event": "STOP"}"#));
-        assert!(!says(&mut monitor, r#"{"return": {"status": "paused"}, "id": "status"}"#));
+        assert!(!says(
+            &mut monitor,
+            r#"{"return": {"status": "paused"}, "id": "status"}"#
+        ));
         assert!(!says(&mut monitor, r#"{"return": {}, "id": "resume"}"#));
-        assert!(!says(&mut monitor, r#"{"return": {"status": "suspended"}, "id": "status"}"#));
+        assert!(!says(
+            &mut monitor,
+            r#"{"return": {"status": "suspended"}, "id": "status"}"#
+        ));
         assert!(says(&mut monitor, r#"{"event": "STOP"}"#));
     }
 }

@@ -25,7 +25,11 @@ impl Session {
     fn new(stream: UnixStream, limit: Duration) -> io::Result<Session> {
         stream.set_write_timeout(Some(limit))?;
         let client = Client::new(stream, ANSWERS_BYTES_MAX);
-        Ok(Session { client, deadline: Instant::now() + limit, unread: VecDeque::new() })
+        Ok(Session {
+            client,
+            deadline: Instant::now() + limit,
+            unread: VecDeque::new(),
+        })
     }
 
     /// Begins a session with a monitor.
@@ -42,7 +46,9 @@ impl Session {
     pub(crate) fn agent(stream: UnixStream, limit: Duration, id: u32) -> io::Result<Session> {
         let mut session = Session::new(stream, limit)?;
         session.client.stream().write_all(&[AGENT_MARK])?;
-        session.client.send(&Request::new(&GuestSyncDelimited { id }))?;
+        session
+            .client
+            .send(&Request::new(&GuestSyncDelimited { id }))?;
         while session.reply()?.answer::<GuestSyncDelimited>().ok() != Some(id) {}
         Ok(session)
     }
@@ -54,7 +60,11 @@ impl Session {
     }
 
     /// Executes a command that takes a descriptor.
-    pub(crate) fn execute_with_fd<C: Command>(&mut self, command: &C, fd: BorrowedFd<'_>) -> io::Result<C::Output> {
+    pub(crate) fn execute_with_fd<C: Command>(
+        &mut self,
+        command: &C,
+        fd: BorrowedFd<'_>,
+    ) -> io::Result<C::Output> {
         self.client.send_with_fd(&Request::new(command), fd)?;
         self.client.flush()?;
         self.reply()?.answer::<C>()
@@ -62,12 +72,21 @@ impl Session {
 
     /// Executes a command of the text monitor. Returns the text that it prints.
     pub(crate) fn execute_text(&mut self, command: &str) -> io::Result<String> {
-        Ok(self.execute(&HumanMonitorCommand { command_line: command.to_owned() })?.trim().to_owned())
+        Ok(self
+            .execute(&HumanMonitorCommand {
+                command_line: command.to_owned(),
+            })?
+            .trim()
+            .to_owned())
     }
 
     /// Returns QEMU's name for the status of a job, or none if there is no such job.
     pub(crate) fn job_status(&mut self, id: &str) -> io::Result<Option<String>> {
-        Ok(self.execute(&QueryJobs {})?.into_iter().find(|job| job.id == id).map(|job| job.status))
+        Ok(self
+            .execute(&QueryJobs {})?
+            .into_iter()
+            .find(|job| job.id == id)
+            .map(|job| job.status))
     }
 
     /// Cancels a job, and waits until it is gone. Succeeds if there is no such job.
@@ -100,8 +119,13 @@ impl Session {
                 return Ok(message);
             }
 
-            let left = self.deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero());
-            self.client.stream().set_read_timeout(Some(left.ok_or_else(timed_out)?))?;
+            let left = self
+                .deadline
+                .checked_duration_since(Instant::now())
+                .filter(|left| !left.is_zero());
+            self.client
+                .stream()
+                .set_read_timeout(Some(left.ok_or_else(timed_out)?))?;
             match self.client.receive() {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(timed_out()),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -125,22 +149,36 @@ mod tests {
     #[test]
     fn output_of_an_earlier_session_of_the_agent_is_skipped() {
         let (ours, mut theirs) = UnixStream::pair().unwrap();
-        theirs.write_all(b"{\"return\": 6}\n{\"ret\xff{\"return\": 7}\n{\"return\": 8}\n{\"return\": []}\n").unwrap();
+        theirs
+            .write_all(
+                b"{\"return\": 6}\n{\"ret\xff{\"return\": 7}\n{\"return\": 8}\n{\"return\": []}\n",
+            )
+            .unwrap();
         let mut session = Session::agent(ours, LIMIT, 7).unwrap();
         assert_eq!(session.execute(&GuestFileOpen { path: "/a" }).unwrap(), 8);
 
         let of_another_type = session.execute(&GuestFileOpen { path: "/a" }).unwrap_err();
-        assert!(of_another_type.to_string().starts_with("answer to guest-file-open"), "{of_another_type}");
+        assert!(
+            of_another_type
+                .to_string()
+                .starts_with("answer to guest-file-open"),
+            "{of_another_type}"
+        );
     }
 
     #[test]
     fn a_silent_or_endless_agent_ends_its_session() {
         let (ours, _theirs) = UnixStream::pair().unwrap();
-        let silent = Session::agent(ours, Duration::from_millis(20), 7).err().unwrap();
+        let silent = Session::agent(ours, Duration::from_millis(20), 7)
+            .err()
+            .unwrap();
         assert_eq!(silent.kind(), io::ErrorKind::TimedOut);
         let (ours, mut theirs) = UnixStream::pair().unwrap();
         let agent = std::thread::spawn(move || while theirs.write_all(&[b'a'; 4096]).is_ok() {});
-        assert_eq!(Session::agent(ours, LIMIT, 7).err().unwrap().to_string(), "the answer is too long");
+        assert_eq!(
+            Session::agent(ours, LIMIT, 7).err().unwrap().to_string(),
+            "the answer is too long"
+        );
         agent.join().unwrap();
     }
 }

@@ -36,11 +36,17 @@ pub(super) enum Progress {
 
 impl Switch {
     pub(super) fn new(settling: Settling) -> Self {
-        Self { settling, pending: None }
+        Self {
+            settling,
+            pending: None,
+        }
     }
 
     /// Passes the first step and the file of the base to `send`, unless the switch is in progress.
-    pub(super) fn begin(&mut self, send: impl FnOnce(Request, &File) -> io::Result<()>) -> Result<(), String> {
+    pub(super) fn begin(
+        &mut self,
+        send: impl FnOnce(Request, &File) -> io::Result<()>,
+    ) -> Result<(), String> {
         if self.pending.is_some() {
             return Ok(());
         }
@@ -48,7 +54,8 @@ impl Switch {
         let Settling { base, steps, .. } = &self.settling;
         let file = File::open(base).map_err(|error| format!("open {}: {error}", base.display()))?;
         let first = steps.first().ok_or("the plan has no steps")?.clone();
-        send(first, &file).map_err(|error| format!("pass the image file to the hypervisor: {error}"))?;
+        send(first, &file)
+            .map_err(|error| format!("pass the image file to the hypervisor: {error}"))?;
         self.pending = Some(0);
         Ok(())
     }
@@ -63,7 +70,10 @@ impl Switch {
                 self.pending = Some(next);
                 Progress::Next(step.clone())
             }
-            (Err(detail), Some(_)) => Progress::Failed { detail, undo: self.settling.undo.clone() },
+            (Err(detail), Some(_)) => Progress::Failed {
+                detail,
+                undo: self.settling.undo.clone(),
+            },
         })
     }
 }
@@ -84,10 +94,24 @@ mod tests {
     fn monitor(base: &Path) -> (Monitor, BufReader<UnixStream>) {
         let (ours, mut theirs) = UnixStream::pair().unwrap();
         // Plans of all releases have their requests in this form.
-        let request = |name| serde_json::from_value(json!({ "execute": name, "arguments": {} })).unwrap();
-        let (steps, undo) = (["one", "two", "three"].map(request).into(), vec![request("back")]);
-        let mut monitor = Monitor::new(ours, Some(Settling { base: base.to_owned(), steps, undo })).unwrap();
-        theirs.write_all(b"{\"return\": {}, \"id\": \"ready\"}\n").unwrap();
+        let request =
+            |name| serde_json::from_value(json!({ "execute": name, "arguments": {} })).unwrap();
+        let (steps, undo) = (
+            ["one", "two", "three"].map(request).into(),
+            vec![request("back")],
+        );
+        let mut monitor = Monitor::new(
+            ours,
+            Some(Settling {
+                base: base.to_owned(),
+                steps,
+                undo,
+            }),
+        )
+        .unwrap();
+        theirs
+            .write_all(b"{\"return\": {}, \"id\": \"ready\"}\n")
+            .unwrap();
         assert_eq!(monitor.receive(), Some(vec![Event::Ready]));
         let mut theirs = BufReader::new(theirs);
         assert_eq!(next_command(&mut theirs)["execute"], "query-status");
@@ -101,10 +125,17 @@ mod tests {
     }
 
     /// Answers the pending command, and returns the events that follow.
-    fn answer(monitor: &mut Monitor, theirs: &mut BufReader<UnixStream>, reply: &Value) -> Vec<Event> {
+    fn answer(
+        monitor: &mut Monitor,
+        theirs: &mut BufReader<UnixStream>,
+        reply: &Value,
+    ) -> Vec<Event> {
         let mut reply = reply.clone();
         reply["id"] = next_command(theirs)["id"].clone();
-        theirs.get_mut().write_all(format!("{reply}\n").as_bytes()).unwrap();
+        theirs
+            .get_mut()
+            .write_all(format!("{reply}\n").as_bytes())
+            .unwrap();
         monitor.receive().unwrap()
     }
 
@@ -117,10 +148,20 @@ mod tests {
         let good = json!({ "return": {} });
         assert_eq!(answer(&mut monitor, &mut theirs, &good), []);
         assert_eq!(answer(&mut monitor, &mut theirs, &good), []);
-        assert_eq!(answer(&mut monitor, &mut theirs, &good), [Event::Settled(Ok(()))]);
+        assert_eq!(
+            answer(&mut monitor, &mut theirs, &good),
+            [Event::Settled(Ok(()))]
+        );
 
-        theirs.get_mut().write_all(b"{\"return\": {}, \"id\": \"settle\"}\n").unwrap();
-        assert_eq!(monitor.receive(), Some(vec![]), "an answer without a command");
+        theirs
+            .get_mut()
+            .write_all(b"{\"return\": {}, \"id\": \"settle\"}\n")
+            .unwrap();
+        assert_eq!(
+            monitor.receive(),
+            Some(vec![]),
+            "an answer without a command"
+        );
     }
 
     #[test]
@@ -131,7 +172,10 @@ mod tests {
         let bad = json!({ "error": { "class": "GenericError", "desc": "no such node" } });
         let ended = answer(&mut monitor, &mut theirs, &bad);
         assert_eq!(ended, [Event::Settled(Err("no such node".to_owned()))]);
-        assert_eq!(next_command(&mut theirs), json!({ "execute": "back", "arguments": {} }));
+        assert_eq!(
+            next_command(&mut theirs),
+            json!({ "execute": "back", "arguments": {} })
+        );
         monitor.settle().unwrap();
         assert_eq!(next_command(&mut theirs)["execute"], "one");
     }

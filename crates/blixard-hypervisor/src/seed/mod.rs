@@ -25,32 +25,44 @@ const LOGIN_SCRIPT: &str = include_str!("allow-login.sh");
 const AGENT_SCRIPT: &str = include_str!("install-guest-agent.sh");
 
 /// Writes the seed disk to `path`. See [`Equipment::login_authority`](crate::Equipment::login_authority) for `authority`.
-pub(crate) fn write(path: &Path, seed: &Seed, authority: Option<&str>, cards: &[NetworkCard]) -> io::Result<()> {
+pub(crate) fn write(
+    path: &Path,
+    seed: &Seed,
+    authority: Option<&str>,
+    cards: &[NetworkCard],
+) -> io::Result<()> {
     replace_file(path, &disk(seed, authority, cards)?)
 }
 
 fn disk(seed: &Seed, authority: Option<&str>, cards: &[NetworkCard]) -> io::Result<Vec<u8>> {
     let mut disk = Cursor::new(vec![0; SEED_BYTES]);
-    let options = fatfs::FormatVolumeOptions::new().volume_label(*b"CIDATA     ").volume_id(VOLUME_ID);
+    let options = fatfs::FormatVolumeOptions::new()
+        .volume_label(*b"CIDATA     ")
+        .volume_id(VOLUME_ID);
     fatfs::format_volume(&mut disk, options)?;
     {
         let volume = fatfs::FileSystem::new(&mut disk, fatfs::FsOptions::new())?;
         let root = volume.root_dir();
-        root.create_file("meta-data")?.write_all(meta_data(seed).as_bytes())?;
+        root.create_file("meta-data")?
+            .write_all(meta_data(seed).as_bytes())?;
         let network = network::config(cards);
         if let Some(network) = &network {
-            root.create_file("network-config")?.write_all(network.as_bytes())?;
+            root.create_file("network-config")?
+                .write_all(network.as_bytes())?;
         }
         // NoCloud ignores a disk without this file.
         let user_data = seed.user_data.as_deref().unwrap_or("#cloud-config\n{}\n");
         match files_config(seed, authority, network.is_some()) {
             Some(files) if may_hide_files(user_data) => {
-                root.create_file("user-data")?.write_all(with_files(user_data, &files).as_bytes())?;
+                root.create_file("user-data")?
+                    .write_all(with_files(user_data, &files).as_bytes())?;
             }
             files => {
-                root.create_file("user-data")?.write_all(user_data.as_bytes())?;
+                root.create_file("user-data")?
+                    .write_all(user_data.as_bytes())?;
                 if let Some(files) = files {
-                    root.create_file("vendor-data")?.write_all(files.as_bytes())?;
+                    root.create_file("vendor-data")?
+                        .write_all(files.as_bytes())?;
                 }
             }
         }
@@ -66,13 +78,21 @@ fn meta_data(seed: &Seed) -> String {
         ("local-hostname", json!(seed.hostname)),
         ("public-keys", json!(seed.ssh_keys)),
     ];
-    fields.map(|(name, value)| format!("{name}: {value}\n")).concat()
+    fields
+        .map(|(name, value)| format!("{name}: {value}\n"))
+        .concat()
 }
 
 /// Returns true when cloud-init might ignore files or commands in the vendor data: it uses vendor data only for keys that the user
 /// data lacks, and the user data can switch vendor data off. Encoded parts and included data can hide both.
 fn may_hide_files(user_data: &str) -> bool {
-    let words = ["write_files", "bootcmd", "vendor_data", "#include", "#cloud-config-archive"];
+    let words = [
+        "write_files",
+        "bootcmd",
+        "vendor_data",
+        "#include",
+        "#cloud-config-archive",
+    ];
     is_mime(user_data) || words.iter().any(|word| user_data.contains(word))
 }
 
@@ -119,10 +139,16 @@ fn with_files(user_data: &str, files: &str) -> String {
     let encoded = |text: &str| {
         let text = BASE64_MIME.encode(text.as_bytes());
         // cloud-init detects the type of plain text by its first line.
-        format!("Content-Type: text/plain; charset=utf-8\nContent-Transfer-Encoding: base64\n\n{text}\n")
+        format!(
+            "Content-Type: text/plain; charset=utf-8\nContent-Transfer-Encoding: base64\n\n{text}\n"
+        )
     };
     // A MIME message has its own headers.
-    let own = if is_mime(user_data) { format!("{user_data}\n") } else { encoded(user_data) };
+    let own = if is_mime(user_data) {
+        format!("{user_data}\n")
+    } else {
+        encoded(user_data)
+    };
     let files = encoded(files);
     format!(
         "MIME-Version: 1.0\nContent-Type: multipart/mixed; boundary=\"{boundary}\"\n\n\
@@ -145,15 +171,27 @@ mod tests {
 
     fn read(volume: &Volume, name: &str) -> String {
         let mut text = String::new();
-        volume.root_dir().open_file(name).unwrap().read_to_string(&mut text).unwrap();
+        volume
+            .root_dir()
+            .open_file(name)
+            .unwrap()
+            .read_to_string(&mut text)
+            .unwrap();
         text
     }
 
     #[test]
     fn files_of_user_data_and_spec_are_combined() {
         let own = "#cloud-config\nwrite_files:\n- {path: /etc/grüße, content: a}\n";
-        let files = vec![SeedFile { path: "/etc/app.conf".into(), content_base64: "bGV2ZWwgPSAz".into() }];
-        let seed = Seed { user_data: Some(own.into()), files, ..Seed::default() };
+        let files = vec![SeedFile {
+            path: "/etc/app.conf".into(),
+            content_base64: "bGV2ZWwgPSAz".into(),
+        }];
+        let seed = Seed {
+            user_data: Some(own.into()),
+            files,
+            ..Seed::default()
+        };
         let volume = open(disk(&seed, None, &[]).unwrap());
         let message = read(&volume, "user-data");
         let parts: Vec<&str> = message.split("--part\n").skip(1).collect();
@@ -164,29 +202,53 @@ mod tests {
         };
         assert_eq!(parts.len(), 2);
         assert_eq!(decoded(parts[0]), own);
-        assert!(decoded(parts[1]).contains("/etc/app.conf") && decoded(parts[1]).contains("list(append)"));
-        assert!(volume.root_dir().open_file("vendor-data").is_err(), "the files would be written twice");
+        assert!(
+            decoded(parts[1]).contains("/etc/app.conf")
+                && decoded(parts[1]).contains("list(append)")
+        );
+        assert!(
+            volume.root_dir().open_file("vendor-data").is_err(),
+            "the files would be written twice"
+        );
 
         // A multipart message becomes one part of the new message.
-        let own =
-            format!("Content-Type: multipart/mixed; boundary=\"part\"\nMIME-Version: 1.0\n\n--part\n\n{own}\n--part--");
+        let own = format!(
+            "Content-Type: multipart/mixed; boundary=\"part\"\nMIME-Version: 1.0\n\n--part\n\n{own}\n--part--"
+        );
         let message = with_files(&own, &files_config(&seed, None, false).unwrap());
-        assert!(message.contains("boundary=\"part=\"\n\n--part=\nContent-Type: multipart/mixed"), "{message}");
+        assert!(
+            message.contains("boundary=\"part=\"\n\n--part=\nContent-Type: multipart/mixed"),
+            "{message}"
+        );
     }
 
     #[test]
     fn files_are_joined_with_user_data_that_may_hide_them() {
-        let files = vec![SeedFile { path: "/etc/app.conf".into(), content_base64: "bGV2ZWwgPSAz".into() }];
-        let encoded = BASE64_MIME.encode(b"#cloud-config\nwrite_files:\n- {path: /etc/other, content: a}\n");
+        let files = vec![SeedFile {
+            path: "/etc/app.conf".into(),
+            content_base64: "bGV2ZWwgPSAz".into(),
+        }];
+        let encoded =
+            BASE64_MIME.encode(b"#cloud-config\nwrite_files:\n- {path: /etc/other, content: a}\n");
         let mime = format!(
             "Content-Type: multipart/mixed; boundary=\"==1==\"\nMIME-Version: 1.0\n\n--==1==\n\
              Content-Type: text/cloud-config\nContent-Transfer-Encoding: base64\n\n{encoded}\n--==1==--\n"
         );
-        for own in [mime.as_str(), "#cloud-config\nvendor_data: {enabled: false}\n", "#cloud-config-archive\n- a: b\n"]
-        {
-            let seed = Seed { user_data: Some(own.into()), files: files.clone(), ..Seed::default() };
+        for own in [
+            mime.as_str(),
+            "#cloud-config\nvendor_data: {enabled: false}\n",
+            "#cloud-config-archive\n- a: b\n",
+        ] {
+            let seed = Seed {
+                user_data: Some(own.into()),
+                files: files.clone(),
+                ..Seed::default()
+            };
             let volume = open(disk(&seed, None, &[]).unwrap());
-            assert_eq!(read(&volume, "user-data"), with_files(own, &files_config(&seed, None, false).unwrap()));
+            assert_eq!(
+                read(&volume, "user-data"),
+                with_files(own, &files_config(&seed, None, false).unwrap())
+            );
             assert!(volume.root_dir().open_file("vendor-data").is_err(), "{own}");
         }
     }
@@ -196,10 +258,16 @@ mod tests {
         let seed = Seed {
             hostname: "web".into(),
             user_data: Some("#!/bin/sh\n".repeat(crate::spec::USER_DATA_BYTES_MAX / 10)),
-            ssh_keys: vec!["ssh-ed25519 AAAA \"me\"".into(), "k".repeat(crate::spec::SSH_KEYS_BYTES_MAX - 21)],
+            ssh_keys: vec![
+                "ssh-ed25519 AAAA \"me\"".into(),
+                "k".repeat(crate::spec::SSH_KEYS_BYTES_MAX - 21),
+            ],
             instance_id: "i-1".into(),
             files: vec![
-                SeedFile { path: "/etc/app.conf".into(), content_base64: "bGV2ZWwgPSAz".into() },
+                SeedFile {
+                    path: "/etc/app.conf".into(),
+                    content_base64: "bGV2ZWwgPSAz".into(),
+                },
                 SeedFile {
                     path: "/etc/large".into(),
                     content_base64: "A".repeat(crate::spec::SEED_FILES_BYTES_MAX - 35),
@@ -212,11 +280,16 @@ mod tests {
         let read = |name: &str| read(&volume, name);
         assert_eq!(Some(read("user-data")), seed.user_data);
         let meta = read("meta-data");
-        assert!(meta.starts_with("instance-id: \"i-1\"\nlocal-hostname: \"web\"\n"), "{meta:.80}");
+        assert!(
+            meta.starts_with("instance-id: \"i-1\"\nlocal-hostname: \"web\"\n"),
+            "{meta:.80}"
+        );
         assert!(meta.contains(r#"ssh-ed25519 AAAA \"me\""#));
         let vendor = read("vendor-data");
-        let json: serde_json::Value = serde_json::from_str(vendor.strip_prefix("#cloud-config\n").unwrap()).unwrap();
-        let first = json!({ "path": "/etc/app.conf", "encoding": "b64", "content": "bGV2ZWwgPSAz" });
+        let json: serde_json::Value =
+            serde_json::from_str(vendor.strip_prefix("#cloud-config\n").unwrap()).unwrap();
+        let first =
+            json!({ "path": "/etc/app.conf", "encoding": "b64", "content": "bGV2ZWwgPSAz" });
         assert_eq!(json["write_files"][0], first);
         assert_eq!(json["write_files"].as_array().unwrap().len(), 2);
     }

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use blixard_hypervisor::{
-    AcceleratorChoice, BaseDisk, Disk, DiskFormat, Driver, FakeDriver, FakeScript, Kernel, Launch, LogPosition,
-    NetworkCard, ObservedVm, QemuDriver, QemuOptions, VmState,
+    AcceleratorChoice, BaseDisk, Disk, DiskFormat, Driver, FakeDriver, FakeScript, Kernel, Launch,
+    LogPosition, NetworkCard, ObservedVm, QemuDriver, QemuOptions, VmState,
 };
 
 /// First argument that makes this program a guard.
@@ -56,7 +56,10 @@ impl QemuBench {
     }
 
     pub(crate) fn driver_on(root: &Path, accelerator: AcceleratorChoice) -> QemuDriver {
-        let guard: Vec<OsString> = vec![std::env::current_exe().unwrap().into(), GUARD_ARGUMENT.into()];
+        let guard: Vec<OsString> = vec![
+            std::env::current_exe().unwrap().into(),
+            GUARD_ARGUMENT.into(),
+        ];
         QemuDriver::new(root, guard, qemu_options(accelerator)).unwrap()
     }
 
@@ -82,7 +85,10 @@ impl Bench for QemuBench {
     fn failing(&self) -> (Launch, &'static str) {
         let not_a_kernel = self.scratch().join("kernel");
         std::fs::write(&not_a_kernel, "no kernel at all").unwrap();
-        (from_kernel(3, Kernel::new(not_a_kernel, None, "")), "kernel")
+        (
+            from_kernel(3, Kernel::new(not_a_kernel, None, "")),
+            "kernel",
+        )
     }
 
     fn root(&self) -> &Path {
@@ -97,14 +103,19 @@ pub(crate) struct FakeBench {
 
 impl FakeBench {
     pub(crate) fn new() -> FakeBench {
-        let bench = FakeBench { root: tempfile::tempdir().unwrap() };
+        let bench = FakeBench {
+            root: tempfile::tempdir().unwrap(),
+        };
         let (unresponsive, (failing, word)) = (bench.unresponsive(), bench.failing());
         let script = FakeScript {
             launch_failures: [(failing.name, format!("the script has no {word} for it"))].into(),
             // One entry by name and one by id, because a script accepts both.
             ignore_stop: [unresponsive.vm].into(),
         };
-        FakeDriver::new(bench.root.path()).unwrap().set_script(&script).unwrap();
+        FakeDriver::new(bench.root.path())
+            .unwrap()
+            .set_script(&script)
+            .unwrap();
         bench
     }
 }
@@ -133,7 +144,10 @@ impl Bench for FakeBench {
 
 /// Returns the settings of a driver with the QEMU under test.
 pub(crate) fn qemu_options(accelerator: AcceleratorChoice) -> QemuOptions {
-    let mut options = QemuOptions { accelerator, ..QemuOptions::default() };
+    let mut options = QemuOptions {
+        accelerator,
+        ..QemuOptions::default()
+    };
     if let Some(qemu) = std::env::var_os(QEMU_VARIABLE) {
         options.qemu = qemu.into();
     }
@@ -155,7 +169,9 @@ impl Drop for QemuBench {
 fn small_vm(number: u64) -> Launch {
     let id = format!("{:08x}-0000-4000-8000-{number:012x}", std::process::id());
     let mut launch = Launch::new(id, format!("test-{number}"), 1, 128);
-    launch.network_cards.push(NetworkCard::new([0x52, 0x54, 0, 0, 0, 1]));
+    launch
+        .network_cards
+        .push(NetworkCard::new([0x52, 0x54, 0, 0, 0, 1]));
     launch
 }
 
@@ -175,12 +191,24 @@ pub(crate) fn from_disk(number: u64, base: BaseDisk) -> Launch {
 /// Returns the launch of the test guest whose kernel and initramfs are in this folder.
 pub(crate) fn test_guest(folder: &Path) -> Launch {
     // These arguments disable kernel features that no test needs, which saves a quarter of the boot time.
-    let cmdline = "quiet nopti mitigations=off nokaslr ipv6.disable=1 cryptomgr.notests audit=0 apparmor=0";
-    from_kernel(1, Kernel::new(folder.join("vmlinuz"), Some(folder.join("initrd.gz")), cmdline))
+    let cmdline =
+        "quiet nopti mitigations=off nokaslr ipv6.disable=1 cryptomgr.notests audit=0 apparmor=0";
+    from_kernel(
+        1,
+        Kernel::new(
+            folder.join("vmlinuz"),
+            Some(folder.join("initrd.gz")),
+            cmdline,
+        ),
+    )
 }
 
 pub(crate) fn raw_image(path: impl Into<PathBuf>) -> BaseDisk {
-    BaseDisk { path: path.into(), format: DiskFormat::Raw, lazy: None }
+    BaseDisk {
+        path: path.into(),
+        format: DiskFormat::Raw,
+        lazy: None,
+    }
 }
 
 /// Gives a launch an empty disk of 1 MiB, unless it has a disk.
@@ -196,7 +224,11 @@ pub(crate) fn guest_dir() -> PathBuf {
     let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/guest");
     let dir = std::env::var_os("BLIXARD_GUEST_DIR").map_or_else(default, PathBuf::from);
     for file in ["vmlinuz", "initrd.gz", "disk.qcow2"] {
-        assert!(dir.join(file).is_file(), "{} is missing: run `cargo xtask guest` first", dir.join(file).display());
+        assert!(
+            dir.join(file).is_file(),
+            "{} is missing: run `cargo xtask guest` first",
+            dir.join(file).display()
+        );
     }
     dir.canonicalize().unwrap()
 }
@@ -208,19 +240,28 @@ pub(crate) fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> 
         if let Some(found) = look() {
             return found;
         }
-        assert!(Instant::now() < deadline, "{what}: not within {WAIT_TIMEOUT:?}");
+        assert!(
+            Instant::now() < deadline,
+            "{what}: not within {WAIT_TIMEOUT:?}"
+        );
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
 /// Returns the observed vm, if the driver lists it.
 pub(crate) fn seen(driver: &dyn Driver, vm: &str) -> Option<ObservedVm> {
-    driver.list().unwrap().into_iter().find(|seen| seen.vm == vm)
+    driver
+        .list()
+        .unwrap()
+        .into_iter()
+        .find(|seen| seen.vm == vm)
 }
 
 /// Returns the state of a vm, and panics if it is not listed.
 pub(crate) fn state(driver: &dyn Driver, vm: &str) -> VmState {
-    seen(driver, vm).unwrap_or_else(|| panic!("vm {vm} is not listed")).state
+    seen(driver, vm)
+        .unwrap_or_else(|| panic!("vm {vm} is not listed"))
+        .state
 }
 
 /// Waits for the end of a run with the driver's `wait_change`.
@@ -246,5 +287,7 @@ pub(crate) fn log_text(driver: &dyn Driver, vm: &str) -> String {
 
 /// Waits until a vm's log contains a text.
 pub(crate) fn await_log(driver: &dyn Driver, vm: &str, text: &str) {
-    eventually(&format!("`{text}` in the log"), || log_text(driver, vm).contains(text).then_some(()));
+    eventually(&format!("`{text}` in the log"), || {
+        log_text(driver, vm).contains(text).then_some(())
+    });
 }

@@ -10,16 +10,34 @@ use crate::qemu::{await_gone, processes};
 type Check = fn(&QemuBench);
 
 const CHECKS: &[(&str, Check)] = &[
-    ("guests_shut_down_with_their_host", guests_shut_down_with_their_host),
-    ("a_guest_ends_when_its_folder_is_deleted", a_guest_ends_when_its_folder_is_deleted),
-    ("a_restart_of_the_host_is_detected", a_restart_of_the_host_is_detected),
-    ("a_kernel_boots_without_the_microvm_machine", a_kernel_boots_without_the_microvm_machine),
-    ("the_accelerator_is_selected_automatically", the_accelerator_is_selected_automatically),
+    (
+        "guests_shut_down_with_their_host",
+        guests_shut_down_with_their_host,
+    ),
+    (
+        "a_guest_ends_when_its_folder_is_deleted",
+        a_guest_ends_when_its_folder_is_deleted,
+    ),
+    (
+        "a_restart_of_the_host_is_detected",
+        a_restart_of_the_host_is_detected,
+    ),
+    (
+        "a_kernel_boots_without_the_microvm_machine",
+        a_kernel_boots_without_the_microvm_machine,
+    ),
+    (
+        "the_accelerator_is_selected_automatically",
+        the_accelerator_is_selected_automatically,
+    ),
 ];
 
 pub(crate) fn cases() -> Vec<Case> {
     let case = |&(name, check): &(&str, Check)| -> Case {
-        (format!("host::{name}"), Box::new(move || check(&QemuBench::new())))
+        (
+            format!("host::{name}"),
+            Box::new(move || check(&QemuBench::new())),
+        )
     };
     CHECKS.iter().map(case).collect()
 }
@@ -86,13 +104,27 @@ fn the_accelerator_is_selected_automatically(bench: &QemuBench) {
     let driver = bench.driver_with(AcceleratorChoice::Auto);
     let launch = bench.responsive();
     driver.start(&launch).unwrap();
-    let VmState::Running(running) = state(&driver, &launch.vm) else { panic!("it does not run") };
-    let expected = if driver.kvm().unwrap().is_ok() { Accelerator::Kvm } else { Accelerator::Tcg };
+    let VmState::Running(running) = state(&driver, &launch.vm) else {
+        panic!("it does not run")
+    };
+    let expected = if driver.kvm().unwrap().is_ok() {
+        Accelerator::Kvm
+    } else {
+        Accelerator::Tcg
+    };
     assert_eq!(running.accelerator, expected);
     await_log(&driver, &launch.vm, READY);
-    let Err(reason) = driver.kvm().unwrap() else { return };
+    let Err(reason) = driver.kvm().unwrap() else {
+        return;
+    };
     assert!(!reason.is_empty());
     let with_kvm_only = bench.driver_with(AcceleratorChoice::Kvm);
     let other = bench.unresponsive();
-    assert!(with_kvm_only.start(&other).unwrap_err().to_string().contains(&reason));
+    assert!(
+        with_kvm_only
+            .start(&other)
+            .unwrap_err()
+            .to_string()
+            .contains(&reason)
+    );
 }

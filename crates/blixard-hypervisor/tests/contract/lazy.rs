@@ -9,22 +9,39 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use blixard_hypervisor::{
-    BaseDisk, Disk, DiskFormat, Driver, FakeDriver, LAZY_SOCKET, Launch, LazyBase, SettleError, VmState,
+    BaseDisk, Disk, DiskFormat, Driver, FakeDriver, LAZY_SOCKET, Launch, LazyBase, SettleError,
+    VmState,
 };
 
 use crate::Case;
-use crate::bench::{Bench, FakeBench, QEMU_VARIABLE, QemuBench, READY, await_log, eventually, log_text, state};
+use crate::bench::{
+    Bench, FakeBench, QEMU_VARIABLE, QemuBench, READY, await_log, eventually, log_text, state,
+};
 
 /// Size of the base: large enough for many read requests, small enough for a guest without KVM.
 const BASE_BYTES: usize = 8 << 20;
 
 pub(crate) fn cases() -> Vec<Case> {
     vec![
-        ("fake::a_lazy_vm_is_settled_while_it_runs".into(), Box::new(|| settled(&FakeBench::new(), &fake_server))),
-        ("fake::lazy_boots_are_refused_on_request".into(), Box::new(lazy_boots_are_refused_on_request)),
-        with_qemu("a_lazy_vm_is_settled_while_it_runs", |bench| settled(bench, &nbd_server)),
-        with_qemu("a_guest_sees_its_whole_base_before_and_after", a_guest_sees_its_whole_base),
-        with_qemu("a_lazy_qcow2_boots_and_is_settled", a_lazy_qcow2_boots_and_is_settled),
+        (
+            "fake::a_lazy_vm_is_settled_while_it_runs".into(),
+            Box::new(|| settled(&FakeBench::new(), &fake_server)),
+        ),
+        (
+            "fake::lazy_boots_are_refused_on_request".into(),
+            Box::new(lazy_boots_are_refused_on_request),
+        ),
+        with_qemu("a_lazy_vm_is_settled_while_it_runs", |bench| {
+            settled(bench, &nbd_server)
+        }),
+        with_qemu(
+            "a_guest_sees_its_whole_base_before_and_after",
+            a_guest_sees_its_whole_base,
+        ),
+        with_qemu(
+            "a_lazy_qcow2_boots_and_is_settled",
+            a_lazy_qcow2_boots_and_is_settled,
+        ),
     ]
 }
 
@@ -93,8 +110,13 @@ fn nbd_server(folder: &Path, content: &Path) -> Box<dyn Server> {
         .arg("--socket")
         .arg(&socket)
         .arg(content);
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    let server = command.spawn().expect("qemu-nbd is installed with qemu-img: run `cargo xtask setup`");
+    command
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    let server = command
+        .spawn()
+        .expect("qemu-nbd is installed with qemu-img: run `cargo xtask setup`");
     eventually("the socket of qemu-nbd", || socket.exists().then_some(()));
     open_to_all(&socket);
     Box::new(Nbd(server))
@@ -125,8 +147,16 @@ impl LazyImage {
     }
 
     fn base(&self, virtual_bytes: u64, format: DiskFormat) -> BaseDisk {
-        let lazy = LazyBase { server: self.server(), virtual_bytes, patience_s: 60 };
-        BaseDisk { path: self.dir.path().join("complete"), format, lazy: Some(lazy) }
+        let lazy = LazyBase {
+            server: self.server(),
+            virtual_bytes,
+            patience_s: 60,
+        };
+        BaseDisk {
+            path: self.dir.path().join("complete"),
+            format,
+            lazy: Some(lazy),
+        }
     }
 
     /// Writes the content to the file of the base, as if its transfer had ended.
@@ -139,7 +169,9 @@ impl LazyImage {
 fn random_bytes() -> Vec<u8> {
     let mut state = 1_u64;
     let next = || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        state = state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (state >> 56) as u8
     };
     std::iter::repeat_with(next).take(BASE_BYTES).collect()
@@ -160,17 +192,26 @@ fn is_lazy(driver: &dyn Driver, vm: &str) -> bool {
 fn settled(bench: &dyn Bench, serve: Start<'_>) {
     let lazy_image = LazyImage::new(random_bytes());
     let server = serve(&lazy_image.server(), &lazy_image.served_file());
-    let mut launch = with_base(bench.responsive(), lazy_image.base(BASE_BYTES as u64, DiskFormat::Raw));
+    let mut launch = with_base(
+        bench.responsive(),
+        lazy_image.base(BASE_BYTES as u64, DiskFormat::Raw),
+    );
     let vm = &launch.vm.clone();
     let driver = bench.open();
-    assert!(matches!(driver.settle(vm), Err(SettleError::Unknown { .. })));
+    assert!(matches!(
+        driver.settle(vm),
+        Err(SettleError::Unknown { .. })
+    ));
     driver.start(&launch).unwrap();
     assert!(is_lazy(&*driver, vm));
     // A new driver, as after a restart of the node.
     let driver = bench.open();
     assert!(is_lazy(&*driver, vm));
     driver.settle(vm).expect_err("the file does not exist yet");
-    assert!(is_lazy(&*driver, vm), "the guest still reads from the server");
+    assert!(
+        is_lazy(&*driver, vm),
+        "the guest still reads from the server"
+    );
     lazy_image.complete_file();
     driver.settle(vm).unwrap();
     assert!(!is_lazy(&*driver, vm));
@@ -181,7 +222,10 @@ fn settled(bench: &dyn Bench, serve: Start<'_>) {
     driver.settle(vm).unwrap();
     // The next run uses the file and needs no server.
     launch.run = 2;
-    let complete = BaseDisk { lazy: None, ..lazy_image.base(BASE_BYTES as u64, DiskFormat::Raw) };
+    let complete = BaseDisk {
+        lazy: None,
+        ..lazy_image.base(BASE_BYTES as u64, DiskFormat::Raw)
+    };
     let launch = with_base(launch, complete);
     driver.start(&launch).unwrap();
     assert!(!is_lazy(&*driver, vm));
@@ -190,7 +234,11 @@ fn settled(bench: &dyn Bench, serve: Start<'_>) {
 /// Types a command between two markers. The quotes make the echoed input differ from the printed markers.
 fn type_command(driver: &dyn Driver, vm: &str, command: &str, number: u32) {
     let line = format!("echo '<'{number}; {command}; echo {number}'>'\n");
-    driver.console(vm).unwrap().write_all(line.as_bytes()).unwrap();
+    driver
+        .console(vm)
+        .unwrap()
+        .write_all(line.as_bytes())
+        .unwrap();
 }
 
 /// Waits for the output of the command with this number.
@@ -207,11 +255,21 @@ fn command_output(driver: &dyn Driver, vm: &str, number: u32) -> String {
 /// The guest's checksum of its disk, read without its cache, equals the checksum that the host computes.
 fn a_guest_sees_its_whole_base(bench: &QemuBench) {
     let lazy_image = LazyImage::new(random_bytes());
-    let output =
-        Command::new("md5sum").arg(lazy_image.served_file()).output().expect("md5sum is part of every distribution");
-    let expected = String::from_utf8(output.stdout).unwrap().split(' ').next().unwrap().to_owned();
+    let output = Command::new("md5sum")
+        .arg(lazy_image.served_file())
+        .output()
+        .expect("md5sum is part of every distribution");
+    let expected = String::from_utf8(output.stdout)
+        .unwrap()
+        .split(' ')
+        .next()
+        .unwrap()
+        .to_owned();
     let server = nbd_server(&lazy_image.server(), &lazy_image.served_file());
-    let launch = with_base(bench.responsive(), lazy_image.base(BASE_BYTES as u64, DiskFormat::Raw));
+    let launch = with_base(
+        bench.responsive(),
+        lazy_image.base(BASE_BYTES as u64, DiskFormat::Raw),
+    );
     let (driver, vm) = (bench.driver(), &launch.vm.clone());
     driver.start(&launch).unwrap();
     await_log(&driver, vm, READY);
@@ -219,15 +277,24 @@ fn a_guest_sees_its_whole_base(bench: &QemuBench) {
     // The server stops while the guest reads. The read waits, and continues when the server is back.
     drop(server);
     type_command(&driver, vm, READ, 1);
-    eventually("the read to begin", || log_text(&driver, vm).contains("<1\r\n").then_some(()));
-    assert!(!log_text(&driver, vm).contains("1>\r\n"), "the guest read without a server");
+    eventually("the read to begin", || {
+        log_text(&driver, vm).contains("<1\r\n").then_some(())
+    });
+    assert!(
+        !log_text(&driver, vm).contains("1>\r\n"),
+        "the guest read without a server"
+    );
     let server = nbd_server(&lazy_image.server(), &lazy_image.served_file());
     assert_eq!(command_output(&driver, vm, 1), expected);
     lazy_image.complete_file();
     driver.settle(vm).unwrap();
     drop(server);
     type_command(&driver, vm, READ, 2);
-    assert_eq!(command_output(&driver, vm, 2), expected, "read from the file");
+    assert_eq!(
+        command_output(&driver, vm, 2),
+        expected,
+        "read from the file"
+    );
 }
 
 fn a_lazy_qcow2_boots_and_is_settled(bench: &QemuBench) {

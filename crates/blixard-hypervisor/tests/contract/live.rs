@@ -29,7 +29,10 @@ done
 
 pub(crate) fn cases() -> Vec<Case> {
     let name = "qemu::a_running_guest_is_changed_and_its_records_follow";
-    vec![(name.to_owned(), Box::new(|| is_changed_and_its_records_follow(&QemuBench::new())))]
+    vec![(
+        name.to_owned(),
+        Box::new(|| is_changed_and_its_records_follow(&QemuBench::new())),
+    )]
 }
 
 fn is_changed_and_its_records_follow(bench: &QemuBench) {
@@ -38,50 +41,85 @@ fn is_changed_and_its_records_follow(bench: &QemuBench) {
     std::fs::write(&script, AGENT).unwrap();
     let mut launch = bench.responsive();
     (launch.memory_mib, launch.screen) = (1024, true);
-    launch.disks.push(Disk::new(Some(raw_image(script)), Some(1 << 20)));
+    launch
+        .disks
+        .push(Disk::new(Some(raw_image(script)), Some(1 << 20)));
     driver.start(&launch).unwrap();
 
     let vm = &launch.vm;
     let path = |file: &str| bench.root().join(vm).join(file);
-    let record = |file| serde_json::from_slice::<Value>(&std::fs::read(path(file)).unwrap()).unwrap();
+    let record =
+        |file| serde_json::from_slice::<Value>(&std::fs::read(path(file)).unwrap()).unwrap();
     let at_start = record("machine.json");
-    assert!(at_start["machine_type"].as_str().unwrap().starts_with("pc-q35-"), "{at_start}");
+    assert!(
+        at_start["machine_type"]
+            .as_str()
+            .unwrap()
+            .starts_with("pc-q35-"),
+        "{at_start}"
+    );
     await_log(&driver, vm, READY);
     assert_eq!(driver.guest_facts(vm).unwrap(), None);
 
-    let start_agent = format!("head -c {} /dev/vda > /agent; sh /agent & echo ':'started", AGENT.len());
+    let start_agent = format!(
+        "head -c {} /dev/vda > /agent; sh /agent & echo ':'started",
+        AGENT.len()
+    );
     type_line(&driver, vm, &start_agent, ":started");
     eventually("the guest to grow", || driver.grow(vm, 1, 1280).ok());
     let facts = eventually("the guest's facts", || driver.guest_facts(vm).ok()?);
-    assert_eq!((facts.memory_mib, facts.addresses), (1280, vec![[10, 0, 2, 15].into()]));
+    assert_eq!(
+        (facts.memory_mib, facts.addresses),
+        (1280, vec![[10, 0, 2, 15].into()])
+    );
     let grown = record("machine.json");
-    assert_eq!((&grown["memory_mib"], &grown["dimms"][0]["bytes"]), (&1024.into(), &(256 << 20).into()), "{grown}");
+    assert_eq!(
+        (&grown["memory_mib"], &grown["dimms"][0]["bytes"]),
+        (&1024.into(), &(256 << 20).into()),
+        "{grown}"
+    );
 
     // The port is free when checked. No other program on this host is expected to take it before QEMU does.
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap()
+        .port();
     driver.adjust(vm, &[tcp(port)], Some(2 << 20)).unwrap();
     TcpStream::connect(("127.0.0.1", port)).unwrap();
-    let wait_for_size = "until grep -qx 4096 /sys/block/vda/size; do usleep 50000; done; echo ':'grown";
+    let wait_for_size =
+        "until grep -qx 4096 /sys/block/vda/size; do usleep 50000; done; echo ':'grown";
     type_line(&driver, vm, wait_for_size, ":grown");
     tunnels_reach_the_guest(&driver, vm);
 
     // A release without machine records writes such a plan, and leaves the record of an earlier run in the folder.
     let mut plan = record("plan.json");
-    plan.as_object_mut().unwrap().remove("has_machine_record").unwrap();
+    plan.as_object_mut()
+        .unwrap()
+        .remove("has_machine_record")
+        .unwrap();
     std::fs::write(path("plan.json"), plan.to_string()).unwrap();
     std::fs::write(path("machine.json"), at_start.to_string()).unwrap();
     let mut spec = record("spec.json");
     spec["memory_mib"] = 1024.into();
     std::fs::write(path("spec.json"), spec.to_string()).unwrap();
-    eventually("the guest of an older release to grow", || driver.grow(vm, 1, 1280).ok());
+    eventually("the guest of an older release to grow", || {
+        driver.grow(vm, 1, 1280).ok()
+    });
     assert_eq!(record("machine.json"), at_start);
 
     // This is the folder just before the guard records the guest's end. Release 0.1.0 never has the socket.
     std::fs::remove_file(path("monitor.sock")).unwrap();
-    assert!(matches!(driver.tunnel(vm, TunnelEnd::Port(80)), Err(GuestError::NotRunning)));
+    assert!(matches!(
+        driver.tunnel(vm, TunnelEnd::Port(80)),
+        Err(GuestError::NotRunning)
+    ));
     plan.as_object_mut().unwrap().remove("sockets").unwrap();
     std::fs::write(path("plan.json"), plan.to_string()).unwrap();
-    assert!(matches!(driver.tunnel(vm, TunnelEnd::Port(80)), Err(GuestError::NeedsRestart(_))));
+    assert!(matches!(
+        driver.tunnel(vm, TunnelEnd::Port(80)),
+        Err(GuestError::NeedsRestart(_))
+    ));
 }
 
 fn tunnels_reach_the_guest(driver: &dyn Driver, vm: &str) {

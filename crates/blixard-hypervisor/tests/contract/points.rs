@@ -34,12 +34,24 @@ done
 
 pub(crate) fn cases() -> Vec<Case> {
     let case = |name: &str, run: fn(&QemuBench)| -> Case {
-        (format!("qemu::{name}"), Box::new(move || run(&QemuBench::new())))
+        (
+            format!("qemu::{name}"),
+            Box::new(move || run(&QemuBench::new())),
+        )
     };
     vec![
-        case("a_point_keeps_its_instant_and_is_restored", keeps_its_instant_and_is_restored),
-        case("a_point_has_only_the_changes_since_an_earlier_one", has_only_the_changes),
-        case("points_overlap_and_have_the_volumes", overlap_and_have_the_volumes),
+        case(
+            "a_point_keeps_its_instant_and_is_restored",
+            keeps_its_instant_and_is_restored,
+        ),
+        case(
+            "a_point_has_only_the_changes_since_an_earlier_one",
+            has_only_the_changes,
+        ),
+        case(
+            "points_overlap_and_have_the_volumes",
+            overlap_and_have_the_volumes,
+        ),
         case("a_point_has_the_uefi_variables", has_the_uefi_variables),
     ]
 }
@@ -61,7 +73,12 @@ impl Guest<'_> {
         let line = format!(
             "head -c {bytes} /dev/zero | tr '\\0' '\\{byte:o}' | dd of=/dev/vda obs=4k seek={seek} conv=fsync; echo ':'wrote {number}."
         );
-        type_line(self.driver, &self.launch.vm, &line, &format!(":wrote {number}."));
+        type_line(
+            self.driver,
+            &self.launch.vm,
+            &line,
+            &format!(":wrote {number}."),
+        );
     }
 }
 
@@ -71,9 +88,13 @@ fn disk_of(pieces: &[Piece], image: &[u8]) -> Vec<u8> {
     for piece in pieces {
         match piece {
             Piece::Disk { bytes, .. } => disk.resize(*bytes as usize, 0),
-            Piece::Data(chunk, content) => disk[*chunk as usize * MIB..][..content.len()].copy_from_slice(content),
+            Piece::Data(chunk, content) => {
+                disk[*chunk as usize * MIB..][..content.len()].copy_from_slice(content)
+            }
             Piece::Zeros(chunk) => disk.chunks_mut(MIB).nth(*chunk as usize).unwrap().fill(0),
-            Piece::Part(start, content) => disk[*start as usize..][..content.len()].copy_from_slice(content),
+            Piece::Part(start, content) => {
+                disk[*start as usize..][..content.len()].copy_from_slice(content)
+            }
             other => panic!("{other:?}"),
         }
     }
@@ -81,7 +102,11 @@ fn disk_of(pieces: &[Piece], image: &[u8]) -> Vec<u8> {
 }
 
 /// Reads a point, and calls `meanwhile` before its first piece.
-fn read(driver: &dyn Driver, launch: &Launch, meanwhile: impl FnOnce()) -> (Vec<Piece>, GuestActivity) {
+fn read(
+    driver: &dyn Driver,
+    launch: &Launch,
+    meanwhile: impl FnOnce(),
+) -> (Vec<Piece>, GuestActivity) {
     let (mut pieces, mut meanwhile) = (Vec::new(), Some(meanwhile));
     let activity = driver.read_point(launch, None, &mut |piece| {
         meanwhile.take().into_iter().for_each(|act| act());
@@ -92,9 +117,23 @@ fn read(driver: &dyn Driver, launch: &Launch, meanwhile: impl FnOnce()) -> (Vec<
 }
 
 fn read_by_qemu_img(disk: &Path) -> Vec<u8> {
-    assert!(Command::new("qemu-img").args(["check", "-q"]).arg(disk).status().unwrap().success());
+    assert!(
+        Command::new("qemu-img")
+            .args(["check", "-q"])
+            .arg(disk)
+            .status()
+            .unwrap()
+            .success()
+    );
     let raw = disk.with_extension("raw");
-    assert!(Command::new("qemu-img").args(["convert", "-O", "raw"]).args([disk, &raw]).status().unwrap().success());
+    assert!(
+        Command::new("qemu-img")
+            .args(["convert", "-O", "raw"])
+            .args([disk, &raw])
+            .status()
+            .unwrap()
+            .success()
+    );
     std::fs::read(raw).unwrap()
 }
 
@@ -104,12 +143,20 @@ fn keeps_its_instant_and_is_restored(bench: &QemuBench) {
     image[..AGENT.len()].copy_from_slice(AGENT.as_bytes());
     std::fs::write(&image_path, &image).unwrap();
     let mut launch = bench.responsive();
-    launch.disks.push(Disk::new(Some(raw_image(image_path)), Some(DISK_BYTES as u64)));
+    launch.disks.push(Disk::new(
+        Some(raw_image(image_path)),
+        Some(DISK_BYTES as u64),
+    ));
     driver.start(&launch).unwrap();
     await_log(&driver, &launch.vm, READY);
 
     let model = [&image[..], &vec![0; DISK_BYTES - IMAGE_BYTES]].concat();
-    let mut guest = Guest { driver: &driver, launch: launch.clone(), model, writes: 0 };
+    let mut guest = Guest {
+        driver: &driver,
+        launch: launch.clone(),
+        model,
+        writes: 0,
+    };
     // A write across two chunks of the image, zeros over the image, and the end of the disk.
     guest.fill(2 * 1024 - 4, 8, b'a');
     guest.fill(4 * 1024, 1024, 0);
@@ -124,42 +171,84 @@ fn keeps_its_instant_and_is_restored(bench: &QemuBench) {
         guest.fill(258 * 1024, 12, 0);
     });
     assert_eq!(activity, GuestActivity::Running);
-    assert!(disk_of(&first, &image) == at_the_point, "the point differs from the disk at its instant");
-    assert!(first.len() <= 8, "{} pieces for 4 changed chunks", first.len());
+    assert!(
+        disk_of(&first, &image) == at_the_point,
+        "the point differs from the disk at its instant"
+    );
+    assert!(
+        first.len() <= 8,
+        "{} pieces for 4 changed chunks",
+        first.len()
+    );
 
     failures_leave_nothing_behind(bench, &driver, &launch);
-    let start_agent = format!("head -c {} /dev/vda > /agent; sh /agent & echo ':'started", AGENT.len());
+    let start_agent = format!(
+        "head -c {} /dev/vda > /agent; sh /agent & echo ':'started",
+        AGENT.len()
+    );
     type_line(&driver, &launch.vm, &start_agent, ":started");
     let second = eventually("a point of a frozen guest", || {
-        Some(read(&driver, &launch, || ())).filter(|(_, activity)| *activity == GuestActivity::Frozen)
+        Some(read(&driver, &launch, || ()))
+            .filter(|(_, activity)| *activity == GuestActivity::Frozen)
     });
-    assert!(disk_of(&second.0, &image) == guest.model, "the second point differs");
+    assert!(
+        disk_of(&second.0, &image) == guest.model,
+        "the second point differs"
+    );
 
     // This is the folder after the death of a node that has frozen the guest.
     let folder = bench.root().join(&launch.vm);
-    let thaws = || crate::bench::log_text(&driver, &launch.vm).matches("agent: thaw").count();
+    let thaws = || {
+        crate::bench::log_text(&driver, &launch.vm)
+            .matches("agent: thaw")
+            .count()
+    };
     let before = thaws();
     std::fs::write(folder.join("frozen"), "").unwrap();
-    eventually("the guard to thaw the guest", || (thaws() > before && !folder.join("frozen").exists()).then_some(()));
+    eventually("the guard to thaw the guest", || {
+        (thaws() > before && !folder.join("frozen").exists()).then_some(())
+    });
 
-    let restore = |pieces: Vec<io::Result<Piece>>| driver.restore_point(&launch, &mut pieces.into_iter());
+    let restore =
+        |pieces: Vec<io::Result<Piece>>| driver.restore_point(&launch, &mut pieces.into_iter());
     let whole = || first.iter().cloned().map(Ok).collect::<Vec<_>>();
-    assert!(restore(whole()).unwrap_err().to_string().contains("still runs"));
+    assert!(
+        restore(whole())
+            .unwrap_err()
+            .to_string()
+            .contains("still runs")
+    );
     driver.kill(&launch.vm).unwrap();
     let (stopped, activity) = read(&driver, &launch, || ());
-    assert!(activity == GuestActivity::Stopped && disk_of(&stopped, &image) == guest.model, "{activity:?}");
+    assert!(
+        activity == GuestActivity::Stopped && disk_of(&stopped, &image) == guest.model,
+        "{activity:?}"
+    );
 
     let disk = folder.join("disk.qcow2");
-    let damaged = whole().into_iter().take(3).chain([Err(io::Error::other("damaged"))]).collect();
+    let damaged = whole()
+        .into_iter()
+        .take(3)
+        .chain([Err(io::Error::other("damaged"))])
+        .collect();
     assert_eq!(restore(damaged).unwrap_err().to_string(), "damaged");
     assert!(read_by_qemu_img(&disk) == guest.model && !folder.join("restored.qcow2").exists());
     restore(whole()).unwrap();
-    assert!(read_by_qemu_img(&disk) == at_the_point, "the restored disk differs");
+    assert!(
+        read_by_qemu_img(&disk) == at_the_point,
+        "the restored disk differs"
+    );
 
     let flat = bench.scratch().join("flat.qcow2");
-    let (image, output) = (File::open(bench.scratch().join("image")).unwrap(), File::create(&flat).unwrap());
+    let (image, output) = (
+        File::open(bench.scratch().join("image")).unwrap(),
+        File::create(&flat).unwrap(),
+    );
     flatten(Some(&image), &mut whole().into_iter(), &output).unwrap();
-    assert!(read_by_qemu_img(&flat) == at_the_point, "the exported disk differs");
+    assert!(
+        read_by_qemu_img(&flat) == at_the_point,
+        "the exported disk differs"
+    );
 }
 
 /// A receiver with its copy of the disk.
@@ -174,7 +263,9 @@ impl Receiver {
     fn tracking(&mut self) -> Tracking {
         self.attempts += 1;
         let mut tracking = Tracking::new("test", self.attempts.to_string());
-        tracking.since.extend(self.mark.clone().map(|mark| (None, mark)));
+        tracking
+            .since
+            .extend(self.mark.clone().map(|mark| (None, mark)));
         tracking
     }
 
@@ -192,9 +283,19 @@ impl Receiver {
         });
         read.unwrap();
 
-        let Piece::Disk { chunks, is_incremental, .. } = pieces[0] else { panic!("{:?}", pieces[0]) };
+        let Piece::Disk {
+            chunks,
+            is_incremental,
+            ..
+        } = pieces[0]
+        else {
+            panic!("{:?}", pieces[0])
+        };
         assert_eq!(chunks, pieces.len() as u64 - 1);
-        (self.copy, self.mark) = (disk_of(&pieces, if is_incremental { &self.copy } else { &[] }), Some(tracking.mark));
+        (self.copy, self.mark) = (
+            disk_of(&pieces, if is_incremental { &self.copy } else { &[] }),
+            Some(tracking.mark),
+        );
         assert!(self.copy == expected, "the copy differs from the disk");
         is_incremental.then_some(chunks)
     }
@@ -208,19 +309,35 @@ fn has_only_the_changes(bench: &QemuBench) {
         boots += 1;
         guest.launch.run = boots as u64;
         driver.start(&guest.launch).unwrap();
-        eventually("a boot", || (crate::bench::log_text(&driver, &vm).matches(READY).count() == boots).then_some(()));
+        eventually("a boot", || {
+            (crate::bench::log_text(&driver, &vm).matches(READY).count() == boots).then_some(())
+        });
     };
-    let (mut guest, mut receiver) =
-        (Guest { driver: &driver, launch, model: vec![0; 16 * MIB], writes: 0 }, Receiver::default());
+    let (mut guest, mut receiver) = (
+        Guest {
+            driver: &driver,
+            launch,
+            model: vec![0; 16 * MIB],
+            writes: 0,
+        },
+        Receiver::default(),
+    );
     boot(&mut guest);
     guest.fill(0, 3 * 1024, b'a');
     assert_eq!(receiver.update(&mut guest, |_| ()), None);
 
     // A write during a point belongs to the next one, and a point that fails loses no change.
     guest.fill(1024, 4, b'b');
-    assert_eq!(receiver.update(&mut guest, |guest| guest.fill(1024 + 8, 4, b'c')), Some(1));
+    assert_eq!(
+        receiver.update(&mut guest, |guest| guest.fill(1024 + 8, 4, b'c')),
+        Some(1)
+    );
     guest.fill(2 * 1024, 1024, 0);
-    driver.read_point(&guest.launch, Some(&receiver.tracking()), &mut |_| Err(io::Error::other("full"))).unwrap_err();
+    driver
+        .read_point(&guest.launch, Some(&receiver.tracking()), &mut |_| {
+            Err(io::Error::other("full"))
+        })
+        .unwrap_err();
     assert_eq!(receiver.update(&mut guest, |_| ()), Some(2));
 
     // The record survives growth, a shutdown, a point of the stopped VM, and the next start.
@@ -229,11 +346,18 @@ fn has_only_the_changes(bench: &QemuBench) {
         guest.launch.disks[0].bytes = Some(guest.model.len() as u64);
     };
     grow(&mut guest);
-    driver.adjust(&vm, &[], guest.launch.disks[0].bytes).unwrap();
+    driver
+        .adjust(&vm, &[], guest.launch.disks[0].bytes)
+        .unwrap();
     guest.fill(5 * 1024, 4, b'd');
     driver.stop(&vm, crate::bench::WAIT_TIMEOUT).unwrap();
-    let has_ended =
-        || driver.list().unwrap().iter().all(|found| matches!(found.state, blixard_hypervisor::VmState::Exited { .. }));
+    let has_ended = || {
+        driver
+            .list()
+            .unwrap()
+            .iter()
+            .all(|found| matches!(found.state, blixard_hypervisor::VmState::Exited { .. }))
+    };
     eventually("the shutdown", || has_ended().then_some(()));
     assert_eq!(receiver.update(&mut guest, |_| ()), Some(1));
     boot(&mut guest);
@@ -251,30 +375,63 @@ fn has_only_the_changes(bench: &QemuBench) {
 }
 
 fn overlap_and_have_the_volumes(bench: &QemuBench) {
-    let (driver, mut launch, image_path) = (bench.driver(), bench.responsive(), bench.scratch().join("image"));
+    let (driver, mut launch, image_path) = (
+        bench.driver(),
+        bench.responsive(),
+        bench.scratch().join("image"),
+    );
     let image = vec![b'i'; 8 * MIB];
     std::fs::write(&image_path, &image).unwrap();
-    launch.disks.push(Disk::new(Some(raw_image(image_path)), None));
-    launch.volumes.push(Volume::new("0a", "a-serial-number-of-36-characters-abc", 2 * MIB as u64));
-    assert!(driver.start(&launch).unwrap_err().to_string().contains("disk.qcow2"), "a launch creates no volume");
+    launch
+        .disks
+        .push(Disk::new(Some(raw_image(image_path)), None));
+    launch.volumes.push(Volume::new(
+        "0a",
+        "a-serial-number-of-36-characters-abc",
+        2 * MIB as u64,
+    ));
+    assert!(
+        driver
+            .start(&launch)
+            .unwrap_err()
+            .to_string()
+            .contains("disk.qcow2"),
+        "a launch creates no volume"
+    );
     driver.create_volume(&launch.volumes[0]).unwrap();
     driver.start(&launch).unwrap();
     await_log(&driver, &launch.vm, READY);
-    let mut guest = Guest { driver: &driver, launch: launch.clone(), model: image.clone(), writes: 0 };
+    let mut guest = Guest {
+        driver: &driver,
+        launch: launch.clone(),
+        model: image.clone(),
+        writes: 0,
+    };
     guest.fill(1024, 4, b'a');
 
     // Each read returns the pieces of the VM's own disk. The empty volume has only one.
     let read = |mark: &str, since: Option<&str>, meanwhile: &mut dyn FnMut()| {
         let (mut tracking, mut pieces) = (Tracking::new("replica1", mark.to_owned()), Vec::new());
         tracking.is_replica = true;
-        tracking.since.extend(since.map(|since| (None, since.to_owned())));
+        tracking
+            .since
+            .extend(since.map(|since| (None, since.to_owned())));
         let mut sink = |piece| {
             pieces.is_empty().then(&mut *meanwhile);
             pieces.push(piece);
             Ok(())
         };
-        driver.read_point(&launch, Some(&tracking), &mut sink).unwrap();
-        assert!(matches!(pieces.pop(), Some(Piece::Disk { volume: Some(_), chunks: 0, .. })));
+        driver
+            .read_point(&launch, Some(&tracking), &mut sink)
+            .unwrap();
+        assert!(matches!(
+            pieces.pop(),
+            Some(Piece::Disk {
+                volume: Some(_),
+                chunks: 0,
+                ..
+            })
+        ));
         pieces
     };
 
@@ -283,32 +440,70 @@ fn overlap_and_have_the_volumes(bench: &QemuBench) {
     let (slow, _) = self::read(&driver, &launch, || {
         guest.fill(2 * 1024, 4, b'b');
         let expected = guest.model.clone();
-        let first = disk_of(&read("1", None, &mut || guest.fill(3 * 1024 - 4, 8, b'c')), &image);
-        assert!(first == expected, "the first point within the slow one differs");
+        let first = disk_of(
+            &read("1", None, &mut || guest.fill(3 * 1024 - 4, 8, b'c')),
+            &image,
+        );
+        assert!(
+            first == expected,
+            "the first point within the slow one differs"
+        );
 
         guest.fill(1024 + 16, 4, b'd');
-        assert_eq!(driver.changed_bytes(&launch.vm, "replica1", "1"), Some(12 * KIB as u64));
+        assert_eq!(
+            driver.changed_bytes(&launch.vm, "replica1", "1"),
+            Some(12 * KIB as u64)
+        );
         let second = read("2", Some("1"), &mut || ());
-        assert!(second[1..].iter().all(|piece| matches!(piece, Piece::Part(_, content) if content.len() == 4 * KIB)));
-        assert!(second.len() == 4 && disk_of(&second, &first) == guest.model, "the second one differs");
+        assert!(
+            second[1..]
+                .iter()
+                .all(|piece| matches!(piece, Piece::Part(_, content) if content.len() == 4 * KIB))
+        );
+        assert!(
+            second.len() == 4 && disk_of(&second, &first) == guest.model,
+            "the second one differs"
+        );
     });
-    assert!(disk_of(&slow[..slow.len() - 1], &image) == at_the_slow_point, "the slow point differs");
+    assert!(
+        disk_of(&slow[..slow.len() - 1], &image) == at_the_slow_point,
+        "the slow point differs"
+    );
 
     // A deep run reads 5,000 points.
-    let rounds = std::env::var("BLIXARD_E2E_ROUNDS").map_or(5, |rounds| 50 * rounds.parse::<u32>().unwrap());
+    let rounds =
+        std::env::var("BLIXARD_E2E_ROUNDS").map_or(5, |rounds| 50 * rounds.parse::<u32>().unwrap());
     let usage = || {
-        let descriptors = std::fs::read_dir(format!("/proc/{}/fd", hypervisor_pid(bench, &launch.vm))).unwrap();
-        let files = descriptors.flat_map(|fd| fd.unwrap().path().read_link()).filter(|link| link.is_absolute());
-        (files.count(), bench.root().join(&launch.vm).join("disk.qcow2").metadata().unwrap().len())
+        let descriptors =
+            std::fs::read_dir(format!("/proc/{}/fd", hypervisor_pid(bench, &launch.vm))).unwrap();
+        let files = descriptors
+            .flat_map(|fd| fd.unwrap().path().read_link())
+            .filter(|link| link.is_absolute());
+        (
+            files.count(),
+            bench
+                .root()
+                .join(&launch.vm)
+                .join("disk.qcow2")
+                .metadata()
+                .unwrap()
+                .len(),
+        )
     };
     let before = usage();
     for mark in 3..3 + rounds {
-        assert_eq!(read(&mark.to_string(), Some(&(mark - 1).to_string()), &mut || ()).len(), 1);
+        assert_eq!(
+            read(&mark.to_string(), Some(&(mark - 1).to_string()), &mut || ()).len(),
+            1
+        );
     }
     assert_eq!(usage(), before);
 
     // QEMU closes the file of a volume that it has had from its start, so that another one can open it.
-    let (pid, volume) = (hypervisor_pid(bench, &launch.vm), bench.root().join("volumes/0a/disk.qcow2"));
+    let (pid, volume) = (
+        hypervisor_pid(bench, &launch.vm),
+        bench.root().join("volumes/0a/disk.qcow2"),
+    );
     let is_open = || {
         std::fs::read_dir(format!("/proc/{pid}/fd"))
             .unwrap()
@@ -323,14 +518,20 @@ fn overlap_and_have_the_volumes(bench: &QemuBench) {
 
 fn hypervisor_pid(bench: &QemuBench, vm: &str) -> i32 {
     let guard = std::fs::read(bench.root().join(vm).join("guard.json")).unwrap();
-    serde_json::from_slice::<serde_json::Value>(&guard).unwrap()["hypervisor"]["pid"].as_i64().unwrap() as i32
+    serde_json::from_slice::<serde_json::Value>(&guard).unwrap()["hypervisor"]["pid"]
+        .as_i64()
+        .unwrap() as i32
 }
 
 fn failures_leave_nothing_behind(bench: &QemuBench, driver: &dyn Driver, launch: &Launch) {
     let pid = hypervisor_pid(bench, &launch.vm);
     let open_scratch_files = || {
-        let links = std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flat_map(|fd| fd.unwrap().path().read_link());
-        links.filter(|link| link.to_string_lossy().contains("scratch.qcow2")).count()
+        let links = std::fs::read_dir(format!("/proc/{pid}/fd"))
+            .unwrap()
+            .flat_map(|fd| fd.unwrap().path().read_link());
+        links
+            .filter(|link| link.to_string_lossy().contains("scratch.qcow2"))
+            .count()
     };
 
     let failed = driver.read_point(launch, None, &mut |_| {
@@ -348,7 +549,12 @@ fn failures_leave_nothing_behind(bench: &QemuBench, driver: &dyn Driver, launch:
         }
         Ok(())
     });
-    assert!(cancelled.unwrap_err().to_string().contains("stopped keeping the old content"));
+    assert!(
+        cancelled
+            .unwrap_err()
+            .to_string()
+            .contains("stopped keeping the old content")
+    );
     assert_eq!(open_scratch_files(), 0);
 }
 
@@ -359,10 +565,16 @@ fn cancel_job(folder: &Path) {
     let folder = File::open(folder).unwrap();
     let socket = format!("/proc/self/fd/{}/monitor.sock", folder.as_raw_fd());
     let mut monitor = std::os::unix::net::UnixStream::connect(socket).unwrap();
-    monitor.set_read_timeout(Some(crate::bench::WAIT_TIMEOUT)).unwrap();
+    monitor
+        .set_read_timeout(Some(crate::bench::WAIT_TIMEOUT))
+        .unwrap();
     let commands = r#"{"execute": "qmp_capabilities"} {"execute": "job-cancel", "arguments": {"id": "point0-0"}}"#;
     monitor.write_all(commands.as_bytes()).unwrap();
-    io::BufReader::new(monitor).lines().find(|line| line.as_ref().unwrap().contains("\"null\"")).unwrap().unwrap();
+    io::BufReader::new(monitor)
+        .lines()
+        .find(|line| line.as_ref().unwrap().contains("\"null\""))
+        .unwrap()
+        .unwrap();
 }
 
 fn has_the_uefi_variables(bench: &QemuBench) {
@@ -378,13 +590,23 @@ fn has_the_uefi_variables(bench: &QemuBench) {
         let pieces = read(&driver, &launch, || ()).0;
         (pieces
             == [
-                Piece::Firmware(blixard_hypervisor::FirmwareFile::Variables, std::fs::read(&file).unwrap()),
-                Piece::Disk { volume: None, bytes: MIB as u64, chunks: 0, is_incremental: false },
+                Piece::Firmware(
+                    blixard_hypervisor::FirmwareFile::Variables,
+                    std::fs::read(&file).unwrap(),
+                ),
+                Piece::Disk {
+                    volume: None,
+                    bytes: MIB as u64,
+                    chunks: 0,
+                    is_incremental: false,
+                },
             ])
         .then_some(pieces)
     });
     driver.kill(&launch.vm).unwrap();
     std::fs::write(&file, "overwritten").unwrap();
-    driver.restore_point(&launch, &mut pieces.iter().cloned().map(Ok)).unwrap();
+    driver
+        .restore_point(&launch, &mut pieces.iter().cloned().map(Ok))
+        .unwrap();
     assert_eq!(read(&driver, &launch, || ()).0, pieces);
 }

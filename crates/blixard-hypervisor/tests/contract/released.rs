@@ -6,8 +6,9 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use blixard_hypervisor::{
-    Boot, ConsoleError, Disk, Driver, Equipment, Launch, LaunchError, LaunchSpec, ListError, LogChunk, LogError,
-    LogPosition, LogSpan, ObservedVm, RemoveError, SettleError, StopError, VmState,
+    Boot, ConsoleError, Disk, Driver, Equipment, Launch, LaunchError, LaunchSpec, ListError,
+    LogChunk, LogError, LogPosition, LogSpan, ObservedVm, RemoveError, SettleError, StopError,
+    VmState,
 };
 
 use crate::Case;
@@ -16,9 +17,18 @@ use crate::qemu::tcp;
 
 pub(crate) fn cases() -> Vec<Case> {
     vec![
-        ("released::an_old_driver_gets_each_launch".into(), Box::new(an_old_driver_gets_each_launch)),
-        ("released::an_old_caller_launches_a_fake_guest".into(), Box::new(an_old_caller_launches_a_fake_guest)),
-        ("released::an_old_caller_gets_its_equipment".into(), Box::new(an_old_caller_gets_its_equipment)),
+        (
+            "released::an_old_driver_gets_each_launch".into(),
+            Box::new(an_old_driver_gets_each_launch),
+        ),
+        (
+            "released::an_old_caller_launches_a_fake_guest".into(),
+            Box::new(an_old_caller_launches_a_fake_guest),
+        ),
+        (
+            "released::an_old_caller_gets_its_equipment".into(),
+            Box::new(an_old_caller_gets_its_equipment),
+        ),
     ]
 }
 
@@ -92,23 +102,46 @@ impl Driver for OldDriver {
 
 fn an_old_driver_gets_each_launch() {
     let driver = OldDriver::default();
-    let received = |launch: &Launch| driver.start(launch).map(|()| driver.0.lock().unwrap().take().unwrap());
+    let received = |launch: &Launch| {
+        driver
+            .start(launch)
+            .map(|()| driver.0.lock().unwrap().take().unwrap())
+    };
     let root = Some(raw_image("/root"));
-    let boot = Boot::Kernel { kernel: "/kernel".into(), initrd: Some("/initrd".into()), cmdline: "quiet".into(), root };
-    let spec = LaunchSpec { publish: vec![tcp(8080)], ..old_spec(boot) };
-    assert_eq!(received(&Launch::from(&spec)).unwrap(), (spec, Equipment::default()));
+    let boot = Boot::Kernel {
+        kernel: "/kernel".into(),
+        initrd: Some("/initrd".into()),
+        cmdline: "quiet".into(),
+        root,
+    };
+    let spec = LaunchSpec {
+        publish: vec![tcp(8080)],
+        ..old_spec(boot)
+    };
+    assert_eq!(
+        received(&Launch::from(&spec)).unwrap(),
+        (spec, Equipment::default())
+    );
 
     let spec = old_spec(Boot::Disk(raw_image("/installer")));
     let mut launch = Launch::from(&spec);
     launch.cdrom = launch.disks[0].base.take();
-    (launch.uefi, launch.screen, launch.uuid, launch.login_authority) = (true, true, Some([7; 16]), Some("key".into()));
+    (
+        launch.uefi,
+        launch.screen,
+        launch.uuid,
+        launch.login_authority,
+    ) = (true, true, Some([7; 16]), Some("key".into()));
     let mut equipment = Equipment::default();
     (equipment.cdrom, equipment.uefi, equipment.screen) = (true, true, true);
     (equipment.uuid, equipment.login_authority) = (Some([7; 16]), Some("key".into()));
     assert_eq!(received(&launch).unwrap(), (spec, equipment));
 
     launch.disks.push(Disk::new(None, Some(512)));
-    assert!(matches!(received(&launch), Err(LaunchError::Spec(_))), "the second disk would be lost");
+    assert!(
+        matches!(received(&launch), Err(LaunchError::Spec(_))),
+        "the second disk would be lost"
+    );
 }
 
 fn an_old_caller_launches_a_fake_guest() {
@@ -130,6 +163,10 @@ fn an_old_caller_gets_its_equipment() {
     (equipment.cdrom, equipment.uefi) = (true, true);
     bench.driver().launch_with(&spec, &equipment).unwrap();
 
-    let machine = std::fs::read_to_string(bench.root().join(&spec.vm).join("machine.json")).unwrap();
-    assert!(machine.contains(r#""device": "cdrom""#) && machine.contains(r#""has_uefi": true"#), "{machine}");
+    let machine =
+        std::fs::read_to_string(bench.root().join(&spec.vm).join("machine.json")).unwrap();
+    assert!(
+        machine.contains(r#""device": "cdrom""#) && machine.contains(r#""has_uefi": true"#),
+        "{machine}"
+    );
 }

@@ -4,31 +4,54 @@ use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use blixard_hypervisor::{ConsoleError, Driver, ExitReason, LaunchError, LogError, LogPosition, StopError, VmState};
+use blixard_hypervisor::{
+    ConsoleError, Driver, ExitReason, LaunchError, LogError, LogPosition, StopError, VmState,
+};
 
 use crate::Case;
 use crate::bench::{
-    Bench, FakeBench, QemuBench, READY, WAIT_TIMEOUT, await_exit, await_log, eventually, log_text, seen, state,
-    with_empty_disk,
+    Bench, FakeBench, QemuBench, READY, WAIT_TIMEOUT, await_exit, await_log, eventually, log_text,
+    seen, state, with_empty_disk,
 };
 
 type Check = fn(&dyn Bench);
 
 const CHECKS: &[(&str, Check)] = &[
-    ("launches_are_listed_and_repeatable", launches_are_listed_and_repeatable),
+    (
+        "launches_are_listed_and_repeatable",
+        launches_are_listed_and_repeatable,
+    ),
     ("a_vm_outlives_its_driver", a_vm_outlives_its_driver),
     ("a_stop_shuts_the_guest_down", a_stop_shuts_the_guest_down),
     ("an_ignored_stop_is_forced", an_ignored_stop_is_forced),
-    ("a_second_stop_shortens_the_timeout", a_second_stop_shortens_the_timeout),
+    (
+        "a_second_stop_shortens_the_timeout",
+        a_second_stop_shortens_the_timeout,
+    ),
     ("a_kill_ends_at_once", a_kill_ends_at_once),
     ("a_guest_can_shut_itself_down", a_guest_can_shut_itself_down),
     ("old_orders_are_refused", old_orders_are_refused),
-    ("a_failed_launch_has_a_reason_and_can_be_repeated", a_failed_launch_has_a_reason_and_can_be_repeated),
-    ("a_console_serves_several_viewers", a_console_serves_several_viewers),
-    ("the_log_continues_across_runs", the_log_continues_across_runs),
+    (
+        "a_failed_launch_has_a_reason_and_can_be_repeated",
+        a_failed_launch_has_a_reason_and_can_be_repeated,
+    ),
+    (
+        "a_console_serves_several_viewers",
+        a_console_serves_several_viewers,
+    ),
+    (
+        "the_log_continues_across_runs",
+        the_log_continues_across_runs,
+    ),
     ("remove_deletes_all_files", remove_deletes_all_files),
-    ("a_disk_that_was_made_is_not_created_again", a_disk_that_was_made_is_not_created_again),
-    ("a_damaged_record_does_not_affect_other_vms", a_damaged_record_does_not_affect_other_vms),
+    (
+        "a_disk_that_was_made_is_not_created_again",
+        a_disk_that_was_made_is_not_created_again,
+    ),
+    (
+        "a_damaged_record_does_not_affect_other_vms",
+        a_damaged_record_does_not_affect_other_vms,
+    ),
     ("several_vms_start_at_once", several_vms_start_at_once),
     ("calls_for_unknown_vms_fail", calls_for_unknown_vms_fail),
     ("an_invalid_spec_is_rejected", an_invalid_spec_is_rejected),
@@ -37,8 +60,14 @@ const CHECKS: &[(&str, Check)] = &[
 pub(crate) fn cases() -> Vec<Case> {
     let mut cases: Vec<Case> = vec![];
     for &(name, check) in CHECKS {
-        cases.push((format!("fake::{name}"), Box::new(move || check(&FakeBench::new()))));
-        cases.push((format!("qemu::{name}"), Box::new(move || check(&QemuBench::new()))));
+        cases.push((
+            format!("fake::{name}"),
+            Box::new(move || check(&FakeBench::new())),
+        ));
+        cases.push((
+            format!("qemu::{name}"),
+            Box::new(move || check(&QemuBench::new())),
+        ));
     }
     cases
 }
@@ -53,15 +82,30 @@ fn launches_are_listed_and_repeatable(bench: &dyn Bench) {
     let launch = bench.responsive();
     driver.start(&launch).unwrap();
     let first = seen(&*driver, &launch.vm).unwrap();
-    assert_eq!((first.name.as_str(), first.epoch, first.run), (launch.name.as_str(), 1, 1));
-    let VmState::Running(running) = &first.state else { panic!("{first:?}") };
+    assert_eq!(
+        (first.name.as_str(), first.epoch, first.run),
+        (launch.name.as_str(), 1, 1)
+    );
+    let VmState::Running(running) = &first.state else {
+        panic!("{first:?}")
+    };
     assert!(running.since_ms > 0 && !running.stopping);
     // The driver reports either the limits of the process or the reason why there are none.
     let confinement = &running.confinement;
     assert_eq!(confinement.privileges.is_some(), running.pid != 0);
-    assert!(confinement.limits.is_some() || confinement.unlimited.as_ref().is_some_and(|why| !why.is_empty()));
+    assert!(
+        confinement.limits.is_some()
+            || confinement
+                .unlimited
+                .as_ref()
+                .is_some_and(|why| !why.is_empty())
+    );
     driver.start(&launch).unwrap();
-    assert_eq!(seen(&*driver, &launch.vm).unwrap(), first, "a repeated launch changed something");
+    assert_eq!(
+        seen(&*driver, &launch.vm).unwrap(),
+        first,
+        "a repeated launch changed something"
+    );
     await_log(&*driver, &launch.vm, READY);
 }
 
@@ -86,7 +130,12 @@ fn a_stop_shuts_the_guest_down(bench: &dyn Bench) {
     assert!(is_running(&state(&*driver, &launch.vm)));
     driver.stop(&launch.vm, WAIT_TIMEOUT).unwrap();
     let reason = await_exit(&*driver, &launch.vm);
-    assert_eq!(reason, ExitReason::Stopped, "console output: {}", log_text(&*driver, &launch.vm));
+    assert_eq!(
+        reason,
+        ExitReason::Stopped,
+        "console output: {}",
+        log_text(&*driver, &launch.vm)
+    );
     driver.stop(&launch.vm, WAIT_TIMEOUT).unwrap();
 }
 
@@ -100,8 +149,14 @@ fn an_ignored_stop_is_forced(bench: &dyn Bench) {
         VmState::Running(running) => assert!(running.stopping),
         state => panic!("{state:?}"),
     }
-    assert_eq!(await_exit(&*driver, &launch.vm), ExitReason::Forced { timeout_ms: 700 });
-    assert!(ordered.elapsed() >= Duration::from_millis(700), "it was forced off before its timeout");
+    assert_eq!(
+        await_exit(&*driver, &launch.vm),
+        ExitReason::Forced { timeout_ms: 700 }
+    );
+    assert!(
+        ordered.elapsed() >= Duration::from_millis(700),
+        "it was forced off before its timeout"
+    );
 }
 
 fn a_second_stop_shortens_the_timeout(bench: &dyn Bench) {
@@ -111,7 +166,15 @@ fn a_second_stop_shortens_the_timeout(bench: &dyn Bench) {
     driver.stop(&launch.vm, Duration::from_secs(3600)).unwrap();
     driver.stop(&launch.vm, Duration::ZERO).unwrap();
     let reason = await_exit(&*driver, &launch.vm);
-    assert!(matches!(reason, ExitReason::Forced { timeout_ms: 0..60_000 }), "{reason:?}");
+    assert!(
+        matches!(
+            reason,
+            ExitReason::Forced {
+                timeout_ms: 0..60_000
+            }
+        ),
+        "{reason:?}"
+    );
 }
 
 fn a_kill_ends_at_once(bench: &dyn Bench) {
@@ -120,7 +183,16 @@ fn a_kill_ends_at_once(bench: &dyn Bench) {
     driver.start(&launch).unwrap();
     driver.kill(&launch.vm).unwrap();
     let state = state(&*driver, &launch.vm);
-    assert!(matches!(state, VmState::Exited { reason: ExitReason::Killed, .. }), "{state:?}");
+    assert!(
+        matches!(
+            state,
+            VmState::Exited {
+                reason: ExitReason::Killed,
+                ..
+            }
+        ),
+        "{state:?}"
+    );
     driver.kill(&launch.vm).unwrap();
 }
 
@@ -130,7 +202,11 @@ fn a_guest_can_shut_itself_down(bench: &dyn Bench) {
     driver.start(&launch).unwrap();
     await_log(&*driver, &launch.vm, READY);
     assert!(is_running(&state(&*driver, &launch.vm)));
-    driver.console(&launch.vm).unwrap().write_all(b"\npoweroff -f\n").unwrap();
+    driver
+        .console(&launch.vm)
+        .unwrap()
+        .write_all(b"\npoweroff -f\n")
+        .unwrap();
     assert!(driver.wait_change(WAIT_TIMEOUT), "the end was not reported");
     assert_eq!(await_exit(&*driver, &launch.vm), ExitReason::GuestShutdown);
 }
@@ -145,13 +221,25 @@ fn old_orders_are_refused(bench: &dyn Bench) {
         (launch.epoch, launch.run) = (epoch, run);
         driver.start(&launch)
     };
-    assert!(matches!(start(4, 9), Err(LaunchError::Stale { epoch: 5, run: 2 })));
-    assert!(matches!(start(5, 3), Err(LaunchError::AnotherRun { epoch: 5, run: 2 })));
+    assert!(matches!(
+        start(4, 9),
+        Err(LaunchError::Stale { epoch: 5, run: 2 })
+    ));
+    assert!(matches!(
+        start(5, 3),
+        Err(LaunchError::AnotherRun { epoch: 5, run: 2 })
+    ));
     driver.kill(&launch.vm).unwrap();
-    assert!(matches!(start(5, 1), Err(LaunchError::Stale { epoch: 5, run: 2 })));
+    assert!(matches!(
+        start(5, 1),
+        Err(LaunchError::Stale { epoch: 5, run: 2 })
+    ));
     start(6, 1).unwrap();
     let seen = seen(&*driver, &launch.vm).unwrap();
-    assert_eq!((seen.epoch, seen.run, is_running(&seen.state)), (6, 1, true));
+    assert_eq!(
+        (seen.epoch, seen.run, is_running(&seen.state)),
+        (6, 1, true)
+    );
     assert_eq!(seen.last_exit, Some(ExitReason::Killed));
 }
 
@@ -163,12 +251,18 @@ fn a_failed_launch_has_a_reason_and_can_be_repeated(bench: &dyn Bench) {
         assert!(error.contains(word), "{error}");
     }
     match state(&*driver, &launch.vm) {
-        VmState::Exited { reason: ExitReason::LaunchFailed { detail }, .. } => {
+        VmState::Exited {
+            reason: ExitReason::LaunchFailed { detail },
+            ..
+        } => {
             assert!(detail.contains(word), "{detail}");
         }
         state => panic!("{state:?}"),
     }
-    assert!(matches!(driver.console(&launch.vm), Err(ConsoleError::NotRunning)));
+    assert!(matches!(
+        driver.console(&launch.vm),
+        Err(ConsoleError::NotRunning)
+    ));
 }
 
 fn a_console_serves_several_viewers(bench: &dyn Bench) {
@@ -191,7 +285,10 @@ fn a_console_serves_several_viewers(bench: &dyn Bench) {
     // The stream ends with the vm.
     two.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     two.read_to_end(&mut vec![]).unwrap();
-    assert!(matches!(driver.console(&launch.vm), Err(ConsoleError::NotRunning)));
+    assert!(matches!(
+        driver.console(&launch.vm),
+        Err(ConsoleError::NotRunning)
+    ));
 }
 
 /// Reads until the output contains a text.
@@ -200,8 +297,15 @@ fn expect(viewer: &mut UnixStream, text: &str) {
     let mut shown = vec![];
     let mut byte = [0];
     while !String::from_utf8_lossy(&shown).contains(text) {
-        let got = viewer.read(&mut byte).unwrap_or_else(|error| panic!("waiting for `{text}`: {error}"));
-        assert_eq!(got, 1, "the console ended before `{text}`, after {}", String::from_utf8_lossy(&shown));
+        let got = viewer
+            .read(&mut byte)
+            .unwrap_or_else(|error| panic!("waiting for `{text}`: {error}"));
+        assert_eq!(
+            got,
+            1,
+            "the console ended before `{text}`, after {}",
+            String::from_utf8_lossy(&shown)
+        );
         shown.push(byte[0]);
     }
 }
@@ -214,7 +318,10 @@ fn the_log_continues_across_runs(bench: &dyn Bench) {
     driver.kill(&launch.vm).unwrap();
     let first = log_text(&*driver, &launch.vm);
     let span = driver.log_span(&launch.vm).unwrap();
-    assert_eq!((span.oldest, span.end), (LogPosition(0), LogPosition(first.len() as u64)));
+    assert_eq!(
+        (span.oldest, span.end),
+        (LogPosition(0), LogPosition(first.len() as u64))
+    );
     launch.run = 2;
     driver.start(&launch).unwrap();
     let mut at = span.end;
@@ -230,7 +337,9 @@ fn the_log_continues_across_runs(bench: &dyn Bench) {
             at = chunk.next;
             second.extend_from_slice(&chunk.bytes);
         }
-        String::from_utf8_lossy(&second).contains(READY).then_some(())
+        String::from_utf8_lossy(&second)
+            .contains(READY)
+            .then_some(())
     });
     assert_eq!(log_text(&*driver, &launch.vm).matches(READY).count(), 2);
 }
@@ -264,7 +373,10 @@ fn a_disk_that_was_made_is_not_created_again(bench: &dyn Bench) {
     std::fs::remove_dir_all(bench.root().join(&launch.vm)).unwrap();
     for _ in 0..2 {
         let error = driver.start(&launch).unwrap_err();
-        assert!(matches!(&error, LaunchError::Unsuitable { detail } if detail.contains("is missing")), "{error}");
+        assert!(
+            matches!(&error, LaunchError::Unsuitable { detail } if detail.contains("is missing")),
+            "{error}"
+        );
         assert!(!driver.has_disk(&launch.vm));
     }
 }
@@ -277,12 +389,17 @@ fn a_damaged_record_does_not_affect_other_vms(bench: &dyn Bench) {
     let dir = bench.root().join(damaged);
     std::fs::create_dir(&dir).unwrap();
     std::fs::write(dir.join("spec.json"), "{\"vm\": \"ddd").unwrap();
-    let VmState::Damaged { detail } = state(&*driver, damaged) else { panic!("the vm is not listed as damaged") };
+    let VmState::Damaged { detail } = state(&*driver, damaged) else {
+        panic!("the vm is not listed as damaged")
+    };
     assert!(detail.contains("spec.json"), "{detail}");
     assert!(is_running(&state(&*driver, &launch.vm)));
     let mut again = bench.unresponsive();
     again.vm = damaged.into();
-    assert!(matches!(driver.start(&again), Err(LaunchError::Unsuitable { .. })));
+    assert!(matches!(
+        driver.start(&again),
+        Err(LaunchError::Unsuitable { .. })
+    ));
     driver.remove(damaged).unwrap();
     driver.start(&again).unwrap();
 }
@@ -302,9 +419,19 @@ fn several_vms_start_at_once(bench: &dyn Bench) {
             scope.spawn(move || driver.start(launch).unwrap());
         }
         // During the launches each vm is listed as starting or running, never as failed.
-        while driver.list().unwrap().iter().filter(|seen| is_running(&seen.state)).count() < launches.len() {
+        while driver
+            .list()
+            .unwrap()
+            .iter()
+            .filter(|seen| is_running(&seen.state))
+            .count()
+            < launches.len()
+        {
             for seen in driver.list().unwrap() {
-                assert!(matches!(seen.state, VmState::Starting | VmState::Running(_)), "{seen:?}");
+                assert!(
+                    matches!(seen.state, VmState::Starting | VmState::Running(_)),
+                    "{seen:?}"
+                );
             }
         }
     });
@@ -316,10 +443,19 @@ fn several_vms_start_at_once(bench: &dyn Bench) {
 fn calls_for_unknown_vms_fail(bench: &dyn Bench) {
     let driver = bench.open();
     for vm in ["abc", "../..", ""] {
-        assert!(matches!(driver.stop(vm, Duration::ZERO), Err(StopError::Unknown { .. })));
+        assert!(matches!(
+            driver.stop(vm, Duration::ZERO),
+            Err(StopError::Unknown { .. })
+        ));
         assert!(matches!(driver.kill(vm), Err(StopError::Unknown { .. })));
-        assert!(matches!(driver.console(vm), Err(ConsoleError::Unknown { .. })));
-        assert!(matches!(driver.read_log(vm, LogPosition(0), 1), Err(LogError::Unknown { .. })));
+        assert!(matches!(
+            driver.console(vm),
+            Err(ConsoleError::Unknown { .. })
+        ));
+        assert!(matches!(
+            driver.read_log(vm, LogPosition(0), 1),
+            Err(LogError::Unknown { .. })
+        ));
         driver.remove(vm).unwrap();
     }
     assert!(!driver.wait_change(Duration::from_millis(1)));

@@ -20,7 +20,12 @@ impl Member {
         let registry = Registry::read(registry)?;
         let key = UserState::at(state.to_owned()).client_key()?;
         let client = Client::open(key, vec![registry.address()]).await?;
-        let made = client.create_token(&CreateToken { ttl_ms: None, uses: Some(1) }).await;
+        let made = client
+            .create_token(&CreateToken {
+                ttl_ms: None,
+                uses: Some(1),
+            })
+            .await;
         let token = made.context("create a token")?.token.id;
         Ok(Self { client, token })
     }

@@ -23,7 +23,9 @@ pub(crate) struct Member(SendRequest<Bytes>);
 
 impl Member {
     pub(crate) async fn connect(address: SocketAddr) -> anyhow::Result<Self> {
-        let socket = TcpStream::connect(address).await.with_context(|| format!("connect to etcd at {address}"))?;
+        let socket = TcpStream::connect(address)
+            .await
+            .with_context(|| format!("connect to etcd at {address}"))?;
         socket.set_nodelay(true)?;
         let (sender, connection) = h2::client::Builder::new()
             // Answers are small, so windows that never fill save the window updates.

@@ -9,7 +9,9 @@ use blixard_api::user::UserState;
 use blixard_api::{Client, CreateToken, PutDefinition};
 use blixard_consensus::testing::{self, LightMembers};
 use blixard_core::{Mebibytes, Network, Node, NodeId, Resources, VmDefinition};
-use blixard_node::transport::{Protocol, Registry, SecretKey, Ticket, Transport, TransportConfig, handler};
+use blixard_node::transport::{
+    Protocol, Registry, SecretKey, Ticket, Transport, TransportConfig, handler,
+};
 use futures::{StreamExt, TryStreamExt, stream};
 use iroh_docs::actor::SyncHandle;
 use iroh_docs::net::{AbortReason, AcceptOutcome, handle_connection};
@@ -36,11 +38,25 @@ pub(crate) async fn run_members(
     count: u64,
 ) -> anyhow::Result<crate::Report> {
     let client = connect(&registries[0], state).await?;
-    let ticket: Ticket = client.create_token(&CreateToken { ttl_ms: None, uses: None }).await?.ticket.parse()?;
+    let ticket: Ticket = client
+        .create_token(&CreateToken {
+            ttl_ms: None,
+            uses: None,
+        })
+        .await?
+        .ticket
+        .parse()?;
     client.close().await;
-    let voters =
-        registries.iter().map(|path| Ok(Registry::read(path)?.address())).collect::<anyhow::Result<Vec<_>>>()?;
-    let members = LightMembers::new((1..).map(NodeId).zip(voters.iter().map(|voter| voter.endpoint)).collect());
+    let voters = registries
+        .iter()
+        .map(|path| Ok(Registry::read(path)?.address()))
+        .collect::<anyhow::Result<Vec<_>>>()?;
+    let members = LightMembers::new(
+        (1..)
+            .map(NodeId)
+            .zip(voters.iter().map(|voter| voter.endpoint))
+            .collect(),
+    );
 
     // A member that refused the protocol would be asked again and again.
     let store = SyncHandle::spawn(iroh_docs::store::Store::memory(), None, "light".into());
@@ -54,26 +70,49 @@ pub(crate) async fn run_members(
 
     let start = async |number| {
         let bind = vec![(Ipv4Addr::LOCALHOST, 0).into()];
-        let transport =
-            Transport::open(TransportConfig { key: SecretKey::generate(), bind, uses_relays: false }).await?;
-        transport.access().add_members(voters.iter().map(|voter| voter.endpoint));
+        let transport = Transport::open(TransportConfig {
+            key: SecretKey::generate(),
+            bind,
+            uses_relays: false,
+        })
+        .await?;
+        transport
+            .access()
+            .add_members(voters.iter().map(|voter| voter.endpoint));
         voters.iter().for_each(|voter| transport.learn(voter));
         members.start(NodeId(number), &transport, no_documents(store.clone()));
 
         let mut node = testing::node(NodeId(number), transport.id(), env!("CARGO_PKG_VERSION"));
         node.addresses = transport.address().addresses;
-        node.capacity.physical = Resources { vcpus: 1 << 17, memory_mib: 1 << 24, disk_mib: 1 << 24 };
+        node.capacity.physical = Resources {
+            vcpus: 1 << 17,
+            memory_mib: 1 << 24,
+            disk_mib: 1 << 24,
+        };
         join(&transport, &ticket, &node).await
     };
-    stream::iter(from..from + count).map(start).buffer_unordered(JOINING).try_collect::<()>().await?;
+    stream::iter(from..from + count)
+        .map(start)
+        .buffer_unordered(JOINING)
+        .try_collect::<()>()
+        .await?;
     std::future::pending().await
 }
 
 async fn join(transport: &Transport, ticket: &Ticket, node: &Node) -> anyhow::Result<()> {
     // These are the fields of the request of the protocol `blixard/join/1`. Its answer begins with 0 for an admission.
-    let request = postcard::to_stdvec(&(ticket.cluster, node, transport.incarnation(), &ticket.secret, true, false))?;
+    let request = postcard::to_stdvec(&(
+        ticket.cluster,
+        node,
+        transport.incarnation(),
+        &ticket.secret,
+        true,
+        false,
+    ))?;
     let ask = async || {
-        let connection = transport.connect(ticket.peers[0].endpoint, Protocol::Join).await?;
+        let connection = transport
+            .connect(ticket.peers[0].endpoint, Protocol::Join)
+            .await?;
         let (mut send, mut recv) = connection.open_bi().await?;
         send.write_all(&request).await?;
         send.finish()?;
@@ -102,11 +141,23 @@ pub(crate) async fn create_vms(
     let create = async |number| {
         let mut definition = VmDefinition::new(format!("vm-{number}").parse()?, image.parse()?);
         definition.memory = Mebibytes(64);
-        definition.card_mut().network = Some(if number < PRIVATE_VMS { Network::Private } else { Network::User });
+        definition.card_mut().network = Some(if number < PRIVATE_VMS {
+            Network::Private
+        } else {
+            Network::User
+        });
         let request = PutDefinition::new(definition);
-        client.put_definition(&request.definition.name, &request).await.map(drop).context("create a VM")
+        client
+            .put_definition(&request.definition.name, &request)
+            .await
+            .map(drop)
+            .context("create a VM")
     };
-    stream::iter(from..from + count).map(create).buffer_unordered(CREATING).try_collect::<()>().await?;
+    stream::iter(from..from + count)
+        .map(create)
+        .buffer_unordered(CREATING)
+        .try_collect::<()>()
+        .await?;
     client.close().await;
     Ok(crate::Report::Created)
 }

@@ -31,7 +31,10 @@ struct Request {
 #[serde(rename_all = "lowercase")]
 enum Target {
     /// Registry files of the nodes, and the folder with the user's key.
-    Blixard { registries: Vec<PathBuf>, state: PathBuf },
+    Blixard {
+        registries: Vec<PathBuf>,
+        state: PathBuf,
+    },
     /// Client addresses of the members.
     Etcd { endpoints: Vec<SocketAddr> },
 }
@@ -42,7 +45,12 @@ enum Target {
 enum Task {
     /// Sends as many requests as the cluster answers. Each of the `clients` waits for its answer before the next
     /// request.
-    Load { operation: Operation, clients: usize, connections: usize, seconds: f64 },
+    Load {
+        operation: Operation,
+        clients: usize,
+        connections: usize,
+        seconds: f64,
+    },
     /// Kills a process with SIGKILL, and measures the time until the next write is committed.
     Failover { kill: i32 },
     /// Waits until all members take part, and for a write through each of them.
@@ -50,7 +58,11 @@ enum Task {
     /// Runs `count` light members with the numbers from `from`, until this process is killed.
     Members { from: u64, count: u64 },
     /// Creates `count` VMs with the numbers from `from`.
-    Create { image: String, from: u32, count: u32 },
+    Create {
+        image: String,
+        from: u32,
+        count: u32,
+    },
     /// Sends `mib` MiB over one bare stream between two endpoints of this process. With `through`, they can reach each
     /// other only through a third endpoint. It needs no target.
     Stream {
@@ -75,7 +87,12 @@ enum Operation {
 #[serde(rename_all = "lowercase")]
 enum Report {
     /// Requests per second, and the median and 99th percentile of their times, in milliseconds.
-    Load { per_second: f64, p50_ms: f64, p99_ms: f64, failures: u64 },
+    Load {
+        per_second: f64,
+        p50_ms: f64,
+        p99_ms: f64,
+        failures: u64,
+    },
     /// Milliseconds from the kill to the answer of the first write that began after it.
     Failover { ms: f64 },
     /// Time at which the cluster was complete, in milliseconds since the Unix epoch.
@@ -83,7 +100,10 @@ enum Report {
     /// The VMs exist.
     Created,
     /// MiB per second, and the median time of an empty answer, in milliseconds.
-    Stream { mib_per_second: f64, round_trip_ms: f64 },
+    Stream {
+        mib_per_second: f64,
+        round_trip_ms: f64,
+    },
 }
 
 /// A connection to a member of either kind of cluster.
@@ -114,7 +134,9 @@ impl Target {
 
     /// Returns the registry files and the user's folder of a Blixard cluster.
     fn nodes(&self) -> anyhow::Result<(&[PathBuf], &std::path::Path)> {
-        let Self::Blixard { registries, state } = self else { anyhow::bail!("the task needs a Blixard cluster") };
+        let Self::Blixard { registries, state } = self else {
+            anyhow::bail!("the task needs a Blixard cluster")
+        };
         Ok((registries, state))
     }
 
@@ -124,21 +146,28 @@ impl Target {
             Self::Blixard { registries, state } => {
                 Member::Blixard(blixard::Member::connect(&registries[member], state).await?)
             }
-            Self::Etcd { endpoints } => Member::Etcd(etcd::Member::connect(endpoints[member]).await?),
+            Self::Etcd { endpoints } => {
+                Member::Etcd(etcd::Member::connect(endpoints[member]).await?)
+            }
         })
     }
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
-    let request = std::env::args().nth(1).context("give the measurement as JSON")?;
-    let Request { target, task } =
-        serde_json::from_str(&request).with_context(|| format!("read the measurement {request}"))?;
+    let request = std::env::args()
+        .nth(1)
+        .context("give the measurement as JSON")?;
+    let Request { target, task } = serde_json::from_str(&request)
+        .with_context(|| format!("read the measurement {request}"))?;
     let target = || target.as_ref().context("the task needs a target");
     let report = match task {
-        Task::Load { operation, clients, connections, seconds } => {
-            tasks::load(target()?, operation, clients, connections, seconds).await?
-        }
+        Task::Load {
+            operation,
+            clients,
+            connections,
+            seconds,
+        } => tasks::load(target()?, operation, clients, connections, seconds).await?,
         Task::Failover { kill } => tasks::failover(target()?, kill).await?,
         Task::Formation => tasks::formation(target()?).await?,
         Task::Members { from, count } => {

@@ -23,7 +23,12 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn open(bind: &[SocketAddr]) -> anyhow::Result<Transport> {
     let bind = bind.to_vec();
-    Transport::open(TransportConfig { key: SecretKey::generate(), bind, uses_relays: false }).await
+    Transport::open(TransportConfig {
+        key: SecretKey::generate(),
+        bind,
+        uses_relays: false,
+    })
+    .await
 }
 
 /// Sends as many MiB as the first four bytes of a stream request.
@@ -36,7 +41,11 @@ async fn answer(mut send: SendStream, mut recv: RecvStream) -> anyhow::Result<()
 }
 
 /// Runs an endpoint that sends the requested data. It has its own thread and runtime, as if it were in another process.
-fn run_endpoint(bind: &[SocketAddr], opened: oneshot::Sender<Transport>, done: oneshot::Receiver<()>) {
+fn run_endpoint(
+    bind: &[SocketAddr],
+    opened: oneshot::Sender<Transport>,
+    done: oneshot::Receiver<()>,
+) {
     let serve = async move {
         let transport = open(bind).await?;
         let send = handler(|connection| async move {
@@ -52,7 +61,9 @@ fn run_endpoint(bind: &[SocketAddr], opened: oneshot::Sender<Transport>, done: o
         transport.close().await;
         anyhow::Ok(())
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
     // When the runtime cannot start, dropping `opened` reports to the reader that there is no sender.
     let _ = runtime.map(|runtime| runtime.block_on(serve));
 }
@@ -66,7 +77,10 @@ async fn fetch(connection: &Connection, mib: u32) -> anyhow::Result<()> {
     while let Some(chunk) = recv.read_chunk(CHUNK_BYTES).await? {
         bytes += chunk.len();
     }
-    ensure!(bytes == mib as usize * CHUNK_BYTES, "received {bytes} bytes instead of {mib} MiB");
+    ensure!(
+        bytes == mib as usize * CHUNK_BYTES,
+        "received {bytes} bytes instead of {mib} MiB"
+    );
     Ok(())
 }
 
@@ -80,7 +94,9 @@ async fn connect(from: &Transport, to: &Transport) -> anyhow::Result<Connection>
             }
         }
     };
-    timeout(TIMEOUT, connecting).await.context("reach the sender")
+    timeout(TIMEOUT, connecting)
+        .await
+        .context("reach the sender")
 }
 
 /// Reads `mib` MiB, and reports the throughput and the median time of an empty answer. With `is_through`, the reader
@@ -88,7 +104,11 @@ async fn connect(from: &Transport, to: &Transport) -> anyhow::Result<Connection>
 pub(crate) async fn measure(mib: u32, is_through: bool) -> anyhow::Result<Report> {
     let (v4, v6): (SocketAddr, SocketAddr) = ("127.0.0.1:0".parse()?, "[::1]:0".parse()?);
     let reader = open(&[v4]).await?;
-    let binds = if is_through { vec![vec![v6], vec![v4, v6]] } else { vec![vec![v4]] };
+    let binds = if is_through {
+        vec![vec![v6], vec![v4, v6]]
+    } else {
+        vec![vec![v4]]
+    };
     let (mut all, mut ends, mut threads) = (vec![reader.clone()], vec![], vec![]);
     for bind in binds {
         let ((opened, transport), (end, done)) = (oneshot::channel(), oneshot::channel());
@@ -98,7 +118,9 @@ pub(crate) async fn measure(mib: u32, is_through: bool) -> anyhow::Result<Report
     }
     for one in &all {
         one.access().add_members(all.iter().map(Transport::id));
-        all.iter().filter(|other| other.id() != one.id()).for_each(|other| one.learn(&other.address()));
+        all.iter()
+            .filter(|other| other.id() != one.id())
+            .for_each(|other| one.learn(&other.address()));
     }
     let connection = connect(&reader, &all[1]).await?;
     let mut times = vec![];
@@ -117,7 +139,13 @@ pub(crate) async fn measure(mib: u32, is_through: bool) -> anyhow::Result<Report
         let _ = end.send(());
     }
     reader.close().await;
-    ensure!(threads.into_iter().all(|thread| thread.join().is_ok()), "another endpoint panicked");
+    ensure!(
+        threads.into_iter().all(|thread| thread.join().is_ok()),
+        "another endpoint panicked"
+    );
     let round_trip_ms = times[ROUND_TRIPS / 2].as_secs_f64() * 1000.0;
-    Ok(Report::Stream { mib_per_second: f64::from(mib) / seconds, round_trip_ms })
+    Ok(Report::Stream {
+        mib_per_second: f64::from(mib) / seconds,
+        round_trip_ms,
+    })
 }

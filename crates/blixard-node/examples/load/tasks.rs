@@ -33,7 +33,10 @@ pub(crate) async fn load(
     for _ in 0..connections.max(1) {
         members.push(target.connect(0).await?);
     }
-    members[0].do_one(Operation::Write, 0).await.context("send the first write")?;
+    members[0]
+        .do_one(Operation::Write, 0)
+        .await
+        .context("send the first write")?;
     let begin = Instant::now() + WARM_UP;
     let end = begin + Duration::from_secs_f64(seconds);
     let loops: Vec<_> = (0..clients)
@@ -50,9 +53,17 @@ pub(crate) async fn load(
         failures += failed;
     }
     times.sort_unstable();
-    ensure!(!times.is_empty(), "no request was answered in time, and {failures} failed");
+    ensure!(
+        !times.is_empty(),
+        "no request was answered in time, and {failures} failed"
+    );
     let at = |share: f64| times[((times.len() - 1) as f64 * share) as usize].as_secs_f64() * 1000.0;
-    Ok(Report::Load { per_second: times.len() as f64 / seconds, p50_ms: at(0.5), p99_ms: at(0.99), failures })
+    Ok(Report::Load {
+        per_second: times.len() as f64 / seconds,
+        p50_ms: at(0.5),
+        p99_ms: at(0.99),
+        failures,
+    })
 }
 
 async fn one_client(
@@ -111,14 +122,20 @@ pub(crate) async fn failover(target: &Target, pid: i32) -> anyhow::Result<Report
             match (result, killed) {
                 (Ok(()), None) => succeeded += 1,
                 (Ok(()), Some(killed)) if started > killed => {
-                    return Ok(Report::Failover { ms: killed.elapsed().as_secs_f64() * 1000.0 });
+                    return Ok(Report::Failover {
+                        ms: killed.elapsed().as_secs_f64() * 1000.0,
+                    });
                 }
                 (Ok(()), Some(_)) => {}
-                (Err(error), _) => *last_error.lock().expect("no holder of this lock panics") = format!("{error:#}"),
+                (Err(error), _) => {
+                    *last_error.lock().expect("no holder of this lock panics") =
+                        format!("{error:#}")
+                }
             }
         }
         if killed.is_none() && succeeded >= WRITES_BEFORE_KILL {
-            kill(Pid::from_raw(pid), Signal::SIGKILL).with_context(|| format!("kill process {pid}"))?;
+            kill(Pid::from_raw(pid), Signal::SIGKILL)
+                .with_context(|| format!("kill process {pid}"))?;
             killed = Some(Instant::now());
         }
         if Instant::now() > deadline {
@@ -140,7 +157,10 @@ pub(crate) async fn formation(target: &Target) -> anyhow::Result<Report> {
     for member in 0..target.members() {
         let mut connected = None;
         loop {
-            ensure!(Instant::now() < deadline, "member {member} was not ready within {TIMEOUT:?}: {problem:#}");
+            ensure!(
+                Instant::now() < deadline,
+                "member {member} was not ready within {TIMEOUT:?}: {problem:#}"
+            );
             match join(target, member, &mut connected).await {
                 Ok(()) => break,
                 Err(error) => problem = error,
@@ -148,11 +168,19 @@ pub(crate) async fn formation(target: &Target) -> anyhow::Result<Report> {
             tokio::time::sleep(STEP).await;
         }
     }
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).context("read the clock")?;
-    Ok(Report::Formation { at_unix_ms: now.as_secs_f64() * 1000.0 })
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .context("read the clock")?;
+    Ok(Report::Formation {
+        at_unix_ms: now.as_secs_f64() * 1000.0,
+    })
 }
 
-async fn join(target: &Target, member: usize, connected: &mut Option<Member>) -> anyhow::Result<()> {
+async fn join(
+    target: &Target,
+    member: usize,
+    connected: &mut Option<Member>,
+) -> anyhow::Result<()> {
     let connection = match connected {
         Some(connection) => connection,
         None => connected.insert(target.connect(member).await?),
@@ -160,7 +188,12 @@ async fn join(target: &Target, member: usize, connected: &mut Option<Member>) ->
     if let Member::Blixard(node) = connection {
         let all = target.members();
         let (voters, reachable) = node.voters().await?;
-        ensure!(voters == all && reachable == Some(all), "there are {voters} voters, {reachable:?} of them reachable");
+        ensure!(
+            voters == all && reachable == Some(all),
+            "there are {voters} voters, {reachable:?} of them reachable"
+        );
     }
-    tokio::time::timeout(TIMEOUT, connection.do_one(Operation::Write, member as u64)).await.context("write")?
+    tokio::time::timeout(TIMEOUT, connection.do_one(Operation::Write, member as u64))
+        .await
+        .context("write")?
 }

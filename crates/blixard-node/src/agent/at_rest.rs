@@ -14,23 +14,47 @@ impl Agent {
         const NOT_HERE: &str = "the VM is not on this node";
         let found = self.inner.raft.read(|state| {
             let vm = state.vms.get(&id)?;
-            let epoch = vm.placement.filter(|placement| placement.node == self.inner.me)?.epoch;
-            let (numbers, image) =
-                (LaunchNumbers { epoch, run: vm.desired.run, restarts: 0 }, state.images.get(&vm.image())?);
-            Some((numbers, state.definition(vm).into_owned(), image.id, image.manifest.clone()))
+            let epoch = vm
+                .placement
+                .filter(|placement| placement.node == self.inner.me)?
+                .epoch;
+            let (numbers, image) = (
+                LaunchNumbers {
+                    epoch,
+                    run: vm.desired.run,
+                    restarts: 0,
+                },
+                state.images.get(&vm.image())?,
+            );
+            Some((
+                numbers,
+                state.definition(vm).into_owned(),
+                image.id,
+                image.manifest.clone(),
+            ))
         });
         let (numbers, mut definition, image, manifest) = found.ok_or(NOT_HERE)?;
 
         let is_lazy = |state| matches!(state, VmState::Running(running) if running.lazy);
         if !self.inner.images.is_complete(&manifest).await
-            || self.live(id, image).await.found.is_some_and(|it| is_lazy(it.state))
+            || self
+                .live(id, image)
+                .await
+                .found
+                .is_some_and(|it| is_lazy(it.state))
         {
             return Err(NO_IMAGE);
         }
         definition.lazy = Some(false);
-        let files = image_files(&self.inner.images, &self.inner.disks, id, &definition, &manifest)
-            .await
-            .map_err(|_| NO_IMAGE)?;
+        let files = image_files(
+            &self.inner.images,
+            &self.inner.disks,
+            id,
+            &definition,
+            &manifest,
+        )
+        .await
+        .map_err(|_| NO_IMAGE)?;
         // The guest may still write to a volume that is being detached.
         let with_all_volumes = |state: &State| {
             let mut launch = describe(state, id, numbers, files)?;
@@ -45,21 +69,35 @@ impl Agent {
         let id = VmId(disk.0);
         let found = self.inner.raft.read(|state| {
             let vm = state.vms.get(&id).filter(|vm| !state.boot_mode(vm).cdrom)?;
-            let manifest = Some(&state.images.get(&vm.image())?.manifest).filter(|it| it.disk().is_some())?;
+            let manifest =
+                Some(&state.images.get(&vm.image())?.manifest).filter(|it| it.disk().is_some())?;
             Some((state.definition(vm).into_owned(), manifest.clone()))
         });
-        let Some((mut definition, manifest)) = found else { return Ok(None) };
+        let Some((mut definition, manifest)) = found else {
+            return Ok(None);
+        };
         if !self.inner.images.is_complete(&manifest).await {
             return Err(NO_IMAGE);
         }
         definition.lazy = Some(false);
-        let files = image_files(&self.inner.images, &self.inner.disks, id, &definition, &manifest).await;
+        let files = image_files(
+            &self.inner.images,
+            &self.inner.disks,
+            id,
+            &definition,
+            &manifest,
+        )
+        .await;
         files.map(|files| files.disk).map_err(|_| NO_IMAGE)
     }
 
     /// Returns true if an order for a VM would have to wait while its stopped disk is open.
     pub(crate) fn needs_disk(&self, vm: VmId) -> bool {
-        let order = self.agent_state().orders.get(&vm).map(|running| running.order);
+        let order = self
+            .agent_state()
+            .orders
+            .get(&vm)
+            .map(|running| running.order);
         matches!(order, Some(Order::Launch | Order::Kill | Order::Remove))
     }
 }

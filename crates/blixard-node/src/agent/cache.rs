@@ -8,7 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use blixard_core::{Actor, Cached, Change, Command, Image, ImageId, LocalImage, LocalView, Manifest, UnixMs, VmId};
+use blixard_core::{
+    Actor, Cached, Change, Command, Image, ImageId, LocalImage, LocalView, Manifest, UnixMs, VmId,
+};
 
 use super::Agent;
 use super::execute::RunningOrder;
@@ -52,25 +54,43 @@ impl Agent {
     /// Returns the complete images on this node, in the order of eviction.
     pub(crate) fn cached(&self) -> Vec<CachedImage> {
         let cached = self.copies();
-        let plan = |state: &blixard_core::State| state.plan_releases(self.inner.me, &cached, clock::now());
+        let plan =
+            |state: &blixard_core::State| state.plan_releases(self.inner.me, &cached, clock::now());
         let (first, mut kept) = self.inner.raft.read(plan);
         let of = |image: ImageId, eviction| {
             let Cached { used_at, is_pinned } = cached[&image];
-            CachedImage { image, used_at, is_pinned, eviction }
+            CachedImage {
+                image,
+                used_at,
+                is_pinned,
+                eviction,
+            }
         };
-        let going = (1..).zip(&first).map(|(position, image)| of(*image, Ok(position)));
+        let going = (1..)
+            .zip(&first)
+            .map(|(position, image)| of(*image, Ok(position)));
         let mut all: Vec<CachedImage> = going.collect();
-        all.extend(cached.keys().filter_map(|image| Some(of(*image, Err(kept.remove(image)?.to_string())))));
+        all.extend(
+            cached
+                .keys()
+                .filter_map(|image| Some(of(*image, Err(kept.remove(image)?.to_string())))),
+        );
         all
     }
 
     fn copies(&self) -> BTreeMap<ImageId, Cached> {
-        let (complete, uses) = (self.agent_state().complete.clone(), self.inner.images.uses());
+        let (complete, uses) = (
+            self.agent_state().complete.clone(),
+            self.inner.images.uses(),
+        );
         let copy = |image: ImageId| Cached {
             used_at: uses.used_at(image).unwrap_or(clock::now()),
             is_pinned: uses.is_pinned(image),
         };
-        complete.into_iter().map(|image| (image, copy(image))).collect()
+        complete
+            .into_iter()
+            .map(|image| (image, copy(image)))
+            .collect()
     }
 
     /// Pins or unpins an image on this node. A pinned image is never evicted, and is fetched if it is missing.
@@ -88,12 +108,19 @@ impl Agent {
     /// Returns the disk space of all images that can be evicted and of all abandoned fetches that can be removed, in
     /// bytes.
     async fn evictable_bytes(&self) -> u64 {
-        let copies = self.cached().into_iter().filter(|cached| cached.eviction.is_ok());
+        let copies = self
+            .cached()
+            .into_iter()
+            .filter(|cached| cached.eviction.is_ok());
         let mut manifests: Vec<Manifest> = self.inner.raft.read(|state| {
             let known = copies.filter_map(|copy| state.images.get(&copy.image));
             known.map(|image| image.manifest.clone()).collect()
         });
-        manifests.extend(self.removable_partials().into_iter().map(|(_, manifest)| manifest));
+        manifests.extend(
+            self.removable_partials()
+                .into_iter()
+                .map(|(_, manifest)| manifest),
+        );
         self.inner.images.disk_bytes_of(manifests).await
     }
 
@@ -103,17 +130,31 @@ impl Agent {
     fn removable_partials(&self) -> Vec<(ImageId, Manifest)> {
         let partial = {
             let agent_state = self.agent_state();
-            if agent_state.has_strays { BTreeSet::new() } else { agent_state.partial.clone() }
+            if agent_state.has_strays {
+                BTreeSet::new()
+            } else {
+                agent_state.partial.clone()
+            }
         };
         let me = self.inner.me;
         self.inner.raft.read(|state| {
             let is_spare = |image: &&Image| {
-                let is_ahead = state.prefetches_of(image.id).any(|(node, ahead)| node == me && !ahead.is_refused);
+                let is_ahead = state
+                    .prefetches_of(image.id)
+                    .any(|(node, ahead)| node == me && !ahead.is_refused);
                 let is_used = state.vms_on(me).any(|vm| state.uses_image(vm, image.id));
-                state.copies_elsewhere(image.id, me) > 0 && !is_used && !is_ahead && !image.wanted.contains(&me)
+                state.copies_elsewhere(image.id, me) > 0
+                    && !is_used
+                    && !is_ahead
+                    && !image.wanted.contains(&me)
             };
-            let found = partial.iter().filter_map(|image| state.images.get(image)).filter(is_spare);
-            found.map(|image| (image.id, image.manifest.clone())).collect()
+            let found = partial
+                .iter()
+                .filter_map(|image| state.images.get(image))
+                .filter(is_spare);
+            found
+                .map(|image| (image.id, image.manifest.clone()))
+                .collect()
         })
     }
 
@@ -126,7 +167,9 @@ impl Agent {
         let mut refused = BTreeSet::new();
         let mut has_collected = false;
         loop {
-            let Err(no_room) = self.cache_usage().await.room_for(needed_bytes) else { return Ok(()) };
+            let Err(no_room) = self.cache_usage().await.room_for(needed_bytes) else {
+                return Ok(());
+            };
             if !std::mem::replace(&mut has_collected, true) {
                 // Garbage is removed before any image that a vm might use.
                 self.inner.images.collect().await;
@@ -140,9 +183,16 @@ impl Agent {
                 self.inner.images.collect().await;
                 continue;
             }
-            let is_open = |cached: &CachedImage| cached.eviction.is_ok() && !refused.contains(&cached.image);
-            let next = self.cached().into_iter().find(is_open).filter(|_| !self.agent_state().has_strays);
-            let Some(CachedImage { image, .. }) = next else { return Err(no_room.into()) };
+            let is_open =
+                |cached: &CachedImage| cached.eviction.is_ok() && !refused.contains(&cached.image);
+            let next = self
+                .cached()
+                .into_iter()
+                .find(is_open)
+                .filter(|_| !self.agent_state().has_strays);
+            let Some(CachedImage { image, .. }) = next else {
+                return Err(no_room.into());
+            };
             refused.insert(image);
             self.release(image).await?;
         }
@@ -158,9 +208,15 @@ impl Agent {
         by_age.sort();
         let _lock = self.inner.ordering.lock().await;
         // Another task may have requested one of these images in the meantime.
-        let is_left =
-            |(_, image): &(_, ImageId)| self.inner.transfers.status(*image).is_none_or(|status| status.is_expired);
-        let Some((_, image)) = by_age.into_iter().find(is_left) else { return Ok(false) };
+        let is_left = |(_, image): &(_, ImageId)| {
+            self.inner
+                .transfers
+                .status(*image)
+                .is_none_or(|status| status.is_expired)
+        };
+        let Some((_, image)) = by_age.into_iter().find(is_left) else {
+            return Ok(false);
+        };
         self.remove(image).await?;
         tracing::info!(image = %image.short(), "removed a partial image to free disk space");
         Ok(true)
@@ -185,12 +241,22 @@ impl Agent {
 
     /// Asks the cluster for permission to remove an image, and removes it if the answer is yes.
     async fn release(&self, image: ImageId) -> Result<(), FreeSpaceError> {
-        let Some(_guard) = self.start_eviction(image) else { return Ok(()) };
+        let Some(_guard) = self.start_eviction(image) else {
+            return Ok(());
+        };
         // No reports are sent in the meantime: a report of this copy that arrives after its release would make other
         // nodes count on it.
         let reporting = self.inner.reporting.lock().await;
-        let change = Change::ReleaseCopy { image, node: self.inner.me };
-        let command = Command { request: None, at: clock::now(), by: Actor::Node(self.inner.me), change };
+        let change = Change::ReleaseCopy {
+            image,
+            node: self.inner.me,
+        };
+        let command = Command {
+            request: None,
+            at: clock::now(),
+            by: Actor::Node(self.inner.me),
+            change,
+        };
         match self.inner.raft.propose(&command).await {
             Ok(Ok(_)) => {}
             Ok(Err(rejection)) => {
@@ -212,15 +278,25 @@ impl Agent {
     /// Marks an image as being evicted, so that no vm is launched from it. Returns none when a launch from it is in
     /// progress, or when it is marked already.
     fn start_eviction(&self, image: ImageId) -> Option<EvictionGuard> {
-        let of_image =
-            |state: &blixard_core::State, vm: &VmId| state.vms.get(vm).is_none_or(|vm| state.uses_image(vm, image));
+        let of_image = |state: &blixard_core::State, vm: &VmId| {
+            state
+                .vms
+                .get(vm)
+                .is_none_or(|vm| state.uses_image(vm, image))
+        };
         self.inner.raft.read(|state| {
             let mut agent_state = self.agent_state();
-            let mut launching = agent_state.orders.iter().filter(|(_, order)| order.launching.is_some());
+            let mut launching = agent_state
+                .orders
+                .iter()
+                .filter(|(_, order)| order.launching.is_some());
             if launching.any(|(vm, _)| of_image(state, vm)) || !agent_state.evicting.insert(image) {
                 return None;
             }
-            Some(EvictionGuard { agent: self.clone(), image })
+            Some(EvictionGuard {
+                agent: self.clone(),
+                image,
+            })
         })
     }
 
@@ -228,15 +304,24 @@ impl Agent {
     /// or when this node starts no more guests. Counts in the metrics whether the image was present or had to be
     /// fetched.
     pub(super) fn register_launch(&self, vm: VmId, launch: RunningOrder) -> bool {
-        let image = self.inner.raft.read(|state| state.vms.get(&vm).map(|vm| vm.image()));
+        let image = self
+            .inner
+            .raft
+            .read(|state| state.vms.get(&vm).map(|vm| vm.image()));
         let mut agent_state = self.agent_state();
-        if agent_state.has_stopped_launches || image.is_some_and(|image| agent_state.evicting.contains(&image)) {
+        if agent_state.has_stopped_launches
+            || image.is_some_and(|image| agent_state.evicting.contains(&image))
+        {
             return false;
         }
         agent_state.orders.insert(vm, launch);
         let was_missed = image.is_some_and(|image| agent_state.missed.remove(&image));
         let found = if was_missed { "fetched" } else { "here" };
-        self.inner.metrics.image_uses.get_or_create(&[("image", found.into())]).inc();
+        self.inner
+            .metrics
+            .image_uses
+            .get_or_create(&[("image", found.into())])
+            .inc();
         true
     }
 
@@ -244,7 +329,9 @@ impl Agent {
     pub(super) async fn maintain_cache(&self, local: &LocalView) -> anyhow::Result<()> {
         let is_due = {
             let mut agent_state = self.agent_state();
-            let is_due = agent_state.cache_checked_at.is_none_or(|seen| seen.elapsed() >= CHECK_EVERY);
+            let is_due = agent_state
+                .cache_checked_at
+                .is_none_or(|seen| seen.elapsed() >= CHECK_EVERY);
             if is_due {
                 agent_state.cache_checked_at = Some(Instant::now());
             }
@@ -254,10 +341,20 @@ impl Agent {
             return Ok(());
         }
         let uses = self.inner.images.uses();
-        let whole = local.images.iter().filter(|(_, image)| matches!(image, LocalImage::Complete)).map(|(id, _)| *id);
-        let mut used: BTreeSet<ImageId> = whole.filter(|image| uses.used_at(*image).is_none()).collect();
+        let whole = local
+            .images
+            .iter()
+            .filter(|(_, image)| matches!(image, LocalImage::Complete))
+            .map(|(id, _)| *id);
+        let mut used: BTreeSet<ImageId> = whole
+            .filter(|image| uses.used_at(*image).is_none())
+            .collect();
         let known: BTreeSet<ImageId> = self.inner.raft.read(|state| {
-            used.extend(state.vms_on(self.inner.me).flat_map(|vm| state.images_of(vm)));
+            used.extend(
+                state
+                    .vms_on(self.inner.me)
+                    .flat_map(|vm| state.images_of(vm)),
+            );
             self.agent_state().has_strays = local.vms.keys().any(|vm| !state.vms.contains_key(vm));
             state.images.keys().copied().collect()
         });
@@ -265,28 +362,55 @@ impl Agent {
         if let Err(error) = removed.and(uses.touch(used, clock::now()).await) {
             // Continue: if the disk is full, evicting images makes space for the file.
             self.inner.metrics.agent_failures.inc();
-            tracing::warn!(error = format!("{error:#}"), "failed to save the last uses of images; retrying");
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to save the last uses of images; retrying"
+            );
         }
         let usage = self.cache_usage().await;
-        self.inner.metrics.cache_used_bytes.set(i64::try_from(usage.used_bytes).unwrap_or(i64::MAX));
-        let max_bytes = usage.max_bytes.map_or(-1, |bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
+        self.inner
+            .metrics
+            .cache_used_bytes
+            .set(i64::try_from(usage.used_bytes).unwrap_or(i64::MAX));
+        let max_bytes = usage
+            .max_bytes
+            .map_or(-1, |bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
         self.inner.metrics.cache_max_bytes.set(max_bytes);
-        let coming =
-            self.inner.transfers.list().into_iter().filter(|(_, status)| status.state != TransferState::Paused);
-        let (ahead, needed): (Vec<TransferStatus>, _) =
-            coming.map(|(_, status)| status).partition(|status| status.priority == Priority::Prefetch);
-        let missing = |of: &[TransferStatus]| of.iter().map(|it| it.progress.room_bytes()).fold(0, u64::saturating_add);
+        let coming = self
+            .inner
+            .transfers
+            .list()
+            .into_iter()
+            .filter(|(_, status)| status.state != TransferState::Paused);
+        let (ahead, needed): (Vec<TransferStatus>, _) = coming
+            .map(|(_, status)| status)
+            .partition(|status| status.priority == Priority::Prefetch);
+        let missing = |of: &[TransferStatus]| {
+            of.iter()
+                .map(|it| it.progress.room_bytes())
+                .fold(0, u64::saturating_add)
+        };
         let mut needed_bytes = missing(&needed);
         if usage.room_for(needed_bytes).is_err() {
             // Transfers that would not fit even after all evictions are left out, because nothing should be evicted for
             // them.
-            let available_bytes = usage.left_bytes().saturating_add(self.evictable_bytes().await);
-            let take =
-                |sum: u64, bytes: u64| sum.checked_add(bytes).filter(|sum| *sum <= available_bytes).unwrap_or(sum);
-            needed_bytes = needed.iter().map(|it| it.progress.room_bytes()).fold(0, take);
+            let available_bytes = usage
+                .left_bytes()
+                .saturating_add(self.evictable_bytes().await);
+            let take = |sum: u64, bytes: u64| {
+                sum.checked_add(bytes)
+                    .filter(|sum| *sum <= available_bytes)
+                    .unwrap_or(sum)
+            };
+            needed_bytes = needed
+                .iter()
+                .map(|it| it.progress.room_bytes())
+                .fold(0, take);
         }
         // Nothing is evicted for prefetches. They are dropped themselves when space is needed.
-        let lacks_space = usage.room_for(needed_bytes.saturating_add(missing(&ahead))).is_err();
+        let lacks_space = usage
+            .room_for(needed_bytes.saturating_add(missing(&ahead)))
+            .is_err();
         if lacks_space && !needed.is_empty() && self.drop_prefetches().await {
             self.inner.transfers.retry_for_space();
         }
@@ -337,7 +461,13 @@ mod tests {
         // A folder blocks the path of the file.
         std::fs::create_dir(node.dir.join("uses.json")).unwrap();
         let images = [(ImageId([7; 32]), LocalImage::Complete)].into();
-        agent.maintain_cache(&LocalView { images, ..LocalView::default() }).await.unwrap();
+        agent
+            .maintain_cache(&LocalView {
+                images,
+                ..LocalView::default()
+            })
+            .await
+            .unwrap();
         assert_eq!(agent.inner.metrics.agent_failures.get(), 1);
         assert_eq!(agent.inner.metrics.cache_max_bytes.get(), 1 << 20);
     }

@@ -42,13 +42,18 @@ fn metric_label(order: Order) -> &'static str {
 
 /// Returns true if the same launch may succeed later: the host was slow, or lacked memory, space or a port.
 fn may_pass(error: &anyhow::Error) -> bool {
-    !matches!(error.downcast_ref(), Some(LaunchError::Spec(_) | LaunchError::Unsuitable { .. }))
+    !matches!(
+        error.downcast_ref(),
+        Some(LaunchError::Spec(_) | LaunchError::Unsuitable { .. })
+    )
 }
 
 impl Agent {
     /// Executes the actions of a plan. Slow actions run in the background.
     pub(super) async fn execute(&self, actions: Vec<Action>) {
-        self.agent_state().last_orders.retain(|_, (_, at)| at.elapsed() < ORDER_RETRY_WAIT);
+        self.agent_state()
+            .last_orders
+            .retain(|_, (_, at)| at.elapsed() < ORDER_RETRY_WAIT);
         let mut reports = Vec::new();
         for action in actions {
             match action {
@@ -67,27 +72,44 @@ impl Agent {
                 Action::Prefetch { image } => self.prefetch(image).await,
                 Action::CancelPrefetch { image } => self.end_prefetch(image).await,
                 Action::DropImage { image } => self.drop_unknown(image).await,
-                Action::Launch { vm, epoch, run, restarts } => self.launch(vm, epoch, run, restarts),
+                Action::Launch {
+                    vm,
+                    epoch,
+                    run,
+                    restarts,
+                } => self.launch(vm, epoch, run, restarts),
                 Action::Settle { vm } => self.settle(vm),
                 Action::Stop { vm, timeout_ms } => {
-                    if let Some(run) = self.inner.raft.read(|state| state.moves.suspended.get(&vm).copied()) {
-                        self.order(vm, Order::Stop, None, async move |agent| agent.suspend(vm, run).await);
+                    if let Some(run) = self
+                        .inner
+                        .raft
+                        .read(|state| state.moves.suspended.get(&vm).copied())
+                    {
+                        self.order(vm, Order::Stop, None, async move |agent| {
+                            agent.suspend(vm, run).await
+                        });
                         continue;
                     }
                     let timeout = Duration::from_millis(timeout_ms);
                     self.order(vm, Order::Stop, None, async move |agent| {
                         tracing::info!(%vm, timeout_ms, "stopping a vm");
-                        Ok(agent.blocking(move |driver| driver.stop(&vm.to_string(), timeout)).await?)
+                        Ok(agent
+                            .blocking(move |driver| driver.stop(&vm.to_string(), timeout))
+                            .await?)
                     });
                 }
                 Action::Kill { vm } => self.order(vm, Order::Kill, None, async move |agent| {
                     tracing::info!(%vm, "killing a vm");
-                    Ok(agent.blocking(move |driver| driver.kill(&vm.to_string())).await?)
+                    Ok(agent
+                        .blocking(move |driver| driver.kill(&vm.to_string()))
+                        .await?)
                 }),
                 Action::Remove { vm } => self.order(vm, Order::Remove, None, async move |agent| {
                     tracing::info!(%vm, "removing all files of a vm");
                     agent.agent_state().launch_failures.remove(&vm);
-                    Ok(agent.blocking(move |driver| driver.remove(&vm.to_string())).await?)
+                    Ok(agent
+                        .blocking(move |driver| driver.remove(&vm.to_string()))
+                        .await?)
                 }),
                 Action::Propose(change) => reports.push(change),
             }
@@ -97,15 +119,22 @@ impl Agent {
 
     /// Starts an order in the background. Until it has ended, the vm counts as busy. Does nothing if the vm has just
     /// received the same order: a later round repeats it.
-    pub(super) fn order<F, Fut>(&self, vm: VmId, order: Order, launching: Option<(u64, u64, u32)>, action: F)
-    where
+    pub(super) fn order<F, Fut>(
+        &self,
+        vm: VmId,
+        order: Order,
+        launching: Option<(u64, u64, u32)>,
+        action: F,
+    ) where
         F: FnOnce(Self) -> Fut,
         Fut: Future<Output = anyhow::Result<()>> + Send + 'static,
     {
         if !self.agent_state().may_order(vm, order, Instant::now()) {
             return;
         }
-        self.agent_state().orders.insert(vm, RunningOrder { order, launching });
+        self.agent_state()
+            .orders
+            .insert(vm, RunningOrder { order, launching });
         let task = tokio::spawn(action(self.clone()));
         let agent = self.clone();
         tokio::spawn(async move {
@@ -119,13 +148,31 @@ impl Agent {
                 agent_state.orders.remove(&vm);
                 if let Some(error) = failure {
                     let reason = format!("{error:#}");
-                    agent.inner.metrics.order_failures.get_or_create(&[("order", metric_label(order).into())]).inc();
+                    agent
+                        .inner
+                        .metrics
+                        .order_failures
+                        .get_or_create(&[("order", metric_label(order).into())])
+                        .inc();
                     tracing::warn!(%vm, ?order, reason, "an order failed");
                     if let Some((epoch, run, restarts)) = launching {
-                        let before = agent_state.launch_failures.get(&vm).filter(|before| before.run == run);
-                        let failures = before.and_then(|before| before.host_failures).unwrap_or(0).saturating_add(1);
+                        let before = agent_state
+                            .launch_failures
+                            .get(&vm)
+                            .filter(|before| before.run == run);
+                        let failures = before
+                            .and_then(|before| before.host_failures)
+                            .unwrap_or(0)
+                            .saturating_add(1);
                         let host_failures = may_pass(&error).then_some(failures);
-                        let failure = LaunchFailure { epoch, run, restarts, reason, at: clock::now(), host_failures };
+                        let failure = LaunchFailure {
+                            epoch,
+                            run,
+                            restarts,
+                            reason,
+                            at: clock::now(),
+                            host_failures,
+                        };
                         agent_state.launch_failures.insert(vm, failure);
                     }
                 } else if launching.is_some() {
@@ -140,26 +187,53 @@ impl Agent {
         let launch = || info_span!(target: trace::TARGET, "launch", %vm, epoch, run);
         let span = trace::under(self.inner.raft.trace_of(vm), launch);
         let action = async move |agent: Self| {
-            let launch = agent.describe_run(vm, LaunchNumbers { epoch, run, restarts }).await?;
+            let launch = agent
+                .describe_run(
+                    vm,
+                    LaunchNumbers {
+                        epoch,
+                        run,
+                        restarts,
+                    },
+                )
+                .await?;
             tracing::info!(%vm, name = %launch.name, epoch, run, restarts, "launching a vm");
             let (metrics, start) = (agent.inner.metrics.clone(), Instant::now());
             let launch = agent.blocking(move |driver| driver.start(&launch));
-            let launched = launch.instrument(trace::here(|| info_span!(target: trace::TARGET, "driver"))).await;
-            metrics.launches.get_or_create(&outcome(launched.is_ok())).inc();
+            let launched = launch
+                .instrument(trace::here(|| info_span!(target: trace::TARGET, "driver")))
+                .await;
+            metrics
+                .launches
+                .get_or_create(&outcome(launched.is_ok()))
+                .inc();
             launched?;
             observe(&metrics.launch_times, start.elapsed());
             Ok(())
         };
         let launching = Some((epoch, run, restarts));
-        if !self.register_launch(vm, RunningOrder { order: Order::Launch, launching }) {
+        if !self.register_launch(
+            vm,
+            RunningOrder {
+                order: Order::Launch,
+                launching,
+            },
+        ) {
             return;
         }
-        self.order(vm, Order::Launch, launching, move |agent| async move { action(agent).await }.instrument(span));
+        self.order(vm, Order::Launch, launching, move |agent| {
+            async move { action(agent).await }.instrument(span)
+        });
     }
 
     pub(super) async fn fetch(&self, image: ImageId, priority: Priority) {
-        let found = self.inner.raft.read(|state| sources(state, self.inner.me, image));
-        let Some((manifest, sources)) = found else { return };
+        let found = self
+            .inner
+            .raft
+            .read(|state| sources(state, self.inner.me, image));
+        let Some((manifest, sources)) = found else {
+            return;
+        };
         let _lock = self.inner.ordering.lock().await;
         // The image is registered before its first byte arrives, because the data could otherwise be collected as
         // garbage.
@@ -169,18 +243,27 @@ impl Agent {
             return;
         }
         self.agent_state().sources.insert(image, sources.clone());
-        self.inner.transfers.want(image, manifest, sources, priority);
+        self.inner
+            .transfers
+            .want(image, manifest, sources, priority);
     }
 
     /// Updates the sources of a running transfer when the set of nodes that hold or fetch the image has changed.
     pub(super) fn refresh_sources(&self, image: ImageId, priority: Priority) {
-        let found = self.inner.raft.read(|state| sources(state, self.inner.me, image));
-        let Some((manifest, sources)) = found else { return };
+        let found = self
+            .inner
+            .raft
+            .read(|state| sources(state, self.inner.me, image));
+        let Some((manifest, sources)) = found else {
+            return;
+        };
         if self.agent_state().sources.get(&image) == Some(&sources) {
             return;
         }
         self.agent_state().sources.insert(image, sources.clone());
-        self.inner.transfers.want(image, manifest, sources, priority);
+        self.inner
+            .transfers
+            .want(image, manifest, sources, priority);
     }
 
     /// Stops a fetch that this node no longer needs. Received data stays while there is space.
@@ -195,7 +278,10 @@ impl Agent {
     /// Drops an image that is not in the catalog, unless an import of it has started since the observation.
     async fn drop_unknown(&self, image: ImageId) {
         let _lock = self.inner.ordering.lock().await;
-        let is_known = self.inner.raft.read(|state| state.images.contains_key(&image));
+        let is_known = self
+            .inner
+            .raft
+            .read(|state| state.images.contains_key(&image));
         if !is_known && !self.agent_state().importing.contains_key(&image) {
             self.drop_image(image, "it is not in the catalog").await;
         }
@@ -224,14 +310,24 @@ impl Agent {
         if reports.is_empty() {
             return;
         }
-        let Ok(lock) = self.inner.reporting.clone().try_lock_owned() else { return };
+        let Ok(lock) = self.inner.reporting.clone().try_lock_owned() else {
+            return;
+        };
         let agent = self.clone();
         tokio::spawn(async move {
             for batch in reports.chunks(REPORTS_AT_ONCE) {
                 let (at, by) = (clock::now(), Actor::Node(agent.inner.me));
-                let current = batch.iter().filter(|change| !agent.agent_state().is_outdated(change));
-                let commands: Vec<_> =
-                    current.map(|it| Command { request: None, at, by, change: it.clone() }).collect();
+                let current = batch
+                    .iter()
+                    .filter(|change| !agent.agent_state().is_outdated(change));
+                let commands: Vec<_> = current
+                    .map(|it| Command {
+                        request: None,
+                        at,
+                        by,
+                        change: it.clone(),
+                    })
+                    .collect();
                 match agent.inner.raft.propose_all(&commands).await {
                     Ok(outcomes) => {
                         for rejection in outcomes.into_iter().filter_map(Result::err) {
@@ -254,7 +350,9 @@ impl AgentState {
     /// Records an order and returns true, unless it repeats the vm's last order too early. Launches may always be
     /// repeated, because the plan delays them.
     fn may_order(&mut self, vm: VmId, order: Order, now: Instant) -> bool {
-        let is_repeated = |(last, at): &(Order, Instant)| *last == order && now.duration_since(*at) < ORDER_RETRY_WAIT;
+        let is_repeated = |(last, at): &(Order, Instant)| {
+            *last == order && now.duration_since(*at) < ORDER_RETRY_WAIT
+        };
         if order != Order::Launch && self.last_orders.get(&vm).is_some_and(is_repeated) {
             return false;
         }
@@ -272,7 +370,14 @@ impl AgentState {
     /// Returns true for the report of a copy that was evicted since the observation, or is being evicted. Other nodes
     /// would count on that copy.
     fn is_outdated(&self, report: &Change) -> bool {
-        let Change::ReportCopy { image, present: true, .. } = report else { return false };
+        let Change::ReportCopy {
+            image,
+            present: true,
+            ..
+        } = report
+        else {
+            return false;
+        };
         !self.complete.contains(image) || self.evicting.contains(image)
     }
 }
@@ -292,28 +397,60 @@ mod tests {
         let raft = testing::single_leader(&node.dir.join("raft"), &node.transport).await;
         let (agent, vm) = (agent(&node, raft), VmId([1; 16]));
         let mut started = Vec::new();
-        for order in [Order::Stop, Order::Stop, Order::Kill, Order::Kill, Order::Launch, Order::Launch, Order::Kill] {
+        for order in [
+            Order::Stop,
+            Order::Stop,
+            Order::Kill,
+            Order::Kill,
+            Order::Launch,
+            Order::Launch,
+            Order::Kill,
+        ] {
             agent.order(vm, order, None, |_| {
                 started.push(order);
                 std::future::ready(Err(anyhow::anyhow!("the guard does not answer")))
             });
         }
-        assert_eq!(started, [Order::Stop, Order::Kill, Order::Launch, Order::Launch, Order::Kill]);
-        assert!(agent.agent_state().may_order(vm, Order::Kill, Instant::now() + ORDER_RETRY_WAIT));
+        assert_eq!(
+            started,
+            [
+                Order::Stop,
+                Order::Kill,
+                Order::Launch,
+                Order::Launch,
+                Order::Kill
+            ]
+        );
+        assert!(
+            agent
+                .agent_state()
+                .may_order(vm, Order::Kill, Instant::now() + ORDER_RETRY_WAIT)
+        );
     }
 
     #[test]
     fn a_copy_that_was_evicted_since_the_observation_is_not_reported() {
         let (image, node) = (ImageId([7; 32]), NodeId(1));
-        let seen = Change::ReportCopy { image, node, present: true };
+        let seen = Change::ReportCopy {
+            image,
+            node,
+            present: true,
+        };
         let mut agent_state = AgentState::default();
         agent_state.complete.insert(image);
         assert!(!agent_state.is_outdated(&seen));
         agent_state.evicting.insert(image);
-        assert!(agent_state.is_outdated(&seen), "the release is being proposed");
+        assert!(
+            agent_state.is_outdated(&seen),
+            "the release is being proposed"
+        );
         agent_state.complete.remove(&image);
         agent_state.evicting.clear();
         assert!(agent_state.is_outdated(&seen), "the copy is removed");
-        assert!(!agent_state.is_outdated(&Change::ReportCopy { image, node, present: false }));
+        assert!(!agent_state.is_outdated(&Change::ReportCopy {
+            image,
+            node,
+            present: false
+        }));
     }
 }

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use blixard_core::limits::{GUEST_ADDRESSES_MAX, REASON_BYTES_MAX};
 use blixard_core::{
-    Actor, Change, CloudInitReport, Command, FeatureLevel, GuestReport, GuestSize, Hardware, Observed, Phase,
-    PublishedPort, State, Vm, VmId,
+    Actor, Change, CloudInitReport, Command, FeatureLevel, GuestReport, GuestSize, Hardware,
+    Observed, Phase, PublishedPort, State, Vm, VmId,
 };
 use blixard_hypervisor::{ConsoleError, GuestError, GuestFacts, TunnelEnd, Volume};
 use futures::StreamExt;
@@ -30,7 +30,14 @@ const ROUND_WAIT_MIN: Duration = Duration::from_millis(250);
 const VISITS_MAX: usize = 8;
 
 /// Launch of a guest, and the parts of its spec that can change while it runs.
-type Wanted = (Observed, Vec<PublishedPort>, u64, GuestSize, Vec<Volume>, Hardware);
+type Wanted = (
+    Observed,
+    Vec<PublishedPort>,
+    u64,
+    GuestSize,
+    Vec<Volume>,
+    Hardware,
+);
 
 /// Schedule of the visits of one guest.
 struct Visits {
@@ -56,11 +63,19 @@ impl Agent {
             schedule.retain(|vm, visits| running.get(vm) == Some(&visits.wanted));
             let now = Instant::now();
             for (vm, wanted) in running {
-                schedule.entry(vm).or_insert(Visits { wanted, first: now, next: now, has_refused_size: false });
+                schedule.entry(vm).or_insert(Visits {
+                    wanted,
+                    first: now,
+                    next: now,
+                    has_refused_size: false,
+                });
             }
             let due = schedule.iter_mut().filter(|(_, visits)| visits.next <= now);
             let visiting: Vec<_> = due.map(|(vm, visits)| self.visit(*vm, visits)).collect();
-            futures::stream::iter(visiting).buffer_unordered(VISITS_MAX).collect::<()>().await;
+            futures::stream::iter(visiting)
+                .buffer_unordered(VISITS_MAX)
+                .collect::<()>()
+                .await;
             self.pause(ROUND_WAIT_MIN).await;
             match schedule.values().map(|visits| visits.next).min() {
                 Some(next) => drop(tokio::time::timeout_at(next.into(), applied.changed()).await),
@@ -71,7 +86,10 @@ impl Agent {
 
     fn running_guests(&self, state: &State) -> BTreeMap<VmId, Wanted> {
         let wanted = |vm: &Vm| {
-            let observed = vm.observed.clone().filter(|observed| observed.phase == Phase::Running)?;
+            let observed = vm
+                .observed
+                .clone()
+                .filter(|observed| observed.phase == Phase::Running)?;
             let definition = state.definition(vm);
             Some((
                 vm.id,
@@ -99,30 +117,56 @@ impl Agent {
             visits.has_refused_size = matches!(error, GuestError::NotTaken(_));
             tracing::debug!(%vm, %error, "cannot give a running guest the size of its vm");
         }
-        let report = match self.blocking(move |driver| driver.guest_facts(&vm.to_string())).await {
+        let report = match self
+            .blocking(move |driver| driver.guest_facts(&vm.to_string()))
+            .await
+        {
             Ok(facts) => facts.map(report_of),
             Err(error) => {
                 tracing::debug!(%vm, %error, "the agent of a guest does not answer");
                 None
             }
         };
-        let is_configured = |report: &GuestReport| report.cloud_init.as_ref().is_some_and(|init| init.is_finished);
-        let is_done = report.as_ref().is_some_and(is_configured) || visits.first.elapsed() > FIRST_BOOT_MAX;
+        let is_configured = |report: &GuestReport| {
+            report
+                .cloud_init
+                .as_ref()
+                .is_some_and(|init| init.is_finished)
+        };
+        let is_done =
+            report.as_ref().is_some_and(is_configured) || visits.first.elapsed() > FIRST_BOOT_MAX;
         let is_slow = match adjusted {
             Err(GuestError::Unsupported) => true,
             // A volume may still be open for the point of a replica.
             Err(_) => visits.first.elapsed() > FIRST_BOOT_MAX,
             Ok(()) => is_done,
         };
-        visits.next = Instant::now() + if is_slow { VISIT_EVERY } else { VISIT_EVERY_AT_FIRST };
+        visits.next = Instant::now()
+            + if is_slow {
+                VISIT_EVERY
+            } else {
+                VISIT_EVERY_AT_FIRST
+            };
         let is_news = |report: &GuestReport| {
-            self.inner.raft.read(|state| state.level >= FeatureLevel::SECOND && state.guests.get(&vm) != Some(report))
+            self.inner.raft.read(|state| {
+                state.level >= FeatureLevel::SECOND && state.guests.get(&vm) != Some(report)
+            })
         };
         if let Some(report) = report.filter(is_news) {
             let (node, run) = (self.inner.me, visits.wanted.0.run);
-            let change = Change::ReportGuest { id: vm, node, run, report };
+            let change = Change::ReportGuest {
+                id: vm,
+                node,
+                run,
+                report,
+            };
             // After a failure, the next visit reports again.
-            let command = Command { request: None, at: clock::now(), by: Actor::Node(node), change };
+            let command = Command {
+                request: None,
+                at: clock::now(),
+                by: Actor::Node(node),
+                change,
+            };
             let _ = self.inner.raft.propose(&command).await;
         }
     }
@@ -131,37 +175,56 @@ impl Agent {
     pub(crate) async fn adjust(&self, vm: VmId) -> Result<(), GuestError> {
         let devices = self.inner.raft.read(|state| {
             let definition = state.definition(state.vms.get(&vm)?);
-            Some((port_forwards(&definition), disk_bytes(&definition), definition.hardware.clone()))
+            Some((
+                port_forwards(&definition),
+                disk_bytes(&definition),
+                definition.hardware.clone(),
+            ))
         });
         let (publish, disk_bytes, hardware) = devices.ok_or(GuestError::NotRunning)?;
         // A part that fails does not hold back the others.
         let results = [
-            self.blocking(move |driver| driver.adjust(&vm.to_string(), &publish, disk_bytes)).await,
+            self.blocking(move |driver| driver.adjust(&vm.to_string(), &publish, disk_bytes))
+                .await,
             self.plug_volumes(vm).await,
             self.limit_disks(vm, &hardware).await,
             self.change_cds(vm).await,
-            self.inner.network.adjust(vm).await.map_err(|error| std::io::Error::other(error).into()),
+            self.inner
+                .network
+                .adjust(vm)
+                .await
+                .map_err(|error| std::io::Error::other(error).into()),
         ];
         results.into_iter().collect()
     }
 
     /// Gives a running guest the processors and memory that the replica has for its vm. They are already reserved.
     pub(crate) async fn grow(&self, vm: VmId) -> Result<(), GuestError> {
-        let size = self.inner.raft.read(|state| state.vms.get(&vm).map(|vm| state.wanted_size(vm)));
+        let size = self
+            .inner
+            .raft
+            .read(|state| state.vms.get(&vm).map(|vm| state.wanted_size(vm)));
         let GuestSize { vcpus, memory_mib } = size.ok_or(GuestError::NotRunning)?;
-        self.blocking(move |driver| driver.grow(&vm.to_string(), vcpus, memory_mib)).await
+        self.blocking(move |driver| driver.grow(&vm.to_string(), vcpus, memory_mib))
+            .await
     }
 
     /// Returns a socket that is connected into a running guest.
     pub(crate) async fn tunnel(&self, vm: VmId, end: TunnelEnd) -> Result<OwnedFd, GuestError> {
-        self.blocking(move |driver| driver.tunnel(&vm.to_string(), end)).await
+        self.blocking(move |driver| driver.tunnel(&vm.to_string(), end))
+            .await
     }
 
     /// Returns false if the guest has ended. The replica learns that later.
     pub(crate) async fn is_running(&self, vm: VmId) -> bool {
         // Only the guard of a running guest has a console.
-        let console = self.blocking(move |driver| driver.console(&vm.to_string())).await;
-        !matches!(console, Err(ConsoleError::NotRunning | ConsoleError::Unknown { .. }))
+        let console = self
+            .blocking(move |driver| driver.console(&vm.to_string()))
+            .await;
+        !matches!(
+            console,
+            Err(ConsoleError::NotRunning | ConsoleError::Unknown { .. })
+        )
     }
 }
 
@@ -177,8 +240,18 @@ fn report_of(facts: GuestFacts) -> GuestReport {
     });
     let error = error.filter(|error| !error.is_empty());
     GuestReport {
-        addresses: facts.addresses.into_iter().filter(is_useful).take(GUEST_ADDRESSES_MAX).collect(),
-        cloud_init: facts.is_configured.map(|is_finished| CloudInitReport { is_finished, error }),
-        size: Some(GuestSize { vcpus: facts.vcpus, memory_mib: facts.memory_mib }),
+        addresses: facts
+            .addresses
+            .into_iter()
+            .filter(is_useful)
+            .take(GUEST_ADDRESSES_MAX)
+            .collect(),
+        cloud_init: facts
+            .is_configured
+            .map(|is_finished| CloudInitReport { is_finished, error }),
+        size: Some(GuestSize {
+            vcpus: facts.vcpus,
+            memory_mib: facts.memory_mib,
+        }),
     }
 }

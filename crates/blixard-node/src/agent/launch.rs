@@ -5,12 +5,14 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use blixard_core::{
-    BootMode, ConfigFile, DiskId, DiskPart, Firmware, Manifest, Part, Protocol, State, Vm, VmDefinition, VmId, Volume,
+    BootMode, ConfigFile, DiskId, DiskPart, Firmware, Manifest, Part, Protocol, State, Vm,
+    VmDefinition, VmId, Volume,
 };
 use blixard_hypervisor as hypervisor;
 use data_encoding::BASE64;
 use hypervisor::{
-    BaseDisk, Disk, InspectError, Kernel, Lan, Launch, LazyBase, NetworkCard, PortForward, SeedFile, SpecError,
+    BaseDisk, Disk, InspectError, Kernel, Lan, Launch, LazyBase, NetworkCard, PortForward,
+    SeedFile, SpecError,
 };
 
 use crate::lazy::LazyDisks;
@@ -41,20 +43,48 @@ pub(super) async fn image_files(
     manifest: &Manifest,
 ) -> anyhow::Result<ImageFiles> {
     let is_lazy = definition.is_lazy(manifest) && !images.is_complete(manifest).await;
-    let path = async |part: &Part| images.path(part.hash).await.context("find the image's file");
+    let path = async |part: &Part| {
+        images
+            .path(part.hash)
+            .await
+            .context("find the image's file")
+    };
     let disk = async |disk: &DiskPart| {
         let format = disk_format(disk);
         if !is_lazy {
-            return anyhow::Ok(BaseDisk { path: path(&disk.part).await?, format, lazy: None });
+            return anyhow::Ok(BaseDisk {
+                path: path(&disk.part).await?,
+                format,
+                lazy: None,
+            });
         }
-        let server = disks.serve(vm, disk.part).context("serve the disk of the incomplete image")?;
+        let server = disks
+            .serve(vm, disk.part)
+            .context("serve the disk of the incomplete image")?;
         let patience_s = u32::try_from(disks.read_timeout().as_secs()).unwrap_or(u32::MAX);
-        let lazy = LazyBase { server, virtual_bytes: disk.virtual_bytes, patience_s };
-        Ok(BaseDisk { path: images.place(disk.part.hash), format, lazy: Some(lazy) })
+        let lazy = LazyBase {
+            server,
+            virtual_bytes: disk.virtual_bytes,
+            patience_s,
+        };
+        Ok(BaseDisk {
+            path: images.place(disk.part.hash),
+            format,
+            lazy: Some(lazy),
+        })
     };
 
-    let mut files = ImageFiles { kernel: None, disk: None };
-    if let Manifest::Kernel { kernel, initrd, cmdline, .. } = manifest {
+    let mut files = ImageFiles {
+        kernel: None,
+        disk: None,
+    };
+    if let Manifest::Kernel {
+        kernel,
+        initrd,
+        cmdline,
+        ..
+    } = manifest
+    {
         let initrd = match initrd {
             Some(initrd) => Some(path(initrd).await?),
             None => None,
@@ -68,7 +98,12 @@ pub(super) async fn image_files(
 }
 
 /// Describes a run of a VM. Returns none if the state no longer has the VM.
-pub(super) fn describe(state: &State, id: VmId, numbers: LaunchNumbers, files: ImageFiles) -> Option<Launch> {
+pub(super) fn describe(
+    state: &State,
+    id: VmId,
+    numbers: LaunchNumbers,
+    files: ImageFiles,
+) -> Option<Launch> {
     let vm = state.vms.get(&id)?;
     let (size, mode) = (state.size_in_run(vm, numbers.run), state.boot_mode(vm));
     let definition = state.definition(vm);
@@ -84,40 +119,75 @@ pub(super) fn describe(state: &State, id: VmId, numbers: LaunchNumbers, files: I
         let defined = state.lan(name).ok()?;
         let mut lan = Lan::new(&defined.bridge, defined.vlan);
         (lan.address, lan.gateway) = (card.ip, card.gateway);
-        launch.network_cards.insert(index, NetworkCard::new(card.lan_mac(id).0));
-        (launch.network_cards[index].lan, launch.network_cards[index].model) = (Some(lan), card.model);
+        launch
+            .network_cards
+            .insert(index, NetworkCard::new(card.lan_mac(id).0));
+        (
+            launch.network_cards[index].lan,
+            launch.network_cards[index].model,
+        ) = (Some(lan), card.model);
     }
     launch.volumes = listed_volumes(state, id);
     launch.uefi = mode.firmware == Firmware::Uefi;
     launch.screen = mode.cdrom || definition.screen;
-    launch.login_authority = login_authority::trusted(state, vm).map(|login| login_authority::line(login, id));
+    launch.login_authority =
+        login_authority::trusted(state, vm).map(|login| login_authority::line(login, id));
     Some(launch)
 }
 
 /// Describes the volumes that a VM lists, and whose files are ready.
 pub(super) fn listed_volumes(state: &State, vm: VmId) -> Vec<hypervisor::Volume> {
-    let mut volumes: Vec<_> = state.ready_volumes(vm).filter(|(_, volume)| !state.is_detaching(volume)).collect();
+    let mut volumes: Vec<_> = state
+        .ready_volumes(vm)
+        .filter(|(_, volume)| !state.is_detaching(volume))
+        .collect();
     // A guest names its disks in this order.
-    let listed = state.vms.get(&vm).map(|vm| state.definition(vm).volumes.clone()).unwrap_or_default();
-    volumes.sort_by_key(|(_, volume)| listed.iter().position(|name| *name == volume.definition.name));
+    let listed = state
+        .vms
+        .get(&vm)
+        .map(|vm| state.definition(vm).volumes.clone())
+        .unwrap_or_default();
+    volumes.sort_by_key(|(_, volume)| {
+        listed
+            .iter()
+            .position(|name| *name == volume.definition.name)
+    });
     volumes.into_iter().map(volume_of).collect()
 }
 
 pub(super) fn volume_of((id, volume): (DiskId, &Volume)) -> hypervisor::Volume {
-    hypervisor::Volume::new(id.to_string(), volume.serial.as_str(), volume.definition.size.0 << 20)
+    hypervisor::Volume::new(
+        id.to_string(),
+        volume.serial.as_str(),
+        volume.definition.size.0 << 20,
+    )
 }
 
 /// Rejects a vm that no driver would launch, before it is created.
 ///
 /// # Errors
 /// Fails with the name of the invalid field.
-pub(crate) fn check(vm: &Vm, definition: &VmDefinition, manifest: &Manifest) -> Result<(), SpecError> {
+pub(crate) fn check(
+    vm: &Vm,
+    definition: &VmDefinition,
+    manifest: &Manifest,
+) -> Result<(), SpecError> {
     // The real paths are only known at the launch.
     let path = || PathBuf::from("/image");
-    let disk = manifest.disk().map(|disk| BaseDisk { path: path(), format: disk_format(&disk), lazy: None });
+    let disk = manifest.disk().map(|disk| BaseDisk {
+        path: path(),
+        format: disk_format(&disk),
+        lazy: None,
+    });
     let kernel = match manifest {
         Manifest::Disk(_) => None,
-        Manifest::Kernel { initrd, cmdline, .. } => Some(Kernel::new(path(), initrd.as_ref().map(|_| path()), cmdline)),
+        Manifest::Kernel {
+            initrd, cmdline, ..
+        } => Some(Kernel::new(
+            path(),
+            initrd.as_ref().map(|_| path()),
+            cmdline,
+        )),
     };
     launch_of(vm, definition, ImageFiles { kernel, disk }, false).validate()
 }
@@ -125,7 +195,12 @@ pub(crate) fn check(vm: &Vm, definition: &VmDefinition, manifest: &Manifest) -> 
 /// Returns the parts of a launch that are known before the VM is in the state.
 fn launch_of(vm: &Vm, definition: &VmDefinition, files: ImageFiles, is_cdrom: bool) -> Launch {
     let (id, name) = (vm.id, &vm.name);
-    let mut launch = Launch::new(id.to_string(), name.to_string(), definition.vcpus, definition.memory.0);
+    let mut launch = Launch::new(
+        id.to_string(),
+        name.to_string(),
+        definition.vcpus,
+        definition.memory.0,
+    );
     let (wanted, hardware) = (&definition.hardware, &mut launch.hardware);
     (hardware.disk_bus, hardware.boot, hardware.tpm) = (wanted.disk_bus, wanted.boot, wanted.tpm);
     (hardware.secure_boot, hardware.local_time, hardware.hyperv) =
@@ -134,13 +209,22 @@ fn launch_of(vm: &Vm, definition: &VmDefinition, files: ImageFiles, is_cdrom: bo
     launch.uuid = Some(wanted.uuid.map_or_else(|| system_uuid(id), |uuid| uuid.0));
     launch.kernel = files.kernel;
 
-    let (base, cdrom) = if is_cdrom { (None, files.disk) } else { (files.disk, None) };
+    let (base, cdrom) = if is_cdrom {
+        (None, files.disk)
+    } else {
+        (files.disk, None)
+    };
     launch.cdrom = cdrom;
     if base.is_some() || disk_bytes(definition).is_some() {
         launch.disks.push(Disk::new(base, disk_bytes(definition)));
     }
 
-    let mut card = NetworkCard::new(definition.card().mac.map_or_else(|| mac_address(id), |mac| mac.0));
+    let mut card = NetworkCard::new(
+        definition
+            .card()
+            .mac
+            .map_or_else(|| mac_address(id), |mac| mac.0),
+    );
     (card.publish, card.model) = (port_forwards(definition), definition.card().model);
     launch.network_cards.push(card);
 
@@ -156,7 +240,9 @@ fn launch_of(vm: &Vm, definition: &VmDefinition, files: ImageFiles, is_cdrom: bo
 
 pub(super) fn port_forwards(definition: &VmDefinition) -> Vec<PortForward> {
     let publish = definition.ports().map(|port| PortForward {
-        host_addr: port.host_address.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
+        host_addr: port
+            .host_address
+            .unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
         host_port: port.host_port,
         guest_port: port.guest_port,
         protocol: match port.protocol {
@@ -179,12 +265,20 @@ pub(crate) async fn boot_mode_of(
     images: &Images,
     manifest: &Manifest,
 ) -> anyhow::Result<Result<BootMode, InspectError>> {
-    let Manifest::Disk(disk) = manifest else { return Ok(Ok(BootMode::default())) };
+    let Manifest::Disk(disk) = manifest else {
+        return Ok(Ok(BootMode::default()));
+    };
     let (path, format) = (images.path(disk.part.hash).await?, disk_format(disk));
-    let needs =
-        blixard_runtime::tasks::blocking(move || hypervisor::inspect_boot(&path, format, "qemu-img".as_ref())).await?;
+    let needs = blixard_runtime::tasks::blocking(move || {
+        hypervisor::inspect_boot(&path, format, "qemu-img".as_ref())
+    })
+    .await?;
     Ok(needs.map(|needs| BootMode {
-        firmware: if needs.uefi { Firmware::Uefi } else { Firmware::Bios },
+        firmware: if needs.uefi {
+            Firmware::Uefi
+        } else {
+            Firmware::Bios
+        },
         cdrom: needs.cdrom,
     }))
 }
@@ -197,7 +291,10 @@ pub(super) fn disk_format(disk: &DiskPart) -> hypervisor::DiskFormat {
 }
 
 fn seed_file(file: &ConfigFile) -> SeedFile {
-    SeedFile { path: file.source.path.to_string(), content_base64: BASE64.encode(&file.content) }
+    SeedFile {
+        path: file.source.path.to_string(),
+        content_base64: BASE64.encode(&file.content),
+    }
 }
 
 /// Returns a fixed hardware address for the vm: QEMU's prefix and three bytes of a hash of the vm's id.
@@ -225,8 +322,15 @@ mod tests {
 
     #[test]
     fn no_uuid_looks_like_one_of_ec2() {
-        let uuid = system_uuid(VmId([0xec, 0x21, 0x23, 0xec, 5, 6, 0xff, 8, 0xff, 10, 11, 12, 13, 14, 15, 16]));
-        assert_eq!(uuid, [0xed, 0x21, 0x23, 0xed, 5, 6, 0x4f, 8, 0xbf, 10, 11, 12, 13, 14, 15, 16]);
+        let uuid = system_uuid(VmId([
+            0xec, 0x21, 0x23, 0xec, 5, 6, 0xff, 8, 0xff, 10, 11, 12, 13, 14, 15, 16,
+        ]));
+        assert_eq!(
+            uuid,
+            [
+                0xed, 0x21, 0x23, 0xed, 5, 6, 0x4f, 8, 0xbf, 10, 11, 12, 13, 14, 15, 16
+            ]
+        );
     }
 
     #[test]

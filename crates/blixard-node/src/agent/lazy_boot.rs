@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use blixard_core::{BootRecord, ImageId, LocalView, LocalVmState, Manifest, NodeId, Order, Power, State, VmId};
+use blixard_core::{
+    BootRecord, ImageId, LocalView, LocalVmState, Manifest, NodeId, Order, Power, State, VmId,
+};
 
 use super::Agent;
 use blixard_blobs::{BlobError, PriorityGuard};
@@ -34,8 +36,11 @@ pub(super) struct ReadAhead {
 fn booted_lazily(state: &State, me: NodeId, image: ImageId) -> Option<&Manifest> {
     let manifest = &state.images.get(&image)?.manifest;
     let mut local = state.vms_on(me);
-    let is_booted =
-        local.any(|vm| vm.image() == image && vm.desired.power == Power::On && state.definition(vm).is_lazy(manifest));
+    let is_booted = local.any(|vm| {
+        vm.image() == image
+            && vm.desired.power == Power::On
+            && state.definition(vm).is_lazy(manifest)
+    });
     is_booted.then_some(manifest)
 }
 
@@ -55,7 +60,11 @@ impl Agent {
             let manifest = booted_lazily(state, self.inner.me, image)?;
             let (disk, record) = (manifest.disk()?, state.boots.get(&image)?);
             // Lock order: the replicated state before `AgentState`.
-            let is_known = self.agent_state().ahead.get(&image).is_some_and(|ahead| ahead.record == *record);
+            let is_known = self
+                .agent_state()
+                .ahead
+                .get(&image)
+                .is_some_and(|ahead| ahead.record == *record);
             Some((!is_known).then(|| (disk.part.hash, record.clone())))
         });
         match found {
@@ -64,7 +73,13 @@ impl Agent {
             Some(Some((disk, record))) => {
                 tracing::info!(image = %image.short(), bytes = record.bytes(), "fetching the ranges of its boot first");
                 let wanted = self.inner.images.prioritize_ranges(disk, &record.ranges);
-                self.agent_state().ahead.insert(image, ReadAhead { record, _wanted: wanted });
+                self.agent_state().ahead.insert(
+                    image,
+                    ReadAhead {
+                        record,
+                        _wanted: wanted,
+                    },
+                );
             }
         }
     }
@@ -78,29 +93,45 @@ impl Agent {
         let (boots, blobs) = self.inner.raft.read(|state| {
             let (mut boots, mut blobs) = (BTreeMap::new(), BTreeSet::new());
             for image in state.images.values() {
-                let Some(disk) = image.manifest.disk() else { continue };
-                if let Some(record) = seen.get(&disk.part.hash).filter(|record| state.wants_boot(image.id, record)) {
+                let Some(disk) = image.manifest.disk() else {
+                    continue;
+                };
+                if let Some(record) = seen
+                    .get(&disk.part.hash)
+                    .filter(|record| state.wants_boot(image.id, record))
+                {
                     boots.insert(image.id, record.clone());
                     blobs.insert(disk.part.hash);
                 }
             }
             (boots, blobs)
         });
-        self.inner.disks.retain_boot_records(|blob| blobs.contains(&blob));
+        self.inner
+            .disks
+            .retain_boot_records(|blob| blobs.contains(&blob));
         boots
     }
 
     /// Returns true when a lazy vm can start from an image that is still being fetched. Otherwise it requests the
     /// missing data ahead of the rest.
     pub(super) async fn check_bootable(&self, image: ImageId) -> bool {
-        let manifest = self.inner.raft.read(|state| booted_lazily(state, self.inner.me, image).cloned());
+        let manifest = self
+            .inner
+            .raft
+            .read(|state| booted_lazily(state, self.inner.me, image).cloned());
         let Some(manifest) = manifest else {
             self.agent_state().booting.remove(&image);
             return false;
         };
-        if let Err(why) = self.blocking(|driver| driver.capabilities().lazy_boot).await {
+        if let Err(why) = self
+            .blocking(|driver| driver.capabilities().lazy_boot)
+            .await
+        {
             if !std::mem::replace(&mut self.agent_state().has_logged_no_lazy_boot, true) {
-                tracing::warn!(why, "this host cannot boot vms before their image is complete");
+                tracing::warn!(
+                    why,
+                    "this host cannot boot vms before their image is complete"
+                );
             }
             return false;
         }
@@ -110,7 +141,10 @@ impl Agent {
                 true
             }
             Ok(false) => {
-                self.agent_state().booting.entry(image).or_insert_with(|| self.wait_to_boot(manifest));
+                self.agent_state()
+                    .booting
+                    .entry(image)
+                    .or_insert_with(|| self.wait_to_boot(manifest));
                 false
             }
             Err(error) => {
@@ -123,7 +157,10 @@ impl Agent {
 
     fn wait_to_boot(&self, manifest: Manifest) -> PendingBoot {
         let wanted = self.inner.images.prioritize_boot(&manifest);
-        let (agent, images) = (std::sync::Arc::downgrade(&self.inner), self.inner.images.clone());
+        let (agent, images) = (
+            std::sync::Arc::downgrade(&self.inner),
+            self.inner.images.clone(),
+        );
         let waking = spawn_tied(async move {
             while let Some(pause) = next_check(images.is_bootable(&manifest).await) {
                 tokio::time::sleep(pause).await;
@@ -132,7 +169,10 @@ impl Agent {
                 agent.wake.notify_one();
             }
         });
-        PendingBoot { _wanted: wanted, _waking: waking }
+        PendingBoot {
+            _wanted: wanted,
+            _waking: waking,
+        }
     }
 
     /// Stops serving disks to vms that no longer read them.
@@ -140,10 +180,17 @@ impl Agent {
         // A vm with a damaged record may still be running.
         let may_read = |vm: VmId| {
             let state = local.vms.get(&vm).map(|vm| &vm.state);
-            matches!(state, Some(LocalVmState::Busy { .. } | LocalVmState::Damaged { .. })) || launching.contains(&vm)
+            matches!(
+                state,
+                Some(LocalVmState::Busy { .. } | LocalVmState::Damaged { .. })
+            ) || launching.contains(&vm)
         };
-        self.inner.disks.keep_only(|vm| local.lazy.contains(&vm) || may_read(vm));
-        self.agent_state().settled.retain(|vm, _| local.lazy.contains(vm));
+        self.inner
+            .disks
+            .keep_only(|vm| local.lazy.contains(&vm) || may_read(vm));
+        self.agent_state()
+            .settled
+            .retain(|vm, _| local.lazy.contains(vm));
     }
 
     /// Switches a guest to its image file, which is complete.
@@ -154,7 +201,9 @@ impl Agent {
         }
         self.agent_state().settled.insert(vm, Instant::now());
         self.order(vm, Order::Settle, None, async move |agent| {
-            agent.blocking(move |driver| driver.settle(&vm.to_string())).await?;
+            agent
+                .blocking(move |driver| driver.settle(&vm.to_string()))
+                .await?;
             tracing::info!(%vm, "image complete: the guest now reads its disk from the file");
             Ok(())
         });
@@ -169,7 +218,9 @@ mod tests {
     fn a_failed_check_is_repeated_less_often() {
         assert_eq!(next_check(Ok(true)), None);
         assert_eq!(next_check(Ok(false)), Some(BOOT_CHECK_EVERY));
-        let failed = next_check(Err(BlobError::Storage("seal a blob: the disk is full".to_owned())));
+        let failed = next_check(Err(BlobError::Storage(
+            "seal a blob: the disk is full".to_owned(),
+        )));
         assert!(failed >= Some(BOOT_CHECK_EVERY * 20), "{failed:?}");
     }
 }

@@ -34,10 +34,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_core::{
-    Actor, Ages, Change, Command, ConsensusError, ImageId, LocalImage, LocalVmState, Manifest, NodeId, Note, Order,
-    UnixMs, VmId,
+    Actor, Ages, Change, Command, ConsensusError, ImageId, LocalImage, LocalVmState, Manifest,
+    NodeId, Note, Order, UnixMs, VmId,
 };
-use blixard_hypervisor::{ConsoleError, Driver, LogChunk, LogError, LogPosition, LogSpan, ObservedVm, PermitFile};
+use blixard_hypervisor::{
+    ConsoleError, Driver, LogChunk, LogError, LogPosition, LogSpan, ObservedVm, PermitFile,
+};
 use tokio::sync::Notify;
 
 use crate::lazy::LazyDisks;
@@ -159,8 +161,20 @@ pub(crate) struct LiveVm {
 }
 
 impl Agent {
-    pub(crate) fn new(me: NodeId, raft: Raft, agent_services: AgentServices, metrics: Arc<Metrics>) -> Self {
-        let AgentServices { images, transfers, disks, driver, permit, network } = agent_services;
+    pub(crate) fn new(
+        me: NodeId,
+        raft: Raft,
+        agent_services: AgentServices,
+        metrics: Arc<Metrics>,
+    ) -> Self {
+        let AgentServices {
+            images,
+            transfers,
+            disks,
+            driver,
+            permit,
+            network,
+        } = agent_services;
         let inner = Inner {
             me,
             raft,
@@ -180,12 +194,17 @@ impl Agent {
             reporting: Arc::default(),
             plugging: Arc::default(),
         };
-        Self { inner: Arc::new(inner) }
+        Self {
+            inner: Arc::new(inner),
+        }
     }
 
     fn agent_state(&self) -> std::sync::MutexGuard<'_, AgentState> {
         // A panic in another thread cannot have left a map half-changed, so a poisoned lock is safe to use.
-        self.inner.agent_state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner
+            .agent_state
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Runs the agent's loop. Never returns.
@@ -208,14 +227,23 @@ impl Agent {
                 Ok(look_again_at) => look_again_at,
                 Err(error) => {
                     self.inner.metrics.agent_failures.inc();
-                    tracing::warn!(error = format!("{error:#}"), "a round of the agent failed; retrying");
+                    tracing::warn!(
+                        error = format!("{error:#}"),
+                        "a round of the agent failed; retrying"
+                    );
                     None
                 }
             };
-            let due = look_again_at.map_or(TICK, |at| Duration::from_millis(at.since_ms(clock::now())).min(TICK));
+            let due = look_again_at.map_or(TICK, |at| {
+                Duration::from_millis(at.since_ms(clock::now())).min(TICK)
+            });
             // While the state changes without a pause, rounds take at most a third of the time. One that has waited for
             // something else than its VMs does not delay the next.
-            let _ = tokio::time::timeout(ROUND_WAIT_MIN.max(begun.elapsed() * 2), self.pause(ROUND_WAIT_MIN)).await;
+            let _ = tokio::time::timeout(
+                ROUND_WAIT_MIN.max(begun.elapsed() * 2),
+                self.pause(ROUND_WAIT_MIN),
+            )
+            .await;
             // A closed watch belongs to a module that has stopped. The timer still runs until the node ends this task.
             tokio::select! {
                 () = applied.changed() => {}
@@ -228,13 +256,24 @@ impl Agent {
 
     /// Waits between two rounds of a loop over this node's VMs.
     async fn pause(&self, at_least: Duration) {
-        blixard_runtime::tasks::pause(at_least, self.inner.raft.read(|state| state.count_vms_on(self.inner.me))).await;
+        blixard_runtime::tasks::pause(
+            at_least,
+            self.inner
+                .raft
+                .read(|state| state.count_vms_on(self.inner.me)),
+        )
+        .await;
     }
 
     /// Prevents new launches, and returns when no launch is in progress. Then the driver lists every guest that runs.
     pub(crate) async fn stop_launches(&self) {
         self.agent_state().has_stopped_launches = true;
-        while self.agent_state().orders.values().any(|order| order.order == Order::Launch) {
+        while self
+            .agent_state()
+            .orders
+            .values()
+            .any(|order| order.order == Order::Launch)
+        {
             tokio::time::sleep(ROUND_WAIT_MIN).await;
         }
     }
@@ -247,15 +286,31 @@ impl Agent {
         let local = self.observe().await?;
         self.close_unused_disks(&local, &launching);
         if !std::mem::replace(&mut self.agent_state().has_counted_adopted, true) {
-            let running = local.vms.iter().filter(|(_, vm)| matches!(vm.state, LocalVmState::Running { .. }));
+            let running = local
+                .vms
+                .iter()
+                .filter(|(_, vm)| matches!(vm.state, LocalVmState::Running { .. }));
             let adopted: Vec<VmId> = running.map(|(id, _)| *id).collect();
             self.inner.metrics.adopted.inc_by(adopted.len() as u64);
             tokio::spawn(self.clone().report_start(adopted));
         }
-        let held = local.images.values().filter(|image| matches!(image, LocalImage::Complete)).count();
-        self.inner.metrics.images_held.set(i64::try_from(held).unwrap_or(i64::MAX));
-        let plan = self.inner.raft.read(|state| blixard_core::reconcile(self.inner.me, state, &local, clock::now()));
-        let stray_vms = self.inner.raft.read(|state| local.stray_vms(self.inner.me, state).collect());
+        let held = local
+            .images
+            .values()
+            .filter(|image| matches!(image, LocalImage::Complete))
+            .count();
+        self.inner
+            .metrics
+            .images_held
+            .set(i64::try_from(held).unwrap_or(i64::MAX));
+        let plan = self
+            .inner
+            .raft
+            .read(|state| blixard_core::reconcile(self.inner.me, state, &local, clock::now()));
+        let stray_vms = self
+            .inner
+            .raft
+            .read(|state| local.stray_vms(self.inner.me, state).collect());
         self.agent_state().stray_vms = stray_vms;
         self.execute(plan.actions).await;
         self.report_failed_fetches(&local);
@@ -276,12 +331,19 @@ impl Agent {
         let (by, change) = (Actor::Node(self.inner.me), Change::Note(note));
         // The command has no request id, because the state would keep the id with its answer. All retries have the same
         // time, by which the cluster recognises duplicates.
-        let command = Command { request: None, at: clock::now(), by, change };
+        let command = Command {
+            request: None,
+            at: clock::now(),
+            by,
+            change,
+        };
         loop {
             match self.inner.raft.propose(&command).await {
                 Ok(_) | Err(ConsensusError::Stopped { .. }) => return,
                 // `propose` has already waited for a leader, so the retry needs no delay.
-                Err(error) => tracing::debug!(%error, "failed to add a note to the cluster's history; retrying"),
+                Err(error) => {
+                    tracing::debug!(%error, "failed to add a note to the cluster's history; retrying")
+                }
             }
         }
     }
@@ -300,7 +362,10 @@ impl Agent {
                 }
             }
         };
-        if let Err(error) = std::thread::Builder::new().name("guests".into()).spawn(waiting) {
+        if let Err(error) = std::thread::Builder::new()
+            .name("guests".into())
+            .spawn(waiting)
+        {
             tracing::warn!(%error, "cannot watch guests; checking them every {} s", TICK.as_secs());
         }
     }
@@ -308,14 +373,21 @@ impl Agent {
     /// Protects an image that is being imported from being dropped as unknown, until the returned guard is dropped.
     pub(crate) fn importing(&self, image: ImageId) -> Importing {
         *self.agent_state().importing.entry(image).or_default() += 1;
-        Importing { agent: self.clone(), image }
+        Importing {
+            agent: self.clone(),
+            image,
+        }
     }
 
     /// Protects an image like [`Self::importing`], and registers it with the image store.
     ///
     /// # Errors
     /// Fails when the registration cannot be saved.
-    pub(crate) async fn import(&self, image: ImageId, manifest: &Manifest) -> anyhow::Result<Importing> {
+    pub(crate) async fn import(
+        &self,
+        image: ImageId,
+        manifest: &Manifest,
+    ) -> anyhow::Result<Importing> {
         let importing = self.importing(image);
         // An earlier copy of this image may be being dropped at this moment.
         let _lock = self.inner.ordering.lock().await;
@@ -327,8 +399,15 @@ impl Agent {
     pub(crate) async fn live(&self, vm: VmId, image: ImageId) -> LiveVm {
         let listed = self.blocking(list_with_halts).await;
         let name = vm.to_string();
-        let (found, halt) = listed.ok().and_then(|list| list.into_iter().find(|(found, _)| found.vm == name)).unzip();
-        LiveVm { transfer: self.inner.transfers.status(image), found, is_halted: halt.flatten().is_some() }
+        let (found, halt) = listed
+            .ok()
+            .and_then(|list| list.into_iter().find(|(found, _)| found.vm == name))
+            .unzip();
+        LiveVm {
+            transfer: self.inner.transfers.status(image),
+            found,
+            is_halted: halt.flatten().is_some(),
+        }
     }
 
     /// Returns the VMs whose files this node keeps although they are not placed here.
@@ -338,20 +417,31 @@ impl Agent {
 
     /// Connects to a vm's serial console.
     pub(crate) async fn console(&self, vm: VmId) -> Result<UnixStream, ConsoleError> {
-        self.blocking(move |driver| driver.console(&vm.to_string())).await
+        self.blocking(move |driver| driver.console(&vm.to_string()))
+            .await
     }
 
     /// Returns the stored range of a vm's console log.
     pub(crate) async fn log_span(&self, vm: VmId) -> Result<LogSpan, LogError> {
-        self.blocking(move |driver| driver.log_span(&vm.to_string())).await
+        self.blocking(move |driver| driver.log_span(&vm.to_string()))
+            .await
     }
 
     /// Reads at most `bytes_max` bytes of a vm's console log.
-    pub(crate) async fn read_log(&self, vm: VmId, from: LogPosition, bytes_max: usize) -> Result<LogChunk, LogError> {
-        self.blocking(move |driver| driver.read_log(&vm.to_string(), from, bytes_max)).await
+    pub(crate) async fn read_log(
+        &self,
+        vm: VmId,
+        from: LogPosition,
+        bytes_max: usize,
+    ) -> Result<LogChunk, LogError> {
+        self.blocking(move |driver| driver.read_log(&vm.to_string(), from, bytes_max))
+            .await
     }
 
-    async fn blocking<T: Send + 'static>(&self, call: impl FnOnce(&dyn Driver) -> T + Send + 'static) -> T {
+    async fn blocking<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&dyn Driver) -> T + Send + 'static,
+    ) -> T {
         let driver = self.inner.driver.clone();
         let call = tokio::task::spawn_blocking(move || call(&*driver));
         match call.await {
@@ -397,7 +487,9 @@ pub(crate) mod tests {
     pub(crate) fn small_launch() -> Launch {
         let mut launch = Launch::new("01", "web", 1, MEMORY_MIB_MIN);
         launch.kernel = Some(Kernel::new("/kernel", None, ""));
-        launch.network_cards.push(NetworkCard::new([0x52, 0x54, 0, 1, 2, 3]));
+        launch
+            .network_cards
+            .push(NetworkCard::new([0x52, 0x54, 0, 1, 2, 3]));
         launch
     }
 
@@ -405,7 +497,13 @@ pub(crate) mod tests {
     pub(crate) fn agent(node: &TestNode, raft: Raft) -> Agent {
         let (file, images) = (node.dir.join("transfers.json"), node.images.clone());
         let transfers = Transfers::open(&file, 1, images.clone(), Arc::default()).unwrap();
-        let disks = LazyDisks::open(&node.dir.join("lazy"), images.clone(), Duration::ZERO, Arc::default()).unwrap();
+        let disks = LazyDisks::open(
+            &node.dir.join("lazy"),
+            images.clone(),
+            Duration::ZERO,
+            Arc::default(),
+        )
+        .unwrap();
         let driver = Arc::new(FakeDriver::new(&node.dir.join("vms")).unwrap());
         let permit = PermitFile::of(&node.dir).unwrap();
         let network = GuestNetwork::new(crate::network::NetworkServices {
@@ -418,7 +516,14 @@ pub(crate) mod tests {
             folder: node.dir.join("router"),
             vms: node.dir.join("vms"),
         });
-        let services = AgentServices { images, transfers, disks, driver, permit, network: network.unwrap() };
+        let services = AgentServices {
+            images,
+            transfers,
+            disks,
+            driver,
+            permit,
+            network: network.unwrap(),
+        };
         Agent::new(testing::NODE, raft, services, Arc::default())
     }
 
@@ -429,7 +534,9 @@ pub(crate) mod tests {
         let agent = agent(&node, raft);
         let (first, second) = (VmId([1; 16]), VmId([2; 16]));
         let (start, started) = oneshot::channel::<()>();
-        agent.order(first, Order::Launch, Some((1, 1, 0)), async move |_| Ok(started.await?));
+        agent.order(first, Order::Launch, Some((1, 1, 0)), async move |_| {
+            Ok(started.await?)
+        });
         let stopping = tokio::spawn({
             let agent = agent.clone();
             async move { agent.stop_launches().await }
@@ -437,12 +544,21 @@ pub(crate) mod tests {
         while !agent.agent_state().has_stopped_launches {
             tokio::task::yield_now().await;
         }
-        let launch = execute::RunningOrder { order: Order::Launch, launching: Some((1, 1, 0)) };
+        let launch = execute::RunningOrder {
+            order: Order::Launch,
+            launching: Some((1, 1, 0)),
+        };
         assert!(!agent.register_launch(second, launch));
-        assert_eq!(agent.agent_state().orders.keys().collect::<Vec<_>>(), [&first]);
+        assert_eq!(
+            agent.agent_state().orders.keys().collect::<Vec<_>>(),
+            [&first]
+        );
         assert!(!stopping.is_finished());
         start.send(()).unwrap();
-        tokio::time::timeout(Duration::from_secs(60), stopping).await.unwrap().unwrap();
+        tokio::time::timeout(Duration::from_secs(60), stopping)
+            .await
+            .unwrap()
+            .unwrap();
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -453,7 +569,10 @@ pub(crate) mod tests {
         let image = ImageId([7; 32]);
         let (pulled, refused) = (agent.importing(image), agent.importing(image));
         drop(refused);
-        assert_eq!(agent.observe().await.unwrap().images, [(image, LocalImage::Importing)].into());
+        assert_eq!(
+            agent.observe().await.unwrap().images,
+            [(image, LocalImage::Importing)].into()
+        );
         drop(pulled);
         assert!(agent.observe().await.unwrap().images.is_empty());
     }

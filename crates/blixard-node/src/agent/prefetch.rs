@@ -14,13 +14,20 @@ impl Agent {
         if self.inner.reporting.try_lock().is_err() {
             return;
         }
-        let manifest = self.inner.raft.read(|state| state.images.get(&image).map(|image| image.manifest.clone()));
+        let manifest = self
+            .inner
+            .raft
+            .read(|state| state.images.get(&image).map(|image| image.manifest.clone()));
         let Some(manifest) = manifest else { return };
         let coming = self.inner.transfers.list().into_iter();
         // The index of a disk shows how much of it is zeros. Until the index has arrived, only its own size counts.
-        let first_bytes = manifest.disk().and_then(|disk| disk.chunks).map_or(manifest.bytes(), |index| index.bytes);
-        let needed_bytes =
-            coming.map(|(_, status)| status.progress.room_bytes()).fold(first_bytes, u64::saturating_add);
+        let first_bytes = manifest
+            .disk()
+            .and_then(|disk| disk.chunks)
+            .map_or(manifest.bytes(), |index| index.bytes);
+        let needed_bytes = coming
+            .map(|(_, status)| status.progress.room_bytes())
+            .fold(first_bytes, u64::saturating_add);
         match self.cache_usage().await.room_for(needed_bytes) {
             Ok(()) => self.fetch(image, Priority::Prefetch).await,
             Err(no_room) => {
@@ -32,7 +39,8 @@ impl Agent {
 
     /// Stops a prefetch that the cluster no longer wants, and removes its data.
     pub(super) async fn end_prefetch(&self, image: ImageId) {
-        self.drop_prefetch(image, "its prefetch is no longer wanted").await;
+        self.drop_prefetch(image, "its prefetch is no longer wanted")
+            .await;
     }
 
     /// Drops the data of an image, unless it is wanted for another reason by now, or is being imported. Returns true if
@@ -60,12 +68,24 @@ impl Agent {
         self.drop_matching_prefetches(|_| true).await
     }
 
-    async fn drop_matching_prefetches(&self, is_one: impl Fn(Option<FailureClass>) -> bool) -> bool {
-        let ahead = self.inner.transfers.list().into_iter().filter(|(_, status)| status.priority == Priority::Prefetch);
-        let ahead = ahead.filter(|(_, status)| is_one(status.failure.as_ref().map(|failure| failure.class)));
+    async fn drop_matching_prefetches(
+        &self,
+        is_one: impl Fn(Option<FailureClass>) -> bool,
+    ) -> bool {
+        let ahead = self
+            .inner
+            .transfers
+            .list()
+            .into_iter()
+            .filter(|(_, status)| status.priority == Priority::Prefetch);
+        let ahead = ahead
+            .filter(|(_, status)| is_one(status.failure.as_ref().map(|failure| failure.class)));
         let mut refusals = Vec::new();
         for (image, _) in ahead {
-            if self.drop_prefetch(image, "there is no disk space for a prefetched image").await {
+            if self
+                .drop_prefetch(image, "there is no disk space for a prefetched image")
+                .await
+            {
                 refusals.push(self.refusal(image));
             }
         }
@@ -76,7 +96,11 @@ impl Agent {
     }
 
     fn refusal(&self, image: ImageId) -> Change {
-        Change::EndPrefetch { image, node: self.inner.me, is_refused: true }
+        Change::EndPrefetch {
+            image,
+            node: self.inner.me,
+            is_refused: true,
+        }
     }
 }
 
@@ -86,8 +110,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use blixard_core::{
-        Actor, BlobHash, Capacity, Client, ClientRole, ClusterId, Command, EndpointId, Image, Node, Part, Resources,
-        Settings, UnixMs,
+        Actor, BlobHash, Capacity, Client, ClientRole, ClusterId, Command, EndpointId, Image, Node,
+        Part, Resources, Settings, UnixMs,
     };
 
     use super::*;
@@ -105,7 +129,11 @@ mod tests {
             addresses: vec![],
             relay_url: None,
             capacity: Capacity {
-                physical: Resources { vcpus: 1, memory_mib: 1, disk_mib: 1 },
+                physical: Resources {
+                    vcpus: 1,
+                    memory_mib: 1,
+                    disk_mib: 1,
+                },
                 overcommit_vcpus_percent: 100,
                 overcommit_memory_percent: 100,
                 overcommit_disk_percent: 100,
@@ -116,9 +144,17 @@ mod tests {
             joined_at: UnixMs(0),
         };
         let key = EndpointId([1; 32]);
-        let client = Client { key, name: "admin".to_owned(), added_at: UnixMs(0), role: ClientRole::Admin };
+        let client = Client {
+            key,
+            name: "admin".to_owned(),
+            added_at: UnixMs(0),
+            role: ClientRole::Admin,
+        };
         let (cluster, settings) = (ClusterId([1; 32]), Settings::default());
-        let manifest = disk(Part { hash: BlobHash([1; 32]), bytes: 7 });
+        let manifest = disk(Part {
+            hash: BlobHash([1; 32]),
+            bytes: 7,
+        });
         let image = manifest.id();
         let added = Image {
             id: image,
@@ -128,8 +164,21 @@ mod tests {
             holders: [testing::NODE].into(),
             wanted: Default::default(),
         };
-        for change in [Change::InitCluster { cluster, node: first, client, settings }, Change::AddImage(added)] {
-            let command = Command { request: None, at: UnixMs(1), by: Actor::Node(testing::NODE), change };
+        for change in [
+            Change::InitCluster {
+                cluster,
+                node: first,
+                client,
+                settings,
+            },
+            Change::AddImage(added),
+        ] {
+            let command = Command {
+                request: None,
+                at: UnixMs(1),
+                by: Actor::Node(testing::NODE),
+                change,
+            };
             raft.propose(&command).await.unwrap().unwrap();
         }
         let agent = agent(&node, raft);

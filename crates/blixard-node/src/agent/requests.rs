@@ -14,7 +14,11 @@ impl Agent {
     ///
     /// # Errors
     /// Fails when the request cannot be saved.
-    pub(crate) async fn request(&self, image: ImageId, deadline: Option<UnixMs>) -> anyhow::Result<()> {
+    pub(crate) async fn request(
+        &self,
+        image: ImageId,
+        deadline: Option<UnixMs>,
+    ) -> anyhow::Result<()> {
         self.inner.transfers.request(image, deadline).await?;
         // The operator may list or pause the transfer as soon as this returns.
         self.fetch(image, Priority::Operator).await;
@@ -26,27 +30,46 @@ impl Agent {
     /// progress. A lack of disk space for a copy is [reported again](blixard_core::State::plan_space_reports), because
     /// another node gets the copy if it lasts.
     pub(super) fn report_failed_fetches(&self, local: &LocalView) {
-        let is_coming = |image: &ImageId| matches!(local.images.get(image), Some(LocalImage::Fetching { .. }));
+        let is_coming =
+            |image: &ImageId| matches!(local.images.get(image), Some(LocalImage::Fetching { .. }));
         self.agent_state().failing.retain(is_coming);
         let mut lacking_space = Vec::new();
         for image in local.images.keys().filter(|image| is_coming(image)) {
-            let Some(status) = self.inner.transfers.status(*image) else { continue };
-            let Some(failure) = status.failure else { continue };
+            let Some(status) = self.inner.transfers.status(*image) else {
+                continue;
+            };
+            let Some(failure) = status.failure else {
+                continue;
+            };
             let retrying = failure.is_retried();
             let mut reason = failure.to_string();
             reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
-            let note = Note::ImageFailing { image: *image, reason, retrying };
+            let note = Note::ImageFailing {
+                image: *image,
+                reason,
+                retrying,
+            };
             if self.agent_state().failing.insert(*image) {
                 tokio::spawn(self.clone().add_note(note));
-            } else if failure.class == FailureClass::NoSpace && matches!(status.state, TransferState::Failed { .. }) {
+            } else if failure.class == FailureClass::NoSpace
+                && matches!(status.state, TransferState::Failed { .. })
+            {
                 // A transfer that waits for its turn may have space by now.
                 lacking_space.push((*image, note));
             }
         }
         if !lacking_space.is_empty() {
-            let due = self.inner.raft.read(|state| state.plan_space_reports(self.inner.me, clock::now()));
+            let due = self
+                .inner
+                .raft
+                .read(|state| state.plan_space_reports(self.inner.me, clock::now()));
             lacking_space.retain(|(image, _)| due.contains(image));
-            self.report(lacking_space.into_iter().map(|(_, note)| Change::Note(note)).collect());
+            self.report(
+                lacking_space
+                    .into_iter()
+                    .map(|(_, note)| Change::Note(note))
+                    .collect(),
+            );
         }
     }
 
@@ -61,23 +84,38 @@ impl Agent {
                 self.inner.transfers.settle(image).await?;
             }
             let reason = Failure::deadline().reason;
-            tokio::spawn(self.clone().add_note(Note::ImageFailing { image, reason, retrying }));
+            tokio::spawn(self.clone().add_note(Note::ImageFailing {
+                image,
+                reason,
+                retrying,
+            }));
         }
         let is_here = |image: &ImageId| local.images.get(image) == Some(&LocalImage::Complete);
         let settings = self.inner.transfers.settings();
         for image in settings.requested {
-            if !self.inner.raft.read(|state| state.images.contains_key(&image)) {
+            if !self
+                .inner
+                .raft
+                .read(|state| state.images.contains_key(&image))
+            {
                 // The image was deleted. No data may have arrived, so the request has to be removed here.
                 self.inner.transfers.forget(image).await?;
                 continue;
             }
             match self.inner.transfers.status(image) {
                 // The image arrived in another way after the request had expired.
-                Some(status) if is_here(&image) && status.is_expired => self.inner.transfers.forget(image).await?,
+                Some(status) if is_here(&image) && status.is_expired => {
+                    self.inner.transfers.forget(image).await?
+                }
                 _ if is_here(&image) => self.inner.transfers.settle(image).await?,
                 Some(status) if status.is_requested => {}
                 // The deadline has passed, and the fetch continues only because the cluster needs the image.
-                Some(_) if settings.deadlines.get(&image).is_some_and(|deadline| *deadline <= clock::now()) => {
+                Some(_)
+                    if settings
+                        .deadlines
+                        .get(&image)
+                        .is_some_and(|deadline| *deadline <= clock::now()) =>
+                {
                     self.inner.transfers.settle(image).await?;
                 }
                 _ => self.fetch(image, Priority::Operator).await,
@@ -93,8 +131,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use blixard_core::{
-        Actor, BlobHash, Capacity, Client, ClientRole, ClusterId, Command, EndpointId, EventKind, Image, Node, Part,
-        Resources, Settings,
+        Actor, BlobHash, Capacity, Client, ClientRole, ClusterId, Command, EndpointId, EventKind,
+        Image, Node, Part, Resources, Settings,
     };
 
     use super::*;
@@ -112,7 +150,11 @@ mod tests {
             addresses: vec![],
             relay_url: None,
             capacity: Capacity {
-                physical: Resources { vcpus: 1, memory_mib: 1, disk_mib: 1 },
+                physical: Resources {
+                    vcpus: 1,
+                    memory_mib: 1,
+                    disk_mib: 1,
+                },
                 overcommit_vcpus_percent: 100,
                 overcommit_memory_percent: 100,
                 overcommit_disk_percent: 100,
@@ -123,9 +165,17 @@ mod tests {
             joined_at: UnixMs(0),
         };
         let key = EndpointId([1; 32]);
-        let client = Client { key, name: "admin".to_owned(), added_at: UnixMs(0), role: ClientRole::Admin };
+        let client = Client {
+            key,
+            name: "admin".to_owned(),
+            added_at: UnixMs(0),
+            role: ClientRole::Admin,
+        };
         let (cluster, settings) = (ClusterId([1; 32]), Settings::default());
-        let manifest = disk(Part { hash: BlobHash([1; 32]), bytes: 7 });
+        let manifest = disk(Part {
+            hash: BlobHash([1; 32]),
+            bytes: 7,
+        });
         let image = manifest.id();
         let added = Image {
             id: image,
@@ -136,30 +186,67 @@ mod tests {
             wanted: Default::default(),
         };
         let changes = [
-            Change::InitCluster { cluster, node: first, client, settings },
+            Change::InitCluster {
+                cluster,
+                node: first,
+                client,
+                settings,
+            },
             Change::AddImage(added),
-            Change::ReportCopy { image, node: testing::NODE, present: false },
-            Change::WantCopy { image, node: testing::NODE },
-            Change::Note(Note::ImageFailing { image, reason: "peer gone".to_owned(), retrying: true }),
+            Change::ReportCopy {
+                image,
+                node: testing::NODE,
+                present: false,
+            },
+            Change::WantCopy {
+                image,
+                node: testing::NODE,
+            },
+            Change::Note(Note::ImageFailing {
+                image,
+                reason: "peer gone".to_owned(),
+                retrying: true,
+            }),
         ];
         for change in changes {
-            let command = Command { request: None, at: UnixMs(1), by: Actor::Node(testing::NODE), change };
+            let command = Command {
+                request: None,
+                at: UnixMs(1),
+                by: Actor::Node(testing::NODE),
+                change,
+            };
             raft.propose(&command).await.unwrap().unwrap();
         }
         let agent = agent(&node, raft);
         agent.agent_state().failing.insert(image);
         agent.fetch(image, Priority::Copy).await;
-        let coming = LocalImage::Fetching { need: None, failure: None };
-        let local = LocalView { images: [(image, coming)].into(), ..LocalView::default() };
-        let lacks_space =
-            |what: &EventKind| matches!(what, EventKind::ImageFailing { reason, .. } if reason.starts_with("no space"));
+        let coming = LocalImage::Fetching {
+            need: None,
+            failure: None,
+        };
+        let local = LocalView {
+            images: [(image, coming)].into(),
+            ..LocalView::default()
+        };
+        let lacks_space = |what: &EventKind| matches!(what, EventKind::ImageFailing { reason, .. } if reason.starts_with("no space"));
         eventually("the lack of space to be reported", async || {
             agent.report_failed_fetches(&local);
-            agent.inner.raft.read(|state| state.history.events.iter().any(|event| lacks_space(&event.what)))
+            agent.inner.raft.read(|state| {
+                state
+                    .history
+                    .events
+                    .iter()
+                    .any(|event| lacks_space(&event.what))
+            })
         })
         .await;
         // The plan recognises the report, and asks for the next one only when the lack has lasted.
-        let due = |at| agent.inner.raft.read(|state| state.plan_space_reports(testing::NODE, at));
+        let due = |at| {
+            agent
+                .inner
+                .raft
+                .read(|state| state.plan_space_reports(testing::NODE, at))
+        };
         let now = clock::now();
         assert!(due(now).is_empty() && due(now.plus_ms(3_600_000)).contains(&image));
     }

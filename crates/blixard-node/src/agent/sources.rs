@@ -10,20 +10,41 @@ use blixard_blobs::Holder;
 /// it, which serve the parts that they already have. Returns none when the image is not in the catalog.
 ///
 /// The replicated state shows which nodes are fetching, because they follow it. So no node needs to announce that.
-pub(super) fn sources(state: &State, me: NodeId, image: ImageId) -> Option<(Manifest, Vec<Holder>)> {
+pub(super) fn sources(
+    state: &State,
+    me: NodeId,
+    image: ImageId,
+) -> Option<(Manifest, Vec<Holder>)> {
     let record = state.images.get(&image)?;
-    let placed = state.vms_using(image).filter_map(|vm| vm.placement).map(|placement| placement.node);
-    let ahead = state.prefetches_of(image).filter(|(_, ahead)| !ahead.is_refused).map(|(node, _)| node);
-    let mut nodes: BTreeSet<NodeId> =
-        record.holders.union(&record.wanted).copied().chain(placed).chain(ahead).collect();
+    let placed = state
+        .vms_using(image)
+        .filter_map(|vm| vm.placement)
+        .map(|placement| placement.node);
+    let ahead = state
+        .prefetches_of(image)
+        .filter(|(_, ahead)| !ahead.is_refused)
+        .map(|(node, _)| node);
+    let mut nodes: BTreeSet<NodeId> = record
+        .holders
+        .union(&record.wanted)
+        .copied()
+        .chain(placed)
+        .chain(ahead)
+        .collect();
     nodes.remove(&me);
     let site = |node: &Node| node.labels.get(SITE_LABEL).cloned();
     let own_site = state.nodes.get(&me).and_then(site);
-    let sharing = nodes.iter().filter_map(|node| state.nodes.get(node)).filter(|node| node.shares_images);
+    let sharing = nodes
+        .iter()
+        .filter_map(|node| state.nodes.get(node))
+        .filter(|node| node.shares_images);
     let holders = sharing.map(|node| Holder {
         endpoint: node.endpoint,
         is_whole: record.holders.contains(&node.id),
-        same_site: own_site.as_ref().zip(site(node)).map(|(own, other)| *own == other),
+        same_site: own_site
+            .as_ref()
+            .zip(site(node))
+            .map(|(own, other)| *own == other),
         catalog_secret: None,
     });
     Some((record.manifest.clone(), holders.collect()))
@@ -35,8 +56,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use blixard_core::{
-        BlobHash, Capacity, Desired, EndpointId, Image, Part, Placement, Power, Resources, RestartPolicy, Seed,
-        Strategy, UnixMs, Vm, VmId, VmSpec,
+        BlobHash, Capacity, Desired, EndpointId, Image, Part, Placement, Power, Resources,
+        RestartPolicy, Seed, Strategy, UnixMs, Vm, VmId, VmSpec,
     };
 
     use super::*;
@@ -52,12 +73,19 @@ mod tests {
             addresses: Vec::new(),
             relay_url: None,
             capacity: Capacity {
-                physical: Resources { vcpus: 1, memory_mib: 1, disk_mib: 1 },
+                physical: Resources {
+                    vcpus: 1,
+                    memory_mib: 1,
+                    disk_mib: 1,
+                },
                 overcommit_vcpus_percent: 100,
                 overcommit_memory_percent: 100,
                 overcommit_disk_percent: 100,
             },
-            labels: site.map(|site| (SITE_LABEL.to_owned(), site.to_owned())).into_iter().collect(),
+            labels: site
+                .map(|site| (SITE_LABEL.to_owned(), site.to_owned()))
+                .into_iter()
+                .collect(),
             shares_images: true,
             version: String::new(),
             joined_at: UnixMs(0),
@@ -85,8 +113,16 @@ mod tests {
             id: VmId([1; 16]),
             name: "web".parse().expect("a name"),
             spec,
-            desired: Desired { power: Power::On, run: 1, stop_timeout_ms: 0, deleting: false },
-            placement: Some(Placement { node: NodeId(number), epoch: 1 }),
+            desired: Desired {
+                power: Power::On,
+                run: 1,
+                stop_timeout_ms: 0,
+                deleting: false,
+            },
+            placement: Some(Placement {
+                node: NodeId(number),
+                epoch: 1,
+            }),
             epoch: 1,
             observed: None,
             created_at: UnixMs(0),
@@ -95,7 +131,10 @@ mod tests {
 
     #[test]
     fn nodes_that_hold_or_fetch_a_shared_image_are_its_sources() {
-        let manifest = blixard_blobs::testing::disk(Part { hash: BlobHash([1; 32]), bytes: 7 });
+        let manifest = blixard_blobs::testing::disk(Part {
+            hash: BlobHash([1; 32]),
+            bytes: 7,
+        });
         let image = Image {
             id: manifest.id(),
             name: "tiny".parse().expect("a name"),
@@ -106,21 +145,43 @@ mod tests {
         };
         let id = image.id;
         let mut state = State::default();
-        let sites = [Some("here"), Some("here"), Some("here"), None, Some("there"), None, None];
+        let sites = [
+            Some("here"),
+            Some("here"),
+            Some("here"),
+            None,
+            Some("there"),
+            None,
+            None,
+        ];
         for (number, site) in (1..).zip(sites) {
             state.nodes.insert(NodeId(number), node(number, site));
         }
-        state.nodes.entry(NodeId(3)).and_modify(|node| node.shares_images = false);
+        state
+            .nodes
+            .entry(NodeId(3))
+            .and_modify(|node| node.shares_images = false);
         let vm = vm_on(4, &image);
         state.vms.insert(vm.id, vm);
         state.images.insert(id, image);
 
         let (_, from) = sources(&state, NodeId(2), id).expect("it is in the catalog");
-        let holder =
-            |number, is_whole, same_site| Holder { endpoint: key(number), is_whole, same_site, catalog_secret: None };
+        let holder = |number, is_whole, same_site| Holder {
+            endpoint: key(number),
+            is_whole,
+            same_site,
+            catalog_secret: None,
+        };
         // The result lacks node 2, which asks, node 3, which does not share images, nodes 6 and 7, which do not need
         // the image, and node 8, which was removed.
-        assert_eq!(from, [holder(1, true, Some(true)), holder(4, false, None), holder(5, true, Some(false))]);
+        assert_eq!(
+            from,
+            [
+                holder(1, true, Some(true)),
+                holder(4, false, None),
+                holder(5, true, Some(false))
+            ]
+        );
         let (_, from) = sources(&state, NodeId(7), id).expect("it is in the catalog");
         assert!(
             from.contains(&holder(2, false, None)),

@@ -42,30 +42,47 @@ impl Agent {
 
     /// Starts a verification of an image, unless one is running.
     pub(crate) fn verify(&self, image: ImageId) -> Verification {
-        let bytes_total =
-            self.inner.raft.read(|state| state.images.get(&image).map_or(0, |image| image.manifest.bytes()));
-        let begun = Verification { state: VerifyState::Running, bytes_done: 0, bytes_total };
+        let bytes_total = self.inner.raft.read(|state| {
+            state
+                .images
+                .get(&image)
+                .map_or(0, |image| image.manifest.bytes())
+        });
+        let begun = Verification {
+            state: VerifyState::Running,
+            bytes_done: 0,
+            bytes_total,
+        };
         let last = {
             let mut agent_state = self.agent_state();
-            if let Some(known) =
-                agent_state.verifications.get(&image).filter(|known| known.state == VerifyState::Running)
+            if let Some(known) = agent_state
+                .verifications
+                .get(&image)
+                .filter(|known| known.state == VerifyState::Running)
             {
                 return known.clone();
             }
             agent_state.verifications.insert(image, begun.clone())
         };
-        let was_damaged = last.is_some_and(|last| matches!(last.state, VerifyState::Damaged { .. }));
+        let was_damaged =
+            last.is_some_and(|last| matches!(last.state, VerifyState::Damaged { .. }));
         let agent = self.clone();
         tokio::spawn(async move {
             let read = tokio::spawn(agent.clone().verify_parts(image, was_damaged));
-            let state =
-                read.await.unwrap_or_else(|error| VerifyState::Failed(format!("the verification panicked: {error}")));
+            let state = read.await.unwrap_or_else(|error| {
+                VerifyState::Failed(format!("the verification panicked: {error}"))
+            });
             let label = match &state {
                 VerifyState::Running | VerifyState::Sound => "sound",
                 VerifyState::Damaged { .. } => "damaged",
                 VerifyState::Failed(_) => "failed",
             };
-            agent.inner.metrics.image_verifications.get_or_create(&[("outcome", label.into())]).inc();
+            agent
+                .inner
+                .metrics
+                .image_verifications
+                .get_or_create(&[("outcome", label.into())])
+                .inc();
             if let Some(known) = agent.agent_state().verifications.get_mut(&image) {
                 known.state = state;
             }
@@ -76,7 +93,10 @@ impl Agent {
 
     async fn verify_parts(self, image: ImageId, was_damaged: bool) -> VerifyState {
         let _lock = self.inner.verifying.clone().lock_owned().await;
-        let manifest = self.inner.raft.read(|state| state.images.get(&image).map(|image| image.manifest.clone()));
+        let manifest = self
+            .inner
+            .raft
+            .read(|state| state.images.get(&image).map(|image| image.manifest.clone()));
         let Some(manifest) = manifest else {
             return VerifyState::Failed("the image was deleted before its verification".into());
         };
@@ -96,7 +116,9 @@ impl Agent {
                     self.agent_state().complete.clear();
                 }
                 // A part that was found damaged is incomplete afterwards.
-                Err(BlobError::NotWhole(hash)) if was_damaged || self.has_only_copy(image) => parts.push(hash),
+                Err(BlobError::NotWhole(hash)) if was_damaged || self.has_only_copy(image) => {
+                    parts.push(hash)
+                }
                 Err(error) => return VerifyState::Failed(error.to_string()),
             }
         }
@@ -104,19 +126,30 @@ impl Agent {
             return VerifyState::Sound;
         }
         let is_refetched = self.inner.raft.read(|state| {
-            let shares = state.nodes.get(&self.inner.me).is_some_and(|node| node.shares_images);
+            let shares = state
+                .nodes
+                .get(&self.inner.me)
+                .is_some_and(|node| node.shares_images);
             shares && state.copies_elsewhere(image, self.inner.me) > 0
         });
         if is_refetched && let Err(error) = self.request(image, None).await {
-            return VerifyState::Failed(format!("it is damaged, and the request to fetch it again failed: {error:#}"));
+            return VerifyState::Failed(format!(
+                "it is damaged, and the request to fetch it again failed: {error:#}"
+            ));
         }
-        VerifyState::Damaged { parts, is_refetched }
+        VerifyState::Damaged {
+            parts,
+            is_refetched,
+        }
     }
 
     /// Returns true when the only data of an image in the cluster is on this node. Images are complete when they are
     /// added to the cluster, so a missing part is damage, even if an earlier process found it.
     fn has_only_copy(&self, image: ImageId) -> bool {
-        let is_elsewhere = self.inner.raft.read(|state| state.copies_elsewhere(image, self.inner.me) > 0);
+        let is_elsewhere = self
+            .inner
+            .raft
+            .read(|state| state.copies_elsewhere(image, self.inner.me) > 0);
         !is_elsewhere && self.inner.images.kept().contains(&image)
     }
 }

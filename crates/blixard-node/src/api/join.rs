@@ -9,7 +9,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use blixard_core::{Actor, Change, ClusterId, Command, EndpointId, Generation, Node, NodeId, Rejection, Role};
+use blixard_core::{
+    Actor, Change, ClusterId, Command, EndpointId, Generation, Node, NodeId, Rejection, Role,
+};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
@@ -17,7 +19,9 @@ use crate::doctor::KeyConflict;
 use blixard_consensus::Raft;
 use blixard_runtime::clock;
 use blixard_runtime::metrics::Metrics;
-use blixard_transport::{Connection, PeerAddress, Protocol, TicketSecret, Transport, address_of_peer};
+use blixard_transport::{
+    Connection, PeerAddress, Protocol, TicketSecret, Transport, address_of_peer,
+};
 
 /// Largest request. A node with the most addresses and labels takes about 41 KiB when each character of them takes four
 /// bytes.
@@ -43,7 +47,8 @@ const SUCCESSOR_RETRY_WAIT: Duration = Duration::from_millis(100);
 const DECIDING_MAX: usize = 16;
 
 /// Last key conflict that a member noticed, by the member's own key. A process runs one member, except in tests.
-static KEY_CONFLICTS: Mutex<BTreeMap<EndpointId, (KeyConflict, Instant)>> = Mutex::new(BTreeMap::new());
+static KEY_CONFLICTS: Mutex<BTreeMap<EndpointId, (KeyConflict, Instant)>> =
+    Mutex::new(BTreeMap::new());
 
 /// Request of a new node to be admitted, or of a member to update its record.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -80,7 +85,10 @@ pub(crate) struct Member {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum JoinAnswer {
     /// The node is a member, and these are all members.
-    Admitted { cluster: ClusterId, members: Vec<Member> },
+    Admitted {
+        cluster: ClusterId,
+        members: Vec<Member>,
+    },
     /// The node is refused, and a retry will not help.
     Refused(JoinRefusal),
     /// The request cannot be decided at the moment. A retry may help.
@@ -116,7 +124,9 @@ pub enum JoinRefusal {
     #[error(transparent)]
     Rejected(Rejection),
     /// The ticket or the peer belongs to another cluster than the one that was reached.
-    #[error("the ticket is for cluster {asked}, and this is cluster {found}: use a ticket of this cluster")]
+    #[error(
+        "the ticket is for cluster {asked}, and this is cluster {found}: use a ticket of this cluster"
+    )]
     OtherCluster {
         /// Cluster that the node asked for.
         asked: ClusterId,
@@ -135,23 +145,43 @@ pub enum JoinRefusal {
 }
 
 fn address(node: &Node) -> PeerAddress {
-    PeerAddress { endpoint: node.endpoint, addresses: node.addresses.clone(), relay_url: node.relay_url.clone() }
+    PeerAddress {
+        endpoint: node.endpoint,
+        addresses: node.addresses.clone(),
+        relay_url: node.relay_url.clone(),
+    }
 }
 
 /// Returns all members, as this node knows them.
 pub(crate) fn members(raft: &Raft) -> Vec<Member> {
-    raft.read(|state| state.nodes.values().map(|node| Member { id: node.id, address: address(node) }).collect())
+    raft.read(|state| {
+        state
+            .nodes
+            .values()
+            .map(|node| Member {
+                id: node.id,
+                address: address(node),
+            })
+            .collect()
+    })
 }
 
 /// Returns the last key conflict that the member with this key noticed, and the time since then.
 pub(crate) fn last_key_conflict(member: EndpointId) -> Option<(KeyConflict, Duration)> {
     let conflicts = KEY_CONFLICTS.lock().expect("no holder of this lock panics");
-    conflicts.get(&member).map(|(conflict, at)| (conflict.clone(), at.elapsed()))
+    conflicts
+        .get(&member)
+        .map(|(conflict, at)| (conflict.clone(), at.elapsed()))
 }
 
 /// Returns the number of the process that answers for a member's key. `incarnation` is the number of the caller's
 /// process, which is not the last known one.
-async fn running_process(raft: &Raft, transport: &Transport, caller: EndpointId, incarnation: u64) -> Option<u64> {
+async fn running_process(
+    raft: &Raft,
+    transport: &Transport,
+    caller: EndpointId,
+    incarnation: u64,
+) -> Option<u64> {
     // After a restart of the node, its new process responds or none does: connections to the earlier process are dead.
     // A long wait would delay each restart.
     if !transport.was_replaced(caller, incarnation) {
@@ -171,26 +201,53 @@ async fn running_process(raft: &Raft, transport: &Transport, caller: EndpointId,
     tokio::time::timeout(SUCCESSOR_TIMEOUT, answer).await.ok()
 }
 
-async fn decide(raft: &Raft, transport: &Transport, request: JoinRequest, caller: EndpointId) -> JoinAnswer {
+async fn decide(
+    raft: &Raft,
+    transport: &Transport,
+    request: JoinRequest,
+    caller: EndpointId,
+) -> JoinAnswer {
     let Some(cluster) = raft.read(|state| state.cluster) else {
         return JoinAnswer::TryLater("this node is not part of a cluster yet".into());
     };
     if request.cluster != cluster {
-        return JoinAnswer::Refused(JoinRefusal::OtherCluster { asked: request.cluster, found: cluster });
+        return JoinAnswer::Refused(JoinRefusal::OtherCluster {
+            asked: request.cluster,
+            found: cluster,
+        });
     }
     if request.node.endpoint != caller {
         return JoinAnswer::Refused(JoinRefusal::OtherKey);
     }
-    let is_member = raft.read(|state| state.node_of(&caller).is_some_and(|node| node.id == request.node.id));
+    let is_member = raft.read(|state| {
+        state
+            .node_of(&caller)
+            .is_some_and(|node| node.id == request.node.id)
+    });
     if is_member && !request.is_rehearsal && !transport.is_met(caller, request.incarnation) {
         let running = running_process(raft, transport, caller, request.incarnation).await;
         if running.is_some_and(|process| process != request.incarnation) {
-            let Node { id: node, addresses: refused, .. } = request.node;
-            let answering = raft.read(|state| state.nodes.get(&node).map(|node| node.addresses.clone()));
+            let Node {
+                id: node,
+                addresses: refused,
+                ..
+            } = request.node;
+            let answering =
+                raft.read(|state| state.nodes.get(&node).map(|node| node.addresses.clone()));
             let answering = answering.unwrap_or_default();
             tracing::warn!(%node, answering = %listed(&answering), refused = %listed(&refused), "rejected a second process with this node's key");
-            let noticed = (KeyConflict { node, answering, refused }, Instant::now());
-            KEY_CONFLICTS.lock().expect("no holder of this lock panics").insert(transport.id(), noticed);
+            let noticed = (
+                KeyConflict {
+                    node,
+                    answering,
+                    refused,
+                },
+                Instant::now(),
+            );
+            KEY_CONFLICTS
+                .lock()
+                .expect("no holder of this lock panics")
+                .insert(transport.id(), noticed);
             return JoinAnswer::InUse;
         }
     }
@@ -200,16 +257,30 @@ async fn decide(raft: &Raft, transport: &Transport, request: JoinRequest, caller
     }
     // This node's view of the group may be old, but it is good enough here: a node has log entries before it becomes a
     // voter. So a voter without a log has lost it.
-    if is_member && request.is_blank && matches!(raft.view().role(request.node.id), Some(Role::Leader | Role::Voter)) {
+    if is_member
+        && request.is_blank
+        && matches!(
+            raft.view().role(request.node.id),
+            Some(Role::Leader | Role::Voter)
+        )
+    {
         return JoinAnswer::Refused(JoinRefusal::LogLost(request.node.id));
     }
     let is_known = || {
         let known = raft.read(|state| state.nodes.get(&request.node.id).cloned());
-        known.is_some_and(|known| Node { joined_at: known.joined_at, ..request.node.clone() } == known)
+        known.is_some_and(|known| {
+            Node {
+                joined_at: known.joined_at,
+                ..request.node.clone()
+            } == known
+        })
     };
     // A member whose record is up to date gets its answer even while the cluster has no leader.
     if is_known() {
-        return JoinAnswer::Admitted { cluster, members: members(raft) };
+        return JoinAnswer::Admitted {
+            cluster,
+            members: members(raft),
+        };
     }
     // Only a replica that has caught up knows which node numbers are free.
     if is_member {
@@ -217,13 +288,19 @@ async fn decide(raft: &Raft, transport: &Transport, request: JoinRequest, caller
         // members do not find each other first.
         let barrier = tokio::time::timeout(UPDATE_TIMEOUT, raft.barrier());
         if !matches!(barrier.await, Ok(Ok(()))) {
-            return JoinAnswer::Admitted { cluster, members: members(raft) };
+            return JoinAnswer::Admitted {
+                cluster,
+                members: members(raft),
+            };
         }
     } else if let Err(error) = raft.barrier().await {
         return JoinAnswer::TryLater(error.to_string());
     }
     if is_known() {
-        return JoinAnswer::Admitted { cluster, members: members(raft) };
+        return JoinAnswer::Admitted {
+            cluster,
+            members: members(raft),
+        };
     }
     let group = raft.view();
     let is_new = raft.read(|state| !state.nodes.contains_key(&request.node.id));
@@ -243,9 +320,23 @@ async fn decide(raft: &Raft, transport: &Transport, request: JoinRequest, caller
         Ok(()) => {}
     }
     let by = Actor::Node(group.node);
-    let change = Change::AdmitNode { node: request.node, token };
-    match raft.propose(&Command { request: None, at: clock::now(), by, change }).await {
-        Ok(Ok(_)) => JoinAnswer::Admitted { cluster, members: members(raft) },
+    let change = Change::AdmitNode {
+        node: request.node,
+        token,
+    };
+    match raft
+        .propose(&Command {
+            request: None,
+            at: clock::now(),
+            by,
+            change,
+        })
+        .await
+    {
+        Ok(Ok(_)) => JoinAnswer::Admitted {
+            cluster,
+            members: members(raft),
+        },
         Ok(Err(rejection)) => JoinAnswer::Refused(JoinRefusal::Rejected(rejection)),
         Err(error) => JoinAnswer::TryLater(error.to_string()),
     }
@@ -257,22 +348,45 @@ struct Slots {
     deciding: Semaphore,
 }
 
-async fn serve(raft: Raft, transport: Transport, metrics: Arc<Metrics>, slots: Arc<Slots>, connection: Connection) {
+async fn serve(
+    raft: Raft,
+    transport: Transport,
+    metrics: Arc<Metrics>,
+    slots: Arc<Slots>,
+    connection: Connection,
+) {
     // Must outlive the exchange: a stream that is dropped looks complete to the caller, which would read an empty
     // response.
     let mut reply_stream = None;
     let exchange = async {
         let request = {
-            let _slot = slots.reading.acquire().await.context("wait for a slot to read the request")?;
+            let _slot = slots
+                .reading
+                .acquire()
+                .await
+                .context("wait for a slot to read the request")?;
             let read = async {
-                let (send, mut recv) = connection.accept_bi().await.context("accept the request's stream")?;
+                let (send, mut recv) = connection
+                    .accept_bi()
+                    .await
+                    .context("accept the request's stream")?;
                 reply_stream = Some(send);
-                recv.read_to_end(REQUEST_BYTES_MAX).await.context("read the request")
+                recv.read_to_end(REQUEST_BYTES_MAX)
+                    .await
+                    .context("read the request")
             };
-            tokio::time::timeout(REQUEST_TIMEOUT, read).await.context("wait for the request")??
+            tokio::time::timeout(REQUEST_TIMEOUT, read)
+                .await
+                .context("wait for the request")??
         };
-        let send = reply_stream.as_mut().context("the request's stream is gone")?;
-        let slot = slots.deciding.acquire().await.context("wait for a slot to decide the request")?;
+        let send = reply_stream
+            .as_mut()
+            .context("the request's stream is gone")?;
+        let slot = slots
+            .deciding
+            .acquire()
+            .await
+            .context("wait for a slot to decide the request")?;
         let request = JoinRequest::decode(&request)?;
         let caller = EndpointId(*connection.remote_id().as_bytes());
         let (node, address) = (request.node.id, request.node.addresses.clone());
@@ -282,8 +396,12 @@ async fn serve(raft: Raft, transport: Transport, metrics: Arc<Metrics>, slots: A
         // The caller may stay connected after its answer, and must not delay the others.
         drop(slot);
         match &answer {
-            JoinAnswer::Admitted { .. } if was_member => tracing::debug!(%node, ?address, "answered a member"),
-            JoinAnswer::Admitted { .. } => tracing::info!(%node, address = %listed(&address), "node joined"),
+            JoinAnswer::Admitted { .. } if was_member => {
+                tracing::debug!(%node, ?address, "answered a member")
+            }
+            JoinAnswer::Admitted { .. } => {
+                tracing::info!(%node, address = %listed(&address), "node joined")
+            }
             JoinAnswer::WouldAdmit => tracing::debug!(%node, "join check passed"),
             JoinAnswer::Refused(reason) if is_rehearsal => {
                 tracing::debug!(%node, %reason, "join check failed")
@@ -295,7 +413,11 @@ async fn serve(raft: Raft, transport: Transport, metrics: Arc<Metrics>, slots: A
             JoinAnswer::TryLater(reason) => tracing::debug!(%node, reason, "join postponed"),
             JoinAnswer::InUse => {}
         }
-        let reply = JoinReply { answer, seen: address_of_peer(&connection), generation: raft.generation() };
+        let reply = JoinReply {
+            answer,
+            seen: address_of_peer(&connection),
+            generation: raft.generation(),
+        };
         let reply = postcard::to_stdvec(&reply).context("encode the answer")?;
         send.write_all(&reply).await.context("send the answer")?;
         send.finish().context("end the answer")?;
@@ -306,7 +428,10 @@ async fn serve(raft: Raft, transport: Transport, metrics: Arc<Metrics>, slots: A
     let close_reason: &[u8] = match tokio::time::timeout(EXCHANGE_TIMEOUT, exchange).await {
         Ok(Ok(())) => b"done",
         Ok(Err(error)) => {
-            tracing::debug!(error = format!("{error:#}"), "a request to join was not completed");
+            tracing::debug!(
+                error = format!("{error:#}"),
+                "a request to join was not completed"
+            );
             b"the request to join was not completed"
         }
         Err(_) => {
@@ -318,11 +443,21 @@ async fn serve(raft: Raft, transport: Transport, metrics: Arc<Metrics>, slots: A
 }
 
 /// Returns the handler of the join protocol.
-pub(crate) fn handler(raft: Raft, transport: Transport, metrics: Arc<Metrics>) -> blixard_transport::Handler {
+pub(crate) fn handler(
+    raft: Raft,
+    transport: Transport,
+    metrics: Arc<Metrics>,
+) -> blixard_transport::Handler {
     let (reading, deciding) = (Semaphore::new(READING_MAX), Semaphore::new(DECIDING_MAX));
     let slots = Arc::new(Slots { reading, deciding });
     blixard_transport::handler(move |connection| {
-        serve(raft.clone(), transport.clone(), metrics.clone(), slots.clone(), connection)
+        serve(
+            raft.clone(),
+            transport.clone(),
+            metrics.clone(),
+            slots.clone(),
+            connection,
+        )
     })
 }
 
@@ -340,9 +475,16 @@ pub(crate) async fn send_request(
         let message = postcard::to_stdvec(request).context("encode the request")?;
         send.write_all(&message).await.context("send the request")?;
         send.finish().context("end the request")?;
-        let answer = recv.read_to_end(ANSWER_BYTES_MAX).await.context("read the answer")?;
+        let answer = recv
+            .read_to_end(ANSWER_BYTES_MAX)
+            .await
+            .context("read the answer")?;
         connection.close(0u32.into(), b"done");
-        let JoinReply { answer, seen, generation } = JoinReply::decode(&answer)?;
+        let JoinReply {
+            answer,
+            seen,
+            generation,
+        } = JoinReply::decode(&answer)?;
         // Only a member of the right cluster admits the node, so only then is its report of the address trusted.
         if let (JoinAnswer::Admitted { .. }, Some(seen)) = (&answer, seen) {
             transport.seen_as(peer.endpoint, seen).await;
@@ -351,13 +493,22 @@ pub(crate) async fn send_request(
     };
     tokio::time::timeout(EXCHANGE_TIMEOUT, exchange)
         .await
-        .unwrap_or_else(|_| Err(anyhow::anyhow!("no answer within {} s", EXCHANGE_TIMEOUT.as_secs())))
+        .unwrap_or_else(|_| {
+            Err(anyhow::anyhow!(
+                "no answer within {} s",
+                EXCHANGE_TIMEOUT.as_secs()
+            ))
+        })
         .with_context(|| format!("ask {} to join", peer.endpoint.short()))
 }
 
 /// Formats addresses for the log.
 fn listed(addresses: &[SocketAddr]) -> String {
-    addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+    addresses
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 #[cfg(test)]
@@ -367,7 +518,10 @@ mod tests {
     use blixard_consensus::testing;
 
     fn node(endpoint: EndpointId) -> Node {
-        Node { addresses: vec![([192, 0, 2, 1], 7002).into()], ..testing::node(NodeId(2), endpoint, "0.1.0") }
+        Node {
+            addresses: vec![([192, 0, 2, 1], 7002).into()],
+            ..testing::node(NodeId(2), endpoint, "0.1.0")
+        }
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -383,16 +537,37 @@ mod tests {
         running.serve(vec![(Protocol::Raft, answering.handler())]);
         member.learn(&running.address());
         let reached = async { while raft.process_of(running.id()).await.is_none() {} };
-        tokio::time::timeout(Duration::from_secs(60), reached).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(60), reached)
+            .await
+            .unwrap();
 
         let refused: Vec<SocketAddr> = vec![([192, 0, 2, 9], 7002).into()];
-        let second = Node { addresses: refused.clone(), ..known.clone() };
+        let second = Node {
+            addresses: refused.clone(),
+            ..known.clone()
+        };
         let incarnation = running.incarnation().wrapping_add(1);
-        let request =
-            JoinRequest { cluster, node: second, incarnation, secret: None, is_blank: false, is_rehearsal: false };
-        assert_eq!(decide(&raft, &member, request, running.id()).await, JoinAnswer::InUse);
+        let request = JoinRequest {
+            cluster,
+            node: second,
+            incarnation,
+            secret: None,
+            is_blank: false,
+            is_rehearsal: false,
+        };
+        assert_eq!(
+            decide(&raft, &member, request, running.id()).await,
+            JoinAnswer::InUse
+        );
         let (conflict, _) = last_key_conflict(member.id()).unwrap();
-        assert_eq!(conflict, KeyConflict { node: known.id, answering: known.addresses, refused });
+        assert_eq!(
+            conflict,
+            KeyConflict {
+                node: known.id,
+                answering: known.addresses,
+                refused
+            }
+        );
         running.close().await;
         member.close().await;
     }
@@ -402,10 +577,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (member, copy) = (testing::transport().await, testing::transport().await);
         let raft = testing::single_leader(&dir.path().join("raft"), &member).await;
-        let known = Node { addresses: copy.address().addresses, ..node(copy.id()) };
+        let known = Node {
+            addresses: copy.address().addresses,
+            ..node(copy.id())
+        };
         let cluster = testing::create_cluster(&raft, known.clone()).await;
         // The copy runs on a busy host, and answers later than a restarted node is expected to.
-        let answering = Arc::new(testing::single_leader(&dir.path().join("copy"), &copy).await.handler());
+        let answering = Arc::new(
+            testing::single_leader(&dir.path().join("copy"), &copy)
+                .await
+                .handler(),
+        );
         let slow = blixard_transport::handler(move |connection| {
             let answering = answering.clone();
             async move {
@@ -420,12 +602,24 @@ mod tests {
         let incarnation = copy.incarnation().wrapping_add(1);
         member.met(copy.id(), incarnation);
         member.met(copy.id(), copy.incarnation());
-        let request =
-            JoinRequest { cluster, node: known, incarnation, secret: None, is_blank: false, is_rehearsal: false };
-        assert_eq!(decide(&raft, &member, request.clone(), copy.id()).await, JoinAnswer::InUse);
+        let request = JoinRequest {
+            cluster,
+            node: known,
+            incarnation,
+            secret: None,
+            is_blank: false,
+            is_rehearsal: false,
+        };
+        assert_eq!(
+            decide(&raft, &member, request.clone(), copy.id()).await,
+            JoinAnswer::InUse
+        );
 
         copy.close().await;
-        assert!(matches!(decide(&raft, &member, request, copy.id()).await, JoinAnswer::Admitted { .. }));
+        assert!(matches!(
+            decide(&raft, &member, request, copy.id()).await,
+            JoinAnswer::Admitted { .. }
+        ));
         member.close().await;
     }
 
@@ -434,22 +628,43 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (member, caller) = (testing::transport().await, testing::transport().await);
         let raft = testing::single_leader(&dir.path().join("raft"), &member).await;
-        let slots = Arc::new(Slots { reading: Semaphore::new(1), deciding: Semaphore::new(1) });
+        let slots = Arc::new(Slots {
+            reading: Semaphore::new(1),
+            deciding: Semaphore::new(1),
+        });
         let (transport, shared) = (member.clone(), slots.clone());
         let serving = blixard_transport::handler(move |connection| {
-            serve(raft.clone(), transport.clone(), Arc::default(), shared.clone(), connection)
+            serve(
+                raft.clone(),
+                transport.clone(),
+                Arc::default(),
+                shared.clone(),
+                connection,
+            )
         });
         member.serve(vec![(Protocol::Join, serving)]);
         let (cluster, node) = (ClusterId([1; 32]), node(caller.id()));
-        let request = JoinRequest { cluster, node, incarnation: 1, secret: None, is_blank: true, is_rehearsal: false };
+        let request = JoinRequest {
+            cluster,
+            node,
+            incarnation: 1,
+            secret: None,
+            is_blank: true,
+            is_rehearsal: false,
+        };
 
         caller.learn(&member.address());
         let connection = caller.connect(member.id(), Protocol::Join).await.unwrap();
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
-        send.write_all(&postcard::to_stdvec(&request).unwrap()).await.unwrap();
+        send.write_all(&postcard::to_stdvec(&request).unwrap())
+            .await
+            .unwrap();
         send.finish().unwrap();
         let answer = recv.read_to_end(ANSWER_BYTES_MAX).await.unwrap();
-        assert!(matches!(JoinReply::decode(&answer).unwrap().answer, JoinAnswer::TryLater(_)));
+        assert!(matches!(
+            JoinReply::decode(&answer).unwrap().answer,
+            JoinAnswer::TryLater(_)
+        ));
         assert_eq!(slots.deciding.available_permits(), 1);
         caller.close().await;
         member.close().await;

@@ -4,7 +4,9 @@ use std::net::{SocketAddr, SocketAddrV4};
 use std::os::fd::AsRawFd;
 
 use nix::libc::{AF_INET, IPPROTO_TCP, NLM_F_REQUEST};
-use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket};
+use nix::sys::socket::{
+    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket,
+};
 
 /// Type of the request and of its answer.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
@@ -16,7 +18,9 @@ const INODE_AT: usize = 16 + 68;
 /// Returns false if the process at `peer` has closed its socket, and true if it has at most shut it down. Both look the
 /// same to a reader at `own`. Returns `None` if the kernel does not tell.
 pub(super) fn is_open(own: SocketAddr, peer: SocketAddr) -> Option<bool> {
-    let (SocketAddr::V4(own), SocketAddr::V4(peer)) = (own, peer) else { return None };
+    let (SocketAddr::V4(own), SocketAddr::V4(peer)) = (own, peer) else {
+        return None;
+    };
     match inode(peer, own) {
         Some(inode) => Some(inode != 0),
         // A kernel without the module for these requests finds no socket at all.
@@ -46,7 +50,13 @@ fn inode(local: SocketAddrV4, remote: SocketAddrV4) -> Option<u32> {
     .concat();
 
     let protocol = SockProtocol::NetlinkSockDiag;
-    let kernel = socket(AddressFamily::Netlink, SockType::Datagram, SockFlag::SOCK_CLOEXEC, protocol).ok()?;
+    let kernel = socket(
+        AddressFamily::Netlink,
+        SockType::Datagram,
+        SockFlag::SOCK_CLOEXEC,
+        protocol,
+    )
+    .ok()?;
     send(kernel.as_raw_fd(), &request, MsgFlags::empty()).ok()?;
     // The kernel has queued its answer before `send` returns.
     let mut answer = [0; 512];
@@ -75,7 +85,10 @@ mod tests {
         // Another test may start a process, which holds the socket for a moment.
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
         while is_open(own_address, peer_address) != Some(false) {
-            assert!(std::time::Instant::now() < deadline, "the socket still counts as open");
+            assert!(
+                std::time::Instant::now() < deadline,
+                "the socket still counts as open"
+            );
         }
     }
 }

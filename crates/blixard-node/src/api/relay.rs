@@ -15,7 +15,10 @@ const BUFFER_BYTES_MAX: usize = 256 << 10;
 const CHUNK_BYTES: usize = 16 << 10;
 
 /// Copies bytes both ways until both directions have ended, or one has failed. Neither end can stall the other.
-pub(super) async fn relay(left: impl AsyncRead + AsyncWrite, right: impl AsyncRead + AsyncWrite) -> io::Result<()> {
+pub(super) async fn relay(
+    left: impl AsyncRead + AsyncWrite,
+    right: impl AsyncRead + AsyncWrite,
+) -> io::Result<()> {
     let (left_read, left_write) = tokio::io::split(left);
     let (right_read, right_write) = tokio::io::split(right);
     tokio::try_join!(copy(left_read, right_write), copy(right_read, left_write))?;
@@ -80,10 +83,23 @@ mod tests {
         while source.write_all(&sent.to_le_bytes()).await.is_ok() {
             sent += 1;
         }
-        assert_eq!(relaying.await.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(
+            relaying.await.unwrap().unwrap_err().kind(),
+            io::ErrorKind::TimedOut
+        );
         let mut got = Vec::new();
         sink.read_to_end(&mut got).await.unwrap();
-        let numbers = got.as_chunks::<4>().0.iter().map(|number| u32::from_le_bytes(*number));
-        assert!(!got.is_empty() && numbers.enumerate().all(|(at, number)| at == number as usize), "{got:?}");
+        let numbers = got
+            .as_chunks::<4>()
+            .0
+            .iter()
+            .map(|number| u32::from_le_bytes(*number));
+        assert!(
+            !got.is_empty()
+                && numbers
+                    .enumerate()
+                    .all(|(at, number)| at == number as usize),
+            "{got:?}"
+        );
     }
 }

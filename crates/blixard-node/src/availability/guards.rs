@@ -31,11 +31,19 @@ impl Availability {
             let mut due = raft.read(|state| state.guard_orders(*me));
             done.retain(|vm, order| due.get(vm) == Some(order));
             due.retain(|vm, _| !done.contains_key(vm));
-            self.failures_by_work().retain(|work, _| !matches!(work, Work::Guard(vm) if !due.contains_key(vm)));
+            self.failures_by_work()
+                .retain(|work, _| !matches!(work, Work::Guard(vm) if !due.contains_key(vm)));
 
             let count = done.len() + due.len();
             let given = futures::stream::iter(due).map(|(vm, order)| self.clone().give(vm, order));
-            done.extend(given.buffer_unordered(AT_ONCE_MAX).collect::<Vec<_>>().await.into_iter().flatten());
+            done.extend(
+                given
+                    .buffer_unordered(AT_ONCE_MAX)
+                    .collect::<Vec<_>>()
+                    .await
+                    .into_iter()
+                    .flatten(),
+            );
             if done.len() < count {
                 tokio::time::sleep(RETRY_WAIT).await;
             } else {
@@ -47,29 +55,45 @@ impl Availability {
 
     /// Returns the order if the guard has carried it out, and the cluster knows all that it has to.
     async fn give(self, vm: VmId, order: GuardOrder) -> Option<(VmId, GuardOrder)> {
-        let AvailabilityServices { me, raft, driver, permit, .. } = &self.inner.services;
+        let AvailabilityServices {
+            me,
+            raft,
+            driver,
+            permit,
+            ..
+        } = &self.inner.services;
         if matches!(order, GuardOrder::Enforce(..)) && self.left_ms() == 0 {
             return None;
         }
         let (driver, permit) = (driver.clone(), permit.clone());
         let given = tasks::blocking(move || match order {
-            GuardOrder::Enforce(at, number) => driver.enforce_lease(&vm.to_string(), at.epoch, &permit.terms(number)),
+            GuardOrder::Enforce(at, number) => {
+                driver.enforce_lease(&vm.to_string(), at.epoch, &permit.terms(number))
+            }
             GuardOrder::Release(number) => driver.release_lease(&vm.to_string(), number),
             _ => Err(GuestError::Unsupported),
         });
         if let Err(error) = given.await.ok()? {
             let name = raft.read(|state| Some(state.vms.get(&vm)?.name.clone()))?;
             let failure = Some(error).filter(|error| !matches!(error, GuestError::NotRunning));
-            self.record(Work::Guard(vm), failure.map(|error| format!("VM {name}: {}", driver_error(error))));
+            self.record(
+                Work::Guard(vm),
+                failure.map(|error| format!("VM {name}: {}", driver_error(error))),
+            );
             return None;
         }
 
         if let GuardOrder::Enforce(at, number) = order {
             let change = Change::Availability(AvailabilityChange::Enforced { vm, at, number });
-            raft.propose(&Command { request: None, at: clock::now(), by: Actor::Node(*me), change })
-                .await
-                .ok()?
-                .ok()?;
+            raft.propose(&Command {
+                request: None,
+                at: clock::now(),
+                by: Actor::Node(*me),
+                change,
+            })
+            .await
+            .ok()?
+            .ok()?;
         }
         Some((vm, order))
     }

@@ -70,11 +70,19 @@ enum Work {
 impl Availability {
     pub(crate) fn new(services: AvailabilityServices) -> anyhow::Result<Self> {
         let (last, mut random) = (services.permit.read(), HolderId([0; 16]));
-        getrandom::fill(&mut random.0).map_err(|error| anyhow::anyhow!("get random bytes: {error}"))?;
+        getrandom::fill(&mut random.0)
+            .map_err(|error| anyhow::anyhow!("get random bytes: {error}"))?;
         let (holder, end_ms) = last.map_or((random, 0), |permit| (permit.holder, permit.end_ms));
         let (watchdog_ms, is_stopping, failures) = Default::default();
         Ok(Self {
-            inner: Arc::new(Inner { services, holder, end_ms: end_ms.into(), watchdog_ms, is_stopping, failures }),
+            inner: Arc::new(Inner {
+                services,
+                holder,
+                end_ms: end_ms.into(),
+                watchdog_ms,
+                is_stopping,
+                failures,
+            }),
         })
     }
 
@@ -86,7 +94,10 @@ impl Availability {
     /// Moves the VMs of fenced nodes whenever this node leads. Never returns.
     pub(crate) async fn move_vms(self) {
         let AvailabilityServices { raft, replicas, .. } = &self.inner.services;
-        lease::move_vms(raft.clone(), |node, vm| replicas.copy_age(node, vm, POINT_TIMEOUT)).await;
+        lease::move_vms(raft.clone(), |node, vm| {
+            replicas.copy_age(node, vm, POINT_TIMEOUT)
+        })
+        .await;
     }
 
     /// Returns the reasons why the lease does not reach a guard, or the watchdog does not run.
@@ -95,20 +106,33 @@ impl Availability {
     }
 
     fn failures_by_work(&self) -> MutexGuard<'_, BTreeMap<Work, String>> {
-        self.inner.failures.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner
+            .failures
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records the result of an attempt, and logs a new failure.
     fn record(&self, work: Work, failure: Option<String>) {
-        let Some(reason) = failure else { return drop(self.failures_by_work().remove(&work)) };
-        if self.failures_by_work().insert(work, reason.clone()).as_ref() != Some(&reason) {
+        let Some(reason) = failure else {
+            return drop(self.failures_by_work().remove(&work));
+        };
+        if self
+            .failures_by_work()
+            .insert(work, reason.clone())
+            .as_ref()
+            != Some(&reason)
+        {
             tracing::warn!(reason, "the protection of VMs is incomplete; retrying");
         }
     }
 
     /// Returns the time for which protected guests may still execute.
     fn left_ms(&self) -> u64 {
-        self.inner.end_ms.load(Ordering::Relaxed).saturating_sub(boot_time_ms())
+        self.inner
+            .end_ms
+            .load(Ordering::Relaxed)
+            .saturating_sub(boot_time_ms())
     }
 }
 
@@ -125,13 +149,28 @@ impl LeaseHost for Availability {
     fn renew(&self, mut wanted: LeaseRequest) -> BoxFuture<'_, Option<u64>> {
         let (inner, watchdog_ms) = (&self.inner, self.inner.watchdog_ms.load(Ordering::Relaxed));
         let is_stopping = inner.is_stopping.load(Ordering::Relaxed);
-        wanted.length_ms = if is_stopping { stop::LONG_LEASE_MS + watchdog_ms } else { wanted.length_ms + watchdog_ms };
-        Box::pin(async move { lease::request(&inner.services.raft, wanted).await?.checked_sub(watchdog_ms) })
+        wanted.length_ms = if is_stopping {
+            stop::LONG_LEASE_MS + watchdog_ms
+        } else {
+            wanted.length_ms + watchdog_ms
+        };
+        Box::pin(async move {
+            lease::request(&inner.services.raft, wanted)
+                .await?
+                .checked_sub(watchdog_ms)
+        })
     }
 
     fn publish(&self, permit: &Permit) {
         let file = &self.inner.services.permit;
-        let written = file.write(permit).map(|()| self.inner.end_ms.store(permit.end_ms, Ordering::Relaxed));
-        self.record(Work::Permit, written.err().map(|error| format!("write {}: {error}", file.path().display())));
+        let written = file
+            .write(permit)
+            .map(|()| self.inner.end_ms.store(permit.end_ms, Ordering::Relaxed));
+        self.record(
+            Work::Permit,
+            written
+                .err()
+                .map(|error| format!("write {}: {error}", file.path().display())),
+        );
     }
 }

@@ -28,7 +28,9 @@ impl Drop for Running {
 impl Availability {
     /// Runs the watchdog while this node needs a lease. Returns if none is configured.
     pub(crate) async fn run_watchdog(self) {
-        let AvailabilityServices { me, raft, watchdog, .. } = &self.inner.services;
+        let AvailabilityServices {
+            me, raft, watchdog, ..
+        } = &self.inner.services;
         let Some(path) = watchdog else { return };
         // A watchdog that an earlier process has left running must be fed or stopped.
         let mut is_due = self.inner.end_ms.load(Ordering::Relaxed) > 0;
@@ -36,8 +38,15 @@ impl Availability {
             if std::mem::take(&mut is_due) || raft.read(|state| state.needs_lease(*me)) {
                 let failure = self.feed_while_needed(path).await.err();
                 self.inner.watchdog_ms.store(0, Ordering::Relaxed);
-                let wait = if failure.is_some() { RETRY_WAIT } else { Duration::ZERO };
-                self.record(Work::Watchdog, failure.map(|error| format!("watchdog {}: {error}", path.display())));
+                let wait = if failure.is_some() {
+                    RETRY_WAIT
+                } else {
+                    Duration::ZERO
+                };
+                self.record(
+                    Work::Watchdog,
+                    failure.map(|error| format!("watchdog {}: {error}", path.display())),
+                );
                 tokio::time::sleep(wait).await;
             }
             tokio::time::sleep(FEED_EVERY).await;
@@ -47,7 +56,10 @@ impl Availability {
     async fn feed_while_needed(&self, path: &Path) -> std::io::Result<()> {
         let AvailabilityServices { me, raft, .. } = &self.inner.services;
         let watchdog = Watchdog::start(path)?;
-        self.inner.watchdog_ms.store(u64::try_from(watchdog.timeout().as_millis()).unwrap_or(0), Ordering::Relaxed);
+        self.inner.watchdog_ms.store(
+            u64::try_from(watchdog.timeout().as_millis()).unwrap_or(0),
+            Ordering::Relaxed,
+        );
         self.record(Work::Watchdog, None);
 
         let running = Running(Some(watchdog));
@@ -64,9 +76,21 @@ impl Availability {
     async fn are_guests_halted(&self) -> bool {
         let AvailabilityServices { raft, driver, .. } = &self.inner.services;
         let driver = driver.clone();
-        let Ok(Ok(found)) = tasks::blocking(move || list_with_halts(&*driver)).await else { return false };
-        let executing = found.iter().filter(|(it, halt)| matches!(it.state, VmState::Running(_)) && halt.is_none());
+        let Ok(Ok(found)) = tasks::blocking(move || list_with_halts(&*driver)).await else {
+            return false;
+        };
+        let executing = found
+            .iter()
+            .filter(|(it, halt)| matches!(it.state, VmState::Running(_)) && halt.is_none());
         let mut executing = executing.filter_map(|(it, _)| it.vm.parse().ok());
-        raft.read(|state| !executing.any(|vm| state.availability.protections.get(&vm).is_some_and(|it| it.is_enforced)))
+        raft.read(|state| {
+            !executing.any(|vm| {
+                state
+                    .availability
+                    .protections
+                    .get(&vm)
+                    .is_some_and(|it| it.is_enforced)
+            })
+        })
     }
 }

@@ -116,7 +116,9 @@ impl Catalogs {
             failures: Mutex::default(),
             wake: Notify::new(),
         };
-        let catalogs = Self { inner: Arc::new(inner) };
+        let catalogs = Self {
+            inner: Arc::new(inner),
+        };
         // The guards have to exist before the agent's first check.
         catalogs.guard_pulls();
         Ok(catalogs)
@@ -126,10 +128,16 @@ impl Catalogs {
     ///
     /// # Errors
     /// When the documents cannot be written.
-    pub(crate) async fn publish(&self, name: &ImageName, image: &PublishedImage) -> Result<(), DocumentError> {
+    pub(crate) async fn publish(
+        &self,
+        name: &ImageName,
+        image: &PublishedImage,
+    ) -> Result<(), DocumentError> {
         let (documents, own) = (&self.inner.services.documents, DocumentName::catalog());
         documents.create(&own).await?;
-        documents.set(&own, &image_key(name)?, image.encode()).await?;
+        documents
+            .set(&own, &image_key(name)?, image.encode())
+            .await?;
         Ok(())
     }
 
@@ -138,7 +146,11 @@ impl Catalogs {
     /// # Errors
     /// When the image is not published, or the documents cannot be written.
     pub(crate) async fn withdraw(&self, name: &ImageName) -> Result<(), DocumentError> {
-        self.inner.services.documents.delete(&DocumentName::catalog(), &image_key(name)?).await?;
+        self.inner
+            .services
+            .documents
+            .delete(&DocumentName::catalog(), &image_key(name)?)
+            .await?;
         Ok(())
     }
 
@@ -152,7 +164,11 @@ impl Catalogs {
             if listed.is_catalog {
                 let images = self.images_of(&listed.name).await?;
                 let contact = listed.origin.map(|(_, contact)| contact);
-                catalogs.push(Catalog { document: listed.name, contact, images });
+                catalogs.push(Catalog {
+                    document: listed.name,
+                    contact,
+                    images,
+                });
             }
         }
         Ok(catalogs)
@@ -162,37 +178,86 @@ impl Catalogs {
     async fn images_of(&self, catalog: &DocumentName) -> Result<Vec<Published>, DocumentError> {
         let documents = &self.inner.services.documents;
         let mut images = Vec::new();
-        for found in documents.entries(catalog, IMAGES, false).await?.into_iter().take(IMAGES_MAX) {
-            let Some(name) = image_name(&found.entry.key).filter(|_| found.has_value) else { continue };
-            let Some(value) = self.record(catalog, &found.entry.key, found.entry.bytes).await else { continue };
+        for found in documents
+            .entries(catalog, IMAGES, false)
+            .await?
+            .into_iter()
+            .take(IMAGES_MAX)
+        {
+            let Some(name) = image_name(&found.entry.key).filter(|_| found.has_value) else {
+                continue;
+            };
+            let Some(value) = self
+                .record(catalog, &found.entry.key, found.entry.bytes)
+                .await
+            else {
+                continue;
+            };
             if let Some(image) = PublishedImage::decode(&value) {
-                images.push(Published { name, image, published_at: found.entry.written_at() });
+                images.push(Published {
+                    name,
+                    image,
+                    published_at: found.entry.written_at(),
+                });
             }
         }
         Ok(images)
     }
 
-    async fn record(&self, catalog: &DocumentName, key: &DocumentKey, bytes: u64) -> Option<Vec<u8>> {
+    async fn record(
+        &self,
+        catalog: &DocumentName,
+        key: &DocumentKey,
+        bytes: u64,
+    ) -> Option<Vec<u8>> {
         if bytes > record::RECORD_BYTES_MAX {
             return None;
         }
-        self.inner.services.documents.get(catalog, key).await.ok().map(|(_, value)| value)
+        self.inner
+            .services
+            .documents
+            .get(catalog, key)
+            .await
+            .ok()
+            .map(|(_, value)| value)
     }
 
     /// Returns the nodes that serve the images of a catalog, those with the newest records first.
     async fn holders_of(&self, catalog: &DocumentName) -> Result<Vec<Holder>, DocumentError> {
-        let CatalogServices { documents, transport, .. } = &self.inner.services;
-        let Some(secret) = documents.secret_of(catalog) else { return Ok(Vec::new()) };
+        let CatalogServices {
+            documents,
+            transport,
+            ..
+        } = &self.inner.services;
+        let Some(secret) = documents.secret_of(catalog) else {
+            return Ok(Vec::new());
+        };
         let mut found = documents.entries(catalog, NODES, false).await?;
         found.sort_by_key(|found| std::cmp::Reverse(found.entry.written_at()));
         let mut holders = Vec::new();
-        for found in found.into_iter().filter(|found| found.has_value).take(SOURCES_MAX) {
-            let Some(value) = self.record(catalog, &found.entry.key, found.entry.bytes).await else { continue };
-            let Some(address) = node(&found.entry.key, &value) else { continue };
+        for found in found
+            .into_iter()
+            .filter(|found| found.has_value)
+            .take(SOURCES_MAX)
+        {
+            let Some(value) = self
+                .record(catalog, &found.entry.key, found.entry.bytes)
+                .await
+            else {
+                continue;
+            };
+            let Some(address) = node(&found.entry.key, &value) else {
+                continue;
+            };
             // Another cluster may set the addresses of its own nodes, but not those of this cluster.
             if transport.learn_outside(&address) {
                 let catalog_secret = Some(CatalogSecret(secret));
-                holders.push(Holder { endpoint: address.endpoint, is_whole: false, same_site: None, catalog_secret });
+                holders.push(Holder {
+                    endpoint: address.endpoint,
+                    is_whole: false,
+                    same_site: None,
+                    catalog_secret,
+                });
             }
         }
         Ok(holders)
@@ -204,10 +269,17 @@ impl Catalogs {
         loop {
             changes.borrow_and_update();
             if let Err(error) = self.refresh().await {
-                tracing::debug!(error = format!("{error:#}"), "failed to read the catalogs; retrying");
+                tracing::debug!(
+                    error = format!("{error:#}"),
+                    "failed to read the catalogs; retrying"
+                );
             }
             self.check_pulls().await;
-            let wait = if self.inner.pulls.read().is_empty() { IDLE_CHECK_EVERY } else { CHECK_EVERY };
+            let wait = if self.inner.pulls.read().is_empty() {
+                IDLE_CHECK_EVERY
+            } else {
+                CHECK_EVERY
+            };
             tokio::select! {
                 _ = tokio::time::timeout(wait, changes.changed()) => tokio::time::sleep(BATCH_TIME).await,
                 () = self.inner.wake.notified() => {}
@@ -217,30 +289,61 @@ impl Catalogs {
 
     /// Reads the published images, and writes this node's address to the catalog.
     async fn refresh(&self) -> anyhow::Result<()> {
-        let CatalogServices { documents, transport, shares_images, .. } = &self.inner.services;
+        let CatalogServices {
+            documents,
+            transport,
+            shares_images,
+            ..
+        } = &self.inner.services;
         let own = DocumentName::catalog();
-        let exists = documents.list().await?.iter().any(|listed| listed.name == own);
-        let images = if exists { self.images_of(&own).await? } else { Vec::new() };
-        let parts = images.iter().flat_map(|published| published.image.manifest.parts());
-        self.inner.published.send_replace(parts.map(|part| part.hash).collect());
+        let exists = documents
+            .list()
+            .await?
+            .iter()
+            .any(|listed| listed.name == own);
+        let images = if exists {
+            self.images_of(&own).await?
+        } else {
+            Vec::new()
+        };
+        let parts = images
+            .iter()
+            .flat_map(|published| published.image.manifest.parts());
+        self.inner
+            .published
+            .send_replace(parts.map(|part| part.hash).collect());
         if !exists || !*shares_images {
             return Ok(());
         }
         let address: PeerAddress = transport.address();
-        let key: DocumentKey =
-            format!("{NODES}{}", address.endpoint).parse().context("build the key of this node's record")?;
+        let key: DocumentKey = format!("{NODES}{}", address.endpoint)
+            .parse()
+            .context("build the key of this node's record")?;
         // Writes only a new address: setting the same value again changes nothing.
-        documents.set(&own, &key, serde_json::to_vec(&address).context("encode this node's address")?).await?;
+        documents
+            .set(
+                &own,
+                &key,
+                serde_json::to_vec(&address).context("encode this node's address")?,
+            )
+            .await?;
         Ok(())
     }
 
     /// Returns the names of images that are being pulled, for lists of transfers. The cluster's state does not contain
     /// them yet.
     pub(crate) fn names(&self) -> BTreeMap<ImageId, ImageName> {
-        self.inner.pulls.read().into_iter().map(|(id, pull)| (id, pull.name)).collect()
+        self.inner
+            .pulls
+            .read()
+            .into_iter()
+            .map(|(id, pull)| (id, pull.name))
+            .collect()
     }
 }
 
 fn image_key(name: &ImageName) -> Result<DocumentKey, DocumentError> {
-    Ok(format!("{IMAGES}{name}").parse::<DocumentKey>().context("build the key of an image's record")?)
+    Ok(format!("{IMAGES}{name}")
+        .parse::<DocumentKey>()
+        .context("build the key of an image's record")?)
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use blixard_core::{
-    Actor, Change, Command, DiskFormat, DiskPart, DocumentName, EndpointId, Image, ImageId, ImageName, Manifest,
-    NodeId, RequestKey, UnixMs,
+    Actor, Change, Command, DiskFormat, DiskPart, DocumentName, EndpointId, Image, ImageId,
+    ImageName, Manifest, NodeId, RequestKey, UnixMs,
 };
 use blixard_hypervisor::InspectError;
 use serde::{Deserialize, Serialize};
@@ -77,13 +77,17 @@ pub(crate) enum PullError {
     #[error("this cluster already has this image, named {0}")]
     KnownAs(ImageName),
     /// The node has as many running pulls as allowed.
-    #[error("this node is already pulling {PULLS_MAX} images, which is the limit: wait until one is complete")]
+    #[error(
+        "this node is already pulling {PULLS_MAX} images, which is the limit: wait until one is complete"
+    )]
     TooMany,
     /// The last pull of the image failed.
     #[error("failed to pull the image: {0}")]
     Failed(String),
     /// The node shares no images.
-    #[error("this node shares no images (p2p_enabled is false, or it is a witness): use another node")]
+    #[error(
+        "this node shares no images (p2p_enabled is false, or it is a witness): use another node"
+    )]
     NotSharing,
     /// The node failed.
     #[error("{0:#}")]
@@ -115,23 +119,34 @@ impl Catalogs {
         is_again: bool,
     ) -> Result<(ImageId, PullState), PullError> {
         let name = name.unwrap_or(published);
-        let running = self
-            .inner
-            .pulls
-            .read()
-            .into_iter()
-            .find(|(_, pull)| (&pull.catalog, &pull.published, &pull.name) == (catalog, published, name));
+        let running = self.inner.pulls.read().into_iter().find(|(_, pull)| {
+            (&pull.catalog, &pull.published, &pull.name) == (catalog, published, name)
+        });
         if let Some((id, _)) = running {
             // The image is added to the cluster a moment before its pull ends.
-            let is_added =
-                self.inner.services.raft.read(|state| state.images.get(&id).is_some_and(|image| image.name == *name));
+            let is_added = self.inner.services.raft.read(|state| {
+                state
+                    .images
+                    .get(&id)
+                    .is_some_and(|image| image.name == *name)
+            });
             let running = || PullState::Running(self.inner.services.transfers.status(id));
-            return Ok((id, if is_added { PullState::Added } else { running() }));
+            return Ok((
+                id,
+                if is_added {
+                    PullState::Added
+                } else {
+                    running()
+                },
+            ));
         }
         let manifest = self.published_in(catalog, published).await?.manifest;
         let id = manifest.id();
         let (same, named) = self.inner.services.raft.read(|state| {
-            (state.images.get(&id).map(|image| image.name.clone()), state.image_named(name).map(|image| image.id))
+            (
+                state.images.get(&id).map(|image| image.name.clone()),
+                state.image_named(name).map(|image| image.id),
+            )
         });
         match (same, named) {
             (Some(same), _) if same == *name => return Ok((id, PullState::Added)),
@@ -201,9 +216,16 @@ impl Catalogs {
         loop {
             // A catalog that was just followed is empty until the other cluster has answered.
             let is_new = documents.contact(catalog).unwrap_or_default() == Contact::default();
-            match documents.get_joined(catalog, &super::image_key(published)?).await {
-                Ok((_, value)) => return super::PublishedImage::decode(&value).ok_or_else(not_published),
-                Err(DocumentError::NoKey(..)) if is_new && Instant::now() < deadline => sleep(CHECK_EVERY).await,
+            match documents
+                .get_joined(catalog, &super::image_key(published)?)
+                .await
+            {
+                Ok((_, value)) => {
+                    return super::PublishedImage::decode(&value).ok_or_else(not_published);
+                }
+                Err(DocumentError::NoKey(..)) if is_new && Instant::now() < deadline => {
+                    sleep(CHECK_EVERY).await
+                }
                 Err(DocumentError::NoKey(..)) => return Err(not_published()),
                 Err(error) => return Err(error.into()),
             }
@@ -211,16 +233,25 @@ impl Catalogs {
     }
 
     fn failures(&self) -> std::sync::MutexGuard<'_, BTreeMap<ImageId, String>> {
-        self.inner.failures.lock().expect("no holder of this lock panics")
+        self.inner
+            .failures
+            .lock()
+            .expect("no holder of this lock panics")
     }
 
     /// Keeps the agent from removing images that are being pulled, and ends the guards of all others.
     pub(super) fn guard_pulls(&self) {
         let pulls = self.inner.pulls.read();
-        let mut guards = self.inner.guards.lock().expect("no holder of this lock panics");
+        let mut guards = self
+            .inner
+            .guards
+            .lock()
+            .expect("no holder of this lock panics");
         guards.retain(|image, _| pulls.contains_key(image));
         for image in pulls.keys() {
-            guards.entry(*image).or_insert_with(|| self.inner.services.agent.importing(*image));
+            guards
+                .entry(*image)
+                .or_insert_with(|| self.inner.services.agent.importing(*image));
         }
     }
 
@@ -257,10 +288,15 @@ impl Catalogs {
         match self.published_in(&pull.catalog, &pull.published).await {
             Ok(published) if published.manifest == pull.manifest => self.queue(id, pull).await?,
             Err(PullError::NotFollowed(_)) => {
-                return Ok(PullProgress::Failed(format!("this cluster no longer follows catalog {}", pull.catalog)));
+                return Ok(PullProgress::Failed(format!(
+                    "this cluster no longer follows catalog {}",
+                    pull.catalog
+                )));
             }
             Ok(_) | Err(PullError::NotPublished(..)) => {
-                return Ok(PullProgress::Failed("its cluster no longer publishes it".to_owned()));
+                return Ok(PullProgress::Failed(
+                    "its cluster no longer publishes it".to_owned(),
+                ));
             }
             Err(error) => return Err(error.into()),
         }
@@ -279,7 +315,12 @@ impl Catalogs {
         // `end` records the failure before it removes the transfer, so it removes every transfer that is queued here.
         let failures = self.failures();
         if !failures.contains_key(&id) && self.inner.pulls.read().contains_key(&id) {
-            self.inner.services.transfers.want(id, pull.manifest.clone(), holders, Priority::Operator);
+            self.inner.services.transfers.want(
+                id,
+                pull.manifest.clone(),
+                holders,
+                Priority::Operator,
+            );
         }
         Ok(())
     }
@@ -289,12 +330,21 @@ impl Catalogs {
         if let Some(refused) = self.inspect(&pull.manifest).await? {
             return Ok(PullProgress::Failed(refused));
         }
-        let CatalogServices { raft, transport, .. } = &self.inner.services;
-        let me = raft.read(|state| state.node_of(&transport.id()).map(|node| node.id)).context("find this node")?;
-        let mode = match crate::agent::boot_mode_of(&self.inner.services.images, &pull.manifest).await? {
-            Ok(mode) => mode,
-            Err(error) => return Ok(PullProgress::Failed(refusal("disk", Err(error))?.unwrap_or_default())),
-        };
+        let CatalogServices {
+            raft, transport, ..
+        } = &self.inner.services;
+        let me = raft
+            .read(|state| state.node_of(&transport.id()).map(|node| node.id))
+            .context("find this node")?;
+        let mode =
+            match crate::agent::boot_mode_of(&self.inner.services.images, &pull.manifest).await? {
+                Ok(mode) => mode,
+                Err(error) => {
+                    return Ok(PullProgress::Failed(
+                        refusal("disk", Err(error))?.unwrap_or_default(),
+                    ));
+                }
+            };
         let command = command(id, pull, mode, me);
         match raft.propose(&command).await? {
             Ok(_) => Ok(PullProgress::Added),
@@ -307,16 +357,27 @@ impl Catalogs {
         let images = &self.inner.services.images;
         if let Manifest::Kernel { kernel, .. } = manifest {
             let path = images.path(kernel.hash).await?;
-            let inspected = blixard_runtime::tasks::blocking(move || blixard_hypervisor::inspect_kernel(&path)).await?;
+            let inspected =
+                blixard_runtime::tasks::blocking(move || blixard_hypervisor::inspect_kernel(&path))
+                    .await?;
             if let Some(refused) = refusal("kernel", inspected.map(drop))? {
                 return Ok(Some(refused));
             }
         }
-        let Some(DiskPart { part, format, virtual_bytes, .. }) = manifest.disk() else { return Ok(None) };
+        let Some(DiskPart {
+            part,
+            format,
+            virtual_bytes,
+            ..
+        }) = manifest.disk()
+        else {
+            return Ok(None);
+        };
         let path = images.path(part.hash).await?;
-        let inspected =
-            blixard_runtime::tasks::blocking(move || blixard_hypervisor::inspect_disk(&path, QEMU_IMG.as_ref()))
-                .await?;
+        let inspected = blixard_runtime::tasks::blocking(move || {
+            blixard_hypervisor::inspect_disk(&path, QEMU_IMG.as_ref())
+        })
+        .await?;
         let facts = match inspected {
             Ok(facts) => facts,
             Err(error) => return refusal("disk", Err(error)),
@@ -326,7 +387,10 @@ impl Catalogs {
             blixard_hypervisor::DiskFormat::Qcow2 => format == DiskFormat::Qcow2,
         };
         let is_as_declared = is_format && facts.virtual_bytes == virtual_bytes;
-        Ok((!is_as_declared).then(|| "the disk does not match its entry in the catalog".to_owned()))
+        Ok(
+            (!is_as_declared)
+                .then(|| "the disk does not match its entry in the catalog".to_owned()),
+        )
     }
 
     /// Ends a pull. `reason` is its failure, or `None` when the image has been added.
@@ -337,7 +401,10 @@ impl Catalogs {
             self.failures().insert(image, reason);
             transfers.forget(image).await?;
         }
-        self.inner.pulls.change(|pulls| drop(pulls.remove(&image)), |_| ()).await?;
+        self.inner
+            .pulls
+            .change(|pulls| drop(pulls.remove(&image)), |_| ())
+            .await?;
         // Without the guard, the agent removes content that no image needs.
         self.guard_pulls();
         Ok(())
@@ -357,7 +424,9 @@ enum PullProgress {
 fn refusal(what: &str, inspected: Result<(), InspectError>) -> anyhow::Result<Option<String>> {
     match inspected {
         Ok(()) => Ok(None),
-        Err(InspectError::Refused { reason, .. }) => Ok(Some(format!("the {what} cannot be used: {reason}"))),
+        Err(InspectError::Refused { reason, .. }) => {
+            Ok(Some(format!("the {what} cannot be used: {reason}")))
+        }
         Err(error @ InspectError::Read { .. }) => Err(error.into()),
     }
 }
@@ -374,11 +443,33 @@ fn command(id: ImageId, pull: &Pull, mode: blixard_core::BootMode, me: NodeId) -
         wanted: Default::default(),
     };
     let change = Change::add_image(image, mode);
-    let content = [&id.0[..], &pull.asked_at.0.to_le_bytes(), &pull.by.0, pull.name.as_str().as_bytes()].concat();
-    let mut key = RequestKey { id: blixard_core::RequestId([0; 16]), content: blixard_core::ContentHash([0; 16]) };
-    blake3::Hasher::new().update(b"pull").update(&content).finalize_xof().fill(&mut key.id.0);
-    blake3::Hasher::new().update(b"of").update(&content).finalize_xof().fill(&mut key.content.0);
-    Command { request: Some(key), at: clock::now(), by: Actor::Client(pull.by), change }
+    let content = [
+        &id.0[..],
+        &pull.asked_at.0.to_le_bytes(),
+        &pull.by.0,
+        pull.name.as_str().as_bytes(),
+    ]
+    .concat();
+    let mut key = RequestKey {
+        id: blixard_core::RequestId([0; 16]),
+        content: blixard_core::ContentHash([0; 16]),
+    };
+    blake3::Hasher::new()
+        .update(b"pull")
+        .update(&content)
+        .finalize_xof()
+        .fill(&mut key.id.0);
+    blake3::Hasher::new()
+        .update(b"of")
+        .update(&content)
+        .finalize_xof()
+        .fill(&mut key.content.0);
+    Command {
+        request: Some(key),
+        at: clock::now(),
+        by: Actor::Client(pull.by),
+        change,
+    }
 }
 
 #[cfg(test)]
@@ -399,10 +490,22 @@ mod tests {
     async fn content_shared_with_another_image_is_registered_for_a_pulled_image() {
         let node = TestNode::start().await;
         let raft = testing::single_leader(&node.dir.join("raft"), &node.transport).await;
-        let (images, transport, key) = (node.images.clone(), node.transport.clone(), SecretKey::generate());
+        let (images, transport, key) = (
+            node.images.clone(),
+            node.transport.clone(),
+            SecretKey::generate(),
+        );
         let dir = node.dir.join("documents");
-        let documents = Documents::open(&dir, &key, transport.clone(), Arc::default()).await.unwrap();
-        let transfers = Transfers::open(&node.dir.join("pulled.json"), 1, images.clone(), Arc::default()).unwrap();
+        let documents = Documents::open(&dir, &key, transport.clone(), Arc::default())
+            .await
+            .unwrap();
+        let transfers = Transfers::open(
+            &node.dir.join("pulled.json"),
+            1,
+            images.clone(),
+            Arc::default(),
+        )
+        .unwrap();
         let agent = crate::agent::tests::agent(&node, raft.clone());
         let services = CatalogServices {
             raft,
@@ -416,18 +519,32 @@ mod tests {
         let catalogs = Catalogs::open(&node.dir.join("pulls.json"), services).unwrap();
         // The pull ends when the kernel is inspected, because the file is not a kernel.
         let blob = node.import(b"no kernel").await;
-        let kernel = Part { hash: blob.hash, bytes: blob.bytes };
+        let kernel = Part {
+            hash: blob.hash,
+            bytes: blob.bytes,
+        };
         let pull = Pull {
             catalog: "upstream".parse().unwrap(),
             published: "appliance".parse().unwrap(),
             name: "appliance".parse().unwrap(),
-            manifest: Manifest::Kernel { kernel, initrd: None, root: None, cmdline: String::new() },
+            manifest: Manifest::Kernel {
+                kernel,
+                initrd: None,
+                root: None,
+                cmdline: String::new(),
+            },
             by: EndpointId([1; 32]),
             asked_at: UnixMs(1),
         };
         let id = pull.manifest.id();
-        assert!(matches!(catalogs.check_pull(id, &pull).await, Ok(PullProgress::Failed(_))));
-        assert!(images.kept().contains(&id), "the content is removed together with the other image");
+        assert!(matches!(
+            catalogs.check_pull(id, &pull).await,
+            Ok(PullProgress::Failed(_))
+        ));
+        assert!(
+            images.kept().contains(&id),
+            "the content is removed together with the other image"
+        );
         documents.shutdown().await;
     }
 }

@@ -33,8 +33,13 @@ pub(crate) struct PublishedImage {
 impl PublishedImage {
     /// Decodes a record. Returns `None` when it is not valid.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let read: Self = serde_json::from_slice(bytes).ok().filter(|_| bytes.len() as u64 <= RECORD_BYTES_MAX)?;
-        let is_note_valid = read.note.as_ref().is_none_or(|note| note.chars().count() <= NOTE_CHARS_MAX);
+        let read: Self = serde_json::from_slice(bytes)
+            .ok()
+            .filter(|_| bytes.len() as u64 <= RECORD_BYTES_MAX)?;
+        let is_note_valid = read
+            .note
+            .as_ref()
+            .is_none_or(|note| note.chars().count() <= NOTE_CHARS_MAX);
         let is_manifest_valid = blixard_core::limits::manifest(&read.manifest).is_ok();
         (is_note_valid && is_manifest_valid).then_some(read)
     }
@@ -66,12 +71,30 @@ mod tests {
 
     #[test]
     fn a_record_round_trips_and_an_invalid_one_is_rejected() {
-        let manifest = blixard_blobs::testing::disk(Part { hash: BlobHash([1; 32]), bytes: 7 });
-        let image = PublishedImage { manifest, note: Some("of May".to_owned()) };
+        let manifest = blixard_blobs::testing::disk(Part {
+            hash: BlobHash([1; 32]),
+            bytes: 7,
+        });
+        let image = PublishedImage {
+            manifest,
+            note: Some("of May".to_owned()),
+        };
         assert_eq!(PublishedImage::decode(&image.encode()), Some(image.clone()));
-        let long = PublishedImage { note: Some("x".repeat(NOTE_CHARS_MAX + 1)), ..image.clone() };
-        let empty = blixard_blobs::testing::disk(Part { hash: BlobHash([1; 32]), bytes: 0 });
-        for odd in [long, PublishedImage { manifest: empty, note: None }] {
+        let long = PublishedImage {
+            note: Some("x".repeat(NOTE_CHARS_MAX + 1)),
+            ..image.clone()
+        };
+        let empty = blixard_blobs::testing::disk(Part {
+            hash: BlobHash([1; 32]),
+            bytes: 0,
+        });
+        for odd in [
+            long,
+            PublishedImage {
+                manifest: empty,
+                note: None,
+            },
+        ] {
             assert_eq!(PublishedImage::decode(&odd.encode()), None);
         }
         let padded = [image.encode(), vec![b' '; RECORD_BYTES_MAX as usize]].concat();

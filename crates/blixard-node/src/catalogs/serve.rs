@@ -30,23 +30,34 @@ impl Catalogs {
         let shown = timeout(SECRET_TIMEOUT, async {
             let (send, mut recv) = connection.accept_bi().await.ok()?;
             let send = reply_stream.insert(send);
-            let shown: [u8; SECRET_BYTES] = recv.read_to_end(SECRET_BYTES).await.ok()?.try_into().ok()?;
+            let shown: [u8; SECRET_BYTES] =
+                recv.read_to_end(SECRET_BYTES).await.ok()?.try_into().ok()?;
             if self.grants_access(&shown) {
                 send.write_all(OPENED).await.ok()?;
                 send.finish().ok()?;
             }
             Some(shown)
         });
-        let Some(secret) = shown.await.ok().flatten().filter(|shown| self.grants_access(shown)) else {
+        let Some(secret) = shown
+            .await
+            .ok()
+            .flatten()
+            .filter(|shown| self.grants_access(shown))
+        else {
             tracing::info!(peer = %peer.short(), "refused a request for published images: its secret is not valid");
             connection.close(REFUSED.into(), b"the ticket is not valid here");
             return;
         };
-        let (images, published) = (&self.inner.services.images, self.inner.published.subscribe());
+        let (images, published) = (
+            &self.inner.services.images,
+            self.inner.published.subscribe(),
+        );
         let is_published = {
             let catalogs = self.clone();
             // Checked for each request, because a ticket can be stopped and an image withdrawn during a connection.
-            move |hash: BlobHash| catalogs.grants_access(&secret) && published.borrow().contains(&hash)
+            move |hash: BlobHash| {
+                catalogs.grants_access(&secret) && published.borrow().contains(&hash)
+            }
         };
         images.serve_published(connection, is_published).await;
     }

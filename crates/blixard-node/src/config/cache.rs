@@ -14,6 +14,8 @@ pub struct CacheConfig {
 impl Default for CacheConfig {
     fn default() -> Self {
         // The other half is for the disks of vms.
-        Self { max: CacheMax::Percent(50) }
+        Self {
+            max: CacheMax::Percent(50),
+        }
     }
 }

@@ -30,14 +30,23 @@ pub struct LogsConfig {
 
 impl Default for LogsConfig {
     fn default() -> Self {
-        Self { max_mib: 128, forward: None, authorization_file: None, headers_file: None, unit: None }
+        Self {
+            max_mib: 128,
+            forward: None,
+            authorization_file: None,
+            headers_file: None,
+            unit: None,
+        }
     }
 }
 
 impl LogsConfig {
     pub(super) fn check(&self) -> anyhow::Result<()> {
         let (least, most) = SIZES_MIB.into_inner();
-        ensure!(SIZES_MIB.contains(&self.max_mib), "logs.max_mib must be between {least} and {most}");
+        ensure!(
+            SIZES_MIB.contains(&self.max_mib),
+            "logs.max_mib must be between {least} and {most}"
+        );
         self.collector().map(drop)
     }
 
@@ -45,17 +54,30 @@ impl LogsConfig {
     pub(crate) fn collector(&self) -> anyhow::Result<Option<Collector>> {
         const EXPECTED: &str = "logs.forward: expected syslog://HOST, syslog+tcp://HOST, loki+https://HOST or \
                                 otlp+https://HOST, each with an optional port";
-        let Some(text) = &self.forward else { return Ok(None) };
-        let (protocol, rest) =
-            text.split_once('+').filter(|(it, _)| ["loki", "otlp"].contains(it)).unwrap_or(("", text));
+        let Some(text) = &self.forward else {
+            return Ok(None);
+        };
+        let (protocol, rest) = text
+            .split_once('+')
+            .filter(|(it, _)| ["loki", "otlp"].contains(it))
+            .unwrap_or(("", text));
 
         // Settings appear in output and bug reports. A password with `/` makes the URL invalid.
         let url = Url::parse(rest).ok().filter(Url::has_host);
-        let has_secret = url.as_ref().map_or(rest.contains('@'), |url| url.authority().contains('@'));
-        ensure!(!has_secret, "logs.forward: write USER:PASSWORD into the file that logs.authorization_file names");
+        let has_secret = url
+            .as_ref()
+            .map_or(rest.contains('@'), |url| url.authority().contains('@'));
+        ensure!(
+            !has_secret,
+            "logs.forward: write USER:PASSWORD into the file that logs.authorization_file names"
+        );
 
         let url = url.context(EXPECTED)?;
-        let address = format!("{}:{}", url.host_str().unwrap_or_default(), url.port().unwrap_or(SYSLOG_PORT));
+        let address = format!(
+            "{}:{}",
+            url.host_str().unwrap_or_default(),
+            url.port().unwrap_or(SYSLOG_PORT)
+        );
         let is_http = matches!(url.scheme(), "http" | "https");
         Ok(Some(match (protocol, url.scheme()) {
             ("", "syslog") => Collector::SyslogUdp(address),
@@ -83,18 +105,44 @@ mod tests {
 
     #[test]
     fn collectors_get_their_usual_ports() {
-        let parse = |text: &str| LogsConfig { forward: Some(text.to_owned()), ..LogsConfig::default() }.collector();
+        let parse = |text: &str| {
+            LogsConfig {
+                forward: Some(text.to_owned()),
+                ..LogsConfig::default()
+            }
+            .collector()
+        };
         for (text, expected) in [
-            ("syslog://logs.example", Collector::SyslogUdp("logs.example:514".into())),
-            ("syslog+tcp://[::1]:601", Collector::SyslogTcp("[::1]:601".into())),
-            ("loki+http://logs:3100", Collector::Loki("http://logs:3100".parse().unwrap())),
-            ("otlp+https://logs/otlp/v1/logs", Collector::Otlp("https://logs/otlp/v1/logs".parse().unwrap())),
+            (
+                "syslog://logs.example",
+                Collector::SyslogUdp("logs.example:514".into()),
+            ),
+            (
+                "syslog+tcp://[::1]:601",
+                Collector::SyslogTcp("[::1]:601".into()),
+            ),
+            (
+                "loki+http://logs:3100",
+                Collector::Loki("http://logs:3100".parse().unwrap()),
+            ),
+            (
+                "otlp+https://logs/otlp/v1/logs",
+                Collector::Otlp("https://logs/otlp/v1/logs".parse().unwrap()),
+            ),
         ] {
             assert_eq!(parse(text).unwrap(), Some(expected));
         }
-        for text in ["logs.example", "https://logs", "loki+syslog://logs", "loki+https://u:secret/a@logs"] {
+        for text in [
+            "logs.example",
+            "https://logs",
+            "loki+syslog://logs",
+            "loki+https://u:secret/a@logs",
+        ] {
             let error = parse(text).unwrap_err().to_string();
-            assert!(error.starts_with("logs.forward: ") && !error.contains("secret"), "{error}");
+            assert!(
+                error.starts_with("logs.forward: ") && !error.contains("secret"),
+                "{error}"
+            );
         }
     }
 }

@@ -46,7 +46,10 @@ fn host_port(url: &str) -> anyhow::Result<(String, u16)> {
     });
     match found {
         Some(found) => Ok(found),
-        None => bail!("{:?} is not the URL of a relay, such as https://relay.example.org", Redacted(url)),
+        None => bail!(
+            "{:?} is not the URL of a relay, such as https://relay.example.org",
+            Redacted(url)
+        ),
     }
 }
 
@@ -62,9 +65,13 @@ impl RelayConfig {
             host_port(url)?;
         }
         if self.mode != RelayMode::Custom && !self.urls.is_empty() {
-            bail!("relay.urls is only used with relay.mode = \"custom\": set that mode, or remove relay.urls");
+            bail!(
+                "relay.urls is only used with relay.mode = \"custom\": set that mode, or remove relay.urls"
+            );
         }
-        let Some(serve) = &self.serve else { return Ok(()) };
+        let Some(serve) = &self.serve else {
+            return Ok(());
+        };
         if self.mode != RelayMode::Custom || !self.urls.is_empty() {
             bail!(
                 "relay.serve: a node that is a relay uses no other relays: remove relay.urls, and set relay.mode to \
@@ -88,19 +95,48 @@ mod tests {
 
     #[test]
     fn contradictory_relay_settings_are_rejected() {
-        let (some, own) = (vec!["https://relay.example".to_owned()], Some("http://192.0.2.1:3340".to_owned()));
+        let (some, own) = (
+            vec!["https://relay.example".to_owned()],
+            Some("http://192.0.2.1:3340".to_owned()),
+        );
         let config = |mode, urls: &[String], serve: &Option<String>| {
-            let config = RelayConfig { mode, urls: urls.to_vec(), serve: serve.clone() };
-            config.check().map(|()| config.port()).map_err(|error| error.to_string())
+            let config = RelayConfig {
+                mode,
+                urls: urls.to_vec(),
+                serve: serve.clone(),
+            };
+            config
+                .check()
+                .map(|()| config.port())
+                .map_err(|error| error.to_string())
         };
         assert_eq!(config(RelayMode::Custom, &some, &None), Ok(None));
         assert_eq!(config(RelayMode::Custom, &[], &own), Ok(Some(3340)));
-        assert_eq!(config(RelayMode::Custom, &[], &Some("http://relay.example".to_owned())), Ok(Some(80)));
+        assert_eq!(
+            config(
+                RelayMode::Custom,
+                &[],
+                &Some("http://relay.example".to_owned())
+            ),
+            Ok(Some(80))
+        );
         for mode in [RelayMode::Off, RelayMode::Default] {
             assert_eq!(config(mode, &[], &None), Ok(None));
-            assert!(config(mode, &some, &None).unwrap_err().contains("relay.mode"), "{mode:?}");
-            assert!(config(mode, &[], &own).unwrap_err().contains("relay.serve"), "{mode:?}");
+            assert!(
+                config(mode, &some, &None)
+                    .unwrap_err()
+                    .contains("relay.mode"),
+                "{mode:?}"
+            );
+            assert!(
+                config(mode, &[], &own).unwrap_err().contains("relay.serve"),
+                "{mode:?}"
+            );
         }
-        assert!(config(RelayMode::Custom, &some, &own).unwrap_err().contains("relay.urls"));
+        assert!(
+            config(RelayMode::Custom, &some, &own)
+                .unwrap_err()
+                .contains("relay.urls")
+        );
     }
 }

@@ -23,12 +23,22 @@ impl RouterSettings {
 
     pub(crate) fn exceptions(&self) -> anyhow::Result<Vec<SocketAddr>> {
         let expected = "router.allow: expected ADDRESS:PORT, as in 127.0.0.1:5432";
-        self.allow.iter().map(|text| text.parse().ok().context(expected)).collect()
+        self.allow
+            .iter()
+            .map(|text| text.parse().ok().context(expected))
+            .collect()
     }
 
     pub(crate) fn resolver_addresses(&self) -> anyhow::Result<Vec<SocketAddr>> {
-        let parse = |text: &String| text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, 53))).ok();
+        let parse = |text: &String| {
+            text.parse()
+                .or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, 53)))
+                .ok()
+        };
         let expected = "router.resolvers: expected ADDRESS or ADDRESS:PORT, as in 192.168.1.1";
-        self.resolvers.iter().map(|text| parse(text).context(expected)).collect()
+        self.resolvers
+            .iter()
+            .map(|text| parse(text).context(expected))
+            .collect()
     }
 }

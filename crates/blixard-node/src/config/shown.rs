@@ -10,18 +10,34 @@ use blixard_runtime::secret::without_tickets;
 impl Layers {
     /// Returns the settings whose values have the wrong form, each with its origin and the error.
     pub(super) fn invalid_settings(&self, all: &toml::de::Error) -> String {
-        let given = self.values.iter().filter(|(_, (_, origin))| *origin != Origin::Default);
+        let given = self
+            .values
+            .iter()
+            .filter(|(_, (_, origin))| *origin != Origin::Default);
         let invalid = given.filter_map(|(key, (value, origin))| {
             let mut alone = Self::defaults();
-            alone.values.insert("id", (Redacted(Value::Integer(1)), Origin::Default));
+            alone
+                .values
+                .insert("id", (Redacted(Value::Integer(1)), Origin::Default));
             alone.values.insert(key, (value.clone(), Origin::Default));
             let error = Value::Table(alone.table()).try_into::<NodeConfig>().err()?;
             // The value of `join` is a ticket. Its error describes the form, so the value is not needed.
-            let value = if *key == "join" { String::new() } else { format!(" = {value}") };
-            Some(format!("{key}{value} from {origin}: {}", error.message().trim_end()))
+            let value = if *key == "join" {
+                String::new()
+            } else {
+                format!(" = {value}")
+            };
+            Some(format!(
+                "{key}{value} from {origin}: {}",
+                error.message().trim_end()
+            ))
         });
         let invalid: Vec<String> = invalid.collect();
-        let text = if invalid.is_empty() { all.message().to_owned() } else { invalid.join("; ") };
+        let text = if invalid.is_empty() {
+            all.message().to_owned()
+        } else {
+            invalid.join("; ")
+        };
         without_tickets(&text)
     }
 }
@@ -29,7 +45,10 @@ impl Layers {
 /// Shows everything but tickets, which hold secrets. `join` is hidden even if it is no valid ticket.
 impl fmt::Debug for NodeConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let shown = Self { join: self.join.as_ref().map(|_| "a ticket".to_owned()), ..self.clone() };
+        let shown = Self {
+            join: self.join.as_ref().map(|_| "a ticket".to_owned()),
+            ..self.clone()
+        };
         let table = toml::Table::try_from(&shown).map_err(|_| fmt::Error)?;
         write!(f, "NodeConfig({:?})", Redacted(table))
     }
@@ -38,7 +57,9 @@ impl fmt::Debug for NodeConfig {
 /// Shows the settings and their origins, without the values, which may be secret.
 impl fmt::Debug for Layers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_map().entries(self.effective().map(|(key, _, origin)| (key, origin))).finish()
+        f.debug_map()
+            .entries(self.effective().map(|(key, _, origin)| (key, origin)))
+            .finish()
     }
 }
 
@@ -54,12 +75,18 @@ mod tests {
         let ticket = format!("blixard{}", "a2b3c4d5".repeat(12));
         let path = Path::new("blixard.toml");
         let error = |text: &str| {
-            let error = Layers::defaults().text(text, path).and_then(|layers| layers.config()).unwrap_err();
+            let error = Layers::defaults()
+                .text(text, path)
+                .and_then(|layers| layers.config())
+                .unwrap_err();
             format!("{error:#} {error:?}")
         };
-        let wrong_peers = error(&format!("id = 1\njoin = '{ticket}'\npeers = '127.0.0.1:21001'"));
+        let wrong_peers = error(&format!(
+            "id = 1\njoin = '{ticket}'\npeers = '127.0.0.1:21001'"
+        ));
         assert!(
-            wrong_peers.contains("peers = \"127.0.0.1:21001\" from file blixard.toml: invalid type"),
+            wrong_peers
+                .contains("peers = \"127.0.0.1:21001\" from file blixard.toml: invalid type"),
             "{wrong_peers}"
         );
         assert!(!wrong_peers.contains("join"), "{wrong_peers}");
@@ -73,8 +100,18 @@ mod tests {
         let both = format!("id = 1\njoin = '{ticket}'\npeers = ['{ticket}']");
         let layers = Layers::defaults().text(&both, path).unwrap();
         let debug = format!("{layers:?} {:?}", layers.config().unwrap());
-        assert!(debug.contains("join") && debug.contains("heartbeat_ms"), "{debug}");
-        for text in [wrong_peers, in_its_place, cut_off, unknown, not_a_number, debug] {
+        assert!(
+            debug.contains("join") && debug.contains("heartbeat_ms"),
+            "{debug}"
+        );
+        for text in [
+            wrong_peers,
+            in_its_place,
+            cut_off,
+            unknown,
+            not_a_number,
+            debug,
+        ] {
             assert!(!text.contains("a2b3c4d5"), "{text}");
         }
     }

@@ -32,13 +32,24 @@ fn pasted_character(line: &str) -> Option<String> {
                 quote = Some(c);
                 continue;
             }
-            '\u{a0}' | '\u{2007}' | '\u{202f}' => ("a no-break space", "replace it with a plain space"),
-            '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => ("an invisible character", "remove it"),
-            '\u{2018}'..='\u{201f}' | '\u{ab}' | '\u{bb}' => ("a typographic quote", "replace it with \""),
-            _ if c.is_whitespace() && !c.is_ascii() => ("an unusual space", "replace it with a plain space"),
+            '\u{a0}' | '\u{2007}' | '\u{202f}' => {
+                ("a no-break space", "replace it with a plain space")
+            }
+            '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => {
+                ("an invisible character", "remove it")
+            }
+            '\u{2018}'..='\u{201f}' | '\u{ab}' | '\u{bb}' => {
+                ("a typographic quote", "replace it with \"")
+            }
+            _ if c.is_whitespace() && !c.is_ascii() => {
+                ("an unusual space", "replace it with a plain space")
+            }
             _ => continue,
         };
-        return Some(format!("column {column} has {name} (U+{:04X}): {remedy}", u32::from(c)));
+        return Some(format!(
+            "column {column} has {name} (U+{:04X}): {remedy}",
+            u32::from(c)
+        ));
     }
     None
 }

@@ -22,10 +22,17 @@ pub(super) fn parse(kind: Kind, text: &str) -> anyhow::Result<Value> {
     let safe = Redacted(text);
     // Docker passes on the quotes of its environment files.
     let bare = text.trim().trim_matches(['"', '\'']);
-    let items = || text.split(',').map(str::trim).filter(|item| !item.is_empty());
+    let items = || {
+        text.split(',')
+            .map(str::trim)
+            .filter(|item| !item.is_empty())
+    };
     Ok(match kind {
         Kind::Text => Value::String(text.to_owned()),
-        Kind::Number => Value::Integer(bare.parse().with_context(|| format!("{safe:?} is not a whole number"))?),
+        Kind::Number => Value::Integer(
+            bare.parse()
+                .with_context(|| format!("{safe:?} is not a whole number"))?,
+        ),
         Kind::Switch => match bare.to_ascii_lowercase().as_str() {
             "true" | "1" | "yes" | "on" => Value::Boolean(true),
             "false" | "0" | "no" | "off" => Value::Boolean(false),
@@ -37,10 +44,20 @@ pub(super) fn parse(kind: Kind, text: &str) -> anyhow::Result<Value> {
             for item in items() {
                 let invalid = || format!("{:?} is not of the form KEY=VALUE", Redacted(item));
                 let (key, value) = item.split_once('=').with_context(invalid)?;
-                if value.split_whitespace().skip(1).any(|word| word.contains('=')) {
-                    bail!("{:?} has several pairs: separate them with commas", Redacted(item));
+                if value
+                    .split_whitespace()
+                    .skip(1)
+                    .any(|word| word.contains('='))
+                {
+                    bail!(
+                        "{:?} has several pairs: separate them with commas",
+                        Redacted(item)
+                    );
                 }
-                table.insert(key.trim().to_owned(), Value::String(value.trim().to_owned()));
+                table.insert(
+                    key.trim().to_owned(),
+                    Value::String(value.trim().to_owned()),
+                );
             }
             Value::Table(table)
         }

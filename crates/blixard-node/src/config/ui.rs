@@ -23,15 +23,27 @@ pub struct UiConfig {
 
 impl UiConfig {
     pub(super) fn check(&self) -> anyhow::Result<()> {
-        let is_plain = |url: Url| url.as_str() == format!("{}/", url.origin().ascii_serialization());
-        let is_origin = |text: &String| text.starts_with("https://") && Url::parse(text).is_ok_and(is_plain);
-        ensure!(self.url.iter().all(is_origin), "ui.url: expected https://HOST or https://HOST:PORT, without a path");
-        ensure!(self.certificate.is_some() == self.key.is_some(), "set both ui.certificate and ui.key, or neither");
+        let is_plain =
+            |url: Url| url.as_str() == format!("{}/", url.origin().ascii_serialization());
+        let is_origin =
+            |text: &String| text.starts_with("https://") && Url::parse(text).is_ok_and(is_plain);
+        ensure!(
+            self.url.iter().all(is_origin),
+            "ui.url: expected https://HOST or https://HOST:PORT, without a path"
+        );
+        ensure!(
+            self.certificate.is_some() == self.key.is_some(),
+            "set both ui.certificate and ui.key, or neither"
+        );
         self.address().map(drop)
     }
 
     pub(crate) fn address(&self) -> anyhow::Result<Option<SocketAddr>> {
-        let parse = |text: &String| text.parse().ok().context("ui.listen: expected ADDRESS:PORT, as in 0.0.0.0:8443");
+        let parse = |text: &String| {
+            text.parse()
+                .ok()
+                .context("ui.listen: expected ADDRESS:PORT, as in 0.0.0.0:8443")
+        };
         self.listen.as_ref().map(parse).transpose()
     }
 }

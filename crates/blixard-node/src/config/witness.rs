@@ -12,8 +12,14 @@ impl NodeConfig {
 
     pub(super) fn check_witness(&self) -> anyhow::Result<()> {
         let capacity = &self.capacity;
-        if self.witness && [capacity.vcpus, capacity.memory_mib, capacity.disk_mib].iter().any(Option::is_some) {
-            bail!("witness: a witness runs no vms: remove capacity.vcpus, capacity.memory_mib and capacity.disk_mib");
+        if self.witness
+            && [capacity.vcpus, capacity.memory_mib, capacity.disk_mib]
+                .iter()
+                .any(Option::is_some)
+        {
+            bail!(
+                "witness: a witness runs no vms: remove capacity.vcpus, capacity.memory_mib and capacity.disk_mib"
+            );
         }
         Ok(())
     }

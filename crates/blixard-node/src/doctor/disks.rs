@@ -56,7 +56,9 @@ impl Disks {
             Finding::warning(
                 "backups",
                 format!("the last backup of VM {name} has failed: {reason}"),
-                format!("remove the cause; `blixard backup create {name}` then tries again at once"),
+                format!(
+                    "remove the cause; `blixard backup create {name}` then tries again at once"
+                ),
             )
         });
         let few = self.few_replicas.iter().map(|name| {
@@ -71,7 +73,10 @@ impl Disks {
             Finding::warning(
                 "replicas",
                 format!("the replica of {name} on node {node} has fallen behind"),
-                format!("`blixard {kind} status {}` shows its age and the cause", name.as_str()),
+                format!(
+                    "`blixard {kind} status {}` shows its age and the cause",
+                    name.as_str()
+                ),
             )
         });
 
@@ -79,8 +84,20 @@ impl Disks {
         let names: Vec<String> = self.single_copies.iter().map(ToString::to_string).collect();
         let single = (!names.is_empty()).then(|| {
             let advice = "`blixard vm set` makes copies with --replicas or --backup";
-            Finding::ok("backups", format!("only this node has the data of {}; {advice}", names.join(", ")))
+            Finding::ok(
+                "backups",
+                format!(
+                    "only this node has the data of {}; {advice}",
+                    names.join(", ")
+                ),
+            )
         });
-        missing.chain(duties).chain(strays).chain(failed).chain(few).chain(behind).chain(single)
+        missing
+            .chain(duties)
+            .chain(strays)
+            .chain(failed)
+            .chain(few)
+            .chain(behind)
+            .chain(single)
     }
 }

@@ -37,14 +37,19 @@ impl Group {
         let advice = "start the missing voters: `blixard cluster status --stale` names them";
         let quorum = match self.reachable {
             None => Finding::failure("quorum", &self.margin, advice),
-            Some(reachable) if reachable < majority => Finding::failure("quorum", &self.margin, advice),
+            Some(reachable) if reachable < majority => {
+                Finding::failure("quorum", &self.margin, advice)
+            }
             Some(reachable) if reachable == majority && self.voters > 1 => {
                 Finding::warning("quorum", &self.margin, advice)
             }
             Some(_) => Finding::ok("quorum", &self.margin),
         };
         let elections = match self.elections {
-            0..=ELECTIONS_NORMAL_MAX => Finding::ok("elections", format!("{} within the last hour", self.elections)),
+            0..=ELECTIONS_NORMAL_MAX => Finding::ok(
+                "elections",
+                format!("{} within the last hour", self.elections),
+            ),
             many => Finding::warning(
                 "elections",
                 format!("{many} within the last hour: the leader changes too often"),
@@ -52,16 +57,23 @@ impl Group {
                  raft.election_min_ms and raft.election_max_ms",
             ),
         };
-        let behind = self.lag.iter().filter(|(_, entries)| *entries > LAG_ENTRIES_MAX).map(|(node, entries)| {
-            Finding::warning(
-                "lag",
-                format!("the log of node {node} is {entries} entries behind"),
-                format!("find the cause: `blixard doctor --node {node}`"),
-            )
-        });
+        let behind = self
+            .lag
+            .iter()
+            .filter(|(_, entries)| *entries > LAG_ENTRIES_MAX)
+            .map(|(node, entries)| {
+                Finding::warning(
+                    "lag",
+                    format!("the log of node {node} is {entries} entries behind"),
+                    format!("find the cause: `blixard doctor --node {node}`"),
+                )
+            });
         let mut behind: Vec<Finding> = behind.collect();
         if behind.is_empty() && !self.lag.is_empty() {
-            behind.push(Finding::ok("lag", "the logs of all nodes are almost up to date"));
+            behind.push(Finding::ok(
+                "lag",
+                "the logs of all nodes are almost up to date",
+            ));
         }
         [quorum, elections].into_iter().chain(behind).collect()
     }
@@ -82,7 +94,12 @@ impl KeyConflict {
     pub(super) fn finding(&self, ago: Duration) -> Option<Finding> {
         let at = |addresses: &[SocketAddr]| match addresses {
             [] => "an unknown address".to_owned(),
-            some => some.iter().take(ADDRESSES_SHOWN).map(ToString::to_string).collect::<Vec<_>>().join(" or "),
+            some => some
+                .iter()
+                .take(ADDRESSES_SHOWN)
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join(" or "),
         };
         let says = format!(
             "node {} runs at {}, and a second process with its key, at {}, was rejected {} min ago",
@@ -107,7 +124,10 @@ pub(crate) struct Transfer {
 
 pub(super) fn transfers(stuck: &[Transfer]) -> Vec<Finding> {
     if stuck.is_empty() {
-        return vec![Finding::ok("transfers", "no transfer to this node is stuck")];
+        return vec![Finding::ok(
+            "transfers",
+            "no transfer to this node is stuck",
+        )];
     }
     let finding = |Transfer { image, failure }: &Transfer| match failure {
         Some(why) => Finding::warning(
@@ -133,29 +153,85 @@ mod tests {
 
     #[test]
     fn problems_of_the_group_are_found() {
-        let sound =
-            Group { margin: "3 of 3".into(), voters: 3, reachable: Some(3), elections: 1, lag: vec![(NodeId(2), 3)] };
+        let sound = Group {
+            margin: "3 of 3".into(),
+            voters: 3,
+            reachable: Some(3),
+            elections: 1,
+            lag: vec![(NodeId(2), 3)],
+        };
         let faults = |group: &Group| {
-            let bad = group.findings().into_iter().filter(|finding| finding.severity != Severity::Ok);
-            bad.map(|finding| (finding.about, finding.severity)).collect::<Vec<_>>()
+            let bad = group
+                .findings()
+                .into_iter()
+                .filter(|finding| finding.severity != Severity::Ok);
+            bad.map(|finding| (finding.about, finding.severity))
+                .collect::<Vec<_>>()
         };
         let is = |about: &str, severity| vec![(about.to_owned(), severity)];
         assert_eq!(faults(&sound), []);
-        assert_eq!(faults(&Group { voters: 1, reachable: Some(1), ..sound.clone() }), [], "a single voter is normal");
-        assert_eq!(faults(&Group { reachable: Some(2), ..sound.clone() }), is("quorum", Severity::Warning));
-        assert_eq!(faults(&Group { reachable: Some(1), ..sound.clone() }), is("quorum", Severity::Failure));
-        assert_eq!(faults(&Group { reachable: None, ..sound.clone() }), is("quorum", Severity::Failure));
-        assert_eq!(faults(&Group { elections: 40, ..sound.clone() }), is("elections", Severity::Warning));
-        assert_eq!(faults(&Group { lag: vec![(NodeId(2), 5000)], ..sound }), is("lag", Severity::Warning));
+        assert_eq!(
+            faults(&Group {
+                voters: 1,
+                reachable: Some(1),
+                ..sound.clone()
+            }),
+            [],
+            "a single voter is normal"
+        );
+        assert_eq!(
+            faults(&Group {
+                reachable: Some(2),
+                ..sound.clone()
+            }),
+            is("quorum", Severity::Warning)
+        );
+        assert_eq!(
+            faults(&Group {
+                reachable: Some(1),
+                ..sound.clone()
+            }),
+            is("quorum", Severity::Failure)
+        );
+        assert_eq!(
+            faults(&Group {
+                reachable: None,
+                ..sound.clone()
+            }),
+            is("quorum", Severity::Failure)
+        );
+        assert_eq!(
+            faults(&Group {
+                elections: 40,
+                ..sound.clone()
+            }),
+            is("elections", Severity::Warning)
+        );
+        assert_eq!(
+            faults(&Group {
+                lag: vec![(NodeId(2), 5000)],
+                ..sound
+            }),
+            is("lag", Severity::Warning)
+        );
     }
 
     #[test]
     fn a_key_conflict_is_reported_for_an_hour() {
-        let conflict = KeyConflict { node: NodeId(3), answering: vec![], refused: vec![([10, 0, 0, 9], 7003).into()] };
-        let finding = conflict.finding(Duration::from_secs(300)).expect("it is recent");
+        let conflict = KeyConflict {
+            node: NodeId(3),
+            answering: vec![],
+            refused: vec![([10, 0, 0, 9], 7003).into()],
+        };
+        let finding = conflict
+            .finding(Duration::from_secs(300))
+            .expect("it is recent");
         let says = "node 3 runs at an unknown address, and a second process with its key, at 10.0.0.9:7003, was \
                     rejected 5 min ago";
-        assert_eq!((finding.severity, finding.says.as_str()), (Severity::Warning, says));
+        assert_eq!(
+            (finding.severity, finding.says.as_str()),
+            (Severity::Warning, says)
+        );
         assert_eq!(conflict.finding(Duration::from_secs(4000)), None);
     }
 
@@ -163,13 +239,25 @@ mod tests {
     fn stuck_transfers_are_reported_with_their_reasons() {
         assert_eq!(transfers(&[])[0].severity, Severity::Ok);
         let stuck = [
-            Transfer { image: "debian".into(), failure: Some("no source answers".into()) },
-            Transfer { image: "tiny".into(), failure: None },
+            Transfer {
+                image: "debian".into(),
+                failure: Some("no source answers".into()),
+            },
+            Transfer {
+                image: "tiny".into(),
+                failure: None,
+            },
         ];
-        let says: Vec<String> = transfers(&stuck).into_iter().map(|finding| finding.says).collect();
+        let says: Vec<String> = transfers(&stuck)
+            .into_iter()
+            .map(|finding| finding.says)
+            .collect();
         assert_eq!(
             says,
-            ["the transfer of image debian fails: no source answers", "the transfer of image tiny is paused"]
+            [
+                "the transfer of image debian fails: no source answers",
+                "the transfer of image tiny is paused"
+            ]
         );
     }
 }

@@ -53,12 +53,18 @@ impl Host {
         Self {
             missing_qemu: None,
             kvm: guard.map(blixard_hypervisor::probe_kvm),
-            limits: guard
-                .filter(|_| is_node)
-                .map(|_| blixard_hypervisor::probe_limits().map_err(|why| (why, blixard_hypervisor::limits_advice()))),
+            limits: guard.filter(|_| is_node).map(|_| {
+                blixard_hypervisor::probe_limits()
+                    .map_err(|why| (why, blixard_hypervisor::limits_advice()))
+            }),
             flush: flush_time(data_dir).map_err(|error| error.to_string()),
-            space: sizes.map(|host| (host.disk_free_bytes, host.disk_bytes)).map_err(|error| error.to_string()),
-            open_files_max: is_node.then(|| getrlimit(Resource::RLIMIT_NOFILE).ok()).flatten().map(|(soft, _)| soft),
+            space: sizes
+                .map(|host| (host.disk_free_bytes, host.disk_bytes))
+                .map_err(|error| error.to_string()),
+            open_files_max: is_node
+                .then(|| getrlimit(Resource::RLIMIT_NOFILE).ok())
+                .flatten()
+                .map(|(soft, _)| soft),
         }
     }
 
@@ -69,7 +75,10 @@ impl Host {
         found.extend(self.missing_qemu.as_ref().map(|program| {
             Finding::warning(
                 "qemu",
-                format!("no guest can start here: there is no {} on this host", program.display()),
+                format!(
+                    "no guest can start here: there is no {} on this host",
+                    program.display()
+                ),
                 "install QEMU, or correct the setting `qemu`",
             )
         }));
@@ -83,10 +92,15 @@ impl Host {
             ),
         }));
         found.extend(self.limits.as_ref().map(|limits| match limits {
-            Ok(()) => Finding::ok("limits", "VMs that start here get limits for memory and processors"),
-            Err((why, advice)) => {
-                Finding::warning("limits", format!("memory and processors of VMs are not limited: {why}"), *advice)
-            }
+            Ok(()) => Finding::ok(
+                "limits",
+                "VMs that start here get limits for memory and processors",
+            ),
+            Err((why, advice)) => Finding::warning(
+                "limits",
+                format!("memory and processors of VMs are not limited: {why}"),
+                *advice,
+            ),
         }));
         found.push(self.space_finding());
         found.push(self.flush_finding());
@@ -110,10 +124,15 @@ impl Host {
                 "mount its disk, or name another folder with --data-dir",
             ),
             Ok((free, size)) => {
-                let says =
-                    format!("{} MiB of {} MiB are free on the disk of the data directory", free >> 20, size >> 20);
+                let says = format!(
+                    "{} MiB of {} MiB are free on the disk of the data directory",
+                    free >> 20,
+                    size >> 20
+                );
                 match free {
-                    0..FREE_BYTES_MIN => Finding::failure("space", format!("the disk is full: {says}"), advice),
+                    0..FREE_BYTES_MIN => {
+                        Finding::failure("space", format!("the disk is full: {says}"), advice)
+                    }
                     0..FREE_BYTES_LOW => Finding::warning("space", says, advice),
                     _ => Finding::ok("space", says),
                 }
@@ -122,8 +141,7 @@ impl Host {
     }
 
     fn flush_finding(&self) -> Finding {
-        let advice =
-            "writes of the cluster wait for flushes: use a faster disk, or stop other programs that write to this one";
+        let advice = "writes of the cluster wait for flushes: use a faster disk, or stop other programs that write to this one";
         match &self.flush {
             Err(why) => Finding::failure(
                 "disk",
@@ -132,7 +150,11 @@ impl Host {
             ),
             Ok(time) => {
                 let tenths = time.as_micros() / 100;
-                let says = format!("99 of 100 flushes of the disk take at most {}.{} ms", tenths / 10, tenths % 10);
+                let says = format!(
+                    "99 of 100 flushes of the disk take at most {}.{} ms",
+                    tenths / 10,
+                    tenths % 10
+                );
                 match time {
                     time if *time >= FLUSH_TOO_SLOW => {
                         Finding::failure("disk", format!("{says}: this causes elections"), advice)
@@ -155,7 +177,10 @@ fn flush_time(dir: &Path) -> io::Result<Duration> {
     let mut number = [0; 8];
     getrandom::fill(&mut number).map_err(io::Error::other)?;
     let path = dir.join(format!("flush-{:016x}", u64::from_le_bytes(number)));
-    let mut file = OpenOptions::new().write(true).create_new(true).open(&path)?;
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .open(&path)?;
     // The kernel deletes the unlinked file when this process ends, however it ends.
     std::fs::remove_file(&path)?;
     let (begun, mut times) = (Instant::now(), Vec::with_capacity(FLUSHES));
@@ -192,8 +217,14 @@ mod tests {
 
     /// Returns the findings that are not ok.
     fn faults(host: &Host) -> Vec<(String, Severity)> {
-        let findings = host.findings().into_iter().filter(|finding| finding.severity != Severity::Ok);
-        findings.inspect(|finding| assert!(finding.advice.is_some())).map(|f| (f.about, f.severity)).collect()
+        let findings = host
+            .findings()
+            .into_iter()
+            .filter(|finding| finding.severity != Severity::Ok);
+        findings
+            .inspect(|finding| assert!(finding.advice.is_some()))
+            .map(|f| (f.about, f.severity))
+            .collect()
     }
 
     #[test]
@@ -201,14 +232,70 @@ mod tests {
         use Severity::{Failure, Warning};
         assert_eq!(faults(&fine()), []);
         let broken = [
-            (Host { kvm: Some(Err("open /dev/kvm: no such file".into())), ..fine() }, "kvm", Warning),
-            (Host { limits: Some(Err(("no control group".into(), "delegate one"))), ..fine() }, "limits", Warning),
-            (Host { space: Ok((1 << 20, 400 << 20)), ..fine() }, "space", Failure),
-            (Host { space: Ok((500 << 20, 400 << 30)), ..fine() }, "space", Warning),
-            (Host { flush: Ok(Duration::from_millis(80)), ..fine() }, "disk", Warning),
-            (Host { flush: Ok(Duration::from_secs(1)), ..fine() }, "disk", Failure),
-            (Host { flush: Err("No space left on device".into()), ..fine() }, "disk", Failure),
-            (Host { open_files_max: Some(1024), ..fine() }, "files", Warning),
+            (
+                Host {
+                    kvm: Some(Err("open /dev/kvm: no such file".into())),
+                    ..fine()
+                },
+                "kvm",
+                Warning,
+            ),
+            (
+                Host {
+                    limits: Some(Err(("no control group".into(), "delegate one"))),
+                    ..fine()
+                },
+                "limits",
+                Warning,
+            ),
+            (
+                Host {
+                    space: Ok((1 << 20, 400 << 20)),
+                    ..fine()
+                },
+                "space",
+                Failure,
+            ),
+            (
+                Host {
+                    space: Ok((500 << 20, 400 << 30)),
+                    ..fine()
+                },
+                "space",
+                Warning,
+            ),
+            (
+                Host {
+                    flush: Ok(Duration::from_millis(80)),
+                    ..fine()
+                },
+                "disk",
+                Warning,
+            ),
+            (
+                Host {
+                    flush: Ok(Duration::from_secs(1)),
+                    ..fine()
+                },
+                "disk",
+                Failure,
+            ),
+            (
+                Host {
+                    flush: Err("No space left on device".into()),
+                    ..fine()
+                },
+                "disk",
+                Failure,
+            ),
+            (
+                Host {
+                    open_files_max: Some(1024),
+                    ..fine()
+                },
+                "files",
+                Warning,
+            ),
         ];
         for (host, about, severity) in broken {
             assert_eq!(faults(&host), [(about.to_owned(), severity)]);

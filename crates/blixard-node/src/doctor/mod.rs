@@ -56,7 +56,12 @@ pub(crate) fn evaluate(facts: &Facts) -> Vec<Finding> {
     findings.extend(facts.net.findings());
     findings.extend(facts.net.peers.iter().map(Peer::finding));
     findings.extend(facts.group.findings());
-    findings.extend(facts.key_conflict.iter().filter_map(|(conflict, ago)| conflict.finding(*ago)));
+    findings.extend(
+        facts
+            .key_conflict
+            .iter()
+            .filter_map(|(conflict, ago)| conflict.finding(*ago)),
+    );
     findings.extend(group::transfers(&facts.transfers));
     findings
 }

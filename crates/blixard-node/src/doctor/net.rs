@@ -46,7 +46,11 @@ pub(crate) struct Peer {
 
 impl Peer {
     fn is_direct(&self) -> bool {
-        self.silent.is_none() && matches!(self.path, PathKind::Lan | PathKind::DirectV6 | PathKind::DirectV4)
+        self.silent.is_none()
+            && matches!(
+                self.path,
+                PathKind::Lan | PathKind::DirectV6 | PathKind::DirectV4
+            )
     }
 
     pub(super) fn finding(&self) -> Finding {
@@ -57,8 +61,9 @@ impl Peer {
                 let advice = "allow UDP between the two hosts, in both directions";
                 return Finding::failure("peer", format!("{says}; its TCP port answers"), advice);
             }
-            let advice =
-                format!("check that it runs; if it is lost for good, remove it: `blixard cluster remove {node}`");
+            let advice = format!(
+                "check that it runs; if it is lost for good, remove it: `blixard cluster remove {node}`"
+            );
             return if self.votes {
                 Finding::failure("peer", says, advice)
             } else {
@@ -71,7 +76,10 @@ impl Peer {
             format!(", {}.{} ms", tenths / 10, tenths % 10)
         });
         let mut says = format!("node {node}: {path}{}", time.unwrap_or_default());
-        if let Some(lost) = self.lost_permille.filter(|lost| *lost >= LOST_PERMILLE_HIGH) {
+        if let Some(lost) = self
+            .lost_permille
+            .filter(|lost| *lost >= LOST_PERMILLE_HIGH)
+        {
             says += &format!(", and {}% of the packets are lost", lost / 10);
             let advice = "check for a bad cable, a weak radio signal or a saturated link; `blixard transfer limit` slows \
                           image transfers down";
@@ -99,32 +107,53 @@ impl Net {
 
     fn udp(&self) -> Finding {
         let direct = self.peers.iter().filter(|peer| peer.is_direct()).count();
-        let of = format!("of {} other nodes, {direct} are reached directly", self.peers.len());
-        let only_tcp = self.peers.iter().filter(|peer| peer.silent.is_some() && peer.answers_tcp).count();
+        let of = format!(
+            "of {} other nodes, {direct} are reached directly",
+            self.peers.len()
+        );
+        let only_tcp = self
+            .peers
+            .iter()
+            .filter(|peer| peer.silent.is_some() && peer.answers_tcp)
+            .count();
         let advice = "allow UDP to and from this host at the port of --bind: a firewall on the host, at the provider or in \
                       between drops it";
         match (direct, only_tcp, self.survey.udp_to_relays) {
             (1.., ..) => Finding::ok("udp", format!("UDP works in both directions: {of}")),
             (0, 1.., _) => Finding::failure(
                 "udp",
-                format!("UDP is blocked: {only_tcp} nodes answer at their TCP ports, and none over UDP"),
+                format!(
+                    "UDP is blocked: {only_tcp} nodes answer at their TCP ports, and none over UDP"
+                ),
                 advice,
             ),
             (0, 0, Some(false)) => {
                 let advice = "allow UDP from this host to port 7842 of the relay: relays with a certificate use it to \
                               report the public address of this host";
-                Finding::warning("udp", "no relay answers over UDP: it is blocked here, or at the relay", advice)
+                Finding::warning(
+                    "udp",
+                    "no relay answers over UDP: it is blocked here, or at the relay",
+                    advice,
+                )
             }
             (0, 0, Some(true)) => Finding::ok("udp", format!("UDP to relays works; {of}")),
-            (0, 0, None) if self.peers.is_empty() => {
-                Finding::ok("udp", "UDP was not tested: there is no other node and no relay")
+            (0, 0, None) if self.peers.is_empty() => Finding::ok(
+                "udp",
+                "UDP was not tested: there is no other node and no relay",
+            ),
+            (0, 0, None) => {
+                Finding::warning("udp", format!("no node answers over UDP: {of}"), advice)
             }
-            (0, 0, None) => Finding::warning("udp", format!("no node answers over UDP: {of}"), advice),
         }
     }
 
     fn nat(&self) -> Finding {
-        let Survey { seen, has_many_ports, own, .. } = &self.survey;
+        let Survey {
+            seen,
+            has_many_ports,
+            own,
+            ..
+        } = &self.survey;
         let port = own.first().map_or(0, SocketAddr::port);
         match (seen.first(), has_many_ports) {
             (_, true) if self.has_open_port() => Finding::ok(
@@ -134,7 +163,9 @@ impl Net {
             (_, true) => Finding::warning(
                 "nat",
                 "this host is behind a symmetric NAT: only nodes with a public address are reached directly",
-                format!("turn on UPnP or NAT-PMP in the router, or forward its UDP port {port} to this host"),
+                format!(
+                    "turn on UPnP or NAT-PMP in the router, or forward its UDP port {port} to this host"
+                ),
             ),
             (Some(outside), false) => Finding::ok(
                 "nat",
@@ -142,14 +173,18 @@ impl Net {
                     "this host is behind a NAT that keeps its port, and is seen at {outside}: others reach it directly"
                 ),
             ),
-            (None, false) if !self.peers.iter().any(Peer::is_direct) => {
-                Finding::ok("nat", "NAT was not tested: no other node is reached directly")
-            }
+            (None, false) if !self.peers.iter().any(Peer::is_direct) => Finding::ok(
+                "nat",
+                "NAT was not tested: no other node is reached directly",
+            ),
             (None, false) if own.iter().all(|address| is_private(address.ip())) => Finding::ok(
                 "nat",
                 "other nodes see this host at its own address, which is not public: there is no NAT between them",
             ),
-            (None, false) => Finding::ok("nat", "other nodes see this host at its own address: there is no NAT"),
+            (None, false) => Finding::ok(
+                "nat",
+                "other nodes see this host at its own address: there is no NAT",
+            ),
         }
     }
 
@@ -162,9 +197,15 @@ impl Net {
         let says = match self.survey.mapping {
             PortMapping::Off => "off: enable_port_mapping is off".to_owned(),
             PortMapping::Needless => "not needed: the node is behind no router".to_owned(),
-            PortMapping::Refused => "none: no router opens a port with PCP, NAT-PMP or UPnP".to_owned(),
+            PortMapping::Refused => {
+                "none: no router opens a port with PCP, NAT-PMP or UPnP".to_owned()
+            }
             PortMapping::Open { outside, by } => {
-                let note = if self.has_open_port() { "" } else { ", and is behind another NAT itself" };
+                let note = if self.has_open_port() {
+                    ""
+                } else {
+                    ", and is behind another NAT itself"
+                };
                 format!("the router has opened {outside} for this node, by {by}{note}")
             }
         };
@@ -172,11 +213,20 @@ impl Net {
     }
 
     fn ipv6(&self) -> Finding {
-        match self.survey.own.iter().find(|address| is_public_ipv6(address.ip())) {
-            Some(address) => Finding::ok("ipv6", format!("this host has a public IPv6 address: {}", address.ip())),
-            None => {
-                Finding::ok("ipv6", "this host has no public IPv6 address; with one, peers could reach it without NAT")
-            }
+        match self
+            .survey
+            .own
+            .iter()
+            .find(|address| is_public_ipv6(address.ip()))
+        {
+            Some(address) => Finding::ok(
+                "ipv6",
+                format!("this host has a public IPv6 address: {}", address.ip()),
+            ),
+            None => Finding::ok(
+                "ipv6",
+                "this host has no public IPv6 address; with one, peers could reach it without NAT",
+            ),
         }
     }
 
@@ -194,13 +244,19 @@ impl Net {
     }
 
     fn relays(&self) -> Vec<Finding> {
-        let finding = |relay: &blixard_transport::RelaySeen| match (&relay.failure, relay.round_trip) {
+        let finding = |relay: &blixard_transport::RelaySeen| match (
+            &relay.failure,
+            relay.round_trip,
+        ) {
             (Some(why), _) => Finding::warning(
                 "relay",
                 format!("relay {} is unreachable: {why}", relay.url),
                 "check its URL, and that TCP reaches it; nodes that need this relay cannot reach this node",
             ),
-            (None, Some(time)) => Finding::ok("relay", format!("relay {} is {} ms away", relay.url, time.as_millis())),
+            (None, Some(time)) => Finding::ok(
+                "relay",
+                format!("relay {} is {} ms away", relay.url, time.as_millis()),
+            ),
             (None, None) => Finding::ok("relay", format!("relay {} is connected", relay.url)),
         };
         self.survey.relays.iter().map(finding).collect()
@@ -211,29 +267,55 @@ impl Net {
         // A difference within the measurement error counts as none.
         let known = self.peers.iter().filter_map(|peer| {
             let (ahead, unsure) = peer.clock_ahead_ms?;
-            Some((if ahead.unsigned_abs() <= unsure { 0 } else { ahead }, peer.node))
+            Some((
+                if ahead.unsigned_abs() <= unsure {
+                    0
+                } else {
+                    ahead
+                },
+                peer.node,
+            ))
         });
         let known: Vec<(i64, NodeId)> = known.collect();
         // The median includes this clock, because it may be the right one. Of two middle values, the one closer to this
         // clock counts.
         let mut all: Vec<i64> = known.iter().map(|(ahead, _)| *ahead).chain([0]).collect();
         all.sort_unstable();
-        let middle =
-            all[(all.len() - 1) / 2..=all.len() / 2].iter().copied().min_by_key(|ahead| ahead.unsigned_abs())?;
+        let middle = all[(all.len() - 1) / 2..=all.len() / 2]
+            .iter()
+            .copied()
+            .min_by_key(|ahead| ahead.unsigned_abs())?;
         let (farthest, node) = *known.iter().max_by_key(|(ahead, _)| ahead.unsigned_abs())?;
         if farthest.unsigned_abs() < CLOCK_MS_MAX {
             return Some(Finding::ok(
                 "clock",
-                format!("the clocks of {} other nodes agree with this one", known.len()),
+                format!(
+                    "the clocks of {} other nodes agree with this one",
+                    known.len()
+                ),
             ));
         }
         let seconds = |ms: i64| ms.unsigned_abs() / 1000;
         let way = |is_ahead: bool| if is_ahead { "ahead of" } else { "behind" };
         let (ms, says) = if middle.unsigned_abs() >= CLOCK_MS_MAX {
             // Most clocks agree with each other, but not with this one.
-            (middle, format!("this host's clock is {} s {} most others", seconds(middle), way(middle < 0)))
+            (
+                middle,
+                format!(
+                    "this host's clock is {} s {} most others",
+                    seconds(middle),
+                    way(middle < 0)
+                ),
+            )
         } else {
-            (farthest, format!("the clock of node {node} is {} s {} this one", seconds(farthest), way(farthest > 0)))
+            (
+                farthest,
+                format!(
+                    "the clock of node {node} is {} s {} this one",
+                    seconds(farthest),
+                    way(farthest > 0)
+                ),
+            )
         };
         let advice = "set the clocks of both hosts with NTP: `timedatectl set-ntp true`";
         Some(match ms.unsigned_abs() {
@@ -250,8 +332,11 @@ impl Net {
 /// Returns true for an IPv6 address that the internet routes. The transport treats the ranges for documentation like
 /// public ones, because test networks use them so.
 fn is_public_ipv6(ip: IpAddr) -> bool {
-    let IpAddr::V6(v6) = ip.to_canonical() else { return false };
-    let is_for_documentation = matches!(v6.segments(), [0x2001, 0xdb8, ..] | [0x3fff, 0..0x1000, ..]);
+    let IpAddr::V6(v6) = ip.to_canonical() else {
+        return false;
+    };
+    let is_for_documentation =
+        matches!(v6.segments(), [0x2001, 0xdb8, ..] | [0x3fff, 0..0x1000, ..]);
     !is_private(ip) && !is_for_documentation
 }
 
@@ -277,15 +362,29 @@ mod tests {
 
     fn silent(node: u64, answers_tcp: bool) -> Peer {
         let why = "it has not answered at 198.18.0.2:7001".to_owned();
-        Peer { path: PathKind::None, silent: Some(why), answers_tcp, clock_ahead_ms: None, ..peer(node) }
+        Peer {
+            path: PathKind::None,
+            silent: Some(why),
+            answers_tcp,
+            clock_ahead_ms: None,
+            ..peer(node)
+        }
     }
 
     fn net(peers: Vec<Peer>) -> Net {
-        Net { survey: Survey::default(), mtus: vec![1452], peers }
+        Net {
+            survey: Survey::default(),
+            mtus: vec![1452],
+            peers,
+        }
     }
 
     fn finding(net: &Net, about: &str) -> (Severity, String) {
-        let found = net.findings().into_iter().find(|finding| finding.about == about).unwrap();
+        let found = net
+            .findings()
+            .into_iter()
+            .find(|finding| finding.about == about)
+            .unwrap();
         assert_eq!(found.advice.is_none(), found.severity == Fine, "{found:?}");
         (found.severity, found.says)
     }
@@ -294,62 +393,139 @@ mod tests {
     fn blocked_udp_is_distinguished_from_nodes_that_are_down() {
         assert_eq!(finding(&net(vec![peer(2), silent(3, true)]), "udp").0, Fine);
         let (severity, says) = finding(&net(vec![silent(2, true), silent(3, false)]), "udp");
-        assert!(severity == Failure && says.contains("UDP is blocked"), "{says}");
+        assert!(
+            severity == Failure && says.contains("UDP is blocked"),
+            "{says}"
+        );
         assert_eq!(finding(&net(vec![silent(2, false)]), "udp").0, Warning);
         assert_eq!(finding(&net(vec![]), "udp").0, Fine);
         let to_relays = |reached| Net {
-            survey: Survey { udp_to_relays: Some(reached), ..Survey::default() },
-            ..net(vec![Peer { path: PathKind::Relay, ..peer(2) }])
+            survey: Survey {
+                udp_to_relays: Some(reached),
+                ..Survey::default()
+            },
+            ..net(vec![Peer {
+                path: PathKind::Relay,
+                ..peer(2)
+            }])
         };
-        assert_eq!((finding(&to_relays(true), "udp").0, finding(&to_relays(false), "udp").0), (Fine, Warning));
+        assert_eq!(
+            (
+                finding(&to_relays(true), "udp").0,
+                finding(&to_relays(false), "udp").0
+            ),
+            (Fine, Warning)
+        );
         let advice = to_relays(false).udp().advice.unwrap();
-        assert!(advice.contains("allow UDP from this host") && advice.contains("port 7842 of the relay"), "{advice}");
+        assert!(
+            advice.contains("allow UDP from this host")
+                && advice.contains("port 7842 of the relay"),
+            "{advice}"
+        );
     }
 
     #[test]
     fn the_finding_of_a_peer_has_its_path_and_the_reason_for_it() {
         assert_eq!(peer(2).finding().says, "node 2: lan, 0.3 ms");
-        let relayed =
-            Peer { path: PathKind::Relay, reason: Some("no direct address of it is known".into()), ..peer(2) };
+        let relayed = Peer {
+            path: PathKind::Relay,
+            reason: Some("no direct address of it is known".into()),
+            ..peer(2)
+        };
         let found = relayed.finding();
         assert_eq!(
             (found.severity, found.says.as_str()),
-            (Warning, "node 2: relay, 0.3 ms, because no direct address of it is known")
+            (
+                Warning,
+                "node 2: relay, 0.3 ms, because no direct address of it is known"
+            )
         );
-        let lossy = Peer { lost_permille: Some(50), ..peer(2) }.finding();
-        assert!(lossy.severity == Warning && lossy.says.contains("5% of the packets"), "{lossy:?}");
+        let lossy = Peer {
+            lost_permille: Some(50),
+            ..peer(2)
+        }
+        .finding();
+        assert!(
+            lossy.severity == Warning && lossy.says.contains("5% of the packets"),
+            "{lossy:?}"
+        );
         assert_eq!(silent(2, false).finding().severity, Failure);
-        assert_eq!(Peer { votes: false, ..silent(2, false) }.finding().severity, Warning);
+        assert_eq!(
+            Peer {
+                votes: false,
+                ..silent(2, false)
+            }
+            .finding()
+            .severity,
+            Warning
+        );
     }
 
     #[test]
     fn the_node_with_the_wrong_clock_is_named() {
         let with = |offsets: &[(i64, u64)]| {
-            let peers = (2..).zip(offsets).map(|(node, ahead)| Peer { clock_ahead_ms: Some(*ahead), ..peer(node) });
-            net(peers.collect()).clocks().map(|finding| (finding.severity, finding.says))
+            let peers = (2..).zip(offsets).map(|(node, ahead)| Peer {
+                clock_ahead_ms: Some(*ahead),
+                ..peer(node)
+            });
+            net(peers.collect())
+                .clocks()
+                .map(|finding| (finding.severity, finding.says))
         };
         assert_eq!(with(&[]), None);
         assert_eq!(with(&[(2, 1), (-900, 1)]).unwrap().0, Fine);
-        assert_eq!(with(&[(4_000, 5_000)]).unwrap().0, Fine, "within the measurement error");
+        assert_eq!(
+            with(&[(4_000, 5_000)]).unwrap().0,
+            Fine,
+            "within the measurement error"
+        );
         let says = |offsets| with(offsets).unwrap();
-        assert_eq!(says(&[(5_000, 1), (5_100, 1)]), (Warning, "this host's clock is 5 s behind most others".into()));
+        assert_eq!(
+            says(&[(5_000, 1), (5_100, 1)]),
+            (
+                Warning,
+                "this host's clock is 5 s behind most others".into()
+            )
+        );
         assert_eq!(
             says(&[(0, 1), (-7_000, 1), (3, 1)]),
             (Warning, "the clock of node 3 is 7 s behind this one".into())
         );
         assert_eq!(says(&[(3_600_000, 1)]).0, Failure);
-        assert!(says(&[(0, 1), (7_000, 1)]).1.starts_with("the clock of node 3 is 7 s ahead"), "two of three agree");
+        assert!(
+            says(&[(0, 1), (7_000, 1)])
+                .1
+                .starts_with("the clock of node 3 is 7 s ahead"),
+            "two of three agree"
+        );
     }
 
     fn with_own(address: &str, peers: Vec<Peer>) -> Net {
         let own = vec![SocketAddr::new(address.parse().unwrap(), 7001)];
-        Net { survey: Survey { own, ..Survey::default() }, ..net(peers) }
+        Net {
+            survey: Survey {
+                own,
+                ..Survey::default()
+            },
+            ..net(peers)
+        }
     }
 
     #[test]
     fn only_routed_ipv6_addresses_are_called_public() {
-        let is_called_public = |address| finding(&with_own(address, vec![]), "ipv6").1.contains("has a public");
-        for address in ["fec0::1", "fd00::1", "2001:db8::1", "3fff:fff::1", "::ffff:1.2.3.4", "1.2.3.4"] {
+        let is_called_public = |address| {
+            finding(&with_own(address, vec![]), "ipv6")
+                .1
+                .contains("has a public")
+        };
+        for address in [
+            "fec0::1",
+            "fd00::1",
+            "2001:db8::1",
+            "3fff:fff::1",
+            "::ffff:1.2.3.4",
+            "1.2.3.4",
+        ] {
             assert!(!is_called_public(address), "{address}");
         }
         assert!(is_called_public("2a00::1") && is_called_public("2001:db9::1"));
@@ -369,23 +545,47 @@ mod tests {
         let own = vec!["192.168.0.2:7001".parse().unwrap()];
         let seen = vec!["198.18.0.4:7001".parse().unwrap()];
         let behind = |has_many_ports| Net {
-            survey: Survey { own: own.clone(), seen: seen.clone(), has_many_ports, ..Survey::default() },
+            survey: Survey {
+                own: own.clone(),
+                seen: seen.clone(),
+                has_many_ports,
+                ..Survey::default()
+            },
             ..net(vec![peer(2)])
         };
         assert_eq!(finding(&behind(false), "nat").0, Fine);
         assert_eq!(finding(&behind(true), "nat").0, Warning);
         let with_port = |outside: &str| {
             let mut net = behind(true);
-            net.survey.mapping = PortMapping::Open { outside: outside.parse().unwrap(), by: "NAT-PMP" };
+            net.survey.mapping = PortMapping::Open {
+                outside: outside.parse().unwrap(),
+                by: "NAT-PMP",
+            };
             (finding(&net, "nat").0, finding(&net, "port mapping").1)
         };
         let (severity, says) = with_port("198.18.0.4:40123");
         assert_eq!(
             (severity, says.as_str()),
-            (Fine, "the router has opened 198.18.0.4:40123 for this node, by NAT-PMP")
+            (
+                Fine,
+                "the router has opened 198.18.0.4:40123 for this node, by NAT-PMP"
+            )
         );
         let (severity, says) = with_port("100.64.0.4:40123");
-        assert!(severity == Warning && says.ends_with("is behind another NAT itself"), "{says}");
-        assert_eq!(finding(&Net { mtus: vec![1452, 1200], ..behind(false) }, "mtu").0, Warning);
+        assert!(
+            severity == Warning && says.ends_with("is behind another NAT itself"),
+            "{says}"
+        );
+        assert_eq!(
+            finding(
+                &Net {
+                    mtus: vec![1452, 1200],
+                    ..behind(false)
+                },
+                "mtu"
+            )
+            .0,
+            Warning
+        );
     }
 }

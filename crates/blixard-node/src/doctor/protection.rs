@@ -16,17 +16,24 @@ pub(crate) struct Protection {
 
 impl Protection {
     pub(super) fn findings(&self) -> impl Iterator<Item = Finding> {
-        let failures = self
-            .failures
-            .iter()
-            .map(|reason| Finding::failure(CHECK, reason, "remove the cause; the node tries again"));
+        let failures = self.failures.iter().map(|reason| {
+            Finding::failure(CHECK, reason, "remove the cause; the node tries again")
+        });
         let gaps = self.vms.iter().filter_map(|(name, gap)| {
             let ProtectionGap { reason, advice, .. } = gap.as_ref()?;
-            Some(Finding::warning(CHECK, format!("VM {name} is not protected: {reason}"), advice))
+            Some(Finding::warning(
+                CHECK,
+                format!("VM {name} is not protected: {reason}"),
+                advice,
+            ))
         });
         let count = self.vms.iter().filter(|(_, gap)| gap.is_none()).count();
-        let protected =
-            (count > 0).then(|| Finding::ok(CHECK, format!("VMs that survive the loss of this host: {count}")));
+        let protected = (count > 0).then(|| {
+            Finding::ok(
+                CHECK,
+                format!("VMs that survive the loss of this host: {count}"),
+            )
+        });
         failures.chain(gaps).chain(protected)
     }
 }

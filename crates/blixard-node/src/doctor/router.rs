@@ -39,11 +39,18 @@ pub(crate) struct Lan {
 impl Lan {
     fn findings(&self) -> Vec<Finding> {
         let says = |text: &str| format!("network {}: {text}", self.definition.name);
-        let warning = |problem: &Problem| Finding::warning(CHECK, says(&problem.says), &problem.advice);
+        let warning =
+            |problem: &Problem| Finding::warning(CHECK, says(&problem.says), &problem.advice);
         match &self.usable {
-            Ok(problems) if problems.is_empty() => vec![Finding::ok(CHECK, says(&self.definition.to_string()))],
+            Ok(problems) if problems.is_empty() => {
+                vec![Finding::ok(CHECK, says(&self.definition.to_string()))]
+            }
             Ok(problems) => problems.iter().map(warning).collect(),
-            Err(problem) if self.is_used_here => vec![Finding::failure(CHECK, says(&problem.says), &problem.advice)],
+            Err(problem) if self.is_used_here => vec![Finding::failure(
+                CHECK,
+                says(&problem.says),
+                &problem.advice,
+            )],
             // Most LANs are at one site only.
             Err(_) if self.is_offered && !self.is_present => Vec::new(),
             Err(problem) => vec![warning(problem)],
@@ -60,15 +67,22 @@ impl Router {
                  but they do reach the host's loopback and its cloud's metadata service",
                 format!("{reason}; then `blixard net restart`, and restart the VMs"),
             )),
-            Some(StartError::Failed(reason)) => {
-                Some(Finding::failure(CHECK, reason, "remove the cause; the node tries again"))
-            }
-            None => {
-                (self.guests > 0).then(|| Finding::ok(CHECK, format!("VMs in the private network: {}", self.guests)))
-            }
+            Some(StartError::Failed(reason)) => Some(Finding::failure(
+                CHECK,
+                reason,
+                "remove the cause; the node tries again",
+            )),
+            None => (self.guests > 0).then(|| {
+                Finding::ok(
+                    CHECK,
+                    format!("VMs in the private network: {}", self.guests),
+                )
+            }),
         };
-        let ports =
-            self.ports.iter().map(|reason| Finding::failure(CHECK, reason, "free the port, or publish another one"));
+        let ports = self
+            .ports
+            .iter()
+            .map(|reason| Finding::failure(CHECK, reason, "free the port, or publish another one"));
         let user_mode = self.user_mode.first().map(|first| {
             Finding::ok(
                 CHECK,
@@ -79,10 +93,16 @@ impl Router {
                 ),
             )
         });
-        let fallbacks = self.fallbacks.iter().filter(|_| self.failure.is_none()).map(|name| {
-            let says = format!("VM {name} was started without a router, and still has the user-mode network");
-            Finding::warning(CHECK, says, format!("`blixard vm restart {name}`"))
-        });
+        let fallbacks = self
+            .fallbacks
+            .iter()
+            .filter(|_| self.failure.is_none())
+            .map(|name| {
+                let says = format!(
+                    "VM {name} was started without a router, and still has the user-mode network"
+                );
+                Finding::warning(CHECK, says, format!("`blixard vm restart {name}`"))
+            });
         router
             .into_iter()
             .chain(fallbacks)

@@ -35,23 +35,39 @@ impl Comparison {
     /// Returns the current lead of the clock. It differs from the measured one when the clock has been set in the
     /// meantime, which a comparison with the monotonic clock shows.
     fn ahead_ms(&self, shown: UnixMs, at: Instant) -> i64 {
-        let passed = i64::try_from(at.saturating_duration_since(self.at).as_millis()).unwrap_or(i64::MAX);
-        let elapsed = shown.0.cast_signed().saturating_sub(self.shown.0.cast_signed());
+        let passed =
+            i64::try_from(at.saturating_duration_since(self.at).as_millis()).unwrap_or(i64::MAX);
+        let elapsed = shown
+            .0
+            .cast_signed()
+            .saturating_sub(self.shown.0.cast_signed());
         self.ahead_ms.saturating_add(elapsed).saturating_sub(passed)
     }
 }
 
 /// Checks whether an entry is dated so far ahead that members with a right clock refuse it.
 fn is_ahead(stamp_us: u64, now: UnixMs) -> bool {
-    stamp_us > now.0.saturating_mul(US_IN_MS).saturating_add(MAX_TIMESTAMP_FUTURE_SHIFT)
+    stamp_us
+        > now
+            .0
+            .saturating_mul(US_IN_MS)
+            .saturating_add(MAX_TIMESTAMP_FUTURE_SHIFT)
 }
 
 impl Documents {
     /// Stores the measured lead of this node's clock over those of the other members.
     pub(crate) fn compare_clock(&self, ahead_ms: i64) {
         let was_right = self.has_right_clock();
-        let comparison = Comparison { ahead_ms, shown: clock::now(), at: Instant::now() };
-        *self.inner.clock.lock().expect("no holder of this lock panics") = Some(comparison);
+        let comparison = Comparison {
+            ahead_ms,
+            shown: clock::now(),
+            at: Instant::now(),
+        };
+        *self
+            .inner
+            .clock
+            .lock()
+            .expect("no holder of this lock panics") = Some(comparison);
         if !was_right {
             // Wakes the scan, which can now correct entries that were written with a wrong clock.
             self.inner.changes.send_modify(|changes| *changes += 1);
@@ -60,7 +76,11 @@ impl Documents {
 
     /// Returns the clock's lead, if it has been measured.
     fn clock_ahead_ms(&self) -> Option<i64> {
-        let comparison = *self.inner.clock.lock().expect("no holder of this lock panics");
+        let comparison = *self
+            .inner
+            .clock
+            .lock()
+            .expect("no holder of this lock panics");
         comparison.map(|comparison| comparison.ahead_ms(clock::now(), Instant::now()))
     }
 
@@ -68,7 +88,8 @@ impl Documents {
     /// returns false: the clock of a host that has just booted may be years behind, and all entries would then seem to
     /// be dated ahead.
     fn has_right_clock(&self) -> bool {
-        self.clock_ahead_ms().is_some_and(|ahead| ahead.unsigned_abs() <= CLOCK_DIFFERENCE_MS_MAX)
+        self.clock_ahead_ms()
+            .is_some_and(|ahead| ahead.unsigned_abs() <= CLOCK_DIFFERENCE_MS_MAX)
     }
 
     /// Refuses to write while the clock is known to be wrong.
@@ -117,10 +138,16 @@ impl Documents {
         self.inner.store.close(space.id).await?;
         self.inner.store.drop_replica(space.id).await?;
         let is_ahead = |stamp_us| is_ahead(stamp_us, now);
-        self.inner.deletions.lock().expect("no holder of this lock panics").forget(space.id, is_ahead);
+        self.inner
+            .deletions
+            .lock()
+            .expect("no holder of this lock panics")
+            .forget(space.id, is_ahead);
         self.open_space(space).await?;
         self.restore_entries(space, all, now, true).await?;
-        tracing::warn!("corrected the times of entries that this node wrote while its clock was ahead");
+        tracing::warn!(
+            "corrected the times of entries that this node wrote while its clock was ahead"
+        );
         Ok(())
     }
 
@@ -133,7 +160,9 @@ impl Documents {
     fn read_backup(&self, space: &Space) -> anyhow::Result<Option<Vec<SignedEntry>>> {
         let path = self.backup_path(space);
         match std::fs::read(&path) {
-            Ok(left) => postcard::from_bytes(&left).map(Some).with_context(|| format!("read {}", path.display())),
+            Ok(left) => postcard::from_bytes(&left)
+                .map(Some)
+                .with_context(|| format!("read {}", path.display())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error).with_context(|| format!("read {}", path.display())),
         }
@@ -150,19 +179,27 @@ impl Documents {
         has_latest: bool,
     ) -> anyhow::Result<()> {
         let own = self.inner.transport.id();
-        let (ahead, valid): (Vec<SignedEntry>, Vec<SignedEntry>) =
-            backup.into_iter().partition(|entry| is_ahead(entry.timestamp(), now));
+        let (ahead, valid): (Vec<SignedEntry>, Vec<SignedEntry>) = backup
+            .into_iter()
+            .partition(|entry| is_ahead(entry.timestamp(), now));
         for entry in valid {
-            self.insert(space, entry, own, ContentStatus::Complete).await?;
+            self.insert(space, entry, own, ContentStatus::Complete)
+                .await?;
         }
         for entry in &ahead {
-            let Some(entry) = Entry::read(entry).filter(|entry| entry.author == own && space.secret.is_some()) else {
+            let Some(entry) =
+                Entry::read(entry).filter(|entry| entry.author == own && space.secret.is_some())
+            else {
                 continue;
             };
             let before = self.written(space, &entry.key).await?;
-            if before.as_ref().is_none_or(|before| has_latest && before.author == own) {
+            if before
+                .as_ref()
+                .is_none_or(|before| has_latest && before.author == own)
+            {
                 let value = (!entry.is_deleted()).then_some((entry.hash, entry.bytes));
-                self.write(space, &entry.key, before.as_ref(), value).await?;
+                self.write(space, &entry.key, before.as_ref(), value)
+                    .await?;
             }
         }
         self.inner.store.flush_store().await?;
@@ -180,9 +217,21 @@ mod tests {
     #[test]
     fn a_corrected_clock_counts_as_right_at_once() {
         let at = Instant::now();
-        let comparison = Comparison { ahead_ms: 86_400_000, shown: UnixMs(90_000_000), at };
+        let comparison = Comparison {
+            ahead_ms: 86_400_000,
+            shown: UnixMs(90_000_000),
+            at,
+        };
         let later = at + Duration::from_secs(5);
-        assert_eq!(comparison.ahead_ms(UnixMs(90_005_000), later), 86_400_000, "the clock was not set");
-        assert_eq!(comparison.ahead_ms(UnixMs(3_605_000), later), 0, "the clock was corrected");
+        assert_eq!(
+            comparison.ahead_ms(UnixMs(90_005_000), later),
+            86_400_000,
+            "the clock was not set"
+        );
+        assert_eq!(
+            comparison.ahead_ms(UnixMs(3_605_000), later),
+            0,
+            "the clock was corrected"
+        );
     }
 }

@@ -46,6 +46,8 @@ impl Deletions {
     /// Forgets the deletions of a document that are dated ahead. Otherwise they would replace the entries that are
     /// written with a right date.
     pub(super) fn forget(&mut self, space: NamespaceId, is_ahead: impl Fn(u64) -> bool) {
-        self.0.retain(|_, deletion| deletion.entry().namespace() != space || !is_ahead(deletion.timestamp()));
+        self.0.retain(|_, deletion| {
+            deletion.entry().namespace() != space || !is_ahead(deletion.timestamp())
+        });
     }
 }

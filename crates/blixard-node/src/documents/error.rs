@@ -48,7 +48,9 @@ pub(crate) enum DocumentError {
     )]
     ClockApart(i64),
     /// The document was joined with a ticket for reading.
-    #[error("document {0} belongs to another cluster, and was joined with a ticket for reading only")]
+    #[error(
+        "document {0} belongs to another cluster, and was joined with a ticket for reading only"
+    )]
     ReadOnly(DocumentName),
     /// Another document has the name.
     #[error("a document {0} exists already: join the other one under another name, with --as")]
@@ -66,13 +68,17 @@ pub(crate) enum DocumentError {
     #[error("failed to join the document: {0}")]
     Unreached(String),
     /// The catalog cannot be shared for writing: it decides which images ticket holders may fetch.
-    #[error("the catalog cannot be shared for writing: its entries decide which images other clusters may fetch")]
+    #[error(
+        "the catalog cannot be shared for writing: its entries decide which images other clusters may fetch"
+    )]
     Catalog,
     /// A share with this id exists.
     #[error("a share {0} exists already")]
     ShareExists(ShareId),
     /// There are as many tickets as allowed.
-    #[error("the cluster has as many document tickets as allowed: stop some with `blixard doc share NAME --stop ID`")]
+    #[error(
+        "the cluster has as many document tickets as allowed: stop some with `blixard doc share NAME --stop ID`"
+    )]
     TooManyShares,
     /// The store failed.
     #[error("the document store failed")]

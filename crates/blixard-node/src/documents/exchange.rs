@@ -31,7 +31,11 @@ impl Documents {
         let entries = handler(move |connection| entries.clone().serve_entries(connection));
         let values = handler(move |connection| values.clone().serve_values(connection));
         let shared = handler(move |connection| shared.clone().serve_ticket_holder(connection));
-        vec![(Protocol::Documents, entries), (Protocol::Values, values), (Protocol::SharedDocuments, shared)]
+        vec![
+            (Protocol::Documents, entries),
+            (Protocol::Values, values),
+            (Protocol::SharedDocuments, shared),
+        ]
     }
 
     /// Answers a member that compares one document with this node.
@@ -39,9 +43,16 @@ impl Documents {
         let peer = EndpointId(*connection.remote_id().as_bytes());
         let allow = |asked: NamespaceId, _| {
             let is_open = self.is_open(asked);
-            async move { if is_open { AcceptOutcome::Allow } else { AcceptOutcome::Reject(AbortReason::NotFound) } }
+            async move {
+                if is_open {
+                    AcceptOutcome::Allow
+                } else {
+                    AcceptOutcome::Reject(AbortReason::NotFound)
+                }
+            }
         };
-        let comparing = handle_connection(self.inner.store.clone(), connection.clone(), allow, None);
+        let comparing =
+            handle_connection(self.inner.store.clone(), connection.clone(), allow, None);
         let error = match timeout(SYNC_TIMEOUT, comparing).await {
             Ok(Ok(_)) => None,
             Ok(Err(AcceptError::Close { error, .. })) if is_normal_end(&error) => None,
@@ -60,7 +71,11 @@ impl Documents {
 
     /// Checks whether a document is open on this node, under any name.
     pub(super) fn is_open(&self, space: NamespaceId) -> bool {
-        self.inner.open.borrow().all().any(|known| known.id == space)
+        self.inner
+            .open
+            .borrow()
+            .all()
+            .any(|known| known.id == space)
     }
 
     async fn serve_values(self, connection: Connection) {
@@ -74,7 +89,9 @@ impl Documents {
             answering.spawn(async move {
                 match timeout(EXCHANGE_TIMEOUT, documents.answer(send, recv)).await {
                     Ok(Ok(())) => {}
-                    Ok(Err(error)) => tracing::debug!(error = format!("{error:#}"), "failed to send a value"),
+                    Ok(Err(error)) => {
+                        tracing::debug!(error = format!("{error:#}"), "failed to send a value")
+                    }
                     Err(_) => tracing::debug!("sending a value timed out"),
                 }
             });
@@ -83,37 +100,57 @@ impl Documents {
     }
 
     async fn answer(&self, mut send: SendStream, mut recv: RecvStream) -> anyhow::Result<()> {
-        let asked = recv.read_to_end(REQUEST_BYTES).await.context("read the request")?;
+        let asked = recv
+            .read_to_end(REQUEST_BYTES)
+            .await
+            .context("read the request")?;
         let Ok(hash) = <[u8; REQUEST_BYTES]>::try_from(asked.as_slice()) else {
             // Dropping the stream would end it normally, which looks like an answer.
             let _ = send.reset(1u32.into());
-            bail!("a request has {REQUEST_BYTES} bytes, but received {}", asked.len());
+            bail!(
+                "a request has {REQUEST_BYTES} bytes, but received {}",
+                asked.len()
+            );
         };
         match self.inner.values.get(BlobHash(hash)).await {
             Some(value) => {
-                send.write_all(&[PRESENT]).await.context("begin the answer")?;
+                send.write_all(&[PRESENT])
+                    .await
+                    .context("begin the answer")?;
                 send.write_all(&value).await.context("send the value")?;
             }
             None => send.write_all(&[ABSENT]).await.context("send the answer")?,
         }
         send.finish().context("end the answer")?;
         // The stream has to live until the member has read the answer.
-        send.stopped().await.context("wait for the answer to be read")?;
+        send.stopped()
+            .await
+            .context("wait for the answer to be read")?;
         Ok(())
     }
 
     /// Asks a member for a value. Returns `None` when the member does not have it.
-    pub(super) async fn fetch_from(&self, peer: EndpointId, hash: BlobHash) -> anyhow::Result<Option<Vec<u8>>> {
+    pub(super) async fn fetch_from(
+        &self,
+        peer: EndpointId,
+        hash: BlobHash,
+    ) -> anyhow::Result<Option<Vec<u8>>> {
         let exchange = async {
             let connection = self.inner.transport.connect(peer, Protocol::Values).await?;
             let (mut send, mut recv) = connection.open_bi().await.context("open a stream")?;
             send.write_all(&hash.0).await.context("send the request")?;
             send.finish().context("end the request")?;
-            let bytes_max = usize::try_from(VALUE_BYTES_MAX).context("fit a value into memory")? + 1;
-            let answer = recv.read_to_end(bytes_max).await.context("read the answer")?;
+            let bytes_max =
+                usize::try_from(VALUE_BYTES_MAX).context("fit a value into memory")? + 1;
+            let answer = recv
+                .read_to_end(bytes_max)
+                .await
+                .context("read the answer")?;
             read_answer(&answer, hash)
         };
-        timeout(EXCHANGE_TIMEOUT, exchange).await.context("wait for the answer")?
+        timeout(EXCHANGE_TIMEOUT, exchange)
+            .await
+            .context("wait for the answer")?
     }
 }
 
@@ -121,7 +158,9 @@ impl Documents {
 fn read_answer(answer: &[u8], hash: BlobHash) -> anyhow::Result<Option<Vec<u8>>> {
     match answer.split_first() {
         Some((&ABSENT, [])) => Ok(None),
-        Some((&PRESENT, value)) if *blake3::hash(value).as_bytes() == hash.0 => Ok(Some(value.to_vec())),
+        Some((&PRESENT, value)) if *blake3::hash(value).as_bytes() == hash.0 => {
+            Ok(Some(value.to_vec()))
+        }
         Some((&PRESENT, _)) => bail!("the received value does not match its hash"),
         _ => bail!("the answer cannot be decoded"),
     }
@@ -135,7 +174,10 @@ mod tests {
     #[test]
     fn only_a_value_that_matches_the_requested_hash_is_accepted() {
         let hash = BlobHash(*blake3::hash(b"value").as_bytes());
-        assert_eq!(read_answer(b"\x01value", hash).unwrap().as_deref(), Some(&b"value"[..]));
+        assert_eq!(
+            read_answer(b"\x01value", hash).unwrap().as_deref(),
+            Some(&b"value"[..])
+        );
         assert_eq!(read_answer(b"\0", hash).unwrap(), None);
         for answer in [&b""[..], b"\x01", b"\x01valuE", b"\0value", b"\x02value"] {
             assert!(read_answer(answer, hash).is_err(), "{answer:?}");

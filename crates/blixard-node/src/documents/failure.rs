@@ -24,7 +24,10 @@ impl Documents {
 
     async fn check_store(&self) -> anyhow::Result<()> {
         // The store has no authors. It looks for one in a write transaction, which is what a failed store refuses.
-        self.inner.store.export_author(self.inner.author.id()).await?;
+        self.inner
+            .store
+            .export_author(self.inner.author.id())
+            .await?;
         self.inner.store.flush_store().await
     }
 }

@@ -46,8 +46,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// Longest rest between two requests. The other node closes a connection on which no request arrives for much longer.
 const REST_MAX: Duration = Duration::from_secs(1);
 /// Reason why a joined document cannot be read although its entries are on this node.
-const NAME_LOST: &str =
-    "this cluster has its own document of this name: leave the joined one, and join it again with --as";
+const NAME_LOST: &str = "this cluster has its own document of this name: leave the joined one, and join it again with --as";
 
 /// State of a joined document and its cluster, as this node sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -69,16 +68,25 @@ pub(super) struct Link {
 
 impl Link {
     fn new(ticket: DocumentTicket) -> Self {
-        Self { space: ticket.space(), ticket, connection: Mutex::default(), contact: Mutex::default() }
+        Self {
+            space: ticket.space(),
+            ticket,
+            connection: Mutex::default(),
+            contact: Mutex::default(),
+        }
     }
 
     fn connection(&self) -> MutexGuard<'_, Option<Connection>> {
-        self.connection.lock().expect("no holder of this lock panics")
+        self.connection
+            .lock()
+            .expect("no holder of this lock panics")
     }
 
     /// Returns the connection if it is still open.
     fn connected(&self) -> Option<Connection> {
-        self.connection().clone().filter(|connection| connection.close_reason().is_none())
+        self.connection()
+            .clone()
+            .filter(|connection| connection.close_reason().is_none())
     }
 
     fn contact(&self) -> MutexGuard<'_, Contact> {
@@ -105,7 +113,10 @@ impl Documents {
                 self.1.abort();
             }
         }
-        let (mut sharing_state, mut changes) = (self.inner.sharing_state.subscribe(), self.inner.changes.subscribe());
+        let (mut sharing_state, mut changes) = (
+            self.inner.sharing_state.subscribe(),
+            self.inner.changes.subscribe(),
+        );
         let mut following: BTreeMap<DocumentName, Following> = BTreeMap::new();
         let mut failures = 0;
         loop {
@@ -120,13 +131,17 @@ impl Documents {
                 Err(error) => {
                     failures += 1;
                     let error = format!("{:#}", anyhow::Error::from(error));
-                    tracing::error!(error, "failed to read the shared and joined documents; retrying");
+                    tracing::error!(
+                        error,
+                        "failed to read the shared and joined documents; retrying"
+                    );
                     after(failures, BACKOFF_MIN, BACKOFF_MAX)
                 }
             };
             let joined = sharing_state.borrow_and_update().joined.clone();
             following.retain(|name, Following(ticket, _)| joined.get(name) == Some(ticket));
-            self.links().retain(|name, link| joined.get(name) == Some(&link.ticket));
+            self.links()
+                .retain(|name, link| joined.get(name) == Some(&link.ticket));
             for (name, ticket) in joined {
                 if following.contains_key(&name) {
                     continue;
@@ -135,7 +150,10 @@ impl Documents {
                 self.links().insert(name.clone(), link.clone());
                 let documents = self.clone();
                 let task = tokio::spawn(async move {
-                    tokio::join!(documents.follow(&link), documents.sync_joined_values(&link.space));
+                    tokio::join!(
+                        documents.follow(&link),
+                        documents.sync_joined_values(&link.space)
+                    );
                 });
                 following.insert(name, Following(ticket, task.abort_handle()));
             }
@@ -145,7 +163,10 @@ impl Documents {
     }
 
     pub(super) fn links(&self) -> MutexGuard<'_, BTreeMap<DocumentName, Arc<Link>>> {
-        self.inner.links.lock().expect("no holder of this lock panics")
+        self.inner
+            .links
+            .lock()
+            .expect("no holder of this lock panics")
     }
 
     /// Follows one document until its task is aborted.
@@ -173,8 +194,15 @@ impl Documents {
                     (failures, seen) = (0, Some(now));
                     // Entries that were omitted keep the two sides different, so the other node would send them at once
                     // with each answer.
-                    pause = if omitted.is_some() { WAIT_MAX } else { Duration::ZERO };
-                    *link.contact() = Contact { met_at: Some(clock::now()), failure: omitted };
+                    pause = if omitted.is_some() {
+                        WAIT_MAX
+                    } else {
+                        Duration::ZERO
+                    };
+                    *link.contact() = Contact {
+                        met_at: Some(clock::now()),
+                        failure: omitted,
+                    };
                 }
                 Err(error) => {
                     let reason = format!("{error:#}");
@@ -193,11 +221,17 @@ impl Documents {
 
     /// Takes the entries that differ, and sends those that the other side lacks. Returns the hash over the other side's
     /// checksums, and the reason if entries were omitted.
-    async fn sync_once(&self, link: &Link, seen: Option<[u8; 32]>) -> anyhow::Result<([u8; 32], Option<String>)> {
+    async fn sync_once(
+        &self,
+        link: &Link,
+        seen: Option<[u8; 32]>,
+    ) -> anyhow::Result<([u8; 32], Option<String>)> {
         let connection = self.connect_link(link).await?;
         let compared = self.compare_outside(&connection, link, seen).await?;
         let omitted = match (compared.is_whole, &link.space.secret) {
-            (false, _) => Some(format!("it has more than {ENTRIES_MAX} entries: some are omitted")),
+            (false, _) => Some(format!(
+                "it has more than {ENTRIES_MAX} entries: some are omitted"
+            )),
             (true, Some(_)) => self.send_entries(&connection, link, &compared).await?,
             (true, None) => None,
         };
@@ -218,12 +252,20 @@ impl Documents {
         let nodes = choose_random(ticket.nodes.iter().collect(), ticket.nodes.len());
         let mut reasons = Vec::new();
         for node in nodes {
-            match self.inner.transport.dial(node, Protocol::SharedDocuments).await {
+            match self
+                .inner
+                .transport
+                .dial(node, Protocol::SharedDocuments)
+                .await
+            {
                 Ok(connection) => return Ok(connection),
                 Err(error) => reasons.push(error.to_string()),
             }
         }
-        bail!("no node of the ticket can be reached: {}", reasons.join("; "))
+        bail!(
+            "no node of the ticket can be reached: {}",
+            reasons.join("; ")
+        )
     }
 
     /// Checks once that a ticket gives access. One node that knows the ticket is enough: the others may not have
@@ -232,8 +274,16 @@ impl Documents {
         let (mut reasons, mut is_refused) = (Vec::new(), false);
         for node in &ticket.nodes {
             let asked = async {
-                let connection = self.inner.transport.dial(node, Protocol::SharedDocuments).await?;
-                let ask = Ask::Compare { sums: sums(&[]), skip: u32::MAX, seen: None };
+                let connection = self
+                    .inner
+                    .transport
+                    .dial(node, Protocol::SharedDocuments)
+                    .await?;
+                let ask = Ask::Compare {
+                    sums: sums(&[]),
+                    skip: u32::MAX,
+                    seen: None,
+                };
                 let asked = exchange(&connection, ticket.secret, ask, &[]).await;
                 is_refused |= refusal(&connection).is_some();
                 connection.close(0u32.into(), b"");
@@ -267,10 +317,19 @@ impl Documents {
         loop {
             rest(began).await;
             // Only the request for the first page may wait for a change.
-            let ask = Ask::Compare { sums: own.clone(), skip, seen: seen.filter(|_| skip == 0) };
+            let ask = Ask::Compare {
+                sums: own.clone(),
+                skip,
+                seen: seen.filter(|_| skip == 0),
+            };
             let answer = exchange(connection, link.ticket.secret, ask, &[]).await?;
             began = Instant::now();
-            let DocumentResponse::Entries { sums: theirs, entries, is_more } = answer else {
+            let DocumentResponse::Entries {
+                sums: theirs,
+                entries,
+                is_more,
+            } = answer
+            else {
                 bail!("the answer does not match the request")
             };
             // A node that sends no entries could claim forever that more follow.
@@ -287,14 +346,19 @@ impl Documents {
                     continue;
                 }
                 if may_add(&mut names, name_of(&entry)) {
-                    self.insert(&link.space, entry, peer, ContentStatus::Missing).await?;
+                    self.insert(&link.space, entry, peer, ContentStatus::Missing)
+                        .await?;
                 } else {
                     has_room = false;
                 }
             }
             if is_last || skip as usize > ENTRIES_MAX {
                 rest(began).await;
-                return Ok(Compared { theirs, stamps, is_whole: has_room && !is_more });
+                return Ok(Compared {
+                    theirs,
+                    stamps,
+                    is_whole: has_room && !is_more,
+                });
             }
         }
     }
@@ -308,14 +372,19 @@ impl Documents {
     ) -> anyhow::Result<Option<String>> {
         let all = self.signed_entries(&link.space).await?;
         let own = sums(&all);
-        let current: BTreeSet<(EndpointId, String)> = latest(all.iter().filter_map(Entry::read).collect())
-            .map(|entry| (entry.author, entry.key.to_string()))
-            .collect();
+        let current: BTreeSet<(EndpointId, String)> =
+            latest(all.iter().filter_map(Entry::read).collect())
+                .map(|entry| (entry.author, entry.key.to_string()))
+                .collect();
         let mut omitted = None;
         for entry in all {
-            let Some(read) = Entry::read(&entry) else { continue };
-            let has_newer =
-                compared.stamps.get(entry.entry().id().as_ref()).is_some_and(|stamp| *stamp >= read.stamp_us);
+            let Some(read) = Entry::read(&entry) else {
+                continue;
+            };
+            let has_newer = compared
+                .stamps
+                .get(entry.entry().id().as_ref())
+                .is_some_and(|stamp| *stamp >= read.stamp_us);
             let differs = !is_equal(bucket(&entry), &own, &compared.theirs);
             if has_newer || !differs || !current.contains(&(read.author, read.key.to_string())) {
                 continue;
@@ -328,10 +397,14 @@ impl Documents {
                     None => continue,
                 },
             };
-            let ask = Ask::Give { entry: Box::new(entry) };
+            let ask = Ask::Give {
+                entry: Box::new(entry),
+            };
             match exchange(connection, link.ticket.secret, ask, &value).await? {
                 DocumentResponse::Given(Ok(())) => {}
-                DocumentResponse::Given(Err(refused)) => omitted = Some(format!("{} was refused: {refused}", read.key)),
+                DocumentResponse::Given(Err(refused)) => {
+                    omitted = Some(format!("{} was refused: {refused}", read.key))
+                }
                 _ => bail!("the answer does not match the request"),
             }
         }
@@ -341,12 +414,20 @@ impl Documents {
     /// Asks the cluster that shares a document for a value, if there is a connection. Returns `None` for a document of
     /// this cluster.
     pub(super) async fn fetch_outside(&self, space: NamespaceId, entry: &Entry) -> Option<Vec<u8>> {
-        let link = self.links().values().find(|link| link.space.id == space).cloned()?;
+        let link = self
+            .links()
+            .values()
+            .find(|link| link.space.id == space)
+            .cloned()?;
         let connection = link.connected()?;
-        let ask = Ask::Value { key: entry.key.clone(), hash: entry.hash };
+        let ask = Ask::Value {
+            key: entry.key.clone(),
+            hash: entry.hash,
+        };
         match exchange(&connection, link.ticket.secret, ask, &[]).await {
-            Ok(DocumentResponse::Value(value)) => value
-                .filter(|value| value.len() as u64 == entry.bytes && *blake3::hash(value).as_bytes() == entry.hash.0),
+            Ok(DocumentResponse::Value(value)) => value.filter(|value| {
+                value.len() as u64 == entry.bytes && *blake3::hash(value).as_bytes() == entry.hash.0
+            }),
             Ok(_) => None,
             Err(error) => {
                 let error = format!("{error:#}");
@@ -367,9 +448,10 @@ impl Documents {
             let is_cut = self.size(link.space.id).bytes > FOLLOWED_BYTES_MAX;
             contact.failure = match (is_hidden, is_cut) {
                 (true, _) => Some(NAME_LOST.to_owned()),
-                (false, true) => {
-                    Some(format!("it has more than {} MiB: some values are not fetched", FOLLOWED_BYTES_MAX >> 20))
-                }
+                (false, true) => Some(format!(
+                    "it has more than {} MiB: some values are not fetched",
+                    FOLLOWED_BYTES_MAX >> 20
+                )),
                 (false, false) => None,
             };
         }
@@ -384,7 +466,12 @@ impl Documents {
         from: EndpointId,
         value: ContentStatus,
     ) -> anyhow::Result<bool> {
-        match self.inner.store.insert_remote(space.id, entry, from.0, value).await {
+        match self
+            .inner
+            .store
+            .insert_remote(space.id, entry, from.0, value)
+            .await
+        {
             Ok(()) => Ok(true),
             Err(error) => match error.downcast_ref() {
                 Some(InsertError::NewerEntryExists) => Ok(true),
@@ -440,8 +527,12 @@ pub(super) async fn exchange(
         };
         DocumentResponse::decode(&answer).context("the answer cannot be decoded")
     };
-    let answered = timeout(ANSWER_TIMEOUT + WAIT_MAX, exchange).await.context("wait for the answer")?;
-    let Err(error) = answered else { return answered };
+    let answered = timeout(ANSWER_TIMEOUT + WAIT_MAX, exchange)
+        .await
+        .context("wait for the answer")?;
+    let Err(error) = answered else {
+        return answered;
+    };
     // The reason for closing a connection arrives a little after the end of its streams.
     let _ = timeout(REASON_TIMEOUT, connection.closed()).await;
     Err(refusal(connection).map_or(error, |reason| anyhow::anyhow!(reason)))
@@ -456,7 +547,13 @@ mod tests {
         let name = |number: usize| number.to_le_bytes().to_vec();
         let mut names: BTreeSet<Vec<u8>> = (1..ENTRIES_MAX).map(name).collect();
         assert!(may_add(&mut names, name(0)));
-        assert!(!may_add(&mut names, name(ENTRIES_MAX)), "one entry above the limit");
-        assert!(may_add(&mut names, name(7)), "a replacement of an existing entry");
+        assert!(
+            !may_add(&mut names, name(ENTRIES_MAX)),
+            "one entry above the limit"
+        );
+        assert!(
+            may_add(&mut names, name(7)),
+            "a replacement of an existing entry"
+        );
     }
 }

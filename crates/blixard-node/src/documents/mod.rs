@@ -169,7 +169,10 @@ struct Spaces {
 
 impl Spaces {
     fn all(&self) -> impl Iterator<Item = &Space> {
-        self.index.iter().chain(&self.sharing_state).chain(self.named())
+        self.index
+            .iter()
+            .chain(&self.sharing_state)
+            .chain(self.named())
     }
 
     fn named(&self) -> impl Iterator<Item = &Space> {
@@ -217,7 +220,8 @@ impl Documents {
     /// With [`blixard_runtime::damage::Damage`] when the database is damaged.
     pub(crate) fn prepare(dir: &Path) -> anyhow::Result<()> {
         let database = dir.join(DATABASE);
-        let has_values = std::fs::read_dir(dir.join(VALUES)).is_ok_and(|mut values| values.next().is_some());
+        let has_values =
+            std::fs::read_dir(dir.join(VALUES)).is_ok_and(|mut values| values.next().is_some());
         if !has_values && !database.exists() {
             return Ok(());
         }
@@ -225,7 +229,8 @@ impl Documents {
             // The first start was interrupted while it created the database.
             Err(error) if !has_values && error.is::<Damage>() => {
                 tracing::warn!(damage = %error, "recreating the damaged document store, which contains no documents");
-                std::fs::remove_file(&database).with_context(|| format!("remove {}", database.display()))
+                std::fs::remove_file(&database)
+                    .with_context(|| format!("remove {}", database.display()))
             }
             result => result,
         }
@@ -243,11 +248,16 @@ impl Documents {
         metrics: Arc<Metrics>,
     ) -> anyhow::Result<Self> {
         let (database, values) = (dir.join(DATABASE), dir.join(VALUES));
-        let opened = blixard_runtime::tasks::blocking(move || -> anyhow::Result<(Store, Values)> {
-            let values = Values::open(&values)?;
-            let store = Store::persistent(&database);
-            Ok((store.with_context(|| format!("open the documents in {}", database.display()))?, values))
-        });
+        let opened =
+            blixard_runtime::tasks::blocking(move || -> anyhow::Result<(Store, Values)> {
+                let values = Values::open(&values)?;
+                let store = Store::persistent(&database);
+                Ok((
+                    store
+                        .with_context(|| format!("open the documents in {}", database.display()))?,
+                    values,
+                ))
+            });
         let (store, values) = opened.await.context("open the document store")??;
         let store = SyncHandle::spawn(store, None, transport.id().short());
         let inner = Inner {
@@ -278,7 +288,9 @@ impl Documents {
             changes: watch::Sender::default(),
             metrics,
         };
-        Ok(Self { inner: Arc::new(inner) })
+        Ok(Self {
+            inner: Arc::new(inner),
+        })
     }
 
     /// Sets the members that share the documents, in place of the previous ones.
@@ -292,7 +304,12 @@ impl Documents {
 
     /// Keeps the documents in sync with those of the other members, for as long as the node runs.
     pub(crate) async fn run(self) {
-        tokio::join!(self.sync_entries(), self.sync_values(), self.receive_events(), self.follow_all());
+        tokio::join!(
+            self.sync_entries(),
+            self.sync_values(),
+            self.receive_events(),
+            self.follow_all()
+        );
     }
 
     /// Returns a counter that rises whenever an entry or a value may have arrived, from this node or another one.
@@ -305,15 +322,23 @@ impl Documents {
         // No task reads the store's events now. With an open channel, the store would wait for a reader.
         self.inner.events.1.close();
         if let Err(error) = self.inner.store.shutdown().await {
-            tracing::debug!(error = format!("{error:#}"), "the document store was already closed");
+            tracing::debug!(
+                error = format!("{error:#}"),
+                "the document store was already closed"
+            );
         }
     }
 
     /// Opens a document. It is compared with other members from then on.
     async fn open_space(&self, space: &Space) -> anyhow::Result<()> {
         // Read-only: all entries come to the store with their signatures, also those of this node.
-        self.inner.store.import_namespace(Capability::Read(space.id)).await?;
-        let options = OpenOpts::default().sync().subscribe(self.inner.events.0.clone());
+        self.inner
+            .store
+            .import_namespace(Capability::Read(space.id))
+            .await?;
+        let options = OpenOpts::default()
+            .sync()
+            .subscribe(self.inner.events.0.clone());
         self.inner.store.open(space.id, options).await
     }
 
@@ -330,16 +355,23 @@ impl Documents {
             open.own.insert(DocumentName::config(), config);
         });
         // Members that were known before the secret have not been asked for these documents.
-        ids.into_iter().for_each(|id| self.record_change(id, ChangeOrigin::Here));
+        ids.into_iter()
+            .for_each(|id| self.record_change(id, ChangeOrigin::Here));
         Ok(())
     }
 
     /// Opens the documents that are listed in the index and not open yet.
     async fn open_listed(&self) -> anyhow::Result<()> {
-        let Some(secret) = self.inner.document_peers.borrow().secret else { return Ok(()) };
-        let Some(index) = self.inner.open.borrow().index.clone() else { return Ok(()) };
+        let Some(secret) = self.inner.document_peers.borrow().secret else {
+            return Ok(());
+        };
+        let Some(index) = self.inner.open.borrow().index.clone() else {
+            return Ok(());
+        };
         for entry in latest(self.entries_of(&index).await?).filter(|entry| !entry.is_deleted()) {
-            let Ok(name) = entry.key.as_str().parse::<DocumentName>() else { continue };
+            let Ok(name) = entry.key.as_str().parse::<DocumentName>() else {
+                continue;
+            };
             let (is_open, count) = {
                 let open = self.inner.open.borrow();
                 (open.own.contains_key(&name), open.named().count())
@@ -354,7 +386,9 @@ impl Documents {
             let space = Space::named(&secret, &name);
             self.open_space(&space).await?;
             let id = space.id;
-            self.inner.open.send_modify(|open| drop(open.own.insert(name, space)));
+            self.inner
+                .open
+                .send_modify(|open| drop(open.own.insert(name, space)));
             // Other members either have the document already or have to get it.
             self.record_change(id, ChangeOrigin::Here);
         }
@@ -364,7 +398,8 @@ impl Documents {
     /// Returns the open documents. Waits up to `OPEN_TIMEOUT` when the node has only just started.
     async fn spaces(&self) -> Result<Spaces, DocumentError> {
         let mut open = self.inner.open.subscribe();
-        let waited = tokio::time::timeout(OPEN_TIMEOUT, open.wait_for(|open| open.index.is_some())).await;
+        let waited =
+            tokio::time::timeout(OPEN_TIMEOUT, open.wait_for(|open| open.index.is_some())).await;
         match waited {
             Ok(Ok(open)) => Ok(open.clone()),
             _ => Err(DocumentError::NotOpen),
@@ -372,12 +407,22 @@ impl Documents {
     }
 
     async fn space(&self, name: &DocumentName) -> Result<Space, DocumentError> {
-        self.spaces().await?.get(name).cloned().ok_or_else(|| DocumentError::NoDocument(name.clone()))
+        self.spaces()
+            .await?
+            .get(name)
+            .cloned()
+            .ok_or_else(|| DocumentError::NoDocument(name.clone()))
     }
 
     /// Records that a document has changed, and wakes the loops and the watchers.
     fn record_change(&self, space: NamespaceId, change_origin: ChangeOrigin) {
-        *self.inner.change_counts.lock().expect("no holder of this lock panics").entry(space).or_default() += 1;
+        *self
+            .inner
+            .change_counts
+            .lock()
+            .expect("no holder of this lock panics")
+            .entry(space)
+            .or_default() += 1;
         self.pending()
             .changed
             .entry(space)
@@ -389,7 +434,13 @@ impl Documents {
 
     /// Returns how often a document has changed since this node started.
     fn change_count(&self, space: NamespaceId) -> u64 {
-        self.inner.change_counts.lock().expect("no holder of this lock panics").get(&space).copied().unwrap_or_default()
+        self.inner
+            .change_counts
+            .lock()
+            .expect("no holder of this lock panics")
+            .get(&space)
+            .copied()
+            .unwrap_or_default()
     }
 
     /// Waits until entries or values of a document have arrived more often than `change_count` says.
@@ -403,10 +454,19 @@ impl Documents {
     }
 
     fn size(&self, space: NamespaceId) -> DocumentSize {
-        self.inner.sizes.lock().expect("no holder of this lock panics").get(&space).copied().unwrap_or_default()
+        self.inner
+            .sizes
+            .lock()
+            .expect("no holder of this lock panics")
+            .get(&space)
+            .copied()
+            .unwrap_or_default()
     }
 
     fn pending(&self) -> MutexGuard<'_, PendingChanges> {
-        self.inner.pending_changes.lock().expect("no holder of this lock panics")
+        self.inner
+            .pending_changes
+            .lock()
+            .expect("no holder of this lock panics")
     }
 }

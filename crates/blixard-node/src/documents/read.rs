@@ -49,14 +49,28 @@ impl Documents {
         let own = own.into_iter().map(|(name, space)| (name, space, false));
         let joined = joined.into_iter().map(|(name, space)| (name, space, true));
         for (name, space, is_joined) in own.chain(joined) {
-            let entries = latest(self.entries_of(&space).await?).filter(|entry| !entry.is_deleted());
-            let (keys, bytes) = entries.fold((0, 0), |(keys, bytes), entry| (keys + 1, bytes + entry.bytes));
-            let origin = is_joined.then(|| (space.secret.is_some(), self.contact(&name).unwrap_or_default()));
+            let entries =
+                latest(self.entries_of(&space).await?).filter(|entry| !entry.is_deleted());
+            let (keys, bytes) = entries.fold((0, 0), |(keys, bytes), entry| {
+                (keys + 1, bytes + entry.bytes)
+            });
+            let origin = is_joined.then(|| {
+                (
+                    space.secret.is_some(),
+                    self.contact(&name).unwrap_or_default(),
+                )
+            });
             let is_catalog = match is_joined {
                 true => self.secret_of(&name).is_some(),
                 false => name == DocumentName::catalog(),
             };
-            listed.push(Listed { name, keys, bytes, origin, is_catalog });
+            listed.push(Listed {
+                name,
+                keys,
+                bytes,
+                origin,
+                is_catalog,
+            });
         }
         listed.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(listed)
@@ -81,7 +95,11 @@ impl Documents {
                 let is_current = position == 0;
                 if all || (is_current && !entry.is_deleted()) {
                     let has_value = entry.is_deleted() || self.inner.values.has(entry.hash);
-                    found.push(Found { entry, is_current, has_value });
+                    found.push(Found {
+                        entry,
+                        is_current,
+                        has_value,
+                    });
                 }
             }
         }
@@ -92,11 +110,18 @@ impl Documents {
     ///
     /// # Errors
     /// When the document or key is not known, the value is not available, or the store fails.
-    pub(crate) async fn get(&self, name: &DocumentName, key: &DocumentKey) -> Result<(Entry, Vec<u8>), DocumentError> {
+    pub(crate) async fn get(
+        &self,
+        name: &DocumentName,
+        key: &DocumentKey,
+    ) -> Result<(Entry, Vec<u8>), DocumentError> {
         let space = self.space(name).await?;
         let mut tried = None;
         loop {
-            let written = self.written(&space, key).await?.filter(|entry| !entry.is_deleted());
+            let written = self
+                .written(&space, key)
+                .await?
+                .filter(|entry| !entry.is_deleted());
             let entry = written.ok_or_else(|| DocumentError::NoKey(name.clone(), key.clone()))?;
             if let Some(value) = self.inner.values.get(entry.hash).await {
                 return Ok((entry, value));
@@ -121,22 +146,41 @@ impl Documents {
         let found = self.get(name, key).await;
         // Checked last, because the cluster's own document may arrive from another member during the read.
         let is_hidden = self.inner.open.borrow().own.contains_key(name);
-        if is_hidden { Err(DocumentError::NameTaken(name.clone())) } else { found }
+        if is_hidden {
+            Err(DocumentError::NameTaken(name.clone()))
+        } else {
+            found
+        }
     }
 
     /// Returns the hash of a key's value, or `None` when the key or the document does not exist.
     ///
     /// # Errors
     /// When the documents are not open or the store fails.
-    pub(crate) async fn hash(&self, name: &DocumentName, key: &DocumentKey) -> Result<Option<BlobHash>, DocumentError> {
-        let Some(space) = self.spaces().await?.get(name).cloned() else { return Ok(None) };
-        let written = self.written(&space, key).await?.filter(|entry| !entry.is_deleted());
+    pub(crate) async fn hash(
+        &self,
+        name: &DocumentName,
+        key: &DocumentKey,
+    ) -> Result<Option<BlobHash>, DocumentError> {
+        let Some(space) = self.spaces().await?.get(name).cloned() else {
+            return Ok(None);
+        };
+        let written = self
+            .written(&space, key)
+            .await?
+            .filter(|entry| !entry.is_deleted());
         Ok(written.map(|entry| entry.hash))
     }
 
     /// Returns the current entry of a key, which may be a deletion.
-    pub(super) async fn written(&self, space: &Space, key: &DocumentKey) -> anyhow::Result<Option<Entry>> {
-        let entries = self.query(space, Query::key_exact(stored_key(key.as_str()))).await?;
+    pub(super) async fn written(
+        &self,
+        space: &Space,
+        key: &DocumentKey,
+    ) -> anyhow::Result<Option<Entry>> {
+        let entries = self
+            .query(space, Query::key_exact(stored_key(key.as_str())))
+            .await?;
         Ok(latest(entries).next())
     }
 
@@ -150,23 +194,49 @@ impl Documents {
         self.query_signed(space, Query::all()).await
     }
 
-    async fn query(&self, space: &Space, query: QueryBuilder<FlatQuery>) -> anyhow::Result<Vec<Entry>> {
+    async fn query(
+        &self,
+        space: &Space,
+        query: QueryBuilder<FlatQuery>,
+    ) -> anyhow::Result<Vec<Entry>> {
         // Entries that cannot be decoded come from another version or from an attacker. They are ignored.
-        Ok(self.query_signed(space, query).await?.iter().filter_map(Entry::read).collect())
+        Ok(self
+            .query_signed(space, query)
+            .await?
+            .iter()
+            .filter_map(Entry::read)
+            .collect())
     }
 
-    async fn query_signed(&self, space: &Space, query: QueryBuilder<FlatQuery>) -> anyhow::Result<Vec<SignedEntry>> {
-        let query = query.include_empty().sort_by(SortBy::KeyAuthor, SortDirection::Asc);
+    async fn query_signed(
+        &self,
+        space: &Space,
+        query: QueryBuilder<FlatQuery>,
+    ) -> anyhow::Result<Vec<SignedEntry>> {
+        let query = query
+            .include_empty()
+            .sort_by(SortBy::KeyAuthor, SortDirection::Asc);
         let (send, mut found) = mpsc::channel::<RpcResult<SignedEntry>>(WAITING_ENTRIES);
-        self.inner.store.get_many(space.id, query.into(), send.into()).await?;
+        self.inner
+            .store
+            .get_many(space.id, query.into(), send.into())
+            .await?;
         let mut entries = Vec::new();
         while let Some(entry) = found.recv().await {
             entries.push(entry?);
         }
-        let undone = self.inner.deletions.lock().expect("no holder of this lock panics").restore(&mut entries);
+        let undone = self
+            .inner
+            .deletions
+            .lock()
+            .expect("no holder of this lock panics")
+            .restore(&mut entries);
         for deletion in undone {
             let own = self.inner.transport.id().0;
-            let again = self.inner.store.insert_remote(space.id, deletion, own, ContentStatus::Complete);
+            let again =
+                self.inner
+                    .store
+                    .insert_remote(space.id, deletion, own, ContentStatus::Complete);
             if let Err(error) = again.await {
                 tracing::debug!(
                     error = format!("{error:#}"),

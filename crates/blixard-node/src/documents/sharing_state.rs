@@ -77,17 +77,24 @@ fn record<T: DeserializeOwned>(value: &[u8]) -> Option<T> {
 
 /// Returns the share whose record is replaced by a new one. That is none below the limit, and otherwise the share that
 /// expired first.
-fn replaced_share(shares: &BTreeMap<ShareId, DocumentShare>, now: UnixMs) -> Result<Option<ShareId>, DocumentError> {
+fn replaced_share(
+    shares: &BTreeMap<ShareId, DocumentShare>,
+    now: UnixMs,
+) -> Result<Option<ShareId>, DocumentError> {
     if shares.len() < SHARES_MAX {
         return Ok(None);
     }
     let expired = shares.iter().filter(|(_, share)| share.is_expired(now));
-    let first = expired.min_by_key(|(_, share)| share.expires_at).map(|(id, _)| *id);
+    let first = expired
+        .min_by_key(|(_, share)| share.expires_at)
+        .map(|(id, _)| *id);
     first.map(Some).ok_or(DocumentError::TooManyShares)
 }
 
 fn key_of(prefix: &str, name: &dyn std::fmt::Display) -> Result<DocumentKey, DocumentError> {
-    Ok(format!("{prefix}{name}").parse::<DocumentKey>().context("build the key of a record")?)
+    Ok(format!("{prefix}{name}")
+        .parse::<DocumentKey>()
+        .context("build the key of a record")?)
 }
 
 impl Documents {
@@ -107,12 +114,15 @@ impl Documents {
         let right = match (is_write, &space.secret) {
             (false, _) => DocumentRight::Read(space.id.to_bytes()),
             // A ticket holder who writes to the catalog could give other clusters access to any blob.
-            (true, _) if *document == DocumentName::catalog() => return Err(DocumentError::Catalog),
+            (true, _) if *document == DocumentName::catalog() => {
+                return Err(DocumentError::Catalog);
+            }
             (true, Some(secret)) => DocumentRight::Write(secret.to_bytes()),
             (true, None) => return Err(DocumentError::ReadOnly(document.clone())),
         };
         let mut secret = [0; 32];
-        getrandom::fill(&mut secret).map_err(|error| anyhow::anyhow!("generate a secret: {error}"))?;
+        getrandom::fill(&mut secret)
+            .map_err(|error| anyhow::anyhow!("generate a secret: {error}"))?;
         let share = DocumentShare {
             document: document.clone(),
             space: space.id,
@@ -133,18 +143,32 @@ impl Documents {
             self.delete_records(&[key_of(SHARES, &replaced)?]).await?;
         }
         self.write_record(&key_of(SHARES, &id)?, &share).await?;
-        Ok((DocumentTicket { nodes, secret, name: document.clone(), right }, share))
+        Ok((
+            DocumentTicket {
+                nodes,
+                secret,
+                name: document.clone(),
+                right,
+            },
+            share,
+        ))
     }
 
     /// Returns the tickets of a document, also expired ones.
     ///
     /// # Errors
     /// When neither the document nor a ticket of it is known, or the store fails.
-    pub(crate) async fn shares(&self, document: &DocumentName) -> Result<Vec<(ShareId, DocumentShare)>, DocumentError> {
+    pub(crate) async fn shares(
+        &self,
+        document: &DocumentName,
+    ) -> Result<Vec<(ShareId, DocumentShare)>, DocumentError> {
         self.refresh_sharing().await?;
         let shares: Vec<_> = {
             let sharing_state = self.inner.sharing_state.borrow();
-            let of_it = sharing_state.shares.iter().filter(|(_, share)| share.document == *document);
+            let of_it = sharing_state
+                .shares
+                .iter()
+                .filter(|(_, share)| share.document == *document);
             of_it.map(|(id, share)| (*id, share.clone())).collect()
         };
         // A ticket can be stopped while its document is not on this node.
@@ -158,8 +182,16 @@ impl Documents {
     ///
     /// # Errors
     /// See [`Self::shares`].
-    pub(crate) async fn stop_share(&self, document: &DocumentName, id: ShareId) -> Result<bool, DocumentError> {
-        let is_known = self.shares(document).await?.iter().any(|(known, _)| *known == id);
+    pub(crate) async fn stop_share(
+        &self,
+        document: &DocumentName,
+        id: ShareId,
+    ) -> Result<bool, DocumentError> {
+        let is_known = self
+            .shares(document)
+            .await?
+            .iter()
+            .any(|(known, _)| *known == id);
         if is_known {
             self.delete_records(&[key_of(SHARES, &id)?]).await?;
         }
@@ -170,21 +202,43 @@ impl Documents {
     ///
     /// # Errors
     /// When the name is taken, the ticket is refused, no node answers, or the store fails.
-    pub(crate) async fn join(&self, name: &DocumentName, ticket: &DocumentTicket) -> Result<(), DocumentError> {
+    pub(crate) async fn join(
+        &self,
+        name: &DocumentName,
+        ticket: &DocumentTicket,
+    ) -> Result<(), DocumentError> {
         let (spaces, space) = (self.spaces_for(name).await?, ticket.space());
-        let known = spaces.own.iter().chain(&spaces.joined).find(|(_, known)| known.id == space.id);
+        let known = spaces
+            .own
+            .iter()
+            .chain(&spaces.joined)
+            .find(|(_, known)| known.id == space.id);
         match known {
             // A new ticket for the same document replaces the previous one.
-            Some(_) if spaces.joined.get(name).is_some_and(|known| known.id == space.id) => {}
+            Some(_)
+                if spaces
+                    .joined
+                    .get(name)
+                    .is_some_and(|known| known.id == space.id) => {}
             Some((known, _)) => return Err(DocumentError::Here(known.clone())),
             // This name is reserved for the images that this cluster itself publishes, also when it has no catalog yet.
-            None if *name == DocumentName::catalog() => return Err(DocumentError::NameTaken(name.clone())),
-            None if spaces.get(name).is_some() => return Err(DocumentError::NameTaken(name.clone())),
+            None if *name == DocumentName::catalog() => {
+                return Err(DocumentError::NameTaken(name.clone()));
+            }
+            None if spaces.get(name).is_some() => {
+                return Err(DocumentError::NameTaken(name.clone()));
+            }
             None if spaces.named().count() >= DOCUMENTS_MAX => return Err(DocumentError::TooMany),
             None => {}
         }
         self.check_ticket(ticket).await?;
-        self.write_record(&key_of(JOINED, name)?, &Joined { ticket: ticket.to_string() }).await
+        self.write_record(
+            &key_of(JOINED, name)?,
+            &Joined {
+                ticket: ticket.to_string(),
+            },
+        )
+        .await
     }
 
     /// Stops following a document of another cluster, and removes its content here. Tickets that this cluster made for
@@ -197,9 +251,16 @@ impl Documents {
         let mut keys = Vec::new();
         {
             let sharing_state = self.inner.sharing_state.borrow();
-            let ticket = sharing_state.joined.get(name).ok_or_else(|| DocumentError::NotJoined(name.clone()))?;
+            let ticket = sharing_state
+                .joined
+                .get(name)
+                .ok_or_else(|| DocumentError::NotJoined(name.clone()))?;
             let space = ticket.space().id;
-            for (id, _) in sharing_state.shares.iter().filter(|(_, share)| share.space == space) {
+            for (id, _) in sharing_state
+                .shares
+                .iter()
+                .filter(|(_, share)| share.space == space)
+            {
                 keys.push(key_of(SHARES, id)?);
             }
         }
@@ -217,7 +278,11 @@ impl Documents {
         let until = Instant::now() + OPEN_TIMEOUT;
         let has_others = !self.inner.document_peers.borrow().members.is_empty();
         let mut has_compared = self.inner.has_compared.subscribe();
-        if has_others && timeout_at(until, has_compared.wait_for(|has| *has)).await.is_err() {
+        if has_others
+            && timeout_at(until, has_compared.wait_for(|has| *has))
+                .await
+                .is_err()
+        {
             // The next caller does not wait again.
             self.inner.has_compared.send_replace(true);
         }
@@ -225,9 +290,12 @@ impl Documents {
         self.refresh_sharing().await?;
         // The entry of a joined document arrives before its record.
         let mut sharing_state = self.inner.sharing_state.subscribe();
-        if timeout_at(until, sharing_state.wait_for(|sharing_state| !sharing_state.unread.contains(name.as_str())))
-            .await
-            .is_err()
+        if timeout_at(
+            until,
+            sharing_state.wait_for(|sharing_state| !sharing_state.unread.contains(name.as_str())),
+        )
+        .await
+        .is_err()
         {
             return Err(DocumentError::NotOpen);
         }
@@ -238,13 +306,17 @@ impl Documents {
     pub(super) fn share_of(&self, secret: &[u8; 32]) -> Option<(ShareId, DocumentShare)> {
         let hash = SecretHash::of(secret);
         let sharing_state = self.inner.sharing_state.borrow();
-        let (id, share) = sharing_state.shares.iter().find(|(_, share)| share.secret_hash == hash)?;
+        let (id, share) = sharing_state
+            .shares
+            .iter()
+            .find(|(_, share)| share.secret_hash == hash)?;
         (!share.is_expired(clock::now())).then(|| (*id, share.clone()))
     }
 
     /// Checks whether a secret gives access to the images that this cluster publishes.
     pub(crate) fn grants_catalog_access(&self, secret: &[u8; 32]) -> bool {
-        self.share_of(secret).is_some_and(|(_, share)| share.document == DocumentName::catalog())
+        self.share_of(secret)
+            .is_some_and(|(_, share)| share.document == DocumentName::catalog())
     }
 
     /// Returns true once this node knows all joined documents, which takes a moment after a start.
@@ -264,17 +336,25 @@ impl Documents {
     }
 
     async fn sharing_space(&self) -> Result<Space, DocumentError> {
-        self.spaces().await?.sharing_state.ok_or(DocumentError::NotOpen)
+        self.spaces()
+            .await?
+            .sharing_state
+            .ok_or(DocumentError::NotOpen)
     }
 
-    async fn write_record<T: Serialize>(&self, key: &DocumentKey, record: &T) -> Result<(), DocumentError> {
+    async fn write_record<T: Serialize>(
+        &self,
+        key: &DocumentKey,
+        record: &T,
+    ) -> Result<(), DocumentError> {
         let value = serde_json::to_vec(record).context("encode a record of the sharing state")?;
         // The name is used only in errors about a document that is full or read-only, which cannot happen with this
         // document.
         let space = self.sharing_space().await?;
         // The key of a ticket stays after the ticket has ended. So the number of keys is not limited, only that of
         // valid tickets.
-        self.put(&space, &DocumentName::config(), key, value, usize::MAX).await?;
+        self.put(&space, &DocumentName::config(), key, value, usize::MAX)
+            .await?;
         self.refresh_sharing().await
     }
 
@@ -295,14 +375,19 @@ impl Documents {
         let space = self.sharing_space().await?;
         let _lock = self.inner.opening.lock().await;
         let known = self.inner.sharing_state.borrow().joined.clone();
-        let mut sharing_state = SharingState { is_read: true, ..SharingState::default() };
+        let mut sharing_state = SharingState {
+            is_read: true,
+            ..SharingState::default()
+        };
         for entry in latest(self.entries_of(&space).await?).filter(|entry| !entry.is_deleted()) {
             let value = self.inner.values.get(entry.hash).await;
             let key = entry.key.as_str();
             if let Some(id) = key.strip_prefix(SHARES) {
                 // A share that cannot be read gives no access.
                 let share = value.as_deref().and_then(record);
-                sharing_state.shares.extend(id.parse::<ShareId>().ok().zip(share));
+                sharing_state
+                    .shares
+                    .extend(id.parse::<ShareId>().ok().zip(share));
             } else if let Some(text) = key.strip_prefix(JOINED) {
                 let name = text.parse::<DocumentName>().ok();
                 let joined = value.as_deref().and_then(record::<Joined>);
@@ -330,7 +415,9 @@ impl Documents {
         let before = self.inner.open.borrow().joined.clone();
         for (name, ticket) in &sharing_state.joined {
             let space = ticket.space();
-            let is_known = |known: &Space| known.id == space.id && known.secret.is_some() == space.secret.is_some();
+            let is_known = |known: &Space| {
+                known.id == space.id && known.secret.is_some() == space.secret.is_some()
+            };
             if before.get(name).is_some_and(is_known) {
                 continue;
             }
@@ -339,12 +426,16 @@ impl Documents {
                 self.open_space(&space).await?;
             }
             let id = space.id;
-            self.inner.open.send_modify(|open| drop(open.joined.insert(name.clone(), space)));
+            self.inner
+                .open
+                .send_modify(|open| drop(open.joined.insert(name.clone(), space)));
             self.record_change(id, ChangeOrigin::Here);
         }
         for (name, space) in before {
             if !sharing_state.joined.contains_key(&name) {
-                self.inner.open.send_modify(|open| drop(open.joined.remove(&name)));
+                self.inner
+                    .open
+                    .send_modify(|open| drop(open.joined.remove(&name)));
             }
             if !self.is_open(space.id) {
                 // Comparisons that are running fail at this, and no new ones begin.
@@ -363,14 +454,21 @@ mod tests {
 
     #[test]
     fn an_invalid_record_gives_no_access() {
-        let text =
-            r#"{"document":"config","space":SPACE,"secret_hash":"HASH","write":true,"created_at":5,"expires_at":7}"#;
+        let text = r#"{"document":"config","space":SPACE,"secret_hash":"HASH","write":true,"created_at":5,"expires_at":7}"#;
         let space = serde_json::to_string(&[7; 32]).expect("plain data");
-        let text = text.replace("SPACE", &space).replace("HASH", &"07".repeat(32));
+        let text = text
+            .replace("SPACE", &space)
+            .replace("HASH", &"07".repeat(32));
         let share: DocumentShare = record(text.as_bytes()).expect("a record");
         assert!(share.write && share.is_expired(UnixMs(7)) && !share.is_expired(UnixMs(6)));
         assert_eq!(serde_json::to_string(&share).expect("plain data"), text);
-        for odd in ["", "{}", "[]", &text.replace("config", "../x"), &text.replace("true", "1")] {
+        for odd in [
+            "",
+            "{}",
+            "[]",
+            &text.replace("config", "../x"),
+            &text.replace("true", "1"),
+        ] {
             assert_eq!(record::<DocumentShare>(odd.as_bytes()), None, "{odd}");
         }
     }
@@ -386,10 +484,18 @@ mod tests {
             expires_at: Some(UnixMs(ends_at)),
         };
         let id = |number: usize| ShareId((number as u64).to_le_bytes());
-        let mut shares: BTreeMap<_, _> = (1..SHARES_MAX).map(|number| (id(number), share(1000))).collect();
-        assert!(matches!(replaced_share(&shares, UnixMs(9)), Ok(None)), "the limit is not reached");
+        let mut shares: BTreeMap<_, _> = (1..SHARES_MAX)
+            .map(|number| (id(number), share(1000)))
+            .collect();
+        assert!(
+            matches!(replaced_share(&shares, UnixMs(9)), Ok(None)),
+            "the limit is not reached"
+        );
         shares.insert(id(0), share(9));
-        assert!(matches!(replaced_share(&shares, UnixMs(8)), Err(DocumentError::TooManyShares)));
+        assert!(matches!(
+            replaced_share(&shares, UnixMs(8)),
+            Err(DocumentError::TooManyShares)
+        ));
         assert!(matches!(replaced_share(&shares, UnixMs(9)), Ok(Some(over)) if over == id(0)));
         assert!(
             matches!(replaced_share(&shares, UnixMs(2000)), Ok(Some(over)) if over == id(0)),

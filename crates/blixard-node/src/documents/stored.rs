@@ -39,12 +39,17 @@ impl Space {
 
     fn derived(context: &str, secret: &DocumentsSecret, name: &str) -> Self {
         let material = [&secret.0[..], name.as_bytes()].concat();
-        Self::written_with(NamespaceSecret::from_bytes(&blake3::derive_key(context, &material)))
+        Self::written_with(NamespaceSecret::from_bytes(&blake3::derive_key(
+            context, &material,
+        )))
     }
 
     /// Returns the document that belongs to a secret key.
     pub(super) fn written_with(secret: NamespaceSecret) -> Self {
-        Self { id: secret.id(), secret: Some(secret) }
+        Self {
+            id: secret.id(),
+            secret: Some(secret),
+        }
     }
 }
 
@@ -56,7 +61,11 @@ pub(crate) fn stored_key(key: &str) -> Vec<u8> {
 /// Decodes a key of the store. Returns `None` when it is not valid, since another member wrote it.
 pub(crate) fn read_stored_key(stored: &[u8]) -> Option<DocumentKey> {
     let (end, key) = stored.split_last()?;
-    std::str::from_utf8(key).ok().filter(|_| *end == KEY_END)?.parse().ok()
+    std::str::from_utf8(key)
+        .ok()
+        .filter(|_| *end == KEY_END)?
+        .parse()
+        .ok()
 }
 
 /// Last entry of one author under a key.
@@ -110,7 +119,9 @@ impl Entry {
 /// be so far ahead that other members refuse the entry.
 pub(super) fn next_stamp(now: UnixMs, before: Option<&Entry>, ahead_us_max: u64) -> Option<u64> {
     let now_us = now.0.saturating_mul(US_IN_MS);
-    let stamp = before.map_or(now_us, |before| now_us.max(before.stamp_us.saturating_add(1)));
+    let stamp = before.map_or(now_us, |before| {
+        now_us.max(before.stamp_us.saturating_add(1))
+    });
     (stamp <= now_us.saturating_add(ahead_us_max)).then_some(stamp)
 }
 
@@ -129,7 +140,9 @@ pub(super) fn by_key(mut entries: Vec<Entry>) -> Vec<Vec<Entry>> {
 
 /// Returns the current entry of each key, deletions included.
 pub(super) fn latest(entries: Vec<Entry>) -> impl Iterator<Item = Entry> {
-    by_key(entries).into_iter().filter_map(|group| group.into_iter().next())
+    by_key(entries)
+        .into_iter()
+        .filter_map(|group| group.into_iter().next())
 }
 
 #[cfg(test)]
@@ -139,16 +152,29 @@ mod tests {
 
     fn entry(key: &str, author: u8, stamp_us: u64) -> Entry {
         let (author, hash) = (EndpointId([author; 32]), BlobHash([author; 32]));
-        Entry { key: key.parse().unwrap(), author, hash, bytes: 1, stamp_us }
+        Entry {
+            key: key.parse().unwrap(),
+            author,
+            hash,
+            bytes: 1,
+            stamp_us,
+        }
     }
 
     #[test]
     fn the_last_write_wins_in_any_order_of_arrival() {
-        let all = [entry("a", 1, 5), entry("a", 2, 7), entry("a", 3, 7), entry("ab", 1, 1)];
+        let all = [
+            entry("a", 1, 5),
+            entry("a", 2, 7),
+            entry("a", 3, 7),
+            entry("ab", 1, 1),
+        ];
         for turn in 0..all.len() {
             let mut turned = all.to_vec();
             turned.rotate_left(turn);
-            let latest: Vec<_> = latest(turned).map(|entry| (entry.key.to_string(), entry.author.0[0])).collect();
+            let latest: Vec<_> = latest(turned)
+                .map(|entry| (entry.key.to_string(), entry.author.0[0]))
+                .collect();
             assert_eq!(latest, [("a".to_owned(), 3), ("ab".to_owned(), 1)]);
         }
     }
@@ -156,11 +182,27 @@ mod tests {
     #[test]
     fn a_later_write_gets_a_later_time_even_if_its_clock_is_behind() {
         let before = entry("a", 1, 9_000_000);
-        assert_eq!(next_stamp(UnixMs(1_000), None, 600_000_000), Some(1_000_000));
-        assert_eq!(next_stamp(UnixMs(1_000), Some(&before), 600_000_000), Some(9_000_001));
-        assert_eq!(next_stamp(UnixMs(10_000), Some(&before), 600_000_000), Some(10_000_000));
-        assert_eq!(next_stamp(UnixMs(1_000), Some(&before), 1_000_000), None, "other members would refuse it");
-        assert_eq!(next_stamp(UnixMs(u64::MAX), Some(&entry("a", 1, u64::MAX)), 1), Some(u64::MAX));
+        assert_eq!(
+            next_stamp(UnixMs(1_000), None, 600_000_000),
+            Some(1_000_000)
+        );
+        assert_eq!(
+            next_stamp(UnixMs(1_000), Some(&before), 600_000_000),
+            Some(9_000_001)
+        );
+        assert_eq!(
+            next_stamp(UnixMs(10_000), Some(&before), 600_000_000),
+            Some(10_000_000)
+        );
+        assert_eq!(
+            next_stamp(UnixMs(1_000), Some(&before), 1_000_000),
+            None,
+            "other members would refuse it"
+        );
+        assert_eq!(
+            next_stamp(UnixMs(u64::MAX), Some(&entry("a", 1, u64::MAX)), 1),
+            Some(u64::MAX)
+        );
     }
 
     #[test]
@@ -178,9 +220,18 @@ mod tests {
     fn document_ids_depend_on_the_name_and_the_secret_of_the_cluster() {
         let (secret, other) = (DocumentsSecret([1; 32]), DocumentsSecret([2; 32]));
         let name = DocumentName::config();
-        assert_eq!(Space::named(&secret, &name).id, Space::named(&secret, &name).id);
-        assert_ne!(Space::named(&secret, &name).id, Space::named(&other, &name).id);
-        assert_ne!(Space::named(&secret, &name).id, Space::named(&secret, &"configs".parse().unwrap()).id);
+        assert_eq!(
+            Space::named(&secret, &name).id,
+            Space::named(&secret, &name).id
+        );
+        assert_ne!(
+            Space::named(&secret, &name).id,
+            Space::named(&other, &name).id
+        );
+        assert_ne!(
+            Space::named(&secret, &name).id,
+            Space::named(&secret, &"configs".parse().unwrap()).id
+        );
         assert_ne!(Space::index(&secret).id, Space::index(&other).id);
     }
 }

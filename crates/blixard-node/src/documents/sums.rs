@@ -25,9 +25,14 @@ pub(super) fn sums(entries: &[SignedEntry]) -> Sums {
         // Covers all that is signed, with the time and the value's hash. The encoding is unambiguous: all fields but
         // the key have a fixed length, and the total length comes first.
         let signed = entry.entry().to_vec();
-        buckets[bucket(entry)].update(&(signed.len() as u64).to_le_bytes()).update(&signed);
+        buckets[bucket(entry)]
+            .update(&(signed.len() as u64).to_le_bytes())
+            .update(&signed);
     }
-    buckets.iter().flat_map(|sum| sum.finalize().as_bytes()[..SUM_BYTES].to_vec()).collect()
+    buckets
+        .iter()
+        .flat_map(|sum| sum.finalize().as_bytes()[..SUM_BYTES].to_vec())
+        .collect()
 }
 
 /// Compares the checksum of one bucket at two nodes. A list that is too short for the bucket equals nothing.
@@ -55,22 +60,40 @@ mod tests {
         let space = Space::index(&DocumentsSecret([1; 32]));
         let secret = space.secret.expect("it was derived");
         let record = Record::new(Hash::new(value), value.len() as u64, stamp);
-        SignedEntry::from_parts(&secret, &Author::from_bytes(&[author; 32]), stored_key(key), record)
+        SignedEntry::from_parts(
+            &secret,
+            &Author::from_bytes(&[author; 32]),
+            stored_key(key),
+            record,
+        )
     }
 
     #[test]
     fn a_changed_entry_changes_only_its_bucket() {
-        let before = [entry(1, "a", 5, b"x"), entry(1, "b", 5, b"x"), entry(2, "b", 5, b"x")];
+        let before = [
+            entry(1, "a", 5, b"x"),
+            entry(1, "b", 5, b"x"),
+            entry(2, "b", 5, b"x"),
+        ];
         let known = sums(&before);
         assert_eq!(known.len(), BUCKETS * SUM_BYTES);
-        let changes = [entry(1, "b", 6, b"x"), entry(1, "b", 5, b"y"), entry(1, "b", 5, b"xx")];
+        let changes = [
+            entry(1, "b", 6, b"x"),
+            entry(1, "b", 5, b"y"),
+            entry(1, "b", 5, b"xx"),
+        ];
         for changed in changes {
             let after = sums(&[before[0].clone(), changed.clone(), before[2].clone()]);
-            let differ: Vec<usize> = (0..BUCKETS).filter(|bucket| !is_equal(*bucket, &known, &after)).collect();
+            let differ: Vec<usize> = (0..BUCKETS)
+                .filter(|bucket| !is_equal(*bucket, &known, &after))
+                .collect();
             assert_eq!(differ, [bucket(&changed)]);
             assert_ne!(whole(&known), whole(&after));
         }
         assert_eq!(sums(&before), known);
-        assert!(!is_equal(0, &Vec::new(), &Vec::new()), "a list that is too short equals nothing");
+        assert!(
+            !is_equal(0, &Vec::new(), &Vec::new()),
+            "a list that is too short equals nothing"
+        );
     }
 }

@@ -73,7 +73,13 @@ struct SyncPeer {
 
 impl SyncPeer {
     fn new(due: BTreeSet<NamespaceId>) -> Self {
-        Self { due, is_running: false, failures: 0, is_unreached: false, not_before: Instant::now() }
+        Self {
+            due,
+            is_running: false,
+            failures: 0,
+            is_unreached: false,
+            not_before: Instant::now(),
+        }
     }
 
     fn waits(&self) -> bool {
@@ -106,12 +112,17 @@ impl Documents {
         loop {
             let DocumentPeers { secret, members } = document_peers.borrow_and_update().clone();
             let pending = std::mem::take(&mut *self.pending());
-            is_opened &= self.index().is_some_and(|index| !pending.changed.contains_key(&index));
+            is_opened &= self
+                .index()
+                .is_some_and(|index| !pending.changed.contains_key(&index));
             if !is_opened {
                 match self.open_all(secret).await {
                     Ok(()) => is_opened = true,
                     Err(error) => {
-                        tracing::error!(error = format!("{error:#}"), "failed to open documents; retrying");
+                        tracing::error!(
+                            error = format!("{error:#}"),
+                            "failed to open documents; retrying"
+                        );
                         round = round.min(Instant::now() + BACKOFF_MAX);
                     }
                 }
@@ -119,7 +130,9 @@ impl Documents {
             sync_peers.retain(|peer, _| members.contains(peer));
             let all = self.all_spaces();
             for peer in members {
-                sync_peers.entry(peer).or_insert_with(|| SyncPeer::new(all.clone()));
+                sync_peers
+                    .entry(peer)
+                    .or_insert_with(|| SyncPeer::new(all.clone()));
             }
             apply_pending(pending, &mut sync_peers);
             if Instant::now() >= round {
@@ -131,8 +144,14 @@ impl Documents {
                 }
             }
             self.begin(&mut sync_peers, &mut running);
-            let waiting = sync_peers.values().filter(|sync_peer| sync_peer.waits() && running.len() < SYNCS_MAX);
-            let next = waiting.map(|sync_peer| sync_peer.not_before).chain([round]).min().unwrap_or(round);
+            let waiting = sync_peers
+                .values()
+                .filter(|sync_peer| sync_peer.waits() && running.len() < SYNCS_MAX);
+            let next = waiting
+                .map(|sync_peer| sync_peer.not_before)
+                .chain([round])
+                .min()
+                .unwrap_or(round);
             tokio::select! {
                 Some(ended) = running.join_next() => match ended {
                     Ok(compared) => end_comparison(&mut sync_peers, compared),
@@ -153,12 +172,22 @@ impl Documents {
 
     /// Returns the ids of all open documents, the index and the sharing state included.
     fn all_spaces(&self) -> BTreeSet<NamespaceId> {
-        self.inner.open.borrow().all().map(|space| space.id).collect()
+        self.inner
+            .open
+            .borrow()
+            .all()
+            .map(|space| space.id)
+            .collect()
     }
 
     /// Returns the id of the index, once it is open.
     fn index(&self) -> Option<NamespaceId> {
-        self.inner.open.borrow().index.as_ref().map(|index| index.id)
+        self.inner
+            .open
+            .borrow()
+            .index
+            .as_ref()
+            .map(|index| index.id)
     }
 
     /// Opens the documents that are not open yet, as far as this node knows the secret and the index.
@@ -171,10 +200,15 @@ impl Documents {
     }
 
     /// Starts the comparisons that are due, up to `SYNCS_MAX` at a time.
-    fn begin(&self, sync_peers: &mut BTreeMap<EndpointId, SyncPeer>, running: &mut JoinSet<Compared>) {
+    fn begin(
+        &self,
+        sync_peers: &mut BTreeMap<EndpointId, SyncPeer>,
+        running: &mut JoinSet<Compared>,
+    ) {
         let now = Instant::now();
-        for (peer, sync_peer) in
-            sync_peers.iter_mut().filter(|(_, sync_peer)| sync_peer.waits() && sync_peer.not_before <= now)
+        for (peer, sync_peer) in sync_peers
+            .iter_mut()
+            .filter(|(_, sync_peer)| sync_peer.waits() && sync_peer.not_before <= now)
         {
             if running.len() >= SYNCS_MAX {
                 return;
@@ -194,23 +228,41 @@ impl Documents {
         order.sort_by_key(|space| Some(*space) != index);
         for space in order {
             let compared = self.compare_one(peer, space).await;
-            self.inner.metrics.document_syncs.get_or_create(&outcome(compared.is_ok())).inc();
+            self.inner
+                .metrics
+                .document_syncs
+                .get_or_create(&outcome(compared.is_ok()))
+                .inc();
             match compared {
                 Ok(()) => {
                     left.remove(&space);
                 }
-                Err(failure) => return Compared { peer, left, failure: Some(failure) },
+                Err(failure) => {
+                    return Compared {
+                        peer,
+                        left,
+                        failure: Some(failure),
+                    };
+                }
             }
         }
         self.inner.has_compared.send_replace(true);
-        Compared { peer, left, failure: None }
+        Compared {
+            peer,
+            left,
+            failure: None,
+        }
     }
 
     /// Compares one document.
     async fn compare_one(&self, peer: EndpointId, space: NamespaceId) -> Result<(), Failure> {
-        let failure = |reason: String| Failure { reason, is_unreached: false };
+        let failure = |reason: String| Failure {
+            reason,
+            is_unreached: false,
+        };
         let dialled = self.inner.transport.dialled(peer);
-        let (endpoint, address) = dialled.ok_or_else(|| failure("the key of the member is not valid".to_owned()))?;
+        let (endpoint, address) =
+            dialled.ok_or_else(|| failure("the key of the member is not valid".to_owned()))?;
         let comparing = connect_and_sync(endpoint, &self.inner.store, space, address, None);
         match timeout(SYNC_TIMEOUT, comparing).await {
             // A member that does not have the document yet compares it once it does.
@@ -218,9 +270,15 @@ impl Documents {
             Ok(Err(ConnectError::Close { error })) if is_normal_end(&error) => Ok(()),
             Ok(Err(error)) => {
                 let is_unreached = matches!(error, ConnectError::Connect { .. });
-                Err(Failure { reason: format!("{:#}", anyhow::Error::from(error)), is_unreached })
+                Err(Failure {
+                    reason: format!("{:#}", anyhow::Error::from(error)),
+                    is_unreached,
+                })
             }
-            Err(_) => Err(failure(format!("it took longer than {} s", SYNC_TIMEOUT.as_secs()))),
+            Err(_) => Err(failure(format!(
+                "it took longer than {} s",
+                SYNC_TIMEOUT.as_secs()
+            ))),
         }
     }
 
@@ -230,11 +288,20 @@ impl Documents {
     pub(super) async fn receive_events(&self) {
         while let Ok(event) = self.inner.events.1.recv().await {
             let (space, from) = match event {
-                Event::RemoteInsert { namespace, from, .. } => (namespace, EndpointId(from)),
+                Event::RemoteInsert {
+                    namespace, from, ..
+                } => (namespace, EndpointId(from)),
                 Event::LocalInsert { namespace, .. } => (namespace, self.inner.transport.id()),
             };
             let is_own = from == self.inner.transport.id();
-            self.record_change(space, if is_own { ChangeOrigin::Here } else { ChangeOrigin::From(from) });
+            self.record_change(
+                space,
+                if is_own {
+                    ChangeOrigin::Here
+                } else {
+                    ChangeOrigin::From(from)
+                },
+            );
         }
     }
 
@@ -248,23 +315,36 @@ impl Documents {
 /// Checks whether a comparison succeeded although it ended with this error. When the other side sends the last message,
 /// iroh-docs reads to the end of the stream a second time, which the endpoint reports as an error.
 pub(super) fn is_normal_end(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(ReadToEndError::Read(ReadError::ClosedStream)))
+    matches!(
+        error.downcast_ref(),
+        Some(ReadToEndError::Read(ReadError::ClosedStream))
+    )
 }
 
 /// Marks changed documents as due for the members that should compare them.
 fn apply_pending(pending: PendingChanges, sync_peers: &mut BTreeMap<EndpointId, SyncPeer>) {
     for peer in pending.reachable {
         // A member that failed for another reason keeps its backoff: being reachable does not fix that.
-        if let Some(sync_peer) = sync_peers.get_mut(&peer).filter(|sync_peer| sync_peer.is_unreached) {
+        if let Some(sync_peer) = sync_peers
+            .get_mut(&peer)
+            .filter(|sync_peer| sync_peer.is_unreached)
+        {
             (sync_peer.failures, sync_peer.not_before) = (0, Instant::now());
         }
     }
     for (space, change_origin) in pending.changed {
         let targets = match change_origin {
-            ChangeOrigin::Here => choose_random(sync_peers.keys().copied().collect(), DUE_AFTER_WRITE_MAX),
-            ChangeOrigin::From(peer) => {
-                choose_random(sync_peers.keys().copied().filter(|other| *other != peer).collect(), FORWARD_MAX)
+            ChangeOrigin::Here => {
+                choose_random(sync_peers.keys().copied().collect(), DUE_AFTER_WRITE_MAX)
             }
+            ChangeOrigin::From(peer) => choose_random(
+                sync_peers
+                    .keys()
+                    .copied()
+                    .filter(|other| *other != peer)
+                    .collect(),
+                FORWARD_MAX,
+            ),
         };
         for peer in targets {
             if let Some(sync_peer) = sync_peers.get_mut(&peer) {
@@ -275,14 +355,29 @@ fn apply_pending(pending: PendingChanges, sync_peers: &mut BTreeMap<EndpointId, 
 }
 
 fn end_comparison(sync_peers: &mut BTreeMap<EndpointId, SyncPeer>, compared: Compared) {
-    let Compared { peer, left, failure } = compared;
+    let Compared {
+        peer,
+        left,
+        failure,
+    } = compared;
     // The member may have been removed in the meantime.
-    let Some(sync_peer) = sync_peers.get_mut(&peer) else { return };
+    let Some(sync_peer) = sync_peers.get_mut(&peer) else {
+        return;
+    };
     sync_peer.is_running = false;
     sync_peer.due.extend(left);
     match failure {
-        None => (sync_peer.failures, sync_peer.is_unreached, sync_peer.not_before) = (0, false, Instant::now()),
-        Some(Failure { reason, is_unreached }) => {
+        None => {
+            (
+                sync_peer.failures,
+                sync_peer.is_unreached,
+                sync_peer.not_before,
+            ) = (0, false, Instant::now())
+        }
+        Some(Failure {
+            reason,
+            is_unreached,
+        }) => {
             if sync_peer.failures == 0 {
                 tracing::debug!(peer = %peer.short(), reason, "failed to compare documents with a member; retrying");
             }
@@ -317,16 +412,22 @@ mod tests {
     #[test]
     fn random_choices_are_distinct() {
         for max in [0, 1, 3, 16, 40] {
-            let chosen: BTreeSet<usize> = choose_random((0..20).collect(), max).into_iter().collect();
+            let chosen: BTreeSet<usize> =
+                choose_random((0..20).collect(), max).into_iter().collect();
             assert_eq!(chosen.len(), max.min(20));
         }
-        let first: BTreeSet<usize> = (0..200).map(|_| choose_random((0..4).collect(), 1)[0]).collect();
+        let first: BTreeSet<usize> = (0..200)
+            .map(|_| choose_random((0..4).collect(), 1)[0])
+            .collect();
         assert_eq!(first.len(), 4, "every element is chosen sometimes");
     }
 
     #[test]
     fn changes_from_several_members_are_sent_to_all() {
-        let (one, two) = (ChangeOrigin::From(EndpointId([1; 32])), ChangeOrigin::From(EndpointId([2; 32])));
+        let (one, two) = (
+            ChangeOrigin::From(EndpointId([1; 32])),
+            ChangeOrigin::From(EndpointId([2; 32])),
+        );
         assert_eq!(one.and(one), one);
         assert_eq!(one.and(two), ChangeOrigin::Here);
         assert_eq!(ChangeOrigin::Here.and(one), ChangeOrigin::Here);

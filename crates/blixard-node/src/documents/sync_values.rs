@@ -42,11 +42,18 @@ impl Documents {
             changes.borrow_and_update();
             let begin = Instant::now();
             let is_full = begin >= next_full;
-            let result = if is_full { self.scan().await } else { self.scan_changed(&mut scanned).await };
+            let result = if is_full {
+                self.scan().await
+            } else {
+                self.scan_changed(&mut scanned).await
+            };
             let missing = match result {
                 Ok(missing) => missing,
                 Err(error) => {
-                    tracing::error!(error = format!("{error:#}"), "failed to read documents; retrying");
+                    tracing::error!(
+                        error = format!("{error:#}"),
+                        "failed to read documents; retrying"
+                    );
                     failures += 1;
                     sleep(backoff(failures)).await;
                     continue;
@@ -63,7 +70,11 @@ impl Documents {
                 scanned.clear();
             }
             // A scan of changed documents is followed by one of all, which removes unused values.
-            let until_full = if is_full { SCAN_EVERY } else { next_full.saturating_duration_since(Instant::now()) };
+            let until_full = if is_full {
+                SCAN_EVERY
+            } else {
+                next_full.saturating_duration_since(Instant::now())
+            };
             let _ = timeout(wait_max(failures).min(until_full), changes.changed()).await;
             sleep_until(next_scan(begin, end, Instant::now())).await;
         }
@@ -77,10 +88,20 @@ impl Documents {
             let change_count = self.change_count(space.id);
             // A document that was left a moment ago can no longer be read.
             let entries = self.entries_of(space).await.unwrap_or_default();
-            let missing = fitting(entries, |hash| self.inner.values.has(hash), FOLLOWED_BYTES_MAX);
-            let is_whole = self.fetch_all(missing.into_iter().map(|entry| (space.id, entry)).collect()).await;
+            let missing = fitting(
+                entries,
+                |hash| self.inner.values.has(hash),
+                FOLLOWED_BYTES_MAX,
+            );
+            let is_whole = self
+                .fetch_all(missing.into_iter().map(|entry| (space.id, entry)).collect())
+                .await;
             failures = if is_whole { 0 } else { failures + 1 };
-            let _ = timeout(wait_max(failures), self.wait_for_change(space.id, change_count)).await;
+            let _ = timeout(
+                wait_max(failures),
+                self.wait_for_change(space.id, change_count),
+            )
+            .await;
             sleep(BATCH_TIME).await;
         }
     }
@@ -94,9 +115,12 @@ impl Documents {
                 && let Some((space, entry)) = waiting.next()
             {
                 let documents = self.clone();
-                fetching.spawn(async move { documents.fetch(space, &entry).await.then_some(space) });
+                fetching
+                    .spawn(async move { documents.fetch(space, &entry).await.then_some(space) });
             }
-            let Some(ended) = fetching.join_next().await else { break };
+            let Some(ended) = fetching.join_next().await else {
+                break;
+            };
             let space = ended.unwrap_or_else(|error| {
                 tracing::error!(%error, "fetching a value panicked");
                 None
@@ -106,8 +130,14 @@ impl Documents {
         }
         if !arrived.is_empty() {
             {
-                let mut change_counts = self.inner.change_counts.lock().expect("no holder of this lock panics");
-                arrived.into_iter().for_each(|space| *change_counts.entry(space).or_default() += 1);
+                let mut change_counts = self
+                    .inner
+                    .change_counts
+                    .lock()
+                    .expect("no holder of this lock panics");
+                arrived
+                    .into_iter()
+                    .for_each(|space| *change_counts.entry(space).or_default() += 1);
             }
             // Wakes the watchers, which can read the values now.
             self.inner.changes.send_modify(|changes| *changes += 1);
@@ -117,7 +147,11 @@ impl Documents {
 
     /// Returns the shortest time until the next scan of all documents.
     fn full_pause(&self) -> Duration {
-        let sizes = self.inner.sizes.lock().expect("no holder of this lock panics");
+        let sizes = self
+            .inner
+            .sizes
+            .lock()
+            .expect("no holder of this lock panics");
         let entries = sizes.values().map(|size| size.entries).sum::<usize>();
         (FULL_PAUSE_PER_ENTRY * u32::try_from(entries).unwrap_or(u32::MAX)).min(FULL_PAUSE_MAX)
     }
@@ -158,13 +192,25 @@ impl Documents {
         let is_present = |hash: &BlobHash| files.get(hash) == Some(&true);
         let (mut named, mut missing) = (BTreeSet::new(), BTreeMap::new());
         for space in open.sharing_state.iter().chain(open.named()) {
-            let is_own = open.sharing_state.iter().chain(open.own.values()).any(|own| own.id == space.id);
+            let is_own = open
+                .sharing_state
+                .iter()
+                .chain(open.own.values())
+                .any(|own| own.id == space.id);
             let all = self.redated_entries_of(space).await?;
             let entries = all.len();
             let current: Vec<Entry> = latest(all).collect();
             let bytes = current.iter().map(|entry| entry.bytes).sum();
-            let size = DocumentSize { keys: current.len(), entries, bytes };
-            self.inner.sizes.lock().expect("no holder of this lock panics").insert(space.id, size);
+            let size = DocumentSize {
+                keys: current.len(),
+                entries,
+                bytes,
+            };
+            self.inner
+                .sizes
+                .lock()
+                .expect("no holder of this lock panics")
+                .insert(space.id, size);
             for entry in current.into_iter().filter(|entry| !entry.is_deleted()) {
                 named.insert(entry.hash);
                 if is_own && !is_present(&entry.hash) {
@@ -173,7 +219,10 @@ impl Documents {
             }
         }
         let lacking = named.iter().filter(|hash| !is_present(hash)).count();
-        self.inner.metrics.document_values_missing.set(i64::try_from(lacking).unwrap_or(i64::MAX));
+        self.inner
+            .metrics
+            .document_values_missing
+            .set(i64::try_from(lacking).unwrap_or(i64::MAX));
         if is_whole {
             for hash in files.keys() {
                 if !named.contains(hash) {
@@ -187,12 +236,22 @@ impl Documents {
     /// Checks that all documents that the index and the sharing state list are open, and that none has entries in a
     /// backup. Otherwise values of the other documents would seem to be unused.
     async fn has_all_open(&self, open: &Spaces) -> anyhow::Result<bool> {
-        let Some(index) = &open.index else { return Ok(false) };
-        let mut listed = latest(self.redated_entries_of(index).await?).filter(|entry| !entry.is_deleted());
-        let is_open = |entry: Entry| open.own.keys().any(|name| name.as_str() == entry.key.as_str());
+        let Some(index) = &open.index else {
+            return Ok(false);
+        };
+        let mut listed =
+            latest(self.redated_entries_of(index).await?).filter(|entry| !entry.is_deleted());
+        let is_open = |entry: Entry| {
+            open.own
+                .keys()
+                .any(|name| name.as_str() == entry.key.as_str())
+        };
         let sharing_state = self.inner.sharing_state.borrow();
-        let has_joined =
-            sharing_state.unread.is_empty() && sharing_state.joined.keys().all(|name| open.joined.contains_key(name));
+        let has_joined = sharing_state.unread.is_empty()
+            && sharing_state
+                .joined
+                .keys()
+                .all(|name| open.joined.contains_key(name));
         let has_backup = open.all().any(|space| self.backup_path(space).exists());
         Ok(listed.all(is_open) && sharing_state.is_read && has_joined && !has_backup)
     }
@@ -231,7 +290,10 @@ impl Documents {
         match self.inner.values.put(value).await {
             Ok(_) => true,
             Err(error) => {
-                tracing::warn!(error = format!("{error:#}"), "failed to store a value; fetching it again later");
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "failed to store a value; fetching it again later"
+                );
                 false
             }
         }
@@ -247,13 +309,22 @@ fn next_scan(begin: Instant, end: Instant, now: Instant) -> Instant {
 
 /// Returns the longest wait for a change, after a number of failures in a row.
 fn wait_max(failures: u32) -> Duration {
-    if failures == 0 { SCAN_EVERY } else { backoff(failures) }
+    if failures == 0 {
+        SCAN_EVERY
+    } else {
+        backoff(failures)
+    }
 }
 
 /// Returns the entries whose values are missing and still fit into `bytes_max`, together with the present ones.
-fn fitting(entries: Vec<Entry>, is_present: impl Fn(BlobHash) -> bool, bytes_max: u64) -> Vec<Entry> {
+fn fitting(
+    entries: Vec<Entry>,
+    is_present: impl Fn(BlobHash) -> bool,
+    bytes_max: u64,
+) -> Vec<Entry> {
     let current = latest(entries).filter(|entry| !entry.is_deleted());
-    let (present, missing): (Vec<Entry>, Vec<Entry>) = current.partition(|entry| is_present(entry.hash));
+    let (present, missing): (Vec<Entry>, Vec<Entry>) =
+        current.partition(|entry| is_present(entry.hash));
     let mut bytes: u64 = present.iter().map(|entry| entry.bytes).sum();
     // Several keys may have the same value, which is fetched once.
     let mut fitting = BTreeMap::new();
@@ -276,10 +347,17 @@ mod tests {
         let (begin, ms) = (Instant::now(), Duration::from_millis);
         let end = begin + ms(80);
         let after = |changed| next_scan(begin, end, end + ms(changed)) - end;
-        assert_eq!((after(0), after(1000), after(1600)), (ms(1600), ms(1600), ms(1650)));
+        assert_eq!(
+            (after(0), after(1000), after(1600)),
+            (ms(1600), ms(1600), ms(1650))
+        );
         assert_eq!(after(30_000), ms(30_050));
         let slow = next_scan(begin, begin + ms(60_000), begin + ms(60_000));
-        assert_eq!(slow - begin, ms(60_000) + PAUSE_MAX, "a scan that waited for a slow disk");
+        assert_eq!(
+            slow - begin,
+            ms(60_000) + PAUSE_MAX,
+            "a scan that waited for a slow disk"
+        );
     }
 
     #[test]
@@ -291,10 +369,20 @@ mod tests {
             bytes,
             stamp_us: 1,
         };
-        let all = vec![entry("a", 1, 40), entry("b", 2, 50), entry("c", 3, 20), entry("d", 4, 10), entry("e", 5, 0)];
+        let all = vec![
+            entry("a", 1, 40),
+            entry("b", 2, 50),
+            entry("c", 3, 20),
+            entry("d", 4, 10),
+            entry("e", 5, 0),
+        ];
         let fetched = |present: u8, bytes_max| {
             let missing = fitting(all.clone(), |hash| hash.0[0] == present, bytes_max);
-            missing.iter().map(|entry| entry.key.to_string()).collect::<Vec<_>>().concat()
+            missing
+                .iter()
+                .map(|entry| entry.key.to_string())
+                .collect::<Vec<_>>()
+                .concat()
         };
         assert_eq!(fetched(0, 120), "abcd");
         assert_eq!(fetched(0, 119), "abc");

@@ -48,25 +48,42 @@ impl TestNode {
         let filter = tracing_subscriber::EnvFilter::try_from_env("BLIXARD_LOG");
         let filter = filter.unwrap_or_else(|_| "blixard_=debug".into());
         // Fails when another test of the process has set up the log already.
-        let _ = tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().try_init();
+        let _ = tracing_subscriber::fmt()
+            .with_env_filter(filter)
+            .with_test_writer()
+            .try_init();
         // The previous endpoint on the port closes its socket in the background.
         let opening = async {
             loop {
-                let config = TransportConfig { key: key.clone(), bind: vec![address], uses_relays: false };
+                let config = TransportConfig {
+                    key: key.clone(),
+                    bind: vec![address],
+                    uses_relays: false,
+                };
                 match Transport::open(config).await {
                     Ok(transport) => return transport,
                     Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
                 }
             }
         };
-        let transport = tokio::time::timeout(TIMEOUT, opening).await.expect("the port is never free");
+        let transport = tokio::time::timeout(TIMEOUT, opening)
+            .await
+            .expect("the port is never free");
         std::fs::create_dir_all(dir).unwrap();
         Documents::prepare(dir).unwrap();
         let metrics = Arc::new(Metrics::default());
-        let documents = Documents::open(dir, &key, transport.clone(), metrics).await.unwrap();
+        let documents = Documents::open(dir, &key, transport.clone(), metrics)
+            .await
+            .unwrap();
         transport.serve(documents.handlers());
         let running = tokio::spawn(documents.clone().run());
-        Self { documents, transport, running, key, dir: dir.to_owned() }
+        Self {
+            documents,
+            transport,
+            running,
+            key,
+            dir: dir.to_owned(),
+        }
     }
 
     fn id(&self) -> EndpointId {
@@ -83,7 +100,10 @@ impl TestNode {
     }
 
     async fn set(&self, key: &str, value: &str) {
-        self.documents.set(&config(), &name(key), value.as_bytes().to_vec()).await.unwrap();
+        self.documents
+            .set(&config(), &name(key), value.as_bytes().to_vec())
+            .await
+            .unwrap();
     }
 
     async fn get(&self, key: &str) -> Option<String> {
@@ -110,14 +130,19 @@ impl TestNode {
         };
         let waited = tokio::time::timeout(TIMEOUT, wait).await;
         if waited.is_err() {
-            panic!("{key} never became {value:?}, but is {:?}", self.get(key).await);
+            panic!(
+                "{key} never became {value:?}, but is {:?}",
+                self.get(key).await
+            );
         }
     }
 
     /// Checks whether the value of a key has arrived without a read, which would fetch it.
     async fn has_value(&self, document: &DocumentName, key: &str) -> bool {
         let found = self.documents.entries(document, key, false).await.unwrap();
-        found.iter().any(|found| found.entry.key.as_str() == key && found.has_value)
+        found
+            .iter()
+            .any(|found| found.entry.key.as_str() == key && found.has_value)
     }
 
     fn values(&self) -> usize {
@@ -132,7 +157,10 @@ async fn until(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    assert!(tokio::time::timeout(TIMEOUT, wait).await.is_ok(), "timed out: {what}");
+    assert!(
+        tokio::time::timeout(TIMEOUT, wait).await.is_ok(),
+        "timed out: {what}"
+    );
 }
 
 fn config() -> DocumentName {
@@ -151,12 +179,21 @@ fn introduce(nodes: &[&TestNode]) {
 /// Makes these nodes members of a cluster with the given secret.
 fn introduce_with(secret: DocumentsSecret, nodes: &[&TestNode]) {
     for node in nodes {
-        node.transport.access().set_members(nodes.iter().map(|other| other.id()));
+        node.transport
+            .access()
+            .set_members(nodes.iter().map(|other| other.id()));
         for other in nodes {
             node.transport.learn(&other.transport.address());
         }
-        let members = nodes.iter().map(|other| other.id()).filter(|id| *id != node.id()).collect();
-        node.documents.set_peers(DocumentPeers { secret: Some(secret), members });
+        let members = nodes
+            .iter()
+            .map(|other| other.id())
+            .filter(|id| *id != node.id())
+            .collect();
+        node.documents.set_peers(DocumentPeers {
+            secret: Some(secret),
+            members,
+        });
     }
 }
 
@@ -168,7 +205,10 @@ fn cut_off(node: &TestNode) {
 #[tokio::test]
 async fn writes_reach_all_members_and_the_last_write_wins() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(&dir.path().join("a")).await, TestNode::start(&dir.path().join("b")).await);
+    let (a, b) = (
+        TestNode::start(&dir.path().join("a")).await,
+        TestNode::start(&dir.path().join("b")).await,
+    );
     introduce(&[&a, &b]);
     a.set("app.conf", "of a").await;
     b.has("app.conf", Some("of a")).await;
@@ -179,16 +219,34 @@ async fn writes_reach_all_members_and_the_last_write_wins() {
     a.has("app", Some("short")).await;
     assert_eq!(a.get("app.conf").await.as_deref(), Some("of b"));
 
-    let all = a.documents.entries(&config(), "app.conf", true).await.unwrap();
-    let writers: Vec<_> = all.iter().map(|found| (found.entry.author, found.is_current)).collect();
+    let all = a
+        .documents
+        .entries(&config(), "app.conf", true)
+        .await
+        .unwrap();
+    let writers: Vec<_> = all
+        .iter()
+        .map(|found| (found.entry.author, found.is_current))
+        .collect();
     assert_eq!(writers, [(b.id(), true), (a.id(), false)]);
 
     // A deletion also removes the values that other nodes wrote.
-    a.documents.delete(&config(), &name("app.conf")).await.unwrap();
+    a.documents
+        .delete(&config(), &name("app.conf"))
+        .await
+        .unwrap();
     b.has("app.conf", None).await;
     let left = b.documents.entries(&config(), "", false).await.unwrap();
-    assert_eq!(left.iter().map(|found| found.entry.key.as_str()).collect::<Vec<_>>(), ["app"]);
-    assert!(matches!(b.documents.delete(&config(), &name("app.conf")).await, Err(DocumentError::NoKey(..))));
+    assert_eq!(
+        left.iter()
+            .map(|found| found.entry.key.as_str())
+            .collect::<Vec<_>>(),
+        ["app"]
+    );
+    assert!(matches!(
+        b.documents.delete(&config(), &name("app.conf")).await,
+        Err(DocumentError::NoKey(..))
+    ));
     b.set("app.conf", "again").await;
     a.has("app.conf", Some("again")).await;
     a.stop().await;
@@ -207,11 +265,24 @@ async fn a_deletion_wins_over_an_older_value_from_another_member() {
     documents.delete(&config(), &name("key")).await.unwrap();
     for entry in before {
         // A later version of the store may refuse it.
-        let _ = documents.inner.store.insert_remote(space.id, entry, [9; 32], ContentStatus::Complete).await;
+        let _ = documents
+            .inner
+            .store
+            .insert_remote(space.id, entry, [9; 32], ContentStatus::Complete)
+            .await;
     }
     assert_eq!(node.get("key").await, None);
-    let kept = documents.inner.store.get_exact(space.id, author, stored_key("key").into(), true).await.unwrap();
-    assert_eq!(kept.unwrap().content_len(), 0, "other members would receive the older value");
+    let kept = documents
+        .inner
+        .store
+        .get_exact(space.id, author, stored_key("key").into(), true)
+        .await
+        .unwrap();
+    assert_eq!(
+        kept.unwrap().content_len(),
+        0,
+        "other members would receive the older value"
+    );
     node.set("key", "again").await;
     assert_eq!(node.get("key").await.as_deref(), Some("again"));
     node.stop().await;
@@ -220,7 +291,10 @@ async fn a_deletion_wins_over_an_older_value_from_another_member() {
 #[tokio::test]
 async fn both_sides_of_a_partition_have_all_writes_after_it() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(&dir.path().join("a")).await, TestNode::start(&dir.path().join("b")).await);
+    let (a, b) = (
+        TestNode::start(&dir.path().join("a")).await,
+        TestNode::start(&dir.path().join("b")).await,
+    );
     introduce(&[&a, &b]);
     a.set("before", "1").await;
     b.has("before", Some("1")).await;
@@ -235,9 +309,16 @@ async fn both_sides_of_a_partition_have_all_writes_after_it() {
         node.set(side, "mine").await;
         node.set("both", side).await;
         node.documents.create(&apart).await.unwrap();
-        node.documents.set(&apart, &name(side), side.as_bytes().to_vec()).await.unwrap();
+        node.documents
+            .set(&apart, &name(side), side.as_bytes().to_vec())
+            .await
+            .unwrap();
     }
-    assert_eq!((a.get("b").await, b.get("a").await), (None, None), "the nodes were not partitioned");
+    assert_eq!(
+        (a.get("b").await, b.get("a").await),
+        (None, None),
+        "the nodes were not partitioned"
+    );
     introduce(&[&a, &b]);
     a.has("b", Some("mine")).await;
     b.has("a", Some("mine")).await;
@@ -251,7 +332,9 @@ async fn both_sides_of_a_partition_have_all_writes_after_it() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(TIMEOUT, wait).await.expect("the documents of both sides were never merged");
+        tokio::time::timeout(TIMEOUT, wait)
+            .await
+            .expect("the documents of both sides were never merged");
     }
     a.stop().await;
     b.stop().await;
@@ -260,14 +343,21 @@ async fn both_sides_of_a_partition_have_all_writes_after_it() {
 #[tokio::test]
 async fn a_new_member_gets_all_documents_without_their_author() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(&dir.path().join("a")).await, TestNode::start(&dir.path().join("b")).await);
+    let (a, b) = (
+        TestNode::start(&dir.path().join("a")).await,
+        TestNode::start(&dir.path().join("b")).await,
+    );
     introduce(&[&a, &b]);
     let web: DocumentName = "web".parse().unwrap();
     a.documents.create(&web).await.unwrap();
     let large = vec![5; VALUE_BYTES_MAX as usize];
-    a.documents.set(&web, &name("large"), large.clone()).await.unwrap();
+    a.documents
+        .set(&web, &name("large"), large.clone())
+        .await
+        .unwrap();
     for number in 0..50 {
-        a.set(&format!("many/{number}"), &format!("value {number}")).await;
+        a.set(&format!("many/{number}"), &format!("value {number}"))
+            .await;
     }
     b.has("many/49", Some("value 49")).await;
     let wait = async {
@@ -275,12 +365,15 @@ async fn a_new_member_gets_all_documents_without_their_author() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, wait).await.expect("b never has all values");
+    tokio::time::timeout(TIMEOUT, wait)
+        .await
+        .expect("b never has all values");
     a.stop().await;
     let c = TestNode::start(&dir.path().join("c")).await;
     introduce(&[&b, &c]);
     for number in 0..50 {
-        c.has(&format!("many/{number}"), Some(&format!("value {number}"))).await;
+        c.has(&format!("many/{number}"), Some(&format!("value {number}")))
+            .await;
     }
     let wait = async {
         loop {
@@ -298,7 +391,10 @@ async fn a_new_member_gets_all_documents_without_their_author() {
 #[tokio::test]
 async fn documents_survive_a_restart_and_catch_up() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(&dir.path().join("a")).await, TestNode::start(&dir.path().join("b")).await);
+    let (a, b) = (
+        TestNode::start(&dir.path().join("a")).await,
+        TestNode::start(&dir.path().join("b")).await,
+    );
     introduce(&[&a, &b]);
     a.set("kept", "1").await;
     b.has("kept", Some("1")).await;
@@ -318,7 +414,10 @@ async fn documents_survive_a_restart_and_catch_up() {
 #[tokio::test]
 async fn damaged_values_are_fetched_again_and_unused_ones_removed() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(&dir.path().join("a")).await, TestNode::start(&dir.path().join("b")).await);
+    let (a, b) = (
+        TestNode::start(&dir.path().join("a")).await,
+        TestNode::start(&dir.path().join("b")).await,
+    );
     introduce(&[&a, &b]);
     a.set("one", "first").await;
     b.has("one", Some("first")).await;
@@ -335,7 +434,9 @@ async fn damaged_values_are_fetched_again_and_unused_ones_removed() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, wait).await.expect("replaced values are never removed");
+    tokio::time::timeout(TIMEOUT, wait)
+        .await
+        .expect("replaced values are never removed");
     assert_eq!(a.get("one").await.as_deref(), Some("turn 4"));
     a.stop().await;
     b.stop().await;
@@ -348,38 +449,58 @@ async fn a_change_causes_a_scan_of_only_its_document() {
     introduce(&[&a]);
     let web: DocumentName = "web".parse().unwrap();
     a.documents.create(&web).await.unwrap();
-    a.documents.set(&web, &name("key"), b"of web".to_vec()).await.unwrap();
+    a.documents
+        .set(&web, &name("key"), b"of web".to_vec())
+        .await
+        .unwrap();
     a.set("key", "of config").await;
     // Without its loops, the node notes no changes, and fetches and removes no values.
     a.running.abort();
     until("stop the loops", async || a.running.is_finished()).await;
     let mut scanned = BTreeMap::new();
-    assert!(a.documents.scan_changed(&mut scanned).await.unwrap().is_empty());
+    assert!(
+        a.documents
+            .scan_changed(&mut scanned)
+            .await
+            .unwrap()
+            .is_empty()
+    );
     for hash in a.documents.inner.values.all().into_keys() {
         a.documents.inner.values.remove(hash).await;
     }
     let changed = a.documents.space(&web).await.unwrap().id;
     a.documents.record_change(changed, ChangeOrigin::Here);
     let missing = a.documents.scan_changed(&mut scanned).await.unwrap();
-    assert_eq!(missing.iter().map(|(space, _)| *space).collect::<Vec<_>>(), [changed]);
+    assert_eq!(
+        missing.iter().map(|(space, _)| *space).collect::<Vec<_>>(),
+        [changed]
+    );
     a.stop().await;
 }
 
 #[tokio::test]
 async fn a_node_that_is_no_member_gets_no_documents() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(&dir.path().join("a")).await, TestNode::start(&dir.path().join("b")).await);
+    let (a, b) = (
+        TestNode::start(&dir.path().join("a")).await,
+        TestNode::start(&dir.path().join("b")).await,
+    );
     introduce(&[&a]);
     a.set("secret", "1").await;
     // The node knows the other's address and even the secret, but is not a member.
     b.transport.learn(&a.transport.address());
-    b.documents.set_peers(DocumentPeers { secret: Some(SECRET), members: [a.id()].into() });
+    b.documents.set_peers(DocumentPeers {
+        secret: Some(SECRET),
+        members: [a.id()].into(),
+    });
     b.set("forged", "2").await;
     for protocol in [Protocol::Documents, Protocol::Values] {
         let connection = b.transport.connect(a.id(), protocol).await;
         let why = match connection {
             Ok(connection) => {
-                tokio::time::timeout(TIMEOUT, connection.closed()).await.unwrap();
+                tokio::time::timeout(TIMEOUT, connection.closed())
+                    .await
+                    .unwrap();
                 refusal(&connection).unwrap_or_default()
             }
             Err(error) => error.to_string(),
@@ -397,17 +518,48 @@ async fn errors_about_limits_say_what_to_do() {
     let a = TestNode::start(dir.path()).await;
     introduce(&[&a]);
     let key = name("key");
-    let refused = async |value: Vec<u8>| a.documents.set(&config(), &key, value).await.unwrap_err().to_string();
+    let refused = async |value: Vec<u8>| {
+        a.documents
+            .set(&config(), &key, value)
+            .await
+            .unwrap_err()
+            .to_string()
+    };
     assert!(refused(vec![]).await.contains("delete the key instead"));
-    assert!(refused(vec![0; VALUE_BYTES_MAX as usize + 1]).await.contains("as an image"));
-    let unknown = a.documents.get(&"web".parse().unwrap(), &key).await.unwrap_err().to_string();
+    assert!(
+        refused(vec![0; VALUE_BYTES_MAX as usize + 1])
+            .await
+            .contains("as an image")
+    );
+    let unknown = a
+        .documents
+        .get(&"web".parse().unwrap(), &key)
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(unknown.contains("blixard doc create web"), "{unknown}");
-    assert!(a.documents.get(&config(), &key).await.unwrap_err().to_string().contains("has no key"));
+    assert!(
+        a.documents
+            .get(&config(), &key)
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("has no key")
+    );
     for number in 1..64 {
-        a.documents.create(&format!("d{number}").parse().unwrap()).await.unwrap();
+        a.documents
+            .create(&format!("d{number}").parse().unwrap())
+            .await
+            .unwrap();
     }
-    assert!(matches!(a.documents.create(&"more".parse().unwrap()).await, Err(DocumentError::TooMany)));
-    a.documents.create(&"d7".parse().unwrap()).await.expect("creating an existing document succeeds");
+    assert!(matches!(
+        a.documents.create(&"more".parse().unwrap()).await,
+        Err(DocumentError::TooMany)
+    ));
+    a.documents
+        .create(&"d7".parse().unwrap())
+        .await
+        .expect("creating an existing document succeeds");
     let listed = a.documents.list().await.unwrap();
     assert_eq!((listed.len(), listed[0].name.as_str()), (64, "config"));
     a.stop().await;

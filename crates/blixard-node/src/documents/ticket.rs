@@ -45,21 +45,33 @@ pub struct DocumentTicket {
 
 impl fmt::Debug for DocumentTicket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "DocumentTicket(of {}, at {} nodes)", self.name, self.nodes.len())
+        write!(
+            f,
+            "DocumentTicket(of {}, at {} nodes)",
+            self.name,
+            self.nodes.len()
+        )
     }
 }
 
 impl DocumentTicket {
     /// Decodes the content of a ticket.
     pub(crate) fn decode(content: &[u8]) -> Result<Self, TicketError> {
-        decode_content(content, |ticket: &Self| (1..=TICKET_NODES_MAX).contains(&ticket.nodes.len()))
+        decode_content(content, |ticket: &Self| {
+            (1..=TICKET_NODES_MAX).contains(&ticket.nodes.len())
+        })
     }
 
     /// Returns the document as the store identifies it.
     pub(super) fn space(&self) -> Space {
         match &self.right {
-            DocumentRight::Read(id) => Space { id: NamespaceId::from(id), secret: None },
-            DocumentRight::Write(secret) => Space::written_with(NamespaceSecret::from_bytes(secret)),
+            DocumentRight::Read(id) => Space {
+                id: NamespaceId::from(id),
+                secret: None,
+            },
+            DocumentRight::Write(secret) => {
+                Space::written_with(NamespaceSecret::from_bytes(secret))
+            }
         }
     }
 }
@@ -92,15 +104,32 @@ mod tests {
             relay_url: None,
         };
         let right = DocumentRight::Write([8; 32]);
-        let ticket = DocumentTicket { nodes: vec![node.clone()], secret: [9; 32], name: DocumentName::config(), right };
+        let ticket = DocumentTicket {
+            nodes: vec![node.clone()],
+            secret: [9; 32],
+            name: DocumentName::config(),
+            right,
+        };
         assert_eq!(ticket.to_string().parse(), Ok(ticket.clone()));
         let shown = format!("{ticket:?}");
-        assert!(!shown.contains("9, 9") && !shown.contains("8, 8"), "{shown}");
+        assert!(
+            !shown.contains("9, 9") && !shown.contains("8, 8"),
+            "{shown}"
+        );
         for nodes in [vec![], vec![node; TICKET_NODES_MAX + 1]] {
-            let odd = DocumentTicket { nodes, ..ticket.clone() };
-            assert_eq!(odd.to_string().parse::<DocumentTicket>(), Err(TicketError::Content));
+            let odd = DocumentTicket {
+                nodes,
+                ..ticket.clone()
+            };
+            assert_eq!(
+                odd.to_string().parse::<DocumentTicket>(),
+                Err(TicketError::Content)
+            );
         }
-        let read = DocumentTicket { right: DocumentRight::Read(ticket.space().id.to_bytes()), ..ticket.clone() };
+        let read = DocumentTicket {
+            right: DocumentRight::Read(ticket.space().id.to_bytes()),
+            ..ticket.clone()
+        };
         assert_eq!(read.space().id, ticket.space().id);
         assert!(read.space().secret.is_none() && ticket.space().secret.is_some());
     }

@@ -105,10 +105,19 @@ impl Documents {
             tracing::info!(peer = %peer.short(), "refused a request for a document: its secret is not valid");
             CloseReason::NoShare
         })?;
-        let space = self.inner.open.borrow().named().find(|space| space.id == share.space).cloned();
+        let space = self
+            .inner
+            .open
+            .borrow()
+            .named()
+            .find(|space| space.id == share.space)
+            .cloned();
         let space = space.ok_or(CloseReason::NoShare)?;
         tracing::trace!(peer = %peer.short(), share = %id, ask = request.ask.word(), "request for a shared document");
-        if let Ask::Compare { seen: Some(seen), .. } = &request.ask {
+        if let Ask::Compare {
+            seen: Some(seen), ..
+        } = &request.ask
+        {
             // Stops waiting when the client disconnects.
             tokio::select! {
                 () = self.differs_from(&space, *seen) => {}
@@ -117,19 +126,28 @@ impl Documents {
             // The share may have been stopped during the wait.
             self.share_of(&request.secret).ok_or(CloseReason::NoShare)?;
         }
-        let Ok(_place) = self.inner.answering.try_acquire() else { return Err(CloseReason::Busy) };
+        let Ok(_place) = self.inner.answering.try_acquire() else {
+            return Err(CloseReason::Busy);
+        };
         let work = async {
             let answer = match request.ask {
                 Ask::Compare { sums, skip, .. } => self.differing(&space, &sums, skip).await?,
-                Ask::Value { key, hash } => DocumentResponse::Value(self.shared_value(&space, &key, hash).await?),
-                Ask::Give { entry } => {
-                    DocumentResponse::Given(self.accept_entry(peer, (id, &share), &space, *entry, &mut recv).await)
+                Ask::Value { key, hash } => {
+                    DocumentResponse::Value(self.shared_value(&space, &key, hash).await?)
                 }
+                Ask::Give { entry } => DocumentResponse::Given(
+                    self.accept_entry(peer, (id, &share), &space, *entry, &mut recv)
+                        .await,
+                ),
             };
-            send.write_all(&answer.encode()).await.context("send the answer")?;
+            send.write_all(&answer.encode())
+                .await
+                .context("send the answer")?;
             send.finish().context("end the answer")?;
             // The stream has to live until the client has read the answer.
-            send.stopped().await.context("wait for the answer to be read")?;
+            send.stopped()
+                .await
+                .context("wait for the answer to be read")?;
             anyhow::Ok(())
         };
         match timeout(ANSWER_TIMEOUT, work).await {
@@ -153,7 +171,10 @@ impl Documents {
                 _ => return,
             }
             drop(turn);
-            if timeout_at(until, self.wait_for_change(space.id, change_count)).await.is_err() {
+            if timeout_at(until, self.wait_for_change(space.id, change_count))
+                .await
+                .is_err()
+            {
                 return;
             }
             sleep(BATCH_TIME).await;
@@ -161,11 +182,18 @@ impl Documents {
     }
 
     /// Returns a page of the entries that differ from those of the client.
-    async fn differing(&self, space: &Space, theirs: &Sums, skip: u32) -> anyhow::Result<DocumentResponse> {
+    async fn differing(
+        &self,
+        space: &Space,
+        theirs: &Sums,
+        skip: u32,
+    ) -> anyhow::Result<DocumentResponse> {
         let all = self.signed_entries(space).await?;
         let own = sums(&all);
         let skip = usize::try_from(skip).unwrap_or(usize::MAX);
-        let differing = all.into_iter().filter(|entry| !is_equal(bucket(entry), &own, theirs));
+        let differing = all
+            .into_iter()
+            .filter(|entry| !is_equal(bucket(entry), &own, theirs));
         let (mut left, mut entries, mut bytes) = (differing.skip(skip).peekable(), Vec::new(), 0);
         while bytes < PAGE_BYTES
             && let Some(entry) = left.next()
@@ -175,13 +203,27 @@ impl Documents {
         }
         let is_more = left.peek().is_some();
         drop(left);
-        Ok(DocumentResponse::Entries { sums: own, entries, is_more })
+        Ok(DocumentResponse::Entries {
+            sums: own,
+            entries,
+            is_more,
+        })
     }
 
     /// Returns the value of a key, if the key still has the value with this hash.
-    async fn shared_value(&self, space: &Space, key: &DocumentKey, hash: BlobHash) -> anyhow::Result<Option<Vec<u8>>> {
-        let written = self.written(space, key).await?.filter(|entry| !entry.is_deleted() && entry.hash == hash);
-        let Some(entry) = written else { return Ok(None) };
+    async fn shared_value(
+        &self,
+        space: &Space,
+        key: &DocumentKey,
+        hash: BlobHash,
+    ) -> anyhow::Result<Option<Vec<u8>>> {
+        let written = self
+            .written(space, key)
+            .await?
+            .filter(|entry| !entry.is_deleted() && entry.hash == hash);
+        let Some(entry) = written else {
+            return Ok(None);
+        };
         match self.inner.values.get(hash).await {
             Some(value) => Ok(Some(value)),
             None if self.fetch(space.id, &entry).await => Ok(self.inner.values.get(hash).await),
@@ -204,32 +246,53 @@ impl Documents {
         let read = verify_entry(space, &entry).ok_or(Refused::Unsound)?;
         // Entries of one ticket are stored one after the other. So a ticket uses the memory of one value at most, and
         // cannot flood the cluster.
-        let turn =
-            self.inner.ticket_locks.lock().expect("no holder of this lock panics").entry(id).or_default().clone();
+        let turn = self
+            .inner
+            .ticket_locks
+            .lock()
+            .expect("no holder of this lock panics")
+            .entry(id)
+            .or_default()
+            .clone();
         let mut last = turn.lock_owned().await;
         if let Some(last) = *last {
             tokio::time::sleep_until(last + ENTRY_EVERY).await;
         }
         *last = Some(Instant::now());
         let failed = |error: anyhow::Error| {
-            tracing::warn!(error = format!("{error:#}"), "failed to store an entry of a shared document");
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to store an entry of a shared document"
+            );
             Refused::Failed
         };
         let before = self.written(space, &read.key).await.map_err(failed)?;
-        let added = DocumentSize { keys: usize::from(before.is_none()), entries: 1, bytes: read.bytes };
+        let added = DocumentSize {
+            keys: usize::from(before.is_none()),
+            entries: 1,
+            bytes: read.bytes,
+        };
         if !has_room(self.size(space.id), added) {
             return Err(Refused::Full);
         }
         let mut value = None;
         if !read.is_deleted() {
             let bytes_max = usize::try_from(read.bytes).unwrap_or(usize::MAX);
-            let received = recv.read_to_end(bytes_max).await.map_err(|_| Refused::WrongValue)?;
-            if received.len() as u64 != read.bytes || *blake3::hash(&received).as_bytes() != read.hash.0 {
+            let received = recv
+                .read_to_end(bytes_max)
+                .await
+                .map_err(|_| Refused::WrongValue)?;
+            if received.len() as u64 != read.bytes
+                || *blake3::hash(&received).as_bytes() != read.hash.0
+            {
                 return Err(Refused::WrongValue);
             }
             value = Some(received);
         }
-        let is_sound = self.store_entry(last, peer, space, entry, value, added).await.map_err(failed)?;
+        let is_sound = self
+            .store_entry(last, peer, space, entry, value, added)
+            .await
+            .map_err(failed)?;
         if !is_sound {
             return Err(Refused::Unsound);
         }
@@ -266,9 +329,13 @@ impl Documents {
                 .entry(space.id)
                 .or_default()
                 .add(added);
-            documents.insert(&space, entry, peer, ContentStatus::Complete).await
+            documents
+                .insert(&space, entry, peer, ContentStatus::Complete)
+                .await
         };
-        tokio::spawn(keeping).await.context("store an entry of a ticket holder")?
+        tokio::spawn(keeping)
+            .await
+            .context("store an entry of a ticket holder")?
     }
 }
 
@@ -284,8 +351,14 @@ fn has_room(mut size: DocumentSize, added: DocumentSize) -> bool {
 /// author.
 pub(super) fn verify_entry(space: &Space, entry: &SignedEntry) -> Option<Entry> {
     let read = Entry::read(entry).filter(|_| entry.entry().namespace() == space.id)?;
-    let (document, author) = (space.id.into_public_key().ok()?, entry.author_bytes().into_public_key().ok()?);
-    entry.signature().verify(entry.entry(), &document, &author).ok()?;
+    let (document, author) = (
+        space.id.into_public_key().ok()?,
+        entry.author_bytes().into_public_key().ok()?,
+    );
+    entry
+        .signature()
+        .verify(entry.entry(), &document, &author)
+        .ok()?;
     Some(read)
 }
 
@@ -308,12 +381,53 @@ mod tests {
 
     #[test]
     fn ticket_holders_cannot_exceed_the_limits_of_a_document() {
-        let full = DocumentSize { keys: KEYS_MAX, entries: ENTRIES_MAX - 1, bytes: WRITABLE_BYTES_MAX - 5 };
-        let replaced = |bytes| DocumentSize { keys: 0, entries: 1, bytes };
+        let full = DocumentSize {
+            keys: KEYS_MAX,
+            entries: ENTRIES_MAX - 1,
+            bytes: WRITABLE_BYTES_MAX - 5,
+        };
+        let replaced = |bytes| DocumentSize {
+            keys: 0,
+            entries: 1,
+            bytes,
+        };
         assert!(has_room(full, replaced(5)) && !has_room(full, replaced(6)));
-        assert!(!has_room(full, DocumentSize { keys: 1, ..replaced(5) }), "one more key");
-        assert!(!has_room(DocumentSize { entries: ENTRIES_MAX, ..full }, replaced(0)), "one more author");
-        assert!(has_room(DocumentSize { bytes: u64::MAX, ..full }, replaced(0)), "a deletion");
-        assert!(has_room(DocumentSize::default(), DocumentSize { keys: 1, ..replaced(5) }));
+        assert!(
+            !has_room(
+                full,
+                DocumentSize {
+                    keys: 1,
+                    ..replaced(5)
+                }
+            ),
+            "one more key"
+        );
+        assert!(
+            !has_room(
+                DocumentSize {
+                    entries: ENTRIES_MAX,
+                    ..full
+                },
+                replaced(0)
+            ),
+            "one more author"
+        );
+        assert!(
+            has_room(
+                DocumentSize {
+                    bytes: u64::MAX,
+                    ..full
+                },
+                replaced(0)
+            ),
+            "a deletion"
+        );
+        assert!(has_room(
+            DocumentSize::default(),
+            DocumentSize {
+                keys: 1,
+                ..replaced(5)
+            }
+        ));
     }
 }

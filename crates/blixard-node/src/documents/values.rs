@@ -43,8 +43,12 @@ impl Values {
             }
             Ok(present)
         };
-        let present = open().with_context(|| format!("open the values of documents in {}", dir.display()))?;
-        Ok(Self { dir: dir.into(), present: Arc::new(Mutex::new(present)) })
+        let present =
+            open().with_context(|| format!("open the values of documents in {}", dir.display()))?;
+        Ok(Self {
+            dir: dir.into(),
+            present: Arc::new(Mutex::new(present)),
+        })
     }
 
     fn present(&self) -> MutexGuard<'_, BTreeMap<BlobHash, bool>> {
@@ -90,14 +94,23 @@ impl Values {
             return None;
         }
         let path = self.path(hash);
-        let read = tasks::blocking(move || read_bounded(&path, VALUE_BYTES_MAX)).await.and_then(|read| read);
+        let read = tasks::blocking(move || read_bounded(&path, VALUE_BYTES_MAX))
+            .await
+            .and_then(|read| read);
         if let Some(is_readable) = self.present().get_mut(&hash) {
             *is_readable = read.is_ok();
         }
         match read {
             Ok(value) if *blake3::hash(&value).as_bytes() == hash.0 => return Some(value),
-            Ok(_) => tracing::warn!(%hash, "the file of a value is damaged; fetching the value again"),
-            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData) => {
+            Ok(_) => {
+                tracing::warn!(%hash, "the file of a value is damaged; fetching the value again")
+            }
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::NotFound | io::ErrorKind::InvalidData
+                ) =>
+            {
                 tracing::warn!(%hash, %error, "the file of a value is missing; fetching the value again");
             }
             Err(error) => {
@@ -113,7 +126,9 @@ impl Values {
     pub(super) async fn remove(&self, hash: BlobHash) {
         self.present().remove(&hash);
         let path = self.path(hash);
-        let removed = tasks::blocking(move || fs::remove_file(path)).await.and_then(|removed| removed);
+        let removed = tasks::blocking(move || fs::remove_file(path))
+            .await
+            .and_then(|removed| removed);
         if let Err(error) = removed.or_else(|error| match error.kind() {
             io::ErrorKind::NotFound => Ok(()),
             _ => Err(error),
@@ -134,11 +149,17 @@ mod tests {
     async fn a_damaged_value_is_never_returned() {
         let dir = tempfile::tempdir().unwrap();
         let values = Values::open(dir.path()).unwrap();
-        let (one, two) = (values.put(b"one".to_vec()).await.unwrap(), values.put(b"two".to_vec()).await.unwrap());
+        let (one, two) = (
+            values.put(b"one".to_vec()).await.unwrap(),
+            values.put(b"two".to_vec()).await.unwrap(),
+        );
         assert_eq!(values.get(one).await.as_deref(), Some(&b"one"[..]));
         fs::write(values.path(two), "tw0").unwrap();
         assert_eq!(values.get(two).await, None);
-        assert!(!values.has(two) && !values.path(two).exists(), "a damaged value is removed");
+        assert!(
+            !values.has(two) && !values.path(two).exists(),
+            "a damaged value is removed"
+        );
         values.remove(one).await;
         assert_eq!(values.get(one).await, None);
     }
@@ -172,13 +193,19 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), known).await.expect("the file would never be removed");
+        tokio::time::timeout(Duration::from_secs(60), known)
+            .await
+            .expect("the file would never be removed");
     }
 
     #[tokio::test]
     async fn complete_values_survive_a_restart_and_partial_files_are_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let hash = Values::open(dir.path()).unwrap().put(b"kept".to_vec()).await.unwrap();
+        let hash = Values::open(dir.path())
+            .unwrap()
+            .put(b"kept".to_vec())
+            .await
+            .unwrap();
         fs::write(dir.path().join(format!("{hash}.fresh-1-1")), "ke").unwrap();
         let values = Values::open(dir.path()).unwrap();
         assert_eq!(values.get(hash).await.as_deref(), Some(&b"kept"[..]));

@@ -31,8 +31,14 @@ impl Documents {
         self.check_clock()?;
         // The keys of the index are the names of the documents. Its values are never read, but an entry without one
         // would be a deletion.
-        let mark = (BlobHash(*Hash::new(b"listed").as_bytes()), b"listed".len() as u64);
-        let key: DocumentKey = name.as_str().parse().context("build the key of a document in the index")?;
+        let mark = (
+            BlobHash(*Hash::new(b"listed").as_bytes()),
+            b"listed".len() as u64,
+        );
+        let key: DocumentKey = name
+            .as_str()
+            .parse()
+            .context("build the key of a document in the index")?;
         let _lock = self.inner.writing.lock().await;
         self.write(&index, &key, None, Some(mark)).await?;
         self.open_listed().await?;
@@ -54,7 +60,8 @@ impl Documents {
             bytes if bytes > VALUE_BYTES_MAX => return Err(DocumentError::TooLarge),
             _ => {}
         }
-        self.put(&self.space(name).await?, name, key, value, KEYS_MAX).await
+        self.put(&self.space(name).await?, name, key, value, KEYS_MAX)
+            .await
     }
 
     /// Writes a value of valid length to a document with at most `keys_max` keys.
@@ -76,25 +83,40 @@ impl Documents {
         let _lock = self.inner.writing.lock().await;
         let before = self.written(space, key).await?;
         match &before {
-            Some(before) if (before.hash, before.bytes) == (hash, bytes) => return Ok(before.clone()),
+            Some(before) if (before.hash, before.bytes) == (hash, bytes) => {
+                return Ok(before.clone());
+            }
             Some(_) => {}
             None => {
-                let mut size = self.inner.sizes.lock().expect("no holder of this lock panics");
+                let mut size = self
+                    .inner
+                    .sizes
+                    .lock()
+                    .expect("no holder of this lock panics");
                 let known = size.entry(space.id).or_default();
                 if known.keys >= keys_max {
                     return Err(DocumentError::Full(name.clone()));
                 }
-                known.add(DocumentSize { keys: 1, entries: 1, bytes });
+                known.add(DocumentSize {
+                    keys: 1,
+                    entries: 1,
+                    bytes,
+                });
             }
         }
-        self.write(space, key, before.as_ref(), Some((hash, bytes))).await
+        self.write(space, key, before.as_ref(), Some((hash, bytes)))
+            .await
     }
 
     /// Deletes a key, also when another node wrote it.
     ///
     /// # Errors
     /// When the document or the key is not known, or the store fails.
-    pub(crate) async fn delete(&self, name: &DocumentName, key: &DocumentKey) -> Result<Entry, DocumentError> {
+    pub(crate) async fn delete(
+        &self,
+        name: &DocumentName,
+        key: &DocumentKey,
+    ) -> Result<Entry, DocumentError> {
         let space = self.space(name).await?;
         let _lock = self.inner.writing.lock().await;
         let before = self.written(&space, key).await?;
@@ -124,28 +146,41 @@ impl Documents {
             Some((hash, bytes)) => Record::new(Hash::from_bytes(hash.0), bytes, stamp),
             None => Record::empty(stamp),
         };
-        let secret = space.secret.as_ref().context("write a read-only document")?;
-        let entry = SignedEntry::from_parts(secret, &inner.author, stored_key(key.as_str()), record);
+        let secret = space
+            .secret
+            .as_ref()
+            .context("write a read-only document")?;
+        let entry =
+            SignedEntry::from_parts(secret, &inner.author, stored_key(key.as_str()), record);
         let written = Entry::read(&entry).context("decode the new entry")?;
         // Inserted like an entry from another member. So the store needs no secret keys, and its file holds no second
         // copy of them.
         let own = inner.transport.id().0;
         let writing = async {
             for attempt in 1..=WRITE_ATTEMPTS {
-                let inserted = inner.store.insert_remote(space.id, entry.clone(), own, ContentStatus::Complete).await;
+                let inserted = inner
+                    .store
+                    .insert_remote(space.id, entry.clone(), own, ContentStatus::Complete)
+                    .await;
                 // A later attempt is refused when the store has got the entry back in the meantime.
                 if attempt == 1 {
                     inserted?;
                 }
                 inner.store.flush_store().await?;
                 // A read by another task may have flushed the entry first, and received the error.
-                if self.written(space, key).await?.is_some_and(|kept| kept.stamp_us >= stamp) {
+                if self
+                    .written(space, key)
+                    .await?
+                    .is_some_and(|kept| kept.stamp_us >= stamp)
+                {
                     return Ok(());
                 }
             }
             bail!("the entry was not written to the disk")
         };
-        writing.await.inspect_err(|_| inner.write_failed.notify_one())?;
+        writing
+            .await
+            .inspect_err(|_| inner.write_failed.notify_one())?;
         Ok(written)
     }
 }

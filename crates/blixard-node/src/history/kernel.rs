@@ -20,9 +20,14 @@ pub(super) fn host_ticks() -> Option<HostTicks> {
 fn ticks_in(stat: &str) -> Option<HostTicks> {
     // The time of guests follows these eight columns, and is already part of the first two.
     let columns = stat.lines().next()?.split_whitespace().skip(1).take(8);
-    let ticks: Vec<u64> = columns.map(|column| column.parse().ok()).collect::<Option<_>>()?;
+    let ticks: Vec<u64> = columns
+        .map(|column| column.parse().ok())
+        .collect::<Option<_>>()?;
     let (all, idle) = (ticks.iter().sum::<u64>(), ticks.get(3)? + ticks.get(4)?);
-    Some(HostTicks { busy: all - idle, all })
+    Some(HostTicks {
+        busy: all - idle,
+        all,
+    })
 }
 
 /// Returns the host's memory that is not available for new programs.
@@ -31,19 +36,33 @@ pub(super) fn host_memory_bytes() -> Option<u64> {
 }
 
 fn used_memory_in(meminfo: &str) -> Option<u64> {
-    let kib = |name| meminfo.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok());
+    let kib = |name| {
+        meminfo.lines().find_map(|line| {
+            line.strip_prefix(name)?
+                .split_whitespace()
+                .next()?
+                .parse()
+                .ok()
+        })
+    };
     Some(u64::saturating_sub(kib("MemTotal:")?, kib("MemAvailable:")?) << 10)
 }
 
 /// Returns the space in use on the file system of a folder.
 pub(super) fn file_system_bytes(folder: &Path) -> Option<u64> {
     let disk = nix::sys::statvfs::statvfs(folder).ok()?;
-    Some(disk.blocks().saturating_sub(disk.blocks_free()).saturating_mul(disk.fragment_size()))
+    Some(
+        disk.blocks()
+            .saturating_sub(disk.blocks_free())
+            .saturating_mul(disk.fragment_size()),
+    )
 }
 
 /// Returns the space of the files directly in a folder, without their holes.
 pub(super) fn folder_bytes(folder: &Path) -> Option<u64> {
-    let files = fs::read_dir(folder).ok()?.filter_map(|entry| entry.ok()?.metadata().ok());
+    let files = fs::read_dir(folder)
+        .ok()?
+        .filter_map(|entry| entry.ok()?.metadata().ok());
     Some(files.map(|file| file.blocks() * 512).sum())
 }
 
@@ -63,12 +82,17 @@ pub(super) fn process_use(pid: u32) -> Option<ProcessUse> {
     let constant = |name| u64::try_from(sysconf(name).ok()??).ok();
     // The kernel does not count huge pages as resident.
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let huge_kib = status
-        .lines()
-        .find_map(|line| line.strip_prefix("HugetlbPages:")?.split_whitespace().next()?.parse::<u64>().ok());
+    let huge_kib = status.lines().find_map(|line| {
+        line.strip_prefix("HugetlbPages:")?
+            .split_whitespace()
+            .next()?
+            .parse::<u64>()
+            .ok()
+    });
     Some(ProcessUse {
         cpu_ms: ((field(14)? + field(15)?) * 1000).checked_div(constant(SysconfVar::CLK_TCK)?)?,
-        resident_bytes: field(24)? * constant(SysconfVar::PAGE_SIZE)? + (huge_kib.unwrap_or(0) << 10),
+        resident_bytes: field(24)? * constant(SysconfVar::PAGE_SIZE)?
+            + (huge_kib.unwrap_or(0) << 10),
     })
 }
 
@@ -79,13 +103,20 @@ mod tests {
     #[test]
     fn waiting_is_not_busy_and_guests_count_once() {
         let stat = "cpu  100 10 50 800 30 4 5 1 70 0\ncpu0 1 1 1 1 1 1 1 1 1 1\n";
-        assert_eq!(ticks_in(stat), Some(HostTicks { busy: 170, all: 1000 }));
+        assert_eq!(
+            ticks_in(stat),
+            Some(HostTicks {
+                busy: 170,
+                all: 1000
+            })
+        );
         assert_eq!(ticks_in("cpu 1 2"), None);
     }
 
     #[test]
     fn caches_are_not_used_memory() {
-        let meminfo = "MemTotal:        8000 kB\nMemFree:          500 kB\nMemAvailable:    6000 kB\n";
+        let meminfo =
+            "MemTotal:        8000 kB\nMemFree:          500 kB\nMemAvailable:    6000 kB\n";
         assert_eq!(used_memory_in(meminfo), Some(2_048_000));
     }
 }

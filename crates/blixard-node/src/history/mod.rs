@@ -79,12 +79,18 @@ impl History {
 
     /// Returns the figures of a vm over the last seconds, or without a vm those of the node.
     pub(crate) async fn read(&self, vm: Option<VmId>, span_s: u32) -> io::Result<HistoryView> {
-        let path = self.folder.join(vm.map_or_else(|| NODE_FILE.to_owned(), |vm| vm.to_string()));
+        let path = self
+            .folder
+            .join(vm.map_or_else(|| NODE_FILE.to_owned(), |vm| vm.to_string()));
         let (now, span_s) = (clock::now(), span_s.clamp(STEP_S, KEPT_S));
         let from = UnixMs(now.0.saturating_sub(u64::from(span_s) * 1000));
         let samples = tasks::blocking(move || ring::read(&path, from, now)).await??;
         let step_s = span_s.div_ceil(SAMPLES_MAX).next_multiple_of(STEP_S);
-        Ok(HistoryView { step_s, now, samples: averages(&samples, step_s) })
+        Ok(HistoryView {
+            step_s,
+            now,
+            samples: averages(&samples, step_s),
+        })
     }
 
     /// Measures and stores the figures. Never returns.
@@ -95,13 +101,20 @@ impl History {
         loop {
             let (history, measured, is_first) = (self.clone(), measured.clone(), earlier.is_none());
             let step = tasks::blocking(move || history.step(&measured, earlier.as_ref()));
-            let Ok((counters, stored)) = step.await else { return };
+            let Ok((counters, stored)) = step.await else {
+                return;
+            };
             if let (Err(error), false) = (&stored, is_failing) {
                 tracing::warn!(%error, "failed to store the figures of this node; its graphs will have a gap");
             }
             (earlier, is_failing) = (Some(counters), stored.is_err());
             self.recorded.send_replace(());
-            tokio::time::sleep(if is_first { FIRST_WAIT } else { until_next_step(clock::now()) }).await;
+            tokio::time::sleep(if is_first {
+                FIRST_WAIT
+            } else {
+                until_next_step(clock::now())
+            })
+            .await;
         }
     }
 
@@ -117,8 +130,15 @@ impl History {
         };
         if let Some(earlier) = earlier {
             let earlier_ms = at.0.saturating_sub(elapsed_ms(earlier, &now));
-            let baselines = earlier.cpu_ms.iter().map(|(process, cpu_ms)| (*process, (earlier_ms, *cpu_ms))).collect();
-            *self.baselines.lock().unwrap_or_else(PoisonError::into_inner) = baselines;
+            let baselines = earlier
+                .cpu_ms
+                .iter()
+                .map(|(process, cpu_ms)| (*process, (earlier_ms, *cpu_ms)))
+                .collect();
+            *self
+                .baselines
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner) = baselines;
         }
 
         let vms = measured.driver.list();
@@ -127,7 +147,9 @@ impl History {
             let sample = vm_sample(measured, vm, at, earlier, &mut now);
             samples.extend(sample.map(|sample| (vm.vm.as_str(), sample)));
         }
-        samples.extend(earlier.map(|earlier| (NODE_FILE, node_sample(&measured.vms, at, earlier, &now))));
+        samples.extend(
+            earlier.map(|earlier| (NODE_FILE, node_sample(&measured.vms, at, earlier, &now))),
+        );
         let store = || {
             std::fs::create_dir_all(&self.folder)?;
             // This also closes a folder that release 0.2.0 has left open to all users.
@@ -135,7 +157,9 @@ impl History {
             if let Ok(vms) = &vms {
                 self.remove_others(vms)?;
             }
-            samples.iter().try_for_each(|(name, sample)| ring::write(&self.folder.join(name), sample))
+            samples
+                .iter()
+                .try_for_each(|(name, sample)| ring::write(&self.folder.join(name), sample))
         };
         (now, store())
     }
@@ -145,7 +169,8 @@ impl History {
         for entry in std::fs::read_dir(&self.folder)? {
             let name = entry?.file_name().to_string_lossy().into_owned();
             // A driver lists its vms in the order of their ids.
-            if name.parse::<VmId>().is_ok() && vms.binary_search_by(|vm| vm.vm.cmp(&name)).is_err() {
+            if name.parse::<VmId>().is_ok() && vms.binary_search_by(|vm| vm.vm.cmp(&name)).is_err()
+            {
                 std::fs::remove_file(self.folder.join(name))?;
             }
         }
@@ -169,8 +194,16 @@ fn per_thousand(part: u64, whole: u64) -> u64 {
 }
 
 fn node_sample(folder: &Path, at: UnixMs, earlier: &Counters, now: &Counters) -> SampleView {
-    let rate = |before, after: u64| Some(per_thousand(after.saturating_sub(before), elapsed_ms(earlier, now)));
-    let (busy, all) = (now.host.busy.saturating_sub(earlier.host.busy), now.host.all.saturating_sub(earlier.host.all));
+    let rate = |before, after: u64| {
+        Some(per_thousand(
+            after.saturating_sub(before),
+            elapsed_ms(earlier, now),
+        ))
+    };
+    let (busy, all) = (
+        now.host.busy.saturating_sub(earlier.host.busy),
+        now.host.all.saturating_sub(earlier.host.all),
+    );
     SampleView {
         at,
         cpu_permille: per_thousand(busy, all).min(1000),
@@ -189,18 +222,29 @@ fn vm_sample(
     earlier: Option<&Counters>,
     now: &mut Counters,
 ) -> Option<SampleView> {
-    let VmState::Running(running) = &vm.state else { return None };
+    let VmState::Running(running) = &vm.state else {
+        return None;
+    };
     // The fake driver has no processes.
-    let used = if running.pid == 0 { kernel::ProcessUse::default() } else { kernel::process_use(running.pid)? };
+    let used = if running.pid == 0 {
+        kernel::ProcessUse::default()
+    } else {
+        kernel::process_use(running.pid)?
+    };
     let process = (running.pid, running.since_ms);
     now.cpu_ms.insert(process, used.cpu_ms);
     let earlier = earlier?;
     let (cpu_ms, span_ms) = match earlier.cpu_ms.get(&process) {
-        Some(before) => (used.cpu_ms.saturating_sub(*before), elapsed_ms(earlier, now)),
+        Some(before) => (
+            used.cpu_ms.saturating_sub(*before),
+            elapsed_ms(earlier, now),
+        ),
         None => (used.cpu_ms, at.0.saturating_sub(running.since_ms)),
     };
     let id: VmId = vm.vm.parse().ok()?;
-    let vcpus = measured.raft.read(|state| state.vms.get(&id).map(|vm| vm.reserved().vcpus))?;
+    let vcpus = measured
+        .raft
+        .read(|state| state.vms.get(&id).map(|vm| vm.reserved().vcpus))?;
     Some(SampleView {
         at,
         // The hypervisor's own threads add to those of the guest's processors.
@@ -217,7 +261,9 @@ fn averages(samples: &[SampleView], step_s: u32) -> Vec<SampleView> {
     let step = |sample: &SampleView| sample.at.0 / 1000 / u64::from(step_s);
     let average = |group: &[SampleView]| {
         let mean = |figure: fn(&SampleView) -> Option<u64>| {
-            let sum = group.iter().try_fold(0u64, |sum, sample| Some(sum.saturating_add(figure(sample)?)));
+            let sum = group.iter().try_fold(0u64, |sum, sample| {
+                Some(sum.saturating_add(figure(sample)?))
+            });
             sum.map(|sum| sum / group.len() as u64)
         };
         Some(SampleView {
@@ -229,7 +275,10 @@ fn averages(samples: &[SampleView], step_s: u32) -> Vec<SampleView> {
             received_bytes_per_s: mean(|sample| sample.received_bytes_per_s),
         })
     };
-    samples.chunk_by(|one, other| step(one) == step(other)).filter_map(average).collect()
+    samples
+        .chunk_by(|one, other| step(one) == step(other))
+        .filter_map(average)
+        .collect()
 }
 
 #[cfg(test)]
@@ -253,7 +302,12 @@ mod tests {
 
     #[test]
     fn each_step_gets_one_sample() {
-        for (now, wait_ms) in [(0, 45_000), (14_990, 30_010), (15_010, 29_990), (29_999, 15_001)] {
+        for (now, wait_ms) in [
+            (0, 45_000),
+            (14_990, 30_010),
+            (15_010, 29_990),
+            (29_999, 15_001),
+        ] {
             assert_eq!(until_next_step(UnixMs(now)), Duration::from_millis(wait_ms));
         }
     }

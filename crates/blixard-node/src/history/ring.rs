@@ -24,19 +24,41 @@ const RECORD_BYTES: usize = VALUE_BYTES + 8;
 const NONE: u64 = u64::MAX;
 
 fn checksum(values: &[u8]) -> [u8; 8] {
-    *blake3::hash(values).as_bytes().first_chunk().expect("a hash has 32 bytes")
+    *blake3::hash(values)
+        .as_bytes()
+        .first_chunk()
+        .expect("a hash has 32 bytes")
 }
 
 /// Stores a sample, unless its step has one from before a restart. Creates the file if needed.
 pub(super) fn write(path: &Path, sample: &SampleView) -> io::Result<()> {
-    let SampleView { at, cpu_permille, memory_bytes, disk_bytes, sent_bytes_per_s, received_bytes_per_s } = *sample;
-    let (sent, received) = (sent_bytes_per_s.unwrap_or(NONE), received_bytes_per_s.unwrap_or(NONE));
-    let mut record = [at.0, cpu_permille, memory_bytes, disk_bytes, sent, received].map(u64::to_le_bytes).concat();
+    let SampleView {
+        at,
+        cpu_permille,
+        memory_bytes,
+        disk_bytes,
+        sent_bytes_per_s,
+        received_bytes_per_s,
+    } = *sample;
+    let (sent, received) = (
+        sent_bytes_per_s.unwrap_or(NONE),
+        received_bytes_per_s.unwrap_or(NONE),
+    );
+    let mut record = [at.0, cpu_permille, memory_bytes, disk_bytes, sent, received]
+        .map(u64::to_le_bytes)
+        .concat();
     record.extend(checksum(&record));
     let step = |ms: u64| ms / 1000 / u64::from(STEP_S);
     let (offset, mut stored_at) = (step(at.0) % SLOTS * RECORD_BYTES as u64, [0; 8]);
-    let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
-    if file.read_exact_at(&mut stored_at, offset).is_ok() && step(u64::from_le_bytes(stored_at)) == step(at.0) {
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path)?;
+    if file.read_exact_at(&mut stored_at, offset).is_ok()
+        && step(u64::from_le_bytes(stored_at)) == step(at.0)
+    {
         return Ok(());
     }
     file.write_all_at(&record, offset)
@@ -46,7 +68,10 @@ pub(super) fn write(path: &Path, sample: &SampleView) -> io::Result<()> {
 pub(super) fn read(path: &Path, from: UnixMs, to: UnixMs) -> io::Result<Vec<SampleView>> {
     let mut content = Vec::new();
     match File::open(path) {
-        Ok(file) => drop(file.take(SLOTS * RECORD_BYTES as u64).read_to_end(&mut content)?),
+        Ok(file) => drop(
+            file.take(SLOTS * RECORD_BYTES as u64)
+                .read_to_end(&mut content)?,
+        ),
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
@@ -90,8 +115,14 @@ mod tests {
         let path = dir.path().join("ring");
         assert_eq!(read(&path, UnixMs(0), UnixMs(u64::MAX)).unwrap(), []);
         (0..6000).for_each(|step| write(&path, &sample(step)).unwrap());
-        assert_eq!(read(&path, UnixMs(0), UnixMs(u64::MAX)).unwrap(), (240..6000).map(sample).collect::<Vec<_>>());
-        assert_eq!(read(&path, sample(300).at, sample(301).at).unwrap(), [sample(300), sample(301)]);
+        assert_eq!(
+            read(&path, UnixMs(0), UnixMs(u64::MAX)).unwrap(),
+            (240..6000).map(sample).collect::<Vec<_>>()
+        );
+        assert_eq!(
+            read(&path, sample(300).at, sample(301).at).unwrap(),
+            [sample(300), sample(301)]
+        );
         assert_eq!(std::fs::metadata(&path).unwrap().len(), 322_560);
     }
 
@@ -104,6 +135,9 @@ mod tests {
         let in_second = content.len() - RECORD_BYTES - 20;
         content[in_second] ^= 1;
         std::fs::write(&path, content).unwrap();
-        assert_eq!(read(&path, UnixMs(0), UnixMs(u64::MAX)).unwrap(), [sample(0), sample(2)]);
+        assert_eq!(
+            read(&path, UnixMs(0), UnixMs(u64::MAX)).unwrap(),
+            [sample(0), sample(2)]
+        );
     }
 }

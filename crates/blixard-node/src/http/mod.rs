@@ -74,7 +74,9 @@ pub(crate) async fn listen(bind: SocketAddr) -> anyhow::Result<TcpListener> {
         .checked_add(HTTP_PORT_OFFSET)
         .context("the port is too high for the HTTP port, which is 1000 higher")?;
     let address = SocketAddr::new(bind.ip(), port);
-    listener::bind(address).await.with_context(|| format!("bind TCP {address}, the HTTP port of a node at {bind}"))
+    listener::bind(address)
+        .await
+        .with_context(|| format!("bind TCP {address}, the HTTP port of a node at {bind}"))
 }
 
 /// Serves requests for as long as the node runs. Never returns.
@@ -85,7 +87,10 @@ pub(crate) async fn run(listener: Arc<TcpListener>, sources: Sources) {
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics))
         .fallback(async || {
-            (StatusCode::NOT_FOUND, "not found: this port serves /bootstrap, /healthz, /readyz and /metrics\n")
+            (
+                StatusCode::NOT_FOUND,
+                "not found: this port serves /bootstrap, /healthz, /readyz and /metrics\n",
+            )
         })
         .with_state(sources);
     serve(listener, app).await;
@@ -106,7 +111,9 @@ async fn serve(listener: Arc<TcpListener>, app: axum::Router) {
 
 async fn bootstrap(State(sources): State<Sources>) -> Response {
     match &*sources.stage.borrow() {
-        Stage::Starting(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response(),
+        Stage::Starting(why) => {
+            (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response()
+        }
         Stage::Member(facts) => axum::Json(facts.clone()).into_response(),
     }
 }
@@ -118,8 +125,11 @@ async fn readyz(State(sources): State<Sources>) -> Response {
     };
     let view = sources.raft.view();
     let problem = problem.or_else(|| view.stopped.clone()).or_else(|| {
-        let is_led = view.leader.is_some() && !view.lacks_majority(HEALTHY_WITHIN_MS) && *sources.contact.borrow();
-        let text = "no leader with a majority of the voters is known: too few voters may be running";
+        let is_led = view.leader.is_some()
+            && !view.lacks_majority(HEALTHY_WITHIN_MS)
+            && *sources.contact.borrow();
+        let text =
+            "no leader with a majority of the voters is known: too few voters may be running";
         (!is_led).then(|| text.to_owned())
     });
     match problem {
@@ -129,7 +139,10 @@ async fn readyz(State(sources): State<Sources>) -> Response {
 }
 
 async fn metrics(State(sources): State<Sources>) -> Response {
-    let kind = [(http::header::CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")];
+    let kind = [(
+        http::header::CONTENT_TYPE,
+        "application/openmetrics-text; version=1.0.0; charset=utf-8",
+    )];
     (kind, metrics::text(&sources)).into_response()
 }
 
@@ -144,10 +157,15 @@ mod tests {
     #[tokio::test]
     async fn an_idle_connection_ends_with_the_endpoint() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut scraper = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut scraper = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
         let app = axum::Router::new().route("/healthz", get(async || "ok\n"));
         let serving = tokio::spawn(serve(Arc::new(listener), app));
-        scraper.write_all(b"GET /healthz HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
+        scraper
+            .write_all(b"GET /healthz HTTP/1.1\r\nhost: x\r\n\r\n")
+            .await
+            .unwrap();
         let mut status = [0; 12];
         scraper.read_exact(&mut status).await.unwrap();
         assert_eq!(&status, b"HTTP/1.1 200");

@@ -100,7 +100,10 @@ impl ReadStats {
             (true, true) => "here",
             (false, true) => "waited",
         };
-        self.metrics.lazy_reads.get_or_create(&[("content", content.into())]).inc();
+        self.metrics
+            .lazy_reads
+            .get_or_create(&[("content", content.into())])
+            .inc();
         if content == "waited" {
             observe(&self.metrics.lazy_waits, waited);
         }
@@ -125,10 +128,26 @@ impl LazyDisks {
         create_folder(dir, 0o700).with_context(|| format!("create {}", dir.display()))?;
         let dir = std::path::absolute(dir).with_context(|| format!("use {}", dir.display()))?;
         let (served, boot_records, begun) = (Mutex::default(), Mutex::default(), Instant::now());
-        let disks = Self { inner: Arc::new(Inner { dir, images, read_timeout, metrics, served, boot_records, begun }) };
+        let disks = Self {
+            inner: Arc::new(Inner {
+                dir,
+                images,
+                read_timeout,
+                metrics,
+                served,
+                boot_records,
+                begun,
+            }),
+        };
         for entry in std::fs::read_dir(&disks.inner.dir).context("list the served disks")? {
             let entry = entry.context("list the served disks")?;
-            let Some(vm) = entry.file_name().to_str().and_then(|name| name.parse::<VmId>().ok()) else { continue };
+            let Some(vm) = entry
+                .file_name()
+                .to_str()
+                .and_then(|name| name.parse::<VmId>().ok())
+            else {
+                continue;
+            };
             let served = read_record(&entry.path().join(RECORD_FILE))
                 .and_then(|part| disks.start(vm, part, Recorder::disabled()));
             if let Err(error) = served {
@@ -166,13 +185,28 @@ impl LazyDisks {
 
     fn start(&self, vm: VmId, part: Part, recorder: Recorder) -> anyhow::Result<()> {
         let folder = self.inner.dir.join(vm.to_string());
-        let listener = listen(&folder).with_context(|| format!("listen in {}", folder.display()))?;
-        let (arriving, read_timeout) = (Arc::new(self.inner.images.open_partial(part)), self.inner.read_timeout);
+        let listener =
+            listen(&folder).with_context(|| format!("listen in {}", folder.display()))?;
+        let (arriving, read_timeout) = (
+            Arc::new(self.inner.images.open_partial(part)),
+            self.inner.read_timeout,
+        );
         let recorder = Arc::new(Mutex::new(recorder));
         let (begun, metrics) = (self.inner.begun, self.inner.metrics.clone());
-        let stats = ReadStats { recorder: recorder.clone(), begun, metrics };
+        let stats = ReadStats {
+            recorder: recorder.clone(),
+            begun,
+            metrics,
+        };
         let server = spawn_tied(serve::accept(listener, arriving, stats, read_timeout));
-        self.served().insert(vm, Disk { part, recorder, _server: server });
+        self.served().insert(
+            vm,
+            Disk {
+                part,
+                recorder,
+                _server: server,
+            },
+        );
         Ok(())
     }
 
@@ -247,7 +281,10 @@ fn listen(folder: &Path) -> io::Result<UnixListener> {
 fn read_record(path: &Path) -> anyhow::Result<Part> {
     let read = || -> anyhow::Result<Part> {
         let mut text = Vec::new();
-        io::Read::read_to_end(&mut io::Read::take(std::fs::File::open(path)?, RECORD_BYTES_MAX), &mut text)?;
+        io::Read::read_to_end(
+            &mut io::Read::take(std::fs::File::open(path)?, RECORD_BYTES_MAX),
+            &mut text,
+        )?;
         Ok(serde_json::from_slice(&text)?)
     };
     read().with_context(|| format!("read {}", path.display()))

@@ -104,13 +104,20 @@ pub(super) async fn handshake(
     timeout(HANDSHAKE_TIMEOUT, negotiate(stream, export_bytes)).await?
 }
 
-async fn negotiate(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), export_bytes: u64) -> io::Result<bool> {
+async fn negotiate(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    export_bytes: u64,
+) -> io::Result<bool> {
     stream.write_u64(SERVER_MAGIC).await?;
     stream.write_u64(OPTION_MAGIC).await?;
-    stream.write_u16(HANDSHAKE_FIXED | HANDSHAKE_NO_ZEROES).await?;
+    stream
+        .write_u16(HANDSHAKE_FIXED | HANDSHAKE_NO_ZEROES)
+        .await?;
     let flags = stream.read_u32().await?;
     if flags & !u32::from(HANDSHAKE_FIXED | HANDSHAKE_NO_ZEROES) != 0 {
-        return Err(protocol_error("the client set flags that the server did not offer"));
+        return Err(protocol_error(
+            "the client set flags that the server did not offer",
+        ));
     }
     for _ in 0..OPTIONS_MAX {
         if stream.read_u64().await? != OPTION_MAGIC {
@@ -146,7 +153,9 @@ async fn negotiate(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), export_by
                     return Ok(true);
                 }
             }
-            OPTION_INFO | OPTION_GO => reply_to_option(stream, option, OPTION_REPLY_INVALID, &[]).await?,
+            OPTION_INFO | OPTION_GO => {
+                reply_to_option(stream, option, OPTION_REPLY_INVALID, &[]).await?
+            }
             OPTION_ABORT => {
                 reply_to_option(stream, option, OPTION_REPLY_ACK, &[]).await?;
                 return Ok(false);
@@ -160,9 +169,15 @@ async fn negotiate(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), export_by
 /// Returns true if the data of an option consists of a name, which may be any, and a list of the information that the
 /// client wants.
 fn is_export_request(data: &[u8]) -> bool {
-    let Some((length, rest)) = data.split_first_chunk::<4>() else { return false };
-    let Some(rest) = rest.get(u32::from_be_bytes(*length) as usize..) else { return false };
-    let Some((count, rest)) = rest.split_first_chunk::<2>() else { return false };
+    let Some((length, rest)) = data.split_first_chunk::<4>() else {
+        return false;
+    };
+    let Some(rest) = rest.get(u32::from_be_bytes(*length) as usize..) else {
+        return false;
+    };
+    let Some((count, rest)) = rest.split_first_chunk::<2>() else {
+        return false;
+    };
     rest.len() == usize::from(u16::from_be_bytes(*count)) * 2
 }
 
@@ -175,7 +190,9 @@ async fn reply_to_option(
     stream.write_u64(OPTION_REPLY_MAGIC).await?;
     stream.write_u32(option).await?;
     stream.write_u32(kind).await?;
-    stream.write_u32(u32::try_from(data.len()).map_err(io::Error::other)?).await?;
+    stream
+        .write_u32(u32::try_from(data.len()).map_err(io::Error::other)?)
+        .await?;
     stream.write_all(data).await
 }
 
@@ -183,22 +200,34 @@ async fn reply_to_option(
 ///
 /// # Errors
 /// When the client disconnects within a request, sends something else, or sends a write.
-pub(super) async fn read_request(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Request>> {
+pub(super) async fn read_request(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> io::Result<Option<Request>> {
     let mut head = [0; 28];
     if stream.read(&mut head[..1]).await? == 0 {
         return Ok(None);
     }
     stream.read_exact(&mut head[1..]).await?;
     let mut fields = &head[..];
-    let (magic, flags, command) = (fields.read_u32().await?, fields.read_u16().await?, fields.read_u16().await?);
-    let (cookie, offset, length) = (fields.read_u64().await?, fields.read_u64().await?, fields.read_u32().await?);
+    let (magic, flags, command) = (
+        fields.read_u32().await?,
+        fields.read_u16().await?,
+        fields.read_u16().await?,
+    );
+    let (cookie, offset, length) = (
+        fields.read_u64().await?,
+        fields.read_u64().await?,
+        fields.read_u32().await?,
+    );
     if magic != REQUEST_MAGIC {
         return Err(protocol_error("expected a request"));
     }
     Ok(Some(match command {
-        COMMAND_READ if flags == 0 && (1..=READ_BYTES_MAX).contains(&length) => {
-            Request::Read { cookie, offset, length }
-        }
+        COMMAND_READ if flags == 0 && (1..=READ_BYTES_MAX).contains(&length) => Request::Read {
+            cookie,
+            offset,
+            length,
+        },
         // The bytes to be written follow, and would be read as requests.
         COMMAND_WRITE => return Err(protocol_error("write request for a read-only disk")),
         COMMAND_DISCONNECT => Request::Disconnect,
@@ -230,7 +259,9 @@ pub(super) async fn reply(
 ///
 /// # Errors
 /// When the client violates the protocol.
-pub(crate) async fn answer_with_errors(client: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<()> {
+pub(crate) async fn answer_with_errors(
+    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
+) -> io::Result<()> {
     if !handshake(client, 1 << 30).await? {
         return Ok(());
     }

@@ -38,12 +38,21 @@ pub(super) struct Recorder {
 impl Recorder {
     /// Creates a recorder for a disk whose guest is about to start.
     pub(super) fn new(disk_bytes: u64) -> Self {
-        Self { disk_bytes, ranges: Vec::new(), began_ms: None, last_new_ms: 0, is_over: false }
+        Self {
+            disk_bytes,
+            ranges: Vec::new(),
+            began_ms: None,
+            last_new_ms: 0,
+            is_over: false,
+        }
     }
 
     /// Creates a recorder for a guest that has run for some time. It records nothing.
     pub(super) fn disabled() -> Self {
-        Self { is_over: true, ..Self::new(0) }
+        Self {
+            is_over: true,
+            ..Self::new(0)
+        }
     }
 
     /// Records a read of the guest.
@@ -52,13 +61,18 @@ impl Recorder {
         let start = read.start / STEP_BYTES * STEP_BYTES;
         let end = read.end.saturating_add(STEP_BYTES - 1) / STEP_BYTES * STEP_BYTES;
         let read = start..end.min(self.disk_bytes);
-        let is_known = self.ranges.iter().any(|range| range.start <= read.start && read.end <= range.end);
+        let is_known = self
+            .ranges
+            .iter()
+            .any(|range| range.start <= read.start && read.end <= range.end);
         if self.is_over || read.is_empty() || is_known {
             return;
         }
         self.began_ms.get_or_insert(now_ms);
         self.last_new_ms = now_ms;
-        let Some(ranges) = merged(&self.ranges, read) else { return };
+        let Some(ranges) = merged(&self.ranges, read) else {
+            return;
+        };
         if bytes(&ranges) > BOOT_BYTES_MAX {
             self.is_over = true;
         } else {
@@ -87,8 +101,11 @@ impl Recorder {
     }
 
     fn take(&mut self, is_whole: bool) -> Option<BootRecord> {
-        let ranges: Vec<ByteRange> =
-            self.ranges.drain(..).map(|Range { start, end }| ByteRange { start, end }).collect();
+        let ranges: Vec<ByteRange> = self
+            .ranges
+            .drain(..)
+            .map(|Range { start, end }| ByteRange { start, end })
+            .collect();
         (!ranges.is_empty()).then_some(BootRecord { ranges, is_whole })
     }
 }
@@ -102,7 +119,8 @@ fn bytes(ranges: &[Range<u64>]) -> u64 {
 fn merged(ranges: &[Range<u64>], mut new: Range<u64>) -> Option<Vec<Range<u64>>> {
     // Each merged range may bring further ones near.
     let is_near = |one: &Range<u64>, other: &Range<u64>| {
-        one.start <= other.end.saturating_add(GAP_BYTES) && other.start <= one.end.saturating_add(GAP_BYTES)
+        one.start <= other.end.saturating_add(GAP_BYTES)
+            && other.start <= one.end.saturating_add(GAP_BYTES)
     };
     let mut rest: Vec<(usize, &Range<u64>)> = ranges.iter().enumerate().collect();
     let mut position = ranges.len();
@@ -114,7 +132,11 @@ fn merged(ranges: &[Range<u64>], mut new: Range<u64>) -> Option<Vec<Range<u64>>>
     let at = rest.partition_point(|(index, _)| *index < position);
     let mut all: Vec<Range<u64>> = rest.into_iter().map(|(_, range)| range.clone()).collect();
     all.insert(at, new);
-    if all.len() > BOOT_RANGES_MAX { merge_closest(all) } else { Some(all) }
+    if all.len() > BOOT_RANGES_MAX {
+        merge_closest(all)
+    } else {
+        Some(all)
+    }
 }
 
 /// Closes the shortest gap between any two ranges. Returns `None` if even that one is too long.
@@ -122,7 +144,10 @@ fn merge_closest(mut ranges: Vec<Range<u64>>) -> Option<Vec<Range<u64>>> {
     let mut order: Vec<usize> = (0..ranges.len()).collect();
     order.sort_by_key(|index| ranges[*index].start);
     let gap = |pair: &[usize]| ranges[pair[1]].start - ranges[pair[0]].end;
-    let pair = order.windows(2).min_by_key(|pair| gap(pair)).filter(|pair| gap(pair) <= GAP_BYTES_MAX)?;
+    let pair = order
+        .windows(2)
+        .min_by_key(|pair| gap(pair))
+        .filter(|pair| gap(pair) <= GAP_BYTES_MAX)?;
     let (first, second) = (pair[0].min(pair[1]), pair[0].max(pair[1]));
     let joined = ranges[pair[0]].start..ranges[pair[1]].end;
     ranges[first] = joined;
@@ -141,12 +166,22 @@ mod tests {
     const DISK: u64 = 8 << 40;
 
     fn ranges(record: Option<BootRecord>) -> Vec<(u64, u64)> {
-        record.map(|record| record.ranges.iter().map(|range| (range.start, range.end)).collect()).unwrap_or_default()
+        record
+            .map(|record| {
+                record
+                    .ranges
+                    .iter()
+                    .map(|range| (range.start, range.end))
+                    .collect()
+            })
+            .unwrap_or_default()
     }
 
     fn recorded(reads: &[Range<u64>]) -> Vec<(u64, u64)> {
         let mut recorder = Recorder::new(DISK);
-        reads.iter().for_each(|read| recorder.record_read(read.clone(), 0));
+        reads
+            .iter()
+            .for_each(|read| recorder.record_read(read.clone(), 0));
         ranges(recorder.finish(1))
     }
 
@@ -154,21 +189,49 @@ mod tests {
     fn nearby_reads_are_merged_at_the_position_of_the_first() {
         let late = 100 * MIB;
         // Ranges are extended to whole groups, and stay in the order of the reads.
-        assert_eq!(recorded(&[late + 100..late + 612, 0..512]), [(late, late + 16 * KIB), (0, 16 * KIB)]);
-        assert_eq!(recorded(&[0..512, 80 * KIB..81 * KIB]), [(0, 96 * KIB)], "the gap is included");
-        assert_eq!(recorded(&[0..512, 96 * KIB..97 * KIB]).len(), 2, "that gap is too long");
-        let between = [late..late + KIB, 0..KIB, 144 * KIB..145 * KIB, 80 * KIB..81 * KIB];
-        assert_eq!(recorded(&between), [(late, late + 16 * KIB), (0, 160 * KIB)], "one read can connect two ranges");
+        assert_eq!(
+            recorded(&[late + 100..late + 612, 0..512]),
+            [(late, late + 16 * KIB), (0, 16 * KIB)]
+        );
+        assert_eq!(
+            recorded(&[0..512, 80 * KIB..81 * KIB]),
+            [(0, 96 * KIB)],
+            "the gap is included"
+        );
+        assert_eq!(
+            recorded(&[0..512, 96 * KIB..97 * KIB]).len(),
+            2,
+            "that gap is too long"
+        );
+        let between = [
+            late..late + KIB,
+            0..KIB,
+            144 * KIB..145 * KIB,
+            80 * KIB..81 * KIB,
+        ];
+        assert_eq!(
+            recorded(&between),
+            [(late, late + 16 * KIB), (0, 160 * KIB)],
+            "one read can connect two ranges"
+        );
         assert_eq!(recorded(&[0..KIB, 0..0, 5..5, 512..KIB]), [(0, 16 * KIB)]);
         let mut end = Recorder::new(20 * KIB + 7);
         end.record_read(17 * KIB..20 * KIB + 7, 0);
-        assert_eq!(ranges(end.finish(0)), [(16 * KIB, 20 * KIB + 7)], "a range never exceeds the disk");
+        assert_eq!(
+            ranges(end.finish(0)),
+            [(16 * KIB, 20 * KIB + 7)],
+            "a range never exceeds the disk"
+        );
     }
 
     #[test]
     fn a_boot_is_over_after_a_quiet_time_a_long_time_or_many_bytes() {
         let mut quiet = Recorder::new(DISK);
-        assert_eq!(quiet.take_complete(u64::MAX), None, "the boot has not begun");
+        assert_eq!(
+            quiet.take_complete(u64::MAX),
+            None,
+            "the boot has not begun"
+        );
         quiet.record_read(0..KIB, 1_000);
         quiet.record_read(MIB..2 * MIB, 15_000);
         // Reading the same content again is nothing new.
@@ -178,11 +241,20 @@ mod tests {
         let record = quiet.take_complete(35_000);
         assert!(record.as_ref().is_some_and(|record| record.is_whole));
         assert_eq!(ranges(record), [(0, 16 * KIB), (MIB, 2 * MIB)]);
-        assert_eq!(quiet.take_complete(90_000), None, "the record is returned once");
+        assert_eq!(
+            quiet.take_complete(90_000),
+            None,
+            "the record is returned once"
+        );
 
         let mut long = Recorder::new(DISK);
-        (0..=300).for_each(|second| long.record_read(second * 10 * MIB..second * 10 * MIB + 1, second * 1_000));
-        assert!(long.take_complete(300_000).is_some_and(|record| record.is_whole && record.bytes() < 301 * 16 * KIB));
+        (0..=300).for_each(|second| {
+            long.record_read(second * 10 * MIB..second * 10 * MIB + 1, second * 1_000)
+        });
+        assert!(
+            long.take_complete(300_000)
+                .is_some_and(|record| record.is_whole && record.bytes() < 301 * 16 * KIB)
+        );
 
         let mut large = Recorder::new(DISK);
         (0..300).for_each(|at| large.record_read(at * MIB..(at + 1) * MIB, at));
@@ -190,10 +262,18 @@ mod tests {
 
         let mut partial = Recorder::new(DISK);
         partial.record_read(0..KIB, 0);
-        assert!(partial.finish(19_999).is_some_and(|record| !record.is_whole));
+        assert!(
+            partial
+                .finish(19_999)
+                .is_some_and(|record| !record.is_whole)
+        );
         let mut complete = Recorder::new(DISK);
         complete.record_read(0..KIB, 0);
-        assert!(complete.finish(20_000).is_some_and(|record| record.is_whole));
+        assert!(
+            complete
+                .finish(20_000)
+                .is_some_and(|record| record.is_whole)
+        );
         let mut disabled = Recorder::disabled();
         disabled.record_read(0..KIB, 0);
         assert_eq!(disabled.finish(0), None);
@@ -201,14 +281,22 @@ mod tests {
 
     #[test]
     fn a_full_record_merges_near_ranges_and_omits_distant_ones() {
-        let far: Vec<Range<u64>> = (0..300).map(|at| at * 10 * MIB..at * 10 * MIB + 1).collect();
+        let far: Vec<Range<u64>> = (0..300)
+            .map(|at| at * 10 * MIB..at * 10 * MIB + 1)
+            .collect();
         let record = recorded(&far);
         assert_eq!(record.len(), BOOT_RANGES_MAX);
         assert_eq!(record[255].0, 255 * 10 * MIB, "the first ones stay");
-        let near: Vec<Range<u64>> = (0..300).map(|at| at * 512 * KIB..at * 512 * KIB + 1).collect();
+        let near: Vec<Range<u64>> = (0..300)
+            .map(|at| at * 512 * KIB..at * 512 * KIB + 1)
+            .collect();
         let record = recorded(&near);
         assert_eq!(record.len(), BOOT_RANGES_MAX);
-        let covers = |read: &Range<u64>| record.iter().any(|(start, end)| *start <= read.start && read.end <= *end);
+        let covers = |read: &Range<u64>| {
+            record
+                .iter()
+                .any(|(start, end)| *start <= read.start && read.end <= *end)
+        };
         assert!(near.iter().all(covers), "no range is omitted");
     }
 

@@ -24,7 +24,12 @@ const SECTOR_BYTES: u64 = 512;
 const ACCEPT_RETRY_WAIT: Duration = Duration::from_millis(200);
 
 /// Accepts connections and serves the disk on them.
-pub(super) async fn accept(listener: UnixListener, disk: Arc<PartialBlob>, stats: ReadStats, read_timeout: Duration) {
+pub(super) async fn accept(
+    listener: UnixListener,
+    disk: Arc<PartialBlob>,
+    stats: ReadStats,
+    read_timeout: Duration,
+) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
@@ -66,12 +71,31 @@ async fn serve(
     while let Some(request) = nbd::read_request(&mut requests).await? {
         while reads.try_join_next().is_some() {}
         match request {
-            Request::Read { cookie, offset, length } => {
-                stats.record_read(offset.min(disk.bytes())..offset.saturating_add(length.into()).min(disk.bytes()));
-                let slot = read_slots.clone().acquire_owned().await.map_err(std::io::Error::other)?;
+            Request::Read {
+                cookie,
+                offset,
+                length,
+            } => {
+                stats.record_read(
+                    offset.min(disk.bytes())
+                        ..offset.saturating_add(length.into()).min(disk.bytes()),
+                );
+                let slot = read_slots
+                    .clone()
+                    .acquire_owned()
+                    .await
+                    .map_err(std::io::Error::other)?;
                 let (disk, stats, replies) = (disk.clone(), stats.clone(), replies.clone());
                 reads.spawn(async move {
-                    answer(&disk, &stats, &replies, (cookie, offset, length), export_bytes, read_timeout).await;
+                    answer(
+                        &disk,
+                        &stats,
+                        &replies,
+                        (cookie, offset, length),
+                        export_bytes,
+                        read_timeout,
+                    )
+                    .await;
                     drop(slot);
                 });
             }
@@ -92,7 +116,10 @@ async fn answer(
     export_bytes: u64,
     read_timeout: Duration,
 ) {
-    let content = match offset.checked_add(u64::from(length)).filter(|end| *end <= export_bytes) {
+    let content = match offset
+        .checked_add(u64::from(length))
+        .filter(|end| *end <= export_bytes)
+    {
         None => Err(NbdError::Invalid),
         Some(end) => {
             let range = offset.min(disk.bytes())..end.min(disk.bytes());

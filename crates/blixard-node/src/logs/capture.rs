@@ -54,7 +54,14 @@ impl<S: Subscriber> Layer<S> for StoredLog {
             Level::ERROR => LogLevel::Error,
         };
         let message = fields.remove("message").unwrap_or_default();
-        let line = LogLine { number: 0, at: clock::now(), level, guest: None, message, fields };
+        let line = LogLine {
+            number: 0,
+            at: clock::now(),
+            level,
+            guest: None,
+            message,
+            fields,
+        };
         match &mut *target() {
             Target::Store(queue) => queue.push(line),
             Target::Early(lines) if lines.len() < EARLY_LINES_MAX => lines.push(line),

@@ -28,7 +28,13 @@ pub(super) struct Sender {
 
 impl Sender {
     pub(super) fn new(node: NodeId, config: LogsConfig, collector: Collector) -> Self {
-        Self { node, config, urls: urls(&collector), collector, client: None }
+        Self {
+            node,
+            config,
+            urls: urls(&collector),
+            collector,
+            client: None,
+        }
     }
 
     pub(super) fn is_otlp(&self) -> bool {
@@ -42,12 +48,19 @@ impl Sender {
         match &self.collector {
             Collector::SyslogUdp(address) => send_datagrams(address, messages).await.map(|()| None),
             Collector::SyslogTcp(address) => {
-                let sent = tokio::time::timeout(outbound::TIMEOUT, send_frames(address, messages)).await;
-                sent.context("the collector does not answer")?.map(|()| None)
+                let sent =
+                    tokio::time::timeout(outbound::TIMEOUT, send_frames(address, messages)).await;
+                sent.context("the collector does not answer")?
+                    .map(|()| None)
             }
-            Collector::Loki(_) => self.post(formats::loki(node, lines).to_string().into()).await.map(|_| None),
+            Collector::Loki(_) => self
+                .post(formats::loki(node, lines).to_string().into())
+                .await
+                .map(|_| None),
             Collector::Otlp(_) => {
-                let answer = self.post(formats::otlp(node, lines).to_string().into()).await?;
+                let answer = self
+                    .post(formats::otlp(node, lines).to_string().into())
+                    .await?;
                 Ok(partial_refusal(&answer))
             }
         }
@@ -62,7 +75,9 @@ impl Sender {
             None => self.client.insert(Client::new(&self.urls[0]).await?),
         };
 
-        let first = client.post(&self.urls[0], headers.clone(), body.clone()).await;
+        let first = client
+            .post(&self.urls[0], headers.clone(), body.clone())
+            .await;
         if self.urls.len() == 1 || !is_unknown_path(&first) {
             return first;
         }
@@ -70,7 +85,11 @@ impl Sender {
         if second.is_ok() {
             self.urls.swap(0, 1);
         }
-        if is_unknown_path(&second) { first } else { second }
+        if is_unknown_path(&second) {
+            first
+        } else {
+            second
+        }
     }
 }
 
@@ -78,7 +97,9 @@ impl Sender {
 fn urls(collector: &Collector) -> Vec<Url> {
     let (given, usual_base, path) = match collector {
         Collector::SyslogUdp(_) | Collector::SyslogTcp(_) => return Vec::new(),
-        Collector::Loki(url) if url.path().trim_end_matches('/').ends_with("/loki") => (url, "/loki", "/api/v1/push"),
+        Collector::Loki(url) if url.path().trim_end_matches('/').ends_with("/loki") => {
+            (url, "/loki", "/api/v1/push")
+        }
         Collector::Loki(url) => (url, "/loki", "/loki/api/v1/push"),
         Collector::Otlp(url) => (url, "/otlp", "/v1/logs"),
     };
@@ -94,18 +115,27 @@ fn urls(collector: &Collector) -> Vec<Url> {
 }
 
 fn is_unknown_path(result: &anyhow::Result<Vec<u8>>) -> bool {
-    let rejected = result.as_ref().err().and_then(|error| error.downcast_ref::<Rejected>());
-    rejected.is_some_and(|it| [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED].contains(&it.status))
+    let rejected = result
+        .as_ref()
+        .err()
+        .and_then(|error| error.downcast_ref::<Rejected>());
+    rejected.is_some_and(|it| {
+        [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED].contains(&it.status)
+    })
 }
 
 /// Reads the headers of a request. The files are read each time, so a new token needs no restart.
 fn headers(config: &LogsConfig) -> anyhow::Result<HeaderMap> {
-    let mut headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/json"))]);
+    let mut headers =
+        HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/json"))]);
     if let Some(path) = &config.headers_file {
         headers.extend(outbound::read_headers(path).context("logs.headers_file")?);
     }
     if let Some(path) = &config.authorization_file {
-        headers.insert(AUTHORIZATION, outbound::read_authorization(path).context("logs.authorization_file")?);
+        headers.insert(
+            AUTHORIZATION,
+            outbound::read_authorization(path).context("logs.authorization_file")?,
+        );
     }
     Ok(headers)
 }
@@ -116,22 +146,43 @@ fn partial_refusal(answer: &[u8]) -> Option<String> {
     let partial = &answer["partialSuccess"];
     // OTLP allows both forms of a number.
     let count = &partial["rejectedLogRecords"];
-    let count = count.as_u64().or_else(|| count.as_str()?.parse().ok()).filter(|count| *count > 0)?;
+    let count = count
+        .as_u64()
+        .or_else(|| count.as_str()?.parse().ok())
+        .filter(|count| *count > 0)?;
     let reason = outbound::excerpt(partial["errorMessage"].as_str().unwrap_or_default(), &[]);
     Some(format!("the server rejected {count} of them: {reason}"))
 }
 
-async fn send_datagrams(address: &str, messages: impl Iterator<Item = String>) -> anyhow::Result<()> {
-    let server = tokio::net::lookup_host(address).await?.next().context("the host has no address")?;
-    let socket = UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).await?;
+async fn send_datagrams(
+    address: &str,
+    messages: impl Iterator<Item = String>,
+) -> anyhow::Result<()> {
+    let server = tokio::net::lookup_host(address)
+        .await?
+        .next()
+        .context("the host has no address")?;
+    let socket = UdpSocket::bind(if server.is_ipv4() {
+        "0.0.0.0:0"
+    } else {
+        "[::]:0"
+    })
+    .await?;
     for message in messages {
-        socket.send_to(&message.as_bytes()[..message.floor_char_boundary(DATAGRAM_BYTES_MAX)], server).await?;
+        socket
+            .send_to(
+                &message.as_bytes()[..message.floor_char_boundary(DATAGRAM_BYTES_MAX)],
+                server,
+            )
+            .await?;
     }
     Ok(())
 }
 
 async fn send_frames(address: &str, messages: impl Iterator<Item = String>) -> anyhow::Result<()> {
-    let framed: String = messages.map(|message| format!("{} {message}", message.len())).collect();
+    let framed: String = messages
+        .map(|message| format!("{} {message}", message.len()))
+        .collect();
     // A connection for each batch, because a write to one that the server has closed would be lost.
     let mut stream = TcpStream::connect(address).await?;
     stream.write_all(framed.as_bytes()).await?;
@@ -149,15 +200,24 @@ mod tests {
             ("loki+http://logs:3100", "/loki/api/v1/push"),
             ("loki+http://logs/loki/api/v1/push", "/loki/api/v1/push"),
             ("loki+http://logs/loki/", "/loki/api/v1/push /loki/"),
-            ("loki+http://logs/insert", "/insert /insert/loki/api/v1/push"),
+            (
+                "loki+http://logs/insert",
+                "/insert /insert/loki/api/v1/push",
+            ),
             ("otlp+http://logs/", "/v1/logs"),
             ("otlp+http://logs/otlp/v1/logs", "/otlp/v1/logs"),
             ("otlp+http://loki:3100/otlp", "/otlp/v1/logs /otlp"),
             ("otlp+http://logs/ingest", "/ingest /ingest/v1/logs"),
         ] {
-            let config = LogsConfig { forward: Some(setting.to_owned()), ..LogsConfig::default() };
+            let config = LogsConfig {
+                forward: Some(setting.to_owned()),
+                ..LogsConfig::default()
+            };
             let urls = urls(&config.collector().unwrap().unwrap());
-            assert_eq!(urls.iter().map(Url::path).collect::<Vec<_>>().join(" "), expected);
+            assert_eq!(
+                urls.iter().map(Url::path).collect::<Vec<_>>().join(" "),
+                expected
+            );
         }
     }
 }

@@ -46,20 +46,33 @@ struct Console {
 impl Console {
     fn new(name: VmName, position: u64) -> Self {
         let (now, wait) = (Instant::now(), READ_WAIT_MIN);
-        Self { name, observed: None, position, allowance: (BURST_LINES, now), skipped_bytes: 0, wait, due: Some(now) }
+        Self {
+            name,
+            observed: None,
+            position,
+            allowance: (BURST_LINES, now),
+            skipped_bytes: 0,
+            wait,
+            due: Some(now),
+        }
     }
 
     fn has_ended(&self) -> bool {
-        self.observed
-            .as_ref()
-            .is_some_and(|observed| matches!(observed.phase, Phase::Stopped { .. } | Phase::Failed { .. }))
+        self.observed.as_ref().is_some_and(|observed| {
+            matches!(observed.phase, Phase::Stopped { .. } | Phase::Failed { .. })
+        })
     }
 
     /// Stores the new lines, and sets the time of the next read.
     fn read(&mut self, vm: VmId, driver: &dyn Driver, queue: &Queue, now: Instant) {
         let (before, id) = (self.position, vm.to_string());
-        let seconds = u32::try_from(now.duration_since(self.allowance.1).as_secs()).unwrap_or(u32::MAX);
-        self.allowance.0 = self.allowance.0.saturating_add(seconds.saturating_mul(LINES_PER_S)).min(BURST_LINES);
+        let seconds =
+            u32::try_from(now.duration_since(self.allowance.1).as_secs()).unwrap_or(u32::MAX);
+        self.allowance.0 = self
+            .allowance
+            .0
+            .saturating_add(seconds.saturating_mul(LINES_PER_S))
+            .min(BURST_LINES);
         self.allowance.1 += Duration::from_secs(seconds.into());
         // The log is missing until the vm's first launch.
         if let Ok(chunk) = driver.read_log(&id, LogPosition(self.position), READ_BYTES_MAX) {
@@ -69,20 +82,29 @@ impl Console {
             self.store(&chunk.bytes, &id, queue);
         }
         if self.allowance.0 == 0 {
-            let end = driver.log_span(&id).map_or(self.position, |span| span.end.0);
+            let end = driver
+                .log_span(&id)
+                .map_or(self.position, |span| span.end.0);
             self.skipped_bytes += end.saturating_sub(self.position);
             self.position = end;
         }
         let has_output = self.position != before;
-        self.wait = if has_output { READ_WAIT_MIN } else { (self.wait * 2).min(READ_WAIT_MAX) };
-        self.due = (has_output || self.observed.is_some() && !self.has_ended()).then(|| now + self.wait);
+        self.wait = if has_output {
+            READ_WAIT_MIN
+        } else {
+            (self.wait * 2).min(READ_WAIT_MAX)
+        };
+        self.due =
+            (has_output || self.observed.is_some() && !self.has_ended()).then(|| now + self.wait);
     }
 
     /// Stores the complete lines of some output, and of a vm that has ended also the rest.
     fn store(&mut self, output: &[u8], id: &str, queue: &Queue) {
         let is_last = self.has_ended() && output.len() < READ_BYTES_MAX;
         for line in output.split_inclusive(|byte| *byte == b'\n') {
-            if self.allowance.0 == 0 || !(line.ends_with(b"\n") || line.len() >= TEXT_BYTES_MAX || is_last) {
+            if self.allowance.0 == 0
+                || !(line.ends_with(b"\n") || line.len() >= TEXT_BYTES_MAX || is_last)
+            {
                 return;
             }
             self.position += line.len() as u64;
@@ -92,22 +114,42 @@ impl Console {
             }
             let mut fields = BTreeMap::from([(VM_FIELD.to_owned(), id.to_owned())]);
             if self.skipped_bytes > 0 {
-                fields.insert("skipped_bytes".to_owned(), std::mem::take(&mut self.skipped_bytes).to_string());
+                fields.insert(
+                    "skipped_bytes".to_owned(),
+                    std::mem::take(&mut self.skipped_bytes).to_string(),
+                );
             }
             // A long line counts as several.
-            self.allowance.0 = self.allowance.0.saturating_sub(1 + u32::try_from(line.len() / 256).unwrap_or(u32::MAX));
+            self.allowance.0 = self
+                .allowance
+                .0
+                .saturating_sub(1 + u32::try_from(line.len() / 256).unwrap_or(u32::MAX));
             let guest = Some(self.name.clone());
-            queue.push(LogLine { number: 0, at: clock::now(), level: LogLevel::Info, guest, message, fields });
+            queue.push(LogLine {
+                number: 0,
+                at: clock::now(),
+                level: LogLevel::Info,
+                guest,
+                message,
+                fields,
+            });
         }
     }
 }
 
 /// Adds the vms of this node, removes others, and schedules a read for each that has started or ended.
-fn update(consoles: &mut BTreeMap<VmId, Console>, saved: &BTreeMap<VmId, u64>, state: &State, me: NodeId) {
+fn update(
+    consoles: &mut BTreeMap<VmId, Console>,
+    saved: &BTreeMap<VmId, u64>,
+    state: &State,
+    me: NodeId,
+) {
     consoles.retain(|vm, _| state.vms.contains_key(vm));
     for vm in state.vms_on(me) {
         let position = saved.get(&vm.id).copied().unwrap_or(0);
-        let console = consoles.entry(vm.id).or_insert_with(|| Console::new(vm.name.clone(), position));
+        let console = consoles
+            .entry(vm.id)
+            .or_insert_with(|| Console::new(vm.name.clone(), position));
         console.name.clone_from(&vm.name);
         if console.observed != vm.observed {
             console.observed.clone_from(&vm.observed);
@@ -121,14 +163,22 @@ impl Logs {
     pub(crate) async fn follow_consoles(self, me: NodeId, raft: Raft, driver: Arc<dyn Driver>) {
         let path = self.inner.folder.join(POSITIONS_FILE);
         // Without the file, lines are stored twice, which loses nothing.
-        let saved = tokio::fs::read(&path).await.ok().and_then(|json| serde_json::from_slice(&json).ok());
-        let (mut saved, mut saved_at): (BTreeMap<VmId, u64>, _) = (saved.unwrap_or_default(), Instant::now());
+        let saved = tokio::fs::read(&path)
+            .await
+            .ok()
+            .and_then(|json| serde_json::from_slice(&json).ok());
+        let (mut saved, mut saved_at): (BTreeMap<VmId, u64>, _) =
+            (saved.unwrap_or_default(), Instant::now());
         let (mut consoles, mut applied) = (BTreeMap::new(), raft.watch());
         loop {
             applied.notice();
             raft.read(|state| update(&mut consoles, &saved, state, me));
             let (now, driver, queue) = (Instant::now(), driver.clone(), self.inner.queue.clone());
-            let is_due = move |console: &Console| console.due.is_some_and(|due| due <= now + READ_WAIT_MIN / 2);
+            let is_due = move |console: &Console| {
+                console
+                    .due
+                    .is_some_and(|due| due <= now + READ_WAIT_MIN / 2)
+            };
             if consoles.values().any(is_due) {
                 let reading = tasks::blocking(move || {
                     let due = consoles.iter_mut().filter(|(_, console)| is_due(console));
@@ -139,11 +189,18 @@ impl Logs {
                 consoles = read;
             }
             let mut due = consoles.values().filter_map(|console| console.due).min();
-            if consoles.iter().any(|(vm, console)| saved.get(vm).copied().unwrap_or(0) != console.position) {
+            if consoles
+                .iter()
+                .any(|(vm, console)| saved.get(vm).copied().unwrap_or(0) != console.position)
+            {
                 if saved_at.elapsed() >= SAVE_EVERY {
-                    saved = consoles.iter().map(|(vm, console)| (*vm, console.position)).collect();
+                    saved = consoles
+                        .iter()
+                        .map(|(vm, console)| (*vm, console.position))
+                        .collect();
                     saved_at = Instant::now();
-                    let _ = tokio::fs::write(&path, serde_json::to_vec(&saved).unwrap_or_default()).await;
+                    let _ = tokio::fs::write(&path, serde_json::to_vec(&saved).unwrap_or_default())
+                        .await;
                 } else {
                     due = due.or(Some(saved_at + SAVE_EVERY));
                 }

@@ -13,14 +13,27 @@ const FACILITY: u8 = 3;
 
 /// Returns the message and the fields as one line without control characters.
 fn text(line: &LogLine) -> String {
-    let fields = line.fields.iter().map(|(name, value)| format!(" {name}={value:?}"));
-    let escaped = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
+    let fields = line
+        .fields
+        .iter()
+        .map(|(name, value)| format!(" {name}={value:?}"));
+    let escaped = |c: char| {
+        if c.is_control() {
+            c.escape_default().to_string()
+        } else {
+            c.to_string()
+        }
+    };
     line.message.chars().map(escaped).chain(fields).collect()
 }
 
 fn nanoseconds(line: &LogLine) -> String {
     // The microseconds of the number keep the order of lines of one millisecond.
-    let micros = if line.number / 1000 == line.at.0 { line.number } else { line.at.0.saturating_mul(1000) };
+    let micros = if line.number / 1000 == line.at.0 {
+        line.number
+    } else {
+        line.at.0.saturating_mul(1000)
+    };
     format!("{micros}000")
 }
 
@@ -32,17 +45,29 @@ pub(super) fn syslog(node: NodeId, line: &LogLine) -> String {
         LogLevel::Info => 6,
         LogLevel::Debug | LogLevel::Trace => 7,
     };
-    let application = line.guest.as_ref().map_or_else(|| "blixard".to_owned(), |vm| format!("vm-{vm}"));
-    format!("<{}>1 {} node-{node} {application:.48} - - - {}", FACILITY * 8 + severity, rfc3339(line.at), text(line))
+    let application = line
+        .guest
+        .as_ref()
+        .map_or_else(|| "blixard".to_owned(), |vm| format!("vm-{vm}"));
+    format!(
+        "<{}>1 {} node-{node} {application:.48} - - - {}",
+        FACILITY * 8 + severity,
+        rfc3339(line.at),
+        text(line)
+    )
 }
 
 pub(super) fn loki(node: NodeId, lines: &[LogLine]) -> Value {
     let mut streams: BTreeMap<_, Vec<[String; 2]>> = BTreeMap::new();
     for line in lines {
-        streams.entry((line.level, &line.guest)).or_default().push([nanoseconds(line), text(line)]);
+        streams
+            .entry((line.level, &line.guest))
+            .or_default()
+            .push([nanoseconds(line), text(line)]);
     }
     let streams = streams.into_iter().map(|((level, guest), values)| {
-        let mut labels = json!({ "service_name": "blixard", "node": node.to_string(), "level": level });
+        let mut labels =
+            json!({ "service_name": "blixard", "node": node.to_string(), "level": level });
         if let Some(vm) = guest {
             labels["guest"] = json!(vm);
         }
@@ -52,9 +77,13 @@ pub(super) fn loki(node: NodeId, lines: &[LogLine]) -> Value {
 }
 
 pub(super) fn otlp(node: NodeId, lines: &[LogLine]) -> Value {
-    let attribute = |key: &str, value: &str| json!({ "key": key, "value": { "stringValue": value } });
+    let attribute =
+        |key: &str, value: &str| json!({ "key": key, "value": { "stringValue": value } });
     let record = |line: &LogLine| {
-        let fields = line.fields.iter().map(|(name, value)| attribute(name, value));
+        let fields = line
+            .fields
+            .iter()
+            .map(|(name, value)| attribute(name, value));
         let guest = line.guest.iter().map(|vm| attribute("guest", vm.as_str()));
         json!({
             "timeUnixNano": nanoseconds(line),
@@ -65,7 +94,10 @@ pub(super) fn otlp(node: NodeId, lines: &[LogLine]) -> Value {
             "attributes": fields.chain(guest).collect::<Vec<_>>(),
         })
     };
-    let resource = [attribute("service.name", "blixard"), attribute("service.instance.id", &format!("node {node}"))];
+    let resource = [
+        attribute("service.name", "blixard"),
+        attribute("service.instance.id", &format!("node {node}")),
+    ];
     let scope = json!({ "logRecords": lines.iter().map(record).collect::<Vec<_>>() });
     json!({ "resourceLogs": [{ "resource": { "attributes": resource }, "scopeLogs": [scope] }] })
 }
@@ -78,15 +110,39 @@ mod tests {
 
     #[test]
     fn a_line_has_the_format_of_each_collector() {
-        let (at, guest, message) = (UnixMs(1_700_000_000_500), "web".parse().ok(), "a\nb".to_owned());
+        let (at, guest, message) = (
+            UnixMs(1_700_000_000_500),
+            "web".parse().ok(),
+            "a\nb".to_owned(),
+        );
         let fields = [("vm".to_owned(), "0a".to_owned())].into();
-        let lines = [LogLine { number: 1_700_000_000_500_002, at, level: LogLevel::Warn, guest, message, fields }];
+        let lines = [LogLine {
+            number: 1_700_000_000_500_002,
+            at,
+            level: LogLevel::Warn,
+            guest,
+            message,
+            fields,
+        }];
         let (node, text, time) = (NodeId(2), r#"a\nb vm="0a""#, "1700000000500002000");
-        assert_eq!(syslog(node, &lines[0]), format!("<28>1 2023-11-14T22:13:20.500Z node-2 vm-web - - - {text}"));
-        let labels = json!({ "service_name": "blixard", "node": "2", "level": "warn", "guest": "web" });
-        assert_eq!(loki(node, &lines), json!({ "streams": [{ "stream": labels, "values": [[time, text]] }] }));
+        assert_eq!(
+            syslog(node, &lines[0]),
+            format!("<28>1 2023-11-14T22:13:20.500Z node-2 vm-web - - - {text}")
+        );
+        let labels =
+            json!({ "service_name": "blixard", "node": "2", "level": "warn", "guest": "web" });
+        assert_eq!(
+            loki(node, &lines),
+            json!({ "streams": [{ "stream": labels, "values": [[time, text]] }] })
+        );
         let record = &otlp(node, &lines)["resourceLogs"][0]["scopeLogs"][0]["logRecords"][0];
-        assert_eq!((&record["timeUnixNano"], &record["severityNumber"]), (&json!(time), &json!(13)));
-        assert_eq!(record["attributes"][1], json!({ "key": "guest", "value": { "stringValue": "web" } }));
+        assert_eq!(
+            (&record["timeUnixNano"], &record["severityNumber"]),
+            (&json!(time), &json!(13))
+        );
+        assert_eq!(
+            record["attributes"][1],
+            json!({ "key": "guest", "value": { "stringValue": "web" } })
+        );
     }
 }

@@ -40,13 +40,19 @@ struct Forwarder {
 impl Forwarder {
     /// Sends the next lines. Returns the number after which the following ones begin, and true if there are none yet.
     async fn send_next(&mut self, logs: &Logs, filter: &Filter) -> anyhow::Result<(u64, bool)> {
-        let page = logs.page(self.node, filter.clone()).await.context("read the stored log")?;
+        let page = logs
+            .page(self.node, filter.clone())
+            .await
+            .context("read the stored log")?;
         let mut lines = &page.lines[..];
         while !lines.is_empty() {
             lines = &lines[..lines.len().min(self.lines_max)];
             let refusal = match self.sender.send(lines).await {
                 Ok(refusal) => refusal,
-                Err(error) if status_of(&error) == Some(StatusCode::PAYLOAD_TOO_LARGE) && lines.len() > 1 => {
+                Err(error)
+                    if status_of(&error) == Some(StatusCode::PAYLOAD_TOO_LARGE)
+                        && lines.len() > 1 =>
+                {
                     self.lines_max = lines.len() / 2;
                     continue;
                 }
@@ -74,9 +80,15 @@ impl Forwarder {
     fn is_final(&self, error: &anyhow::Error) -> bool {
         match status_of(error) {
             // Loki answers 400 to lines that are too old, and keeps the others.
-            Some(StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE | StatusCode::UNPROCESSABLE_ENTITY) => true,
+            Some(
+                StatusCode::BAD_REQUEST
+                | StatusCode::PAYLOAD_TOO_LARGE
+                | StatusCode::UNPROCESSABLE_ENTITY,
+            ) => true,
             status @ Some(StatusCode::INTERNAL_SERVER_ERROR) if self.sender.is_otlp() => {
-                self.failing.is_some_and(|(last, since)| last == status && since.elapsed() >= INTERNAL_ERROR_MAX)
+                self.failing.is_some_and(|(last, since)| {
+                    last == status && since.elapsed() >= INTERNAL_ERROR_MAX
+                })
             }
             _ => false,
         }
@@ -87,29 +99,48 @@ impl Forwarder {
         let status = status_of(error);
         if self.failing.is_none_or(|(last, _)| last != status) {
             self.failing = Some((status, Instant::now()));
-            tracing::warn!(error = format!("{error:#}"), "failed to forward the log; retrying");
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to forward the log; retrying"
+            );
         }
 
         self.failures = self.failures.saturating_add(1);
-        let asked = error.downcast_ref::<Rejected>().and_then(|rejected| rejected.retry_after);
+        let asked = error
+            .downcast_ref::<Rejected>()
+            .and_then(|rejected| rejected.retry_after);
         backoff::after(self.failures, RETRY_WAIT_MIN, RETRY_WAIT_MAX).max(asked.unwrap_or_default())
     }
 }
 
 fn status_of(error: &anyhow::Error) -> Option<StatusCode> {
-    error.downcast_ref::<Rejected>().map(|rejected| rejected.status)
+    error
+        .downcast_ref::<Rejected>()
+        .map(|rejected| rejected.status)
 }
 
 impl Logs {
     /// Forwards all lines that the configured collector has not got yet, and then new ones. Returns if there is none.
     pub(crate) async fn forward(self, node: NodeId, config: LogsConfig) {
-        let Ok(Some(collector)) = config.collector() else { return };
+        let Ok(Some(collector)) = config.collector() else {
+            return;
+        };
         let sender = Sender::new(node, config, collector);
-        let mut forwarder = Forwarder { node, sender, lines_max: usize::MAX, failures: 0, failing: None };
+        let mut forwarder = Forwarder {
+            node,
+            sender,
+            lines_max: usize::MAX,
+            failures: 0,
+            failing: None,
+        };
 
         let (path, mut filter) = (self.inner.folder.join(POSITION_FILE), Filter::default());
         filter.search.wait = true;
-        filter.search.after = tokio::fs::read_to_string(&path).await.ok().and_then(|it| it.parse().ok()).unwrap_or(0);
+        filter.search.after = tokio::fs::read_to_string(&path)
+            .await
+            .ok()
+            .and_then(|it| it.parse().ok())
+            .unwrap_or(0);
 
         loop {
             let (next, is_last) = match forwarder.send_next(&self, &filter).await {

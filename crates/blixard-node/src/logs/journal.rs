@@ -45,25 +45,52 @@ fn line_of(entry: &Value) -> Option<LogLine> {
     let message = entry["MESSAGE"].as_str().map(str::to_owned);
     let message = message.or_else(|| Some(String::from_utf8_lossy(&bytes()?).into_owned()))?;
     let is_output = entry["_TRANSPORT"] == "stdout";
-    let begins_with_time = message.split(' ').next().is_some_and(|word| humantime::parse_rfc3339(word).is_ok());
+    let begins_with_time = message
+        .split(' ')
+        .next()
+        .is_some_and(|word| humantime::parse_rfc3339(word).is_ok());
     if is_output && (begins_with_time || message.starts_with("{\"timestamp\":")) {
         return None;
     }
-    let level = match entry["PRIORITY"].as_str().and_then(|priority| priority.parse::<u8>().ok()) {
+    let level = match entry["PRIORITY"]
+        .as_str()
+        .and_then(|priority| priority.parse::<u8>().ok())
+    {
         // All output has the same priority.
-        _ if is_output && (message.starts_with("error: ") || message.contains("panicked at")) => LogLevel::Error,
+        _ if is_output && (message.starts_with("error: ") || message.contains("panicked at")) => {
+            LogLevel::Error
+        }
         Some(..=3) => LogLevel::Error,
         Some(4) => LogLevel::Warn,
         Some(7) => LogLevel::Debug,
         _ => LogLevel::Info,
     };
-    let at = UnixMs(entry["__REALTIME_TIMESTAMP"].as_str()?.parse::<u64>().ok()? / 1000);
-    let source = entry["SYSLOG_IDENTIFIER"].as_str().unwrap_or("unknown").to_owned();
-    Some(LogLine { number: 0, at, level, guest: None, message, fields: BTreeMap::from([("journal".into(), source)]) })
+    let at = UnixMs(
+        entry["__REALTIME_TIMESTAMP"]
+            .as_str()?
+            .parse::<u64>()
+            .ok()?
+            / 1000,
+    );
+    let source = entry["SYSLOG_IDENTIFIER"]
+        .as_str()
+        .unwrap_or("unknown")
+        .to_owned();
+    Some(LogLine {
+        number: 0,
+        at,
+        level,
+        guest: None,
+        message,
+        fields: BTreeMap::from([("journal".into(), source)]),
+    })
 }
 
 async fn read_cursor(path: &Path) -> Option<String> {
-    tokio::fs::read_to_string(path).await.ok().filter(|cursor| !cursor.is_empty())
+    tokio::fs::read_to_string(path)
+        .await
+        .ok()
+        .filter(|cursor| !cursor.is_empty())
 }
 
 impl Logs {
@@ -78,7 +105,10 @@ impl Logs {
             // The first failure may be the stop of the whole unit.
             if failures == 2 {
                 let error = format!("{error:#}");
-                tracing::warn!(error, "cannot read the journal; `blixard logs` lacks its entries");
+                tracing::warn!(
+                    error,
+                    "cannot read the journal; `blixard logs` lacks its entries"
+                );
                 // The cursor may be the cause. Without it, some lines are stored twice.
                 let _ = tokio::fs::remove_file(&path).await;
             }
@@ -86,27 +116,67 @@ impl Logs {
         }
     }
 
-    async fn read_journal(&self, unit: &str, cursor: Option<&str>, path: &Path) -> anyhow::Result<Infallible> {
-        let machine_id = tokio::fs::read_to_string(MACHINE_ID_FILE).await.unwrap_or_default();
-        let start = cursor.map_or_else(|| "--since=-1h".to_owned(), |cursor| format!("--after-cursor={cursor}"));
+    async fn read_journal(
+        &self,
+        unit: &str,
+        cursor: Option<&str>,
+        path: &Path,
+    ) -> anyhow::Result<Infallible> {
+        let machine_id = tokio::fs::read_to_string(MACHINE_ID_FILE)
+            .await
+            .unwrap_or_default();
+        let start = cursor.map_or_else(
+            || "--since=-1h".to_owned(),
+            |cursor| format!("--after-cursor={cursor}"),
+        );
         let mut command = Command::new("journalctl");
         // Without --merge, --follow shows only this boot, and not why the last one ended.
-        command.args(["--follow", "--merge", "--no-tail", "--quiet", "--all", "--output=json", &start]);
-        command.args(matches(unit)).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut child = command.kill_on_drop(true).spawn().context("start journalctl")?;
-        let mut entries = BufReader::new(child.stdout.take().context("open the output of journalctl")?);
+        command.args([
+            "--follow",
+            "--merge",
+            "--no-tail",
+            "--quiet",
+            "--all",
+            "--output=json",
+            &start,
+        ]);
+        command
+            .args(matches(unit))
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null());
+        let mut child = command
+            .kill_on_drop(true)
+            .spawn()
+            .context("start journalctl")?;
+        let mut entries = BufReader::new(
+            child
+                .stdout
+                .take()
+                .context("open the output of journalctl")?,
+        );
         let (mut text, mut minute, mut stored, mut skipped) = (Vec::new(), Instant::now(), 0, 0u64);
         loop {
             text.clear();
-            if (&mut entries).take(ENTRY_BYTES_MAX).read_until(b'\n', &mut text).await? == 0 {
+            if (&mut entries)
+                .take(ENTRY_BYTES_MAX)
+                .read_until(b'\n', &mut text)
+                .await?
+                == 0
+            {
                 bail!("journalctl ended with {}", child.wait().await?);
             }
             let entry: Value = serde_json::from_slice(&text).unwrap_or_default();
             // --merge also reads the journals that other hosts and containers keep on this one.
-            if entry["_MACHINE_ID"].as_str().is_some_and(|id| id != machine_id.trim()) {
+            if entry["_MACHINE_ID"]
+                .as_str()
+                .is_some_and(|id| id != machine_id.trim())
+            {
                 continue;
             }
-            let Some(mut line) = line_of(&entry) else { continue };
+            let Some(mut line) = line_of(&entry) else {
+                continue;
+            };
 
             if minute.elapsed() >= MINUTE {
                 (minute, stored) = (Instant::now(), 0);
@@ -117,7 +187,10 @@ impl Logs {
             }
             stored += 1;
             if skipped > 0 {
-                line.fields.insert("skipped_entries".to_owned(), std::mem::take(&mut skipped).to_string());
+                line.fields.insert(
+                    "skipped_entries".to_owned(),
+                    std::mem::take(&mut skipped).to_string(),
+                );
             }
             self.inner.queue.push(line);
             // After a failed write, some lines are stored twice.

@@ -65,7 +65,11 @@ struct Inner {
 impl Inner {
     fn close(&self) {
         self.queue.close();
-        let writer = self.writer.lock().expect("no holder of this lock panics").take();
+        let writer = self
+            .writer
+            .lock()
+            .expect("no holder of this lock panics")
+            .take();
         let _ = writer.map(JoinHandle::join);
     }
 }
@@ -82,14 +86,37 @@ impl Logs {
         // A full disk must not keep the node from starting: the writer tries again for each line.
         let _ = std::fs::DirBuilder::new().mode(0o700).create(folder);
         let (node, guests) = (folder.join(NODE_FOLDER), folder.join(GUESTS_FOLDER));
-        let newest = || Ok::<_, io::Error>(segments::newest(&node)?.max(segments::newest(&guests)?));
-        let (sender, newest) = watch::channel(newest().with_context(|| format!("read {}", folder.display()))?);
-        let (node, guests) = (Appender::new(node, bytes_max / 2), Appender::new(guests, bytes_max / 2));
-        let (writer, queue) = (Writer { node, guests, newest: sender }, Arc::<Queue>::default());
+        let newest =
+            || Ok::<_, io::Error>(segments::newest(&node)?.max(segments::newest(&guests)?));
+        let (sender, newest) =
+            watch::channel(newest().with_context(|| format!("read {}", folder.display()))?);
+        let (node, guests) = (
+            Appender::new(node, bytes_max / 2),
+            Appender::new(guests, bytes_max / 2),
+        );
+        let (writer, queue) = (
+            Writer {
+                node,
+                guests,
+                newest: sender,
+            },
+            Arc::<Queue>::default(),
+        );
         let lines = queue.clone();
-        let writer = std::thread::Builder::new().name("logs".into()).spawn(move || writer.run(&lines));
-        let writer = Mutex::new(Some(writer.context("start the thread that writes the log")?));
-        Ok(Self { inner: Arc::new(Inner { folder: folder.to_owned(), queue, newest, writer }) })
+        let writer = std::thread::Builder::new()
+            .name("logs".into())
+            .spawn(move || writer.run(&lines));
+        let writer = Mutex::new(Some(
+            writer.context("start the thread that writes the log")?,
+        ));
+        Ok(Self {
+            inner: Arc::new(Inner {
+                folder: folder.to_owned(),
+                queue,
+                newest,
+                writer,
+            }),
+        })
     }
 
     /// Stores the lines that [`StoredLog`] collects in this process.
@@ -104,7 +131,10 @@ impl Logs {
 
     /// Returns the next page of a search.
     pub(crate) async fn page(&self, node: NodeId, mut filter: Filter) -> io::Result<LogPage> {
-        let (mut changes, deadline) = (self.inner.newest.clone(), tokio::time::Instant::now() + WAIT_MAX);
+        let (mut changes, deadline) = (
+            self.inner.newest.clone(),
+            tokio::time::Instant::now() + WAIT_MAX,
+        );
         loop {
             let newest = *changes.borrow_and_update();
             let (folder, asked) = (self.inner.folder.clone(), filter.clone());
@@ -112,8 +142,19 @@ impl Logs {
                 tasks::blocking(move || search::page(&folder, &asked, newest)).await??;
             let waits = filter.search.wait && lines.is_empty() && next == newest;
             let may_wait = waits && tokio::time::Instant::now() < deadline;
-            if !may_wait || !matches!(tokio::time::timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
-                return Ok(LogPage { node, now: clock::now(), lines, next, newest });
+            if !may_wait
+                || !matches!(
+                    tokio::time::timeout_at(deadline, changes.changed()).await,
+                    Ok(Ok(()))
+                )
+            {
+                return Ok(LogPage {
+                    node,
+                    now: clock::now(),
+                    lines,
+                    next,
+                    newest,
+                });
             }
             filter.search.after = next;
         }

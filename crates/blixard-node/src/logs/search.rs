@@ -23,15 +23,33 @@ pub(crate) struct Filter {
 
 impl Filter {
     fn matches(&self, line: &LogLine) -> bool {
-        let LogSearch { since, level, vm, text, .. } = &self.search;
+        let LogSearch {
+            since,
+            level,
+            vm,
+            text,
+            ..
+        } = &self.search;
         let is_about = |name: &blixard_core::VmName| {
-            let named = |value: &String| value == name.as_str() || self.vm.is_some_and(|id| value.parse() == Ok(id));
+            let named = |value: &String| {
+                value == name.as_str() || self.vm.is_some_and(|id| value.parse() == Ok(id))
+            };
             line.guest.as_ref() == Some(name) || line.fields.get(VM_FIELD).is_some_and(named)
         };
         let contains = |text: &String| {
             let has_case = text.chars().any(char::is_uppercase);
-            let is_in = |part: &str| if has_case { part.contains(text) } else { part.to_lowercase().contains(text) };
-            is_in(&line.message) || line.fields.iter().any(|(name, value)| is_in(&format!("{name}={value}")))
+            let is_in = |part: &str| {
+                if has_case {
+                    part.contains(text)
+                } else {
+                    part.to_lowercase().contains(text)
+                }
+            };
+            is_in(&line.message)
+                || line
+                    .fields
+                    .iter()
+                    .any(|(name, value)| is_in(&format!("{name}={value}")))
         };
         since.is_none_or(|since| line.at >= since)
             && level.is_none_or(|level| line.level >= level)
@@ -42,8 +60,14 @@ impl Filter {
 
 /// Returns the next matching lines up to the number `newest`, and the number after which the search continues.
 pub(super) fn page(folder: &Path, filter: &Filter, newest: u64) -> io::Result<(Vec<LogLine>, u64)> {
-    let LogSearch { after, since, level, .. } = filter.search;
-    let mut next = after.max(since.map_or(0, |since| since.0.saturating_mul(1000).saturating_sub(1)));
+    let LogSearch {
+        after,
+        since,
+        level,
+        ..
+    } = filter.search;
+    let mut next =
+        after.max(since.map_or(0, |since| since.0.saturating_mul(1000).saturating_sub(1)));
     if next >= newest {
         return Ok((Vec::new(), newest));
     }
@@ -55,10 +79,17 @@ pub(super) fn page(folder: &Path, filter: &Filter, newest: u64) -> io::Result<(V
     }
     let (mut lines, mut page_bytes, mut read_bytes) = (Vec::new(), 0, 0);
     while page_bytes < PAGE_BYTES && read_bytes < READ_BYTES_MAX {
-        let unread = logs.iter_mut().filter(|(number, _)| number.is_some_and(|number| number <= newest));
-        let Some((number, reader)) = unread.min_by_key(|(number, _)| *number) else { return Ok((lines, newest)) };
+        let unread = logs
+            .iter_mut()
+            .filter(|(number, _)| number.is_some_and(|number| number <= newest));
+        let Some((number, reader)) = unread.min_by_key(|(number, _)| *number) else {
+            return Ok((lines, newest));
+        };
         read_bytes += reader.line().len();
-        if let Some(line) = serde_json::from_slice(reader.line()).ok().filter(|line| filter.matches(line)) {
+        if let Some(line) = serde_json::from_slice(reader.line())
+            .ok()
+            .filter(|line| filter.matches(line))
+        {
             page_bytes += reader.line().len();
             lines.push(line);
         }

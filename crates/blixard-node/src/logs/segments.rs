@@ -25,8 +25,14 @@ fn list(folder: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut segments = Vec::new();
     for entry in entries {
         let path = entry?.path();
-        let first = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
-        segments.extend(first.filter(|_| path.extension().is_some_and(|it| it == EXTENSION)).map(|it| (it, path)));
+        let first = path
+            .file_stem()
+            .and_then(|stem| stem.to_str()?.parse().ok());
+        segments.extend(
+            first
+                .filter(|_| path.extension().is_some_and(|it| it == EXTENSION))
+                .map(|it| (it, path)),
+        );
     }
     segments.sort();
     Ok(segments)
@@ -35,7 +41,10 @@ fn list(folder: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
 /// Returns the number of a complete line.
 fn number_of(line: &[u8]) -> Option<u64> {
     let rest = line.strip_suffix(b"}\n")?.strip_prefix(LINE_START)?;
-    str::from_utf8(&rest[..rest.iter().position(|byte| *byte == b',')?]).ok()?.parse().ok()
+    str::from_utf8(&rest[..rest.iter().position(|byte| *byte == b',')?])
+        .ok()?
+        .parse()
+        .ok()
 }
 
 /// Replaces `line` with the next one. Returns false at the end of the file.
@@ -53,7 +62,11 @@ fn seek(file: &mut BufReader<File>, after: u64) -> io::Result<()> {
         // The first read gets the end of a line.
         read_line(file, &mut line)?;
         read_line(file, &mut line)?;
-        if number_of(&line).is_some_and(|number| number <= after) { low = middle } else { high = middle }
+        if number_of(&line).is_some_and(|number| number <= after) {
+            low = middle
+        } else {
+            high = middle
+        }
     }
     file.seek(SeekFrom::Start(low)).map(drop)
 }
@@ -71,8 +84,17 @@ impl Reader {
     /// Opens a log before its first line with a number above `after`.
     pub(super) fn open(folder: &Path, after: u64) -> io::Result<Self> {
         let mut segments = list(folder)?;
-        segments.drain(..segments.partition_point(|(first, _)| *first <= after).saturating_sub(1));
-        Ok(Self { later: segments.into_iter(), file: None, number: after, line: Vec::new() })
+        segments.drain(
+            ..segments
+                .partition_point(|(first, _)| *first <= after)
+                .saturating_sub(1),
+        );
+        Ok(Self {
+            later: segments.into_iter(),
+            file: None,
+            number: after,
+            line: Vec::new(),
+        })
     }
 
     /// Moves to the next line and returns its number; `None` at the end.
@@ -81,12 +103,16 @@ impl Reader {
             while let Some(file) = &mut self.file {
                 if !read_line(file, &mut self.line)? {
                     self.file = None;
-                } else if let Some(number) = number_of(&self.line).filter(|number| *number > self.number) {
+                } else if let Some(number) =
+                    number_of(&self.line).filter(|number| *number > self.number)
+                {
                     self.number = number;
                     return Ok(Some(number));
                 }
             }
-            let Some((first, path)) = self.later.next() else { return Ok(None) };
+            let Some((first, path)) = self.later.next() else {
+                return Ok(None);
+            };
             let mut file = match File::open(path) {
                 // The writer has removed its oldest segment.
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
@@ -107,7 +133,9 @@ impl Reader {
 
 /// Returns the highest number in a log, or 0.
 pub(super) fn newest(folder: &Path) -> io::Result<u64> {
-    let Some((first, path)) = list(folder)?.pop() else { return Ok(0) };
+    let Some((first, path)) = list(folder)?.pop() else {
+        return Ok(0);
+    };
     let (mut file, mut line, mut newest) = (BufReader::new(File::open(path)?), Vec::new(), first);
     seek(&mut file, u64::MAX)?;
     while read_line(&mut file, &mut line)? {
@@ -126,7 +154,11 @@ pub(super) struct Appender {
 
 impl Appender {
     pub(super) fn new(folder: PathBuf, bytes_max: u64) -> Self {
-        Self { folder, segment_bytes: bytes_max / SEGMENTS, current: None }
+        Self {
+            folder,
+            segment_bytes: bytes_max / SEGMENTS,
+            current: None,
+        }
     }
 
     /// Appends the JSON of a line, with its line end.
@@ -135,17 +167,20 @@ impl Appender {
             Some(current) => Some(current),
             None => self.reopen()?,
         };
-        let (mut file, bytes) = match current.filter(|(_, bytes)| bytes + line.len() as u64 <= self.segment_bytes) {
-            Some(current) => current,
-            None => (self.begin_segment(number)?, 0),
-        };
+        let (mut file, bytes) =
+            match current.filter(|(_, bytes)| bytes + line.len() as u64 <= self.segment_bytes) {
+                Some(current) => current,
+                None => (self.begin_segment(number)?, 0),
+            };
         file.write_all(line)?;
         self.current = Some((file, bytes + line.len() as u64));
         Ok(())
     }
 
     fn reopen(&self) -> io::Result<Option<(File, u64)>> {
-        let Some((_, path)) = list(&self.folder)?.pop() else { return Ok(None) };
+        let Some((_, path)) = list(&self.folder)?.pop() else {
+            return Ok(None);
+        };
         let mut file = File::options().append(true).open(path)?;
         // Ends a line that a crash or a full disk has left incomplete.
         file.write_all(b"\n")?;
@@ -163,7 +198,10 @@ impl Appender {
                 fs::remove_file(path)?;
             }
         }
-        File::options().append(true).create(true).open(self.folder.join(format!("{first:020}.{EXTENSION}")))
+        File::options()
+            .append(true)
+            .create(true)
+            .open(self.folder.join(format!("{first:020}.{EXTENSION}")))
     }
 }
 
@@ -174,7 +212,11 @@ mod tests {
 
     fn append(log: &mut Appender, number: u64) {
         let text = "x".repeat(usize::try_from(number * 7 % 300).unwrap());
-        log.append(number, format!("{{\"number\":{number},\"message\":\"{text}\"}}\n").as_bytes()).unwrap();
+        log.append(
+            number,
+            format!("{{\"number\":{number},\"message\":\"{text}\"}}\n").as_bytes(),
+        )
+        .unwrap();
     }
 
     fn numbers(folder: &Path, after: u64) -> Vec<u64> {
@@ -187,14 +229,22 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut log = Appender::new(dir.path().to_owned(), 320 << 10);
         (1..=5000).for_each(|number| append(&mut log, 2 * number));
-        let bytes: u64 = list(dir.path()).unwrap().iter().map(|(_, path)| fs::metadata(path).unwrap().len()).sum();
+        let bytes: u64 = list(dir.path())
+            .unwrap()
+            .iter()
+            .map(|(_, path)| fs::metadata(path).unwrap().len())
+            .sum();
         assert!((280 << 10..=320 << 10).contains(&bytes), "{bytes}");
         let kept = numbers(dir.path(), 0);
         assert_eq!(kept, (kept[0]..=10_000).step_by(2).collect::<Vec<_>>());
         assert_eq!(newest(dir.path()).unwrap(), 10_000);
         for after in (kept[0]..10_050).step_by(37) {
             let mut reader = Reader::open(dir.path(), after).unwrap();
-            assert_eq!(reader.advance().unwrap(), kept.iter().copied().find(|number| *number > after), "{after}");
+            assert_eq!(
+                reader.advance().unwrap(),
+                kept.iter().copied().find(|number| *number > after),
+                "{after}"
+            );
         }
     }
 
@@ -204,12 +254,21 @@ mod tests {
         let open = || Appender::new(dir.path().to_owned(), 16 << 20);
         let mut log = open();
         (1..=100).for_each(|number| append(&mut log, number));
-        log.append(101, &[&b"{\"number\":101,\"mess"[..], &[0; 20_000]].concat()).unwrap();
+        log.append(
+            101,
+            &[&b"{\"number\":101,\"mess"[..], &[0; 20_000]].concat(),
+        )
+        .unwrap();
         assert_eq!(newest(dir.path()).unwrap(), 100);
         let mut log = open();
         (102..=200).for_each(|number| append(&mut log, number));
         for after in [0, 99, 100, 150] {
-            assert_eq!(numbers(dir.path(), after), (after + 1..=200).filter(|it| *it != 101).collect::<Vec<_>>());
+            assert_eq!(
+                numbers(dir.path(), after),
+                (after + 1..=200)
+                    .filter(|it| *it != 101)
+                    .collect::<Vec<_>>()
+            );
         }
     }
 }

@@ -11,20 +11,32 @@ const WEB: VmId = VmId([7; 16]);
 
 fn line(second: u64, level: LogLevel, message: &str) -> LogLine {
     let (at, message) = (UnixMs(second * 1000), message.to_owned());
-    LogLine { number: 0, at, level, guest: None, message, fields: BTreeMap::new() }
+    LogLine {
+        number: 0,
+        at,
+        level,
+        guest: None,
+        message,
+        fields: BTreeMap::new(),
+    }
 }
 
 /// Writes lines, and opens the log again.
 fn stored(folder: &Path, lines: impl IntoIterator<Item = LogLine>) -> Logs {
     let logs = Logs::open(folder, 64 << 20).unwrap();
-    lines.into_iter().for_each(|line| logs.inner.queue.push(line));
+    lines
+        .into_iter()
+        .for_each(|line| logs.inner.queue.push(line));
     drop(logs);
     Logs::open(folder, 64 << 20).unwrap()
 }
 
 /// Returns the messages of all pages, and the number of pages.
 async fn found(logs: &Logs, change: impl FnOnce(&mut LogSearch)) -> (Vec<String>, usize) {
-    let mut filter = Filter { search: LogSearch::default(), vm: Some(WEB) };
+    let mut filter = Filter {
+        search: LogSearch::default(),
+        vm: Some(WEB),
+    };
     change(&mut filter.search);
     let (mut messages, mut pages) = (Vec::new(), 0);
     loop {
@@ -40,30 +52,73 @@ async fn found(logs: &Logs, change: impl FnOnce(&mut LogSearch)) -> (Vec<String>
 #[tokio::test]
 async fn lines_are_found_by_time_level_vm_and_text() {
     let dir = tempfile::tempdir().unwrap();
-    let about_web = [("vm".to_owned(), WEB.to_string()), ("error".to_owned(), "No Space".to_owned())].into();
+    let about_web = [
+        ("vm".to_owned(), WEB.to_string()),
+        ("error".to_owned(), "No Space".to_owned()),
+    ]
+    .into();
     let lines = [
         line(10, LogLevel::Info, "ready"),
-        LogLine { guest: Some("web".parse().unwrap()), ..line(20, LogLevel::Info, "login:") },
-        LogLine { fields: about_web, ..line(30, LogLevel::Warn, "an order failed") },
-        LogLine { guest: Some("db".parse().unwrap()), ..line(40, LogLevel::Info, "Ready") },
+        LogLine {
+            guest: Some("web".parse().unwrap()),
+            ..line(20, LogLevel::Info, "login:")
+        },
+        LogLine {
+            fields: about_web,
+            ..line(30, LogLevel::Warn, "an order failed")
+        },
+        LogLine {
+            guest: Some("db".parse().unwrap()),
+            ..line(40, LogLevel::Info, "Ready")
+        },
         // The clock was set back.
         line(15, LogLevel::Error, "late"),
     ];
     let logs = stored(dir.path(), lines);
-    assert_eq!(found(&logs, |_| ()).await.0, ["ready", "login:", "an order failed", "Ready", "late"]);
-    assert_eq!(found(&logs, |it| it.since = Some(UnixMs(30_000))).await.0, ["an order failed", "Ready"]);
-    assert_eq!(found(&logs, |it| it.level = Some(LogLevel::Warn)).await.0, ["an order failed", "late"]);
-    assert_eq!(found(&logs, |it| it.vm = "web".parse().ok()).await.0, ["login:", "an order failed"]);
-    assert_eq!(found(&logs, |it| it.text = Some("ready".into())).await.0, ["ready", "Ready"]);
-    assert_eq!(found(&logs, |it| it.text = Some("Ready".into())).await.0, ["Ready"]);
-    assert_eq!(found(&logs, |it| it.text = Some("error=no sp".into())).await.0, ["an order failed"]);
+    assert_eq!(
+        found(&logs, |_| ()).await.0,
+        ["ready", "login:", "an order failed", "Ready", "late"]
+    );
+    assert_eq!(
+        found(&logs, |it| it.since = Some(UnixMs(30_000))).await.0,
+        ["an order failed", "Ready"]
+    );
+    assert_eq!(
+        found(&logs, |it| it.level = Some(LogLevel::Warn)).await.0,
+        ["an order failed", "late"]
+    );
+    assert_eq!(
+        found(&logs, |it| it.vm = "web".parse().ok()).await.0,
+        ["login:", "an order failed"]
+    );
+    assert_eq!(
+        found(&logs, |it| it.text = Some("ready".into())).await.0,
+        ["ready", "Ready"]
+    );
+    assert_eq!(
+        found(&logs, |it| it.text = Some("Ready".into())).await.0,
+        ["Ready"]
+    );
+    assert_eq!(
+        found(&logs, |it| it.text = Some("error=no sp".into()))
+            .await
+            .0,
+        ["an order failed"]
+    );
 }
 
 #[tokio::test]
 async fn pages_have_each_line_once() {
     let dir = tempfile::tempdir().unwrap();
-    let messages: Vec<String> = (0..1000).map(|number| format!("{number} {}", "word ".repeat(200))).collect();
-    let logs = stored(dir.path(), messages.iter().map(|message| line(1, LogLevel::Info, message)));
+    let messages: Vec<String> = (0..1000)
+        .map(|number| format!("{number} {}", "word ".repeat(200)))
+        .collect();
+    let logs = stored(
+        dir.path(),
+        messages
+            .iter()
+            .map(|message| line(1, LogLevel::Info, message)),
+    );
     assert_eq!(found(&logs, |_| ()).await, (messages, 5));
 }
 
@@ -75,11 +130,22 @@ async fn a_waiting_search_gets_the_next_matching_line() {
     (filter.search.wait, filter.search.level) = (true, Some(LogLevel::Warn));
     let write = async {
         logs.inner.queue.push(line(2, LogLevel::Info, "other"));
-        logs.inner.newest.clone().wait_for(|newest| *newest >= 2_000_000).await.unwrap();
+        logs.inner
+            .newest
+            .clone()
+            .wait_for(|newest| *newest >= 2_000_000)
+            .await
+            .unwrap();
         logs.inner.queue.push(line(3, LogLevel::Warn, "new"));
     };
     let (page, ()) = tokio::join!(logs.page(NodeId(1), filter), write);
-    assert_eq!(page.unwrap().lines, [LogLine { number: 3_000_000, ..line(3, LogLevel::Warn, "new") }]);
+    assert_eq!(
+        page.unwrap().lines,
+        [LogLine {
+            number: 3_000_000,
+            ..line(3, LogLevel::Warn, "new")
+        }]
+    );
 }
 
 #[tokio::test]
@@ -87,10 +153,22 @@ async fn stored_lines_have_no_tickets_and_a_limited_length() {
     let dir = tempfile::tempdir().unwrap();
     let ticket = format!("blixard{}", "a2b3c4d5".repeat(16));
     let fields = [("problem".to_owned(), format!("{ticket} is no address"))].into();
-    let lines =
-        [LogLine { fields, ..line(1, LogLevel::Warn, &ticket) }, line(2, LogLevel::Info, &"\0ö".repeat(99_999))];
-    let lines = stored(dir.path(), lines).page(NodeId(1), Filter::default()).await.unwrap().lines;
-    assert_eq!((&*lines[0].message, &*lines[0].fields["problem"]), ("(a ticket)", "(a ticket) is no address"));
+    let lines = [
+        LogLine {
+            fields,
+            ..line(1, LogLevel::Warn, &ticket)
+        },
+        line(2, LogLevel::Info, &"\0ö".repeat(99_999)),
+    ];
+    let lines = stored(dir.path(), lines)
+        .page(NodeId(1), Filter::default())
+        .await
+        .unwrap()
+        .lines;
+    assert_eq!(
+        (&*lines[0].message, &*lines[0].fields["problem"]),
+        ("(a ticket)", "(a ticket) is no address")
+    );
     assert_eq!(lines[1].message, "\0ö".repeat(2730) + "\0...");
 }
 
@@ -106,5 +184,8 @@ async fn lines_that_the_disk_did_not_take_are_counted() {
     logs.inner.queue.push(line(2, LogLevel::Info, "kept"));
     newest.changed().await.unwrap();
     let lines = logs.page(NodeId(1), Filter::default()).await.unwrap().lines;
-    assert_eq!((lines.len(), &*lines[0].message, &*lines[1].fields["lines"]), (2, "kept", "1"));
+    assert_eq!(
+        (lines.len(), &*lines[0].message, &*lines[1].fields["lines"]),
+        (2, "kept", "1")
+    );
 }

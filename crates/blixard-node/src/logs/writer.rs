@@ -38,7 +38,11 @@ impl Queue {
     pub(super) fn push(&self, line: LogLine) {
         let mut waiting = self.waiting();
         // Guests get half of the slots, so that they cannot displace lines of the node.
-        let slots = if line.guest.is_some() { WAITING_MAX / 2 } else { WAITING_MAX };
+        let slots = if line.guest.is_some() {
+            WAITING_MAX / 2
+        } else {
+            WAITING_MAX
+        };
         if waiting.lines.len() < slots && !waiting.is_closed {
             waiting.lines.push(line);
         } else {
@@ -56,7 +60,10 @@ impl Queue {
     /// Waits for lines. Returns them and the number of dropped ones, or `None` when the queue is closed and empty.
     fn take(&self) -> Option<(Vec<LogLine>, u64)> {
         let is_idle = |waiting: &mut Waiting| waiting.lines.is_empty() && !waiting.is_closed;
-        let mut waiting = self.changed.wait_while(self.waiting(), is_idle).unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self
+            .changed
+            .wait_while(self.waiting(), is_idle)
+            .unwrap_or_else(PoisonError::into_inner);
         let lines = std::mem::take(&mut waiting.lines);
         (!lines.is_empty()).then(|| (lines, std::mem::take(&mut waiting.dropped)))
     }
@@ -91,10 +98,19 @@ impl Writer {
         // No number is below its line's time in microseconds. So a search by time can skip the lower numbers, and the
         // numbers of lines that a power failure has lost are not used again.
         *number = number.saturating_add(1).max(line.at.0.saturating_mul(1000));
-        let line = LogLine { number: *number, ..storable(line) };
-        let Ok(mut json) = serde_json::to_vec(&line) else { return false };
+        let line = LogLine {
+            number: *number,
+            ..storable(line)
+        };
+        let Ok(mut json) = serde_json::to_vec(&line) else {
+            return false;
+        };
         json.push(b'\n');
-        let log = if line.guest.is_some() { &mut self.guests } else { &mut self.node };
+        let log = if line.guest.is_some() {
+            &mut self.guests
+        } else {
+            &mut self.node
+        };
         log.append(line.number, &json).is_ok()
     }
 }
@@ -102,7 +118,14 @@ impl Writer {
 fn loss(lines: u64) -> LogLine {
     let message = "log lines were not stored, because the disk was full or too slow".to_owned();
     let fields = BTreeMap::from([("lines".to_owned(), lines.to_string())]);
-    LogLine { number: 0, at: clock::now(), level: LogLevel::Warn, guest: None, message, fields }
+    LogLine {
+        number: 0,
+        at: clock::now(),
+        level: LogLevel::Warn,
+        guest: None,
+        message,
+        fields,
+    }
 }
 
 /// Returns a line without tickets, and cut to the limit.

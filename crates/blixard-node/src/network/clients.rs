@@ -29,13 +29,20 @@ impl GuestNetwork {
         }
 
         let (status, inner) = (self.update().await, self.inner.clone());
-        if let Some(StartError::Failed(reason) | StartError::Unsupported(reason)) = &status.failure {
+        if let Some(StartError::Failed(reason) | StartError::Unsupported(reason)) = &status.failure
+        {
             anyhow::bail!("{reason}");
         }
         let create = move || {
-            anyhow::Ok(lock(inner.router.as_ref().context("it runs no real guests")?).client_device(place.address)?)
+            anyhow::Ok(
+                lock(inner.router.as_ref().context("it runs no real guests")?)
+                    .client_device(place.address)?,
+            )
         };
-        let (device, network) = (devices::watch(tasks::blocking(create).await??)?, self.clone());
+        let (device, network) = (
+            devices::watch(tasks::blocking(create).await??)?,
+            self.clone(),
+        );
         self.inner.metrics.client_connections.inc();
 
         let carry = async move {

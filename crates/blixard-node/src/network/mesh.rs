@@ -60,7 +60,14 @@ struct Queued {
 impl Mesh {
     pub(super) fn new(transport: Transport, metrics: Arc<Metrics>) -> Self {
         let (routes, device, reader) = Default::default();
-        Self(Arc::new(Inner { transport, metrics, routes, device, reader, clock: Clock::start() }))
+        Self(Arc::new(Inner {
+            transport,
+            metrics,
+            routes,
+            device,
+            reader,
+            clock: Clock::start(),
+        }))
     }
 
     pub(super) fn set_routes(&self, table: MeshRoutes) {
@@ -72,14 +79,22 @@ impl Mesh {
         let runtime = tasks::bulk();
         let _entered = runtime.enter();
         let device = blixard_router::devices::watch(device)?;
-        *self.0.device.write().unwrap_or_else(PoisonError::into_inner) = Some(device.clone());
+        *self
+            .0
+            .device
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = Some(device.clone());
         *lock(&self.0.reader) = Some(tokio::spawn(self.clone().read_device(device)));
         Ok(())
     }
 
     /// Closes the device. Blocks until that is done.
     pub(super) fn detach(&self) {
-        *self.0.device.write().unwrap_or_else(PoisonError::into_inner) = None;
+        *self
+            .0
+            .device
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = None;
         if let Some(reader) = lock(&self.0.reader).take() {
             reader.abort();
             let _ = futures::executor::block_on(reader);
@@ -92,15 +107,22 @@ impl Mesh {
     }
 
     fn count_drop(&self, reason: &'static str) {
-        self.0.metrics.guest_packets_dropped.get_or_create(&[("reason", reason.into())]).inc();
+        self.0
+            .metrics
+            .guest_packets_dropped
+            .get_or_create(&[("reason", reason.into())])
+            .inc();
     }
 
     async fn read_device(self, device: Arc<AsyncFd<OwnedFd>>) {
         let (hasher, space) = (RandomState::new(), Arc::new(Semaphore::new(QUEUES_BYTES)));
-        let (mut queues, mut writers) = (HashMap::<(EndpointId, u64), Queue>::new(), JoinSet::new());
+        let (mut queues, mut writers) =
+            (HashMap::<(EndpointId, u64), Queue>::new(), JoinSet::new());
         let mut frame = Frame::default();
         while frame.read_device(&device, self.0.clock).await.is_ok() {
-            let Some(flow) = Flow::of(frame.packet()) else { continue };
+            let Some(flow) = Flow::of(frame.packet()) else {
+                continue;
+            };
 
             let receivers = lock(&self.0.routes).receivers(flow);
             if receivers.is_empty() {
@@ -109,15 +131,26 @@ impl Mesh {
             let stream = hasher.hash_one(flow.source) % STREAMS_PER_GROUP * STREAMS_PER_GROUP
                 + hasher.hash_one(flow) % STREAMS_PER_GROUP;
             for node in receivers {
-                if queues.get(&(node, stream)).is_none_or(|queue| queue.frames.is_closed()) {
+                if queues
+                    .get(&(node, stream))
+                    .is_none_or(|queue| queue.frames.is_closed())
+                {
                     while let Some(Ok(ended)) = writers.try_join_next() {
-                        if queues.get(&ended).is_some_and(|queue| queue.frames.is_closed()) {
+                        if queues
+                            .get(&ended)
+                            .is_some_and(|queue| queue.frames.is_closed())
+                        {
                             queues.remove(&ended);
                         }
                     }
                     let ((frames, queued), mesh) = (mpsc::unbounded_channel(), self.clone());
-                    queues
-                        .insert((node, stream), Queue { frames, space: Arc::new(Semaphore::new(STREAM_QUEUE_BYTES)) });
+                    queues.insert(
+                        (node, stream),
+                        Queue {
+                            frames,
+                            space: Arc::new(Semaphore::new(STREAM_QUEUE_BYTES)),
+                        },
+                    );
                     writers.spawn(async move {
                         if mesh.write_stream(node, queued).await.is_err() {
                             mesh.count_drop("unreachable");
@@ -125,7 +158,10 @@ impl Mesh {
                         (node, stream)
                     });
                 }
-                if queues[&(node, stream)].push(frame.bytes(), &space).is_none() {
+                if queues[&(node, stream)]
+                    .push(frame.bytes(), &space)
+                    .is_none()
+                {
                     self.count_drop("queue_full");
                 }
             }
@@ -133,8 +169,18 @@ impl Mesh {
     }
 
     /// Sends the frames of a queue until it is idle. After a failure, the next packet starts another stream.
-    async fn write_stream(&self, node: EndpointId, mut queue: mpsc::UnboundedReceiver<Queued>) -> anyhow::Result<()> {
-        let (mut stream, _) = self.0.transport.connect(node, Protocol::Guests).await?.open_bi().await?;
+    async fn write_stream(
+        &self,
+        node: EndpointId,
+        mut queue: mpsc::UnboundedReceiver<Queued>,
+    ) -> anyhow::Result<()> {
+        let (mut stream, _) = self
+            .0
+            .transport
+            .connect(node, Protocol::Guests)
+            .await?
+            .open_bi()
+            .await?;
         loop {
             let first = match tokio::time::timeout(STREAM_IDLE, queue.recv()).await {
                 Ok(Some(first)) => first,
@@ -147,7 +193,10 @@ impl Mesh {
             let mut frames = first.frame.clone();
             if frames.len() < BATCH_BYTES && !queue.is_empty() {
                 let mut batch = frames.to_vec();
-                while let Some(next) = (batch.len() < BATCH_BYTES).then(|| queue.try_recv().ok()).flatten() {
+                while let Some(next) = (batch.len() < BATCH_BYTES)
+                    .then(|| queue.try_recv().ok())
+                    .flatten()
+                {
                     batch.extend_from_slice(&next.frame);
                 }
                 frames = batch.into();
@@ -161,7 +210,10 @@ impl Mesh {
         let (base, mut readers) = (Arc::new(Mutex::new(BaseDelay::default())), JoinSet::new());
         while let Ok((_, stream)) = connection.accept_bi().await {
             while readers.try_join_next().is_some() {}
-            readers.spawn(self.clone().read_stream(connection.clone(), stream, base.clone()));
+            readers.spawn(
+                self.clone()
+                    .read_stream(connection.clone(), stream, base.clone()),
+            );
         }
     }
 
@@ -172,20 +224,30 @@ impl Mesh {
         base: Arc<Mutex<BaseDelay>>,
     ) -> io::Result<()> {
         let node = EndpointId(*connection.remote_id().as_bytes());
-        let (mut stream, mut dropper) = (BufReader::with_capacity(BATCH_BYTES, stream), Dropper::default());
+        let (mut stream, mut dropper) = (
+            BufReader::with_capacity(BATCH_BYTES, stream),
+            Dropper::default(),
+        );
         let mut frame = Frame::default();
         loop {
             let (sent_ms, now_ms) = (frame.read_stream(&mut stream).await?, self.0.clock.now_ms());
-            self.0.metrics.guest_received_bytes.inc_by(frame.bytes().len() as u64);
+            self.0
+                .metrics
+                .guest_received_bytes
+                .inc_by(frame.bytes().len() as u64);
 
             let lateness_ms = lock(&base).lateness_ms(sent_ms, now_ms);
-            if !Flow::of(frame.packet()).is_some_and(|flow| lock(&self.0.routes).accept(node, flow)) {
+            if !Flow::of(frame.packet()).is_some_and(|flow| lock(&self.0.routes).accept(node, flow))
+            {
                 self.count_drop("refused");
             } else if dropper.drops(lateness_ms, now_ms, || round_trip(&connection)) {
                 self.count_drop("late");
             } else {
                 let device = self.0.device.read().unwrap_or_else(PoisonError::into_inner);
-                if device.as_ref().is_none_or(|device| frame.write_device(device).is_err()) {
+                if device
+                    .as_ref()
+                    .is_none_or(|device| frame.write_device(device).is_err())
+                {
                     self.count_drop("no_router");
                 }
             }
@@ -196,13 +258,26 @@ impl Mesh {
 impl Queue {
     fn push(&self, frame: &[u8], all: &Arc<Semaphore>) -> Option<()> {
         let take = |space: &Arc<Semaphore>| {
-            space.clone().try_acquire_many_owned((frame.len() + PACKET_OVERHEAD_BYTES) as u32).ok()
+            space
+                .clone()
+                .try_acquire_many_owned((frame.len() + PACKET_OVERHEAD_BYTES) as u32)
+                .ok()
         };
         let space = [take(&self.space)?, take(all)?];
-        self.frames.send(Queued { frame: Bytes::copy_from_slice(frame), _space: space }).ok()
+        self.frames
+            .send(Queued {
+                frame: Bytes::copy_from_slice(frame),
+                _space: space,
+            })
+            .ok()
     }
 }
 
 fn round_trip(connection: &Connection) -> Duration {
-    connection.paths().iter().find(|path| path.is_selected()).map(|path| path.rtt()).unwrap_or_default()
+    connection
+        .paths()
+        .iter()
+        .find(|path| path.is_selected())
+        .map(|path| path.rtt())
+        .unwrap_or_default()
 }

@@ -90,17 +90,50 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl GuestNetwork {
     pub(crate) fn new(services: NetworkServices) -> anyhow::Result<Self> {
-        let NetworkServices { me, raft, transport, metrics, settings, command, folder, vms } = services;
+        let NetworkServices {
+            me,
+            raft,
+            transport,
+            metrics,
+            settings,
+            command,
+            folder,
+            vms,
+        } = services;
         // Guards have another working directory.
         let folder = std::path::absolute(folder).context("find the folder of the router")?;
-        let setup =
-            Setup { exceptions: settings.exceptions()?, resolvers: settings.resolver_addresses()?, ..Setup::default() };
+        let setup = Setup {
+            exceptions: settings.exceptions()?,
+            resolvers: settings.resolver_addresses()?,
+            ..Setup::default()
+        };
         let mesh = Mesh::new(transport, metrics.clone());
-        let router = command
-            .map(|command| RouterProcess::new(command, folder.clone(), vms.clone(), mesh.clone(), metrics.clone()));
+        let router = command.map(|command| {
+            RouterProcess::new(
+                command,
+                folder.clone(),
+                vms.clone(),
+                mesh.clone(),
+                metrics.clone(),
+            )
+        });
         let (router, (status, can_route, clients)) = (router.map(Mutex::new), Default::default());
-        let inner = Inner { me, raft, setup, folder, vms, mesh, router, status, can_route, clients, metrics };
-        Ok(Self { inner: Arc::new(inner) })
+        let inner = Inner {
+            me,
+            raft,
+            setup,
+            folder,
+            vms,
+            mesh,
+            router,
+            status,
+            can_route,
+            clients,
+            metrics,
+        };
+        Ok(Self {
+            inner: Arc::new(inner),
+        })
     }
 
     /// Returns the handler of the packets from other nodes.
@@ -125,11 +158,16 @@ impl GuestNetwork {
         loop {
             applied.notice();
             let status = self.update().await;
-            let has_failed = matches!(status.failure, Some(StartError::Failed(_))) || !status.ports.is_empty();
+            let has_failed =
+                matches!(status.failure, Some(StartError::Failed(_))) || !status.ports.is_empty();
             failures = if has_failed { failures + 1 } else { 0 };
 
             // The router gets the name and address of each VM, which costs little for one.
-            tasks::pause(ROUND_WAIT_MIN, self.inner.raft.read(|state| state.vms.len()) / 20).await;
+            tasks::pause(
+                ROUND_WAIT_MIN,
+                self.inner.raft.read(|state| state.vms.len()) / 20,
+            )
+            .await;
             tokio::select! {
                 () = applied.changed() => {}
                 () = status.ended() => {}
@@ -144,23 +182,41 @@ impl GuestNetwork {
     /// When the VM needs the router and there is none, or one of its ports cannot be published on this host.
     pub(crate) async fn prepare(&self, vm: VmId) -> anyhow::Result<Option<PathBuf>> {
         let (card, address) = self.inner.raft.read(|state| {
-            (state.vms.get(&vm).map(|vm| state.definition(vm).card().clone()), state.network.address(vm))
+            (
+                state
+                    .vms
+                    .get(&vm)
+                    .map(|vm| state.definition(vm).card().clone()),
+                state.network.address(vm),
+            )
         });
-        let Some(card) = card.filter(|card| card.is_private() && self.inner.router.is_some()) else { return Ok(None) };
+        let Some(card) = card.filter(|card| card.is_private() && self.inner.router.is_some())
+        else {
+            return Ok(None);
+        };
         let status = self.update().await;
         match status.failure {
             Some(StartError::Unsupported(_)) if !card.needs_router() => return Ok(None),
             Some(StartError::Unsupported(reason)) => {
-                let detail =
-                    format!("rules, and ports on other nodes, need a router, which this host cannot run: {reason}");
+                let detail = format!(
+                    "rules, and ports on other nodes, need a router, which this host cannot run: {reason}"
+                );
                 return Err(LaunchError::Unsuitable { detail }.into());
             }
             Some(StartError::Failed(reason)) => anyhow::bail!(reason),
             None => {}
         }
 
-        let is_own = |port| card.publish.iter().any(|own| own.at.is_none() && own.port == port);
-        match status.ports.into_iter().find(|(it, _)| Some(it.guest) == address && is_own(it.port)) {
+        let is_own = |port| {
+            card.publish
+                .iter()
+                .any(|own| own.at.is_none() && own.port == port)
+        };
+        match status
+            .ports
+            .into_iter()
+            .find(|(it, _)| Some(it.guest) == address && is_own(it.port))
+        {
             Some((_, reason)) => anyhow::bail!(reason),
             None => Ok(Some(self.inner.folder.clone())),
         }
@@ -169,9 +225,15 @@ impl GuestNetwork {
     /// Returns the running VMs of this node that belong in the private network, but have got the user-mode network.
     pub(crate) async fn fallbacks(&self) -> Vec<VmName> {
         let mut running: BTreeMap<VmId, VmName> = self.inner.raft.read(|state| {
-            let runs = |vm: &&Vm| vm.observed.as_ref().is_some_and(|observed| observed.phase == Phase::Running);
-            let private =
-                state.vms_on(self.inner.me).filter(runs).filter(|vm| state.definition(vm).card().is_private());
+            let runs = |vm: &&Vm| {
+                vm.observed
+                    .as_ref()
+                    .is_some_and(|observed| observed.phase == Phase::Running)
+            };
+            let private = state
+                .vms_on(self.inner.me)
+                .filter(runs)
+                .filter(|vm| state.definition(vm).card().is_private());
             private.map(|vm| (vm.id, vm.name.clone())).collect()
         });
         let vms = self.inner.vms.clone();
@@ -188,26 +250,44 @@ impl GuestNetwork {
         if !tasks::blocking(move || lacks_tap(&vms, vm)).await? {
             return self.prepare(vm).await.map(drop);
         }
-        let needs_router = self
-            .inner
-            .raft
-            .read(|state| state.vms.get(&vm).is_some_and(|vm| state.definition(vm).card().needs_router()));
-        anyhow::ensure!(!needs_router, "it was started without a router, so it has no rules: see `blixard doctor`");
+        let needs_router = self.inner.raft.read(|state| {
+            state
+                .vms
+                .get(&vm)
+                .is_some_and(|vm| state.definition(vm).card().needs_router())
+        });
+        anyhow::ensure!(
+            !needs_router,
+            "it was started without a router, so it has no rules: see `blixard doctor`"
+        );
         Ok(())
     }
 
     /// Replaces the router by one of this node's release. That resets the connections to and from the outside.
     pub(crate) async fn restart(&self) -> anyhow::Result<()> {
         let inner = self.inner.clone();
-        tasks::blocking(move || inner.router.as_ref().map_or(Ok(()), |router| lock(router).stop())).await??;
+        tasks::blocking(move || {
+            inner
+                .router
+                .as_ref()
+                .map_or(Ok(()), |router| lock(router).stop())
+        })
+        .await??;
         match self.update().await.failure {
-            Some(StartError::Failed(reason) | StartError::Unsupported(reason)) => anyhow::bail!(reason),
+            Some(StartError::Failed(reason) | StartError::Unsupported(reason)) => {
+                anyhow::bail!(reason)
+            }
             None => Ok(()),
         }
     }
 
     async fn update(&self) -> RouterStatus {
-        if self.inner.router.is_none() || self.inner.raft.read(|state| state.network.subnet().is_none()) {
+        if self.inner.router.is_none()
+            || self
+                .inner
+                .raft
+                .read(|state| state.network.subnet().is_none())
+        {
             return RouterStatus::default();
         }
         let inner = self.inner.clone();
@@ -215,17 +295,28 @@ impl GuestNetwork {
             let mut router = lock(inner.router.as_ref()?);
             let (config, routes) = inner.raft.read(|state| state.network_of(inner.me))?;
             inner.mesh.set_routes(routes);
-            let is_tested = *inner.can_route.borrow() != Some(true) && inner.raft.read(State::needs_routers);
-            let status = router.update(Setup { config, ..inner.setup.clone() }, is_tested);
+            let is_tested =
+                *inner.can_route.borrow() != Some(true) && inner.raft.read(State::needs_routers);
+            let status = router.update(
+                Setup {
+                    config,
+                    ..inner.setup.clone()
+                },
+                is_tested,
+            );
             if let Some(can_route) = status.can_route() {
-                inner.can_route.send_if_modified(|known| known.replace(can_route) != Some(can_route));
+                inner
+                    .can_route
+                    .send_if_modified(|known| known.replace(can_route) != Some(can_route));
             }
             status.log_news(&std::mem::replace(&mut lock(&inner.status), status.clone()));
             Some(status)
         });
         match updated.await {
             Ok(status) => status.unwrap_or_default(),
-            Err(error) => RouterStatus::failed(StartError::Failed(format!("configure the router: {error}"))),
+            Err(error) => {
+                RouterStatus::failed(StartError::Failed(format!("configure the router: {error}")))
+            }
         }
     }
 }

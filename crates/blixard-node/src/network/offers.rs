@@ -10,7 +10,9 @@ use blixard_core::{Actor, Change, Command, LanDefinition, LanName, Network, Stat
 use blixard_hypervisor::bridge::{Links, Problem};
 use blixard_hypervisor::router::bridge_ports;
 use blixard_runtime::{backoff, clock, tasks};
-use nix::sys::socket::{AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, socket};
+use nix::sys::socket::{
+    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, socket,
+};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
@@ -40,7 +42,9 @@ impl GuestNetwork {
             let links = Links::read()?;
             let status = |lan: LanDefinition| LanStatus {
                 is_present: links.has(&lan.bridge),
-                usable: links.check(&lan.bridge, lan.vlan).map(|()| links.problems(&lan.bridge, lan.vlan)),
+                usable: links
+                    .check(&lan.bridge, lan.vlan)
+                    .map(|()| links.problems(&lan.bridge, lan.vlan)),
                 lan,
             };
             Ok(defined.into_values().map(status).collect())
@@ -50,7 +54,8 @@ impl GuestNetwork {
 
     /// Follows the LANs of the state, and the devices of the host.
     pub(super) async fn keep_offers(&self) {
-        let (mut applied, mut can_route) = (self.inner.raft.watch(), self.inner.can_route.subscribe());
+        let (mut applied, mut can_route) =
+            (self.inner.raft.watch(), self.inner.can_route.subscribe());
         let (mut surveyed, mut usable, mut events, mut failures) = (None, BTreeSet::new(), None, 0);
         loop {
             applied.notice();
@@ -91,13 +96,20 @@ impl GuestNetwork {
     }
 
     /// Returns the LANs that guests can join here, and connects running guests again that have lost their bridge.
-    async fn survey(&self, defined: BTreeMap<LanName, LanDefinition>) -> anyhow::Result<BTreeSet<Network>> {
+    async fn survey(
+        &self,
+        defined: BTreeMap<LanName, LanDefinition>,
+    ) -> anyhow::Result<BTreeSet<Network>> {
         if defined.is_empty() {
             return Ok(BTreeSet::new());
         }
         let guests: Vec<VmId> = self.inner.raft.read(|state| {
             let is_in_lan = |vm: &&Vm| state.definition(vm).lan_cards().next().is_some();
-            state.vms_on(self.inner.me).filter(is_in_lan).map(|vm| vm.id).collect()
+            state
+                .vms_on(self.inner.me)
+                .filter(is_in_lan)
+                .map(|vm| vm.id)
+                .collect()
         });
         let vms = self.inner.vms.clone();
         let survey = move || {
@@ -105,28 +117,55 @@ impl GuestNetwork {
             for vm in guests {
                 match bridge_ports(&vms, vm).and_then(|ports| links.reconnect(ports)) {
                     Ok(0) => {}
-                    Ok(cards) => tracing::info!(%vm, cards, "connected a guest to its bridge again"),
-                    Err(error) => tracing::warn!(%vm, %error, "failed to connect a guest to its bridge again"),
+                    Ok(cards) => {
+                        tracing::info!(%vm, cards, "connected a guest to its bridge again")
+                    }
+                    Err(error) => {
+                        tracing::warn!(%vm, %error, "failed to connect a guest to its bridge again")
+                    }
                 }
             }
-            let usable = defined.into_values().filter(|lan| links.check(&lan.bridge, lan.vlan).is_ok());
+            let usable = defined
+                .into_values()
+                .filter(|lan| links.check(&lan.bridge, lan.vlan).is_ok());
             Ok(usable.map(|lan| Network::Lan(lan.name)).collect())
         };
         tasks::blocking(survey).await?
     }
 
-    async fn report(&self, mut networks: BTreeSet<Network>, can_route: Option<bool>) -> anyhow::Result<()> {
+    async fn report(
+        &self,
+        mut networks: BTreeSet<Network>,
+        can_route: Option<bool>,
+    ) -> anyhow::Result<()> {
         let (node, raft) = (self.inner.me, &self.inner.raft);
         // A node without real guests has no router, and takes every VM.
         let is_assumed = |state: &State| {
-            state.lans.is_offered(node, &Network::Private) || self.inner.router.is_none() && state.needs_routers()
+            state.lans.is_offered(node, &Network::Private)
+                || self.inner.router.is_none() && state.needs_routers()
         };
-        networks.extend(can_route.unwrap_or_else(|| raft.read(is_assumed)).then_some(Network::Private));
-        if raft.read(|state| state.lans.offered.get(&node).map_or(networks.is_empty(), |known| *known == networks)) {
+        networks.extend(
+            can_route
+                .unwrap_or_else(|| raft.read(is_assumed))
+                .then_some(Network::Private),
+        );
+        if raft.read(|state| {
+            state
+                .lans
+                .offered
+                .get(&node)
+                .map_or(networks.is_empty(), |known| *known == networks)
+        }) {
             return Ok(());
         }
         let change = Change::ReportNetworks { node, networks };
-        raft.propose(&Command { request: None, at: clock::now(), by: Actor::Node(node), change }).await??;
+        raft.propose(&Command {
+            request: None,
+            at: clock::now(),
+            by: Actor::Node(node),
+            change,
+        })
+        .await??;
         Ok(())
     }
 }
@@ -134,13 +173,27 @@ impl GuestNetwork {
 /// Opens a socket on which the kernel announces each change of a network device.
 fn subscribe() -> io::Result<Arc<AsyncFd<OwnedFd>>> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-    let events = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkRoute)?;
-    bind(events.as_raw_fd(), &NetlinkAddr::new(0, nix::libc::RTMGRP_LINK as u32))?;
+    let events = socket(
+        AddressFamily::Netlink,
+        SockType::Raw,
+        flags,
+        SockProtocol::NetlinkRoute,
+    )?;
+    bind(
+        events.as_raw_fd(),
+        &NetlinkAddr::new(0, nix::libc::RTMGRP_LINK as u32),
+    )?;
     blixard_router::devices::watch(events)
 }
 
 async fn devices_changed(events: Option<&AsyncFd<OwnedFd>>) {
-    let Some(events) = events else { return std::future::pending().await };
+    let Some(events) = events else {
+        return std::future::pending().await;
+    };
     // An error says that announcements were lost, which means a change too.
-    let _ = events.async_io(Interest::READABLE, |it| Ok(recv(it.as_raw_fd(), &mut [0], MsgFlags::empty())?)).await;
+    let _ = events
+        .async_io(Interest::READABLE, |it| {
+            Ok(recv(it.as_raw_fd(), &mut [0], MsgFlags::empty())?)
+        })
+        .await;
 }

@@ -35,7 +35,10 @@ pub(crate) struct RouterStatus {
 
 impl RouterStatus {
     pub(super) fn failed(failure: StartError) -> Self {
-        Self { failure: Some(failure), ..Self::default() }
+        Self {
+            failure: Some(failure),
+            ..Self::default()
+        }
     }
 
     /// Returns whether this host can run a router, if the update has shown that.
@@ -55,14 +58,27 @@ impl RouterStatus {
     }
 
     pub(super) fn log_news(&self, before: &Self) {
-        match self.failure.as_ref().filter(|_| self.failure != before.failure) {
+        match self
+            .failure
+            .as_ref()
+            .filter(|_| self.failure != before.failure)
+        {
             Some(StartError::Unsupported(reason)) => {
-                tracing::warn!(reason, "this host cannot run the router; its guests get the user-mode network");
+                tracing::warn!(
+                    reason,
+                    "this host cannot run the router; its guests get the user-mode network"
+                );
             }
-            Some(StartError::Failed(reason)) => tracing::warn!(reason, "the guests' router has failed; retrying"),
+            Some(StartError::Failed(reason)) => {
+                tracing::warn!(reason, "the guests' router has failed; retrying")
+            }
             None => {}
         }
-        for (_, reason) in self.ports.iter().filter(|port| !before.ports.contains(port)) {
+        for (_, reason) in self
+            .ports
+            .iter()
+            .filter(|port| !before.ports.contains(port))
+        {
             tracing::warn!(reason, "failed to publish a port; retrying");
         }
     }
@@ -93,13 +109,26 @@ impl RouterProcess {
         mesh: Mesh,
         metrics: Arc<Metrics>,
     ) -> Self {
-        Self { command, folder, vms, mesh, metrics, running: None, unsupported: None }
+        Self {
+            command,
+            folder,
+            vms,
+            mesh,
+            metrics,
+            running: None,
+            unsupported: None,
+        }
     }
 
     /// Gives the router a configuration. Starts one if there is none, and either the configuration needs it or
     /// `is_tested` is true.
     pub(super) fn update(&mut self, setup: Setup, is_tested: bool) -> RouterStatus {
-        let guests = setup.config.guests.iter().filter(|guest| guest.vm.is_some()).count();
+        let guests = setup
+            .config
+            .guests
+            .iter()
+            .filter(|guest| guest.vm.is_some())
+            .count();
         match self.configure(setup, is_tested) {
             Ok(ports) => RouterStatus {
                 failure: None,
@@ -110,14 +139,20 @@ impl RouterProcess {
             Err(failure) => {
                 // After a time limit, an answer may still arrive on the connection.
                 self.disconnect();
-                RouterStatus { guests, ..RouterStatus::failed(failure) }
+                RouterStatus {
+                    guests,
+                    ..RouterStatus::failed(failure)
+                }
             }
         }
     }
 
     /// Returns a new device for a client, after an update with its address.
     pub(super) fn client_device(&mut self, address: Ipv4Addr) -> io::Result<OwnedFd> {
-        let running = self.running.as_ref().ok_or_else(|| io::Error::other("the router does not run"))?;
+        let running = self
+            .running
+            .as_ref()
+            .ok_or_else(|| io::Error::other("the router does not run"))?;
         running.connection.client(address).inspect_err(|error| {
             // After a time limit, an answer may still arrive on the connection.
             if error.kind() != io::ErrorKind::Other {
@@ -128,7 +163,10 @@ impl RouterProcess {
 
     pub(super) fn stop(&mut self) -> io::Result<()> {
         self.unsupported = None;
-        let stopped = self.running.as_ref().map_or(Ok(()), |running| running.connection.stop());
+        let stopped = self
+            .running
+            .as_ref()
+            .map_or(Ok(()), |running| running.connection.stop());
         self.disconnect();
         stopped
     }
@@ -139,13 +177,18 @@ impl RouterProcess {
         self.mesh.detach();
     }
 
-    fn configure(&mut self, setup: Setup, is_tested: bool) -> Result<Vec<(ListenedPort, String)>, StartError> {
+    fn configure(
+        &mut self,
+        setup: Setup,
+        is_tested: bool,
+    ) -> Result<Vec<(ListenedPort, String)>, StartError> {
         if self.running.as_ref().is_some_and(Running::has_ended) {
             tracing::warn!("the guests' router has ended; starting another one");
             self.disconnect();
         }
         if self.running.is_none() {
-            let is_needed = is_tested || !setup.config.guests.is_empty() || !setup.config.ports.is_empty();
+            let is_needed =
+                is_tested || !setup.config.guests.is_empty() || !setup.config.ports.is_empty();
             let connection = match Connection::open(&self.folder) {
                 Ok(connection) => connection,
                 Err(_) if is_needed => self.start(setup.config.subnet)?,
@@ -153,18 +196,30 @@ impl RouterProcess {
             };
             self.running = Some(self.attach(connection).map_err(failed)?);
         }
-        self.running.as_mut().map_or(Ok(Vec::new()), |running| running.configure(setup).map_err(failed))
+        self.running.as_mut().map_or(Ok(Vec::new()), |running| {
+            running.configure(setup).map_err(failed)
+        })
     }
 
     fn start(&mut self, subnet: Subnet) -> Result<Connection, StartError> {
-        if let Some((_, error)) = self.unsupported.as_ref().filter(|(at, _)| at.elapsed() < UNSUPPORTED_FOR) {
+        if let Some((_, error)) = self
+            .unsupported
+            .as_ref()
+            .filter(|(at, _)| at.elapsed() < UNSUPPORTED_FOR)
+        {
             return Err(error.clone());
         }
-        let started =
-            Connection::start(&self.command, &self.folder, subnet, held_namespace(&self.vms).map_err(failed)?);
+        let started = Connection::start(
+            &self.command,
+            &self.folder,
+            subnet,
+            held_namespace(&self.vms).map_err(failed)?,
+        );
         match &started {
             Ok(_) => drop(self.metrics.router_starts.inc()),
-            Err(error @ StartError::Unsupported(_)) => self.unsupported = Some((Instant::now(), error.clone())),
+            Err(error @ StartError::Unsupported(_)) => {
+                self.unsupported = Some((Instant::now(), error.clone()))
+            }
             Err(StartError::Failed(_)) => {}
         }
         started
@@ -173,7 +228,11 @@ impl RouterProcess {
     fn attach(&self, connection: Connection) -> io::Result<Running> {
         let watched = blixard_router::devices::watch(Connection::open(&self.folder)?.into())?;
         self.mesh.attach(connection.mesh()?)?;
-        Ok(Running { connection, watched, complete: None })
+        Ok(Running {
+            connection,
+            watched,
+            complete: None,
+        })
     }
 }
 
@@ -183,8 +242,10 @@ fn failed(error: io::Error) -> StartError {
 
 impl Running {
     fn has_ended(&self) -> bool {
-        let mut polled =
-            [nix::poll::PollFd::new(std::os::fd::AsFd::as_fd(self.watched.get_ref()), nix::poll::PollFlags::POLLIN)];
+        let mut polled = [nix::poll::PollFd::new(
+            std::os::fd::AsFd::as_fd(self.watched.get_ref()),
+            nix::poll::PollFlags::POLLIN,
+        )];
         nix::poll::poll(&mut polled, nix::poll::PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
     }
 
@@ -211,14 +272,26 @@ fn cannot_publish(port: PublishedPort, error: &io::Error) -> String {
         io::ErrorKind::AddrNotAvailable => "the host does not have its address".to_owned(),
         _ => error.to_string(),
     };
-    let address = SocketAddr::new(port.host_address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), port.host_port);
-    format!("port {}:{address} of this host cannot be published: {reason}", port.protocol.word())
+    let address = SocketAddr::new(
+        port.host_address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
+        port.host_port,
+    );
+    format!(
+        "port {}:{address} of this host cannot be published: {reason}",
+        port.protocol.word()
+    )
 }
 
 /// Binds a port for the router, which has no capability for low ports. Without an address, it takes both families.
 fn bind(port: PublishedPort) -> io::Result<Socket> {
-    let kind = if port.protocol == Protocol::Tcp { Type::STREAM } else { Type::DGRAM };
-    let open = |address: SocketAddr| Socket::new(Domain::for_address(address), kind, None).map(|it| (it, address));
+    let kind = if port.protocol == Protocol::Tcp {
+        Type::STREAM
+    } else {
+        Type::DGRAM
+    };
+    let open = |address: SocketAddr| {
+        Socket::new(Domain::for_address(address), kind, None).map(|it| (it, address))
+    };
     let (socket, address) = match port.host_address {
         Some(address) => open((address, port.host_port).into())?,
         None => open((Ipv6Addr::UNSPECIFIED, port.host_port).into())

@@ -22,13 +22,26 @@ pub(super) struct Flow {
 impl Flow {
     pub(super) fn of(bytes: &[u8]) -> Option<Self> {
         let packet = Packet::parse(bytes)?;
-        let (IpAddr::V4(source), IpAddr::V4(destination)) = (packet.source, packet.destination) else { return None };
-        Some(Self { source, destination, protocol: packet.protocol(), ports: packet.ports() })
+        let (IpAddr::V4(source), IpAddr::V4(destination)) = (packet.source, packet.destination)
+        else {
+            return None;
+        };
+        Some(Self {
+            source,
+            destination,
+            protocol: packet.protocol(),
+            ports: packet.ports(),
+        })
     }
 
     fn reversed(self) -> Self {
         let ports = self.ports.map(|(from, to)| (to, from));
-        Self { source: self.destination, destination: self.source, ports, ..self }
+        Self {
+            source: self.destination,
+            destination: self.source,
+            ports,
+            ..self
+        }
     }
 
     /// Returns the published ports that the source may be.
@@ -50,9 +63,19 @@ impl Routes {
     /// Returns the nodes that get a packet.
     pub(super) fn receivers(&self, flow: Flow) -> BTreeSet<EndpointId> {
         if self.table.subnet.contains(flow.destination) {
-            return self.table.hosts.get(&flow.destination).into_iter().copied().collect();
+            return self
+                .table
+                .hosts
+                .get(&flow.destination)
+                .into_iter()
+                .copied()
+                .collect();
         }
-        match self.senders.iter().find_map(|senders| senders.get(&flow.reversed())) {
+        match self
+            .senders
+            .iter()
+            .find_map(|senders| senders.get(&flow.reversed()))
+        {
             Some(node) => [*node].into(),
             None => self.listeners(flow).copied().collect(),
         }
@@ -62,13 +85,19 @@ impl Routes {
     pub(super) fn accept(&mut self, node: EndpointId, flow: Flow) -> bool {
         let table = &self.table;
         if table.subnet.contains(flow.source) {
-            let is_reply = || flow.source_ports().is_some_and(|ports| table.listened.range(ports).next().is_some());
-            let is_for_here =
-                table.local.contains(&flow.destination) || !table.subnet.contains(flow.destination) && is_reply();
+            let is_reply = || {
+                flow.source_ports()
+                    .is_some_and(|ports| table.listened.range(ports).next().is_some())
+            };
+            let is_for_here = table.local.contains(&flow.destination)
+                || !table.subnet.contains(flow.destination) && is_reply();
             return table.hosts.get(&flow.source) == Some(&node) && is_for_here;
         }
 
-        if !self.listeners(flow.reversed()).any(|listener| *listener == node) {
+        if !self
+            .listeners(flow.reversed())
+            .any(|listener| *listener == node)
+        {
             return false;
         }
         if self.senders[0].len() >= FLOWS_KEPT {
@@ -80,7 +109,10 @@ impl Routes {
 
     /// Returns the other nodes that listen for the source of a packet.
     fn listeners(&self, flow: Flow) -> impl Iterator<Item = &EndpointId> {
-        flow.source_ports().into_iter().flat_map(|ports| self.table.listeners.range(ports)).flat_map(|(_, nodes)| nodes)
+        flow.source_ports()
+            .into_iter()
+            .flat_map(|ports| self.table.listeners.range(ports))
+            .flat_map(|(_, nodes)| nodes)
     }
 }
 
@@ -89,10 +121,15 @@ impl Routes {
 mod tests {
     use super::*;
 
-    const NODES: [EndpointId; 3] = [EndpointId([1; 32]), EndpointId([2; 32]), EndpointId([3; 32])];
+    const NODES: [EndpointId; 3] = [
+        EndpointId([1; 32]),
+        EndpointId([2; 32]),
+        EndpointId([3; 32]),
+    ];
 
     fn tcp(source: &str, destination: &str) -> Flow {
-        let [from, to] = [source, destination].map(|text| text.parse::<std::net::SocketAddrV4>().unwrap());
+        let [from, to] =
+            [source, destination].map(|text| text.parse::<std::net::SocketAddrV4>().unwrap());
         Flow {
             source: *from.ip(),
             destination: *to.ip(),
@@ -103,10 +140,16 @@ mod tests {
 
     /// The VM 10.0.0.2 is here, and two nodes listen for its port 80. This node listens for port 443 of 10.0.0.3.
     fn routes() -> Routes {
-        let (mut routes, [here, there]) = (Routes::default(), [2, 3].map(|host| Ipv4Addr::new(10, 0, 0, host)));
+        let (mut routes, [here, there]) = (
+            Routes::default(),
+            [2, 3].map(|host| Ipv4Addr::new(10, 0, 0, host)),
+        );
         routes.table.local.insert(here);
         routes.table.hosts.insert(there, NODES[0]);
-        routes.table.listeners.insert((here, Protocol::Tcp, 80), [NODES[0], NODES[1]].into());
+        routes
+            .table
+            .listeners
+            .insert((here, Protocol::Tcp, 80), [NODES[0], NODES[1]].into());
         routes.table.listened.insert((there, Protocol::Tcp, 443));
         routes
     }
@@ -125,14 +168,21 @@ mod tests {
             (1, "203.0.113.5:9", "10.0.0.2:22", false),
             (2, "203.0.113.5:9", "10.0.0.2:80", false),
         ] {
-            assert_eq!(routes().accept(NODES[node], tcp(source, destination)), is_accepted, "{source} {destination}");
+            assert_eq!(
+                routes().accept(NODES[node], tcp(source, destination)),
+                is_accepted,
+                "{source} {destination}"
+            );
         }
     }
 
     #[test]
     fn a_reply_goes_to_the_node_of_its_client_or_else_to_all_that_listen() {
         let (mut routes, request) = (routes(), tcp("203.0.113.5:9", "10.0.0.2:80"));
-        assert_eq!(routes.receivers(request.reversed()), [NODES[0], NODES[1]].into());
+        assert_eq!(
+            routes.receivers(request.reversed()),
+            [NODES[0], NODES[1]].into()
+        );
         assert!(routes.accept(NODES[1], request));
         assert_eq!(routes.receivers(request.reversed()), [NODES[1]].into());
     }

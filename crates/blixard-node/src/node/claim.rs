@@ -26,7 +26,8 @@ pub(super) const KEEP_ONE: &str = "To keep this process, first stop the vms of t
 
 /// Right to run the node with a certain key on this host, as long as this value lives.
 pub(super) struct Claim(
-    #[expect(dead_code, reason = "the kernel holds the name while it is open")] Option<UnixListener>,
+    #[expect(dead_code, reason = "the kernel holds the name while it is open")]
+    Option<UnixListener>,
 );
 
 impl Claim {
@@ -35,7 +36,8 @@ impl Claim {
     /// # Errors
     /// Fails when another process of this user or of root holds it.
     pub(super) fn take(key: EndpointId) -> anyhow::Result<Self> {
-        let name = SocketAddr::from_abstract_name(format!("blixard-node-{key}")).context("name the node's socket")?;
+        let name = SocketAddr::from_abstract_name(format!("blixard-node-{key}"))
+            .context("name the node's socket")?;
         match UnixListener::bind_addr(&name) {
             Ok(listener) => return Ok(Self(Some(listener))),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
@@ -44,7 +46,8 @@ impl Claim {
                 return Ok(Self(None));
             }
         }
-        let holder = UnixStream::connect_addr(&name).and_then(|held| Ok(getsockopt(&held, PeerCredentials)?));
+        let holder = UnixStream::connect_addr(&name)
+            .and_then(|held| Ok(getsockopt(&held, PeerCredentials)?));
         match holder {
             // Every user of the host can bind the name, and must not be able to keep the node from starting.
             Ok(holder) if holder.uid() != 0 && holder.uid() != nix::unistd::geteuid().as_raw() => {
@@ -74,7 +77,11 @@ pub(super) async fn release_vms(agent: &Agent, driver: &Arc<dyn Driver>, has_beg
     agent.stop_launches().await;
     // Guests outlive their node, so those of an earlier process may still run here.
     let listing = driver.clone();
-    if has_begun || tasks::blocking(move || has_guests(&*listing)).await.unwrap_or(false) {
+    if has_begun
+        || tasks::blocking(move || has_guests(&*listing))
+            .await
+            .unwrap_or(false)
+    {
         kill_guests(driver).await;
     }
 }
@@ -82,7 +89,9 @@ pub(super) async fn release_vms(agent: &Agent, driver: &Arc<dyn Driver>, has_beg
 /// Returns true if a guest runs in this data directory. The records in a copy name the processes of the original, which
 /// must not be ended, but no guard listens in the copy.
 fn has_guests(driver: &dyn Driver) -> bool {
-    driver.list().is_ok_and(|vms| vms.iter().any(|vm| driver.console(&vm.vm).is_ok()))
+    driver
+        .list()
+        .is_ok_and(|vms| vms.iter().any(|vm| driver.console(&vm.vm).is_ok()))
 }
 
 #[cfg(test)]
@@ -102,19 +111,26 @@ mod tests {
         let key = EndpointId(key);
         let first = Claim::take(key).unwrap();
         let error = Claim::take(key).err().unwrap().to_string();
-        assert!(error.contains(&format!("process {}", std::process::id())), "{error}");
+        assert!(
+            error.contains(&format!("process {}", std::process::id())),
+            "{error}"
+        );
         drop(first);
         Claim::take(key).unwrap();
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn guests_of_an_earlier_process_are_killed_when_another_process_has_taken_over_their_vms() {
+    async fn guests_of_an_earlier_process_are_killed_when_another_process_has_taken_over_their_vms()
+    {
         let node = TestNode::start().await;
         let raft = testing::single_leader(&node.dir.join("raft"), &node.transport).await;
         let agent = agent(&node, raft);
         let driver: Arc<dyn Driver> = Arc::new(FakeDriver::new(&node.dir.join("guests")).unwrap());
         driver.start(&small_launch()).unwrap();
         release_vms(&agent, &driver, false).await;
-        assert!(matches!(driver.list().unwrap()[0].state, VmState::Exited { .. }));
+        assert!(matches!(
+            driver.list().unwrap()[0].state,
+            VmState::Exited { .. }
+        ));
     }
 }

@@ -40,8 +40,13 @@ impl CoreServices {
         is_in_use: bool,
     ) -> anyhow::Result<Self> {
         // Damaged files are reported before the node contacts any peer.
-        let (raft_dir, images_dir, documents_dir) = (data.join("raft"), data.join("images"), data.join("documents"));
-        let (raft_files, image_files, document_files) = (raft_dir.clone(), images_dir.clone(), documents_dir.clone());
+        let (raft_dir, images_dir, documents_dir) = (
+            data.join("raft"),
+            data.join("images"),
+            data.join("documents"),
+        );
+        let (raft_files, image_files, document_files) =
+            (raft_dir.clone(), images_dir.clone(), documents_dir.clone());
         let checks = tokio::task::spawn_blocking(move || {
             blixard_consensus::prepare(&raft_files, is_in_use)?;
             Images::prepare(&image_files)?;
@@ -50,16 +55,37 @@ impl CoreServices {
         checks.await.context("check the files of this node")??;
         let uses_relays = config.relay.mode != RelayMode::Off;
         let author = key.clone();
-        let transport = Transport::open(TransportConfig { key, bind: bind_addresses(config), uses_relays }).await?;
+        let transport = Transport::open(TransportConfig {
+            key,
+            bind: bind_addresses(config),
+            uses_relays,
+        })
+        .await?;
         transport.carry_at_most(config.carry_mbit);
         let metrics = Arc::new(Metrics::default());
         let opened = async {
             start_discovery(&transport, config, true)?;
-            let raft = Raft::start(&raft_dir, config.id, config.raft, transport.clone(), metrics.clone()).await?;
+            let raft = Raft::start(
+                &raft_dir,
+                config.id,
+                config.raft,
+                transport.clone(),
+                metrics.clone(),
+            )
+            .await?;
             let images = Images::open(images_dir, transport.clone(), config.cache.max).await?;
-            let documents = Documents::open(&documents_dir, &author, transport.clone(), metrics.clone()).await?;
+            let documents =
+                Documents::open(&documents_dir, &author, transport.clone(), metrics.clone())
+                    .await?;
             let (transport, metrics) = (transport.clone(), metrics.clone());
-            Ok(Self { transport, raft, images, documents, metrics, raft_dir })
+            Ok(Self {
+                transport,
+                raft,
+                images,
+                documents,
+                metrics,
+                raft_dir,
+            })
         };
         let opened = opened.await;
         if opened.is_err() {
@@ -71,7 +97,14 @@ impl CoreServices {
     /// Closes all services and waits until no other task uses them. Then it rewrites the Raft log, if a recovery of the
     /// cluster was ordered.
     pub(super) async fn close(self) {
-        let Self { transport, raft, images, documents, raft_dir, .. } = self;
+        let Self {
+            transport,
+            raft,
+            images,
+            documents,
+            raft_dir,
+            ..
+        } = self;
         let rewrite = raft.pending_rewrite();
         let (port, state, log) = (transport.hold(), raft.held_state(), raft.held_log());
         raft.shutdown().await;
@@ -88,9 +121,21 @@ impl CoreServices {
                 tokio::time::sleep(RELEASE_POLL).await;
             }
         };
-        if tokio::time::timeout(RELEASE_TIMEOUT, released).await.is_err() {
-            let (state, log, port) = (state.strong_count() > 0, log.strong_count() > 0, !port.is_free());
-            tracing::warn!(state, log, port, "the port or the files of the stopped node are still in use");
+        if tokio::time::timeout(RELEASE_TIMEOUT, released)
+            .await
+            .is_err()
+        {
+            let (state, log, port) = (
+                state.strong_count() > 0,
+                log.strong_count() > 0,
+                !port.is_free(),
+            );
+            tracing::warn!(
+                state,
+                log,
+                port,
+                "the port or the files of the stopped node are still in use"
+            );
         }
         let Some(rewrite) = rewrite else { return };
         match tasks::blocking(move || blixard_consensus::rewrite(&raft_dir, &rewrite))
@@ -99,19 +144,32 @@ impl CoreServices {
             .flatten()
         {
             Ok(()) => {
-                tracing::warn!("recovered the cluster, which had lost its majority: this node is now the only voter")
+                tracing::warn!(
+                    "recovered the cluster, which had lost its majority: this node is now the only voter"
+                )
             }
-            Err(error) => tracing::error!(error = format!("{error:#}"), "failed to recover the cluster"),
+            Err(error) => tracing::error!(
+                error = format!("{error:#}"),
+                "failed to recover the cluster"
+            ),
         }
     }
 
     /// Transfers the leadership before this node stops, so that the others need not wait for an election timeout.
     pub(super) async fn transfer_leadership(&self) {
         let view = self.raft.view();
-        let voters = view.matched.iter().filter(|(node, _)| view.voters.contains(node) && **node != view.node);
-        let Some((successor, _)) = voters.max_by_key(|(_, index)| **index) else { return };
+        let voters = view
+            .matched
+            .iter()
+            .filter(|(node, _)| view.voters.contains(node) && **node != view.node);
+        let Some((successor, _)) = voters.max_by_key(|(_, index)| **index) else {
+            return;
+        };
         if let Err(error) = self.raft.transfer_leadership(*successor).await {
-            tracing::debug!(error = format!("{error:#}"), "failed to transfer the leadership");
+            tracing::debug!(
+                error = format!("{error:#}"),
+                "failed to transfer the leadership"
+            );
             return;
         }
         let transferred = async {

@@ -38,24 +38,40 @@ const PRIVATE_FOLDERS: [&str; 3] = ["raft", "images", "documents"];
 fn restrict_folders(dir: &Path) -> anyhow::Result<()> {
     for path in PRIVATE_FOLDERS.map(|folder| dir.join(folder)) {
         let restrict = || {
-            DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
+            DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&path)?;
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o700))
         };
-        restrict().with_context(|| format!("remove the access of other users to the directory {}", path.display()))?;
+        restrict().with_context(|| {
+            format!(
+                "remove the access of other users to the directory {}",
+                path.display()
+            )
+        })?;
     }
     Ok(())
 }
 
 /// Reads a JSON file; returns none when it does not exist. `restored` is part of the error for a damaged file: it
 /// explains how the content is restored after the file was removed.
-pub(super) fn read_json<T: DeserializeOwned>(path: &Path, restored: &str) -> anyhow::Result<Option<T>> {
+pub(super) fn read_json<T: DeserializeOwned>(
+    path: &Path,
+    restored: &str,
+) -> anyhow::Result<Option<T>> {
     let text = match read_bounded(path, FILE_BYTES_MAX) {
         Ok(text) => text,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error).with_context(|| format!("read {}", path.display())),
     };
-    let value = serde_json::from_slice(&text)
-        .map_err(|error| Damage::new(path, format!("is damaged: {error}"), format!("remove it: {restored}")))?;
+    let value = serde_json::from_slice(&text).map_err(|error| {
+        Damage::new(
+            path,
+            format!("is damaged: {error}"),
+            format!("remove it: {restored}"),
+        )
+    })?;
     Ok(Some(value))
 }
 
@@ -78,7 +94,9 @@ impl DataDir {
         // Other users have no access, because the state contains the user data for cloud-init.
         let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
         made.with_context(|| format!("create the data directory {}", path.display()))?;
-        let path = path.canonicalize().with_context(|| format!("find the data directory {}", path.display()))?;
+        let path = path
+            .canonicalize()
+            .with_context(|| format!("find the data directory {}", path.display()))?;
         let file = path.join("lock");
         let file = File::options()
             .create(true)
@@ -96,7 +114,9 @@ impl DataDir {
                     path.display()
                 )
             }
-            Err((_, error)) => Err(error).with_context(|| format!("lock the data directory {}", path.display())),
+            Err((_, error)) => {
+                Err(error).with_context(|| format!("lock the data directory {}", path.display()))
+            }
         }
     }
 
@@ -118,7 +138,11 @@ impl DataDir {
     }
 
     /// Reads a JSON file like [`read_json`].
-    pub(crate) fn read<T: DeserializeOwned>(&self, name: &str, restored: &str) -> anyhow::Result<Option<T>> {
+    pub(crate) fn read<T: DeserializeOwned>(
+        &self,
+        name: &str,
+        restored: &str,
+    ) -> anyhow::Result<Option<T>> {
         read_json(&self.join(name), restored)
     }
 

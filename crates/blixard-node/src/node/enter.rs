@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use blixard_core::{
-    Actor, Change, Client, ClientRole, ClusterId, Command, DocumentsSecret, FeatureLevel, Generation, LoginSecret,
-    Node as NodeRecord, NodeId, Rejection, State,
+    Actor, Change, Client, ClientRole, ClusterId, Command, DocumentsSecret, FeatureLevel,
+    Generation, LoginSecret, Node as NodeRecord, NodeId, Rejection, State,
 };
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -59,8 +59,14 @@ pub(super) struct JoinContext<'a> {
 }
 
 /// Rejects a data directory of another node or cluster, before any of its files are opened.
-pub(super) fn check_membership(data: &DataDir, config: &NodeConfig, ticket: Option<&Ticket>) -> Result<(), StartError> {
-    let Some(membership) = data.membership()? else { return Ok(()) };
+pub(super) fn check_membership(
+    data: &DataDir,
+    config: &NodeConfig,
+    ticket: Option<&Ticket>,
+) -> Result<(), StartError> {
+    let Some(membership) = data.membership()? else {
+        return Ok(());
+    };
     if membership.removed {
         return Err(StartError::Removed(membership.node));
     }
@@ -96,7 +102,11 @@ impl JoinContext<'_> {
         if let Some(membership) = self.data.membership()? {
             // The replica may be outdated until a leader confirms the committed entries. So the node first contacts the
             // last known members.
-            learn_members(self.transport, self.config.id, &known_members(self.data.path()));
+            learn_members(
+                self.transport,
+                self.config.id,
+                &known_members(self.data.path()),
+            );
             self.check_peers(&membership).await?;
             return Ok(membership.cluster);
         }
@@ -112,13 +122,24 @@ impl JoinContext<'_> {
 
     /// Checks that the peers belong to this node's cluster. Peers that do not answer may be down, and are skipped.
     async fn check_peers(&self, membership: &Membership) -> Result<(), StartError> {
-        let asked =
-            self.config.peers.iter().map(|peer| tokio::time::timeout(CHECK_TIMEOUT, join_targets::resolve(peer)));
-        for (cluster, nodes) in futures::future::join_all(asked).await.into_iter().flatten().flatten() {
+        let asked = self
+            .config
+            .peers
+            .iter()
+            .map(|peer| tokio::time::timeout(CHECK_TIMEOUT, join_targets::resolve(peer)));
+        for (cluster, nodes) in futures::future::join_all(asked)
+            .await
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
             if cluster != membership.cluster {
                 return Err(other_cluster(self.data, membership.cluster, cluster));
             }
-            for node in nodes.iter().filter(|node| node.endpoint != self.record.endpoint) {
+            for node in nodes
+                .iter()
+                .filter(|node| node.endpoint != self.record.endpoint)
+            {
                 // Only the address is used. Membership must come from the replicated state, not from an answer over
                 // plain HTTP.
                 self.transport.learn(node);
@@ -144,7 +165,10 @@ impl JoinContext<'_> {
             self.raft.create_group().await?;
         }
         // After the barrier, the commands of an earlier attempt are applied.
-        self.raft.barrier().await.context("read the commands of an earlier attempt to create the cluster")?;
+        self.raft
+            .barrier()
+            .await
+            .context("read the commands of an earlier attempt to create the cluster")?;
         if self.raft.read(|state| state.cluster).is_none() {
             let client = self
                 .user
@@ -156,8 +180,16 @@ impl JoinContext<'_> {
                 added_at: clock::now(),
                 role: ClientRole::Admin,
             };
-            let node = NodeRecord { joined_at: clock::now(), ..self.record.clone() };
-            let init = Change::InitCluster { cluster, node, client, settings: self.config.cluster };
+            let node = NodeRecord {
+                joined_at: clock::now(),
+                ..self.record.clone()
+            };
+            let init = Change::InitCluster {
+                cluster,
+                node,
+                client,
+                settings: self.config.cluster,
+            };
             self.write(init).await?;
         }
         // The leader would do this a moment later, but a new cluster should have all features when it is ready.
@@ -167,12 +199,17 @@ impl JoinContext<'_> {
         if self.raft.read(|state| state.documents_secret.is_none()) {
             let mut secret = [0; 32];
             getrandom::fill(&mut secret).context("generate the secret of the documents")?;
-            self.write(Change::SetDocumentsSecret(DocumentsSecret(secret))).await?;
+            self.write(Change::SetDocumentsSecret(DocumentsSecret(secret)))
+                .await?;
         }
-        if self.raft.read(|state| state.level >= FeatureLevel::THIRD && state.logins.current.is_none()) {
+        if self
+            .raft
+            .read(|state| state.level >= FeatureLevel::THIRD && state.logins.current.is_none())
+        {
             let mut secret = [0; 32];
             getrandom::fill(&mut secret).context("generate the secret for logins to guests")?;
-            self.write(Change::RotateLogins(LoginSecret(secret))).await?;
+            self.write(Change::RotateLogins(LoginSecret(secret)))
+                .await?;
         }
         // Creates a token that never expires, in a file that only this user can read. Other nodes of the same user find
         // it by the cluster's id.
@@ -183,16 +220,29 @@ impl JoinContext<'_> {
             peers: vec![self.transport.address()],
             secret: Some(secret),
         })?;
-        self.data.set_membership(&Membership { node: self.config.id, cluster, removed: false })?;
+        self.data.set_membership(&Membership {
+            node: self.config.id,
+            cluster,
+            removed: false,
+        })?;
         Ok(cluster)
     }
 
     async fn write(&self, change: Change) -> Result<(), StartError> {
-        let command = Command { request: None, at: clock::now(), by: Actor::Node(self.config.id), change };
-        let outcome = self.raft.propose(&command).await.context("write the cluster's first commands")?;
-        outcome
-            .map(drop)
-            .map_err(|rejection| StartError::Failed(anyhow::Error::new(rejection).context("create the cluster")))
+        let command = Command {
+            request: None,
+            at: clock::now(),
+            by: Actor::Node(self.config.id),
+            change,
+        };
+        let outcome = self
+            .raft
+            .propose(&command)
+            .await
+            .context("write the cluster's first commands")?;
+        outcome.map(drop).map_err(|rejection| {
+            StartError::Failed(anyhow::Error::new(rejection).context("create the cluster"))
+        })
     }
 
     /// Asks the peers in turn until one admits or refuses this node.
@@ -202,18 +252,37 @@ impl JoinContext<'_> {
         let mut last_problem = String::new();
         loop {
             let mut problems = Vec::new();
-            for JoinTarget { peer, cluster, secret } in self.join_targets(ticket, &mut problems).await {
+            for JoinTarget {
+                peer,
+                cluster,
+                secret,
+            } in self.join_targets(ticket, &mut problems).await
+            {
                 if let (Some(relay), Some(secret)) = (&peer.relay_url, &secret) {
                     self.transport.show_pass(relay, &secret.hash()).await;
                 }
                 let incarnation = self.transport.incarnation();
                 let node = self.record.clone();
-                let request = JoinRequest { cluster, node, incarnation, secret, is_blank, is_rehearsal: false };
-                match join::send_request(self.transport, &peer, &request).await.map(|(answer, _)| answer) {
+                let request = JoinRequest {
+                    cluster,
+                    node,
+                    incarnation,
+                    secret,
+                    is_blank,
+                    is_rehearsal: false,
+                };
+                match join::send_request(self.transport, &peer, &request)
+                    .await
+                    .map(|(answer, _)| answer)
+                {
                     Ok(JoinAnswer::Admitted { cluster, members }) => {
                         learn_members(self.transport, self.config.id, &members);
                         keep_members(self.data, &members);
-                        self.data.set_membership(&Membership { node: self.config.id, cluster, removed: false })?;
+                        self.data.set_membership(&Membership {
+                            node: self.config.id,
+                            cluster,
+                            removed: false,
+                        })?;
                         tracing::info!(%cluster, members = members.len(), "joined the cluster");
                         return Ok(cluster);
                     }
@@ -228,7 +297,8 @@ impl JoinContext<'_> {
             let problem = problems.join("; ");
             if problem != last_problem {
                 tracing::warn!(problem, "cannot join the cluster yet; retrying");
-                self.signals.set_progress(&format!("waiting to join the cluster: {problem}"));
+                self.signals
+                    .set_progress(&format!("waiting to join the cluster: {problem}"));
                 last_problem = problem;
             }
             tokio::time::sleep(wait).await;
@@ -237,14 +307,21 @@ impl JoinContext<'_> {
     }
 
     /// Returns the nodes that can be asked for admission. Adds an entry to `problems` for each source without nodes.
-    async fn join_targets(&self, ticket: Option<&Ticket>, problems: &mut Vec<String>) -> Vec<JoinTarget> {
+    async fn join_targets(
+        &self,
+        ticket: Option<&Ticket>,
+        problems: &mut Vec<String>,
+    ) -> Vec<JoinTarget> {
         let before = known_peers(self.data.path());
         let mut known = before.clone();
         let results = join_targets::find(&self.config.peers, ticket, self.user, &mut known).await;
         if known != before
             && let Err(error) = self.data.write(BOOTSTRAP_FILE, &known)
         {
-            tracing::warn!(error = format!("{error:#}"), "failed to save the nodes behind the configured peers");
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to save the nodes behind the configured peers"
+            );
         }
         let mut targets = Vec::new();
         for result in results {
@@ -259,31 +336,41 @@ impl JoinContext<'_> {
 
 /// Returns the last known nodes behind the configured peers. Without the file, only the peers themselves can be asked.
 pub(super) fn known_peers(dir: &Path) -> Vec<KnownPeer> {
-    let known =
-        read_json(&dir.join(BOOTSTRAP_FILE), "the node writes it again when a peer answers").unwrap_or_else(|error| {
-            tracing::warn!(
-                error = format!("{error:#}"),
-                "failed to read the saved nodes behind the configured peers; continuing without them"
-            );
-            None
-        });
+    let known = read_json(
+        &dir.join(BOOTSTRAP_FILE),
+        "the node writes it again when a peer answers",
+    )
+    .unwrap_or_else(|error| {
+        tracing::warn!(
+            error = format!("{error:#}"),
+            "failed to read the saved nodes behind the configured peers; continuing without them"
+        );
+        None
+    });
     known.unwrap_or_default()
 }
 
 /// Returns the last known members, for use while the replica is outdated. The file may be lost or damaged: the replica
 /// and its members provide the list again.
 pub(super) fn known_members(dir: &Path) -> Vec<Member> {
-    let known = read_json(&dir.join(MEMBERS_FILE), "other members send the list again").unwrap_or_else(|error| {
-        tracing::warn!(error = format!("{error:#}"), "failed to read the saved members; continuing without them");
-        None
-    });
+    let known = read_json(&dir.join(MEMBERS_FILE), "other members send the list again")
+        .unwrap_or_else(|error| {
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to read the saved members; continuing without them"
+            );
+            None
+        });
     known.unwrap_or_default()
 }
 
 /// Saves the members for the next start.
 pub(super) fn keep_members(data: &DataDir, members: &[Member]) {
     if let Err(error) = data.write(MEMBERS_FILE, &members) {
-        tracing::warn!(error = format!("{error:#}"), "failed to save the members for the next start");
+        tracing::warn!(
+            error = format!("{error:#}"),
+            "failed to save the members for the next start"
+        );
     }
 }
 
@@ -292,7 +379,9 @@ fn learn_members(transport: &Transport, me: NodeId, members: &[Member]) {
     for member in members.iter().filter(|member| member.id != me) {
         transport.learn(&member.address);
     }
-    transport.access().add_members(members.iter().map(|member| member.address.endpoint));
+    transport
+        .access()
+        .add_members(members.iter().map(|member| member.address.endpoint));
 }
 
 /// Reason why a node no longer belongs to its cluster.
@@ -327,9 +416,18 @@ pub(super) async fn hello(
 ) -> Result<(), HelloError> {
     let incarnation = transport.incarnation();
     let (node, secret, is_blank, is_rehearsal) = (me.clone(), None, false, false);
-    let request = JoinRequest { cluster, node, incarnation, secret, is_blank, is_rehearsal };
-    let mut answers: FuturesUnordered<_> =
-        others.iter().map(|peer| join::send_request(transport, peer, &request)).collect();
+    let request = JoinRequest {
+        cluster,
+        node,
+        incarnation,
+        secret,
+        is_blank,
+        is_rehearsal,
+    };
+    let mut answers: FuturesUnordered<_> = others
+        .iter()
+        .map(|peer| join::send_request(transport, peer, &request))
+        .collect();
     // Each answer is handled when it arrives, so that an unreachable member does not delay the others.
     let listen = async {
         while let Some(answer) = answers.next().await {
@@ -363,13 +461,18 @@ pub(super) async fn hello(
                 // Members send this answer only to a rehearsal, which this request is not.
                 Ok((JoinAnswer::WouldAdmit, _)) => {}
                 Err(error) => {
-                    tracing::debug!(error = format!("{error:#}"), "a member did not answer a hello");
+                    tracing::debug!(
+                        error = format!("{error:#}"),
+                        "a member did not answer a hello"
+                    );
                 }
             }
         }
         Ok(())
     };
-    tokio::time::timeout(HELLO_TIMEOUT, listen).await.unwrap_or(Ok(()))
+    tokio::time::timeout(HELLO_TIMEOUT, listen)
+        .await
+        .unwrap_or(Ok(()))
 }
 
 #[cfg(test)]
@@ -390,11 +493,24 @@ mod tests {
         // The state names only the caller.
         let me = record(NodeId(2), caller.id());
         let cluster = testing::create_cluster(&raft, me.clone()).await;
-        member.serve(vec![(Protocol::Join, join::handler(raft.clone(), member.clone(), Arc::default()))]);
+        member.serve(vec![(
+            Protocol::Join,
+            join::handler(raft.clone(), member.clone(), Arc::default()),
+        )]);
 
         for is_lost in [false, true] {
             let (begin, others) = (watch::channel(None).0, [member.address()]);
-            hello(&caller, raft.generation(), &me, cluster, &others, &begin, is_lost).await.unwrap();
+            hello(
+                &caller,
+                raft.generation(),
+                &me,
+                cluster,
+                &others,
+                &begin,
+                is_lost,
+            )
+            .await
+            .unwrap();
             assert!(begin.borrow().is_some(), "no positive answer arrived");
             assert_eq!(caller.access().is_member(&caller.id()), is_lost);
         }

@@ -68,8 +68,12 @@ pub struct JoinPlan {
 /// # Errors
 /// Fails when a file of the node cannot be read, or no socket can be opened.
 pub async fn explain_join(config: &NodeConfig, user: &UserState) -> anyhow::Result<JoinPlan> {
-    let ticket: Option<Ticket> =
-        config.join.as_ref().map(|text| text.parse()).transpose().context("read the ticket")?;
+    let ticket: Option<Ticket> = config
+        .join
+        .as_ref()
+        .map(|text| text.parse())
+        .transpose()
+        .context("read the ticket")?;
     let membership = data_dir::membership_of(&config.data_dir)?;
     let mut known = enter::known_peers(&config.data_dir);
 
@@ -79,26 +83,51 @@ pub async fn explain_join(config: &NodeConfig, user: &UserState) -> anyhow::Resu
     if let Some(membership) = &membership {
         let members = enter::known_members(&config.data_dir).into_iter();
         let others = members.filter(|member| member.id != membership.node);
-        let target = |member: Member| JoinTarget { peer: member.address, cluster: membership.cluster, secret: None };
-        results.push(SourceResult { source: MEMBERS_FILE.to_owned(), found: Ok(others.map(target).collect()) });
+        let target = |member: Member| JoinTarget {
+            peer: member.address,
+            cluster: membership.cluster,
+            secret: None,
+        };
+        results.push(SourceResult {
+            source: MEMBERS_FILE.to_owned(),
+            found: Ok(others.map(target).collect()),
+        });
     }
     results.extend(join_targets::find(&config.peers, ticket.as_ref(), user, &mut known).await);
-    let dry_run = DryRun { transport: &transport, config, is_member: membership.is_some() };
-    let mut plan = JoinPlan { member_of: membership.map(|known| known.cluster), findings: vec![], asked: vec![] };
+    let dry_run = DryRun {
+        transport: &transport,
+        config,
+        is_member: membership.is_some(),
+    };
+    let mut plan = JoinPlan {
+        member_of: membership.map(|known| known.cluster),
+        findings: vec![],
+        asked: vec![],
+    };
     for result in results {
         let by = result.source;
         match result.found {
             Err(error) => {
                 let problem = Some(format!("{error:#}"));
-                plan.findings.push(Finding { by, endpoint_id: None, addresses: vec![], problem });
+                plan.findings.push(Finding {
+                    by,
+                    endpoint_id: None,
+                    addresses: vec![],
+                    problem,
+                });
             }
             Ok(targets) => {
                 // A node that several sources name is asked only once.
-                let (known, new): (Vec<_>, Vec<_>) = targets.into_iter().partition(|target| plan.has_asked(target));
-                let repeated =
-                    known.into_iter().map(|target| finding(&by, target.peer.endpoint, target.peer.addresses));
+                let (known, new): (Vec<_>, Vec<_>) = targets
+                    .into_iter()
+                    .partition(|target| plan.has_asked(target));
+                let repeated = known
+                    .into_iter()
+                    .map(|target| finding(&by, target.peer.endpoint, target.peer.addresses));
                 plan.findings.extend(repeated);
-                for (findings, asked) in join_all(new.iter().map(|target| dry_run.ask(&by, target))).await {
+                for (findings, asked) in
+                    join_all(new.iter().map(|target| dry_run.ask(&by, target))).await
+                {
                     plan.findings.extend(findings);
                     plan.asked.push(asked);
                 }
@@ -115,8 +144,12 @@ pub(super) async fn open_transport(config: &NodeConfig) -> anyhow::Result<Transp
     bind.iter_mut().for_each(|address| address.set_port(0));
     // A new key, because the node itself may be running with its own.
     let key = SecretKey::generate();
-    let transport =
-        Transport::open(TransportConfig { key, bind, uses_relays: config.relay.mode != RelayMode::Off }).await?;
+    let transport = Transport::open(TransportConfig {
+        key,
+        bind,
+        uses_relays: config.relay.mode != RelayMode::Off,
+    })
+    .await?;
     join_targets::start_discovery(&transport, config, false)?;
     Ok(transport)
 }
@@ -127,16 +160,29 @@ pub(super) async fn rehearse(
     config: &NodeConfig,
     target: &JoinTarget,
 ) -> anyhow::Result<JoinAnswer> {
-    DryRun { transport, config, is_member: false }.answer(target).await
+    DryRun {
+        transport,
+        config,
+        is_member: false,
+    }
+    .answer(target)
+    .await
 }
 
 fn finding(by: &str, key: EndpointId, addresses: Vec<SocketAddr>) -> Finding {
-    Finding { by: by.to_owned(), endpoint_id: Some(key), addresses, problem: None }
+    Finding {
+        by: by.to_owned(),
+        endpoint_id: Some(key),
+        addresses,
+        problem: None,
+    }
 }
 
 impl JoinPlan {
     fn has_asked(&self, target: &JoinTarget) -> bool {
-        self.asked.iter().any(|asked| (asked.endpoint_id, asked.cluster_id) == (target.peer.endpoint, target.cluster))
+        self.asked.iter().any(|asked| {
+            (asked.endpoint_id, asked.cluster_id) == (target.peer.endpoint, target.cluster)
+        })
     }
 }
 
@@ -155,20 +201,43 @@ impl DryRun<'_> {
             let answer = self.answer(target).await;
             (answer, begun.elapsed())
         };
-        let (looked_up, (answer, took)) = tokio::join!(self.transport.looked_up(key, LOOK_UP_TIMEOUT), answering);
-        findings.extend(looked_up.into_iter().map(|(by, addresses)| finding(by, key, addresses)));
+        let (looked_up, (answer, took)) =
+            tokio::join!(self.transport.looked_up(key, LOOK_UP_TIMEOUT), answering);
+        findings.extend(
+            looked_up
+                .into_iter()
+                .map(|(by, addresses)| finding(by, key, addresses)),
+        );
         let (is_willing, answer, refusal) = match answer {
             Ok(JoinAnswer::WouldAdmit) => (true, "would let this node in".to_owned(), None),
             Ok(JoinAnswer::Admitted { .. }) => (true, "answers".to_owned(), None),
-            Ok(JoinAnswer::Refused(refusal)) => {
-                (false, format!("would not let this node in: {refusal}"), Some(refusal))
+            Ok(JoinAnswer::Refused(refusal)) => (
+                false,
+                format!("would not let this node in: {refusal}"),
+                Some(refusal),
+            ),
+            Ok(JoinAnswer::TryLater(reason)) => {
+                (false, format!("cannot decide now: {reason}"), None)
             }
-            Ok(JoinAnswer::TryLater(reason)) => (false, format!("cannot decide now: {reason}"), None),
-            Ok(JoinAnswer::InUse) => (false, "another process answers to this node's key".to_owned(), None),
+            Ok(JoinAnswer::InUse) => (
+                false,
+                "another process answers to this node's key".to_owned(),
+                None,
+            ),
             Err(error) => (false, format!("{error:#}"), None),
         };
         let took_ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
-        (findings, Asked { endpoint_id: key, cluster_id: target.cluster, took_ms, is_willing, answer, refusal })
+        (
+            findings,
+            Asked {
+                endpoint_id: key,
+                cluster_id: target.cluster,
+                took_ms,
+                is_willing,
+                answer,
+                refusal,
+            },
+        )
     }
 
     async fn answer(&self, target: &JoinTarget) -> anyhow::Result<JoinAnswer> {
@@ -176,9 +245,15 @@ impl DryRun<'_> {
             // A real node would use its own key, which may be in use now. So this only checks that the member accepts a
             // connection.
             self.transport.learn(&target.peer);
-            let connection = self.transport.connect(target.peer.endpoint, Protocol::Join).await?;
+            let connection = self
+                .transport
+                .connect(target.peer.endpoint, Protocol::Join)
+                .await?;
             connection.close(0u32.into(), b"done");
-            return Ok(JoinAnswer::Admitted { cluster: target.cluster, members: vec![] });
+            return Ok(JoinAnswer::Admitted {
+                cluster: target.cluster,
+                members: vec![],
+            });
         }
         let request = JoinRequest {
             cluster: target.cluster,
@@ -191,7 +266,9 @@ impl DryRun<'_> {
         if let (Some(relay), Some(secret)) = (&target.peer.relay_url, &target.secret) {
             self.transport.show_pass(relay, &secret.hash()).await;
         }
-        Ok(join::send_request(self.transport, &target.peer, &request).await?.0)
+        Ok(join::send_request(self.transport, &target.peer, &request)
+            .await?
+            .0)
     }
 
     /// Returns the node's record, with the fields that matter for admission.

@@ -22,7 +22,11 @@ pub(super) fn start_from(begin: &watch::Sender<Option<Instant>>, at: Instant) {
 /// Waits until guests may start. The members first check whether another process uses the key of a returning node, and
 /// therefore runs its guests.
 pub(super) async fn may_start(mut begin: watch::Receiver<Option<Instant>>) {
-    let at = begin.wait_for(Option::is_some).await.ok().and_then(|at| *at);
+    let at = begin
+        .wait_for(Option::is_some)
+        .await
+        .ok()
+        .and_then(|at| *at);
     match at {
         Some(at) => tokio::time::sleep_until(at.into()).await,
         // The node is shutting down.
@@ -37,8 +41,16 @@ pub(super) async fn kill_guests(driver: &Arc<dyn Driver>) {
         let driver = driver.clone();
         let ended = tokio::task::spawn_blocking(move || -> anyhow::Result<()> {
             // This includes guests that an earlier process was launching.
-            for vm in driver.list()?.into_iter().filter(|vm| !matches!(vm.state, VmState::Exited { .. })) {
-                tracing::warn!(vm = vm.vm, name = vm.name, "killing a guest, because this node is no longer a member");
+            for vm in driver
+                .list()?
+                .into_iter()
+                .filter(|vm| !matches!(vm.state, VmState::Exited { .. }))
+            {
+                tracing::warn!(
+                    vm = vm.vm,
+                    name = vm.name,
+                    "killing a guest, because this node is no longer a member"
+                );
                 driver.kill(&vm.vm)?;
             }
             Ok(())
@@ -46,11 +58,16 @@ pub(super) async fn kill_guests(driver: &Arc<dyn Driver>) {
         match ended.await {
             Ok(Ok(())) => return,
             Ok(Err(error)) => {
-                tracing::error!(error = format!("{error:#}"), "failed to kill a guest; retrying")
+                tracing::error!(
+                    error = format!("{error:#}"),
+                    "failed to kill a guest; retrying"
+                )
             }
             Err(error) => tracing::error!(%error, "failed to kill a guest; retrying"),
         }
         tokio::time::sleep(KILL_RETRY_WAIT).await;
     }
-    tracing::error!("guests may still run on this host, which is no longer a member: kill their QEMU processes");
+    tracing::error!(
+        "guests may still run on this host, which is no longer a member: kill their QEMU processes"
+    );
 }

@@ -32,7 +32,9 @@ impl Hellos {
         may_be_behind_nat: impl FnOnce() -> bool,
         silent: BTreeSet<NodeId>,
     ) -> Option<BTreeSet<NodeId>> {
-        let is_past = |last: Option<Instant>, wait: Duration| last.is_none_or(|last| now.duration_since(last) >= wait);
+        let is_past = |last: Option<Instant>, wait: Duration| {
+            last.is_none_or(|last| now.duration_since(last) >= wait)
+        };
         let is_for_all = match self.last_to_all {
             None => true,
             last if is_urgent => is_past(last, URGENT_EVERY),
@@ -59,12 +61,29 @@ mod tests {
         let (begin, silent) = (Instant::now(), BTreeSet::from([NodeId(3)]));
         let mut hellos = Hellos::default();
         let mut due = |second: u64, is_urgent: bool| {
-            let recipients = hellos.due(begin + Duration::from_secs(second), is_urgent, || true, silent.clone());
+            let recipients = hellos.due(
+                begin + Duration::from_secs(second),
+                is_urgent,
+                || true,
+                silent.clone(),
+            );
             recipients.map(|recipients| (second, recipients.is_empty()))
         };
         let sent: Vec<(u64, bool)> = (0..=30).filter_map(|second| due(second, false)).collect();
-        let to_all_at_30 = [(0, true), (5, false), (10, false), (15, false), (20, false), (25, false), (30, true)];
+        let to_all_at_30 = [
+            (0, true),
+            (5, false),
+            (10, false),
+            (15, false),
+            (20, false),
+            (25, false),
+            (30, true),
+        ];
         assert_eq!(sent, to_all_at_30);
-        assert_eq!(due(31, true), Some((31, true)), "its own addresses have changed");
+        assert_eq!(
+            due(31, true),
+            Some((31, true)),
+            "its own addresses have changed"
+        );
     }
 }

@@ -11,18 +11,34 @@ const RETRY_WAITS: (Duration, Duration) = (Duration::from_secs(1), Duration::fro
 
 /// Reports the name once after the node's start, if the cluster does not have it. Never returns.
 pub(super) async fn report(raft: Raft, node: NodeId) {
-    let name = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
+    let name = nix::unistd::gethostname()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .into_owned();
     let mut applied = raft.watch();
     applied.notice();
-    while !raft.read(|state| state.level >= FeatureLevel::THIRD && state.nodes.contains_key(&node)) {
+    while !raft.read(|state| state.level >= FeatureLevel::THIRD && state.nodes.contains_key(&node))
+    {
         applied.changed().await;
         applied.notice();
     }
 
     let mut failures = 0;
     while raft.read(|state| state.host_names.get(&node) != Some(&name)) {
-        let change = Change::ReportHostName { node, name: name.clone() };
-        if raft.propose(&Command { request: None, at: clock::now(), by: Actor::Node(node), change }).await.is_ok() {
+        let change = Change::ReportHostName {
+            node,
+            name: name.clone(),
+        };
+        if raft
+            .propose(&Command {
+                request: None,
+                at: clock::now(),
+                by: Actor::Node(node),
+                change,
+            })
+            .await
+            .is_ok()
+        {
             break;
         }
         failures += 1;

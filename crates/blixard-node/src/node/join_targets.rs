@@ -41,7 +41,10 @@ pub(super) struct KnownPeer {
 pub(super) async fn resolve(peer: &str) -> anyhow::Result<(ClusterId, Vec<PeerAddress>)> {
     let target: Target = peer.parse()?;
     let (nodes, cluster) = target.resolve(&[]).await?;
-    Ok((cluster.context("the answer does not name the cluster")?, nodes))
+    Ok((
+        cluster.context("the answer does not name the cluster")?,
+        nodes,
+    ))
 }
 
 /// Returns the results of all sources, in order. Entries of `peers` that answer update `known`; for the others, `known`
@@ -59,16 +62,26 @@ pub(super) async fn find(
             cluster: ticket.cluster,
             secret: ticket.secret.clone(),
         };
-        results
-            .push(SourceResult { source: "ticket".to_owned(), found: Ok(ticket.peers.iter().map(target).collect()) });
+        results.push(SourceResult {
+            source: "ticket".to_owned(),
+            found: Ok(ticket.peers.iter().map(target).collect()),
+        });
     }
     let targets = |known: &KnownPeer| {
         // The secret comes from the given ticket if that is for this cluster. Otherwise it comes from this user's own
         // ticket, which exists if one of the user's nodes created the cluster.
-        let given = ticket.filter(|ticket| ticket.cluster == known.cluster).and_then(|ticket| ticket.secret.clone());
-        let secret = given.or_else(|| user.local_ticket(known.cluster).and_then(|ticket| ticket.secret));
-        let target =
-            |peer: &PeerAddress| JoinTarget { peer: peer.clone(), cluster: known.cluster, secret: secret.clone() };
+        let given = ticket
+            .filter(|ticket| ticket.cluster == known.cluster)
+            .and_then(|ticket| ticket.secret.clone());
+        let secret = given.or_else(|| {
+            user.local_ticket(known.cluster)
+                .and_then(|ticket| ticket.secret)
+        });
+        let target = |peer: &PeerAddress| JoinTarget {
+            peer: peer.clone(),
+            cluster: known.cluster,
+            secret: secret.clone(),
+        };
         known.nodes.iter().map(target).collect()
     };
     // All entries are resolved in parallel, because some of them may be down.
@@ -76,7 +89,11 @@ pub(super) async fn find(
     for (peer, answer) in peers.iter().zip(resolved) {
         let found = match answer {
             Ok((cluster, nodes)) => {
-                let fresh = KnownPeer { peer: peer.clone(), cluster, nodes };
+                let fresh = KnownPeer {
+                    peer: peer.clone(),
+                    cluster,
+                    nodes,
+                };
                 let targets = targets(&fresh);
                 known.retain(|known| known.peer != *peer);
                 known.push(fresh);
@@ -85,9 +102,15 @@ pub(super) async fn find(
             Err(error) => Err(error),
         };
         let has_failed = found.is_err();
-        results.push(SourceResult { source: peer.clone(), found });
+        results.push(SourceResult {
+            source: peer.clone(),
+            found,
+        });
         if let Some(known) = known.iter().find(|known| has_failed && known.peer == *peer) {
-            results.push(SourceResult { source: format!("{peer}, as it was before"), found: Ok(targets(known)) });
+            results.push(SourceResult {
+                source: format!("{peer}, as it was before"),
+                found: Ok(targets(known)),
+            });
         }
     }
     results
@@ -95,7 +118,11 @@ pub(super) async fn find(
 
 /// Enables the configured discovery services for an endpoint. Only a node announces itself; a tool that searches does
 /// not.
-pub(super) fn start_discovery(transport: &Transport, config: &NodeConfig, is_node: bool) -> anyhow::Result<()> {
+pub(super) fn start_discovery(
+    transport: &Transport,
+    config: &NodeConfig,
+    is_node: bool,
+) -> anyhow::Result<()> {
     if config.p2p_enabled && config.enable_mdns_discovery {
         transport.meet_neighbours()?;
     }

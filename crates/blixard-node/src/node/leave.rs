@@ -48,10 +48,23 @@ pub(super) async fn leave(
 }
 
 async fn record_removal(me: &ThisNode, data: &Arc<DataDir>) {
-    let (writing, removed) = (data.clone(), Membership { node: me.record.id, cluster: me.cluster, removed: true });
+    let (writing, removed) = (
+        data.clone(),
+        Membership {
+            node: me.record.id,
+            cluster: me.cluster,
+            removed: true,
+        },
+    );
     let written = tasks::blocking(move || writing.set_membership(&removed)).await;
-    if let Err(error) = written.map_err(anyhow::Error::from).and_then(|written| written) {
-        tracing::warn!(error = format!("{error:#}"), "failed to record the removal in the data directory");
+    if let Err(error) = written
+        .map_err(anyhow::Error::from)
+        .and_then(|written| written)
+    {
+        tracing::warn!(
+            error = format!("{error:#}"),
+            "failed to record the removal in the data directory"
+        );
     }
 }
 
@@ -67,7 +80,11 @@ async fn wait_for_group(me: &ThisNode) {
             // There is no leader for a moment while the leadership changes, and the next leader may need this vote.
             match view.leader {
                 Some(_) => leaderless = None,
-                None if leaderless.get_or_insert_with(Instant::now).elapsed() >= LEAVE_LEADERLESS_TIMEOUT => return,
+                None if leaderless.get_or_insert_with(Instant::now).elapsed()
+                    >= LEAVE_LEADERLESS_TIMEOUT =>
+                {
+                    return;
+                }
                 None => {}
             }
             let _ = tokio::time::timeout(LEAVE_POLL, me.raft.group_changed()).await;
@@ -95,11 +112,22 @@ mod tests {
         // The only voter of a group stays in it, so the wait for the group takes the whole time.
         let raft = testing::single_leader(&node.dir.join("raft"), &transport).await;
         let agent = agent(&node, raft.clone());
-        let me = ThisNode { record: record(id, transport.id()), cluster, transport, raft };
+        let me = ThisNode {
+            record: record(id, transport.id()),
+            cluster,
+            transport,
+            raft,
+        };
         let data = Arc::new(DataDir::open(&node.dir.join("data")).unwrap());
         let driver: Arc<dyn Driver> = Arc::new(FakeDriver::new(&node.dir.join("guests")).unwrap());
         driver.start(&small_launch()).unwrap();
-        let is_running = || driver.list().unwrap().iter().any(|vm| matches!(vm.state, VmState::Running(_)));
+        let is_running = || {
+            driver
+                .list()
+                .unwrap()
+                .iter()
+                .any(|vm| matches!(vm.state, VmState::Running(_)))
+        };
         assert!(is_running());
 
         let begun = Instant::now();
@@ -112,6 +140,9 @@ mod tests {
             () = leave(&me, &data, RemovalReason::Removed, &agent, &driver) => {}
             () = guest_ends => {}
         }
-        assert!(begun.elapsed() < LEAVE_TIMEOUT, "the guest ran until the end of the wait for the group");
+        assert!(
+            begun.elapsed() < LEAVE_TIMEOUT,
+            "the guest ran until the end of the wait for the group"
+        );
     }
 }

@@ -55,7 +55,10 @@ pub(super) async fn keep_membership(
         }
 
         let mut applied = task.me.raft.watch();
-        if tokio::time::timeout(tasks::until_next_second(), applied.changed()).await.is_ok() {
+        if tokio::time::timeout(tasks::until_next_second(), applied.changed())
+            .await
+            .is_ok()
+        {
             tasks::pause(BATCH_TIME, task.me.raft.read(|state| state.nodes.len())).await;
         }
     }
@@ -96,7 +99,9 @@ impl MembershipTask {
                 // This can wait long for the leader, so tools on this host get the new addresses first.
                 self.report_changes(&known).await;
             }
-            None if self.was_member => return ControlFlow::Break(self.leave_cluster(RemovalReason::Removed).await),
+            None if self.was_member => {
+                return ControlFlow::Break(self.leave_cluster(RemovalReason::Removed).await);
+            }
             None => {}
         }
 
@@ -129,30 +134,52 @@ impl MembershipTask {
 
         let (data, writing) = (self.data.clone(), fresh.clone());
         let written = tasks::blocking(move || writing.write(data.path())).await;
-        match written.map_err(anyhow::Error::from).and_then(|written| written) {
+        match written
+            .map_err(anyhow::Error::from)
+            .and_then(|written| written)
+        {
             Ok(()) => self.written_registry = Some(fresh),
-            Err(error) => tracing::warn!(error = format!("{error:#}"), "failed to update the registry file"),
+            Err(error) => tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to update the registry file"
+            ),
         }
     }
 
     /// Proposes this node's current record if the replica has another one.
     async fn report_changes(&self, known: &NodeRecord) {
-        let current = NodeRecord { joined_at: known.joined_at, ..self.me.current() };
+        let current = NodeRecord {
+            joined_at: known.joined_at,
+            ..self.me.current()
+        };
         if current == *known || !*self.signals.contact.borrow() {
             return;
         }
 
         let by = Actor::Node(self.me.record.id);
-        let command = Command { request: None, at: clock::now(), by, change: Change::UpdateNode(current) };
+        let command = Command {
+            request: None,
+            at: clock::now(),
+            by,
+            change: Change::UpdateNode(current),
+        };
         match self.me.raft.propose(&command).await {
             Ok(Ok(_)) => tracing::info!("reported changes of this node"),
-            Ok(Err(rejection)) => tracing::warn!(%rejection, "the cluster rejected this node's record"),
-            Err(error) => tracing::debug!(%error, "failed to report changes of this node; retrying"),
+            Ok(Err(rejection)) => {
+                tracing::warn!(%rejection, "the cluster rejected this node's record")
+            }
+            Err(error) => {
+                tracing::debug!(%error, "failed to report changes of this node; retrying")
+            }
         }
     }
 
     /// Returns the recipients of a hello, if one is due now.
-    async fn due_hello_targets(&mut self, view: &GroupView, is_lost: bool) -> Option<Vec<PeerAddress>> {
+    async fn due_hello_targets(
+        &mut self,
+        view: &GroupView,
+        is_lost: bool,
+    ) -> Option<Vec<PeerAddress>> {
         if !is_lost {
             self.saved_members.clear();
         }
@@ -164,14 +191,25 @@ impl MembershipTask {
         }
 
         // Silent members may not be down: they may have continued without this leader and its followers.
-        let silent = if is_lost { BTreeSet::new() } else { silent_members(view) };
+        let silent = if is_lost {
+            BTreeSet::new()
+        } else {
+            silent_members(view)
+        };
         let is_urgent = is_lost || has_moved || self.signals.departure.is_awaited();
-        let silent = self.hellos.due(Instant::now(), is_urgent, || transport.may_be_behind_nat(), silent)?;
+        let silent = self.hellos.due(
+            Instant::now(),
+            is_urgent,
+            || transport.may_be_behind_nat(),
+            silent,
+        )?;
         if silent.is_empty() {
             self.announced_addresses = addresses;
         }
 
-        let targets = self.me.hello_targets(self.hello_round, &self.saved_members, &silent);
+        let targets = self
+            .me
+            .hello_targets(self.hello_round, &self.saved_members, &silent);
         self.hello_round += 1;
         Some(targets)
     }
@@ -180,7 +218,16 @@ impl MembershipTask {
     async fn send_hello(&self, targets: &[PeerAddress], is_lost: bool) -> ControlFlow<Ended> {
         let (me, begin) = (&self.me, &self.signals.begin);
         let (generation, current) = (me.raft.generation(), me.current());
-        let result = enter::hello(&me.transport, generation, &current, me.cluster, targets, begin, is_lost).await;
+        let result = enter::hello(
+            &me.transport,
+            generation,
+            &current,
+            me.cluster,
+            targets,
+            begin,
+            is_lost,
+        )
+        .await;
         if result == Err(HelloError::InUse) {
             return ControlFlow::Break(self.yield_to_other_process().await);
         }
@@ -195,7 +242,11 @@ impl MembershipTask {
 
     /// Ends the guests, because another process with this node's key runs them.
     async fn yield_to_other_process(&self) -> Ended {
-        let has_begun = self.signals.begin.borrow().is_some_and(|at| at <= Instant::now());
+        let has_begun = self
+            .signals
+            .begin
+            .borrow()
+            .is_some_and(|at| at <= Instant::now());
         release_vms(&self.agent, &self.driver, has_begun).await;
         Ended::Failed(format!(
             "another process with this node's key is connected to the cluster: one of the two runs from a copy of the \
@@ -215,7 +266,10 @@ impl MembershipTask {
 
 /// Returns the members that have not answered the leader for a while.
 fn silent_members(view: &GroupView) -> BTreeSet<NodeId> {
-    let silent = view.silent_ms.iter().filter(|(_, ms)| ms.is_none_or(|ms| ms > SILENT_AFTER_MS));
+    let silent = view
+        .silent_ms
+        .iter()
+        .filter(|(_, ms)| ms.is_none_or(|ms| ms > SILENT_AFTER_MS));
     silent.map(|(node, _)| *node).collect()
 }
 
@@ -237,14 +291,34 @@ mod tests {
     use blixard_transport::{Protocol, Transport};
 
     /// Starts a group with one voter, whose state has these two members. The second one founds the cluster.
-    async fn cluster_of(dir: &std::path::Path, transport: &Transport, members: [NodeRecord; 2]) -> (Raft, ClusterId) {
+    async fn cluster_of(
+        dir: &std::path::Path,
+        transport: &Transport,
+        members: [NodeRecord; 2],
+    ) -> (Raft, ClusterId) {
         let [node, founder] = members;
         let raft = testing::single_leader(dir, transport).await;
         let cluster = testing::create_cluster(&raft, founder).await;
         let (id, secret_hash) = (TokenId([1; 8]), SecretHash([1; 32]));
-        let token = Token { id, secret_hash, uses_left: None, expires_at: None, revoked: false, created_at: UnixMs(0) };
-        for change in [Change::CreateToken(token), Change::AdmitNode { node, token: Some((id, secret_hash)) }] {
-            raft.propose(&testing::command(change)).await.unwrap().unwrap();
+        let token = Token {
+            id,
+            secret_hash,
+            uses_left: None,
+            expires_at: None,
+            revoked: false,
+            created_at: UnixMs(0),
+        };
+        for change in [
+            Change::CreateToken(token),
+            Change::AdmitNode {
+                node,
+                token: Some((id, secret_hash)),
+            },
+        ] {
+            raft.propose(&testing::command(change))
+                .await
+                .unwrap()
+                .unwrap();
         }
         (raft, cluster)
     }
@@ -254,24 +328,57 @@ mod tests {
         let (node, member) = (TestNode::start().await, testing::transport().await);
         let transport = node.transport.clone();
         let (id, own) = (NodeId(3), transport.address());
-        let mine = NodeRecord { addresses: own.addresses, ..record(id, transport.id()) };
-        let theirs = NodeRecord { addresses: member.address().addresses, ..record(testing::NODE, member.id()) };
+        let mine = NodeRecord {
+            addresses: own.addresses,
+            ..record(id, transport.id())
+        };
+        let theirs = NodeRecord {
+            addresses: member.address().addresses,
+            ..record(testing::NODE, member.id())
+        };
         // Two separate groups, so that this node's replica never learns of the removal.
-        let (raft, cluster) = cluster_of(&node.dir.join("mine"), &transport, [mine.clone(), theirs.clone()]).await;
-        let (others, _) = cluster_of(&node.dir.join("theirs"), &member, [mine.clone(), theirs]).await;
-        member.serve(vec![(Protocol::Join, join::handler(others.clone(), member.clone(), Arc::default()))]);
+        let (raft, cluster) = cluster_of(
+            &node.dir.join("mine"),
+            &transport,
+            [mine.clone(), theirs.clone()],
+        )
+        .await;
+        let (others, _) =
+            cluster_of(&node.dir.join("theirs"), &member, [mine.clone(), theirs]).await;
+        member.serve(vec![(
+            Protocol::Join,
+            join::handler(others.clone(), member.clone(), Arc::default()),
+        )]);
         let data = Arc::new(DataDir::open(&node.dir.join("data")).unwrap());
         let driver: Arc<dyn Driver> = Arc::new(FakeDriver::new(&node.dir.join("vms")).unwrap());
         let (signals, agent) = (Signals::new(), agent(&node, raft.clone()));
         signals.contact.send_replace(true);
-        let me = ThisNode { record: mine, cluster, transport, raft };
+        let me = ThisNode {
+            record: mine,
+            cluster,
+            transport,
+            raft,
+        };
         let keeping = tokio::spawn(keep_membership(me, data, agent, driver, signals.clone()));
         // The hello at the start is accepted.
-        signals.begin.subscribe().wait_for(Option::is_some).await.unwrap();
+        signals
+            .begin
+            .subscribe()
+            .wait_for(Option::is_some)
+            .await
+            .unwrap();
 
-        others.propose(&testing::command(Change::RemoveNode { node: id, force: true })).await.unwrap().unwrap();
+        others
+            .propose(&testing::command(Change::RemoveNode {
+                node: id,
+                force: true,
+            }))
+            .await
+            .unwrap()
+            .unwrap();
         // The next regular hello is due after 30 s at the earliest.
-        let confirmed = tokio::time::timeout(Duration::from_secs(20), signals.departure.confirmed()).await;
+        let confirmed =
+            tokio::time::timeout(Duration::from_secs(20), signals.departure.confirmed()).await;
         confirmed.expect("the node does not ask the members");
         keeping.abort();
         member.close().await;
@@ -285,7 +392,12 @@ mod tests {
         let (raft, is_over) = testing::panicking_leader(&dir.path().join("raft"), &transport).await;
         let (id, cluster) = (testing::NODE, ClusterId([1; 32]));
         let record = record(id, transport.id());
-        let me = ThisNode { record, cluster, transport: transport.clone(), raft: raft.clone() };
+        let me = ThisNode {
+            record,
+            cluster,
+            transport: transport.clone(),
+            raft: raft.clone(),
+        };
         let data = Arc::new(DataDir::open(&dir.path().join("data")).unwrap());
         let driver: Arc<dyn Driver> = Arc::new(FakeDriver::new(&dir.path().join("vms")).unwrap());
         let signals = Signals::new();
@@ -294,10 +406,23 @@ mod tests {
         let keeping = tokio::spawn(keep_membership(me, data, agent, driver, signals.clone()));
 
         is_over.store(true, Ordering::Relaxed);
-        let change = Change::RemoveNode { node: NodeId(9), force: false };
-        let command = Command { request: None, at: clock::now(), by: Actor::Node(id), change };
-        let answer = tokio::time::timeout(Duration::from_secs(60), raft.propose(&command)).await.unwrap();
-        assert!(matches!(answer, Err(ConsensusError::Stopped { .. })), "{answer:?}");
+        let change = Change::RemoveNode {
+            node: NodeId(9),
+            force: false,
+        };
+        let command = Command {
+            request: None,
+            at: clock::now(),
+            by: Actor::Node(id),
+            change,
+        };
+        let answer = tokio::time::timeout(Duration::from_secs(60), raft.propose(&command))
+            .await
+            .unwrap();
+        assert!(
+            matches!(answer, Err(ConsensusError::Stopped { .. })),
+            "{answer:?}"
+        );
         let end = tokio::time::timeout(Duration::from_secs(60), signals.ended()).await;
         match end.expect("the node continues without consensus") {
             Ended::Failed(why) => assert!(why.contains("consensus has stopped"), "{why}"),

@@ -29,18 +29,28 @@ pub async fn choose_node_id(config: &NodeConfig, user: &UserState) -> anyhow::Re
     if let Some(membership) = data_dir::membership_of(&config.data_dir)? {
         return Ok(membership.node);
     }
-    let ticket: Option<Ticket> =
-        config.join.as_ref().map(|text| text.parse()).transpose().context("read the ticket")?;
+    let ticket: Option<Ticket> = config
+        .join
+        .as_ref()
+        .map(|text| text.parse())
+        .transpose()
+        .context("read the ticket")?;
     if ticket.is_none() && config.peers.is_empty() {
         return Ok(NodeId(1));
     }
     let transport = explain::open_transport(config).await?;
-    let (mut known, mut failures, mut last_problem) = (enter::known_peers(&config.data_dir), 0, String::new());
+    let (mut known, mut failures, mut last_problem) =
+        (enter::known_peers(&config.data_dir), 0, String::new());
     loop {
         let mut problems = Vec::new();
         for result in join_targets::find(&config.peers, ticket.as_ref(), user, &mut known).await {
-            for target in result.found.map_err(|error| problems.push(format!("{error:#}"))).unwrap_or_default() {
-                match free_number(async |id| is_taken(&transport, config, &target, id).await).await {
+            for target in result
+                .found
+                .map_err(|error| problems.push(format!("{error:#}")))
+                .unwrap_or_default()
+            {
+                match free_number(async |id| is_taken(&transport, config, &target, id).await).await
+                {
                     Ok(id) => {
                         transport.close().await;
                         return Ok(NodeId(id));
@@ -51,7 +61,10 @@ pub async fn choose_node_id(config: &NodeConfig, user: &UserState) -> anyhow::Re
         }
         let problem = problems.join("; ");
         if problem != last_problem {
-            tracing::warn!(problem, "cannot ask the cluster for a free node number yet; retrying");
+            tracing::warn!(
+                problem,
+                "cannot ask the cluster for a free node number yet; retrying"
+            );
             last_problem = problem;
         }
         failures += 1;
@@ -59,11 +72,28 @@ pub async fn choose_node_id(config: &NodeConfig, user: &UserState) -> anyhow::Re
     }
 }
 
-async fn is_taken(transport: &Transport, config: &NodeConfig, target: &JoinTarget, id: u64) -> anyhow::Result<bool> {
-    match explain::rehearse(transport, &NodeConfig { id: NodeId(id), ..config.clone() }, target).await? {
+async fn is_taken(
+    transport: &Transport,
+    config: &NodeConfig,
+    target: &JoinTarget,
+    id: u64,
+) -> anyhow::Result<bool> {
+    match explain::rehearse(
+        transport,
+        &NodeConfig {
+            id: NodeId(id),
+            ..config.clone()
+        },
+        target,
+    )
+    .await?
+    {
         JoinAnswer::TryLater(reason) => anyhow::bail!(reason),
         // Any other refusal holds for all numbers, and the real attempt reports it.
-        answer => Ok(matches!(answer, JoinAnswer::Refused(JoinRefusal::Rejected(Rejection::NodeIdTaken(_))))),
+        answer => Ok(matches!(
+            answer,
+            JoinAnswer::Refused(JoinRefusal::Rejected(Rejection::NodeIdTaken(_)))
+        )),
     }
 }
 
@@ -71,11 +101,19 @@ async fn is_taken(transport: &Transport, config: &NodeConfig, target: &JoinTarge
 async fn free_number(is_taken: impl AsyncFn(u64) -> anyhow::Result<bool>) -> anyhow::Result<u64> {
     let (mut taken, mut free) = (0, 1_u64);
     while is_taken(free).await? {
-        (taken, free) = (free, free.checked_mul(2).context("the cluster claims that all numbers are taken")?);
+        (taken, free) = (
+            free,
+            free.checked_mul(2)
+                .context("the cluster claims that all numbers are taken")?,
+        );
     }
     while free - taken > 1 {
         let middle = taken.midpoint(free);
-        *(if is_taken(middle).await? { &mut taken } else { &mut free }) = middle;
+        *(if is_taken(middle).await? {
+            &mut taken
+        } else {
+            &mut free
+        }) = middle;
     }
     Ok(free)
 }
@@ -88,7 +126,10 @@ mod tests {
     #[tokio::test]
     async fn the_number_after_the_last_node_is_found() {
         for last in [0, 1, 2, 3, 7, 8, 999] {
-            assert_eq!(free_number(async |id| Ok(id <= last)).await.unwrap(), last + 1);
+            assert_eq!(
+                free_number(async |id| Ok(id <= last)).await.unwrap(),
+                last + 1
+            );
         }
         assert!(free_number(async |_| Ok(true)).await.is_err());
     }

@@ -23,21 +23,38 @@ struct PathHistory(BTreeMap<NodeId, (bool, u32)>);
 impl PathHistory {
     /// Records a check and returns the changes to report. `indirect` are the nodes that were last reported as reached
     /// indirectly. A node without a connection is ignored.
-    fn record(&mut self, paths: &BTreeMap<NodeId, PathKind>, indirect: &BTreeSet<NodeId>) -> Vec<Note> {
+    fn record(
+        &mut self,
+        paths: &BTreeMap<NodeId, PathKind>,
+        indirect: &BTreeSet<NodeId>,
+    ) -> Vec<Note> {
         let is_direct = |path: &PathKind| match path {
             PathKind::Lan | PathKind::DirectV6 | PathKind::DirectV4 => Some(true),
             PathKind::PeerRelay | PathKind::Relay => Some(false),
             PathKind::None => None,
         };
-        let now = paths.iter().filter_map(|(node, path)| Some((*node, is_direct(path)?)));
+        let now = paths
+            .iter()
+            .filter_map(|(node, path)| Some((*node, is_direct(path)?)));
         let checks = |node, is_direct| match self.0.get(&node) {
             Some((before, checks)) if *before == is_direct => checks.saturating_add(1),
             _ => 1,
         };
-        self.0 = now.map(|(node, is_direct)| (node, (is_direct, checks(node, is_direct)))).collect();
-        let lasting = self.0.iter().filter(|(_, (_, checks))| *checks >= EQUAL_CHECKS_MIN);
-        let changes = lasting.filter(|(node, (is_direct, _))| indirect.contains(node) == *is_direct);
-        changes.map(|(node, (is_direct, _))| Note::Path { to: *node, is_direct: *is_direct }).collect()
+        self.0 = now
+            .map(|(node, is_direct)| (node, (is_direct, checks(node, is_direct))))
+            .collect();
+        let lasting = self
+            .0
+            .iter()
+            .filter(|(_, (_, checks))| *checks >= EQUAL_CHECKS_MIN);
+        let changes =
+            lasting.filter(|(node, (is_direct, _))| indirect.contains(node) == *is_direct);
+        changes
+            .map(|(node, (is_direct, _))| Note::Path {
+                to: *node,
+                is_direct: *is_direct,
+            })
+            .collect()
     }
 }
 
@@ -47,7 +64,11 @@ fn log_changes(logged: &mut BTreeMap<NodeId, PathKind>, paths: &BTreeMap<NodeId,
     logged.retain(|node, _| paths.contains_key(node));
     for (node, path) in paths.iter().filter(|(_, path)| **path != PathKind::None) {
         if let Some(before) = logged.insert(*node, *path).filter(|before| before != path) {
-            tracing::info!(from = before.word(), to = path.word(), "the path to node {node} changed");
+            tracing::info!(
+                from = before.word(),
+                to = path.word(),
+                "the path to node {node} changed"
+            );
         }
     }
 }
@@ -60,14 +81,22 @@ pub(super) async fn watch_paths(me: NodeId, raft: Raft, transport: Transport) {
         let traffic = transport.traffic();
         let path = |endpoint: &EndpointId| traffic.peers.get(endpoint).map(|with| with.path);
         let (mut paths, indirect): (BTreeMap<NodeId, PathKind>, _) = raft.read(|state| {
-            let paths = state.nodes.iter().filter_map(|(node, known)| Some((*node, path(&known.endpoint)?)));
+            let paths = state
+                .nodes
+                .iter()
+                .filter_map(|(node, known)| Some((*node, path(&known.endpoint)?)));
             (paths.collect(), state.history.indirect_peers(me))
         });
         log_changes(&mut logged, &paths);
 
         paths.retain(|node, _| *node > me);
         for note in history.record(&paths, &indirect) {
-            let command = Command { request: None, at: clock::now(), by: Actor::Node(me), change: Change::Note(note) };
+            let command = Command {
+                request: None,
+                at: clock::now(),
+                by: Actor::Node(me),
+                change: Change::Note(note),
+            };
             if let Err(error) = raft.propose(&command).await {
                 tracing::debug!(%error, "failed to report the path to another node; retrying");
             }
@@ -85,13 +114,25 @@ mod tests {
         let (mut indirect, mut reported) = (BTreeSet::new(), vec![]);
         let kinds = [
             [PathKind::Relay, PathKind::DirectV4].as_slice(),
-            &[PathKind::PeerRelay, PathKind::Relay, PathKind::PeerRelay, PathKind::Relay],
-            &[PathKind::None, PathKind::Relay, PathKind::Lan, PathKind::DirectV6],
+            &[
+                PathKind::PeerRelay,
+                PathKind::Relay,
+                PathKind::PeerRelay,
+                PathKind::Relay,
+            ],
+            &[
+                PathKind::None,
+                PathKind::Relay,
+                PathKind::Lan,
+                PathKind::DirectV6,
+            ],
             &[PathKind::Lan; 3],
         ];
         for path in kinds.concat() {
             for note in history.record(&BTreeMap::from([(NodeId(2), path)]), &indirect) {
-                let Note::Path { to, is_direct } = note else { continue };
+                let Note::Path { to, is_direct } = note else {
+                    continue;
+                };
                 if is_direct {
                     indirect.remove(&to)
                 } else {

@@ -18,8 +18,16 @@ const ALL_PAIRS_MEMBERS_MAX: usize = 10;
 
 /// Returns the members with which this node stays connected.
 fn partners(me: NodeId, members: &BTreeSet<NodeId>, voters: &BTreeSet<NodeId>) -> Vec<NodeId> {
-    let group = if members.len() <= ALL_PAIRS_MEMBERS_MAX { members } else { voters };
-    group.iter().copied().filter(|node| *node != me && group.contains(&me)).collect()
+    let group = if members.len() <= ALL_PAIRS_MEMBERS_MAX {
+        members
+    } else {
+        voters
+    };
+    group
+        .iter()
+        .copied()
+        .filter(|node| *node != me && group.contains(&me))
+        .collect()
 }
 
 /// Keeps the connections as long as the node runs.
@@ -39,7 +47,12 @@ pub(super) async fn keep_connections(me: NodeId, raft: Raft, transport: Transpor
                 .collect()
         });
         // A member that is away is tried again in the next round.
-        futures::future::join_all(peers.into_iter().map(|peer| transport.connect(peer, Protocol::Raft))).await;
+        futures::future::join_all(
+            peers
+                .into_iter()
+                .map(|peer| transport.connect(peer, Protocol::Raft)),
+        )
+        .await;
     }
 }
 
@@ -50,9 +63,19 @@ mod tests {
     #[test]
     fn all_pairs_of_a_small_cluster_stay_connected_and_the_voters_of_a_large_one() {
         let pairs = |size: u64| {
-            let (members, voters) = ((1..=size).map(NodeId).collect(), [2, 5, 9].map(NodeId).into());
-            let of = |me| partners(NodeId(me), &members, &voters).into_iter().map(move |peer| (me, peer.0));
-            (1..=size).flat_map(of).filter(|(me, peer)| me <= peer).collect::<Vec<_>>()
+            let (members, voters) = (
+                (1..=size).map(NodeId).collect(),
+                [2, 5, 9].map(NodeId).into(),
+            );
+            let of = |me| {
+                partners(NodeId(me), &members, &voters)
+                    .into_iter()
+                    .map(move |peer| (me, peer.0))
+            };
+            (1..=size)
+                .flat_map(of)
+                .filter(|(me, peer)| me <= peer)
+                .collect::<Vec<_>>()
         };
         assert_eq!(pairs(10).len(), 45);
         assert_eq!(pairs(11), [(2, 5), (2, 9), (5, 9)]);

@@ -23,25 +23,37 @@ fn offered(config: &NodeConfig, data: &DataDir) -> anyhow::Result<Resources> {
     let disk_mib = match config.capacity.disk_mib {
         Some(disk_mib) => disk_mib,
         // Measured only once, because the free space shrinks as vms use it.
-        None => match data.read::<u64>(CAPACITY_FILE, "the node then measures the free space again")? {
-            Some(disk_mib) => disk_mib,
-            None => {
-                let disk_mib = facts.disk_free_bytes >> 20;
-                data.write(CAPACITY_FILE, &disk_mib)?;
-                disk_mib
+        None => {
+            match data.read::<u64>(CAPACITY_FILE, "the node then measures the free space again")? {
+                Some(disk_mib) => disk_mib,
+                None => {
+                    let disk_mib = facts.disk_free_bytes >> 20;
+                    data.write(CAPACITY_FILE, &disk_mib)?;
+                    disk_mib
+                }
             }
-        },
+        }
     };
     let host_mib = (facts.memory_mib / 10).max(HOST_MEMORY_MIB);
     Ok(Resources {
-        vcpus: config.capacity.vcpus.unwrap_or_else(|| u64::from(facts.cores)),
-        memory_mib: config.capacity.memory_mib.unwrap_or_else(|| facts.memory_mib.saturating_sub(host_mib)),
+        vcpus: config
+            .capacity
+            .vcpus
+            .unwrap_or_else(|| u64::from(facts.cores)),
+        memory_mib: config
+            .capacity
+            .memory_mib
+            .unwrap_or_else(|| facts.memory_mib.saturating_sub(host_mib)),
         disk_mib,
     })
 }
 
 /// Returns this node's record for the cluster.
-pub(super) fn record(config: &NodeConfig, data: &DataDir, transport: &Transport) -> anyhow::Result<NodeRecord> {
+pub(super) fn record(
+    config: &NodeConfig,
+    data: &DataDir,
+    transport: &Transport,
+) -> anyhow::Result<NodeRecord> {
     let physical = offered(config, data)?;
     let own = transport.address();
     Ok(NodeRecord {
@@ -55,7 +67,11 @@ pub(super) fn record(config: &NodeConfig, data: &DataDir, transport: &Transport)
             overcommit_memory_percent: config.capacity.overcommit_memory_percent,
             overcommit_disk_percent: config.capacity.overcommit_disk_percent,
         },
-        labels: config.labels.clone().into_iter().collect::<BTreeMap<_, _>>(),
+        labels: config
+            .labels
+            .clone()
+            .into_iter()
+            .collect::<BTreeMap<_, _>>(),
         shares_images: config.shares_images(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         joined_at: UnixMs(0),

@@ -16,23 +16,42 @@ use blixard_runtime::tasks;
 use blixard_transport::{Transport, relay};
 
 /// Starts this node's own relay, if it is configured to have one.
-pub(super) async fn start_own(config: &NodeConfig, transport: &Transport, tasks: &mut Tasks) -> anyhow::Result<()> {
-    let Some(port) = config.relay.port() else { return Ok(()) };
+pub(super) async fn start_own(
+    config: &NodeConfig,
+    transport: &Transport,
+    tasks: &mut Tasks,
+) -> anyhow::Result<()> {
+    let Some(port) = config.relay.port() else {
+        return Ok(());
+    };
     let listener = Arc::new(relay::listen(config.bind.ip(), port).await?);
-    let ports = vec![relay::RelayPort { listener, certificate: None }];
-    tasks.keep("relay", &(ports, transport.access().clone()), |(ports, access)| relay::serve(ports, access));
+    let ports = vec![relay::RelayPort {
+        listener,
+        certificate: None,
+    }];
+    tasks.keep(
+        "relay",
+        &(ports, transport.access().clone()),
+        |(ports, access)| relay::serve(ports, access),
+    );
     Ok(())
 }
 
 /// Returns the relays by preference: the configured ones, then the others by the number of members that use them.
 fn preferred(own: &[String], members: &[Member]) -> Vec<String> {
     let mut uses = BTreeMap::<&String, usize>::new();
-    for relay in members.iter().filter_map(|member| member.address.relay_url.as_ref()) {
+    for relay in members
+        .iter()
+        .filter_map(|member| member.address.relay_url.as_ref())
+    {
         *uses.entry(relay).or_default() += 1;
     }
     let mut used: Vec<_> = uses.into_iter().collect();
     used.sort_by_key(|(_, uses)| std::cmp::Reverse(*uses));
-    own.iter().chain(used.into_iter().map(|(relay, _)| relay)).cloned().collect()
+    own.iter()
+        .chain(used.into_iter().map(|(relay, _)| relay))
+        .cloned()
+        .collect()
 }
 
 /// Keeps this node reachable through a relay, as long as it runs. Checks every second that the relay still answers.
@@ -56,11 +75,16 @@ pub(super) async fn keep_relays(
         let mut members = join::members(&raft);
         if !has_caught_up {
             let data = data.clone();
-            members.extend(tasks::blocking(move || enter::known_members(data.path())).await.unwrap_or_default());
+            members.extend(
+                tasks::blocking(move || enter::known_members(data.path()))
+                    .await
+                    .unwrap_or_default(),
+            );
         }
         // A node that is a relay itself uses no other one. So its address shows the other members which relay it
         // provides.
-        members.retain(|member| config.serve.is_none() && member.address.endpoint != transport.id());
+        members
+            .retain(|member| config.serve.is_none() && member.address.endpoint != transport.id());
         transport.tend_relays(preferred(&own, &members)).await;
         if *contact.borrow() && !has_caught_up {
             has_caught_up = true;
@@ -79,13 +103,25 @@ mod tests {
 
     fn member(id: u8, relay: Option<&str>) -> Member {
         let addresses = vec![];
-        let address = PeerAddress { endpoint: EndpointId([id; 32]), addresses, relay_url: relay.map(str::to_owned) };
-        Member { id: NodeId(id.into()), address }
+        let address = PeerAddress {
+            endpoint: EndpointId([id; 32]),
+            addresses,
+            relay_url: relay.map(str::to_owned),
+        };
+        Member {
+            id: NodeId(id.into()),
+            address,
+        }
     }
 
     #[test]
     fn configured_relays_come_first_then_those_that_most_members_use() {
-        let members = [member(1, Some("a")), member(2, Some("b")), member(3, None), member(4, Some("b"))];
+        let members = [
+            member(1, Some("a")),
+            member(2, Some("b")),
+            member(3, None),
+            member(4, Some("b")),
+        ];
         assert_eq!(preferred(&["own".to_owned()], &members), ["own", "b", "a"]);
     }
 }

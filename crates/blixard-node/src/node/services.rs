@@ -19,8 +19,8 @@ use super::relays::keep_relays;
 use super::signals::Signals;
 use super::tasks::Tasks;
 use super::upkeep::{
-    ThisNode, end_for_recovery, end_when_documents_fail, end_when_endpoint_fails, keep_access, keep_contact,
-    keep_document_peers,
+    ThisNode, end_for_recovery, end_when_documents_fail, end_when_endpoint_fails, keep_access,
+    keep_contact, keep_document_peers,
 };
 use super::{VMS_DIR, driver, host_checks, router_command};
 use crate::agent::{Agent, AgentServices};
@@ -90,13 +90,30 @@ impl Services {
         logs: Logs,
         tools: Option<blixard_ui::ImageTools>,
     ) -> anyhow::Result<Self> {
-        let CoreServices { transport, raft, images, documents, metrics, .. } = core.clone();
+        let CoreServices {
+            transport,
+            raft,
+            images,
+            documents,
+            metrics,
+            ..
+        } = core.clone();
         let running_max = config.transfers.running_max;
-        let transfers = Transfers::open(&data.join(TRANSFERS_FILE), running_max, images.clone(), metrics.clone())?;
+        let transfers = Transfers::open(
+            &data.join(TRANSFERS_FILE),
+            running_max,
+            images.clone(),
+            metrics.clone(),
+        )?;
         let shares = Shares::open(&data.join(SHARES_FILE), images.clone(), metrics.clone()).await?;
         let driver = driver(&config, &data)?;
         let read_timeout = Duration::from_secs(config.lazy.patience_s.into());
-        let disks = LazyDisks::open(&data.join(LAZY_DIR), images.clone(), read_timeout, metrics.clone())?;
+        let disks = LazyDisks::open(
+            &data.join(LAZY_DIR),
+            images.clone(),
+            read_timeout,
+            metrics.clone(),
+        )?;
         let permit = PermitFile::of(data.path()).context("name the file for this node's lease")?;
         let network = GuestNetwork::new(NetworkServices {
             me: config.id,
@@ -156,7 +173,8 @@ impl Services {
         let catalogs = Catalogs::open(&data.join(PULLS_FILE), catalog_services)?;
         let (signals, history) = (Signals::new(), History::new(&data.join(HISTORY_DIR)));
         let notifier = Notifier::new(config.id, raft.clone());
-        let dashboard = Dashboard::open(&config.ui, &data.join(CERTIFICATE_FILE), config.id, tools).await?;
+        let dashboard =
+            Dashboard::open(&config.ui, &data.join(CERTIFICATE_FILE), config.id, tools).await?;
         let server = Server::new(ApiServices {
             me: config.id,
             raft,
@@ -208,21 +226,40 @@ impl Services {
     /// Starts the tasks that also run while the node is not a member yet. Their names are values of a metric's label.
     pub(super) fn start_tasks(&self, tasks: &mut Tasks, http_listener: TcpListener) {
         let http_state = (Arc::new(http_listener), self.http_sources());
-        tasks.keep("http", &http_state, |(listener, sources)| http::run(listener, sources));
-        tasks.keep("endpoint", self, |s| end_when_endpoint_fails(s.core.transport, s.signals.end));
-        tasks.keep("contact", self, |s| keep_contact(s.core.raft, s.signals.contact));
-        tasks.keep("paths", self, |s| watch_paths(s.config.id, s.core.raft, s.core.transport));
+        tasks.keep("http", &http_state, |(listener, sources)| {
+            http::run(listener, sources)
+        });
+        tasks.keep("endpoint", self, |s| {
+            end_when_endpoint_fails(s.core.transport, s.signals.end)
+        });
+        tasks.keep("contact", self, |s| {
+            keep_contact(s.core.raft, s.signals.contact)
+        });
+        tasks.keep("paths", self, |s| {
+            watch_paths(s.config.id, s.core.raft, s.core.transport)
+        });
         if self.config.enable_port_mapping {
             tasks.keep("port", self, |s| s.core.transport.keep_port_open());
         }
         if self.config.logs.forward.is_some() {
-            tasks.keep("forward", self, |s| s.logs.forward(s.config.id, s.config.logs.clone()));
+            tasks.keep("forward", self, |s| {
+                s.logs.forward(s.config.id, s.config.logs.clone())
+            });
         }
         if let Some(unit) = &self.config.logs.unit {
-            tasks.keep("journal", &(self.logs.clone(), unit.clone()), |(logs, unit)| logs.follow_journal(unit));
+            tasks.keep(
+                "journal",
+                &(self.logs.clone(), unit.clone()),
+                |(logs, unit)| logs.follow_journal(unit),
+            );
         }
         tasks.keep("access", self, |s| {
-            keep_access(s.core.raft, s.core.transport, s.data, s.signals.contact.subscribe())
+            keep_access(
+                s.core.raft,
+                s.core.transport,
+                s.data,
+                s.signals.contact.subscribe(),
+            )
         });
         tasks.keep("relays", self, |s| {
             let (relays, contact) = (s.config.relay.clone(), s.signals.contact.subscribe());
@@ -246,45 +283,88 @@ impl Services {
         tasks.keep("guards", self, |s| {
             may_start(s.signals.begin.subscribe()).then(|()| s.availability.instruct_guards())
         });
-        tasks.keep("recovery", self, |s| end_for_recovery(s.core.raft, s.signals.end));
-        tasks.keep("store", self, |s| end_when_documents_fail(s.core.documents, s.signals.end));
+        tasks.keep("recovery", self, |s| {
+            end_for_recovery(s.core.raft, s.signals.end)
+        });
+        tasks.keep("store", self, |s| {
+            end_when_documents_fail(s.core.documents, s.signals.end)
+        });
         tasks.keep("upkeep", &(me.clone(), self.clone()), |(me, s)| {
             keep_membership(me, s.data, s.agent, s.driver, s.signals)
         });
         tasks.keep("commit", self, |s| s.core.raft.keep_commit_mark());
         tasks.keep("liveness", self, |s| s.server.track_liveness());
         tasks.keep("leader", self, |s| leader::run(s.core.raft, s.core.metrics));
-        tasks.keep("handover", self, |s| leader::prefer_nearest_leader(s.core.raft));
-        tasks.keep("connections", self, |s| keep_connections(s.config.id, s.core.raft, s.core.transport));
+        tasks.keep("handover", self, |s| {
+            leader::prefer_nearest_leader(s.core.raft)
+        });
+        tasks.keep("connections", self, |s| {
+            keep_connections(s.config.id, s.core.raft, s.core.transport)
+        });
         tasks.keep("network", self, |s| s.network.run());
-        tasks.keep("agent", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.agent.run()));
-        tasks.keep("guests", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.agent.watch_guests()));
-        tasks.keep("points", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.points.run()));
-        tasks.keep("replicas", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.replicas.run()));
-        tasks.keep("moves", self, |s| may_start(s.signals.begin.subscribe()).then(|()| s.replicas.run_moves()));
+        tasks.keep("agent", self, |s| {
+            may_start(s.signals.begin.subscribe()).then(|()| s.agent.run())
+        });
+        tasks.keep("guests", self, |s| {
+            may_start(s.signals.begin.subscribe()).then(|()| s.agent.watch_guests())
+        });
+        tasks.keep("points", self, |s| {
+            may_start(s.signals.begin.subscribe()).then(|()| s.points.run())
+        });
+        tasks.keep("replicas", self, |s| {
+            may_start(s.signals.begin.subscribe()).then(|()| s.replicas.run())
+        });
+        tasks.keep("moves", self, |s| {
+            may_start(s.signals.begin.subscribe()).then(|()| s.replicas.run_moves())
+        });
         tasks.keep("hypervisor", self, |s| s.replicas.report_hypervisor());
-        tasks.keep("host name", self, |s| super::host_name::report(s.core.raft.clone(), s.config.id));
+        tasks.keep("host name", self, |s| {
+            super::host_name::report(s.core.raft.clone(), s.config.id)
+        });
         if let Some(dashboard) = &self.dashboard {
             let state = (dashboard.clone(), self.server.local(), self.config.id);
-            tasks.keep("dashboard", &state, |(dashboard, api, node)| dashboard.run(api, node));
+            tasks.keep("dashboard", &state, |(dashboard, api, node)| {
+                dashboard.run(api, node)
+            });
         }
         tasks.keep("notify", self, |s| s.notifier.run());
-        tasks.keep("disk", self, |s| watch_disk(s.config.id, s.core.raft, s.data.path().to_owned()));
-        tasks.keep("consoles", self, |s| s.logs.follow_consoles(s.config.id, s.core.raft, s.driver));
+        tasks.keep("disk", self, |s| {
+            watch_disk(s.config.id, s.core.raft, s.data.path().to_owned())
+        });
+        tasks.keep("consoles", self, |s| {
+            s.logs.follow_consoles(s.config.id, s.core.raft, s.driver)
+        });
         tasks.keep("history", self, |s| {
-            let CoreServices { raft, transport, .. } = s.core;
-            s.history.record(Measured { raft, transport, driver: s.driver, vms: s.data.join(VMS_DIR) })
+            let CoreServices {
+                raft, transport, ..
+            } = s.core;
+            s.history.record(Measured {
+                raft,
+                transport,
+                driver: s.driver,
+                vms: s.data.join(VMS_DIR),
+            })
         });
     }
 
     /// Accepts connections of all protocols that this node serves.
     pub(super) fn accept_connections(&self) {
-        let CoreServices { transport, raft, images, documents, metrics, .. } = &self.core;
+        let CoreServices {
+            transport,
+            raft,
+            images,
+            documents,
+            metrics,
+            ..
+        } = &self.core;
         let mut handlers = vec![
             (Protocol::Raft, raft.handler()),
             (Protocol::Peer, self.server.peer_handler()),
             (Protocol::Api, self.server.handler()),
-            (Protocol::Join, join::handler(raft.clone(), transport.clone(), metrics.clone())),
+            (
+                Protocol::Join,
+                join::handler(raft.clone(), transport.clone(), metrics.clone()),
+            ),
             (Protocol::Share, self.shares.handler()),
             (Protocol::Replicas, self.replicas.handler()),
             (Protocol::Guests, self.network.handler()),
@@ -298,7 +378,13 @@ impl Services {
     }
 
     fn http_sources(&self) -> http::Sources {
-        let CoreServices { transport, raft, images, metrics, .. } = &self.core;
+        let CoreServices {
+            transport,
+            raft,
+            images,
+            metrics,
+            ..
+        } = &self.core;
         http::Sources {
             stage: self.signals.stage.subscribe(),
             contact: self.signals.contact.subscribe(),

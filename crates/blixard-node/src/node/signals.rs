@@ -41,13 +41,18 @@ impl Signals {
     /// Publishes the progress of the start on the public HTTP port. An error about a mistyped setting may quote a
     /// ticket, so tickets are removed.
     pub(super) fn set_progress(&self, progress: &str) {
-        self.stage.send_replace(Stage::Starting(without_tickets(progress)));
+        self.stage
+            .send_replace(Stage::Starting(without_tickets(progress)));
     }
 
     /// Waits until the node has to end, and returns the reason.
     pub(super) async fn ended(&self) -> Ended {
         let mut end = self.end.subscribe();
-        let reason = end.wait_for(Option::is_some).await.ok().and_then(|end| end.clone());
+        let reason = end
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|end| end.clone());
         reason.expect("`self` keeps the channel open")
     }
 }
@@ -61,6 +66,9 @@ mod tests {
         let signals = Signals::new();
         signals.set_progress(&format!("waiting: read blixard{}", "a2b3c4d5".repeat(9)));
         let stage = signals.stage.borrow().clone();
-        assert!(matches!(&stage, Stage::Starting(text) if text == "waiting: read (a ticket)"), "{stage:?}");
+        assert!(
+            matches!(&stage, Stage::Starting(text) if text == "waiting: read (a ticket)"),
+            "{stage:?}"
+        );
     }
 }

@@ -20,18 +20,29 @@ pub(super) struct Tasks {
 
 impl Tasks {
     pub(super) fn new(metrics: Arc<Metrics>) -> Self {
-        Self { set: JoinSet::new(), metrics }
+        Self {
+            set: JoinSet::new(),
+            metrics,
+        }
     }
 
     /// Runs a task as long as the node runs, and restarts it after each panic. Each run gets its own clone of `state`.
-    pub(super) fn keep<S, Fut>(&mut self, name: &'static str, state: &S, start: impl Fn(S) -> Fut + Send + 'static)
-    where
+    pub(super) fn keep<S, Fut>(
+        &mut self,
+        name: &'static str,
+        state: &S,
+        start: impl Fn(S) -> Fut + Send + 'static,
+    ) where
         S: Clone + Send + 'static,
         Fut: Future<Output = ()> + Send + 'static,
     {
         let (state, metrics) = (state.clone(), self.metrics.clone());
         // Creates the counter at 0, so that the first restart is visible as a change.
-        drop(metrics.task_restarts.get_or_create(&[("task", name.into())]));
+        drop(
+            metrics
+                .task_restarts
+                .get_or_create(&[("task", name.into())]),
+        );
         self.set.spawn(async move {
             let mut wait = RESTART_WAIT_MIN;
             loop {
@@ -73,8 +84,15 @@ mod tests {
             assert_ne!(*runs.borrow(), 1, "the first run panics");
         });
         let mut counted = runs.subscribe();
-        let second = tokio::time::timeout(RESTART_WAIT_MAX, counted.wait_for(|count| *count == 2)).await;
+        let second =
+            tokio::time::timeout(RESTART_WAIT_MAX, counted.wait_for(|count| *count == 2)).await;
         second.expect("the task was not restarted").unwrap();
-        assert_eq!(metrics.task_restarts.get_or_create(&[("task", "test".into())]).get(), 1);
+        assert_eq!(
+            metrics
+                .task_restarts
+                .get_or_create(&[("task", "test".into())])
+                .get(),
+            1
+        );
     }
 }

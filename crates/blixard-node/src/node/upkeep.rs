@@ -40,7 +40,11 @@ impl ThisNode {
     /// Returns the node's record with its current addresses.
     pub(super) fn current(&self) -> NodeRecord {
         let own = self.transport.address();
-        NodeRecord { addresses: own.addresses, relay_url: own.relay_url, ..self.record.clone() }
+        NodeRecord {
+            addresses: own.addresses,
+            relay_url: own.relay_url,
+            ..self.record.clone()
+        }
     }
 
     pub(super) fn bootstrap(&self) -> Bootstrap {
@@ -68,7 +72,10 @@ impl ThisNode {
     /// Returns this node's record in a state. An outdated replica may still contain an earlier node with the same
     /// number, and later its removal.
     pub(super) fn record_in<'a>(&self, state: &'a State) -> Option<&'a NodeRecord> {
-        state.nodes.get(&self.record.id).filter(|known| known.endpoint == self.record.endpoint)
+        state
+            .nodes
+            .get(&self.record.id)
+            .filter(|known| known.endpoint == self.record.endpoint)
     }
 
     /// Waits until this node's own replica shows it as a member.
@@ -87,16 +94,43 @@ impl ThisNode {
     /// round some of the other members. When a node returns, all voters that its replica knows may have been removed,
     /// but any member knows the current ones. The members `saved` by the last run count as well, because a replica may
     /// start from an older snapshot. If members are `silent`, returns only these.
-    pub(super) fn hello_targets(&self, round: usize, saved: &[Member], silent: &BTreeSet<NodeId>) -> Vec<PeerAddress> {
+    pub(super) fn hello_targets(
+        &self,
+        round: usize,
+        saved: &[Member],
+        silent: &BTreeSet<NodeId>,
+    ) -> Vec<PeerAddress> {
         let voters = self.raft.view().voters;
         let mut members = join::members(&self.raft);
-        let listed: BTreeSet<EndpointId> = members.iter().map(|member| member.address.endpoint).collect();
-        members.extend(saved.iter().filter(|member| !listed.contains(&member.address.endpoint)).cloned());
-        members.retain(|member| member.id != self.record.id && (silent.is_empty() || silent.contains(&member.id)));
-        let (voters, others): (Vec<_>, Vec<_>) = members.into_iter().partition(|member| voters.contains(&member.id));
-        let start = (round * HELLO_OTHERS).checked_rem(others.len()).unwrap_or(0);
-        let some = others.iter().cycle().skip(start).take(HELLO_OTHERS.min(others.len()));
-        voters.iter().chain(some).map(|member| member.address.clone()).collect()
+        let listed: BTreeSet<EndpointId> = members
+            .iter()
+            .map(|member| member.address.endpoint)
+            .collect();
+        members.extend(
+            saved
+                .iter()
+                .filter(|member| !listed.contains(&member.address.endpoint))
+                .cloned(),
+        );
+        members.retain(|member| {
+            member.id != self.record.id && (silent.is_empty() || silent.contains(&member.id))
+        });
+        let (voters, others): (Vec<_>, Vec<_>) = members
+            .into_iter()
+            .partition(|member| voters.contains(&member.id));
+        let start = (round * HELLO_OTHERS)
+            .checked_rem(others.len())
+            .unwrap_or(0);
+        let some = others
+            .iter()
+            .cycle()
+            .skip(start)
+            .take(HELLO_OTHERS.min(others.len()));
+        voters
+            .iter()
+            .chain(some)
+            .map(|member| member.address.clone())
+            .collect()
     }
 }
 
@@ -127,12 +161,19 @@ pub(super) async fn keep_access(
     loop {
         caught_up |= *contact.borrow();
         applied.notice();
-        let clients =
-            raft.read(|state| state.clients.values().map(|client| (client.key, client.role)).collect::<Vec<_>>());
+        let clients = raft.read(|state| {
+            state
+                .clients
+                .values()
+                .map(|client| (client.key, client.role))
+                .collect::<Vec<_>>()
+        });
         let members = join::members(&raft);
         let own = transport.id();
         let addresses = members.iter().map(|member| &member.address);
-        addresses.filter(|address| address.endpoint != own).for_each(|address| transport.learn(address));
+        addresses
+            .filter(|address| address.endpoint != own)
+            .for_each(|address| transport.learn(address));
         if caught_up && members != saved {
             let (data, saving) = (data.clone(), members.clone());
             // Runs in the background pool, because it waits for the disk.
@@ -150,8 +191,13 @@ pub(super) async fn keep_access(
         transport.access().set_group(raft.members());
         transport.access().set_clients(clients);
         transport.access().set_passes(raft.read(|state| {
-            let tokens = state.tokens.values().filter(|token| !token.revoked && token.uses_left != Some(0));
-            tokens.map(|token| (relay::pass(&token.secret_hash), token.expires_at)).collect::<Vec<_>>()
+            let tokens = state
+                .tokens
+                .values()
+                .filter(|token| !token.revoked && token.uses_left != Some(0));
+            tokens
+                .map(|token| (relay::pass(&token.secret_hash), token.expires_at))
+                .collect::<Vec<_>>()
         }));
         // The check of a key takes as long as a look at several items.
         tasks::pause(BATCH_TIME, members.len() * 5).await;
@@ -166,18 +212,31 @@ pub(super) async fn keep_access(
 /// Updates the list of members that share the documents, as long as the node runs. The members come from the replicated
 /// state, or from the last run while that state has none. So documents are synchronised even before the node has
 /// contact with a leader.
-pub(super) async fn keep_document_peers(raft: Raft, documents: Documents, data: Arc<DataDir>, own: EndpointId) {
+pub(super) async fn keep_document_peers(
+    raft: Raft,
+    documents: Documents,
+    data: Arc<DataDir>,
+    own: EndpointId,
+) {
     let mut applied = raft.watch();
     loop {
         applied.notice();
         let mut members = join::members(&raft);
         if members.is_empty() {
             let data = data.clone();
-            members = tasks::blocking(move || enter::known_members(data.path())).await.unwrap_or_default();
+            members = tasks::blocking(move || enter::known_members(data.path()))
+                .await
+                .unwrap_or_default();
         }
         let (secret, count) = (raft.read(|state| state.documents_secret), members.len());
-        let members = members.into_iter().map(|member| member.address.endpoint).filter(|member| *member != own);
-        documents.set_peers(DocumentPeers { secret, members: members.collect() });
+        let members = members
+            .into_iter()
+            .map(|member| member.address.endpoint)
+            .filter(|member| *member != own);
+        documents.set_peers(DocumentPeers {
+            secret,
+            members: members.collect(),
+        });
         tasks::pause(BATCH_TIME, count).await;
         applied.changed().await;
     }
@@ -192,15 +251,25 @@ pub(super) async fn end_for_recovery(raft: Raft, end: watch::Sender<Option<Ended
 }
 
 /// Ends the node when its document store has failed.
-pub(super) async fn end_when_documents_fail(documents: Documents, end: watch::Sender<Option<Ended>>) {
+pub(super) async fn end_when_documents_fail(
+    documents: Documents,
+    end: watch::Sender<Option<Ended>>,
+) {
     let reason = documents.failed().await;
-    end.send_replace(Some(Ended::Failed(format!("the document store has failed: {reason:#}"))));
+    end.send_replace(Some(Ended::Failed(format!(
+        "the document store has failed: {reason:#}"
+    ))));
 }
 
 /// Ends the node when its endpoint has failed. Only a new process gets a working one.
-pub(super) async fn end_when_endpoint_fails(transport: Transport, end: watch::Sender<Option<Ended>>) {
+pub(super) async fn end_when_endpoint_fails(
+    transport: Transport,
+    end: watch::Sender<Option<Ended>>,
+) {
     let reason = transport.failed().await;
-    end.send_replace(Some(Ended::Failed(format!("the network endpoint has failed: {reason}"))));
+    end.send_replace(Some(Ended::Failed(format!(
+        "the network endpoint has failed: {reason}"
+    ))));
 }
 
 #[cfg(test)]
@@ -219,10 +288,17 @@ pub(super) mod tests {
         let dir = tempfile::tempdir().unwrap();
         let transport = testing::transport().await;
         let (raft, _) = testing::panicking_leader(&dir.path().join("raft"), &transport).await;
-        let me = ThisNode { record: record(NodeId(4), transport.id()), cluster: ClusterId([1; 32]), transport, raft };
+        let me = ThisNode {
+            record: record(NodeId(4), transport.id()),
+            cluster: ClusterId([1; 32]),
+            transport,
+            raft,
+        };
         let mut state = State::default();
         // An outdated replica still shows the earlier node with this number.
-        state.nodes.insert(NodeId(4), record(NodeId(4), EndpointId([9; 32])));
+        state
+            .nodes
+            .insert(NodeId(4), record(NodeId(4), EndpointId([9; 32])));
         assert_eq!(me.record_in(&state), None);
         state.nodes.insert(NodeId(4), me.record.clone());
         assert_eq!(me.record_in(&state), Some(&me.record));
@@ -235,23 +311,52 @@ pub(super) mod tests {
         let raft = testing::single_leader(&dir.path().join("raft"), &transport).await;
         let (removed, current) = (SecretKey::generate().id(), SecretKey::generate().id());
         let cluster = testing::create_cluster(&raft, record(NodeId(2), removed)).await;
-        let me = ThisNode { record: record(NodeId(4), transport.id()), cluster, transport, raft };
-        let address = PeerAddress { endpoint: current, addresses: vec![], relay_url: None };
-        let targets = me.hello_targets(0, &[Member { id: NodeId(3), address }], &BTreeSet::new());
-        assert_eq!(targets.iter().map(|target| target.endpoint).collect::<Vec<_>>(), [removed, current]);
+        let me = ThisNode {
+            record: record(NodeId(4), transport.id()),
+            cluster,
+            transport,
+            raft,
+        };
+        let address = PeerAddress {
+            endpoint: current,
+            addresses: vec![],
+            relay_url: None,
+        };
+        let targets = me.hello_targets(
+            0,
+            &[Member {
+                id: NodeId(3),
+                address,
+            }],
+            &BTreeSet::new(),
+        );
+        assert_eq!(
+            targets
+                .iter()
+                .map(|target| target.endpoint)
+                .collect::<Vec<_>>(),
+            [removed, current]
+        );
     }
 
     #[tokio::test]
     async fn a_node_stops_with_a_reason_when_its_document_store_fails() {
         let dir = tempfile::tempdir().unwrap();
         let (transport, key) = (testing::transport().await, SecretKey::generate());
-        let documents = Documents::open(dir.path(), &key, transport.clone(), Arc::default()).await.unwrap();
+        let documents = Documents::open(dir.path(), &key, transport.clone(), Arc::default())
+            .await
+            .unwrap();
         documents.shutdown().await;
         let (end, ended) = watch::channel(None);
-        let ending = tokio::time::timeout(Duration::from_secs(60), end_when_documents_fail(documents, end));
+        let ending = tokio::time::timeout(
+            Duration::from_secs(60),
+            end_when_documents_fail(documents, end),
+        );
         ending.await.expect("the node continues without documents");
         match ended.borrow().clone() {
-            Some(Ended::Failed(why)) => assert!(why.contains("the document store has failed"), "{why}"),
+            Some(Ended::Failed(why)) => {
+                assert!(why.contains("the document store has failed"), "{why}")
+            }
             other => panic!("{other:?}"),
         }
         transport.close().await;

@@ -20,7 +20,10 @@ impl LoopCounts {
     /// Succeeds when every loop has advanced since the last success. Otherwise returns the name of the first one that
     /// has not.
     fn all_advanced(&mut self, now: [u64; LOOPS.len()]) -> Result<(), &'static str> {
-        let stalled = LOOPS.iter().zip(self.reported.iter().zip(now)).find(|(_, (reported, now))| **reported == *now);
+        let stalled = LOOPS
+            .iter()
+            .zip(self.reported.iter().zip(now))
+            .find(|(_, (reported, now))| **reported == *now);
         match stalled {
             Some((name, _)) => Err(name),
             None => {
@@ -38,7 +41,10 @@ pub(super) async fn feed(metrics: Arc<Metrics>, limit: Duration) {
         tokio::time::sleep(limit / CHECKS).await;
         let now = LOOPS.map(|name| metrics.turns_of(name).get());
         if let Err(name) = turns.all_advanced(now) {
-            tracing::warn!(task = name, "a task made no progress since the last check; not notifying the watchdog");
+            tracing::warn!(
+                task = name,
+                "a task made no progress since the last check; not notifying the watchdog"
+            );
         } else if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Watchdog]) {
             tracing::warn!(%error, "failed to notify the watchdog of the service manager");
         }
@@ -53,13 +59,21 @@ mod tests {
     fn one_stalled_loop_is_enough_to_stop_the_reports() {
         let mut turns = LoopCounts::default();
         let (first, last) = (LOOPS[0], LOOPS[LOOPS.len() - 1]);
-        assert_eq!(turns.all_advanced([0; LOOPS.len()]), Err(first), "no loop has run yet");
+        assert_eq!(
+            turns.all_advanced([0; LOOPS.len()]),
+            Err(first),
+            "no loop has run yet"
+        );
         assert_eq!(turns.all_advanced([1; LOOPS.len()]), Ok(()));
         assert_eq!(turns.all_advanced([1; LOOPS.len()]), Err(first));
         let mut but_one = [9; LOOPS.len()];
         but_one[LOOPS.len() - 1] = 1;
         assert_eq!(turns.all_advanced(but_one), Err(last));
         but_one[LOOPS.len() - 1] = 2;
-        assert_eq!(turns.all_advanced(but_one), Ok(()), "progress of the other loops in the meantime counts");
+        assert_eq!(
+            turns.all_advanced(but_one),
+            Ok(()),
+            "progress of the other loops in the meantime counts"
+        );
     }
 }

@@ -14,7 +14,11 @@ const FREE_MIB_MIN: u64 = 10 << 10;
 
 /// Returns true if a disk is nearly full. One that was needs twice the space, so that it is not reported again and again.
 fn is_full(free_mib: u64, size_mib: u64, was_full: bool) -> bool {
-    free_mib < (size_mib * FREE_PERCENT_MIN).div_ceil(100).min(FREE_MIB_MIN) << u8::from(was_full)
+    free_mib
+        < (size_mib * FREE_PERCENT_MIN)
+            .div_ceil(100)
+            .min(FREE_MIB_MIN)
+            << u8::from(was_full)
 }
 
 /// Checks the file system of a folder at intervals. Never returns.
@@ -22,19 +26,36 @@ pub(crate) async fn watch_disk(node: NodeId, raft: Raft, folder: PathBuf) {
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
         let (is_wanted, was_full) = raft.read(|state| {
-            (state.notifications.is_wanted(Topic::DiskFull), state.notifications.full_disks.contains(&node))
+            (
+                state.notifications.is_wanted(Topic::DiskFull),
+                state.notifications.full_disks.contains(&node),
+            )
         });
         if !is_wanted && !was_full {
             continue;
         }
         let folder = folder.clone();
-        let Ok(Ok(disk)) = tasks::blocking(move || nix::sys::statvfs::statvfs(&folder)).await else { continue };
+        let Ok(Ok(disk)) = tasks::blocking(move || nix::sys::statvfs::statvfs(&folder)).await
+        else {
+            continue;
+        };
         let mib = |blocks: u64| blocks.saturating_mul(disk.fragment_size()) >> 20;
         let free_mib = mib(disk.blocks_available());
         if is_full(free_mib, mib(disk.blocks()), was_full) != was_full {
-            let change = Change::ReportDisk { node, is_full: !was_full, free_mib };
+            let change = Change::ReportDisk {
+                node,
+                is_full: !was_full,
+                free_mib,
+            };
             // After a failure, the next check reports again.
-            let _ = raft.propose(&Command { request: None, at: clock::now(), by: Actor::Node(node), change }).await;
+            let _ = raft
+                .propose(&Command {
+                    request: None,
+                    at: clock::now(),
+                    by: Actor::Node(node),
+                    change,
+                })
+                .await;
         }
     }
 }

@@ -30,32 +30,60 @@ impl Email {
             "smtps" => Encryption::Tls,
             _ => bail!(invalid()),
         };
-        let known = ["?from=", "?to=", "?tls="].iter().filter_map(|start| rest.rfind(start)).max();
-        let (authority, query) = rest.split_at(known.or_else(|| rest.rfind('?')).with_context(incomplete)?);
+        let known = ["?from=", "?to=", "?tls="]
+            .iter()
+            .filter_map(|start| rest.rfind(start))
+            .max();
+        let (authority, query) =
+            rest.split_at(known.or_else(|| rest.rfind('?')).with_context(incomplete)?);
         let (credentials, address) = authority.rsplit_once('@').unwrap_or(("", authority));
 
         // In a query, `+` means a blank. In an address it is far more likely meant as itself.
-        let url = Url::parse(&format!("smtp://{address}{}", query.replace('+', "%2B"))).ok().with_context(invalid)?;
-        let mailbox = |text: &str| text.trim().parse().ok().with_context(|| format!("{text:?} is no email address"));
+        let url = Url::parse(&format!("smtp://{address}{}", query.replace('+', "%2B")))
+            .ok()
+            .with_context(invalid)?;
+        let mailbox = |text: &str| {
+            text.trim()
+                .parse()
+                .ok()
+                .with_context(|| format!("{text:?} is no email address"))
+        };
         let (mut from, mut to) = (None, Vec::new());
         for (name, value) in url.query_pairs() {
             match (&*name, &*value) {
                 ("from", _) => from = Some(mailbox(&value)?),
-                ("to", _) => to.extend(value.split(',').map(mailbox).collect::<anyhow::Result<Vec<Mailbox>>>()?),
-                ("tls", "none") if encryption == Encryption::StartTls => encryption = Encryption::None,
-                _ => bail!("the URL may have only `from`, `to` and, after smtp://, `tls=none`, as in {EXAMPLE}"),
+                ("to", _) => to.extend(
+                    value
+                        .split(',')
+                        .map(mailbox)
+                        .collect::<anyhow::Result<Vec<Mailbox>>>()?,
+                ),
+                ("tls", "none") if encryption == Encryption::StartTls => {
+                    encryption = Encryption::None
+                }
+                _ => bail!(
+                    "the URL may have only `from`, `to` and, after smtp://, `tls=none`, as in {EXAMPLE}"
+                ),
             }
         }
         let from = from.filter(|_| !to.is_empty()).with_context(incomplete)?;
 
-        let login = credentials.split_once(':').filter(|(_, password)| !password.is_empty());
+        let login = credentials
+            .split_once(':')
+            .filter(|(_, password)| !password.is_empty());
         let server = Server {
-            host: url.host_str().with_context(invalid)?.trim_matches(['[', ']']).to_owned(),
+            host: url
+                .host_str()
+                .with_context(invalid)?
+                .trim_matches(['[', ']'])
+                .to_owned(),
             port: url.port().unwrap_or(encryption.usual_port()),
             encryption,
             login: login.map(|(user, password)| (percent_decoded(user), percent_decoded(password))),
-            has_escaped_password: login.is_some_and(|(_, password)| percent_decoded(password) != password),
-            client_name: Some(url.path().trim_matches('/').to_owned()).filter(|name| !name.is_empty()),
+            has_escaped_password: login
+                .is_some_and(|(_, password)| percent_decoded(password) != password),
+            client_name: Some(url.path().trim_matches('/').to_owned())
+                .filter(|name| !name.is_empty()),
         };
         Ok(Self { server, from, to })
     }
@@ -66,16 +94,35 @@ impl Email {
 
     /// Sends a message to some addresses, given by their index. Returns a result for each of them. May block for
     /// minutes.
-    pub(super) fn send(&self, message: &Message, addresses: &[usize]) -> Vec<Result<(), SendError>> {
+    pub(super) fn send(
+        &self,
+        message: &Message,
+        addresses: &[usize],
+    ) -> Vec<Result<(), SendError>> {
         let id = format!("<{}@{}>", message.id, self.from.email.domain());
-        let email = lettre::Message::builder().from(self.from.clone()).subject(message.title()).message_id(Some(id));
+        let email = lettre::Message::builder()
+            .from(self.from.clone())
+            .subject(message.title())
+            .message_id(Some(id));
         let email = self.to.iter().fold(email, |email, to| email.to(to.clone()));
-        let email = email.singlepart(SinglePart::plain(format!("{}\n\n{}\n", message.text, message.at)));
+        let email = email.singlepart(SinglePart::plain(format!(
+            "{}\n\n{}\n",
+            message.text, message.at
+        )));
 
-        let to: Vec<_> = addresses.iter().map(|index| self.to[*index].email.clone()).collect();
+        let to: Vec<_> = addresses
+            .iter()
+            .map(|index| self.to[*index].email.clone())
+            .collect();
         match email {
             Ok(email) => self.server.send(&self.from.email, &to, &email.formatted()),
-            Err(error) => vec![Err(SendError::new(format!("write the email: {error}"), Retry::Never)); to.len()],
+            Err(error) => vec![
+                Err(SendError::new(
+                    format!("write the email: {error}"),
+                    Retry::Never
+                ));
+                to.len()
+            ],
         }
     }
 }
@@ -88,25 +135,63 @@ mod tests {
     #[test]
     fn email_is_encrypted_unless_the_url_says_otherwise() {
         for (url, host, port, encryption) in [
-            ("smtp://u:p@mail?from=a@b.org&to=c@d.org", "mail", 587, Encryption::StartTls),
-            ("smtps://mail/?from=a@b.org&to=c@d.org", "mail", 465, Encryption::Tls),
-            ("smtp://mail?tls=none&from=a@b.org&to=c@d.org", "mail", 25, Encryption::None),
-            ("smtp://[::1]:2525?from=a@b.org&to=c@d.org", "::1", 2525, Encryption::StartTls),
+            (
+                "smtp://u:p@mail?from=a@b.org&to=c@d.org",
+                "mail",
+                587,
+                Encryption::StartTls,
+            ),
+            (
+                "smtps://mail/?from=a@b.org&to=c@d.org",
+                "mail",
+                465,
+                Encryption::Tls,
+            ),
+            (
+                "smtp://mail?tls=none&from=a@b.org&to=c@d.org",
+                "mail",
+                25,
+                Encryption::None,
+            ),
+            (
+                "smtp://[::1]:2525?from=a@b.org&to=c@d.org",
+                "::1",
+                2525,
+                Encryption::StartTls,
+            ),
         ] {
             let server = Email::parse(url).unwrap().server;
-            assert_eq!((&*server.host, server.port, server.encryption), (host, port, encryption));
+            assert_eq!(
+                (&*server.host, server.port, server.encryption),
+                (host, port, encryption)
+            );
         }
     }
 
     #[test]
     fn passwords_are_taken_as_typed() {
         let login = |password: &str| {
-            let email = Email::parse(&format!("smtp://ada@b.org:{password}@mail?from=a@b.org&to=c@d.org")).unwrap();
+            let email = Email::parse(&format!(
+                "smtp://ada@b.org:{password}@mail?from=a@b.org&to=c@d.org"
+            ))
+            .unwrap();
             assert_eq!(email.server.host, "mail");
             email.server.login.unwrap()
         };
-        for password in ["a/b+c=", "12/3", "a@b/c?d#e", "?to=x", "a b c:ö", "100%", "%ff", "\\[]"] {
-            assert_eq!(login(password), ("ada@b.org".to_owned(), password.to_owned()));
+        for password in [
+            "a/b+c=",
+            "12/3",
+            "a@b/c?d#e",
+            "?to=x",
+            "a b c:ö",
+            "100%",
+            "%ff",
+            "\\[]",
+        ] {
+            assert_eq!(
+                login(password),
+                ("ada@b.org".to_owned(), password.to_owned())
+            );
         }
         assert_eq!(login("a%2Fb%2541").1, "a/b%41");
     }

@@ -33,7 +33,14 @@ pub enum WebhookFormat {
 
 impl WebhookFormat {
     /// All formats.
-    pub const ALL: [Self; 6] = [Self::Json, Self::Slack, Self::Discord, Self::Mattermost, Self::Gotify, Self::Teams];
+    pub const ALL: [Self; 6] = [
+        Self::Json,
+        Self::Slack,
+        Self::Discord,
+        Self::Mattermost,
+        Self::Gotify,
+        Self::Teams,
+    ];
 
     /// Name of the format.
     pub fn word(self) -> &'static str {
@@ -50,17 +57,30 @@ impl WebhookFormat {
     /// Returns the format of the service that gives out URLs of this form.
     pub(super) fn of_url(url: &Url) -> Self {
         let host = url.host_str().unwrap_or_default();
-        let segments: Vec<&str> = url.path().split('/').filter(|segment| !segment.is_empty()).collect();
+        let segments: Vec<&str> = url
+            .path()
+            .split('/')
+            .filter(|segment| !segment.is_empty())
+            .collect();
         let is_number = |id: &str| id.bytes().all(|byte| byte.is_ascii_digit());
         let is_mattermost_id = |id: &str| {
-            id.len() == MATTERMOST_ID_CHARS && id.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
+            id.len() == MATTERMOST_ID_CHARS
+                && id
+                    .bytes()
+                    .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
         };
 
         match segments[..] {
             // Slack's workflows, at other paths, pick their variables from Blixard's own fields.
-            ["services", team, bot, _] if team.starts_with(['T', 'E']) && bot.starts_with('B') => Self::Slack,
-            ["api", "webhooks", id, _] | ["api", _, "webhooks", id, _] if is_number(id) => Self::Discord,
-            ["api", .., "slack"] if ["discord.com", "discordapp.com"].contains(&host) => Self::Slack,
+            ["services", team, bot, _] if team.starts_with(['T', 'E']) && bot.starts_with('B') => {
+                Self::Slack
+            }
+            ["api", "webhooks", id, _] | ["api", _, "webhooks", id, _] if is_number(id) => {
+                Self::Discord
+            }
+            ["api", .., "slack"] if ["discord.com", "discordapp.com"].contains(&host) => {
+                Self::Slack
+            }
             [.., "hooks", id] if is_mattermost_id(id) => Self::Mattermost,
             [.., "message"] if url.query_pairs().any(|(name, _)| name == "token") => Self::Gotify,
             [.., "triggers", "manual", "paths", "invoke"] => Self::Teams,
@@ -76,9 +96,14 @@ impl WebhookFormat {
         let markdown = || format!("**{title}**\n```\n{}\n```", text.replace('`', "'"));
 
         let body = match self {
-            Self::Json => return serde_json::to_vec(message).expect("plain data always encodes into memory"),
+            Self::Json => {
+                return serde_json::to_vec(message).expect("plain data always encodes into memory");
+            }
             Self::Slack => {
-                let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+                let text = text
+                    .replace('&', "&amp;")
+                    .replace('<', "&lt;")
+                    .replace('>', "&gt;");
                 json!({ "text": format!("{title}\n{text}"), "mrkdwn": false, "unfurl_links": false })
             }
             Self::Discord => json!({ "content": markdown(), "allowed_mentions": { "parse": [] } }),
@@ -104,8 +129,7 @@ fn adaptive_card(title: &str, text: &str) -> Value {
             { "type": "RichTextBlock", "inlines": [{ "type": "TextRun", "text": text }] },
         ],
     });
-    let attachment =
-        json!({ "contentType": "application/vnd.microsoft.card.adaptive", "contentUrl": null, "content": card });
+    let attachment = json!({ "contentType": "application/vnd.microsoft.card.adaptive", "contentUrl": null, "content": card });
     json!({ "type": "message", "attachments": [attachment] })
 }
 
@@ -122,18 +146,34 @@ mod tests {
         for (url, format) in [
             ("https://hooks.slack.com/services/T01/B02/abc", Slack),
             ("https://hooks.slack.com/triggers/T01/123/abc", Json),
-            ("https://discord.com/api/webhooks/123/abc?thread_id=4", Discord),
+            (
+                "https://discord.com/api/webhooks/123/abc?thread_id=4",
+                Discord,
+            ),
             ("https://discord.com/api/v10/webhooks/123/abc", Discord),
             ("https://discord.com/api/webhooks/123/abc/slack", Slack),
-            ("https://example.org/chat/hooks/abcdefghijklmnopqrstuvwx12", Mattermost),
+            (
+                "https://example.org/chat/hooks/abcdefghijklmnopqrstuvwx12",
+                Mattermost,
+            ),
             ("https://example.org/gotify/message?token=abc", Gotify),
-            ("https://a.westus.logic.azure.com:443/workflows/1/triggers/manual/paths/invoke?sig=a", Teams),
-            ("https://example.webhook.office.com/webhookb2/a@b/IncomingWebhook/c/d", Teams),
+            (
+                "https://a.westus.logic.azure.com:443/workflows/1/triggers/manual/paths/invoke?sig=a",
+                Teams,
+            ),
+            (
+                "https://example.webhook.office.com/webhookb2/a@b/IncomingWebhook/c/d",
+                Teams,
+            ),
             ("https://example.org/hooks/alerts", Json),
             ("https://example.org/api/webhooks/blixard/abc", Json),
             ("https://example.org/message", Json),
         ] {
-            assert_eq!(WebhookFormat::of_url(&url.parse().unwrap()), format, "{url}");
+            assert_eq!(
+                WebhookFormat::of_url(&url.parse().unwrap()),
+                format,
+                "{url}"
+            );
         }
     }
 
@@ -142,12 +182,20 @@ mod tests {
         let mut message = Message::test(ClusterId([3; 32]), NodeId(1), UnixMs(0));
         message.text = format!("<!channel> & ``` @all {}", "x".repeat(3000));
         let field = |format: WebhookFormat, name: &str| {
-            serde_json::from_slice::<Value>(&format.body(&message)).unwrap()[name].as_str().unwrap().to_owned()
+            serde_json::from_slice::<Value>(&format.body(&message)).unwrap()[name]
+                .as_str()
+                .unwrap()
+                .to_owned()
         };
 
-        assert!(field(Slack, "text").starts_with("Blixard 0303030303: test\n&lt;!channel&gt; &amp; "));
+        assert!(
+            field(Slack, "text").starts_with("Blixard 0303030303: test\n&lt;!channel&gt; &amp; ")
+        );
         for text in [field(Discord, "content"), field(Mattermost, "text")] {
-            assert!(text.starts_with("**Blixard 0303030303: test**\n```\n<!channel> & ''' @all x"), "{text}");
+            assert!(
+                text.starts_with("**Blixard 0303030303: test**\n```\n<!channel> & ''' @all x"),
+                "{text}"
+            );
             assert!(text.ends_with("x...\n```") && text.len() <= 2000, "{text}");
         }
         assert_eq!(field(Json, "text"), message.text);

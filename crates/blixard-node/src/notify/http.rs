@@ -42,16 +42,24 @@ impl HttpRecipient {
         for (name, value) in options.query_pairs() {
             match &*name {
                 "format" => {
-                    let named = WebhookFormat::ALL.into_iter().find(|format| format.word() == value);
+                    let named = WebhookFormat::ALL
+                        .into_iter()
+                        .find(|format| format.word() == value);
                     let words = || WebhookFormat::ALL.map(WebhookFormat::word).join(", ");
-                    format = Some(named.with_context(|| format!("the format must be one of {}", words()))?);
+                    format = Some(
+                        named.with_context(|| format!("the format must be one of {}", words()))?,
+                    );
                 }
                 "header" => headers.push(outbound::parse_header(&value)?),
                 // A later release may have further options.
                 _ => {}
             }
         }
-        Ok(Self { url, service: Service::Webhook(format), headers: headers.into_iter().collect() })
+        Ok(Self {
+            url,
+            service: Service::Webhook(format),
+            headers: headers.into_iter().collect(),
+        })
     }
 
     /// Parses the URL of a topic of ntfy.
@@ -60,17 +68,31 @@ impl HttpRecipient {
     /// When the URL is not valid. The error does not repeat it.
     pub fn ntfy(text: &str) -> anyhow::Result<Self> {
         let Self { url, headers, .. } = Self::webhook(text)?;
-        ensure!(url.path() != "/", "the URL needs a topic of the ntfy server, as in https://HOST/TOPIC");
+        ensure!(
+            url.path() != "/",
+            "the URL needs a topic of the ntfy server, as in https://HOST/TOPIC"
+        );
         // No topic has this character, so a part of the password was taken for the host.
-        ensure!(!url.path().contains('@'), "the URL is ambiguous: in a password, write @ as %40 and / as %2F");
-        Ok(Self { url, service: Service::Ntfy, headers })
+        ensure!(
+            !url.path().contains('@'),
+            "the URL is ambiguous: in a password, write @ as %40 and / as %2F"
+        );
+        Ok(Self {
+            url,
+            service: Service::Ntfy,
+            headers,
+        })
     }
 
     /// Sets the format of a new webhook: the chosen one, else the one that the URL names, else that of the service
     /// whose URLs look like it. The result is stored, so the body that a recipient gets never changes by itself.
     pub fn choose_format(&mut self, chosen: Option<WebhookFormat>) {
         if let Service::Webhook(format) = &mut self.service {
-            *format = Some(chosen.or(*format).unwrap_or_else(|| WebhookFormat::of_url(&self.url)));
+            *format = Some(
+                chosen
+                    .or(*format)
+                    .unwrap_or_else(|| WebhookFormat::of_url(&self.url)),
+            );
         }
     }
 
@@ -92,11 +114,17 @@ impl HttpRecipient {
         let mut options = self.url.clone();
         let mut pairs = options.query_pairs_mut();
         pairs.clear();
-        if let Some(format) = self.format().filter(|format| *format != WebhookFormat::Json) {
+        if let Some(format) = self
+            .format()
+            .filter(|format| *format != WebhookFormat::Json)
+        {
             pairs.append_pair("format", format.word());
         }
         for (name, value) in &self.headers {
-            pairs.append_pair("header", &format!("{name}:{}", String::from_utf8_lossy(value.as_bytes())));
+            pairs.append_pair(
+                "header",
+                &format!("{name}:{}", String::from_utf8_lossy(value.as_bytes())),
+            );
         }
         drop(pairs);
 
@@ -115,7 +143,11 @@ impl HttpRecipient {
         self.post(message).await.map_err(|error| {
             let rejected = error.downcast_ref::<Rejected>();
             let retry = rejected.map_or(Retry::Always, |rejected| retry_of(rejected.status));
-            SendError { reason: format!("{error:#}"), retry, retry_after: rejected.and_then(|it| it.retry_after) }
+            SendError {
+                reason: format!("{error:#}"),
+                retry,
+                retry_after: rejected.and_then(|it| it.retry_after),
+            }
         })
     }
 
@@ -126,22 +158,33 @@ impl HttpRecipient {
             format.body(message)
         } else {
             headers.insert("title", message.title().parse()?);
-            headers.insert("priority", HeaderValue::from_static(if message.resolved { "default" } else { "high" }));
+            headers.insert(
+                "priority",
+                HeaderValue::from_static(if message.resolved { "default" } else { "high" }),
+            );
             outbound::shortened(&message.text, TEXT_BYTES_MAX).into_bytes()
         };
 
         // A user without a password is an access token of ntfy.
         if format.is_none() && !url.username().is_empty() && url.password().is_none() {
             let token = outbound::percent_decoded(url.username());
-            headers.extend([outbound::parse_header(&format!("{AUTHORIZATION}: Bearer {token}"))?]);
+            headers.extend([outbound::parse_header(&format!(
+                "{AUTHORIZATION}: Bearer {token}"
+            ))?]);
         }
         // Without this, Discord reports success before it has saved the message.
-        if format == Some(WebhookFormat::Discord) && !url.query_pairs().any(|(name, _)| name == "wait") {
+        if format == Some(WebhookFormat::Discord)
+            && !url.query_pairs().any(|(name, _)| name == "wait")
+        {
             url.query_pairs_mut().append_pair("wait", "true");
         }
 
         headers.extend(self.headers);
-        Client::new(&url).await?.post(&url, headers, body).await.map(drop)
+        Client::new(&url)
+            .await?
+            .post(&url, headers, body)
+            .await
+            .map(drop)
     }
 }
 

@@ -23,20 +23,57 @@ pub(super) struct Message {
 
 impl Message {
     pub(super) fn of(cluster: ClusterId, notification: Notification) -> Self {
-        let Notification { number, at, topic, resolved, node, vm, text } = notification;
-        let (id, at) = (format!("{}-{number}", cluster.short()), outbound::rfc3339(at));
-        Self { id, cluster, at, topic: topic.word(), resolved, node, vm, text }
+        let Notification {
+            number,
+            at,
+            topic,
+            resolved,
+            node,
+            vm,
+            text,
+        } = notification;
+        let (id, at) = (
+            format!("{}-{number}", cluster.short()),
+            outbound::rfc3339(at),
+        );
+        Self {
+            id,
+            cluster,
+            at,
+            topic: topic.word(),
+            resolved,
+            node,
+            vm,
+            text,
+        }
     }
 
     pub(super) fn test(cluster: ClusterId, leader: NodeId, at: UnixMs) -> Self {
-        let (id, text) = (format!("{}-test-{}", cluster.short(), at.0), format!("this is a test from node {leader}"));
+        let (id, text) = (
+            format!("{}-test-{}", cluster.short(), at.0),
+            format!("this is a test from node {leader}"),
+        );
         let at = outbound::rfc3339(at);
-        Self { id, cluster, at, topic: "test", resolved: false, node: Some(leader), vm: None, text }
+        Self {
+            id,
+            cluster,
+            at,
+            topic: "test",
+            resolved: false,
+            node: Some(leader),
+            vm: None,
+            text,
+        }
     }
 
     /// Returns a title that names the cluster. It has no text of users, so it is safe in a header.
     pub(super) fn title(&self) -> String {
-        format!("Blixard {}: {}{}", self.cluster.short(), self.topic, if self.resolved { " resolved" } else { "" })
+        format!(
+            "Blixard {}: {}{}",
+            self.cluster.short(),
+            self.topic,
+            if self.resolved { " resolved" } else { "" }
+        )
     }
 }
 
@@ -63,6 +100,10 @@ pub(super) enum Retry {
 
 impl SendError {
     pub(super) fn new(reason: String, retry: Retry) -> Self {
-        Self { reason, retry, retry_after: None }
+        Self {
+            reason,
+            retry,
+            retry_after: None,
+        }
     }
 }

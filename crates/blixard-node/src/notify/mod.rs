@@ -69,18 +69,31 @@ impl Delivery {
         // Another release may have stored the URL, and a later leader may understand it.
         let unusable = |error| SendError::new(format!("{error:#}"), Retry::Always);
         let destination = Destination::parse(recipient).map_err(unusable);
-        let addresses = destination.as_ref().map_or(1, |destination| destination.addresses().len());
-        Self { recipient: recipient.clone(), destination, progress: Progress::new(addresses, delivered) }
+        let addresses = destination
+            .as_ref()
+            .map_or(1, |destination| destination.addresses().len());
+        Self {
+            recipient: recipient.clone(),
+            destination,
+            progress: Progress::new(addresses, delivered),
+        }
     }
 }
 
 impl Notifier {
     pub(crate) fn new(me: NodeId, raft: Raft) -> Self {
-        Self { me, raft, deliveries: Arc::default(), tests: Arc::default() }
+        Self {
+            me,
+            raft,
+            deliveries: Arc::default(),
+            tests: Arc::default(),
+        }
     }
 
     fn deliveries(&self) -> MutexGuard<'_, BTreeMap<RecipientName, Delivery>> {
-        self.deliveries.lock().expect("no holder of this lock panics")
+        self.deliveries
+            .lock()
+            .expect("no holder of this lock panics")
     }
 
     /// Returns the reason why the last delivery to a recipient failed.
@@ -89,28 +102,51 @@ impl Notifier {
     }
 
     /// Sends a test message, or continues to wait for the last one.
-    pub(crate) async fn test(&self, name: &RecipientName, recipient: &Recipient) -> anyhow::Result<TestOutcome> {
-        let cluster = self.raft.read(|state| state.cluster).context("find the cluster's id")?;
-        let (destination, message) = (Destination::parse(recipient)?, Message::test(cluster, self.me, clock::now()));
+    pub(crate) async fn test(
+        &self,
+        name: &RecipientName,
+        recipient: &Recipient,
+    ) -> anyhow::Result<TestOutcome> {
+        let cluster = self
+            .raft
+            .read(|state| state.cluster)
+            .context("find the cluster's id")?;
+        let (destination, message) = (
+            Destination::parse(recipient)?,
+            Message::test(cluster, self.me, clock::now()),
+        );
 
         let send = async move {
             let count = destination.addresses().len();
             let results = destination.send(message, (0..count).collect()).await;
-            let reasons: Vec<String> = results.into_iter().filter_map(|result| Some(result.err()?.reason)).collect();
-            let others = if reasons.len() < count { "; the server has accepted the other addresses" } else { "" };
-            progress::joined(reasons).map_or(TestOutcome::Accepted, |reasons| TestOutcome::Failed(reasons + others))
+            let reasons: Vec<String> = results
+                .into_iter()
+                .filter_map(|result| Some(result.err()?.reason))
+                .collect();
+            let others = if reasons.len() < count {
+                "; the server has accepted the other addresses"
+            } else {
+                ""
+            };
+            progress::joined(reasons).map_or(TestOutcome::Accepted, |reasons| {
+                TestOutcome::Failed(reasons + others)
+            })
         };
         Ok(self.tests.wait(name, recipient, send).await)
     }
 
     /// Sends notifications as they are queued. Never returns.
     pub(crate) async fn run(self) {
-        let (mut applied, mut running, mut busy) = (self.raft.watch(), FuturesUnordered::new(), BTreeSet::new());
+        let (mut applied, mut running, mut busy) =
+            (self.raft.watch(), FuturesUnordered::new(), BTreeSet::new());
         loop {
             applied.notice();
             let waiting = self.waiting_recipients();
             let is_leader = self.raft.view().is_leader();
-            for name in waiting.iter().filter(|name| is_leader && self.next_step(name).is_some()) {
+            for name in waiting
+                .iter()
+                .filter(|name| is_leader && self.next_step(name).is_some())
+            {
                 if busy.insert(name.clone()) {
                     running.push(self.take_step(name.clone()));
                 }
@@ -120,7 +156,12 @@ impl Notifier {
                 if waiting.is_empty() {
                     applied.changed().await;
                 }
-                tokio::time::sleep(if waiting.is_empty() { STEP_WAIT } else { IDLE_WAIT }).await;
+                tokio::time::sleep(if waiting.is_empty() {
+                    STEP_WAIT
+                } else {
+                    IDLE_WAIT
+                })
+                .await;
             };
             tokio::select! {
                 Some(name) = running.next() => drop(busy.remove(&name)),
@@ -136,12 +177,19 @@ impl Notifier {
             let (notifications, mut deliveries) = (&state.notifications, self.deliveries());
             let recipients = &notifications.recipients;
             deliveries.retain(|name, known| {
-                recipients.get(name).is_some_and(|(to, done)| *to == known.recipient && *done <= known.progress.done())
+                recipients.get(name).is_some_and(|(to, done)| {
+                    *to == known.recipient && *done <= known.progress.done()
+                })
             });
 
             let mut waiting = Vec::new();
-            for (name, (to, done)) in recipients.iter().filter(|it| notifications.waiting_for(it.0).next().is_some()) {
-                deliveries.entry(name.clone()).or_insert_with(|| Delivery::new(to, *done));
+            for (name, (to, done)) in recipients
+                .iter()
+                .filter(|it| notifications.waiting_for(it.0).next().is_some())
+            {
+                deliveries
+                    .entry(name.clone())
+                    .or_insert_with(|| Delivery::new(to, *done));
                 waiting.push(name.clone());
             }
             waiting
@@ -153,14 +201,26 @@ impl Notifier {
         self.raft.read(|state| {
             let (notifications, deliveries) = (&state.notifications, self.deliveries());
             let (recipient, _) = notifications.recipients.get(name)?;
-            let progress = &deliveries.get(name).filter(|known| known.recipient == *recipient)?.progress;
+            let progress = &deliveries
+                .get(name)
+                .filter(|known| known.recipient == *recipient)?
+                .progress;
 
-            let waiting: Vec<u64> = notifications.waiting_for(name).map(|it| it.number).collect();
+            let waiting: Vec<u64> = notifications
+                .waiting_for(name)
+                .map(|it| it.number)
+                .collect();
             if *waiting.first()? <= progress.done() {
                 return Some(Step::Record(progress.done()));
             }
             let (number, addresses) = progress.next(&waiting, Instant::now())?;
-            Some(Step::Send(notifications.waiting_for(name).find(|it| it.number == number)?.clone(), addresses))
+            Some(Step::Send(
+                notifications
+                    .waiting_for(name)
+                    .find(|it| it.number == number)?
+                    .clone(),
+                addresses,
+            ))
         })
     }
 
@@ -186,21 +246,41 @@ impl Notifier {
     }
 
     async fn send(&self, name: &RecipientName, notification: Notification, addresses: Vec<usize>) {
-        let Some(cluster) = self.raft.read(|state| state.cluster) else { return };
-        let known = self.deliveries().get(name).map(|known| (known.recipient.clone(), known.destination.clone()));
-        let Some((recipient, destination)) = known else { return };
+        let Some(cluster) = self.raft.read(|state| state.cluster) else {
+            return;
+        };
+        let known = self
+            .deliveries()
+            .get(name)
+            .map(|known| (known.recipient.clone(), known.destination.clone()));
+        let Some((recipient, destination)) = known else {
+            return;
+        };
 
         let (number, text) = (notification.number, notification.text.clone());
         let results = match destination {
-            Ok(destination) => destination.send(Message::of(cluster, notification), addresses.clone()).await,
+            Ok(destination) => {
+                destination
+                    .send(Message::of(cluster, notification), addresses.clone())
+                    .await
+            }
             Err(error) => vec![Err(error)],
         };
 
         let mut deliveries = self.deliveries();
         // The recipient may have been replaced meanwhile.
-        let Some(known) = deliveries.get_mut(name).filter(|known| known.recipient == recipient) else { return };
+        let Some(known) = deliveries
+            .get_mut(name)
+            .filter(|known| known.recipient == recipient)
+        else {
+            return;
+        };
         let record = |(index, result)| known.progress.record(index, number, result, Instant::now());
-        let mut reports: Vec<Report> = addresses.into_iter().zip(results).filter_map(record).collect();
+        let mut reports: Vec<Report> = addresses
+            .into_iter()
+            .zip(results)
+            .filter_map(record)
+            .collect();
         reports.dedup();
         for report in reports {
             match report {
@@ -216,9 +296,21 @@ impl Notifier {
 
     /// Records deliveries in the cluster's state. Returns the time to wait before the next step.
     async fn record(&self, name: &RecipientName, number: u64) -> Duration {
-        let change = Change::ReportDelivery { name: name.clone(), number };
-        let command = Command { request: None, at: clock::now(), by: Actor::Node(self.me), change };
+        let change = Change::ReportDelivery {
+            name: name.clone(),
+            number,
+        };
+        let command = Command {
+            request: None,
+            at: clock::now(),
+            by: Actor::Node(self.me),
+            change,
+        };
         // The command is rejected only if the recipient was removed meanwhile. After a failure, it is proposed again.
-        if self.raft.propose(&command).await.is_ok() { STEP_WAIT } else { IDLE_WAIT }
+        if self.raft.propose(&command).await.is_ok() {
+            STEP_WAIT
+        } else {
+            IDLE_WAIT
+        }
     }
 }

@@ -45,22 +45,41 @@ pub(super) enum Report {
 impl Progress {
     /// Returns the state of addresses that are done with the notifications up to a number.
     pub(super) fn new(addresses: usize, done: u64) -> Self {
-        Self(vec![AddressState { done, ..AddressState::default() }; addresses])
+        Self(vec![
+            AddressState {
+                done,
+                ..AddressState::default()
+            };
+            addresses
+        ])
     }
 
     /// Returns the next of the waiting notifications to send now, and the addresses that get it.
     pub(super) fn next(&self, waiting: &[u64], now: Instant) -> Option<(u64, Vec<usize>)> {
         let next_of = |address: &AddressState| {
             let is_due = address.retry_at.is_none_or(|at| at <= now);
-            waiting.iter().copied().find(|number| *number > address.done).filter(|_| is_due)
+            waiting
+                .iter()
+                .copied()
+                .find(|number| *number > address.done)
+                .filter(|_| is_due)
         };
         let number = self.0.iter().filter_map(next_of).min()?;
-        Some((number, (0..self.0.len()).filter(|index| next_of(&self.0[*index]) == Some(number)).collect()))
+        Some((
+            number,
+            (0..self.0.len())
+                .filter(|index| next_of(&self.0[*index]) == Some(number))
+                .collect(),
+        ))
     }
 
     /// Returns the number of the last notification that all addresses are done with.
     pub(super) fn done(&self) -> u64 {
-        self.0.iter().map(|address| address.done).min().unwrap_or_default()
+        self.0
+            .iter()
+            .map(|address| address.done)
+            .min()
+            .unwrap_or_default()
     }
 
     /// Records the result of sending a notification to an address.
@@ -71,14 +90,23 @@ impl Progress {
         result: Result<(), SendError>,
         now: Instant,
     ) -> Option<Report> {
-        let is_behind = self.0.iter().any(|other| other.done >= number && other.error.is_none());
+        let is_behind = self
+            .0
+            .iter()
+            .any(|other| other.done >= number && other.error.is_none());
         let address = &mut self.0[index];
         let Err(error) = result else {
-            *address = AddressState { done: number, ..AddressState::default() };
+            *address = AddressState {
+                done: number,
+                ..AddressState::default()
+            };
             return None;
         };
 
-        let earlier = address.error.take().filter(|(earlier, _)| earlier.retry == error.retry);
+        let earlier = address
+            .error
+            .take()
+            .filter(|(earlier, _)| earlier.retry == error.retry);
         let since = earlier.map_or(now, |(_, since)| since);
         address.has_given_up = match error.retry {
             Retry::Always => is_behind && now - since >= BEHIND_MAX,
@@ -93,7 +121,11 @@ impl Progress {
             Some(Report::GivenUp(reason))
         } else {
             address.failures = address.failures.saturating_add(1);
-            wait = wait.max(backoff::after(address.failures, RETRY_WAIT_MIN, RETRY_WAIT_MAX));
+            wait = wait.max(backoff::after(
+                address.failures,
+                RETRY_WAIT_MIN,
+                RETRY_WAIT_MAX,
+            ));
             (address.failures == 1).then_some(Report::Retrying(reason))
         };
         address.retry_at = Some(now + wait);
@@ -103,7 +135,11 @@ impl Progress {
     /// Returns the reasons why the last attempts failed.
     pub(super) fn failure(&self) -> Option<String> {
         let reason = |address: &AddressState| {
-            let prefix = if address.has_given_up { "gave up a notification: " } else { "" };
+            let prefix = if address.has_given_up {
+                "gave up a notification: "
+            } else {
+                ""
+            };
             Some(format!("{prefix}{}", address.error.as_ref()?.0.reason))
         };
         joined(self.0.iter().filter_map(reason).collect())
@@ -128,11 +164,18 @@ mod tests {
 
     #[test]
     fn only_an_unreachable_service_is_retried_for_ever() {
-        for (retry, attempts) in [(Retry::Never, 1), (Retry::Briefly, 4), (Retry::Always, 1000)] {
+        for (retry, attempts) in [
+            (Retry::Never, 1),
+            (Retry::Briefly, 4),
+            (Retry::Always, 1000),
+        ] {
             let (mut progress, start) = (Progress::new(1, 0), Instant::now());
             let mut times = (0..1000).map(|attempt| start + RETRY_WAIT_MAX * attempt);
             let mut made = 0;
-            while let Some(now) = times.next().filter(|now| progress.next(&[1], *now).is_some()) {
+            while let Some(now) = times
+                .next()
+                .filter(|now| progress.next(&[1], *now).is_some())
+            {
                 progress.record(0, 1, failed(retry), now);
                 made += 1;
             }
@@ -152,7 +195,10 @@ mod tests {
     fn an_address_that_fails_does_not_hold_up_the_others() {
         let (mut progress, start) = (Progress::new(2, 0), Instant::now());
         assert_eq!(progress.next(&[3, 5], start), Some((3, vec![0, 1])));
-        assert_eq!(progress.record(0, 3, failed(Retry::Always), start), Some(Report::Retrying("no".to_owned())));
+        assert_eq!(
+            progress.record(0, 3, failed(Retry::Always), start),
+            Some(Report::Retrying("no".to_owned()))
+        );
         progress.record(1, 3, Ok(()), start);
 
         assert_eq!(progress.next(&[3, 5], start), Some((5, vec![1])));
@@ -160,8 +206,14 @@ mod tests {
         assert_eq!((progress.next(&[3, 5], start), progress.done()), (None, 0));
 
         assert_eq!(progress.next(&[3, 5], start + HOUR), Some((3, vec![0])));
-        assert_eq!(progress.record(0, 3, failed(Retry::Always), start + HOUR), Some(Report::GivenUp("no".to_owned())));
-        assert_eq!((progress.done(), progress.failure()), (3, Some("gave up a notification: no".to_owned())));
+        assert_eq!(
+            progress.record(0, 3, failed(Retry::Always), start + HOUR),
+            Some(Report::GivenUp("no".to_owned()))
+        );
+        assert_eq!(
+            (progress.done(), progress.failure()),
+            (3, Some("gave up a notification: no".to_owned()))
+        );
 
         progress.record(0, 5, Ok(()), start + HOUR);
         assert_eq!((progress.done(), progress.failure()), (5, None));

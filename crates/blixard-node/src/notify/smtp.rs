@@ -57,13 +57,26 @@ pub(super) struct Server {
 
 impl Server {
     /// Sends a message. Returns a result for each address.
-    pub(super) fn send(&self, from: &Address, to: &[Address], content: &[u8]) -> Vec<Result<(), SendError>> {
-        let name = self.client_name.clone().or_else(host_name).map(ClientId::Domain).unwrap_or_default();
+    pub(super) fn send(
+        &self,
+        from: &Address,
+        to: &[Address],
+        content: &[u8],
+    ) -> Vec<Result<(), SendError>> {
+        let name = self
+            .client_name
+            .clone()
+            .or_else(host_name)
+            .map(ClientId::Domain)
+            .unwrap_or_default();
         let results = self.session(&name, from, to, content);
 
         // Strict servers refuse a name that is not in the DNS, but must accept an address.
         let refuses_name = |result: &Result<(), SendError>| {
-            let reason = result.as_ref().err().map(|error| error.reason.to_lowercase());
+            let reason = result
+                .as_ref()
+                .err()
+                .map(|error| error.reason.to_lowercase());
             reason.is_some_and(|reason| reason.contains("helo") || reason.contains("ehlo"))
         };
         if self.client_name.is_none() && results.iter().all(refuses_name) {
@@ -72,7 +85,13 @@ impl Server {
         results
     }
 
-    fn session(&self, name: &ClientId, from: &Address, to: &[Address], content: &[u8]) -> Vec<Result<(), SendError>> {
+    fn session(
+        &self,
+        name: &ClientId,
+        from: &Address,
+        to: &[Address],
+        content: &[u8],
+    ) -> Vec<Result<(), SendError>> {
         let mut connection = match self.open(name) {
             Ok(connection) => connection,
             Err(error) => return vec![Err(error); to.len()],
@@ -83,17 +102,25 @@ impl Server {
         let sent = self.transaction(&mut connection, from, to, content, &mut results);
         let _ = connection.set_timeout(Some(QUIT_TIMEOUT));
         connection.abort();
-        results.into_iter().map(|result| result.and(sent.clone())).collect()
+        results
+            .into_iter()
+            .map(|result| result.and(sent.clone()))
+            .collect()
     }
 
     /// Connects, turns on encryption, and logs in.
     fn open(&self, name: &ClientId) -> Result<SmtpConnection, SendError> {
-        let tls = (self.encryption != Encryption::None).then(|| TlsParameters::new(self.host.clone()));
-        let tls = tls.transpose().map_err(|error| self.failure("prepare TLS", &error))?;
+        let tls =
+            (self.encryption != Encryption::None).then(|| TlsParameters::new(self.host.clone()));
+        let tls = tls
+            .transpose()
+            .map_err(|error| self.failure("prepare TLS", &error))?;
         let wrapper = tls.as_ref().filter(|_| self.encryption == Encryption::Tls);
 
         // The library has one limit for connecting and for the greeting. The short one reports a blocked port soon.
-        let connect = |limit| SmtpConnection::connect((&*self.host, self.port), Some(limit), name, wrapper, None);
+        let connect = |limit| {
+            SmtpConnection::connect((&*self.host, self.port), Some(limit), name, wrapper, None)
+        };
         let connected = match connect(CONNECT_TIMEOUT) {
             Err(error) if is_silent(&error) => connect(COMMAND_TIMEOUT),
             connected => connected,
@@ -101,23 +128,29 @@ impl Server {
         let mut connection = connected.map_err(|error| self.failure("connect", &error))?;
         set_timeout(&mut connection, COMMAND_TIMEOUT)?;
 
-        if let Some(tls) = tls.as_ref().filter(|_| self.encryption == Encryption::StartTls) {
+        if let Some(tls) = tls
+            .as_ref()
+            .filter(|_| self.encryption == Encryption::StartTls)
+        {
             if !connection.can_starttls() {
-                let reason =
-                    "the mail server does not offer STARTTLS: use smtps://, or add &tls=none on a trusted network";
+                let reason = "the mail server does not offer STARTTLS: use smtps://, or add &tls=none on a trusted network";
                 return Err(SendError::new(reason.to_owned(), Retry::Briefly));
             }
-            connection.starttls(tls, name).map_err(|error| self.failure("start TLS", &error))?;
+            connection
+                .starttls(tls, name)
+                .map_err(|error| self.failure("start TLS", &error))?;
         }
 
         if let Some((user, password)) = self.login.clone() {
-            connection.auth(DEFAULT_MECHANISMS, &Credentials::new(user, password)).map_err(|error| {
-                let mut failure = self.failure("log in", &error);
-                if error.is_permanent() && self.has_escaped_password {
-                    failure.reason += "; if % is a character of the password, write it as %25";
-                }
-                failure
-            })?;
+            connection
+                .auth(DEFAULT_MECHANISMS, &Credentials::new(user, password))
+                .map_err(|error| {
+                    let mut failure = self.failure("log in", &error);
+                    if error.is_permanent() && self.has_escaped_password {
+                        failure.reason += "; if % is a character of the password, write it as %25";
+                    }
+                    failure
+                })?;
         }
         Ok(connection)
     }
@@ -134,10 +167,18 @@ impl Server {
         // Only an international address, which is in the headers too, makes the content other than ASCII.
         let options = [
             (Extension::SmtpUtfEight, MailParameter::SmtpUtfEight),
-            (Extension::EightBitMime, MailParameter::Body(MailBodyParameter::EightBitMime)),
+            (
+                Extension::EightBitMime,
+                MailParameter::Body(MailBodyParameter::EightBitMime),
+            ),
         ];
-        let is_needed = |extension| !content.is_ascii() && connection.server_info().supports_feature(extension);
-        let options = options.into_iter().filter(|(extension, _)| is_needed(*extension)).map(|it| it.1).collect();
+        let is_needed =
+            |extension| !content.is_ascii() && connection.server_info().supports_feature(extension);
+        let options = options
+            .into_iter()
+            .filter(|(extension, _)| is_needed(*extension))
+            .map(|it| it.1)
+            .collect();
         connection
             .command(Mail::new(Some(from.clone()), options))
             .map_err(|it| self.failure("name the sender", &it))?;
@@ -145,7 +186,9 @@ impl Server {
         for (address, result) in to.iter().zip(&mut *results) {
             match connection.command(Rcpt::new(address.clone(), Vec::new())) {
                 Ok(_) => {}
-                Err(error) if error.status().is_some() => *result = Err(self.failure(address.as_ref(), &error)),
+                Err(error) if error.status().is_some() => {
+                    *result = Err(self.failure(address.as_ref(), &error))
+                }
                 Err(error) => return Err(self.failure("name the recipients", &error)),
             }
         }
@@ -153,15 +196,29 @@ impl Server {
             return Ok(());
         }
 
-        connection.command(Data).map_err(|error| self.failure("send the message", &error))?;
+        connection
+            .command(Data)
+            .map_err(|error| self.failure("send the message", &error))?;
         set_timeout(connection, MESSAGE_TIMEOUT)?;
-        connection.message(content).map(drop).map_err(|error| self.failure("send the message", &error))
+        connection
+            .message(content)
+            .map(drop)
+            .map_err(|error| self.failure("send the message", &error))
     }
 
     /// Describes the failure of a step. RFC 5321 tells clients not to repeat what a server has refused with 5xx.
     fn failure(&self, step: &str, error: &Error) -> SendError {
-        let secrets: Vec<String> = self.login.iter().map(|(_, password)| password.clone()).collect();
-        let cause = excerpt(&error.source().map_or_else(|| error.to_string(), ToString::to_string), &secrets);
+        let secrets: Vec<String> = self
+            .login
+            .iter()
+            .map(|(_, password)| password.clone())
+            .collect();
+        let cause = excerpt(
+            &error
+                .source()
+                .map_or_else(|| error.to_string(), ToString::to_string),
+            &secrets,
+        );
         let cause = match error.status() {
             Some(code) => format!("the mail server answered {code} {cause}"),
             None if is_silent(error) => "the mail server does not answer".to_owned(),
@@ -180,29 +237,46 @@ impl Server {
 }
 
 fn set_timeout(connection: &mut SmtpConnection, limit: Duration) -> Result<(), SendError> {
-    connection.set_timeout(Some(limit)).map_err(|error| SendError::new(error.to_string(), Retry::Always))
+    connection
+        .set_timeout(Some(limit))
+        .map_err(|error| SendError::new(error.to_string(), Retry::Always))
 }
 
 /// Returns true if the time limit passed on an open connection.
 fn is_silent(error: &Error) -> bool {
-    let source = error.source().and_then(|source| source.downcast_ref::<io::Error>());
+    let source = error
+        .source()
+        .and_then(|source| source.downcast_ref::<io::Error>());
     source.is_some_and(|source| source.kind() == ErrorKind::WouldBlock)
 }
 
 /// Returns the name of this host, with its domain if that is known. Returns `None` if the name is not valid in the DNS.
 fn host_name() -> Option<String> {
     let name = nix::unistd::gethostname().ok()?.into_string().ok()?;
-    let name = qualified(&name, &std::fs::read_to_string("/etc/hosts").unwrap_or_default());
+    let name = qualified(
+        &name,
+        &std::fs::read_to_string("/etc/hosts").unwrap_or_default(),
+    );
 
-    let is_label = |label: &str| !label.is_empty() && label.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-');
+    let is_label = |label: &str| {
+        !label.is_empty()
+            && label
+                .bytes()
+                .all(|it| it.is_ascii_alphanumeric() || it == b'-')
+    };
     name.split('.').all(is_label).then_some(name)
 }
 
 /// Completes a host name by the text of `/etc/hosts`, where Debian and others keep the domain.
 fn qualified(name: &str, hosts: &str) -> String {
-    let lines = hosts.lines().map(|line| line.split('#').next().unwrap_or_default());
+    let lines = hosts
+        .lines()
+        .map(|line| line.split('#').next().unwrap_or_default());
     let mut names = lines.flat_map(|line| line.split_whitespace().skip(1));
-    names.find(|full| full.split_once('.').is_some_and(|(host, _)| host == name)).unwrap_or(name).to_owned()
+    names
+        .find(|full| full.split_once('.').is_some_and(|(host, _)| host == name))
+        .unwrap_or(name)
+        .to_owned()
 }
 
 #[cfg(test)]

@@ -49,20 +49,29 @@ impl TestRuns {
         let outcome = {
             let mut runs = self.runs();
             runs.retain(|other, run| {
-                let is_stale = run.asked_at.elapsed() > RESULT_KEPT && run.outcome.clone().now_or_never().is_some();
+                let is_stale = run.asked_at.elapsed() > RESULT_KEPT
+                    && run.outcome.clone().now_or_never().is_some();
                 !is_stale && (other != name || run.recipient == *recipient)
             });
 
             let run = runs.entry(name.clone()).or_insert_with(|| {
                 let task = tokio::spawn(send);
-                let outcome = task.map(|ended| ended.unwrap_or_else(|error| TestOutcome::Failed(error.to_string())));
-                TestRun { recipient: recipient.clone(), outcome: outcome.boxed().shared(), asked_at: Instant::now() }
+                let outcome = task.map(|ended| {
+                    ended.unwrap_or_else(|error| TestOutcome::Failed(error.to_string()))
+                });
+                TestRun {
+                    recipient: recipient.clone(),
+                    outcome: outcome.boxed().shared(),
+                    asked_at: Instant::now(),
+                }
             });
             run.asked_at = Instant::now();
             run.outcome.clone()
         };
 
-        let Ok(outcome) = tokio::time::timeout(REQUEST_WAIT, outcome).await else { return TestOutcome::Running };
+        let Ok(outcome) = tokio::time::timeout(REQUEST_WAIT, outcome).await else {
+            return TestOutcome::Running;
+        };
         self.runs().remove(name);
         outcome
     }

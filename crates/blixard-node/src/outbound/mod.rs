@@ -50,7 +50,11 @@ impl fmt::Display for Rejected {
         if self.status.is_redirection() {
             return f.write_str(": redirects are not followed, so use the final URL");
         }
-        if self.reason.is_empty() { Ok(()) } else { write!(f, ": {}", self.reason) }
+        if self.reason.is_empty() {
+            Ok(())
+        } else {
+            write!(f, ": {}", self.reason)
+        }
     }
 }
 
@@ -64,7 +68,11 @@ impl Client {
     /// # Errors
     /// When the host's certificates cannot be read.
     pub async fn new(url: &Url) -> anyhow::Result<Self> {
-        Self::build(url, matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]"))).await
+        Self::build(
+            url,
+            matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]")),
+        )
+        .await
     }
 
     /// Returns a client that uses no proxy.
@@ -95,26 +103,42 @@ impl Client {
         }
 
         // This reads the host's certificates.
-        blixard_runtime::tasks::blocking(move || builder.build()).await?.map(Self).context("prepare HTTPS")
+        blixard_runtime::tasks::blocking(move || builder.build())
+            .await?
+            .map(Self)
+            .context("prepare HTTPS")
     }
 
     /// Sends a POST request, and returns the beginning of the answer.
     ///
     /// # Errors
     /// With [`Rejected`] if the answer is not a success. No error contains the URL.
-    pub async fn post(&self, url: &Url, headers: HeaderMap, body: impl Into<Bytes>) -> anyhow::Result<Vec<u8>> {
+    pub async fn post(
+        &self,
+        url: &Url,
+        headers: HeaderMap,
+        body: impl Into<Bytes>,
+    ) -> anyhow::Result<Vec<u8>> {
         let secrets = secrets(url, &headers);
         let request = self.0.post(url.clone()).headers(headers).body(body.into());
         let answer = request.send().await.map_err(reqwest::Error::without_url)?;
 
         let status = answer.status();
-        let retry_after = answer.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+        let retry_after = answer
+            .headers()
+            .get(RETRY_AFTER)
+            .and_then(|value| value.to_str().ok());
         let retry_after = retry_after.and_then(|value| parse_retry_after(value, SystemTime::now()));
         let body = beginning(answer).await;
         if status.is_success() {
             return Ok(body);
         }
-        Err(Rejected { status, retry_after, reason: excerpt(&String::from_utf8_lossy(&body), &secrets) }.into())
+        Err(Rejected {
+            status,
+            retry_after,
+            reason: excerpt(&String::from_utf8_lossy(&body), &secrets),
+        }
+        .into())
     }
 }
 
@@ -138,7 +162,10 @@ async fn beginning(mut answer: Response) -> Vec<u8> {
 fn parse_retry_after(value: &str, now: SystemTime) -> Option<Duration> {
     let wait = match value.trim().parse() {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).ok()?,
-        Err(_) => httpdate::parse_http_date(value.trim()).ok()?.duration_since(now).ok()?,
+        Err(_) => httpdate::parse_http_date(value.trim())
+            .ok()?
+            .duration_since(now)
+            .ok()?,
     };
     Some(wait.min(RETRY_AFTER_MAX))
 }
@@ -146,14 +173,23 @@ fn parse_retry_after(value: &str, now: SystemTime) -> Option<Duration> {
 /// Returns the parts of a request that may be secret. Many servers repeat the path or a token when they refuse.
 fn secrets(url: &Url, headers: &HeaderMap) -> Vec<String> {
     let segments = url.path().split('/').chain([url.username()]);
-    let values = url.query().unwrap_or_default().split('&').map(|pair| pair.split_once('=').map_or(pair, |it| it.1));
+    let values = url
+        .query()
+        .unwrap_or_default()
+        .split('&')
+        .map(|pair| pair.split_once('=').map_or(pair, |it| it.1));
     let sensitive = headers.values().filter(|value| value.is_sensitive());
     let tokens = sensitive.filter_map(|value| value.to_str().ok()?.rsplit(' ').next());
-    let long = segments.chain(values).chain(tokens).filter(|part| part.len() >= SECRET_BYTES_MIN);
+    let long = segments
+        .chain(values)
+        .chain(tokens)
+        .filter(|part| part.len() >= SECRET_BYTES_MIN);
 
     let path = Some(url.path()).filter(|path| path.len() > 1);
     let parts = path.into_iter().chain(url.password()).chain(long);
-    parts.flat_map(|part| [part.to_owned(), percent_decoded(part)]).collect()
+    parts
+        .flat_map(|part| [part.to_owned(), percent_decoded(part)])
+        .collect()
 }
 
 /// Returns the beginning of a service's text as one line, without control characters and without these secrets.
@@ -161,8 +197,12 @@ pub(crate) fn excerpt(text: &str, secrets: &[String]) -> String {
     let secrets = secrets.iter().filter(|secret| !secret.is_empty());
     let text = secrets.fold(text.to_owned(), |text, secret| text.replace(secret, "***"));
 
-    let is_separator = |c: char| c.is_whitespace() || c.is_control() || c == char::REPLACEMENT_CHARACTER;
-    let words: Vec<&str> = text.split(is_separator).filter(|word| !word.is_empty()).collect();
+    let is_separator =
+        |c: char| c.is_whitespace() || c.is_control() || c == char::REPLACEMENT_CHARACTER;
+    let words: Vec<&str> = text
+        .split(is_separator)
+        .filter(|word| !word.is_empty())
+        .collect();
     shortened(&words.join(" "), REASON_BYTES_MAX)
 }
 
@@ -198,16 +238,26 @@ mod tests {
             ("NaN", None),
             ("soon", None),
         ] {
-            assert_eq!(parse_retry_after(value, now), expected_ms.map(Duration::from_millis), "{value}");
+            assert_eq!(
+                parse_retry_after(value, now),
+                expected_ms.map(Duration::from_millis),
+                "{value}"
+            );
         }
     }
 
     #[test]
     fn a_reason_is_one_short_line_without_secrets() {
-        let url = "https://ada:p%2Fw@host/hooks/abc?token=0123456789".parse().unwrap();
-        let headers = HeaderMap::from_iter([parse_header("Authorization: Bearer tk_abcdefgh").unwrap()]);
+        let url = "https://ada:p%2Fw@host/hooks/abc?token=0123456789"
+            .parse()
+            .unwrap();
+        let headers =
+            HeaderMap::from_iter([parse_header("Authorization: Bearer tk_abcdefgh").unwrap()]);
         let text = "Cannot POST /hooks/abc?token=0123456789\r\n\x1b[2J for p/w, tk_abcdefgh";
-        assert_eq!(excerpt(text, &secrets(&url, &headers)), "Cannot POST ***?token=*** [2J for ***, ***");
+        assert_eq!(
+            excerpt(text, &secrets(&url, &headers)),
+            "Cannot POST ***?token=*** [2J for ***, ***"
+        );
         assert_eq!(excerpt(&"ö".repeat(999), &[]), "ö".repeat(150) + "...");
     }
 }

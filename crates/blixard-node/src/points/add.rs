@@ -20,23 +20,52 @@ impl PointWorker {
         id: PointId,
         copy: impl FnOnce(&VmStore, &Progress) -> io::Result<()> + Send + 'static,
     ) -> io::Result<()> {
-        let launches = vec![self.services.agent.describe_disks(vm).await.map_err(io::Error::other)?];
+        let launches = vec![
+            self.services
+                .agent
+                .describe_disks(vm)
+                .await
+                .map_err(io::Error::other)?,
+        ];
         let cancel = CancellationToken::new();
         let _cancel_on_drop = cancel.clone().drop_guard();
-        let turn = self.turn(vec![vm], Needs { is_background: false, reserve_bytes: RESERVE_BYTES }, cancel).await;
+        let turn = self
+            .turn(
+                vec![vm],
+                Needs {
+                    is_background: false,
+                    reserve_bytes: RESERVE_BYTES,
+                },
+                cancel,
+            )
+            .await;
 
         let (services, runtime) = (self.services.clone(), tokio::runtime::Handle::current());
         let add = move || {
             // All attempts use one id, so that each finds what an earlier one has left.
-            let (turn, store, temporary) = (turn, services.snapshots_of(vm), PointId(id.0.map(|byte| !byte)));
-            let work = Work { services: &services, runtime, vm, launches, progress: &turn.progress };
-            let added = store
-                .manifest(id)
-                .map(drop)
-                .or_else(|_| work.make_point(&store, temporary, None).and_then(|_| copy(&store, &turn.progress)));
+            let (turn, store, temporary) = (
+                turn,
+                services.snapshots_of(vm),
+                PointId(id.0.map(|byte| !byte)),
+            );
+            let work = Work {
+                services: &services,
+                runtime,
+                vm,
+                launches,
+                progress: &turn.progress,
+            };
+            let added = store.manifest(id).map(drop).or_else(|_| {
+                work.make_point(&store, temporary, None)
+                    .and_then(|_| copy(&store, &turn.progress))
+            });
 
             store.delete(&[temporary])?;
-            if added.as_ref().err().is_none_or(|error| error.kind() == io::ErrorKind::StorageFull) {
+            if added
+                .as_ref()
+                .err()
+                .is_none_or(|error| error.kind() == io::ErrorKind::StorageFull)
+            {
                 store.free_space(&Progress::new(|| Ok(())))?;
             }
             added

@@ -39,7 +39,10 @@ pub(super) struct Needs {
 }
 
 impl Needs {
-    pub(super) const EXPORT: Self = Self { is_background: false, reserve_bytes: SCRATCH_RESERVE_BYTES };
+    pub(super) const EXPORT: Self = Self {
+        is_background: false,
+        reserve_bytes: SCRATCH_RESERVE_BYTES,
+    };
 
     fn of(task: &JobTask) -> Self {
         let reserve_bytes = match task {
@@ -47,18 +50,27 @@ impl Needs {
             JobTask::DeleteSnapshot(_) | JobTask::DeleteBackup(..) => 0,
             _ => SCRATCH_RESERVE_BYTES,
         };
-        Self { is_background: task.is_background(), reserve_bytes }
+        Self {
+            is_background: task.is_background(),
+            reserve_bytes,
+        }
     }
 }
 
 /// Fails if the file system of a folder has less free space than this.
 pub(crate) fn check_space(node: NodeId, folder: &Path, reserve_bytes: u64) -> io::Result<()> {
     let space = nix::sys::statvfs::statvfs(folder)?;
-    if space.blocks_available().saturating_mul(space.fragment_size()) >= reserve_bytes {
+    if space
+        .blocks_available()
+        .saturating_mul(space.fragment_size())
+        >= reserve_bytes
+    {
         return Ok(());
     }
     let mib = reserve_bytes >> 20;
-    let text = format!("node {node} has less than {mib} MiB of free space: delete snapshots, VMs or images there");
+    let text = format!(
+        "node {node} has less than {mib} MiB of free space: delete snapshots, VMs or images there"
+    );
     Err(io::Error::new(io::ErrorKind::StorageFull, text))
 }
 
@@ -72,8 +84,17 @@ pub(super) struct Turn {
 
 impl PointWorker {
     /// Waits for a turn. Its progress ends the work after `cancel`.
-    pub(super) async fn turn(&self, vms: Vec<VmId>, needs: Needs, cancel: CancellationToken) -> Turn {
-        let permits = if needs.is_background { &self.backups } else { &self.other_jobs };
+    pub(super) async fn turn(
+        &self,
+        vms: Vec<VmId>,
+        needs: Needs,
+        cancel: CancellationToken,
+    ) -> Turn {
+        let permits = if needs.is_background {
+            &self.backups
+        } else {
+            &self.other_jobs
+        };
         let permit = permits.clone().acquire_owned().await.ok();
         let mut locks = Vec::new();
         for vm in &vms {
@@ -81,27 +102,44 @@ impl PointWorker {
         }
 
         let is_interrupted = Arc::new(AtomicBool::new(false));
-        let (worker, services, flag) = (self.clone(), self.services.clone(), is_interrupted.clone());
+        let (worker, services, flag) =
+            (self.clone(), self.services.clone(), is_interrupted.clone());
         let check = move || {
             let is_wanted = needs.is_background && vms.iter().any(|vm| worker.is_disk_wanted(*vm));
-            if cancel.is_cancelled() || is_wanted || vms.iter().any(|vm| services.agent.needs_disk(*vm)) {
+            if cancel.is_cancelled()
+                || is_wanted
+                || vms.iter().any(|vm| services.agent.needs_disk(*vm))
+            {
                 flag.store(true, Ordering::Relaxed);
-                return Err(io::Error::other("the VM was started, killed or deleted meanwhile"));
+                return Err(io::Error::other(
+                    "the VM was started, killed or deleted meanwhile",
+                ));
             }
             check_space(services.me, &services.vms, needs.reserve_bytes)
         };
-        Turn { progress: Progress::new(check), is_interrupted, _permit: permit, _locks: locks }
+        Turn {
+            progress: Progress::new(check),
+            is_interrupted,
+            _permit: permit,
+            _locks: locks,
+        }
     }
 
     /// Returns true while work that a user waits for needs the disks of a VM.
     pub(crate) fn is_disk_wanted(&self, vm: VmId) -> bool {
-        self.state().locks.get(&(vm, false)).is_some_and(|lock| lock.strong_count() > 0)
+        self.state()
+            .locks
+            .get(&(vm, false))
+            .is_some_and(|lock| lock.strong_count() > 0)
     }
 
     fn lock_of(&self, vm: VmId, is_background: bool) -> Arc<tokio::sync::Mutex<()>> {
         let locks = &mut self.state().locks;
         locks.retain(|_, lock| lock.strong_count() > 0);
-        let lock = locks.get(&(vm, is_background)).and_then(Weak::upgrade).unwrap_or_default();
+        let lock = locks
+            .get(&(vm, is_background))
+            .and_then(Weak::upgrade)
+            .unwrap_or_default();
         locks.insert((vm, is_background), Arc::downgrade(&lock));
         lock
     }
@@ -116,9 +154,16 @@ impl PointWorker {
             };
 
             use io::ErrorKind::{InvalidData, InvalidInput, StorageFull, Unsupported};
-            let may_pass = !matches!(error.kind(), InvalidData | InvalidInput | StorageFull | Unsupported);
+            let may_pass = !matches!(
+                error.kind(),
+                InvalidData | InvalidInput | StorageFull | Unsupported
+            );
             let mut reason = error.to_string().replace(char::is_control, " ");
-            let Some(wait) = (if is_interrupted { Some(POLL) } else { waits.next().filter(|_| may_pass) }) else {
+            let Some(wait) = (if is_interrupted {
+                Some(POLL)
+            } else {
+                waits.next().filter(|_| may_pass)
+            }) else {
                 tracing::warn!(%vm, task = %job.task, reason, "a job has failed");
                 reason.truncate(reason.floor_char_boundary(EVENT_REASON_BYTES_MAX));
                 return Some(JobResult::Failed(reason));
@@ -139,7 +184,11 @@ impl PointWorker {
 
     /// Returns the result of one attempt, and whether it was interrupted.
     async fn attempt(&self, vm: VmId, job: &Job) -> Option<(io::Result<JobResult>, bool)> {
-        let original = if let JobTask::Restore(RestoreSource::Vm(original)) = job.task { Some(original) } else { None };
+        let original = if let JobTask::Restore(RestoreSource::Vm(original)) = job.task {
+            Some(original)
+        } else {
+            None
+        };
         let vms: Vec<VmId> = original.into_iter().chain([vm]).collect();
         let launches = match job.task {
             JobTask::DeleteSnapshot(_) | JobTask::DeleteBackup(..) => Vec::new(),
@@ -158,11 +207,22 @@ impl PointWorker {
 
         self.show(vm, job, Ok(turn.progress.clone()));
         let is_interrupted = turn.is_interrupted.clone();
-        let (services, runtime, job) = (self.services.clone(), tokio::runtime::Handle::current(), job.clone());
+        let (services, runtime, job) = (
+            self.services.clone(),
+            tokio::runtime::Handle::current(),
+            job.clone(),
+        );
         let work = move || {
             // The thread keeps the whole turn until it ends.
             let turn = turn;
-            Work { services: &services, runtime, vm, launches, progress: &turn.progress }.run(&job)
+            Work {
+                services: &services,
+                runtime,
+                vm,
+                launches,
+                progress: &turn.progress,
+            }
+            .run(&job)
         };
         let result = tasks::blocking(work).await.flatten();
         Some((result, is_interrupted.load(Ordering::Relaxed)))
@@ -174,9 +234,17 @@ impl PointWorker {
         for id in vms {
             while self.services.raft.read(|state| state.vms.contains_key(id)) {
                 let is_restore = *id == vm && matches!(job.task, JobTask::Restore(_));
-                let lacks_volume = is_restore && self.services.raft.read(|state| state.awaited_volume(vm).is_some());
+                let lacks_volume = is_restore
+                    && self
+                        .services
+                        .raft
+                        .read(|state| state.awaited_volume(vm).is_some());
                 match self.services.agent.describe_disks(*id).await {
-                    Ok(_) if lacks_volume => self.show(vm, job, Err("a volume is not on the VM's node yet".to_owned())),
+                    Ok(_) if lacks_volume => self.show(
+                        vm,
+                        job,
+                        Err("a volume is not on the VM's node yet".to_owned()),
+                    ),
                     Ok(launch) => {
                         launches.push(launch);
                         break;

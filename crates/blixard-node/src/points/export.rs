@@ -41,7 +41,9 @@ impl PointWorker {
                 () = frames.closed() => return,
             };
             // A client that does not get this frame reports the missing end.
-            let _ = frames.send_timeout(Ok(stream::encode_end(&result).into()), CLIENT_TIMEOUT).await;
+            let _ = frames
+                .send_timeout(Ok(stream::encode_end(&result).into()), CLIENT_TIMEOUT)
+                .await;
         });
         received
     }
@@ -55,11 +57,16 @@ impl PointWorker {
     ) -> io::Result<()> {
         let (services, runtime) = (self.services.clone(), Handle::current());
         if let Some(point) = snapshot {
-            let turn = self.turn(Vec::new(), Needs::EXPORT, CancellationToken::new()).await;
+            let turn = self
+                .turn(Vec::new(), Needs::EXPORT, CancellationToken::new())
+                .await;
             let read = move || {
                 let (turn, store) = (turn, services.snapshots_of(vm));
-                let mut pieces =
-                    store.pieces(&store.manifest(point)?, &|serial| serial == volume.as_deref(), &turn.progress)?;
+                let mut pieces = store.pieces(
+                    &store.manifest(point)?,
+                    &|serial| serial == volume.as_deref(),
+                    &turn.progress,
+                )?;
                 pieces.try_for_each(|piece| send(&runtime, &frames, &piece?, &turn.progress))
             };
             return tasks::blocking(read).await?;
@@ -70,12 +77,18 @@ impl PointWorker {
             .describe_disks(vm)
             .await
             .map_err(|delay| io::Error::other(format!("{delay}: try again later")))?;
-        launch.volumes.retain(|own| Some(&own.serial) == volume.as_ref());
+        launch
+            .volumes
+            .retain(|own| Some(&own.serial) == volume.as_ref());
         launch.disks.retain(|_| volume.is_none());
-        let turn = self.turn(vec![vm], Needs::EXPORT, CancellationToken::new()).await;
+        let turn = self
+            .turn(vec![vm], Needs::EXPORT, CancellationToken::new())
+            .await;
         let read = move || {
             let turn = turn;
-            services.driver.read_point(&launch, None, &mut |piece| send(&runtime, &frames, &piece, &turn.progress))
+            services.driver.read_point(&launch, None, &mut |piece| {
+                send(&runtime, &frames, &piece, &turn.progress)
+            })
         };
         tasks::blocking(read).await?.map(drop).map_err(driver_error)
     }
@@ -85,10 +98,16 @@ fn send(runtime: &Handle, frames: &Frames, piece: &Piece, progress: &Progress) -
     let deadline = Instant::now() + CLIENT_TIMEOUT;
     while Instant::now() < deadline {
         progress.advance(0)?;
-        if let Ok(slot) = runtime.block_on(async { tokio::time::timeout(CHECK_EVERY, frames.reserve()).await }) {
-            slot.map_err(io::Error::other)?.send(Ok(stream::encode(piece)?.into()));
+        if let Ok(slot) =
+            runtime.block_on(async { tokio::time::timeout(CHECK_EVERY, frames.reserve()).await })
+        {
+            slot.map_err(io::Error::other)?
+                .send(Ok(stream::encode(piece)?.into()));
             return Ok(());
         }
     }
-    Err(io::Error::other(format!("the client has read nothing for {} s", CLIENT_TIMEOUT.as_secs())))
+    Err(io::Error::other(format!(
+        "the client has read nothing for {} s",
+        CLIENT_TIMEOUT.as_secs()
+    )))
 }

@@ -77,8 +77,16 @@ struct WorkerState {
 
 impl PointWorker {
     pub(crate) fn new(services: PointServices) -> Self {
-        let (backups, other_jobs) = (Semaphore::new(BACKUPS_MAX).into(), Semaphore::new(OTHER_JOBS_MAX).into());
-        Self { services: Arc::new(services), backups, other_jobs, state: Arc::default() }
+        let (backups, other_jobs) = (
+            Semaphore::new(BACKUPS_MAX).into(),
+            Semaphore::new(OTHER_JOBS_MAX).into(),
+        );
+        Self {
+            services: Arc::new(services),
+            backups,
+            other_jobs,
+            state: Arc::default(),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, WorkerState> {
@@ -110,9 +118,16 @@ impl PointWorker {
             let (mut queued, mut due, mut has_schedules) = (Vec::new(), None, false);
             raft.read(|state| {
                 for vm in state.vms_on(*me).filter(|vm| !vm.desired.deleting) {
-                    queued.extend(state.points_of(vm.id).next_job().map(|job| (vm.id, job.clone())));
+                    queued.extend(
+                        state
+                            .points_of(vm.id)
+                            .next_job()
+                            .map(|job| (vm.id, job.clone())),
+                    );
                     has_schedules |= state.definition(vm).backup.is_some();
-                    due = due.take().or_else(|| Some((vm.id, state.plan_backup(vm, clock::now())?)));
+                    due = due
+                        .take()
+                        .or_else(|| Some((vm.id, state.plan_backup(vm, clock::now())?)));
                 }
             });
             for (vm, job) in queued.into_iter().filter(|(vm, _)| running.insert(*vm)) {
@@ -124,10 +139,19 @@ impl PointWorker {
             }
             if let Some(((id, task), job)) = due.zip(random_id().ok()) {
                 // After a failure, the next look finds the backup due again.
-                let _ = self.propose(Change::AddJob { id, job: Job::new(job, task) }).await;
+                let _ = self
+                    .propose(Change::AddJob {
+                        id,
+                        job: Job::new(job, task),
+                    })
+                    .await;
             }
 
-            blixard_runtime::tasks::pause(LOOK_WAIT_MIN, raft.read(|state| state.count_vms_on(*me))).await;
+            blixard_runtime::tasks::pause(
+                LOOK_WAIT_MIN,
+                raft.read(|state| state.count_vms_on(*me)),
+            )
+            .await;
             tokio::select! {
                 () = applied.changed() => {}
                 () = tokio::time::sleep(SCHEDULE_TICK), if has_schedules => {}
@@ -160,7 +184,11 @@ impl PointWorker {
     fn is_next(&self, vm: VmId, job: PointId) -> bool {
         self.services.raft.read(|state| {
             let is_wanted = state.vms.get(&vm).is_some_and(|vm| !vm.desired.deleting);
-            is_wanted && state.points_of(vm).next_job().is_some_and(|next| next.id == job)
+            is_wanted
+                && state
+                    .points_of(vm)
+                    .next_job()
+                    .is_some_and(|next| next.id == job)
         })
     }
 
@@ -180,11 +208,18 @@ impl PointWorker {
         };
 
         if let Some(result) = result {
-            let change = Change::EndJob { id: vm, node: self.services.me, job: job.id, result };
+            let change = Change::EndJob {
+                id: vm,
+                node: self.services.me,
+                job: job.id,
+                result,
+            };
             loop {
                 match self.propose(change.clone()).await {
                     Some(true) => break,
-                    Some(false) if self.is_next(vm, job.id) => break tokio::time::sleep(REJECTED_WAIT).await,
+                    Some(false) if self.is_next(vm, job.id) => {
+                        break tokio::time::sleep(REJECTED_WAIT).await;
+                    }
                     Some(false) => break,
                     None => tokio::time::sleep(LOOK_WAIT_MIN).await,
                 }
@@ -195,7 +230,12 @@ impl PointWorker {
 
     /// Returns whether the cluster has accepted a change, or none if that is unknown.
     async fn propose(&self, change: Change) -> Option<bool> {
-        let command = Command { request: None, at: clock::now(), by: Actor::Node(self.services.me), change };
+        let command = Command {
+            request: None,
+            at: clock::now(),
+            by: Actor::Node(self.services.me),
+            change,
+        };
         let outcome = self.services.raft.propose(&command).await.ok()?;
         Some(
             outcome

@@ -4,7 +4,8 @@ use std::io;
 use std::sync::mpsc;
 
 use blixard_core::{
-    Consistency, DiskId, Job, JobResult, JobTask, NodeId, Point, PointId, RestoreSource, State, TargetName, VmId,
+    Consistency, DiskId, Job, JobResult, JobTask, NodeId, Point, PointId, RestoreSource, State,
+    TargetName, VmId,
 };
 use blixard_hypervisor::{GuestActivity, GuestError, Launch, Tracking};
 use blixard_repository::{PointManifest, Progress, Repository, Subject, VmStore};
@@ -38,9 +39,10 @@ impl PointServices {
 pub(crate) fn driver_error(error: GuestError) -> io::Error {
     match error {
         GuestError::Failed(error) => error,
-        GuestError::NeedsRestart(reason) => {
-            io::Error::new(io::ErrorKind::Unsupported, format!("{reason}: restart the VM once"))
-        }
+        GuestError::NeedsRestart(reason) => io::Error::new(
+            io::ErrorKind::Unsupported,
+            format!("{reason}: restart the VM once"),
+        ),
         GuestError::Unsupported => io::Error::new(io::ErrorKind::Unsupported, error),
         _ => io::Error::other("the guest started or ended meanwhile"),
     }
@@ -53,8 +55,15 @@ pub(crate) fn replica_receiver(node: NodeId) -> String {
 
 /// Returns the names of all receivers of a group's points.
 pub(crate) fn receivers_of(state: &State, group: DiskId) -> Vec<String> {
-    let replicas = state.disk_group(group).map(|group| state.replicas_of(&group)).unwrap_or_default();
-    replicas.into_keys().map(replica_receiver).chain([BACKUPS, SNAPSHOTS].map(str::to_owned)).collect()
+    let replicas = state
+        .disk_group(group)
+        .map(|group| state.replicas_of(&group))
+        .unwrap_or_default();
+    replicas
+        .into_keys()
+        .map(replica_receiver)
+        .chain([BACKUPS, SNAPSHOTS].map(str::to_owned))
+        .collect()
 }
 
 fn deleted() -> io::Error {
@@ -69,13 +78,15 @@ impl Work<'_> {
                 let made = self.make_point(&store, job.id, Some(&job.task));
                 if made.is_err() {
                     // The next deletion of a snapshot frees what remains.
-                    let _ = store.delete(&[job.id]).and_then(|()| store.free_space(&Progress::new(|| Ok(()))));
+                    let _ = store
+                        .delete(&[job.id])
+                        .and_then(|()| store.free_space(&Progress::new(|| Ok(()))));
                 }
                 made.map(JobResult::Made)
             }
-            JobTask::Backup(target) => {
-                self.make_point(&self.backups_on(target)?, job.id, Some(&job.task)).map(JobResult::Made)
-            }
+            JobTask::Backup(target) => self
+                .make_point(&self.backups_on(target)?, job.id, Some(&job.task))
+                .map(JobResult::Made),
             JobTask::ScheduledBackup(target) => {
                 let store = self.backups_on(target)?;
                 let point = self.make_point(&store, job.id, Some(&job.task))?;
@@ -84,36 +95,63 @@ impl Work<'_> {
                 }
                 Ok(JobResult::Made(point))
             }
-            JobTask::DeleteSnapshot(point) => self.delete(&self.services.snapshots_of(self.vm), &[*point]),
-            JobTask::DeleteBackup(target, point) => self.delete(&self.backups_on(target)?, &[*point]),
+            JobTask::DeleteSnapshot(point) => {
+                self.delete(&self.services.snapshots_of(self.vm), &[*point])
+            }
+            JobTask::DeleteBackup(target, point) => {
+                self.delete(&self.backups_on(target)?, &[*point])
+            }
             JobTask::Restore(RestoreSource::Vm(original)) => self.copy_from(*original),
             JobTask::Restore(RestoreSource::Snapshot(of, point)) => {
                 self.restore(&self.services.snapshots_of(*of), *point)
             }
             JobTask::Restore(RestoreSource::Backup(target, point)) => {
                 let entry = self.open(target)?.find(*point)?;
-                self.restore(&entry.ok_or_else(|| io::Error::other("the backup was deleted"))?.store, *point)
+                self.restore(
+                    &entry
+                        .ok_or_else(|| io::Error::other("the backup was deleted"))?
+                        .store,
+                    *point,
+                )
             }
-            _ => Err(io::Error::new(io::ErrorKind::Unsupported, "this node does not know the kind of the job")),
+            _ => Err(io::Error::new(
+                io::ErrorKind::Unsupported,
+                "this node does not know the kind of the job",
+            )),
         }
     }
 
     fn launch_of(&self, vm: VmId) -> io::Result<&Launch> {
-        self.launches.iter().find(|launch| launch.vm == vm.to_string()).ok_or_else(deleted)
+        self.launches
+            .iter()
+            .find(|launch| launch.vm == vm.to_string())
+            .ok_or_else(deleted)
     }
 
     fn open(&self, target: &TargetName) -> io::Result<Repository> {
-        Repository::open(&self.services.raft.read(|state| state.target(target).cloned()).map_err(io::Error::other)?)
+        Repository::open(
+            &self
+                .services
+                .raft
+                .read(|state| state.target(target).cloned())
+                .map_err(io::Error::other)?,
+        )
     }
 
     fn backups_on(&self, target: &TargetName) -> io::Result<VmStore> {
-        let cluster = self.services.raft.read(|state| state.cluster).ok_or_else(deleted)?;
+        let cluster = self
+            .services
+            .raft
+            .read(|state| state.cluster)
+            .ok_or_else(deleted)?;
         Ok(self.open(target)?.store(cluster, self.vm))
     }
 
     /// Describes the VM as the whole cluster knows it now.
     fn subject(&self) -> io::Result<Subject> {
-        self.runtime.block_on(self.services.raft.barrier()).map_err(io::Error::other)?;
+        self.runtime
+            .block_on(self.services.raft.barrier())
+            .map_err(io::Error::other)?;
         self.services.raft.read(|state| {
             let vm = state.vms.get(&self.vm).ok_or_else(deleted)?;
             let mut subject = Subject::of(state, vm).ok_or_else(deleted)?;
@@ -123,7 +161,12 @@ impl Work<'_> {
     }
 
     /// Makes the point of a task, or a temporary snapshot.
-    pub(super) fn make_point(&self, store: &VmStore, id: PointId, task: Option<&JobTask>) -> io::Result<Point> {
+    pub(super) fn make_point(
+        &self,
+        store: &VmStore,
+        id: PointId,
+        task: Option<&JobTask>,
+    ) -> io::Result<Point> {
         // An earlier attempt may have ended between the manifest and its report.
         if let Ok(manifest) = store.manifest(id) {
             return Ok(manifest.point);
@@ -132,18 +175,29 @@ impl Work<'_> {
         let (launch, subject, mark) = (self.launch_of(self.vm)?, self.subject()?, random_id()?);
         let is_backup = task.and_then(JobTask::target).is_some();
         let image_files = subject.image_files().into_iter().filter(|_| is_backup);
-        let image: Vec<_> = image_files.map(|file| (file, self.services.images.place(file.part.hash))).collect();
+        let image: Vec<_> = image_files
+            .map(|file| (file, self.services.images.place(file.part.hash)))
+            .collect();
 
         let manifest = store.write(&image, self.progress, |since, sink| {
-            let mut tracking = Tracking::new(if is_backup { BACKUPS } else { SNAPSHOTS }, mark.to_string());
-            tracking.receivers = self.services.raft.read(|state| receivers_of(state, DiskId::of_vm(self.vm)));
+            let mut tracking = Tracking::new(
+                if is_backup { BACKUPS } else { SNAPSHOTS },
+                mark.to_string(),
+            );
+            tracking.receivers = self
+                .services
+                .raft
+                .read(|state| receivers_of(state, DiskId::of_vm(self.vm)));
             tracking.since = since;
             self.progress.advance(0)?;
             let mut instant = None;
-            let read = self.services.driver.read_point(launch, Some(&tracking), &mut |piece| {
-                instant.get_or_insert_with(clock::now);
-                sink(piece)
-            });
+            let read = self
+                .services
+                .driver
+                .read_point(launch, Some(&tracking), &mut |piece| {
+                    instant.get_or_insert_with(clock::now);
+                    sink(piece)
+                });
             let consistency = match read.map_err(driver_error)? {
                 GuestActivity::Stopped => Consistency::Stopped,
                 GuestActivity::Frozen => Consistency::Frozen,
@@ -151,16 +205,27 @@ impl Work<'_> {
             };
 
             // A rotation changes the state before it removes an authority from the guest.
-            if self.subject()?.login.map(|login| login.trusted) != subject.login.map(|login| login.trusted) {
-                return Err(io::Error::other("the guest's logins were rotated meanwhile"));
+            if self.subject()?.login.map(|login| login.trusted)
+                != subject.login.map(|login| login.trusted)
+            {
+                return Err(io::Error::other(
+                    "the guest's logins were rotated meanwhile",
+                ));
             }
-            let mut manifest =
-                PointManifest::new(Point::new(id, instant.unwrap_or_else(clock::now), consistency), mark, subject);
+            let mut manifest = PointManifest::new(
+                Point::new(id, instant.unwrap_or_else(clock::now), consistency),
+                mark,
+                subject,
+            );
             manifest.is_scheduled = matches!(task, Some(JobTask::ScheduledBackup(_)));
             Ok(manifest)
         })?;
 
-        let Point { data_bytes, added_bytes, .. } = manifest.point;
+        let Point {
+            data_bytes,
+            added_bytes,
+            ..
+        } = manifest.point;
         let read_bytes = self.progress.bytes().0;
         tracing::info!(vm = %self.vm, task = task.map(tracing::field::display), %id, data_bytes, read_bytes, added_bytes, "made a point");
         Ok(manifest.point)
@@ -168,15 +233,27 @@ impl Work<'_> {
 
     /// Deletes the scheduled backups that the VM's policy no longer keeps.
     fn prune(&self, store: &VmStore, target: &TargetName, newest: PointId) -> io::Result<()> {
-        let policy = self.subject()?.definition()?.backup.filter(|policy| policy.target == *target);
+        let policy = self
+            .subject()?
+            .definition()?
+            .backup
+            .filter(|policy| policy.target == *target);
         let Some(policy) = policy else { return Ok(()) };
-        let scheduled: Vec<Point> =
-            store.manifests(self.progress)?.into_iter().filter(|it| it.is_scheduled).map(|it| it.point).collect();
+        let scheduled: Vec<Point> = store
+            .manifests(self.progress)?
+            .into_iter()
+            .filter(|it| it.is_scheduled)
+            .map(|it| it.point)
+            .collect();
 
         let times: Vec<_> = scheduled.iter().map(|point| point.created_at).collect();
         // After a clock was set back, the backup that was just made does not have the latest time.
-        let expired =
-            policy.keep.expired(&times).into_iter().map(|position| scheduled[position].id).filter(|id| *id != newest);
+        let expired = policy
+            .keep
+            .expired(&times)
+            .into_iter()
+            .map(|position| scheduled[position].id)
+            .filter(|id| *id != newest);
         match &expired.collect::<Vec<_>>()[..] {
             [] => Ok(()),
             expired => self.delete(store, expired).map(drop),
@@ -191,29 +268,47 @@ impl Work<'_> {
     fn restore(&self, store: &VmStore, point: PointId) -> io::Result<JobResult> {
         let manifest = store.manifest(point)?;
         let mut pieces = store.pieces(&manifest, &|_| true, self.progress)?;
-        self.services.driver.restore_point(self.launch_of(self.vm)?, &mut pieces).map_err(driver_error)?;
+        self.services
+            .driver
+            .restore_point(self.launch_of(self.vm)?, &mut pieces)
+            .map_err(driver_error)?;
 
         // Another VM is a new instance for cloud-init, which installs that VM's own authority.
         let login = manifest.vm.login.filter(|_| manifest.vm.id == self.vm);
-        Ok(JobResult::Restored(
-            login.map(|login| self.services.raft.read(|state| login_authority::from_point(state, self.vm, login))),
-        ))
+        Ok(JobResult::Restored(login.map(|login| {
+            self.services
+                .raft
+                .read(|state| login_authority::from_point(state, self.vm, login))
+        })))
     }
 
     fn copy_from(&self, original: VmId) -> io::Result<JobResult> {
-        let (driver, from, to) = (&self.services.driver, self.launch_of(original)?, self.launch_of(self.vm)?);
+        let (driver, from, to) = (
+            &self.services.driver,
+            self.launch_of(original)?,
+            self.launch_of(self.vm)?,
+        );
         let (send, received) = mpsc::sync_channel(PIECES_WAITING_MAX);
         std::thread::scope(|scope| {
             scope.spawn(move || {
                 let read = driver.read_point(from, None, &mut |piece| {
                     self.progress.count(&piece)?;
-                    send.send(Ok(Some(piece))).map_err(|_| io::Error::other("the clone has failed"))
+                    send.send(Ok(Some(piece)))
+                        .map_err(|_| io::Error::other("the clone has failed"))
                 });
                 // The restore replaces the disk at the end of the pieces, so only a valid point may have an end.
                 let _ = send.send(read.map(|_| None).map_err(driver_error));
             });
-            let next = move || received.recv().map_err(io::Error::other).flatten().transpose();
-            driver.restore_point(to, &mut std::iter::from_fn(next)).map_err(driver_error)
+            let next = move || {
+                received
+                    .recv()
+                    .map_err(io::Error::other)
+                    .flatten()
+                    .transpose()
+            };
+            driver
+                .restore_point(to, &mut std::iter::from_fn(next))
+                .map_err(driver_error)
         })?;
         Ok(JobResult::Restored(None))
     }

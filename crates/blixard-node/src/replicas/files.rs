@@ -84,16 +84,24 @@ pub(super) struct ReplicaFiles {
 }
 
 fn sync_parent(path: &Path) -> io::Result<()> {
-    path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+    path.parent()
+        .map_or(Ok(()), |parent| File::open(parent)?.sync_all())
 }
 
 fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    result.map(Some).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(None) } else { Err(error) })
+    result.map(Some).or_else(|error| {
+        if error.kind() == io::ErrorKind::NotFound {
+            Ok(None)
+        } else {
+            Err(error)
+        }
+    })
 }
 
 /// Reads the record in the folder of a disk. A damaged one, or one without its disk, counts as none.
 pub(super) fn record_in(folder: &Path) -> io::Result<Option<Record>> {
-    let json = unless_missing(fs::read(folder.join(RECORD_FILE)))?.filter(|_| folder.join(DISK_FILE).exists());
+    let json = unless_missing(fs::read(folder.join(RECORD_FILE)))?
+        .filter(|_| folder.join(DISK_FILE).exists());
     Ok(json.and_then(|json| serde_json::from_slice(&json).ok()))
 }
 
@@ -116,8 +124,11 @@ impl ReplicaFiles {
     }
 
     pub(super) fn write_record(&self, disk: DiskId, record: Record) -> io::Result<()> {
-        write_private(&self.folder(Place::Replicas, disk).join(RECORD_FILE), &serde_json::to_vec(&record)?)
-            .map_err(io::Error::other)
+        write_private(
+            &self.folder(Place::Replicas, disk).join(RECORD_FILE),
+            &serde_json::to_vec(&record)?,
+        )
+        .map_err(io::Error::other)
     }
 
     /// Removes the record of a disk whose file is gone. It must not describe the next file.
@@ -127,25 +138,47 @@ impl ReplicaFiles {
 
     /// Turns a volume, or the own disk of a VM, into a replica without a point.
     pub(super) fn demote(&self, disk: DiskId, is_vm: bool) -> io::Result<()> {
-        let folder = if is_vm { self.root.join(disk.to_string()) } else { self.folder(Place::Volumes, disk) };
+        let folder = if is_vm {
+            self.root.join(disk.to_string())
+        } else {
+            self.folder(Place::Volumes, disk)
+        };
         remove_record_in(&folder)?;
-        self.driver.demote(&disk.to_string(), is_vm).map_err(driver_error)
+        self.driver
+            .demote(&disk.to_string(), is_vm)
+            .map_err(driver_error)
     }
 
     fn journals(&self, ending: &str) -> io::Result<Vec<PathBuf>> {
-        let entries = unless_missing(fs::read_dir(Place::Replicas.folder(&self.root).join(JOURNALS)))?;
-        let paths: Vec<PathBuf> =
-            entries.into_iter().flatten().map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
-        Ok(paths.into_iter().filter(|path| path.extension().is_some_and(|own| own == ending)).collect())
+        let entries = unless_missing(fs::read_dir(
+            Place::Replicas.folder(&self.root).join(JOURNALS),
+        ))?;
+        let paths: Vec<PathBuf> = entries
+            .into_iter()
+            .flatten()
+            .map(|entry| Ok(entry?.path()))
+            .collect::<io::Result<_>>()?;
+        Ok(paths
+            .into_iter()
+            .filter(|path| path.extension().is_some_and(|own| own == ending))
+            .collect())
     }
 
     /// Returns the complete journals that have one of these disks.
     fn ready_journals(&self, disks: &[DiskId]) -> io::Result<Vec<(PathBuf, JournalHead)>> {
         let mut found = Vec::new();
         for path in self.journals(READY)? {
-            let Some(mut file) = unless_missing(File::open(&path))? else { continue };
-            let head: JournalHead = read_message(&mut file).map_err(|error| damaged_journal(&path, &error))?;
-            found.extend(head.disks.iter().any(|(disk, _)| disks.contains(disk)).then_some((path, head)));
+            let Some(mut file) = unless_missing(File::open(&path))? else {
+                continue;
+            };
+            let head: JournalHead =
+                read_message(&mut file).map_err(|error| damaged_journal(&path, &error))?;
+            found.extend(
+                head.disks
+                    .iter()
+                    .any(|(disk, _)| disks.contains(disk))
+                    .then_some((path, head)),
+            );
         }
         Ok(found)
     }
@@ -154,13 +187,19 @@ impl ReplicaFiles {
     pub(super) fn point_of(&self, disks: &[DiskId]) -> io::Result<Option<PointInfo>> {
         let (journals, mut points) = (self.ready_journals(disks)?, Vec::new());
         for disk in disks {
-            let journal = journals.iter().find(|(_, head)| head.disks.iter().any(|(own, _)| own == disk));
+            let journal = journals
+                .iter()
+                .find(|(_, head)| head.disks.iter().any(|(own, _)| own == disk));
             points.push(match journal.filter(|_| self.has_content(*disk)) {
                 Some((_, head)) => Some(head.point),
                 None => self.record(*disk)?.map(|record| record.point),
             });
         }
-        Ok(points.first().copied().flatten().filter(|first| points.iter().all(|point| *point == Some(*first))))
+        Ok(points
+            .first()
+            .copied()
+            .flatten()
+            .filter(|first| points.iter().all(|point| *point == Some(*first))))
     }
 
     pub(super) fn remove_partial_journals(&self) -> io::Result<()> {
@@ -170,14 +209,30 @@ impl ReplicaFiles {
     pub(super) fn begin_journal(&self, group: DiskId, head: &JournalHead) -> io::Result<Journal> {
         let folder = Place::Replicas.folder(&self.root).join(JOURNALS);
         if !folder.exists() {
-            fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
+            fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&folder)?;
             sync_parent(&folder)?;
         }
-        let (path, ready) =
-            (folder.join(format!("{group}.{PARTIAL}")), folder.join(format!("{}.{READY}", head.point.mark)));
-        let file = File::options().create(true).write(true).truncate(true).mode(0o600).open(&path)?;
-        let mut journal = Journal { file: BufWriter::new(file), path, ready };
-        journal.file.write_all(&counted(&serde_json::to_vec(head)?))?;
+        let (path, ready) = (
+            folder.join(format!("{group}.{PARTIAL}")),
+            folder.join(format!("{}.{READY}", head.point.mark)),
+        );
+        let file = File::options()
+            .create(true)
+            .write(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(&path)?;
+        let mut journal = Journal {
+            file: BufWriter::new(file),
+            path,
+            ready,
+        };
+        journal
+            .file
+            .write_all(&counted(&serde_json::to_vec(head)?))?;
         Ok(journal)
     }
 
@@ -187,7 +242,9 @@ impl ReplicaFiles {
             return Ok(());
         }
         let _recovery = self.recovery.lock().unwrap_or_else(PoisonError::into_inner);
-        self.ready_journals(disks)?.iter().try_for_each(|(path, _)| self.apply(path, base_of))
+        self.ready_journals(disks)?
+            .iter()
+            .try_for_each(|(path, _)| self.apply(path, base_of))
     }
 
     /// Applies a complete journal to those of its disks that still exist, and deletes it. It can be repeated.
@@ -195,21 +252,35 @@ impl ReplicaFiles {
         let mut file = BufReader::new(File::open(path)?);
         let head: JournalHead = read_message(&mut file)?;
         let mut existing = Vec::new();
-        for (disk, volume) in head.disks.iter().filter(|(disk, _)| self.has_content(*disk)) {
+        for (disk, volume) in head
+            .disks
+            .iter()
+            .filter(|(disk, _)| self.has_content(*disk))
+        {
             existing.extend(base_of(*disk)?.map(|base| (*disk, volume, base)));
         }
 
-        let mut next =
-            || stream::decode(&mut |buffer| file.read_exact(buffer)).map_err(|error| damaged_journal(path, &error));
+        let mut next = || {
+            stream::decode(&mut |buffer| file.read_exact(buffer))
+                .map_err(|error| damaged_journal(path, &error))
+        };
         let (firmware, mut piece) = FirmwareFile::take_all(&mut next)?;
-        while let Some(Piece::Disk { volume, bytes, chunks, .. }) = piece.take() {
+        while let Some(Piece::Disk {
+            volume,
+            bytes,
+            chunks,
+            ..
+        }) = piece.take()
+        {
             let mut content = content_until_next_disk(&mut next, &mut piece);
             if let Some((disk, _, base)) = existing.iter().find(|(_, own, _)| **own == volume) {
                 let mut stored = StoredDisk::new(Place::Replicas, disk.to_string(), volume, bytes);
                 stored.base.clone_from(base);
                 // A file that is too small grows when it is used. So most points of an idle guest need no QEMU.
                 if chunks > 0 {
-                    self.driver.write_stored(&stored, &mut content).map_err(driver_error)?;
+                    self.driver
+                        .write_stored(&stored, &mut content)
+                        .map_err(driver_error)?;
                 }
             }
             content.try_for_each(|piece| piece.map(drop))?;
@@ -219,18 +290,33 @@ impl ReplicaFiles {
             for file in FirmwareFile::ALL.iter().filter(|_| volume.is_none()) {
                 self.write_firmware(*disk, *file, firmware.get(file).map(Vec::as_slice))?;
             }
-            self.write_record(*disk, Record { point: head.point, promotion: None })?;
+            self.write_record(
+                *disk,
+                Record {
+                    point: head.point,
+                    promotion: None,
+                },
+            )?;
         }
         // A journal that came back after a power loss would overwrite a later point.
         fs::remove_file(path).and_then(|()| sync_parent(path))
     }
 
-    fn write_firmware(&self, disk: DiskId, file: FirmwareFile, content: Option<&[u8]>) -> io::Result<()> {
+    fn write_firmware(
+        &self,
+        disk: DiskId,
+        file: FirmwareFile,
+        content: Option<&[u8]>,
+    ) -> io::Result<()> {
         let path = self.folder(Place::Replicas, disk).join(file.name());
         match content {
             _ if unless_missing(fs::read(&path))?.as_deref() == content => Ok(()),
             // The hypervisor of a guest that is moving here has the file open. The journal repeats an interrupted write.
-            Some(content) if path.metadata().is_ok_and(|facts| facts.len() == content.len() as u64) => {
+            Some(content)
+                if path
+                    .metadata()
+                    .is_ok_and(|facts| facts.len() == content.len() as u64) =>
+            {
                 let mut file = File::options().write(true).open(&path)?;
                 file.write_all(content).and_then(|()| file.sync_data())
             }
@@ -250,7 +336,9 @@ impl ReplicaFiles {
             .ready_journals(&[disk])?
             .into_iter()
             .filter(|(_, head)| !head.disks.iter().any(|(disk, _)| self.has_content(*disk)));
-        unused.into_iter().try_for_each(|(path, _)| fs::remove_file(path))
+        unused
+            .into_iter()
+            .try_for_each(|(path, _)| fs::remove_file(path))
     }
 }
 

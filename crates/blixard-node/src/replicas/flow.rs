@@ -54,19 +54,32 @@ impl Link {
     pub(super) fn wait<T>(&self, future: impl Future<Output = T>) -> io::Result<T> {
         let (deadline, mut future) = (Instant::now() + STALL_TIMEOUT, std::pin::pin!(future));
         while Instant::now() < deadline {
-            if let Ok(output) = self.runtime.block_on(async { tokio::time::timeout(CHECK_EVERY, &mut future).await }) {
+            if let Ok(output) = self
+                .runtime
+                .block_on(async { tokio::time::timeout(CHECK_EVERY, &mut future).await })
+            {
                 return Ok(output);
             }
             self.progress.advance(0)?;
         }
-        Err(io::Error::new(io::ErrorKind::TimedOut, format!("no progress for {} s", STALL_TIMEOUT.as_secs())))
+        Err(io::Error::new(
+            io::ErrorKind::TimedOut,
+            format!("no progress for {} s", STALL_TIMEOUT.as_secs()),
+        ))
     }
 }
 
 /// Returns the channel of the byte at a position, and the number of bytes that it takes from there on.
 fn channel_at(position: u64) -> (usize, usize) {
     let (step, within) = (position / STEP_BYTES as u64, position % STEP_BYTES as u64);
-    (if position < CREDIT_BYTES_FIRST { 0 } else { (step % CHANNELS as u64) as usize }, STEP_BYTES - within as usize)
+    (
+        if position < CREDIT_BYTES_FIRST {
+            0
+        } else {
+            (step % CHANNELS as u64) as usize
+        },
+        STEP_BYTES - within as usize,
+    )
 }
 
 type ChannelOffers = BTreeMap<u64, mpsc::Sender<(usize, SendStream)>>;
@@ -81,7 +94,11 @@ impl Channels {
     }
 
     pub(super) fn offer(&self, of: u64, number: usize, stream: SendStream) {
-        if let Some(answer) = self.lock().get(&of).filter(|_| (1..CHANNELS).contains(&number)) {
+        if let Some(answer) = self
+            .lock()
+            .get(&of)
+            .filter(|_| (1..CHANNELS).contains(&number))
+        {
             // The answer may have ended.
             let _ = answer.try_send((number, stream));
         }
@@ -100,7 +117,12 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
-    pub(super) fn new(link: Link, send: SendStream, grants: RecvStream, channels: Channels) -> Self {
+    pub(super) fn new(
+        link: Link,
+        send: SendStream,
+        grants: RecvStream,
+        channels: Channels,
+    ) -> Self {
         let (offered, offers) = mpsc::channel(CHANNELS);
         channels.lock().insert(grants.id().index(), offered);
         Self {
@@ -123,7 +145,15 @@ impl Drop for Outgoing {
 
 impl Write for Outgoing {
     fn write(&mut self, content: &[u8]) -> io::Result<usize> {
-        let Self { link, streams, offers, grants, credit_bytes, position, .. } = self;
+        let Self {
+            link,
+            streams,
+            offers,
+            grants,
+            credit_bytes,
+            position,
+            ..
+        } = self;
         link.wait(async {
             let (channel, room) = channel_at(*position);
             while *credit_bytes == 0 {
@@ -148,7 +178,9 @@ impl Write for Outgoing {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.streams.values_mut().try_for_each(|stream| stream.finish().map_err(lost))
+        self.streams
+            .values_mut()
+            .try_for_each(|stream| stream.finish().map_err(lost))
     }
 }
 
@@ -168,7 +200,9 @@ impl Channel {
             loop {
                 let error = match recv.read(&mut buffer).await {
                     Ok(None) => return,
-                    Ok(Some(length)) if credit.fetch_sub(length as u64, Ordering::Relaxed) >= length as u64 => {
+                    Ok(Some(length))
+                        if credit.fetch_sub(length as u64, Ordering::Relaxed) >= length as u64 =>
+                    {
                         // The reader may have given up. A copy keeps a short read from holding the whole buffer.
                         let _ = queue.send(Ok(Bytes::copy_from_slice(&buffer[..length])));
                         continue;
@@ -179,7 +213,11 @@ impl Channel {
                 return drop(queue.send(Err(error)));
             }
         };
-        Self { arrived, unread: Bytes::new(), _receiver: link.runtime.block_on(async { spawn_tied(receive) }) }
+        Self {
+            arrived,
+            unread: Bytes::new(),
+            _receiver: link.runtime.block_on(async { spawn_tied(receive) }),
+        }
     }
 }
 
@@ -196,7 +234,12 @@ struct Window {
 impl Window {
     fn new(round_trip: Duration, now: Instant) -> Self {
         let period = WINDOW_TIME_MIN.max(round_trip * WINDOW_ROUND_TRIPS);
-        Self { bytes: CREDIT_BYTES_FIRST, period, since: now, read_bytes: [0; 3] }
+        Self {
+            bytes: CREDIT_BYTES_FIRST,
+            period,
+            since: now,
+            read_bytes: [0; 3],
+        }
     }
 
     /// Returns the grant for bytes that were read. The window at most doubles with each round trip, so that a short answer
@@ -206,7 +249,11 @@ impl Window {
             (self.since, self.read_bytes) = (now, [0, self.read_bytes[0], self.read_bytes[1]]);
         }
         self.read_bytes[0] += read_bytes;
-        let wanted = self.read_bytes.into_iter().fold(WINDOW_BYTES_MIN, u64::max).min(WINDOW_BYTES_MAX);
+        let wanted = self
+            .read_bytes
+            .into_iter()
+            .fold(WINDOW_BYTES_MIN, u64::max)
+            .min(WINDOW_BYTES_MAX);
         let left = self.bytes - read_bytes;
         self.bytes = wanted.clamp(left, left + 2 * read_bytes);
         self.bytes - left
@@ -227,26 +274,49 @@ pub(super) struct Incoming {
 }
 
 impl Incoming {
-    pub(super) fn new(link: Link, connection: Connection, grants: SendStream, recv: RecvStream) -> Self {
+    pub(super) fn new(
+        link: Link,
+        connection: Connection,
+        grants: SendStream,
+        recv: RecvStream,
+    ) -> Self {
         let credit_bytes = Arc::new(AtomicU64::new(CREDIT_BYTES_FIRST));
-        let (channels, window) =
-            (vec![Channel::new(&link, recv, credit_bytes.clone())], Window::new(link.round_trip, Instant::now()));
-        Self { link, connection, grants, channels, position: 0, read_bytes: 0, window, credit_bytes }
+        let (channels, window) = (
+            vec![Channel::new(&link, recv, credit_bytes.clone())],
+            Window::new(link.round_trip, Instant::now()),
+        );
+        Self {
+            link,
+            connection,
+            grants,
+            channels,
+            position: 0,
+            read_bytes: 0,
+            window,
+            credit_bytes,
+        }
     }
 
     fn grant(&mut self) -> io::Result<()> {
         for number in self.channels.len()..CHANNELS {
-            let request = counted(&serde_json::to_vec(&Request::Channel { of: self.grants.id().index(), number })?);
+            let request = counted(&serde_json::to_vec(&Request::Channel {
+                of: self.grants.id().index(),
+                number,
+            })?);
             let (mut send, recv) = self.link.wait(self.connection.open_bi())?.map_err(lost)?;
             self.link.wait(send.write_all(&request))?.map_err(lost)?;
-            self.channels.push(Channel::new(&self.link, recv, self.credit_bytes.clone()));
+            self.channels
+                .push(Channel::new(&self.link, recv, self.credit_bytes.clone()));
         }
 
         let read_bytes = std::mem::take(&mut self.read_bytes);
         let granted = self.window.grant(read_bytes, Instant::now());
         self.credit_bytes.fetch_add(granted, Ordering::Relaxed);
         self.link.wait(async {
-            self.link.limits.admit(Direction::Down, self.link.peer, read_bytes).await;
+            self.link
+                .limits
+                .admit(Direction::Down, self.link.peer, read_bytes)
+                .await;
             // The other side stops reading grants when it has sent all.
             let _ = self.grants.write_all(&(granted as u32).to_be_bytes()).await;
         })
@@ -259,13 +329,19 @@ impl Read for Incoming {
             self.grant()?;
         }
         let (channel, room) = channel_at(self.position);
-        let Channel { arrived, unread, .. } = &mut self.channels[channel];
+        let Channel {
+            arrived, unread, ..
+        } = &mut self.channels[channel];
         if unread.is_empty() {
             let next = match arrived.try_recv() {
                 Ok(next) => Some(next),
                 Err(_) => self.link.wait(arrived.recv())?,
             };
-            *unread = next.unwrap_or_else(|| Err(io::Error::other("the other node has ended its answer early")))?;
+            *unread = next.unwrap_or_else(|| {
+                Err(io::Error::other(
+                    "the other node has ended its answer early",
+                ))
+            })?;
         }
 
         let length = buffer.len().min(unread.len()).min(room);

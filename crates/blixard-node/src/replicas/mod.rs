@@ -30,8 +30,8 @@ use std::time::Duration;
 
 use blixard_consensus::Raft;
 use blixard_core::{
-    Actor, Change, Command, CopyAge, DiskDuty, DiskGroup, DiskId, EndpointId, NodeId, PointId, Replica, StorageReport,
-    VmId,
+    Actor, Change, Command, CopyAge, DiskDuty, DiskGroup, DiskId, EndpointId, NodeId, PointId,
+    Replica, StorageReport, VmId,
 };
 use blixard_hypervisor::{BaseDisk, Driver, Launch, Place, Volume};
 use blixard_repository::{Progress, VmStore};
@@ -105,9 +105,25 @@ fn ids_of(group: &DiskGroup) -> Vec<DiskId> {
 
 impl Replicas {
     pub(crate) fn new(services: ReplicaServices) -> Self {
-        let ReplicaServices { me, raft, transport, transfers, agent, points, driver, vms } = services;
-        let files = ReplicaFiles { root: vms, driver, recovery: Mutex::default() };
-        let (whole_copies, updates) = (Semaphore::new(WHOLE_COPIES_MAX), Semaphore::new(UPDATES_MAX));
+        let ReplicaServices {
+            me,
+            raft,
+            transport,
+            transfers,
+            agent,
+            points,
+            driver,
+            vms,
+        } = services;
+        let files = ReplicaFiles {
+            root: vms,
+            driver,
+            recovery: Mutex::default(),
+        };
+        let (whole_copies, updates) = (
+            Semaphore::new(WHOLE_COPIES_MAX),
+            Semaphore::new(UPDATES_MAX),
+        );
         let (locks, receivers, refreshes, failures, sides) = Default::default();
         let inner = Inner {
             me,
@@ -125,7 +141,9 @@ impl Replicas {
             failures,
             sides,
         };
-        Self { inner: Arc::new(inner) }
+        Self {
+            inner: Arc::new(inner),
+        }
     }
 
     pub(crate) fn handler(&self) -> Handler {
@@ -136,7 +154,9 @@ impl Replicas {
     /// Runs the duties of this node. Never returns.
     pub(crate) async fn run(self) {
         let replicas = self.clone();
-        if let Ok(Err(error)) = tasks::blocking(move || replicas.inner.files.remove_partial_journals()).await {
+        if let Ok(Err(error)) =
+            tasks::blocking(move || replicas.inner.files.remove_partial_journals()).await
+        {
             tracing::warn!(%error, "cannot delete the incomplete journals of replicas");
         }
         // An older state may order the deletion of what has become a replica again.
@@ -144,7 +164,10 @@ impl Replicas {
             tokio::time::sleep(LOOK_WAIT_MIN).await;
         }
 
-        let (mut applied, mut running) = (self.inner.raft.watch(), BTreeMap::<DiskDuty, TaskGuard>::new());
+        let (mut applied, mut running) = (
+            self.inner.raft.watch(),
+            BTreeMap::<DiskDuty, TaskGuard>::new(),
+        );
         loop {
             applied.notice();
             let duties = self.inner.raft.read(|state| {
@@ -152,9 +175,15 @@ impl Replicas {
                 state.disk_duties(self.inner.me)
             });
             running.retain(|duty, _| duties.contains(duty));
-            self.inner.failures.lock().unwrap_or_else(PoisonError::into_inner).retain(|duty, _| duties.contains(duty));
+            self.inner
+                .failures
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .retain(|duty, _| duties.contains(duty));
             for duty in duties {
-                running.entry(duty).or_insert_with(|| tasks::spawn_tied(self.clone().carry_out(duty)));
+                running
+                    .entry(duty)
+                    .or_insert_with(|| tasks::spawn_tied(self.clone().carry_out(duty)));
             }
             tasks::pause(LOOK_WAIT_MIN, running.len()).await;
             applied.changed().await;
@@ -169,7 +198,10 @@ impl Replicas {
                 DiskDuty::Watch(group) => return self.watch(group).await,
                 DiskDuty::Create(volume) => self.create(volume).await,
                 DiskDuty::Release(volume, vm) => self.release(volume, vm).await,
-                DiskDuty::Promote(group) => self.promote(group).await.map(|done| done.map(|(report, _)| report)),
+                DiskDuty::Promote(group) => self
+                    .promote(group)
+                    .await
+                    .map(|done| done.map(|(report, _)| report)),
                 DiskDuty::Vacate(id) => self.vacate(id).await.map(|()| None),
                 DiskDuty::Delete(disk) => self.delete(disk).await,
                 DiskDuty::Salvage(id) => self.salvage(id).await,
@@ -181,59 +213,115 @@ impl Replicas {
                 Ok(None) => {}
                 Err(error) => {
                     let (failures, text) = (&self.inner.failures, error.to_string());
-                    if failures.lock().unwrap_or_else(PoisonError::into_inner).insert(duty, text.clone()) != Some(text)
+                    if failures
+                        .lock()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .insert(duty, text.clone())
+                        != Some(text)
                     {
                         tracing::warn!(?duty, %error, "work on a volume or replica has failed; retrying");
                     }
                 }
             }
-            let wait_max = if matches!(duty, DiskDuty::Collect(_)) { COLLECT_WAIT_MAX } else { RETRY_WAITS.1 };
+            let wait_max = if matches!(duty, DiskDuty::Collect(_)) {
+                COLLECT_WAIT_MAX
+            } else {
+                RETRY_WAITS.1
+            };
             tokio::time::sleep(backoff::after(tries, RETRY_WAITS.0, wait_max)).await;
         }
     }
 
     /// Returns the failures of the duties that create, release, promote or delete a disk.
     pub(crate) fn failures(&self) -> Vec<(DiskDuty, String)> {
-        self.inner.failures.lock().unwrap_or_else(PoisonError::into_inner).clone().into_iter().collect()
+        self.inner
+            .failures
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+            .into_iter()
+            .collect()
     }
 
     /// Returns true if the cluster has accepted a report.
     async fn report(&self, report: StorageReport) -> bool {
         let (node, at) = (self.inner.me, clock::now());
-        let command =
-            Command { request: None, at, by: Actor::Node(node), change: Change::ReportStorage { node, report } };
+        let command = Command {
+            request: None,
+            at,
+            by: Actor::Node(node),
+            change: Change::ReportStorage { node, report },
+        };
         matches!(self.inner.raft.propose(&command).await, Ok(Ok(_)))
     }
 
     async fn create(&self, id: DiskId) -> io::Result<Option<StorageReport>> {
         let volume = self.inner.raft.read(|state| {
-            let volume = state.storage.volumes.get(&id).filter(|volume| !volume.is_made)?;
-            Some((Volume::new(id.to_string(), volume.serial.as_str(), volume.definition.size.0 << 20), volume.source))
+            let volume = state
+                .storage
+                .volumes
+                .get(&id)
+                .filter(|volume| !volume.is_made)?;
+            Some((
+                Volume::new(
+                    id.to_string(),
+                    volume.serial.as_str(),
+                    volume.definition.size.0 << 20,
+                ),
+                volume.source,
+            ))
         });
-        let (Some((volume, source)), driver) = (volume, self.inner.files.driver.clone()) else { return Ok(None) };
+        let (Some((volume, source)), driver) = (volume, self.inner.files.driver.clone()) else {
+            return Ok(None);
+        };
         let image = match source {
-            Some(image) => Some(self.inner.agent.complete_disk(image).await.map_err(io::Error::other)?),
+            Some(image) => Some(
+                self.inner
+                    .agent
+                    .complete_disk(image)
+                    .await
+                    .map_err(io::Error::other)?,
+            ),
             None => None,
         };
-        let create =
-            move || image.map_or_else(|| driver.create_volume(&volume), |it| driver.copy_to_volume(&it, &volume));
-        self.with_locks(&[id], move || create().map_err(driver_error)).await?;
+        let create = move || {
+            image.map_or_else(
+                || driver.create_volume(&volume),
+                |it| driver.copy_to_volume(&it, &volume),
+            )
+        };
+        self.with_locks(&[id], move || create().map_err(driver_error))
+            .await?;
         Ok(Some(StorageReport::VolumeMade(id)))
     }
 
     async fn release(&self, volume: DiskId, vm: VmId) -> io::Result<Option<StorageReport>> {
-        let is_released = self.inner.agent.release_volume(vm, volume, false).await.map_err(driver_error)?;
+        let is_released = self
+            .inner
+            .agent
+            .release_volume(vm, volume, false)
+            .await
+            .map_err(driver_error)?;
         Ok(is_released.then_some(StorageReport::VolumeReleased(volume, vm)))
     }
 
     async fn delete(&self, disk: DiskId) -> io::Result<Option<StorageReport>> {
         let replicas = self.clone();
         let delete = move || {
-            let Inner { raft, me, files, .. } = &*replicas.inner;
-            let Some(order) = raft.read(|state| state.replica(disk, *me)).filter(|it| !it.is_wanted()) else {
+            let Inner {
+                raft, me, files, ..
+            } = &*replicas.inner;
+            let Some(order) = raft
+                .read(|state| state.replica(disk, *me))
+                .filter(|it| !it.is_wanted())
+            else {
                 return Ok(None);
             };
-            files.driver.migrator().map(|migrator| migrator.abandon(&disk.to_string())).transpose()?;
+            files
+                .driver
+                .migrator()
+                .map(|migrator| migrator.abandon(&disk.to_string()))
+                .transpose()?;
             files.delete(Place::Replicas, disk)?;
             if order == Replica::Retired {
                 files.delete(Place::Volumes, disk)?;
@@ -247,41 +335,89 @@ impl Replicas {
     async fn promote(&self, id: DiskId) -> io::Result<Option<(StorageReport, PointId)>> {
         let found = self.inner.raft.read(|state| {
             let group = state.disk_group(id)?;
-            let promotion = state.promotion_of(&group).filter(|promotion| promotion.node == self.inner.me)?;
-            let waiting = state.storage.promotions.iter().filter(|(_, known)| **known == promotion);
-            Some((group.vm(), promotion.id, waiting.map(|(disk, _)| *disk).collect::<Vec<_>>()))
+            let promotion = state
+                .promotion_of(&group)
+                .filter(|promotion| promotion.node == self.inner.me)?;
+            let waiting = state
+                .storage
+                .promotions
+                .iter()
+                .filter(|(_, known)| **known == promotion);
+            Some((
+                group.vm(),
+                promotion.id,
+                waiting.map(|(disk, _)| *disk).collect::<Vec<_>>(),
+            ))
         });
-        let Some((vm, promotion, disks)) = found else { return Ok(None) };
+        let Some((vm, promotion, disks)) = found else {
+            return Ok(None);
+        };
         let vm = vm.filter(|_| disks.contains(&id));
         let mut launch = match vm {
-            Some(vm) => Some(self.inner.agent.describe_disks(vm).await.map_err(io::Error::other)?),
+            Some(vm) => Some(
+                self.inner
+                    .agent
+                    .describe_disks(vm)
+                    .await
+                    .map_err(io::Error::other)?,
+            ),
             None => None,
         };
-        launch.iter_mut().for_each(|launch| launch.arrival = Some(promotion.to_string()));
+        launch
+            .iter_mut()
+            .for_each(|launch| launch.arrival = Some(promotion.to_string()));
 
         let (replicas, runtime, own) = (self.clone(), Handle::current(), disks.clone());
-        let point =
-            self.with_locks(&disks, move || replicas.promote_disks(&runtime, promotion, &own, launch.as_ref())).await?;
+        let point = self
+            .with_locks(&disks, move || {
+                replicas.promote_disks(&runtime, promotion, &own, launch.as_ref())
+            })
+            .await?;
         let Some(vm) = vm else {
             return Ok(Some((
-                StorageReport::Promoted { id: promotion, snapshots: Vec::new(), login: None },
+                StorageReport::Promoted {
+                    id: promotion,
+                    snapshots: Vec::new(),
+                    login: None,
+                },
                 point.mark,
             )));
         };
 
         let store = VmStore::of_snapshots(&self.inner.files.root.join(vm.to_string()));
         let (listed, uncollected, login) = self.inner.raft.read(|state| {
-            let listed: Vec<PointId> = state.points_of(vm).snapshots.iter().map(|it| it.point.id).collect();
+            let listed: Vec<PointId> = state
+                .points_of(vm)
+                .snapshots
+                .iter()
+                .map(|it| it.point.id)
+                .collect();
             let uncollected = state.uncollected_snapshots(vm, self.inner.me);
-            (listed, uncollected, point.login.map(|login| login_authority::from_point(state, vm, login)))
+            (
+                listed,
+                uncollected,
+                point
+                    .login
+                    .map(|login| login_authority::from_point(state, vm, login)),
+            )
         });
         let snapshots = tasks::blocking(move || {
-            let (kept, deleted): (Vec<_>, Vec<_>) =
-                store.points()?.into_iter().filter(|id| !uncollected.contains(id)).partition(|id| listed.contains(id));
+            let (kept, deleted): (Vec<_>, Vec<_>) = store
+                .points()?
+                .into_iter()
+                .filter(|id| !uncollected.contains(id))
+                .partition(|id| listed.contains(id));
             // The next deletion of a snapshot frees their chunks.
             store.delete(&deleted).map(|()| kept)
         });
-        Ok(Some((StorageReport::Promoted { id: promotion, snapshots: snapshots.await??, login }, point.mark)))
+        Ok(Some((
+            StorageReport::Promoted {
+                id: promotion,
+                snapshots: snapshots.await??,
+                login,
+            },
+            point.mark,
+        )))
     }
 
     /// Moves the folders of replicas to those of their disks, the VM's own last. Returns their point.
@@ -298,20 +434,36 @@ impl Replicas {
 
         let (mut points, mut pending) = (Vec::new(), Vec::new());
         for disk in disks {
-            let target =
-                launch_of(disk).map_or_else(|| files.folder(Place::Volumes, *disk), |vm| files.root.join(&vm.vm));
+            let target = launch_of(disk).map_or_else(
+                || files.folder(Place::Volumes, *disk),
+                |vm| files.root.join(&vm.vm),
+            );
             let promoted = files::record_in(&target)?.filter(|record| record.promotion == Some(id));
             pending.extend(promoted.is_none().then_some(*disk));
             points.push(promoted.or(files.record(*disk)?).map(|record| record.point));
         }
-        let point = points.first().copied().flatten().filter(|first| points.iter().all(|point| *point == Some(*first)));
-        let point =
-            point.ok_or_else(|| io::Error::other("the replica has lost its point: fail over to another one"))?;
+        let point = points
+            .first()
+            .copied()
+            .flatten()
+            .filter(|first| points.iter().all(|point| *point == Some(*first)));
+        let point = point.ok_or_else(|| {
+            io::Error::other("the replica has lost its point: fail over to another one")
+        })?;
 
         pending.sort_by_key(|disk| launch_of(disk).is_some());
         for disk in pending {
-            files.write_record(disk, Record { point, promotion: Some(id) })?;
-            files.driver.promote(&disk.to_string(), launch_of(&disk)).map_err(driver_error)?;
+            files.write_record(
+                disk,
+                Record {
+                    point,
+                    promotion: Some(id),
+                },
+            )?;
+            files
+                .driver
+                .promote(&disk.to_string(), launch_of(&disk))
+                .map_err(driver_error)?;
         }
         Ok(point)
     }
@@ -322,7 +474,11 @@ impl Replicas {
         sorted.sort();
         for disk in sorted {
             let lock = {
-                let mut locks = self.inner.locks.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut locks = self
+                    .inner
+                    .locks
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner);
                 locks.retain(|_, lock| lock.strong_count() > 0);
                 let lock = locks.get(&disk).and_then(Weak::upgrade).unwrap_or_default();
                 locks.insert(disk, Arc::downgrade(&lock));
@@ -352,35 +508,74 @@ impl Replicas {
         let exists = |state: &blixard_core::State| {
             state.storage.volumes.contains_key(&disk) || state.vms.contains_key(&VmId(disk.0))
         };
-        let base = runtime.block_on(self.inner.agent.base_of(disk)).map_err(io::Error::other)?;
+        let base = runtime
+            .block_on(self.inner.agent.base_of(disk))
+            .map_err(io::Error::other)?;
         Ok(self.inner.raft.read(exists).then_some(base))
     }
 
     /// Returns the point that this node's replica of a group has.
     async fn own_point(&self, group: &DiskGroup) -> Option<PointInfo> {
         let (replicas, disks) = (self.clone(), ids_of(group));
-        tasks::blocking(move || replicas.inner.files.point_of(&disks)).await.ok()?.ok()?
+        tasks::blocking(move || replicas.inner.files.point_of(&disks))
+            .await
+            .ok()?
+            .ok()?
     }
 
     fn link(&self, peer: EndpointId, progress: Progress) -> Link {
-        let round_trip = self.inner.transport.round_trips().get(&peer).copied().unwrap_or_default();
-        Link { runtime: tasks::bulk(), limits: self.inner.transfers.limits().clone(), peer, round_trip, progress }
+        let round_trip = self
+            .inner
+            .transport
+            .round_trips()
+            .get(&peer)
+            .copied()
+            .unwrap_or_default();
+        Link {
+            runtime: tasks::bulk(),
+            limits: self.inner.transfers.limits().clone(),
+            peer,
+            round_trip,
+            progress,
+        }
     }
 
     async fn connect(&self, node: NodeId) -> io::Result<(EndpointId, Connection)> {
-        let peer = self.inner.raft.read(|state| state.nodes.get(&node).map(|node| node.endpoint));
+        let peer = self
+            .inner
+            .raft
+            .read(|state| state.nodes.get(&node).map(|node| node.endpoint));
         let peer = peer.ok_or_else(|| io::Error::other(format!("node {node} was removed")))?;
         let connection = self.inner.transport.connect(peer, Protocol::Replicas).await;
-        Ok((peer, connection.map_err(|error| io::Error::other(format!("node {node} does not answer: {error}")))?))
+        Ok((
+            peer,
+            connection.map_err(|error| {
+                io::Error::other(format!("node {node} does not answer: {error}"))
+            })?,
+        ))
     }
 
-    async fn ask<T: DeserializeOwned>(&self, node: NodeId, request: &Request, limit: Duration) -> io::Result<T> {
-        let asked = async { wire::ask(&self.connect(node).await?.1, request).await.map(|(answer, ..)| answer) };
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        request: &Request,
+        limit: Duration,
+    ) -> io::Result<T> {
+        let asked = async {
+            wire::ask(&self.connect(node).await?.1, request)
+                .await
+                .map(|(answer, ..)| answer)
+        };
         tokio::time::timeout(limit, asked).await?
     }
 
     /// Asks a node what it knows of the replicas of a group. Returns none if it does not answer in time.
-    pub(crate) async fn status_at(&self, node: NodeId, group: DiskId, limit: Duration) -> Option<Status> {
+    pub(crate) async fn status_at(
+        &self,
+        node: NodeId,
+        group: DiskId,
+        limit: Duration,
+    ) -> Option<Status> {
         match node == self.inner.me {
             true => Some(self.status(group).await),
             false => self.ask(node, &Request::Status { group }, limit).await.ok(),
@@ -388,34 +583,73 @@ impl Replicas {
     }
 
     /// Asks a node for the point of its replica of a VM.
-    pub(crate) async fn copy_age(&self, node: NodeId, vm: VmId, limit: Duration) -> Option<CopyAge> {
+    pub(crate) async fn copy_age(
+        &self,
+        node: NodeId,
+        vm: VmId,
+        limit: Duration,
+    ) -> Option<CopyAge> {
         let status = self.status_at(node, DiskId::of_vm(vm), limit).await?;
         Some(CopyAge::new(status.point?.at, status.age_ms?))
     }
 
     /// Returns the folders with disks that the state does not place on this node, as paths below the driver's root.
     pub(crate) async fn leftovers(&self) -> Vec<PathBuf> {
-        let Inner { raft, me, files, .. } = &*self.inner;
-        let (root, places) = (files.root.clone(), [Place::Volumes, Place::Replicas, Place::SetAside]);
+        let Inner {
+            raft, me, files, ..
+        } = &*self.inner;
+        let (root, places) = (
+            files.root.clone(),
+            [Place::Volumes, Place::Replicas, Place::SetAside],
+        );
         let list = move |place: Place| {
-            let entries = std::fs::read_dir(place.folder(&root)).into_iter().flatten().flatten();
+            let entries = std::fs::read_dir(place.folder(&root))
+                .into_iter()
+                .flatten()
+                .flatten();
             let disks = entries.filter(|entry| entry.path().join("disk.qcow2").exists());
-            disks.map(|entry| (place, entry.file_name().to_string_lossy().into_owned())).collect::<Vec<_>>()
+            disks
+                .map(|entry| (place, entry.file_name().to_string_lossy().into_owned()))
+                .collect::<Vec<_>>()
         };
-        let found = tasks::blocking(move || places.map(list).concat()).await.unwrap_or_default();
+        let found = tasks::blocking(move || places.map(list).concat())
+            .await
+            .unwrap_or_default();
 
         let is_known = |(place, name): &(Place, String)| {
-            let Ok(disk) = name.parse::<DiskId>() else { return false };
+            let Ok(disk) = name.parse::<DiskId>() else {
+                return false;
+            };
             raft.read(|state| match (place, state.replica(disk, *me)) {
-                _ if state.storage.salvages.values().any(|it| it.at.node == *me && it.disks().any(|it| it == disk)) => {
+                _ if state
+                    .storage
+                    .salvages
+                    .values()
+                    .any(|it| it.at.node == *me && it.disks().any(|it| it == disk)) =>
+                {
                     true
                 }
-                _ if state.moves.departures.values().any(|it| it.at.node == *me && it.disks.contains(&disk)) => true,
+                _ if state
+                    .moves
+                    .departures
+                    .values()
+                    .any(|it| it.at.node == *me && it.disks.contains(&disk)) =>
+                {
+                    true
+                }
                 (Place::Replicas, replica) => replica.is_some(),
                 (_, Some(Replica::Retired)) => true,
-                _ => state.storage.volumes.get(&disk).is_some_and(|volume| volume.node == Some(*me)),
+                _ => state
+                    .storage
+                    .volumes
+                    .get(&disk)
+                    .is_some_and(|volume| volume.node == Some(*me)),
             })
         };
-        found.into_iter().filter(|it| !is_known(it)).map(|(place, name)| place.folder("".as_ref()).join(name)).collect()
+        found
+            .into_iter()
+            .filter(|it| !is_known(it))
+            .map(|(place, name)| place.folder("".as_ref()).join(name))
+            .collect()
     }
 }

@@ -43,14 +43,33 @@ pub(super) struct Wanted {
 impl Wanted {
     /// Returns none while no node can give the replica a point.
     pub(super) fn of(state: &State, id: DiskId, me: NodeId) -> Option<Self> {
-        let group = state.disk_group(id).filter(|group| state.promotion_of(group).is_none())?;
-        let has_all = group.disks.iter().all(|disk| state.replica(disk.id, me).is_some_and(|it| it.is_wanted()));
+        let group = state
+            .disk_group(id)
+            .filter(|group| state.promotion_of(group).is_none())?;
+        let has_all = group
+            .disks
+            .iter()
+            .all(|disk| state.replica(disk.id, me).is_some_and(|it| it.is_wanted()));
         let source = group.node.filter(|node| *node != me && has_all)?;
-        let snapshots =
-            group.vm().iter().flat_map(|vm| &state.points_of(*vm).snapshots).map(|it| it.point.id).collect();
-        let uncollected = group.vm().map(|vm| state.uncollected_snapshots(vm, me)).unwrap_or_default();
+        let snapshots = group
+            .vm()
+            .iter()
+            .flat_map(|vm| &state.points_of(*vm).snapshots)
+            .map(|it| it.point.id)
+            .collect();
+        let uncollected = group
+            .vm()
+            .map(|vm| state.uncollected_snapshots(vm, me))
+            .unwrap_or_default();
         let is_listed_as_whole = state.replicas_of(&group).get(&me)?.is_whole();
-        Some(Self { version: state.version_at_rest(&group), group, source, snapshots, uncollected, is_listed_as_whole })
+        Some(Self {
+            version: state.version_at_rest(&group),
+            group,
+            source,
+            snapshots,
+            uncollected,
+            is_listed_as_whole,
+        })
     }
 
     fn period(&self) -> Duration {
@@ -61,7 +80,11 @@ impl Wanted {
 impl Replicas {
     /// Never returns.
     pub(super) async fn replicate(&self, id: DiskId) {
-        let wanted = || self.inner.raft.read(|state| Wanted::of(state, id, self.inner.me));
+        let wanted = || {
+            self.inner
+                .raft
+                .read(|state| Wanted::of(state, id, self.inner.me))
+        };
         let mut failures = 0;
         loop {
             let Some(now) = wanted() else {
@@ -72,9 +95,14 @@ impl Replicas {
             let (started, delay) = (Instant::now(), Mutex::new(None));
             let superseded = async {
                 let mut told_at = started;
-                while wanted().is_some_and(|it| it.source == now.source && ids_of(&it.group) == ids_of(&now.group)) {
+                while wanted().is_some_and(|it| {
+                    it.source == now.source && ids_of(&it.group) == ids_of(&now.group)
+                }) {
                     if told_at.elapsed() >= HEARTBEAT_EVERY {
-                        let delay = delay.lock().unwrap_or_else(PoisonError::into_inner).map(str::to_owned);
+                        let delay = delay
+                            .lock()
+                            .unwrap_or_else(PoisonError::into_inner)
+                            .map(str::to_owned);
                         self.confirm(&now, delay, false).await;
                         told_at = Instant::now();
                     }
@@ -98,29 +126,57 @@ impl Replicas {
             } else if std::mem::take(&mut failures) > 0 {
                 tracing::info!(of = %now.group.name, "a replica is being updated again");
             }
-            let is_same = |it: Wanted| Wanted { is_listed_as_whole: now.is_listed_as_whole, ..it } == now;
-            while Instant::now() < next && wanted().is_some_and(is_same) && !self.refreshes().remove(&id) {
+            let is_same = |it: Wanted| {
+                Wanted {
+                    is_listed_as_whole: now.is_listed_as_whole,
+                    ..it
+                } == now
+            };
+            while Instant::now() < next
+                && wanted().is_some_and(is_same)
+                && !self.refreshes().remove(&id)
+            {
                 tokio::time::sleep_until(next.min(Instant::now() + LOOK_EVERY).into()).await;
             }
         }
     }
 
     fn refreshes(&self) -> MutexGuard<'_, BTreeSet<DiskId>> {
-        self.inner.refreshes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner
+            .refreshes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Ends the wait for the next point of a group, if its own node asks for that.
     pub(super) fn note_refresh(&self, id: DiskId, node: NodeId) {
-        if self.inner.raft.read(|state| Wanted::of(state, id, self.inner.me)).is_some_and(|it| it.source == node) {
+        if self
+            .inner
+            .raft
+            .read(|state| Wanted::of(state, id, self.inner.me))
+            .is_some_and(|it| it.source == node)
+        {
             self.refreshes().insert(id);
         }
     }
 
     /// Tells the node of a group how its replica is. After a failure, that node counts the replica as older.
     pub(super) async fn confirm(&self, wanted: &Wanted, delay: Option<String>, has_failed: bool) {
-        let news = News { point: self.own_point(&wanted.group).await, delay, has_failed };
-        let _ =
-            self.ask::<()>(wanted.source, &Request::Confirm { group: wanted.group.id, news }, HEARTBEAT_EVERY).await;
+        let news = News {
+            point: self.own_point(&wanted.group).await,
+            delay,
+            has_failed,
+        };
+        let _ = self
+            .ask::<()>(
+                wanted.source,
+                &Request::Confirm {
+                    group: wanted.group.id,
+                    news,
+                },
+                HEARTBEAT_EVERY,
+            )
+            .await;
     }
 
     pub(super) async fn round(
@@ -132,7 +188,11 @@ impl Replicas {
         let (group, disks) = (&wanted.group, ids_of(&wanted.group));
         let mut point = self.own_point(group).await;
         if point.is_none() && wanted.is_listed_as_whole {
-            self.report(StorageReport::Copied { disks: disks.clone(), is_whole: false }).await;
+            self.report(StorageReport::Copied {
+                disks: disks.clone(),
+                is_whole: false,
+            })
+            .await;
         }
         while self.inner.agent.base_of(group.id).await.is_err() {
             show(Some("its node is fetching the VM's image"));
@@ -142,7 +202,11 @@ impl Replicas {
         let mut compares = false;
         while !point.is_some_and(|point| point.is_current(wanted.version)) {
             show(Some("other replicas of its node come first"));
-            let permits = if compares || point.is_none() { &self.inner.whole_copies } else { &self.inner.updates };
+            let permits = if compares || point.is_none() {
+                &self.inner.whole_copies
+            } else {
+                &self.inner.updates
+            };
             let _permit = permits.acquire().await;
             show(compares.then_some("it is being compared with the disks"));
             let pull = move |replicas: &Self, wanted: &Wanted, session: &Session| {
@@ -165,7 +229,11 @@ impl Replicas {
             .read(|state| Wanted::of(state, group.id, self.inner.me))
             .is_some_and(|it| it.is_listed_as_whole)
         {
-            self.report(StorageReport::Copied { disks, is_whole: true }).await;
+            self.report(StorageReport::Copied {
+                disks,
+                is_whole: true,
+            })
+            .await;
         }
         if group.vm().is_none() && group.destination == Some(self.inner.me) {
             self.report_arrival(group.id, point).await?;
@@ -174,13 +242,16 @@ impl Replicas {
         let until = (started + wanted.period()).max(Instant::now() + wanted.period() / 2);
         match self.copy_snapshots(wanted, until).await {
             Err(_) if Instant::now() >= until => Ok(()),
-            copied => copied.map_err(|error| io::Error::new(error.kind(), format!("copy a snapshot: {error}"))),
+            copied => copied
+                .map_err(|error| io::Error::new(error.kind(), format!("copy a snapshot: {error}"))),
         }
     }
 
     /// Gets the changes since the last point, and nothing else.
     pub(super) async fn pull_changes(&self, wanted: &Wanted) -> io::Result<PointInfo> {
-        let pull = |replicas: &Self, wanted: &Wanted, session: &Session| replicas.pull(&wanted.group, session, false);
+        let pull = |replicas: &Self, wanted: &Wanted, session: &Session| {
+            replicas.pull(&wanted.group, session, false)
+        };
         self.with_source(wanted, None, pull)
             .await?
             .ok_or_else(|| io::Error::other("the record of its last writes is lost"))
@@ -188,7 +259,8 @@ impl Replicas {
 
     /// Returns true if the replica has all snapshots of its VM.
     pub(super) async fn has_snapshots(&self, wanted: &Wanted) -> io::Result<bool> {
-        let store = VmStore::of_snapshots(&self.inner.files.folder(Place::Replicas, wanted.group.id));
+        let store =
+            VmStore::of_snapshots(&self.inner.files.folder(Place::Replicas, wanted.group.id));
         let present = tasks::blocking(move || store.points()).await??;
         Ok(wanted.snapshots.iter().all(|id| present.contains(id)))
     }
@@ -199,10 +271,20 @@ impl Replicas {
             let is_current = point?.is_current(state.version_at_rest(&state.disk_group(volume)?));
             Some(state.storage.volumes.get(&volume)?.releases).filter(|_| is_current)
         });
-        let releases = releases.ok_or_else(|| io::Error::other("the volume has changed meanwhile"))?;
-        match self.report(StorageReport::VolumeArrived { volume, releases, promotion: random_id()? }).await {
+        let releases =
+            releases.ok_or_else(|| io::Error::other("the volume has changed meanwhile"))?;
+        match self
+            .report(StorageReport::VolumeArrived {
+                volume,
+                releases,
+                promotion: random_id()?,
+            })
+            .await
+        {
             true => Ok(()),
-            false => Err(io::Error::other("the cluster has not accepted the move of the volume")),
+            false => Err(io::Error::other(
+                "the cluster has not accepted the move of the volume",
+            )),
         }
     }
 
@@ -215,15 +297,24 @@ impl Replicas {
     ) -> io::Result<T> {
         let locks = self.lock(&ids_of(&wanted.group)).await;
         let (peer, connection) = self.connect(wanted.source).await?;
-        let (cancel, me, root) = (CancellationToken::new(), self.inner.me, self.inner.files.root.clone());
+        let (cancel, me, root) = (
+            CancellationToken::new(),
+            self.inner.me,
+            self.inner.files.root.clone(),
+        );
         let _cancel_on_drop = cancel.clone().drop_guard();
-        let check = move || match cancel.is_cancelled() || until.is_some_and(|until| Instant::now() >= until) {
+        let check = move || match cancel.is_cancelled()
+            || until.is_some_and(|until| Instant::now() >= until)
+        {
             true => Err(io::Error::other("it was interrupted")),
             false => check_space(me, &root, RESERVE_BYTES),
         };
 
         let (replicas, wanted) = (self.clone(), wanted.clone());
-        let session = Session { link: self.link(peer, Progress::new(check)), connection };
+        let session = Session {
+            link: self.link(peer, Progress::new(check)),
+            connection,
+        };
         tasks::blocking(move || {
             let _locks = locks;
             work(&replicas, &wanted, &session)
@@ -232,38 +323,64 @@ impl Replicas {
     }
 
     /// Gets a point. Returns none if the group's node has no record of the changes, so that the disks must be compared.
-    fn pull(&self, group: &DiskGroup, session: &Session, compares: bool) -> io::Result<Option<PointInfo>> {
+    fn pull(
+        &self,
+        group: &DiskGroup,
+        session: &Session,
+        compares: bool,
+    ) -> io::Result<Option<PointInfo>> {
         let (files, progress) = (&self.inner.files, &session.link.progress);
         let base_of = |disk| self.base_of(&session.link.runtime, disk);
         files.recover(&ids_of(group), &base_of)?;
 
         let (mut held, mut stored) = (BTreeMap::new(), Vec::new());
         for disk in &group.disks {
-            let mut file =
-                StoredDisk::new(Place::Replicas, disk.id.to_string(), disk.serial.as_ref().map(|it| it.to_string()), 0);
+            let mut file = StoredDisk::new(
+                Place::Replicas,
+                disk.id.to_string(),
+                disk.serial.as_ref().map(|it| it.to_string()),
+                0,
+            );
             file.base = base_of(disk.id)?.flatten();
             let mark = files.record(disk.id)?.map(|record| record.point.mark);
             if mark.is_none() {
                 files.remove_record(disk.id)?;
             }
             let needs_hashes = files.has_content(disk.id) && (compares || mark.is_none());
-            let hashes = needs_hashes.then(|| self.hashes(&file, progress)).transpose()?;
+            let hashes = needs_hashes
+                .then(|| self.hashes(&file, progress))
+                .transpose()?;
             stored.push((file, mark.is_some(), needs_hashes));
             held.insert(disk.id, Held { mark, hashes });
         }
 
         let asked_at = Some(clock::now());
-        let (point, mut incoming) = session.ask(&Request::Point { group: group.id, disks: ids_of(group), held })?;
+        let (point, mut incoming) = session.ask(&Request::Point {
+            group: group.id,
+            disks: ids_of(group),
+            held,
+        })?;
         let point = PointInfo { asked_at, ..point };
-        let disks = group.disks.iter().zip(&stored).map(|(disk, (file, ..))| (disk.id, file.volume.clone())).collect();
+        let disks = group
+            .disks
+            .iter()
+            .zip(&stored)
+            .map(|(disk, (file, ..))| (disk.id, file.volume.clone()))
+            .collect();
         let mut journal = files.begin_journal(group.id, &JournalHead { point, disks })?;
         if !self.receive(&mut incoming, stored, &mut journal.file, progress)? {
             return Ok(None);
         }
 
         // A journal that cannot be applied would leave the replica without any usable point until space is freed.
-        check_space(self.inner.me, &files.root, RESERVE_BYTES + journal.file.get_ref().metadata()?.len())?;
-        files.apply(&journal.commit()?, &base_of).map(|()| Some(point))
+        check_space(
+            self.inner.me,
+            &files.root,
+            RESERVE_BYTES + journal.file.get_ref().metadata()?.len(),
+        )?;
+        files
+            .apply(&journal.commit()?, &base_of)
+            .map(|()| Some(point))
     }
 
     /// Writes the frames of a point: those of disks that have a point to the journal, and the others to their files. Each
@@ -280,41 +397,76 @@ impl Replicas {
             let mut frame = frame.borrow_mut();
             frame.clear();
             progress.advance(0)?;
-            stream::decode(&mut |buffer| incoming.read_exact(buffer).map(|()| frame.extend_from_slice(buffer)))
+            stream::decode(&mut |buffer| {
+                incoming
+                    .read_exact(buffer)
+                    .map(|()| frame.extend_from_slice(buffer))
+            })
         };
         let mut piece = next()?;
         for _ in blixard_hypervisor::FirmwareFile::ALL {
-            let Some(Piece::Firmware(..)) = piece else { break };
+            let Some(Piece::Firmware(..)) = piece else {
+                break;
+            };
             journal.write_all(&frame.borrow())?;
             piece = next()?;
         }
 
-        let unexpected = || io::Error::new(io::ErrorKind::InvalidData, "the point has other disks than its group");
+        let unexpected = || {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the point has other disks than its group",
+            )
+        };
         while let Some(head) = piece.take() {
-            let Piece::Disk { volume, bytes, is_incremental, .. } = head else { return Err(unexpected()) };
-            let position = disks.iter().position(|(disk, ..)| disk.volume == volume).ok_or_else(unexpected)?;
+            let Piece::Disk {
+                volume,
+                bytes,
+                is_incremental,
+                ..
+            } = head
+            else {
+                return Err(unexpected());
+            };
+            let position = disks
+                .iter()
+                .position(|(disk, ..)| disk.volume == volume)
+                .ok_or_else(unexpected)?;
             let (mut disk, has_point, has_hashes) = disks.swap_remove(position);
             if has_point && !has_hashes && !is_incremental {
                 return Ok(false);
             }
 
             // An empty part stands for a chunk that the replica has.
-            let content = content_until_next_disk(&mut next, &mut piece)
-                .filter(|piece| !matches!(piece, Ok(Piece::Part(_, content)) if content.is_empty()));
+            let content = content_until_next_disk(&mut next, &mut piece).filter(
+                |piece| !matches!(piece, Ok(Piece::Part(_, content)) if content.is_empty()),
+            );
             let mut content = content.inspect(|piece| {
-                if !is_incremental && matches!(piece, Ok(Piece::Data(..))) && self.inner.transfers.is_urgent() {
+                if !is_incremental
+                    && matches!(piece, Ok(Piece::Data(..)))
+                    && self.inner.transfers.is_urgent()
+                {
                     std::thread::sleep(YIELD_FOR);
                 }
             });
             if has_point {
                 journal.write_all(&frame.borrow())?;
-                content.try_for_each(|piece| piece.and_then(|_| journal.write_all(&frame.borrow())))?;
+                content
+                    .try_for_each(|piece| piece.and_then(|_| journal.write_all(&frame.borrow())))?;
             } else {
                 disk.bytes = bytes;
-                self.inner.files.driver.write_stored(&disk, &mut content).map_err(driver_error)?;
+                self.inner
+                    .files
+                    .driver
+                    .write_stored(&disk, &mut content)
+                    .map_err(driver_error)?;
             }
         }
-        if disks.is_empty() { Ok(true) } else { Err(unexpected()) }
+        if disks.is_empty() {
+            Ok(true)
+        } else {
+            Err(unexpected())
+        }
     }
 
     fn hashes(&self, disk: &StoredDisk, progress: &Progress) -> io::Result<Vec<(u64, ChunkHash)>> {
@@ -327,16 +479,26 @@ impl Replicas {
             }
             progress.advance(0)
         };
-        self.inner.files.driver.read_stored(disk, None, &mut add).map_err(driver_error).map(|()| hashes)
+        self.inner
+            .files
+            .driver
+            .read_stored(disk, None, &mut add)
+            .map_err(driver_error)
+            .map(|()| hashes)
     }
 
     /// Gives the replica of a VM exactly the snapshots of the VM, as far as the time allows.
     async fn copy_snapshots(&self, wanted: &Wanted, until: Instant) -> io::Result<()> {
-        let Some(vm) = wanted.group.vm() else { return Ok(()) };
-        let store = VmStore::of_snapshots(&self.inner.files.folder(Place::Replicas, wanted.group.id));
+        let Some(vm) = wanted.group.vm() else {
+            return Ok(());
+        };
+        let store =
+            VmStore::of_snapshots(&self.inner.files.folder(Place::Replicas, wanted.group.id));
         let listed = store.clone();
-        let (present, mut unwanted) =
-            tasks::blocking(move || io::Result::Ok((listed.points()?, listed.points_with_lists()?))).await??;
+        let (present, mut unwanted) = tasks::blocking(move || {
+            io::Result::Ok((listed.points()?, listed.points_with_lists()?))
+        })
+        .await??;
         unwanted.extend(&present);
         unwanted.retain(|id| !wanted.snapshots.contains(id) && !wanted.uncollected.contains(id));
         if unwanted.is_empty() && wanted.snapshots.iter().all(|id| present.contains(id)) {
@@ -345,10 +507,18 @@ impl Replicas {
 
         let copy = move |_: &Self, wanted: &Wanted, session: &Session| {
             if !unwanted.is_empty() {
-                store.delete(&unwanted).and_then(|()| store.free_space(&Progress::new(|| Ok(()))))?;
+                store
+                    .delete(&unwanted)
+                    .and_then(|()| store.free_space(&Progress::new(|| Ok(()))))?;
             }
-            let mut missing = wanted.snapshots.iter().rev().filter(|id| !present.contains(id));
-            missing.try_for_each(|id| store.copy_point(*id, &mut |objects, each| session.fetch(vm, objects, each)))
+            let mut missing = wanted
+                .snapshots
+                .iter()
+                .rev()
+                .filter(|id| !present.contains(id));
+            missing.try_for_each(|id| {
+                store.copy_point(*id, &mut |objects, each| session.fetch(vm, objects, each))
+            })
         };
         self.with_source(wanted, Some(until), copy).await
     }
@@ -361,9 +531,15 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) fn ask<T: serde::de::DeserializeOwned>(&self, request: &Request) -> io::Result<(T, Incoming)> {
+    pub(super) fn ask<T: serde::de::DeserializeOwned>(
+        &self,
+        request: &Request,
+    ) -> io::Result<(T, Incoming)> {
         let (answer, send, recv) = self.link.wait(wire::ask(&self.connection, request))??;
-        Ok((answer, Incoming::new(self.link.clone(), self.connection.clone(), send, recv)))
+        Ok((
+            answer,
+            Incoming::new(self.link.clone(), self.connection.clone(), send, recv),
+        ))
     }
 
     pub(super) fn fetch(
@@ -372,11 +548,17 @@ impl Session {
         objects: &[Object],
         each: &mut dyn FnMut(Vec<u8>) -> io::Result<()>,
     ) -> io::Result<()> {
-        let ((), mut incoming) = self.ask(&Request::Objects { vm, objects: objects.to_vec() })?;
+        let ((), mut incoming) = self.ask(&Request::Objects {
+            vm,
+            objects: objects.to_vec(),
+        })?;
         for object in objects {
             let is_present: Result<(), String> = wire::read_message(&mut incoming)?;
             is_present.map_err(io::Error::other)?;
-            each(wire::read_counted(&mut incoming, object.stored_bytes_max())?)?;
+            each(wire::read_counted(
+                &mut incoming,
+                object.stored_bytes_max(),
+            )?)?;
             self.link.progress.advance(0)?;
         }
         Ok(())

@@ -19,16 +19,25 @@ use crate::login_authority;
 use crate::points::{RESERVE_BYTES, check_space, driver_error, random_id};
 
 /// Waits after the attempts at a snapshot that fail. After the last one, the files stay as they are.
-const RETRY_WAITS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(4), Duration::from_secs(15)];
+const RETRY_WAITS: [Duration; 3] = [
+    Duration::from_secs(1),
+    Duration::from_secs(4),
+    Duration::from_secs(15),
+];
 
 fn not_salvaged(id: PointId, mut reason: String) -> Option<StorageReport> {
     reason.truncate(reason.floor_char_boundary(EVENT_REASON_BYTES_MAX));
-    Some(StorageReport::NotSalvaged(id, reason.replace(char::is_control, " ")))
+    Some(StorageReport::NotSalvaged(
+        id,
+        reason.replace(char::is_control, " "),
+    ))
 }
 
 impl Replicas {
     fn salvage_of(&self, id: PointId) -> Option<Salvage> {
-        self.inner.raft.read(|state| state.storage.salvages.get(&id).cloned())
+        self.inner
+            .raft
+            .read(|state| state.storage.salvages.get(&id).cloned())
     }
 
     /// Returns the snapshot of a salvage, which moves with the VM's folder.
@@ -37,34 +46,59 @@ impl Replicas {
         let own = files.root.join(disk.to_string());
         // The folder may move in either direction between two looks.
         let folders = [own.clone(), files.folder(Place::Replicas, disk), own];
-        tasks::blocking(move || folders.iter().find_map(|it| Some(VmStore::of_snapshots(it).manifest(id).ok()?.point)))
-            .await
+        tasks::blocking(move || {
+            folders
+                .iter()
+                .find_map(|it| Some(VmStore::of_snapshots(it).manifest(id).ok()?.point))
+        })
+        .await
     }
 
     pub(super) async fn salvage(&self, id: PointId) -> io::Result<Option<StorageReport>> {
-        let Some(salvage) = self.salvage_of(id) else { return Ok(None) };
+        let Some(salvage) = self.salvage_of(id) else {
+            return Ok(None);
+        };
         let mut point = self.saved_point(id, &salvage).await?;
         if salvage.saved.is_some() {
-            return Ok(not_salvaged(id, "the snapshot was deleted".to_owned()).filter(|_| point.is_none()));
+            return Ok(
+                not_salvaged(id, "the snapshot was deleted".to_owned()).filter(|_| point.is_none())
+            );
         }
 
         let (replicas, vm) = (self.clone(), salvage.vm);
         let look = move || {
             let files = &replicas.inner.files;
-            let found = files.driver.list().map_err(io::Error::other)?.into_iter().find(|it| it.vm == vm.to_string());
-            io::Result::Ok((found.map(|it| (it.epoch, it.state)), files.has_content(DiskId::of_vm(vm))))
+            let found = files
+                .driver
+                .list()
+                .map_err(io::Error::other)?
+                .into_iter()
+                .find(|it| it.vm == vm.to_string());
+            io::Result::Ok((
+                found.map(|it| (it.epoch, it.state)),
+                files.has_content(DiskId::of_vm(vm)),
+            ))
         };
         let ended_at = match tasks::blocking(look).await?? {
             // The agent kills the guest.
             (Some((_, VmState::Starting | VmState::Running(_))), _) => return Ok(None),
-            (Some((epoch, VmState::Exited { reason, at_ms, .. })), _) if epoch == salvage.at.epoch => {
-                let is_clean =
-                    matches!(reason, ExitReason::Stopped | ExitReason::GuestShutdown | ExitReason::Forced { .. });
+            (Some((epoch, VmState::Exited { reason, at_ms, .. })), _)
+                if epoch == salvage.at.epoch =>
+            {
+                let is_clean = matches!(
+                    reason,
+                    ExitReason::Stopped | ExitReason::GuestShutdown | ExitReason::Forced { .. }
+                );
                 Some(UnixMs(at_ms)).filter(|at| !is_clean || *at >= salvage.point_at)
             }
             // An earlier attempt has ended before its report.
             (None, true) => None,
-            _ => return Ok(not_salvaged(id, "it has no files of that placement".to_owned())),
+            _ => {
+                return Ok(not_salvaged(
+                    id,
+                    "it has no files of that placement".to_owned(),
+                ));
+            }
         };
 
         let mut waits = RETRY_WAITS.into_iter();
@@ -72,7 +106,10 @@ impl Replicas {
             match self.save(id, &salvage, at).await {
                 Ok(saved) => point = Some(saved),
                 Err(error) => {
-                    let may_pass = !matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::Unsupported);
+                    let may_pass = !matches!(
+                        error.kind(),
+                        io::ErrorKind::StorageFull | io::ErrorKind::Unsupported
+                    );
                     let Some(wait) = waits.next().filter(|_| may_pass) else {
                         return Ok(not_salvaged(id, error.to_string()));
                     };
@@ -84,8 +121,11 @@ impl Replicas {
         let (replicas, disks) = (self.clone(), self.disks_left(&salvage));
         // The VM's own folder goes last, because it shows that work is left.
         let order = disks.clone().into_iter().rev();
-        let demote =
-            move || order.into_iter().try_for_each(|disk| replicas.inner.files.demote(disk, disk == DiskId::of_vm(vm)));
+        let demote = move || {
+            order
+                .into_iter()
+                .try_for_each(|disk| replicas.inner.files.demote(disk, disk == DiskId::of_vm(vm)))
+        };
         self.with_locks(&disks, demote).await?;
         Ok(Some(StorageReport::Salvaged(id, point)))
     }
@@ -94,12 +134,30 @@ impl Replicas {
     fn disks_left(&self, salvage: &Salvage) -> Vec<DiskId> {
         let Inner { raft, me, .. } = &*self.inner;
         raft.read(|state| {
-            salvage.disks().filter(|it| state.storage.volumes.get(it).is_none_or(|it| it.node != Some(*me))).collect()
+            salvage
+                .disks()
+                .filter(|it| {
+                    state
+                        .storage
+                        .volumes
+                        .get(it)
+                        .is_none_or(|it| it.node != Some(*me))
+                })
+                .collect()
         })
     }
 
     async fn save(&self, id: PointId, salvage: &Salvage, at: UnixMs) -> io::Result<Point> {
-        let (Inner { raft, me, agent, files, .. }, disks) = (&*self.inner, self.disks_left(salvage));
+        let (
+            Inner {
+                raft,
+                me,
+                agent,
+                files,
+                ..
+            },
+            disks,
+        ) = (&*self.inner, self.disks_left(salvage));
         let subject = raft.read(|state| {
             let vm = state.vms.get(&salvage.vm)?;
             let mut subject = Subject::of(state, vm)?;
@@ -108,13 +166,37 @@ impl Replicas {
         });
         let subject = subject.ok_or_else(|| io::Error::other("the VM was deleted"))?;
 
-        let mut launch = Launch::new(salvage.vm.to_string(), subject.name.to_string(), 1, MEMORY_MIB_MIN);
-        launch.disks.push(Disk::new(agent.base_of(DiskId::of_vm(salvage.vm)).await.map_err(io::Error::other)?, None));
-        let volumes = salvage.volumes.iter().filter(|(disk, _)| disks.contains(disk));
-        launch.volumes = volumes.map(|(id, it)| Volume::new(id.to_string(), it.serial.as_str(), 0)).collect();
+        let mut launch = Launch::new(
+            salvage.vm.to_string(),
+            subject.name.to_string(),
+            1,
+            MEMORY_MIB_MIN,
+        );
+        launch.disks.push(Disk::new(
+            agent
+                .base_of(DiskId::of_vm(salvage.vm))
+                .await
+                .map_err(io::Error::other)?,
+            None,
+        ));
+        let volumes = salvage
+            .volumes
+            .iter()
+            .filter(|(disk, _)| disks.contains(disk));
+        launch.volumes = volumes
+            .map(|(id, it)| Volume::new(id.to_string(), it.serial.as_str(), 0))
+            .collect();
 
-        let (cancel, me, root, driver) = (CancellationToken::new(), *me, files.root.clone(), files.driver.clone());
-        let (_cancel_on_drop, store) = (cancel.clone().drop_guard(), VmStore::of_snapshots(&root.join(&launch.vm)));
+        let (cancel, me, root, driver) = (
+            CancellationToken::new(),
+            *me,
+            files.root.clone(),
+            files.driver.clone(),
+        );
+        let (_cancel_on_drop, store) = (
+            cancel.clone().drop_guard(),
+            VmStore::of_snapshots(&root.join(&launch.vm)),
+        );
         let progress = Progress::new(move || match cancel.is_cancelled() {
             true => Err(io::Error::other("it was interrupted")),
             false => check_space(me, &root, RESERVE_BYTES),
@@ -122,12 +204,16 @@ impl Replicas {
         let point = Point::new(id, at.min(clock::now()), Consistency::Crash);
         let write = move || {
             let written = store.write(&[], &progress, |_, sink| {
-                driver.read_point(&launch, None, sink).map_err(driver_error)?;
+                driver
+                    .read_point(&launch, None, sink)
+                    .map_err(driver_error)?;
                 Ok(PointManifest::new(point, random_id()?, subject))
             });
             if written.is_err() {
                 // What remains takes only space.
-                let _ = store.delete(&[id]).and_then(|()| store.free_space(&Progress::new(|| Ok(()))));
+                let _ = store
+                    .delete(&[id])
+                    .and_then(|()| store.free_space(&Progress::new(|| Ok(()))));
             }
             Ok(written?.point)
         };
@@ -135,13 +221,22 @@ impl Replicas {
     }
 
     pub(super) async fn collect(&self, id: PointId) -> io::Result<Option<StorageReport>> {
-        let Inner { raft, me, points, .. } = &*self.inner;
-        let Some(old) = self.salvage_of(id).map(|salvage| salvage.at.node) else { return Ok(None) };
-        let (vm, _) = raft.read(|state| state.snapshot_to_collect(id, *me)).map_err(io::Error::other)?;
+        let Inner {
+            raft, me, points, ..
+        } = &*self.inner;
+        let Some(old) = self.salvage_of(id).map(|salvage| salvage.at.node) else {
+            return Ok(None);
+        };
+        let (vm, _) = raft
+            .read(|state| state.snapshot_to_collect(id, *me))
+            .map_err(io::Error::other)?;
         if old != *me {
             let (replicas, (peer, connection)) = (self.clone(), self.connect(old).await?);
             let copy = move |store: &VmStore, progress: &Progress| {
-                let session = Session { link: replicas.link(peer, progress.clone()), connection };
+                let session = Session {
+                    link: replicas.link(peer, progress.clone()),
+                    connection,
+                };
                 store.copy_point(id, &mut |objects, each| session.fetch(vm, objects, each))
             };
             points.add_snapshot(vm, id, copy).await?;

@@ -10,7 +10,9 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use blixard_api::ReplicaView;
-use blixard_core::{BlobHash, DiskGroup, DiskId, EndpointId, NodeId, PointLogin, State, StorageReport, UnixMs, VmId};
+use blixard_core::{
+    BlobHash, DiskGroup, DiskId, EndpointId, NodeId, PointLogin, State, StorageReport, UnixMs, VmId,
+};
 use blixard_hypervisor::{Launch, Piece, Place, StoredDisk, Tracking};
 use blixard_repository::{Object, Progress, VmStore, stream};
 use blixard_runtime::{clock, tasks};
@@ -21,7 +23,9 @@ use super::flow::{Channels, Outgoing};
 use super::wire::{self, ChunkHash, Held, News, PointInfo, Request, Status};
 use super::{Inner, Replicas, ids_of};
 use crate::login_authority;
-use crate::points::{SCRATCH_RESERVE_BYTES, check_space, driver_error, random_id, receivers_of, replica_receiver};
+use crate::points::{
+    SCRATCH_RESERVE_BYTES, check_space, driver_error, random_id, receivers_of, replica_receiver,
+};
 
 /// Time limit for receiving a request, which may have the hashes of a large disk.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -48,14 +52,23 @@ pub(super) type Receivers = BTreeMap<(DiskId, NodeId), Receiver>;
 
 impl Receiver {
     fn new() -> Self {
-        Self { news: News::default(), current_at: None, heard_at: clock::now(), progress: None, turn: Arc::default() }
+        Self {
+            news: News::default(),
+            current_at: None,
+            heard_at: clock::now(),
+            progress: None,
+            turn: Arc::default(),
+        }
     }
 
     /// Returns the time for which the replica has lacked writes, if its point is known.
     fn age_ms(&mut self, version: Option<BlobHash>) -> Option<u64> {
         let (point, now) = (self.news.point?, clock::now());
-        let current_at =
-            if point.is_current(version) { now } else { point.at.max(self.current_at.unwrap_or(point.at)) };
+        let current_at = if point.is_current(version) {
+            now
+        } else {
+            point.at.max(self.current_at.unwrap_or(point.at))
+        };
         self.current_at = Some(current_at);
         Some(now.since_ms(current_at))
     }
@@ -77,21 +90,37 @@ fn login_of(state: &State, group: &DiskGroup) -> Option<PointLogin> {
 
 impl Replicas {
     fn receivers(&self) -> MutexGuard<'_, Receivers> {
-        self.inner.receivers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner
+            .receivers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn with_receiver<T>(&self, group: DiskId, node: NodeId, act: impl FnOnce(&mut Receiver) -> T) -> T {
-        act(self.receivers().entry((group, node)).or_insert_with(Receiver::new))
+    fn with_receiver<T>(
+        &self,
+        group: DiskId,
+        node: NodeId,
+        act: impl FnOnce(&mut Receiver) -> T,
+    ) -> T {
+        act(self
+            .receivers()
+            .entry((group, node))
+            .or_insert_with(Receiver::new))
     }
 
     /// Forgets the replicas that the state no longer has.
     pub(super) fn forget_receivers(&self, state: &State) {
         let is_replica = |id: &DiskId, node: &NodeId| self.group_for(state, *id, *node).is_ok();
-        self.receivers().retain(|(id, node), receiver| is_replica(id, node) || Arc::strong_count(&receiver.turn) > 1);
+        self.receivers().retain(|(id, node), receiver| {
+            is_replica(id, node) || Arc::strong_count(&receiver.turn) > 1
+        });
     }
 
     pub(super) async fn serve(self, connection: Connection) {
-        let (peer, mut requests) = (EndpointId(*connection.remote_id().as_bytes()), JoinSet::new());
+        let (peer, mut requests) = (
+            EndpointId(*connection.remote_id().as_bytes()),
+            JoinSet::new(),
+        );
         let channels = Channels::default();
         while let Ok((send, recv)) = connection.accept_bi().await {
             while requests.try_join_next().is_some() {}
@@ -112,15 +141,24 @@ impl Replicas {
         channels: Channels,
     ) -> io::Result<()> {
         let request = tokio::time::timeout(REQUEST_TIMEOUT, wire::receive(&mut recv)).await??;
-        let node = self.inner.raft.read(|state| state.node_of(&peer).map(|node| node.id));
+        let node = self
+            .inner
+            .raft
+            .read(|state| state.node_of(&peer).map(|node| node.id));
         let node = node.ok_or_else(|| io::Error::other("the peer is not a member"))?;
-        let own_group = |id| self.inner.raft.read(|state| self.group_for(state, id, node));
+        let own_group = |id| {
+            self.inner
+                .raft
+                .read(|state| self.group_for(state, id, node))
+        };
 
         let answer = match request {
             Request::Status { group } => wire::answer(Ok(self.status(group).await)),
-            Request::Confirm { group, news } => {
-                wire::answer(own_group(group).map(|_| self.note(group, node, news)).as_ref())
-            }
+            Request::Confirm { group, news } => wire::answer(
+                own_group(group)
+                    .map(|_| self.note(group, node, news))
+                    .as_ref(),
+            ),
             Request::Refresh { group } => {
                 self.note_refresh(group, node);
                 wire::answer(Ok(()))
@@ -131,18 +169,34 @@ impl Replicas {
             }
             Request::Hardware { vm } => wire::answer(self.own_hardware(vm).await.as_ref()),
             Request::Arrival { vm } => wire::answer(Ok(self.own_progress(vm))),
-            Request::Guest { vm, id } => wire::answer(self.describe_for(vm, id, node).await.as_ref()),
-            Request::Memory { vm, id, guest } => {
-                return self.send_memory((vm, id, *guest), (node, peer), (send, recv, channels)).await;
+            Request::Guest { vm, id } => {
+                wire::answer(self.describe_for(vm, id, node).await.as_ref())
             }
-            Request::Departure { vm, id } => wire::answer(self.departure(vm, id, node).await.as_ref()),
-            Request::Complete { vm, id } => wire::answer(self.complete(vm, id, node).await.as_ref()),
+            Request::Memory { vm, id, guest } => {
+                return self
+                    .send_memory((vm, id, *guest), (node, peer), (send, recv, channels))
+                    .await;
+            }
+            Request::Departure { vm, id } => {
+                wire::answer(self.departure(vm, id, node).await.as_ref())
+            }
+            Request::Complete { vm, id } => {
+                wire::answer(self.complete(vm, id, node).await.as_ref())
+            }
             Request::Objects { vm, objects } => match self.folder_for(vm, node) {
-                Ok(folder) => return self.send_objects(&folder, objects, peer, (send, recv, channels)).await,
+                Ok(folder) => {
+                    return self
+                        .send_objects(&folder, objects, peer, (send, recv, channels))
+                        .await;
+                }
                 Err(error) => wire::answer::<()>(Err(&error)),
             },
             Request::Point { group, disks, held } => match own_group(group) {
-                Ok(_) => return self.send_point(group, node, (disks, held), peer, (send, recv, channels)).await,
+                Ok(_) => {
+                    return self
+                        .send_point(group, node, (disks, held), peer, (send, recv, channels))
+                        .await;
+                }
                 Err(error) => wire::answer::<()>(Err(&error)),
             },
         };
@@ -152,32 +206,63 @@ impl Replicas {
     /// Returns a group of this node, if the other node has to keep a replica of all its disks.
     fn group_for(&self, state: &State, id: DiskId, node: NodeId) -> io::Result<DiskGroup> {
         let has_all = |group: &DiskGroup| {
-            group.disks.iter().all(|it| state.replica(it.id, node).is_some_and(|it| it.is_wanted()))
+            group
+                .disks
+                .iter()
+                .all(|it| state.replica(it.id, node).is_some_and(|it| it.is_wanted()))
         };
-        let group = state.disk_group(id).filter(|group| group.node == Some(self.inner.me) && has_all(group));
-        group.ok_or_else(|| io::Error::other(format!("node {} does not know of this replica yet", self.inner.me)))
+        let group = state
+            .disk_group(id)
+            .filter(|group| group.node == Some(self.inner.me) && has_all(group));
+        group.ok_or_else(|| {
+            io::Error::other(format!(
+                "node {} does not know of this replica yet",
+                self.inner.me
+            ))
+        })
     }
 
     /// Returns the folder with the snapshots of a VM, for one of its replicas, or for its node after a failover from here.
     fn folder_for(&self, vm: VmId, node: NodeId) -> io::Result<PathBuf> {
-        let (Inner { raft, me, files, .. }, id) = (&*self.inner, DiskId::of_vm(vm));
+        let (
+            Inner {
+                raft, me, files, ..
+            },
+            id,
+        ) = (&*self.inner, DiskId::of_vm(vm));
         raft.read(|state| {
-            let has_vm = state.vms.get(&vm).and_then(|vm| vm.placement).is_some_and(|at| at.node == node);
+            let has_vm = state
+                .vms
+                .get(&vm)
+                .and_then(|vm| vm.placement)
+                .is_some_and(|at| at.node == node);
             if has_vm && !state.uncollected_snapshots(vm, *me).is_empty() {
                 return Ok(files.folder(Place::Replicas, id));
             }
-            self.group_for(state, id, node).map(|_| files.root.join(vm.to_string()))
+            self.group_for(state, id, node)
+                .map(|_| files.root.join(vm.to_string()))
         })
     }
 
     /// Waits until the whole replicas of a VM on nodes that answer have a point from after this call.
     pub(crate) async fn refresh(&self, vm: VmId) {
         let (group, asked_at) = (DiskId::of_vm(vm), clock::now());
-        let nodes = self.inner.raft.read(|state| state.vms.get(&vm).map(|vm| state.whole_replicas(vm)));
+        let nodes = self
+            .inner
+            .raft
+            .read(|state| state.vms.get(&vm).map(|vm| state.whole_replicas(vm)));
         let wait_for = async |node| {
-            let is_new =
-                || self.with_receiver(group, node, |it| it.news.point.is_some_and(|point| point.at > asked_at));
-            while !is_new() && self.ask::<()>(node, &Request::Refresh { group }, WATCH_EVERY).await.is_ok() {
+            let is_new = || {
+                self.with_receiver(group, node, |it| {
+                    it.news.point.is_some_and(|point| point.at > asked_at)
+                })
+            };
+            while !is_new()
+                && self
+                    .ask::<()>(node, &Request::Refresh { group }, WATCH_EVERY)
+                    .await
+                    .is_ok()
+            {
                 tokio::time::sleep(REFRESH_EVERY).await;
             }
         };
@@ -200,9 +285,16 @@ impl Replicas {
         peer: EndpointId,
         (mut send, recv, channels): (SendStream, RecvStream, Channels),
     ) -> io::Result<()> {
-        send.write_all(&wire::answer(Ok(()))?).await.map_err(wire::lost)?;
+        send.write_all(&wire::answer(Ok(()))?)
+            .await
+            .map_err(wire::lost)?;
         let store = VmStore::of_snapshots(folder);
-        let mut outgoing = Outgoing::new(self.link(peer, Progress::new(|| Ok(()))), send, recv, channels);
+        let mut outgoing = Outgoing::new(
+            self.link(peer, Progress::new(|| Ok(()))),
+            send,
+            recv,
+            channels,
+        );
         tasks::blocking(move || {
             for object in objects {
                 let stored = store.stored(object);
@@ -222,13 +314,20 @@ impl Replicas {
         peer: EndpointId,
         (mut send, recv, channels): (SendStream, RecvStream, Channels),
     ) -> io::Result<()> {
-        let turn = self.with_receiver(id, node, |receiver| receiver.turn.clone()).lock_owned().await;
+        let turn = self
+            .with_receiver(id, node, |receiver| receiver.turn.clone())
+            .lock_owned()
+            .await;
         let planned = self.plan_point(id, node, &disks, held).await;
-        send.write_all(&wire::answer(planned.as_ref().map(|planned| planned.info))?).await.map_err(wire::lost)?;
+        send.write_all(&wire::answer(planned.as_ref().map(|planned| planned.info))?)
+            .await
+            .map_err(wire::lost)?;
 
         let (planned, replicas) = (planned?, self.clone());
         let progress = self.interruption(&planned);
-        self.with_receiver(id, node, |receiver| receiver.progress = Some(progress.clone()));
+        self.with_receiver(id, node, |receiver| {
+            receiver.progress = Some(progress.clone())
+        });
         let mut outgoing = Outgoing::new(self.link(peer, progress.clone()), send, recv, channels);
         tasks::blocking(move || {
             let _turn = turn;
@@ -237,7 +336,13 @@ impl Replicas {
             // After a frame that was sent in part, the last frame could be taken for content.
             let is_cut = read.as_ref().is_err_and(|(_, is_cut)| *is_cut);
             let read = read.map_err(|(error, _)| error);
-            if is_cut { read } else { outgoing.write_all(&stream::encode_end(&read)).and_then(|()| outgoing.flush()) }
+            if is_cut {
+                read
+            } else {
+                outgoing
+                    .write_all(&stream::encode_end(&read))
+                    .and_then(|()| outgoing.flush())
+            }
         })
         .await?
     }
@@ -252,43 +357,88 @@ impl Replicas {
         let mark = random_id()?;
         let (group, info, receivers) = self.inner.raft.read(|state| {
             let group = self.group_for(state, id, node)?;
-            let is_restoring = group.vm().is_some_and(|vm| state.points_of(vm).is_restoring());
+            let is_restoring = group
+                .vm()
+                .is_some_and(|vm| state.points_of(vm).is_restoring());
             if is_restoring || state.promotion_of(&group).is_some() || ids_of(&group) != disks {
-                return Err(io::Error::other(format!("the disks of {} are being changed", group.name)));
+                return Err(io::Error::other(format!(
+                    "the disks of {} are being changed",
+                    group.name
+                )));
             }
             let (version, login) = (state.version_at_rest(&group), login_of(state, &group));
-            Ok((group, PointInfo { mark, at: clock::now(), version, login, asked_at: None }, receivers_of(state, id)))
+            Ok((
+                group,
+                PointInfo {
+                    mark,
+                    at: clock::now(),
+                    version,
+                    login,
+                    asked_at: None,
+                },
+                receivers_of(state, id),
+            ))
         })?;
         let mut launch = match group.vm() {
-            Some(vm) => Some(self.inner.agent.describe_disks(vm).await.map_err(io::Error::other)?),
+            Some(vm) => Some(
+                self.inner
+                    .agent
+                    .describe_disks(vm)
+                    .await
+                    .map_err(io::Error::other)?,
+            ),
             None => None,
         };
         if let Some(launch) = &mut launch {
             launch.disks.retain(|_| disks.contains(&id));
-            launch.volumes.retain(|volume| disks.iter().any(|disk| disk.to_string() == volume.id));
+            launch
+                .volumes
+                .retain(|volume| disks.iter().any(|disk| disk.to_string() == volume.id));
         }
 
-        let (mut tracking, mut hashes) = (Tracking::new(replica_receiver(node), mark.to_string()), BTreeMap::new());
+        let (mut tracking, mut hashes) = (
+            Tracking::new(replica_receiver(node), mark.to_string()),
+            BTreeMap::new(),
+        );
         (tracking.is_replica, tracking.receivers) = (true, receivers);
         for disk in &group.disks {
-            let (serial, held) =
-                (disk.serial.as_ref().map(ToString::to_string), held.remove(&disk.id).unwrap_or_default());
+            let (serial, held) = (
+                disk.serial.as_ref().map(ToString::to_string),
+                held.remove(&disk.id).unwrap_or_default(),
+            );
             let own: BTreeMap<u64, ChunkHash> = held.hashes.into_iter().flatten().collect();
-            tracking.since.extend(held.mark.map(|mark| (serial.clone(), mark.to_string())));
-            tracking.extra_chunks.insert(serial.clone(), own.keys().copied().collect());
+            tracking
+                .since
+                .extend(held.mark.map(|mark| (serial.clone(), mark.to_string())));
+            tracking
+                .extra_chunks
+                .insert(serial.clone(), own.keys().copied().collect());
             hashes.insert(serial, own);
         }
-        Ok(Planned { group, launch, info, tracking, hashes })
+        Ok(Planned {
+            group,
+            launch,
+            info,
+            tracking,
+            hashes,
+        })
     }
 
     /// Returns the progress of a point. It ends the point when other work needs disks that no guest has open.
     fn interruption(&self, planned: &Planned) -> Progress {
-        let (replicas, group, version) = (self.clone(), planned.group.clone(), planned.info.version);
+        let (replicas, group, version) =
+            (self.clone(), planned.group.clone(), planned.info.version);
         Progress::new(move || {
             let inner = &replicas.inner;
-            let has_changed =
-                || inner.raft.read(|state| state.version_at_rest(&state.disk_group(group.id)?)) != version;
-            let is_wanted = |vm| inner.agent.needs_disk(vm) || version.is_some() && inner.points.is_disk_wanted(vm);
+            let has_changed = || {
+                inner
+                    .raft
+                    .read(|state| state.version_at_rest(&state.disk_group(group.id)?))
+                    != version
+            };
+            let is_wanted = |vm| {
+                inner.agent.needs_disk(vm) || version.is_some() && inner.points.is_disk_wanted(vm)
+            };
             // A volume that a VM of this node gets is no longer a group.
             if group.vm().is_some_and(is_wanted) || version.is_some() && has_changed() {
                 return Err(io::Error::other("other work needs the disks"));
@@ -304,7 +454,13 @@ impl Replicas {
         progress: &Progress,
         outgoing: &mut Outgoing,
     ) -> Result<(), (io::Error, bool)> {
-        let Planned { group, launch, info, tracking, hashes } = planned;
+        let Planned {
+            group,
+            launch,
+            info,
+            tracking,
+            hashes,
+        } = planned;
         let (mut known, mut is_cut) = (None, false);
         let mut sink = |piece: Piece| {
             progress.count(&piece)?;
@@ -314,7 +470,9 @@ impl Replicas {
                     .is_some_and(|hash| *hash == wire::hash_of(content))
             };
             let piece = match &piece {
-                Piece::Data(chunk, content) if is_known(chunk, content) => Piece::Part(0, Vec::new()),
+                Piece::Data(chunk, content) if is_known(chunk, content) => {
+                    Piece::Part(0, Vec::new())
+                }
                 Piece::Zeros(chunk) if is_known(chunk, &[]) => Piece::Part(0, Vec::new()),
                 Piece::Disk { volume, .. } => {
                     known = hashes.get(volume);
@@ -322,15 +480,24 @@ impl Replicas {
                 }
                 _ => piece,
             };
-            outgoing.write_all(&stream::encode(&piece)?).inspect_err(|_| is_cut = true)
+            outgoing
+                .write_all(&stream::encode(&piece)?)
+                .inspect_err(|_| is_cut = true)
         };
 
         let driver = &self.inner.files.driver;
         let read = match (launch, &group.disks[..]) {
-            (Some(launch), _) => driver.read_point(launch, Some(tracking), &mut sink).map(drop),
+            (Some(launch), _) => driver
+                .read_point(launch, Some(tracking), &mut sink)
+                .map(drop),
             (None, disks) => disks.iter().try_for_each(|disk| {
                 let serial = disk.serial.as_ref().map(ToString::to_string);
-                let stored = StoredDisk::new(Place::Volumes, disk.id.to_string(), serial, disk.size.0 << 20);
+                let stored = StoredDisk::new(
+                    Place::Volumes,
+                    disk.id.to_string(),
+                    serial,
+                    disk.size.0 << 20,
+                );
                 driver.read_stored(&stored, Some(tracking), &mut sink)
             }),
         };
@@ -339,7 +506,10 @@ impl Replicas {
         // A rotation changes the state before it removes an authority from the guest.
         let trusted = |login: Option<PointLogin>| login.map(|login| login.trusted);
         if trusted(self.inner.raft.read(|state| login_of(state, group))) != trusted(info.login) {
-            return Err((io::Error::other("the guest's logins were rotated meanwhile"), false));
+            return Err((
+                io::Error::other("the guest's logins were rotated meanwhile"),
+                false,
+            ));
         }
         Ok(())
     }
@@ -348,13 +518,24 @@ impl Replicas {
     pub(super) async fn status(&self, id: DiskId) -> Status {
         let found = self.inner.raft.read(|state| {
             let (group, needed) = (state.disk_group(id)?, state.group_for_failover(id)?);
-            Some((state.version_at_rest(&group), state.replicas_of(&group), group, needed))
+            Some((
+                state.version_at_rest(&group),
+                state.replicas_of(&group),
+                group,
+                needed,
+            ))
         });
-        let Some((version, replicas, group, needed)) = found else { return Status::default() };
+        let Some((version, replicas, group, needed)) = found else {
+            return Status::default();
+        };
         if group.node != Some(self.inner.me) {
             let point = self.own_point(&needed).await;
             let age_ms = point.map(|it| clock::now().since_ms(it.asked_at.unwrap_or(it.at)));
-            return Status { point, age_ms, replicas: Vec::new() };
+            return Status {
+                point,
+                age_ms,
+                replicas: Vec::new(),
+            };
         }
 
         let mut views = Vec::new();
@@ -362,21 +543,28 @@ impl Replicas {
             let mut view = ReplicaView::new(node, state);
             let point = self.with_receiver(id, node, |receiver| {
                 (view.age_ms, view.delay) = (receiver.age_ms(version), receiver.news.delay.clone());
-                (view.bytes_done, view.bytes_total) = receiver.progress.as_ref().map_or((0, 0), Progress::bytes);
+                (view.bytes_done, view.bytes_total) =
+                    receiver.progress.as_ref().map_or((0, 0), Progress::bytes);
                 receiver.news.point
             });
             view.bytes_at_risk = match point {
                 Some(point) if point.is_current(version) => Some(0),
                 Some(point) => {
-                    let (driver, receiver) = (self.inner.files.driver.clone(), replica_receiver(node));
-                    let count = move || driver.changed_bytes(&id.to_string(), &receiver, &point.mark.to_string());
+                    let (driver, receiver) =
+                        (self.inner.files.driver.clone(), replica_receiver(node));
+                    let count = move || {
+                        driver.changed_bytes(&id.to_string(), &receiver, &point.mark.to_string())
+                    };
                     tasks::blocking(count).await.ok().flatten()
                 }
                 None => None,
             };
             views.push(view);
         }
-        Status { replicas: views, ..Status::default() }
+        Status {
+            replicas: views,
+            ..Status::default()
+        }
     }
 
     /// Reports the replicas of an own group that fall behind, and those that catch up. Never returns.
@@ -386,14 +574,21 @@ impl Replicas {
             tokio::time::sleep(WATCH_EVERY).await;
             let found = self.inner.raft.read(|state| {
                 let group = state.disk_group(id)?;
-                Some((state.version_at_rest(&group), state.replicas_of(&group), group.rpo.ms()))
+                Some((
+                    state.version_at_rest(&group),
+                    state.replicas_of(&group),
+                    group.rpo.ms(),
+                ))
             });
-            let Some((version, replicas, rpo_ms)) = found else { continue };
+            let Some((version, replicas, rpo_ms)) = found else {
+                continue;
+            };
 
             for (replica, state) in replicas {
                 let (age_ms, is_heard) = self.with_receiver(id, replica, |receiver| {
                     let silent_ms = clock::now().since_ms(receiver.heard_at);
-                    let is_heard = receiver.news.point.is_some() || !state.is_whole() && receiver.progress.is_some();
+                    let is_heard = receiver.news.point.is_some()
+                        || !state.is_whole() && receiver.progress.is_some();
                     (receiver.age_ms(version).unwrap_or(silent_ms), is_heard)
                 });
                 let limit_ms = 2 * rpo_ms + BEHIND_MARGIN_MS;
@@ -402,7 +597,12 @@ impl Replicas {
                     false => age_ms.min(clock::now().since_ms(started)) > limit_ms,
                 };
                 if is_behind != state.is_behind() {
-                    self.report(StorageReport::Lag { group: id, replica, is_behind }).await;
+                    self.report(StorageReport::Lag {
+                        group: id,
+                        replica,
+                        is_behind,
+                    })
+                    .await;
                 }
             }
         }

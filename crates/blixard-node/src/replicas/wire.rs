@@ -17,7 +17,11 @@ const MESSAGE_BYTES_MAX: u64 = 192 << 20;
 #[serde(rename_all = "snake_case")]
 pub(super) enum Request {
     /// Asks for a new point. The answer is a [`PointInfo`], and then frames.
-    Point { group: DiskId, disks: Vec<DiskId>, held: BTreeMap<DiskId, Held> },
+    Point {
+        group: DiskId,
+        disks: Vec<DiskId>,
+        held: BTreeMap<DiskId, Held>,
+    },
     /// Asks for objects of a VM's snapshots. The answer is `null`, and then each with its length.
     Objects { vm: VmId, objects: Vec<Object> },
     /// Tells the node of a group how its replica is. The answer is `null`.
@@ -35,7 +39,11 @@ pub(super) enum Request {
     /// Asks the old node of the live move with this id for the hardware and the description of its guest.
     Guest { vm: VmId, id: PointId },
     /// Asks it to send that guest. The answer is `null`, and then QEMU's stream.
-    Memory { vm: VmId, id: PointId, guest: Box<blixard_hypervisor::GuestDescription> },
+    Memory {
+        vm: VmId,
+        id: PointId,
+        guest: Box<blixard_hypervisor::GuestDescription>,
+    },
     /// Asks it for the progress of that stream.
     Departure { vm: VmId, id: PointId },
     /// Asks it for the rest of its paused guest. The answer has the durations of the pause and of this step.
@@ -114,7 +122,10 @@ pub(super) fn read_counted(reader: &mut impl Read, bytes_max: u64) -> io::Result
 }
 
 pub(super) fn read_message<T: DeserializeOwned>(reader: &mut impl Read) -> io::Result<T> {
-    Ok(serde_json::from_slice(&read_counted(reader, MESSAGE_BYTES_MAX)?)?)
+    Ok(serde_json::from_slice(&read_counted(
+        reader,
+        MESSAGE_BYTES_MAX,
+    )?)?)
 }
 
 fn checked_length(length: [u8; 4], bytes_max: u64) -> io::Result<usize> {
@@ -126,7 +137,9 @@ fn checked_length(length: [u8; 4], bytes_max: u64) -> io::Result<usize> {
 
 /// Encodes the first message of an answer.
 pub(super) fn answer<T: Serialize>(result: Result<T, &io::Error>) -> io::Result<Vec<u8>> {
-    Ok(counted(&serde_json::to_vec(&result.map_err(ToString::to_string))?))
+    Ok(counted(&serde_json::to_vec(
+        &result.map_err(ToString::to_string),
+    )?))
 }
 
 pub(super) async fn receive<T: DeserializeOwned>(recv: &mut RecvStream) -> io::Result<T> {
@@ -143,12 +156,17 @@ pub(super) async fn ask<T: DeserializeOwned>(
     request: &Request,
 ) -> io::Result<(T, SendStream, RecvStream)> {
     let (mut send, mut recv) = connection.open_bi().await.map_err(lost)?;
-    send.write_all(&counted(&serde_json::to_vec(request)?)).await.map_err(lost)?;
+    send.write_all(&counted(&serde_json::to_vec(request)?))
+        .await
+        .map_err(lost)?;
     let answer: Result<T, String> = receive(&mut recv).await?;
     Ok((answer.map_err(io::Error::other)?, send, recv))
 }
 
 pub(super) fn lost(error: impl std::error::Error) -> io::Error {
-    let cause = error.source().map(|cause| format!(": {cause}")).unwrap_or_default();
+    let cause = error
+        .source()
+        .map(|cause| format!(": {cause}"))
+        .unwrap_or_default();
     io::Error::other(format!("the other node does not answer ({error}{cause})"))
 }

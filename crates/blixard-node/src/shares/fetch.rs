@@ -122,7 +122,12 @@ pub async fn fetch(
 ) -> Result<Fetched, FetchError> {
     let bind = vec![([0, 0, 0, 0], 0).into(), ([0; 16], 0).into()];
     // A new key for each fetch, so that the other node does not learn the identity of the client.
-    let transport = Transport::open(TransportConfig { key: SecretKey::generate(), bind, uses_relays: true }).await?;
+    let transport = Transport::open(TransportConfig {
+        key: SecretKey::generate(),
+        bind,
+        uses_relays: true,
+    })
+    .await?;
     let fetched = fetch_over(&transport, ticket, target, is_replacing, progress).await;
     transport.close().await;
     fetched
@@ -137,11 +142,17 @@ pub(super) async fn fetch_over(
     progress: &watch::Sender<FetchProgress>,
 ) -> Result<Fetched, FetchError> {
     transport.learn(&ticket.node);
-    let fetch = Fetch { transport, ticket, progress };
+    let fetch = Fetch {
+        transport,
+        ticket,
+        progress,
+    };
     let listing = Arc::new(fetch.listing().await?);
     let target = match target {
         Some(target) => target.to_owned(),
-        None if listing.name.starts_with(b".") => return Err(FetchError::Hidden(shown(&listing.name))),
+        None if listing.name.starts_with(b".") => {
+            return Err(FetchError::Hidden(shown(&listing.name)));
+        }
         None => PathBuf::from(shown(&listing.name)),
     };
     let (hash, copy) = (ticket.listing.hash, listing.clone());
@@ -163,7 +174,9 @@ pub(super) async fn fetch_over(
             let (rest, received) = fetch.content(content, staging).await?;
             staging = rest;
             if let Err(failure) = received {
-                retry.after(failure, staging.done_bytes() > before, progress).await?;
+                retry
+                    .after(failure, staging.done_bytes() > before, progress)
+                    .await?;
             }
         }
     }
@@ -187,7 +200,10 @@ struct RetryState {
 
 impl RetryState {
     fn begin() -> Self {
-        Self { failures: 0, since: Instant::now() }
+        Self {
+            failures: 0,
+            since: Instant::now(),
+        }
     }
 
     /// Waits before the next attempt. Returns the error when no further attempt can succeed, or when there was no
@@ -211,7 +227,12 @@ impl RetryState {
         self.failures += 1;
         tracing::debug!(reason, failures = self.failures, "retrying a fetch");
         progress.send_modify(|progress| progress.waits = Some(reason));
-        tokio::time::sleep(backoff::after(self.failures, RETRY_WAIT_MIN, RETRY_WAIT_MAX)).await;
+        tokio::time::sleep(backoff::after(
+            self.failures,
+            RETRY_WAIT_MIN,
+            RETRY_WAIT_MAX,
+        ))
+        .await;
         Ok(())
     }
 }
@@ -234,7 +255,9 @@ impl Fetch<'_> {
     }
 
     async fn try_listing(&self) -> Result<Vec<u8>, AttemptError> {
-        let (connection, mut received) = self.request(SharePart::Listing, self.ticket.listing, 0).await?;
+        let (connection, mut received) = self
+            .request(SharePart::Listing, self.ticket.listing, 0)
+            .await?;
         let mut encoded = Vec::new();
         while let Some(piece) = next(&connection, &mut received).await? {
             encoded.extend_from_slice(&piece);
@@ -249,7 +272,10 @@ impl Fetch<'_> {
         content: Part,
         mut staging: Staging,
     ) -> Result<(Staging, Result<(), AttemptError>), FetchError> {
-        let (connection, mut received) = match self.request(SharePart::Content, content, staging.done_bytes()).await {
+        let (connection, mut received) = match self
+            .request(SharePart::Content, content, staging.done_bytes())
+            .await
+        {
             Ok(asked) => asked,
             Err(failure) => return Ok((staging, Err(failure))),
         };
@@ -277,7 +303,10 @@ impl Fetch<'_> {
             });
             match ended {
                 Some(Ok(())) if done_bytes < content.bytes => {
-                    return Ok((staging, Err(AttemptError::Lost("the answer was too short".to_owned()))));
+                    return Ok((
+                        staging,
+                        Err(AttemptError::Lost("the answer was too short".to_owned())),
+                    ));
                 }
                 Some(ended) => return Ok((staging, ended)),
                 None => {}
@@ -291,11 +320,18 @@ impl Fetch<'_> {
         blob: Part,
         from_bytes: u64,
     ) -> Result<(Connection, BlobReceiver), AttemptError> {
-        let connected = self.transport.connect(self.ticket.node.endpoint, Protocol::Share).await;
+        let connected = self
+            .transport
+            .connect(self.ticket.node.endpoint, Protocol::Share)
+            .await;
         let connection = connected.map_err(|error| AttemptError::Lost(error.to_string()))?;
         let asked = async {
             let (mut send, recv) = connection.open_bi().await?;
-            let request = Request { secret: self.ticket.secret, part, from_bytes };
+            let request = Request {
+                secret: self.ticket.secret,
+                part,
+                from_bytes,
+            };
             send.write_all(&request.encode()).await?;
             send.finish()?;
             anyhow::Ok(recv)
@@ -322,11 +358,16 @@ fn close_silent(connection: &Connection, silence: Duration) -> AttemptError {
     AttemptError::Lost(format!("no data arrived for {} s", silence.as_secs()))
 }
 
-async fn next(connection: &Connection, received: &mut BlobReceiver) -> Result<Option<bytes::Bytes>, AttemptError> {
+async fn next(
+    connection: &Connection,
+    received: &mut BlobReceiver,
+) -> Result<Option<bytes::Bytes>, AttemptError> {
     match timeout(SILENCE_MAX, received.next()).await {
         Ok(Ok(piece)) => Ok(piece),
         Ok(Err(StreamError::Wrong(what))) => Err(AttemptError::Final(FetchError::Lie(what))),
-        Ok(Err(error @ StreamError::Lost(_))) => Err(connection_failure(connection, error.to_string())),
+        Ok(Err(error @ StreamError::Lost(_))) => {
+            Err(connection_failure(connection, error.to_string()))
+        }
         Err(_) => Err(close_silent(connection, SILENCE_MAX)),
     }
 }

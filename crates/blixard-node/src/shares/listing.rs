@@ -104,7 +104,11 @@ fn parts(path: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 fn is_name(name: &[u8]) -> bool {
     let length = 1..=NAME_BYTES_MAX;
-    length.contains(&name.len()) && name != b"." && name != b".." && !name.contains(&b'/') && !name.contains(&0)
+    length.contains(&name.len())
+        && name != b"."
+        && name != b".."
+        && !name.contains(&b'/')
+        && !name.contains(&0)
 }
 
 /// Checks that a link leads to a path within the share, regardless of the other links. It may first go up, but no
@@ -113,7 +117,9 @@ fn is_name(name: &[u8]) -> bool {
 fn stays_inside(path: &[u8], target: &[u8]) -> bool {
     let depth = parts(path).count() - 1;
     let ups = parts(target).take_while(|part| *part == b"..").count();
-    let mut down = parts(target).skip(ups).filter(|part| *part != b"." && !part.is_empty());
+    let mut down = parts(target)
+        .skip(ups)
+        .filter(|part| *part != b"." && !part.is_empty());
     let is_relative = !target.is_empty() && !target.starts_with(b"/");
     is_relative && target.len() <= PATH_BYTES_MAX && ups <= depth && down.all(is_name)
 }
@@ -137,7 +143,8 @@ impl Listing {
         if entries > ENTRIES_MAX {
             return Err(ListingError::TooLong);
         }
-        let (listing, rest) = postcard::take_from_bytes::<Self>(content).map_err(|_| ListingError::Unreadable)?;
+        let (listing, rest) =
+            postcard::take_from_bytes::<Self>(content).map_err(|_| ListingError::Unreadable)?;
         if !rest.is_empty() {
             return Err(ListingError::Unreadable);
         }
@@ -151,8 +158,13 @@ impl Listing {
     /// When `decode` would refuse it.
     pub fn encode(&self) -> Result<Vec<u8>, ListingError> {
         self.check()?;
-        let bytes = postcard::to_extend(self, vec![FORMAT]).expect("plain data always encodes into memory");
-        if bytes.len() > LISTING_BYTES_MAX { Err(ListingError::TooLong) } else { Ok(bytes) }
+        let bytes =
+            postcard::to_extend(self, vec![FORMAT]).expect("plain data always encodes into memory");
+        if bytes.len() > LISTING_BYTES_MAX {
+            Err(ListingError::TooLong)
+        } else {
+            Ok(bytes)
+        }
     }
 
     /// Returns the hash of an encoded listing.
@@ -167,12 +179,17 @@ impl Listing {
 
     /// Returns the number of files.
     pub fn files(&self) -> usize {
-        self.entries.iter().filter(|entry| matches!(entry.kind, Kind::File(_))).count()
+        self.entries
+            .iter()
+            .filter(|entry| matches!(entry.kind, Kind::File(_)))
+            .count()
     }
 
     /// Returns true when the share is a folder.
     pub fn is_folder(&self) -> bool {
-        self.entries.first().is_some_and(|entry| entry.kind == Kind::Folder)
+        self.entries
+            .first()
+            .is_some_and(|entry| entry.kind == Kind::Folder)
     }
 
     fn check(&self) -> Result<(), ListingError> {
@@ -200,27 +217,42 @@ impl Listing {
                 return Err(ListingError::Order(path()));
             }
             before = Some(entry);
-            let parent = entry.path.iter().rposition(|byte| *byte == b'/').map_or(&b""[..], |at| &entry.path[..at]);
+            let parent = entry
+                .path
+                .iter()
+                .rposition(|byte| *byte == b'/')
+                .map_or(&b""[..], |at| &entry.path[..at]);
             if !folders.contains(parent) {
                 return Err(ListingError::NoFolder(path()));
             }
             match &entry.kind {
                 Kind::Folder => drop(folders.insert(&entry.path)),
                 Kind::File(_) => {}
-                Kind::Link(target) if stays_inside(&entry.path, target) && !target.contains(&0) => {}
+                Kind::Link(target) if stays_inside(&entry.path, target) && !target.contains(&0) => {
+                }
                 Kind::Link(target) => return Err(ListingError::Link(path(), shown(target))),
             }
         }
-        if let Some(entry) = self.entries.iter().find(|entry| entry.mode & !MODE_BITS != 0) {
+        if let Some(entry) = self
+            .entries
+            .iter()
+            .find(|entry| entry.mode & !MODE_BITS != 0)
+        {
             return Err(ListingError::Mode(shown(&entry.path)));
         }
-        let bytes = self.entries.iter().try_fold(0u64, |sum, entry| match entry.kind {
-            Kind::File(bytes) => sum.checked_add(bytes),
-            Kind::Folder | Kind::Link(_) => Some(sum),
-        });
+        let bytes = self
+            .entries
+            .iter()
+            .try_fold(0u64, |sum, entry| match entry.kind {
+                Kind::File(bytes) => sum.checked_add(bytes),
+                Kind::Folder | Kind::Link(_) => Some(sum),
+            });
         // Empty content has no blob.
         let is_named = self.content.is_some_and(|content| content.bytes > 0);
-        if bytes == Some(self.bytes()) && is_named == (self.bytes() > 0) && is_named == self.content.is_some() {
+        if bytes == Some(self.bytes())
+            && is_named == (self.bytes() > 0)
+            && is_named == self.content.is_some()
+        {
             Ok(())
         } else {
             Err(ListingError::Length)
@@ -236,16 +268,39 @@ mod tests {
     use super::*;
 
     fn entry(path: &[u8], kind: Kind) -> Entry {
-        let mode = if matches!(kind, Kind::Link(_)) { 0 } else { 0o640 };
-        Entry { path: path.to_vec(), mode, kind }
+        let mode = if matches!(kind, Kind::Link(_)) {
+            0
+        } else {
+            0o640
+        };
+        Entry {
+            path: path.to_vec(),
+            mode,
+            kind,
+        }
     }
 
     fn folder(inner: impl IntoIterator<Item = Entry>) -> Listing {
-        let entries: Vec<Entry> = std::iter::once(entry(b"", Kind::Folder)).chain(inner).collect();
-        let bytes = |entry: &Entry| if let Kind::File(bytes) = entry.kind { bytes } else { 0 };
+        let entries: Vec<Entry> = std::iter::once(entry(b"", Kind::Folder))
+            .chain(inner)
+            .collect();
+        let bytes = |entry: &Entry| {
+            if let Kind::File(bytes) = entry.kind {
+                bytes
+            } else {
+                0
+            }
+        };
         let bytes = entries.iter().map(bytes).fold(0, u64::wrapping_add);
-        let content = (bytes > 0).then_some(Part { hash: BlobHash([7; 32]), bytes });
-        Listing { name: b"stuff".to_vec(), entries, content }
+        let content = (bytes > 0).then_some(Part {
+            hash: BlobHash([7; 32]),
+            bytes,
+        });
+        Listing {
+            name: b"stuff".to_vec(),
+            entries,
+            content,
+        }
     }
 
     fn link(path: &str, target: &str) -> Entry {
@@ -274,16 +329,39 @@ mod tests {
         let listing = folder(inner);
         let encoded = listing.encode().unwrap();
         assert_eq!(Listing::decode(&encoded), Ok(listing.clone()));
-        assert_eq!((listing.bytes(), listing.files(), listing.is_folder()), (3, 2, true));
-        assert_eq!(Listing::decode(&[&encoded[..], &[0]].concat()), Err(ListingError::Unreadable));
-        assert_eq!(Listing::decode(&[&[FORMAT + 1], &encoded[1..]].concat()), Err(ListingError::Format(FORMAT + 1)));
+        assert_eq!(
+            (listing.bytes(), listing.files(), listing.is_folder()),
+            (3, 2, true)
+        );
+        assert_eq!(
+            Listing::decode(&[&encoded[..], &[0]].concat()),
+            Err(ListingError::Unreadable)
+        );
+        assert_eq!(
+            Listing::decode(&[&[FORMAT + 1], &encoded[1..]].concat()),
+            Err(ListingError::Format(FORMAT + 1))
+        );
         assert_eq!(Listing::decode(&[]), Err(ListingError::Unreadable));
-        assert_eq!(Listing::decode(&vec![FORMAT; LISTING_BYTES_MAX + 1]), Err(ListingError::TooLong));
+        assert_eq!(
+            Listing::decode(&vec![FORMAT; LISTING_BYTES_MAX + 1]),
+            Err(ListingError::TooLong)
+        );
     }
 
     #[test]
     fn paths_that_leave_the_share_are_rejected() {
-        for path in [&b"/etc/passwd"[..], b"..", b"../x", b"a/../../x", b"a//b", b"a/", b".", b"a/.", b"x\0y", b""] {
+        for path in [
+            &b"/etc/passwd"[..],
+            b"..",
+            b"../x",
+            b"a/../../x",
+            b"a//b",
+            b"a/",
+            b".",
+            b"a/.",
+            b"x\0y",
+            b"",
+        ] {
             let listing = folder([entry(b"a", Kind::Folder), entry(path, Kind::File(1))]);
             let expected = match path {
                 b"" => ListingError::Path(String::new()),
@@ -293,25 +371,47 @@ mod tests {
         }
         for name in [&b".."[..], b".", b"", b"a/b", b"/a", b"a\0", &[b'a'; 256]] {
             assert!(
-                matches!(refused(&Listing { name: name.to_vec(), ..folder([]) }), ListingError::Path(_)),
+                matches!(
+                    refused(&Listing {
+                        name: name.to_vec(),
+                        ..folder([])
+                    }),
+                    ListingError::Path(_)
+                ),
                 "{name:?}"
             );
         }
         let long = vec![b'a'; 256];
-        assert!(matches!(refused(&folder([entry(&long, Kind::File(1))])), ListingError::Path(_)));
+        assert!(matches!(
+            refused(&folder([entry(&long, Kind::File(1))])),
+            ListingError::Path(_)
+        ));
     }
 
     #[test]
     fn entries_below_links_or_files_and_duplicates_are_rejected() {
-        let through_link = folder([link("a", "b"), entry(b"a/x", Kind::File(1)), entry(b"b", Kind::Folder)]);
-        assert_eq!(refused(&through_link), ListingError::NoFolder("a/x".to_owned()));
+        let through_link = folder([
+            link("a", "b"),
+            entry(b"a/x", Kind::File(1)),
+            entry(b"b", Kind::Folder),
+        ]);
+        assert_eq!(
+            refused(&through_link),
+            ListingError::NoFolder("a/x".to_owned())
+        );
         let through_file = folder([entry(b"a", Kind::File(1)), entry(b"a/x", Kind::File(1))]);
-        assert_eq!(refused(&through_file), ListingError::NoFolder("a/x".to_owned()));
+        assert_eq!(
+            refused(&through_file),
+            ListingError::NoFolder("a/x".to_owned())
+        );
         let into_a_file = Listing {
             entries: vec![entry(b"", Kind::File(1)), entry(b"x", Kind::File(1))],
             ..folder([entry(b"x", Kind::File(2))])
         };
-        assert_eq!(refused(&into_a_file), ListingError::NoFolder("x".to_owned()));
+        assert_eq!(
+            refused(&into_a_file),
+            ListingError::NoFolder("x".to_owned())
+        );
         let twice = folder([entry(b"a", Kind::File(1)), link("a", "b")]);
         assert_eq!(refused(&twice), ListingError::Order("a".to_owned()));
         let unsorted = folder([entry(b"b", Kind::File(1)), entry(b"a", Kind::File(1))]);
@@ -322,8 +422,14 @@ mod tests {
 
     #[test]
     fn links_cannot_leave_the_share_even_through_other_links() {
-        for (path, target) in [("l", "x"), ("l", "./x/y"), ("d/l", "../x"), ("d/l", ".."), ("d/l", "a//b/"), ("l", ".")]
-        {
+        for (path, target) in [
+            ("l", "x"),
+            ("l", "./x/y"),
+            ("d/l", "../x"),
+            ("d/l", ".."),
+            ("d/l", "a//b/"),
+            ("l", "."),
+        ] {
             let listing = folder([entry(b"d", Kind::Folder), link(path, target)]);
             assert!(listing.encode().is_ok(), "{path} -> {target}");
         }
@@ -339,32 +445,60 @@ mod tests {
             ("l", "a\0b"),
         ] {
             let listing = folder([entry(b"d", Kind::Folder), link(path, target)]);
-            assert_eq!(refused(&listing), ListingError::Link(path.to_owned(), target.to_owned()));
+            assert_eq!(
+                refused(&listing),
+                ListingError::Link(path.to_owned(), target.to_owned())
+            );
         }
     }
 
     #[test]
     fn inconsistent_listings_are_rejected() {
         let file = |bytes| entry(b"x", Kind::File(bytes));
-        let content = |bytes| Some(Part { hash: BlobHash([7; 32]), bytes });
+        let content = |bytes| {
+            Some(Part {
+                hash: BlobHash([7; 32]),
+                bytes,
+            })
+        };
         for (files, content) in [
             (vec![file(3)], content(4)),
             (vec![file(3)], None),
             (vec![file(0)], content(0)),
             (vec![file(u64::MAX), entry(b"y", Kind::File(2))], content(1)),
         ] {
-            assert_eq!(refused(&Listing { content, ..folder(files) }), ListingError::Length);
+            assert_eq!(
+                refused(&Listing {
+                    content,
+                    ..folder(files)
+                }),
+                ListingError::Length
+            );
         }
-        let entries = |entries| Listing { entries, ..folder([]) };
+        let entries = |entries| Listing {
+            entries,
+            ..folder([])
+        };
         assert_eq!(refused(&entries(vec![])), ListingError::NoRoot);
         assert_eq!(refused(&entries(vec![link("", "x")])), ListingError::NoRoot);
-        assert_eq!(refused(&entries(vec![entry(b"a", Kind::Folder)])), ListingError::NoRoot);
-        let set_user = Entry { mode: 0o4755, ..file(0) };
-        assert_eq!(refused(&folder([set_user])), ListingError::Mode("x".to_owned()));
-        let many = (0..ENTRIES_MAX).map(|number| entry(format!("{number:06}").as_bytes(), Kind::File(0)));
+        assert_eq!(
+            refused(&entries(vec![entry(b"a", Kind::Folder)])),
+            ListingError::NoRoot
+        );
+        let set_user = Entry {
+            mode: 0o4755,
+            ..file(0)
+        };
+        assert_eq!(
+            refused(&folder([set_user])),
+            ListingError::Mode("x".to_owned())
+        );
+        let many =
+            (0..ENTRIES_MAX).map(|number| entry(format!("{number:06}").as_bytes(), Kind::File(0)));
         assert_eq!(refused(&folder(many)), ListingError::TooLong);
         // `decode` refuses the number before it reads any entry: this listing has none.
-        let endless = postcard::to_extend(&(b"stuff".to_vec(), ENTRIES_MAX + 1), vec![FORMAT]).unwrap();
+        let endless =
+            postcard::to_extend(&(b"stuff".to_vec(), ENTRIES_MAX + 1), vec![FORMAT]).unwrap();
         assert_eq!(Listing::decode(&endless), Err(ListingError::TooLong));
     }
 

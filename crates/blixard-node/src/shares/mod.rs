@@ -69,7 +69,9 @@ pub(crate) enum ShareError {
     #[error("the content that the listing names is not on this node: upload it first")]
     NoContent,
     /// The node has as many shares as allowed.
-    #[error("this node already has {SHARES_MAX} shares, which is the limit: stop some with `blixard share --stop`")]
+    #[error(
+        "this node already has {SHARES_MAX} shares, which is the limit: stop some with `blixard share --stop`"
+    )]
     TooMany,
     /// A share with this id exists.
     #[error("a share {0} exists already")]
@@ -105,7 +107,11 @@ impl Shares {
     ///
     /// # Errors
     /// With [`blixard_runtime::damage::Damage`] when the file is damaged, or when the blob store fails.
-    pub(crate) async fn open(path: &Path, images: Images, metrics: Arc<Metrics>) -> anyhow::Result<Self> {
+    pub(crate) async fn open(
+        path: &Path,
+        images: Images,
+        metrics: Arc<Metrics>,
+    ) -> anyhow::Result<Self> {
         let inner = Inner {
             shares_file: KeptFile::open(path, &FILE_KIND)?,
             images,
@@ -113,10 +119,15 @@ impl Shares {
             opened: (clock::now(), Instant::now()),
             metrics,
         };
-        let shares = Self { inner: Arc::new(inner) };
+        let shares = Self {
+            inner: Arc::new(inner),
+        };
         let known: Vec<String> = shares.list().into_keys().map(blob_holder).collect();
         let held = shares.inner.images.held();
-        for name in held.iter().filter(|name| name.starts_with("share-") && !known.contains(name)) {
+        for name in held
+            .iter()
+            .filter(|name| name.starts_with("share-") && !known.contains(name))
+        {
             tracing::info!(name, "releasing the blobs of a share that no longer exists");
             shares.inner.images.release(name).await?;
         }
@@ -153,7 +164,11 @@ impl Shares {
         if listing.bytes > LISTING_BYTES_MAX as u64 {
             return Err(ListingError::TooLong.into());
         }
-        let pieces = self.inner.images.export(listing.hash).map_err(anyhow::Error::from)?;
+        let pieces = self
+            .inner
+            .images
+            .export(listing.hash)
+            .map_err(anyhow::Error::from)?;
         let encoded = pieces.try_fold(Vec::new(), async |mut all, piece| {
             all.extend_from_slice(&piece);
             Ok(all)
@@ -174,7 +189,11 @@ impl Shares {
             created_at: clock::now(),
             expires_at,
         };
-        let blobs: Vec<_> = [Some(listing), read.content].into_iter().flatten().map(|part| part.hash).collect();
+        let blobs: Vec<_> = [Some(listing), read.content]
+            .into_iter()
+            .flatten()
+            .map(|part| part.hash)
+            .collect();
         self.inner.images.hold(&blob_holder(id), &blobs).await?;
         let add = |shares: &mut SharesById| {
             if shares.contains_key(&id) {
@@ -226,12 +245,24 @@ impl Shares {
             let is_clock_set = opened.elapsed() >= CLOCK_SET_AFTER;
             // Expired shares are refused at once. Those from before the start are removed later: if the clock is ahead,
             // they will be valid again.
-            let is_due = |share: &Share| share.is_expired(now) && (is_clock_set || share.created_at >= opened_at);
+            let is_due = |share: &Share| {
+                share.is_expired(now) && (is_clock_set || share.created_at >= opened_at)
+            };
             let (expired, next_at) = {
                 let shares = shares.borrow_and_update();
-                let expired: Vec<ShareId> =
-                    shares.iter().filter(|(_, share)| is_due(share)).map(|(id, _)| *id).collect();
-                (expired, shares.values().filter_map(|share| share.expires_at).filter(|at| *at > now).min())
+                let expired: Vec<ShareId> = shares
+                    .iter()
+                    .filter(|(_, share)| is_due(share))
+                    .map(|(id, _)| *id)
+                    .collect();
+                (
+                    expired,
+                    shares
+                        .values()
+                        .filter_map(|share| share.expires_at)
+                        .filter(|at| *at > now)
+                        .min(),
+                )
             };
             for id in expired {
                 match self.stop(id).await {
@@ -242,7 +273,9 @@ impl Shares {
                 }
             }
             let wait = next_at.map_or(CHECK_WAIT_MAX, |at| Duration::from_millis(at.since_ms(now)));
-            let _ = tokio::time::timeout(wait.clamp(CHECK_WAIT_MIN, CHECK_WAIT_MAX), shares.changed()).await;
+            let _ =
+                tokio::time::timeout(wait.clamp(CHECK_WAIT_MIN, CHECK_WAIT_MAX), shares.changed())
+                    .await;
         }
     }
 }

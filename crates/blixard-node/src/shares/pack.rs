@@ -87,7 +87,11 @@ impl Packed {
             |source| PackError::Read { path, source }
         };
         let mut packed = Self {
-            listing: Listing { name: name.as_bytes().to_vec(), entries: Vec::new(), content: None },
+            listing: Listing {
+                name: name.as_bytes().to_vec(),
+                entries: Vec::new(),
+                content: None,
+            },
             bytes: 0,
             files: VecDeque::new(),
         };
@@ -128,9 +132,16 @@ impl Packed {
                 let target = fs::read_link(&path).map_err(read(&path))?;
                 (0, Kind::Link(target.as_os_str().as_bytes().to_vec()))
             } else {
-                return Err(PackError::Strange { path, what: kind_name(&meta) });
+                return Err(PackError::Strange {
+                    path,
+                    what: kind_name(&meta),
+                });
             };
-            packed.listing.entries.push(Entry { path: below, mode, kind });
+            packed.listing.entries.push(Entry {
+                path: below,
+                mode,
+                kind,
+            });
         }
         packed.check(path)?;
         Ok(packed)
@@ -139,10 +150,21 @@ impl Packed {
     /// Checks the listing before any content is sent.
     fn check(&self, root: &Path) -> Result<(), PackError> {
         let hash = blixard_core::BlobHash([0; 32]);
-        let content = (self.bytes > 0).then_some(Part { hash, bytes: self.bytes });
-        match (Listing { content, ..self.listing.clone() }).encode() {
+        let content = (self.bytes > 0).then_some(Part {
+            hash,
+            bytes: self.bytes,
+        });
+        match (Listing {
+            content,
+            ..self.listing.clone()
+        })
+        .encode()
+        {
             Ok(_) => Ok(()),
-            Err(ListingError::Link(path, to)) => Err(PackError::Link { path: root.join(path), to }),
+            Err(ListingError::Link(path, to)) => Err(PackError::Link {
+                path: root.join(path),
+                to,
+            }),
             Err(error) => Err(error.into()),
         }
     }
@@ -161,39 +183,61 @@ impl Packed {
     /// its length has changed.
     pub fn content(&self) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
         let files = self.files.clone();
-        futures::stream::try_unfold((files, None::<(PathBuf, tokio::fs::File, u64)>), async |(mut files, mut open)| {
-            let named =
-                |path: &Path, error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
-            // Filled from several small files: an HTTP/2 server closes a connection that sends too many small frames.
-            let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-            loop {
-                let Some((path, mut file, left)) = open.take() else {
-                    let Some((path, bytes)) = files.pop_front() else {
-                        return Ok((!chunk.is_empty()).then(|| (Bytes::from(chunk), (files, None))));
-                    };
-                    let file = tokio::fs::File::open(&path).await.map_err(|error| named(&path, error))?;
-                    open = Some((path, file, bytes));
-                    continue;
+        futures::stream::try_unfold(
+            (files, None::<(PathBuf, tokio::fs::File, u64)>),
+            async |(mut files, mut open)| {
+                let named = |path: &Path, error: io::Error| {
+                    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
                 };
-                let changed = || named(&path, io::Error::other("it was changed while it was being shared"));
-                if left == 0 {
-                    // Tries to read one more byte, to detect a file that has grown.
-                    if file.read(&mut [0]).await.map_err(|error| named(&path, error))? > 0 {
+                // Filled from several small files: an HTTP/2 server closes a connection that sends too many small frames.
+                let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+                loop {
+                    let Some((path, mut file, left)) = open.take() else {
+                        let Some((path, bytes)) = files.pop_front() else {
+                            return Ok(
+                                (!chunk.is_empty()).then(|| (Bytes::from(chunk), (files, None)))
+                            );
+                        };
+                        let file = tokio::fs::File::open(&path)
+                            .await
+                            .map_err(|error| named(&path, error))?;
+                        open = Some((path, file, bytes));
+                        continue;
+                    };
+                    let changed = || {
+                        named(
+                            &path,
+                            io::Error::other("it was changed while it was being shared"),
+                        )
+                    };
+                    if left == 0 {
+                        // Tries to read one more byte, to detect a file that has grown.
+                        if file
+                            .read(&mut [0])
+                            .await
+                            .map_err(|error| named(&path, error))?
+                            > 0
+                        {
+                            return Err(changed());
+                        }
+                        continue;
+                    }
+                    let room = left.min((CHUNK_BYTES - chunk.len()) as u64);
+                    let read = (&mut file)
+                        .take(room)
+                        .read_to_end(&mut chunk)
+                        .await
+                        .map_err(|error| named(&path, error))?;
+                    if read == 0 {
                         return Err(changed());
                     }
-                    continue;
+                    open = Some((path, file, left - read as u64));
+                    if chunk.len() == CHUNK_BYTES {
+                        return Ok(Some((Bytes::from(chunk), (files, open))));
+                    }
                 }
-                let room = left.min((CHUNK_BYTES - chunk.len()) as u64);
-                let read = (&mut file).take(room).read_to_end(&mut chunk).await.map_err(|error| named(&path, error))?;
-                if read == 0 {
-                    return Err(changed());
-                }
-                open = Some((path, file, left - read as u64));
-                if chunk.len() == CHUNK_BYTES {
-                    return Ok(Some((Bytes::from(chunk), (files, open))));
-                }
-            }
-        })
+            },
+        )
     }
 
     /// Returns the encoded listing. `content` has the hash of the content, and is `None` when all files are empty.
@@ -201,7 +245,11 @@ impl Packed {
     /// # Errors
     /// When the length of the content is not that of the files.
     pub fn listing(self, content: Option<Part>) -> Result<Vec<u8>, ListingError> {
-        Listing { content, ..self.listing }.encode()
+        Listing {
+            content,
+            ..self.listing
+        }
+        .encode()
     }
 
     /// Returns the name under which it is shared.
@@ -229,9 +277,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("root");
         fs::create_dir_all(root.join("a/deep")).unwrap();
-        for (name, content) in
-            [("a/z", "third"), ("a/deep/x", "second"), ("a-", "last"), ("a/deep/0", ""), ("0", "first")]
-        {
+        for (name, content) in [
+            ("a/z", "third"),
+            ("a/deep/x", "second"),
+            ("a-", "last"),
+            ("a/deep/0", ""),
+            ("0", "first"),
+        ] {
             fs::write(root.join(name), content).unwrap();
         }
         symlink("../0", root.join("a/link")).unwrap();
@@ -240,12 +292,29 @@ mod tests {
         let packed = Packed::look(&dir.path().join("alias"), "named").unwrap();
         let all = content(&packed).await.unwrap();
         assert_eq!(all, b"firstsecondthirdlast");
-        assert_eq!(packed.content().count().await, 1, "small files are sent in one chunk");
-        assert_eq!((packed.bytes(), packed.files(), packed.name()), (20, 5, "named".to_owned()));
+        assert_eq!(
+            packed.content().count().await,
+            1,
+            "small files are sent in one chunk"
+        );
+        assert_eq!(
+            (packed.bytes(), packed.files(), packed.name()),
+            (20, 5, "named".to_owned())
+        );
         let hash = blixard_core::BlobHash([1; 32]);
-        let listing = Listing::decode(&packed.listing(Some(Part { hash, bytes: 20 })).unwrap()).unwrap();
-        let paths: Vec<String> = listing.entries.iter().map(|entry| shown(&entry.path)).collect();
-        assert_eq!(paths, ["", "0", "a", "a/deep", "a/deep/0", "a/deep/x", "a/link", "a/z", "a-"]);
+        let listing =
+            Listing::decode(&packed.listing(Some(Part { hash, bytes: 20 })).unwrap()).unwrap();
+        let paths: Vec<String> = listing
+            .entries
+            .iter()
+            .map(|entry| shown(&entry.path))
+            .collect();
+        assert_eq!(
+            paths,
+            [
+                "", "0", "a", "a/deep", "a/deep/0", "a/deep/x", "a/link", "a/z", "a-"
+            ]
+        );
     }
 
     #[tokio::test]
@@ -254,14 +323,28 @@ mod tests {
         let look = || Packed::look(dir.path(), "x").unwrap_err().to_string();
         let path = dir.path().join("odd");
         symlink("/etc/passwd", &path).unwrap();
-        assert!(look().contains("odd is a link to /etc/passwd"), "{}", look());
+        assert!(
+            look().contains("odd is a link to /etc/passwd"),
+            "{}",
+            look()
+        );
         fs::remove_file(&path).unwrap();
         let _socket = std::os::unix::net::UnixListener::bind(&path).unwrap();
         assert!(look().contains("odd is a socket"), "{}", look());
-        assert!(Packed::look(&dir.path().join("nothing"), "x").unwrap_err().to_string().contains("nothing"));
+        assert!(
+            Packed::look(&dir.path().join("nothing"), "x")
+                .unwrap_err()
+                .to_string()
+                .contains("nothing")
+        );
         let file = dir.path().join("file");
         fs::write(&file, "x").unwrap();
-        assert!(Packed::look(&file, "a/b").unwrap_err().to_string().contains("is not a valid path"));
+        assert!(
+            Packed::look(&file, "a/b")
+                .unwrap_err()
+                .to_string()
+                .contains("is not a valid path")
+        );
     }
 
     #[tokio::test]

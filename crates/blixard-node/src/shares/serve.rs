@@ -41,7 +41,10 @@ impl CloseReason {
         match self {
             Self::Idle => (BAD_REQUEST, "no valid request was received"),
             Self::NoShare => (REFUSED, "the ticket is not valid here"),
-            Self::Busy => (BUSY, "too many clients are fetching from this node: try again"),
+            Self::Busy => (
+                BUSY,
+                "too many clients are fetching from this node: try again",
+            ),
             Self::Failed => (FAILED, "the transfer failed"),
         }
     }
@@ -60,7 +63,9 @@ pub(super) async fn serve(shares: Shares, connection: Connection) {
             let bytes = recv.read_to_end(REQUEST_BYTES_MAX).await.ok()?;
             Some((Request::decode(&bytes)?, send))
         });
-        let Ok(Some((request, send))) = received.await else { break CloseReason::Idle };
+        let Ok(Some((request, send))) = received.await else {
+            break CloseReason::Idle;
+        };
         match shares.answer(peer, request, send).await {
             Ok(()) => {}
             Err(end) => break end,
@@ -81,7 +86,12 @@ impl Shares {
         (!share.is_expired(clock::now())).then(|| (*id, share.clone()))
     }
 
-    async fn answer(&self, peer: EndpointId, request: Request, send: &mut SendStream) -> Result<(), CloseReason> {
+    async fn answer(
+        &self,
+        peer: EndpointId,
+        request: Request,
+        send: &mut SendStream,
+    ) -> Result<(), CloseReason> {
         let Some((id, share)) = self.share_of(&request.secret) else {
             self.inner.metrics.shares_refused.inc();
             tracing::info!(peer = %peer.short(), "refused a request for a share: its secret is not valid");
@@ -92,7 +102,9 @@ impl Shares {
             SharePart::Content => share.content,
         };
         let from_bytes = request.from_bytes;
-        let Some(part) = part.filter(|part| from_bytes < part.bytes && from_bytes.is_multiple_of(PIECE_BYTES)) else {
+        let Some(part) =
+            part.filter(|part| from_bytes < part.bytes && from_bytes.is_multiple_of(PIECE_BYTES))
+        else {
             return Err(CloseReason::Idle);
         };
         if !self.inner.images.has(part) {
@@ -100,7 +112,9 @@ impl Shares {
             tracing::warn!(share = %id, blob = %part.hash.short(), "the content of a share is missing on this node");
             return Err(CloseReason::NoShare);
         }
-        let Ok(_slot) = self.inner.sending.try_acquire() else { return Err(CloseReason::Busy) };
+        let Ok(_slot) = self.inner.sending.try_acquire() else {
+            return Err(CloseReason::Busy);
+        };
         tracing::info!(share = %id, peer = %peer.short(), part = ?request.part, from_bytes, "sending a share");
         let mut shares = self.inner.shares_file.watch();
         // An expired share can stay in the list for a while.
@@ -116,11 +130,21 @@ impl Shares {
         }
     }
 
-    async fn send(&self, part: Part, from_bytes: u64, send: &mut SendStream) -> Result<(), CloseReason> {
+    async fn send(
+        &self,
+        part: Part,
+        from_bytes: u64,
+        send: &mut SendStream,
+    ) -> Result<(), CloseReason> {
         let count = |bytes| {
             self.inner.metrics.shared_bytes.inc_by(bytes);
         };
-        if let Err(error) = self.inner.images.send(part.hash, from_bytes, send, count).await {
+        if let Err(error) = self
+            .inner
+            .images
+            .send(part.hash, from_bytes, send, count)
+            .await
+        {
             tracing::warn!(%error, blob = %part.hash.short(), "failed to send a share");
             return Err(CloseReason::Failed);
         }

@@ -58,7 +58,10 @@ mod tests {
     fn share() -> Share {
         Share {
             secret_hash: SecretHash([1; 32]),
-            listing: Part { hash: BlobHash([2; 32]), bytes: 9 },
+            listing: Part {
+                hash: BlobHash([2; 32]),
+                bytes: 9,
+            },
             content: None,
             name: "stuff".to_owned(),
             is_folder: true,
@@ -79,7 +82,10 @@ mod tests {
         for text in ["", "{", "[]", "{\"0303030303030303\": {}}", "{\"03\": {}}"] {
             std::fs::write(&path, text).unwrap();
             let damage = open().unwrap_err().downcast::<Damage>().unwrap();
-            assert!(damage.problem.contains("damaged") && damage.next_step.contains("shared again"), "{damage}");
+            assert!(
+                damage.problem.contains("damaged") && damage.next_step.contains("shared again"),
+                "{damage}"
+            );
         }
     }
 }

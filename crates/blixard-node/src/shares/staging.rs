@@ -124,7 +124,10 @@ impl Staging {
         is_replacing: bool,
     ) -> Result<Self, StagingError> {
         // `components` drops a slash at the end: a file cannot be renamed to a path that has one.
-        let target: PathBuf = std::path::absolute(target).map_err(disk(target))?.components().collect();
+        let target: PathBuf = std::path::absolute(target)
+            .map_err(disk(target))?
+            .components()
+            .collect();
         check_target(&target, listing.is_folder(), is_replacing)?;
         let digits: String = hash.to_string().chars().take(NAME_DIGITS).collect();
         let root = beside(&target, &format!(".{digits}.part"));
@@ -151,7 +154,12 @@ impl Staging {
     }
 
     fn create_folders(&self) -> Result<(), StagingError> {
-        for entry in self.listing.entries.iter().filter(|entry| entry.kind == Kind::Folder && !entry.path.is_empty()) {
+        for entry in self
+            .listing
+            .entries
+            .iter()
+            .filter(|entry| entry.kind == Kind::Folder && !entry.path.is_empty())
+        {
             let path = below(&self.root, &entry.path);
             match DirBuilder::new().mode(FOLDER_MODE).create(&path) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
@@ -159,7 +167,8 @@ impl Staging {
                     if !path.symlink_metadata().is_ok_and(|meta| meta.is_dir()) {
                         return Err(StagingError::Foreign(path));
                     }
-                    fs::set_permissions(&path, Permissions::from_mode(FOLDER_MODE)).map_err(disk(&path))?;
+                    fs::set_permissions(&path, Permissions::from_mode(FOLDER_MODE))
+                        .map_err(disk(&path))?;
                 }
                 made => made.map_err(disk(&path))?,
             }
@@ -170,7 +179,9 @@ impl Staging {
     /// Determines the progress of an earlier fetch, and hashes its content.
     fn resume(&mut self) -> Result<(), StagingError> {
         for piece in &self.pieces {
-            let Ok(meta) = piece.path.symlink_metadata() else { break };
+            let Ok(meta) = piece.path.symlink_metadata() else {
+                break;
+            };
             if !meta.is_file() {
                 return Err(StagingError::Foreign(piece.path.clone()));
             }
@@ -195,7 +206,8 @@ impl Staging {
             let (mut at, end) = (0, left.min(piece.end - piece.begin));
             while at < end {
                 let length = READ_BYTES.min(usize::try_from(end - at).unwrap_or(READ_BYTES));
-                file.read_exact_at(&mut buffer[..length], at).map_err(disk(&piece.path))?;
+                file.read_exact_at(&mut buffer[..length], at)
+                    .map_err(disk(&piece.path))?;
                 check.update(&buffer[..length]);
                 at += length as u64;
             }
@@ -210,11 +222,19 @@ impl Staging {
 
     fn check_space(&self) -> Result<(), StagingError> {
         let folder = self.root.parent().unwrap_or(&self.root);
-        let Ok(space) = nix::sys::statvfs::statvfs(folder) else { return Ok(()) };
-        let free_bytes = space.blocks_available().saturating_mul(space.fragment_size());
+        let Ok(space) = nix::sys::statvfs::statvfs(folder) else {
+            return Ok(());
+        };
+        let free_bytes = space
+            .blocks_available()
+            .saturating_mul(space.fragment_size());
         let needed_bytes = self.listing.bytes() - self.done_bytes;
         if needed_bytes > 0 && free_bytes.saturating_sub(RESERVE_BYTES) < needed_bytes {
-            return Err(StagingError::NoSpace { folder: folder.to_owned(), needed_bytes, free_bytes });
+            return Err(StagingError::NoSpace {
+                folder: folder.to_owned(),
+                needed_bytes,
+                free_bytes,
+            });
         }
         Ok(())
     }
@@ -228,7 +248,9 @@ impl Staging {
             check.update(bytes);
         }
         while !bytes.is_empty() {
-            let number = self.pieces.partition_point(|piece| piece.end <= self.done_bytes);
+            let number = self
+                .pieces
+                .partition_point(|piece| piece.end <= self.done_bytes);
             let piece = &self.pieces[number];
             if self.open.as_ref().is_none_or(|(open, _)| *open != number) {
                 self.open = Some((number, reopen(&piece.path)?));
@@ -236,7 +258,8 @@ impl Staging {
             let (_, file) = self.open.as_ref().expect("it was opened just now");
             let room = usize::try_from(piece.end - self.done_bytes).unwrap_or(usize::MAX);
             let (now, later) = bytes.split_at(bytes.len().min(room));
-            file.write_all_at(now, self.done_bytes - piece.begin).map_err(disk(&piece.path))?;
+            file.write_all_at(now, self.done_bytes - piece.begin)
+                .map_err(disk(&piece.path))?;
             self.done_bytes += now.len() as u64;
             bytes = later;
         }
@@ -248,7 +271,10 @@ impl Staging {
     ///
     /// # Errors
     /// When the content is damaged, the disk fails, or the target was created in the meantime and may not be replaced.
-    pub(super) fn finish(mut self, is_replacing: bool) -> Result<(PathBuf, Option<PathBuf>), StagingError> {
+    pub(super) fn finish(
+        mut self,
+        is_replacing: bool,
+    ) -> Result<(PathBuf, Option<PathBuf>), StagingError> {
         self.open = None;
         if let (Some(check), Some(content)) = (self.check.take(), self.listing.content)
             && *check.finalize().as_bytes() != content.hash.0
@@ -263,13 +289,17 @@ impl Staging {
         };
         // A root without read permission cannot be opened. The kernel writes its content to the disk later.
         match sync() {
-            Err(error) if error.kind() != io::ErrorKind::PermissionDenied => return Err(disk(&self.root)(error)),
+            Err(error) if error.kind() != io::ErrorKind::PermissionDenied => {
+                return Err(disk(&self.root)(error));
+            }
             _ => {}
         }
         check_target(&self.target, self.listing.is_folder(), is_replacing)?;
         let leftover = self.move_to_target(is_replacing)?;
         if let Some(folder) = self.target.parent() {
-            File::open(folder).and_then(|folder| folder.sync_all()).map_err(disk(folder))?;
+            File::open(folder)
+                .and_then(|folder| folder.sync_all())
+                .map_err(disk(folder))?;
         }
         if is_replacing {
             remove_replaced(&self.target);
@@ -302,19 +332,29 @@ impl Staging {
                 Kind::File(_) => {
                     let file = reopen(&path)?;
                     // An earlier fetch may have left a longer file.
-                    let Kind::File(bytes) = entry.kind else { continue };
+                    let Kind::File(bytes) = entry.kind else {
+                        continue;
+                    };
                     file.set_len(bytes).map_err(disk(&path))?;
-                    file.set_permissions(Permissions::from_mode(entry.mode)).map_err(disk(&path))?;
+                    file.set_permissions(Permissions::from_mode(entry.mode))
+                        .map_err(disk(&path))?;
                 }
                 Kind::Link(target) => {
                     if path.symlink_metadata().is_ok() {
                         fs::remove_file(&path).map_err(disk(&path))?;
                     }
-                    std::os::unix::fs::symlink(OsStr::from_bytes(target), &path).map_err(disk(&path))?;
+                    std::os::unix::fs::symlink(OsStr::from_bytes(target), &path)
+                        .map_err(disk(&path))?;
                 }
             }
         }
-        for entry in self.listing.entries.iter().rev().filter(|entry| entry.kind == Kind::Folder) {
+        for entry in self
+            .listing
+            .entries
+            .iter()
+            .rev()
+            .filter(|entry| entry.kind == Kind::Folder)
+        {
             let path = below(&self.root, &entry.path);
             fs::set_permissions(&path, Permissions::from_mode(entry.mode)).map_err(disk(&path))?;
         }
@@ -343,7 +383,11 @@ fn beside(target: &Path, ending: &str) -> PathBuf {
 }
 
 fn below(root: &Path, path: &[u8]) -> PathBuf {
-    if path.is_empty() { root.to_owned() } else { root.join(OsStr::from_bytes(path)) }
+    if path.is_empty() {
+        root.to_owned()
+    } else {
+        root.join(OsStr::from_bytes(path))
+    }
 }
 
 fn pieces(listing: &Listing, root: &Path) -> Vec<Piece> {
@@ -353,7 +397,11 @@ fn pieces(listing: &Listing, root: &Path) -> Vec<Piece> {
         if let Kind::File(bytes) = entry.kind
             && bytes > 0
         {
-            pieces.push(Piece { path: below(root, &entry.path), begin, end: begin + bytes });
+            pieces.push(Piece {
+                path: below(root, &entry.path),
+                begin,
+                end: begin + bytes,
+            });
             begin += bytes;
         }
     }
@@ -365,7 +413,12 @@ fn lock_root(root: &Path, is_folder: bool) -> Result<Flock<File>, StagingError> 
     let made = if is_folder {
         DirBuilder::new().mode(FOLDER_MODE).create(root)
     } else {
-        OpenOptions::new().write(true).create_new(true).mode(FILE_MODE).open(root).map(drop)
+        OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(FILE_MODE)
+            .open(root)
+            .map(drop)
     };
     match made {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => reuse_root(root, is_folder)?,
@@ -373,14 +426,24 @@ fn lock_root(root: &Path, is_folder: bool) -> Result<Flock<File>, StagingError> 
         made => made.map_err(disk(root))?,
     }
     let flags = nix::libc::O_NOFOLLOW | if is_folder { nix::libc::O_DIRECTORY } else { 0 };
-    let opened = OpenOptions::new().read(true).write(!is_folder).custom_flags(flags).open(root).map_err(disk(root))?;
-    Flock::lock(opened, FlockArg::LockExclusiveNonblock).map_err(|_| StagingError::InUse(root.to_owned()))
+    let opened = OpenOptions::new()
+        .read(true)
+        .write(!is_folder)
+        .custom_flags(flags)
+        .open(root)
+        .map_err(disk(root))?;
+    Flock::lock(opened, FlockArg::LockExclusiveNonblock)
+        .map_err(|_| StagingError::InUse(root.to_owned()))
 }
 
 /// Makes an existing root accessible to this user only. Fails when no fetch of this user can have created it.
 fn reuse_root(root: &Path, is_folder: bool) -> Result<(), StagingError> {
     let meta = root.symlink_metadata().map_err(disk(root))?;
-    let is_kind = if is_folder { meta.is_dir() } else { meta.is_file() };
+    let is_kind = if is_folder {
+        meta.is_dir()
+    } else {
+        meta.is_file()
+    };
     if !is_kind || meta.uid() != nix::unistd::geteuid().as_raw() {
         return Err(StagingError::Foreign(root.to_owned()));
     }
@@ -391,11 +454,19 @@ fn reuse_root(root: &Path, is_folder: bool) -> Result<(), StagingError> {
 
 /// Opens a file of the fetch, and creates it if needed. Does not follow a link in its place.
 fn reopen(path: &Path) -> Result<File, StagingError> {
-    if path.symlink_metadata().is_ok_and(|meta| meta.is_file() && meta.mode() & FILE_MODE != FILE_MODE) {
+    if path
+        .symlink_metadata()
+        .is_ok_and(|meta| meta.is_file() && meta.mode() & FILE_MODE != FILE_MODE)
+    {
         fs::set_permissions(path, Permissions::from_mode(FILE_MODE)).map_err(disk(path))?;
     }
     let mut file = OpenOptions::new();
-    file.read(true).write(true).create(true).truncate(false).mode(FILE_MODE).custom_flags(nix::libc::O_NOFOLLOW);
+    file.read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(FILE_MODE)
+        .custom_flags(nix::libc::O_NOFOLLOW);
     file.open(path).map_err(disk(path))
 }
 
@@ -419,7 +490,15 @@ fn move_to_free_target(root: &Path, target: &Path) -> Result<(), StagingError> {
 fn replace(root: &Path, target: &Path, old: &Path) -> Result<(), StagingError> {
     // Renamed before the exchange. Otherwise, after a kill, the next fetch would continue with the replaced folder.
     rename(root, old).map_err(disk(root))?;
-    if renameat2(AT_FDCWD, old, AT_FDCWD, target, RenameFlags::RENAME_EXCHANGE).is_ok() {
+    if renameat2(
+        AT_FDCWD,
+        old,
+        AT_FDCWD,
+        target,
+        RenameFlags::RENAME_EXCHANGE,
+    )
+    .is_ok()
+    {
         return Ok(());
     }
     // Not every file system supports the exchange. Without it, there is no target for a moment. After a kill in that
@@ -435,14 +514,24 @@ fn replace(root: &Path, target: &Path, old: &Path) -> Result<(), StagingError> {
 
 /// Removes folders that earlier fetches to this target replaced, but were killed before they could remove.
 fn remove_replaced(target: &Path) {
-    let Some(Ok(entries)) = target.parent().map(fs::read_dir) else { return };
+    let Some(Ok(entries)) = target.parent().map(fs::read_dir) else {
+        return;
+    };
     let begin = beside(target, ".");
     let is_replaced = |path: &Path| {
-        let rest = path.as_os_str().as_bytes().strip_prefix(begin.as_os_str().as_bytes());
+        let rest = path
+            .as_os_str()
+            .as_bytes()
+            .strip_prefix(begin.as_os_str().as_bytes());
         let time = rest.and_then(|rest| rest.strip_suffix(REPLACED.as_bytes()));
-        time.is_some_and(|time| !time.is_empty() && time.iter().all(u8::is_ascii_digit)) && path.is_dir()
+        time.is_some_and(|time| !time.is_empty() && time.iter().all(u8::is_ascii_digit))
+            && path.is_dir()
     };
-    for path in entries.flatten().map(|entry| entry.path()).filter(|path| is_replaced(path)) {
+    for path in entries
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(|path| is_replaced(path))
+    {
         // A fetch that is replacing the target has its folder under such a name for a moment, and holds its lock.
         let is_free = |folder: File| Flock::lock(folder, FlockArg::LockExclusiveNonblock).is_ok();
         if File::open(&path).is_ok_and(is_free)

@@ -43,12 +43,26 @@ impl Sharer {
 
     async fn start_in(dir: &Path, key: SecretKey) -> Self {
         let transport = open_transport(key).await;
-        let images =
-            Images::open(dir.join("images"), transport.clone(), crate::config::CacheMax::Unlimited).await.unwrap();
+        let images = Images::open(
+            dir.join("images"),
+            transport.clone(),
+            crate::config::CacheMax::Unlimited,
+        )
+        .await
+        .unwrap();
         let metrics = Arc::new(Metrics::default());
-        let shares = Shares::open(&dir.join("shares.json"), images.clone(), metrics.clone()).await.unwrap();
+        let shares = Shares::open(&dir.join("shares.json"), images.clone(), metrics.clone())
+            .await
+            .unwrap();
         transport.serve(vec![(Protocol::Share, shares.handler())]);
-        Self { transport, images, shares, metrics, dir: dir.to_owned(), temp: None }
+        Self {
+            transport,
+            images,
+            shares,
+            metrics,
+            dir: dir.to_owned(),
+            temp: None,
+        }
     }
 
     /// Shares a file or a folder.
@@ -64,23 +78,51 @@ impl Sharer {
                 Some(Part { hash, bytes })
             }
         };
-        let listing = self.images.import(chunks(&packed.listing(content).unwrap())).await.unwrap();
-        let listing_part = Part { hash: listing.hash, bytes: listing.bytes };
-        self.shares.add(ShareId([id; 8]), SecretHash::of(&[id; 32]), listing_part, expires_at).await.unwrap();
+        let listing = self
+            .images
+            .import(chunks(&packed.listing(content).unwrap()))
+            .await
+            .unwrap();
+        let listing_part = Part {
+            hash: listing.hash,
+            bytes: listing.bytes,
+        };
+        self.shares
+            .add(
+                ShareId([id; 8]),
+                SecretHash::of(&[id; 32]),
+                listing_part,
+                expires_at,
+            )
+            .await
+            .unwrap();
         self.ticket(id, listing_part)
     }
 
     fn ticket(&self, id: u8, listing: Part) -> ShareTicket {
-        ShareTicket { node: self.transport.address(), secret: [id; 32], listing }
+        ShareTicket {
+            node: self.transport.address(),
+            secret: [id; 32],
+            listing,
+        }
     }
 
     /// Shares a listing without any checks, as an attacker could do.
     async fn share_unchecked(&self, id: u8, listing: &[u8], content: &[u8]) -> ShareTicket {
         let blob = self.images.import(chunks(content)).await.unwrap();
         let written = self.images.import(chunks(listing)).await.unwrap();
-        let listing = Part { hash: written.hash, bytes: written.bytes };
-        let content = Part { hash: blob.hash, bytes: blob.bytes };
-        self.images.hold(&format!("share-test-{id}"), &[listing.hash, content.hash]).await.unwrap();
+        let listing = Part {
+            hash: written.hash,
+            bytes: written.bytes,
+        };
+        let content = Part {
+            hash: blob.hash,
+            bytes: blob.bytes,
+        };
+        self.images
+            .hold(&format!("share-test-{id}"), &[listing.hash, content.hash])
+            .await
+            .unwrap();
         let share = Share {
             secret_hash: SecretHash::of(&[id; 32]),
             listing,
@@ -92,12 +134,23 @@ impl Sharer {
             expires_at: None,
         };
         let add = |shares: &mut super::SharesById| drop(shares.insert(ShareId([id; 8]), share));
-        self.shares.inner.shares_file.change(add, |_| ()).await.unwrap();
+        self.shares
+            .inner
+            .shares_file
+            .change(add, |_| ())
+            .await
+            .unwrap();
         self.ticket(id, listing)
     }
 
     fn limit(&self, up_bytes_per_s: Option<u64>) {
-        self.images.limits().set(None, Rates { up_bytes_per_s, down_bytes_per_s: None });
+        self.images.limits().set(
+            None,
+            Rates {
+                up_bytes_per_s,
+                down_bytes_per_s: None,
+            },
+        );
     }
 
     fn sends_nothing(&self) -> bool {
@@ -119,16 +172,31 @@ struct Fetcher {
 
 impl Fetcher {
     async fn start() -> Self {
-        Self { transport: open_transport(SecretKey::generate()).await, dir: tempfile::tempdir().unwrap() }
+        Self {
+            transport: open_transport(SecretKey::generate()).await,
+            dir: tempfile::tempdir().unwrap(),
+        }
     }
 
     fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    async fn fetch(&self, ticket: &ShareTicket, name: &str, is_replacing: bool) -> Result<Fetched, FetchError> {
+    async fn fetch(
+        &self,
+        ticket: &ShareTicket,
+        name: &str,
+        is_replacing: bool,
+    ) -> Result<Fetched, FetchError> {
         let progress = watch::Sender::default();
-        in_time(fetch_over(&self.transport, ticket, Some(&self.path(name)), is_replacing, &progress)).await
+        in_time(fetch_over(
+            &self.transport,
+            ticket,
+            Some(&self.path(name)),
+            is_replacing,
+            &progress,
+        ))
+        .await
     }
 
     /// Runs a fetch until this many bytes have arrived, and then cancels it.
@@ -143,7 +211,10 @@ impl Fetcher {
             seen = in_time(seen.wait_for(|progress| progress.done_bytes >= bytes)) => seen.unwrap().clone(),
         };
         // A write that has begun may continue for a moment.
-        eventually("the fetch to release its lock", || async { !self.is_in_use() }).await;
+        eventually("the fetch to release its lock", || async {
+            !self.is_in_use()
+        })
+        .await;
         reached
     }
 
@@ -158,7 +229,9 @@ impl Fetcher {
     /// Returns the names in the target folder.
     fn left(&self) -> Vec<String> {
         let names = std::fs::read_dir(self.dir.path()).unwrap();
-        names.map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned()).collect()
+        names
+            .map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned())
+            .collect()
     }
 }
 
@@ -169,14 +242,27 @@ fn tree(root: &Path) -> BTreeMap<Vec<u8>, (u32, Vec<u8>)> {
     while let Some(path) = rest.pop() {
         let meta = path.symlink_metadata().unwrap();
         let content = if meta.is_dir() {
-            rest.extend(std::fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
+            rest.extend(
+                std::fs::read_dir(&path)
+                    .unwrap()
+                    .map(|entry| entry.unwrap().path()),
+            );
             Vec::new()
         } else if meta.is_symlink() {
-            std::fs::read_link(&path).unwrap().as_os_str().as_bytes().to_vec()
+            std::fs::read_link(&path)
+                .unwrap()
+                .as_os_str()
+                .as_bytes()
+                .to_vec()
         } else {
             std::fs::read(&path).unwrap()
         };
-        let below = path.strip_prefix(root).unwrap().as_os_str().as_bytes().to_vec();
+        let below = path
+            .strip_prefix(root)
+            .unwrap()
+            .as_os_str()
+            .as_bytes()
+            .to_vec();
         found.insert(below, (meta.mode(), content));
     }
     found

@@ -22,14 +22,21 @@ pub struct ShareTicket {
 
 impl fmt::Debug for ShareTicket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ShareTicket(of {}, at {})", self.listing.hash.short(), self.node.endpoint.short())
+        write!(
+            f,
+            "ShareTicket(of {}, at {})",
+            self.listing.hash.short(),
+            self.node.endpoint.short()
+        )
     }
 }
 
 impl ShareTicket {
     /// Decodes the content of a ticket.
     pub(crate) fn decode(content: &[u8]) -> Result<Self, TicketError> {
-        decode_content(content, |ticket: &Self| (1..=LISTING_BYTES_MAX as u64).contains(&ticket.listing.bytes))
+        decode_content(content, |ticket: &Self| {
+            (1..=LISTING_BYTES_MAX as u64).contains(&ticket.listing.bytes)
+        })
     }
 }
 
@@ -56,13 +63,33 @@ mod tests {
     #[test]
     fn a_ticket_round_trips_and_hides_its_secret() {
         let addresses = vec!["127.0.0.1:7001".parse().unwrap()];
-        let node = PeerAddress { endpoint: EndpointId([7; 32]), addresses, relay_url: None };
-        let ticket = ShareTicket { node, secret: [9; 32], listing: Part { hash: BlobHash([3; 32]), bytes: 70 } };
+        let node = PeerAddress {
+            endpoint: EndpointId([7; 32]),
+            addresses,
+            relay_url: None,
+        };
+        let ticket = ShareTicket {
+            node,
+            secret: [9; 32],
+            listing: Part {
+                hash: BlobHash([3; 32]),
+                bytes: 70,
+            },
+        };
         assert_eq!(ticket.to_string().parse(), Ok(ticket.clone()));
         assert!(!format!("{ticket:?}").contains("9, 9"));
         for bytes in [0, LISTING_BYTES_MAX as u64 + 1] {
-            let endless = ShareTicket { listing: Part { bytes, ..ticket.listing }, ..ticket.clone() };
-            assert_eq!(endless.to_string().parse::<ShareTicket>(), Err(TicketError::Content));
+            let endless = ShareTicket {
+                listing: Part {
+                    bytes,
+                    ..ticket.listing
+                },
+                ..ticket.clone()
+            };
+            assert_eq!(
+                endless.to_string().parse::<ShareTicket>(),
+                Err(TicketError::Content)
+            );
         }
     }
 }

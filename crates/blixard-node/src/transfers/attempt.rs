@@ -12,7 +12,8 @@ use blixard_blobs::{Holder, Images, Progress};
 use blixard_runtime::metrics::{Metrics, REUSED};
 
 /// Function that performs one fetch.
-pub(super) type Fetch = Arc<dyn Fn(FetchRequest) -> BoxFuture<'static, Result<(), Failure>> + Send + Sync>;
+pub(super) type Fetch =
+    Arc<dyn Fn(FetchRequest) -> BoxFuture<'static, Result<(), Failure>> + Send + Sync>;
 
 /// Parameters of a fetch.
 pub(super) struct FetchRequest {
@@ -43,10 +44,31 @@ impl Drop for ByteCounters {
 }
 
 /// Registers an image with the blob store, and fetches its missing content.
-pub(super) async fn fetch(images: Images, request: FetchRequest, metrics: Arc<Metrics>) -> Result<(), Failure> {
-    let bytes = metrics.fetched_bytes.get_or_create(&[("priority", request.priority.word().into())]).clone();
-    let reused = REUSED.map(|source| metrics.reused_bytes.get_or_create(&[("source", source.into())]).clone());
-    let _counted = ByteCounters { progress: request.progress.clone(), bytes, reused };
-    images.keep(request.image, &request.manifest).await.map_err(|error| Failure::storage(format!("{error:#}")))?;
-    Ok(images.fetch(&request.manifest, request.sources, &request.progress).await?)
+pub(super) async fn fetch(
+    images: Images,
+    request: FetchRequest,
+    metrics: Arc<Metrics>,
+) -> Result<(), Failure> {
+    let bytes = metrics
+        .fetched_bytes
+        .get_or_create(&[("priority", request.priority.word().into())])
+        .clone();
+    let reused = REUSED.map(|source| {
+        metrics
+            .reused_bytes
+            .get_or_create(&[("source", source.into())])
+            .clone()
+    });
+    let _counted = ByteCounters {
+        progress: request.progress.clone(),
+        bytes,
+        reused,
+    };
+    images
+        .keep(request.image, &request.manifest)
+        .await
+        .map_err(|error| Failure::storage(format!("{error:#}")))?;
+    Ok(images
+        .fetch(&request.manifest, request.sources, &request.progress)
+        .await?)
 }

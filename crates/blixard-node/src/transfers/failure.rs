@@ -43,7 +43,10 @@ impl FailureClass {
 
     /// Returns true if the sources caused the failure, or if there was no source.
     pub(super) fn is_of_sources(self) -> bool {
-        matches!(self, Self::NoSource | Self::PeerGone | Self::Refused | Self::HashWrong)
+        matches!(
+            self,
+            Self::NoSource | Self::PeerGone | Self::Refused | Self::HashWrong
+        )
     }
 
     /// Name of the class.
@@ -79,18 +82,29 @@ impl Failure {
 
     /// Creates the failure for a deadline that has passed.
     pub(crate) fn deadline() -> Self {
-        Self { class: FailureClass::Deadline, reason: "the deadline passed before the image was complete".to_owned() }
+        Self {
+            class: FailureClass::Deadline,
+            reason: "the deadline passed before the image was complete".to_owned(),
+        }
     }
 
     /// Creates the failure for a problem of this node.
     pub(super) fn storage(reason: impl fmt::Display) -> Self {
-        Self { class: FailureClass::Storage, reason: reason.to_string() }
+        Self {
+            class: FailureClass::Storage,
+            reason: reason.to_string(),
+        }
     }
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.class.word().replace('_', " "), self.reason)
+        write!(
+            f,
+            "{}: {}",
+            self.class.word().replace('_', " "),
+            self.reason
+        )
     }
 }
 
@@ -115,9 +129,14 @@ impl From<FetchError> for Failure {
             }
             FetchError::Damaged(_) => FailureClass::Damaged,
             FetchError::NoSpace(_) | FetchError::NoRoom(_) => FailureClass::NoSpace,
-            FetchError::WrongSize { .. } | FetchError::EmptyPart(_) | FetchError::LongPart(_) => FailureClass::Manifest,
+            FetchError::WrongSize { .. } | FetchError::EmptyPart(_) | FetchError::LongPart(_) => {
+                FailureClass::Manifest
+            }
             FetchError::Storage(_) => FailureClass::Storage,
         };
-        Self { class, reason: error.to_string() }
+        Self {
+            class,
+            reason: error.to_string(),
+        }
     }
 }

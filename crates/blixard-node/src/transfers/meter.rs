@@ -18,16 +18,24 @@ impl Meter {
         }
         self.0.push_back((at, bytes));
         // Keep one older report to compare with.
-        while self.0.get(1).is_some_and(|(then, _)| at.saturating_duration_since(*then) >= SPAN) {
+        while self
+            .0
+            .get(1)
+            .is_some_and(|(then, _)| at.saturating_duration_since(*then) >= SPAN)
+        {
             self.0.pop_front();
         }
     }
 
     /// Returns the rate over the last seconds; 0 while unknown.
     pub(super) fn bytes_per_s(&self) -> u64 {
-        let (Some((begin, before)), Some((end, after))) = (self.0.front(), self.0.back()) else { return 0 };
+        let (Some((begin, before)), Some((end, after))) = (self.0.front(), self.0.back()) else {
+            return 0;
+        };
         let ms = end.saturating_duration_since(*begin).as_millis();
-        let rate = (u128::from(after - before) * 1000).checked_div(ms).unwrap_or(0);
+        let rate = (u128::from(after - before) * 1000)
+            .checked_div(ms)
+            .unwrap_or(0);
         u64::try_from(rate).unwrap_or(u64::MAX)
     }
 }

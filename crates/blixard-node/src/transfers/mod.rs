@@ -66,7 +66,13 @@ pub(crate) enum Priority {
 }
 
 impl Priority {
-    pub(crate) const ALL: [Self; 5] = [Self::Prefetch, Self::Copy, Self::Operator, Self::Vm, Self::Guest];
+    pub(crate) const ALL: [Self; 5] = [
+        Self::Prefetch,
+        Self::Copy,
+        Self::Operator,
+        Self::Vm,
+        Self::Guest,
+    ];
 
     /// Returns true unless the image is only prefetched.
     fn is_needed(self) -> bool {
@@ -165,7 +171,9 @@ struct Shared {
 
 impl std::fmt::Debug for Shared {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Shared").field("queue", &self.queue).finish_non_exhaustive()
+        f.debug_struct("Shared")
+            .field("queue", &self.queue)
+            .finish_non_exhaustive()
     }
 }
 
@@ -193,14 +201,32 @@ impl Transfers {
     ///
     /// # Errors
     /// [`blixard_runtime::damage::Damage`] when the file with the settings is damaged.
-    pub(crate) fn open(file: &Path, running_max: usize, images: Images, metrics: Arc<Metrics>) -> anyhow::Result<Self> {
-        let (counted, limits, settings_file) =
-            (metrics.clone(), images.limits().clone(), KeptFile::open(file, &FILE_KIND)?);
+    pub(crate) fn open(
+        file: &Path,
+        running_max: usize,
+        images: Images,
+        metrics: Arc<Metrics>,
+    ) -> anyhow::Result<Self> {
+        let (counted, limits, settings_file) = (
+            metrics.clone(),
+            images.limits().clone(),
+            KeptFile::open(file, &FILE_KIND)?,
+        );
         let settings: TransferSettings = settings_file.read();
         limits.set(None, settings.limits);
-        settings.peers.iter().for_each(|(peer, rates)| limits.set(Some(*peer), *rates));
-        let fetch: Fetch = Arc::new(move |request| fetch(images.clone(), request, counted.clone()).boxed());
-        Ok(Self::with(fetch, metrics, settings_file, limits, running_max))
+        settings
+            .peers
+            .iter()
+            .for_each(|(peer, rates)| limits.set(Some(*peer), *rates));
+        let fetch: Fetch =
+            Arc::new(move |request| fetch(images.clone(), request, counted.clone()).boxed());
+        Ok(Self::with(
+            fetch,
+            metrics,
+            settings_file,
+            limits,
+            running_max,
+        ))
     }
 
     fn with(
@@ -223,29 +249,57 @@ impl Transfers {
         });
         // Create the counters now: a rate needs a zero to begin with.
         for priority in Priority::ALL {
-            drop(shared.metrics.fetched_bytes.get_or_create(&[("priority", priority.word().into())]));
+            drop(
+                shared
+                    .metrics
+                    .fetched_bytes
+                    .get_or_create(&[("priority", priority.word().into())]),
+            );
         }
         for source in REUSED {
-            drop(shared.metrics.reused_bytes.get_or_create(&[("source", source.into())]));
+            drop(
+                shared
+                    .metrics
+                    .reused_bytes
+                    .get_or_create(&[("source", source.into())]),
+            );
         }
         for class in FailureClass::ALL {
-            drop(shared.metrics.transfer_failures.get_or_create(&[("class", class.word().into())]));
+            drop(
+                shared
+                    .metrics
+                    .transfer_failures
+                    .get_or_create(&[("class", class.word().into())]),
+            );
         }
         shared.publish_state();
         let worker = tokio::spawn(work::supervise(shared.clone()));
-        Self { shared, _worker: Arc::new(Worker(Mutex::new(Some(worker)))) }
+        Self {
+            shared,
+            _worker: Arc::new(Worker(Mutex::new(Some(worker)))),
+        }
     }
 
     /// Requests an image, or updates the sources and the priority of one that is already requested. A running transfer
     /// learns of new sources at once. A failed one is retried at once if it becomes more urgent or gets a new source.
-    pub(crate) fn want(&self, image: ImageId, manifest: Manifest, sources: Vec<Holder>, priority: Priority) {
+    pub(crate) fn want(
+        &self,
+        image: ImageId,
+        manifest: Manifest,
+        sources: Vec<Holder>,
+        priority: Priority,
+    ) {
         let is_request = priority == Priority::Operator;
-        let deadline = is_request.then(|| self.settings().deadlines.get(&image).copied()).flatten();
+        let deadline = is_request
+            .then(|| self.settings().deadlines.get(&image).copied())
+            .flatten();
         let is_new = {
             let mut queue = self.shared.queue();
             let is_new = queue.want(image, manifest, sources, priority);
             // Set the deadline only once. From then on, the remaining time is counted without the wall clock.
-            let has_deadline = queue.status(image).is_some_and(|status| status.deadline.is_some());
+            let has_deadline = queue
+                .status(image)
+                .is_some_and(|status| status.deadline.is_some());
             if let Some(deadline) = deadline.filter(|_| !has_deadline) {
                 queue.set_deadline(image, instant_of(deadline));
             }
@@ -262,7 +316,9 @@ impl Transfers {
     /// # Errors
     /// When the settings cannot be written; then nothing has changed.
     pub(crate) async fn withdraw(&self, image: ImageId) -> anyhow::Result<()> {
-        let is_last = self.status(image).is_some_and(|status| !status.is_requested);
+        let is_last = self
+            .status(image)
+            .is_some_and(|status| !status.is_requested);
         let change = |settings: &mut TransferSettings| {
             if is_last {
                 settings.paused.remove(&image);
@@ -293,7 +349,11 @@ impl Transfers {
     ///
     /// # Errors
     /// When the settings cannot be written; then nothing has changed.
-    pub(crate) async fn request(&self, image: ImageId, deadline: Option<UnixMs>) -> anyhow::Result<()> {
+    pub(crate) async fn request(
+        &self,
+        image: ImageId,
+        deadline: Option<UnixMs>,
+    ) -> anyhow::Result<()> {
         let change = |settings: &mut TransferSettings| {
             settings.requested.insert(image);
             match deadline {
@@ -301,7 +361,10 @@ impl Transfers {
                 None => settings.deadlines.remove(&image),
             };
         };
-        self.set(change, move |queue| queue.set_deadline(image, deadline.and_then(instant_of))).await
+        self.set(change, move |queue| {
+            queue.set_deadline(image, deadline.and_then(instant_of))
+        })
+        .await
     }
 
     /// Returns the images whose deadline has passed since the last call. If the cluster still wants one, so that it is
@@ -341,7 +404,9 @@ impl Transfers {
                 settings.paused.remove(&image);
             }
         };
-        self.set(change, move |queue| queue.cancel_request(image)).await.map(Some)
+        self.set(change, move |queue| queue.cancel_request(image))
+            .await
+            .map(Some)
     }
 
     /// Pauses the transfer of an image until it is resumed, also across restarts. Returns false if the image is not in
@@ -419,7 +484,10 @@ impl Transfers {
             Some(peer) => drop(settings.peers.insert(peer, rates)),
         };
         let limits = self.shared.limits.clone();
-        self.shared.settings_file.change(change, move |_| limits.set(peer, rates)).await
+        self.shared
+            .settings_file
+            .change(change, move |_| limits.set(peer, rates))
+            .await
     }
 
     /// Writes a changed setting to disk, then applies it to the queue and notifies watchers.
@@ -480,7 +548,10 @@ impl Shared {
     /// Updates the metrics, and notifies watchers that a transfer has changed its state.
     fn publish_state(&self) {
         for ((priority, state), count) in self.queue().counts() {
-            let labels = [("priority", priority.word().into()), ("state", state.into())];
+            let labels = [
+                ("priority", priority.word().into()),
+                ("state", state.into()),
+            ];
             self.metrics.transfers.get_or_create(&labels).set(count);
         }
         self.changed.send_replace(());

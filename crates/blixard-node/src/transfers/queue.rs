@@ -117,7 +117,12 @@ impl Queue {
     /// Creates an empty queue that runs at most `running_max` transfers at once. The `paused` images wait until they
     /// are resumed.
     pub(super) fn new(running_max: usize, paused: BTreeSet<ImageId>) -> Self {
-        Self { running_max, transfers: BTreeMap::new(), paused, last_position: 0 }
+        Self {
+            running_max,
+            transfers: BTreeMap::new(),
+            paused,
+            last_position: 0,
+        }
     }
 
     fn next_position(&mut self) -> u64 {
@@ -137,7 +142,10 @@ impl Queue {
         let wanted = (!is_request).then_some(priority);
         let position = self.next_position();
         let Some(known) = self.transfers.get_mut(&image) else {
-            let progress = watch::Sender::new(Progress { bytes_total: manifest.bytes(), ..Progress::default() });
+            let progress = watch::Sender::new(Progress {
+                bytes_total: manifest.bytes(),
+                ..Progress::default()
+            });
             let transfer = Transfer {
                 manifest,
                 sources: watch::Sender::new(sources),
@@ -164,7 +172,9 @@ impl Queue {
         known.is_requested |= is_request;
         known.wanted = wanted.or(known.wanted);
         let is_raised = known.priority() > before;
-        let has_new_source = sources.iter().any(|source| !known.sources.borrow().contains(source));
+        let has_new_source = sources
+            .iter()
+            .any(|source| !known.sources.borrow().contains(source));
         if *known.sources.borrow() != sources {
             known.sources.send_replace(sources);
         }
@@ -209,7 +219,9 @@ impl Queue {
     /// Removes an image from the queue. Returns true if it was known.
     pub(super) fn forget(&mut self, image: ImageId) -> bool {
         let was_paused = self.paused.remove(&image);
-        let Some(mut transfer) = self.transfers.remove(&image) else { return was_paused };
+        let Some(mut transfer) = self.transfers.remove(&image) else {
+            return was_paused;
+        };
         transfer.requeue();
         true
     }
@@ -243,7 +255,11 @@ impl Queue {
     /// Pauses an image until it is resumed.
     pub(super) fn pause(&mut self, image: ImageId) {
         self.paused.insert(image);
-        if let Some(transfer) = self.transfers.get_mut(&image).filter(|transfer| transfer.is_running()) {
+        if let Some(transfer) = self
+            .transfers
+            .get_mut(&image)
+            .filter(|transfer| transfer.is_running())
+        {
             transfer.requeue();
         }
     }
@@ -251,7 +267,11 @@ impl Queue {
     /// Resumes an image. A failed transfer is retried at once.
     pub(super) fn resume(&mut self, image: ImageId) {
         self.paused.remove(&image);
-        if let Some(transfer) = self.transfers.get_mut(&image).filter(|transfer| !transfer.is_running()) {
+        if let Some(transfer) = self
+            .transfers
+            .get_mut(&image)
+            .filter(|transfer| !transfer.is_running())
+        {
             transfer.requeue_expired();
             transfer.state = State::Queued;
         }
@@ -280,7 +300,9 @@ impl Queue {
             _ if self.paused.contains(&image) => TransferState::Paused,
             State::Queued => TransferState::Queued,
             State::Running(_) => TransferState::Running,
-            State::Failed { retry_at } => TransferState::Failed { retry_at: *retry_at },
+            State::Failed { retry_at } => TransferState::Failed {
+                retry_at: *retry_at,
+            },
         };
         let progress = *transfer.progress.borrow();
         // Until an attempt has received something, it has done no better than the one before.
@@ -293,8 +315,17 @@ impl Queue {
             deadline: transfer.deadline,
             state,
             progress,
-            bytes_per_s: if transfer.is_running() { transfer.meter.bytes_per_s() } else { 0 },
-            sources: transfer.sources.borrow().iter().map(|holder| holder.endpoint).collect(),
+            bytes_per_s: if transfer.is_running() {
+                transfer.meter.bytes_per_s()
+            } else {
+                0
+            },
+            sources: transfer
+                .sources
+                .borrow()
+                .iter()
+                .map(|holder| holder.endpoint)
+                .collect(),
             failures: transfer.failures,
             failure: transfer.failure.clone().filter(|_| !delivers),
         })
@@ -303,42 +334,77 @@ impl Queue {
     /// Returns all transfers, in the order in which they are processed: the running ones first.
     /// Returns true while a transfer runs that a guest, a VM or a user waits for.
     pub(super) fn is_urgent(&self) -> bool {
-        self.list().iter().any(|(_, status)| status.state == TransferState::Running && status.priority > Priority::Copy)
+        self.list().iter().any(|(_, status)| {
+            status.state == TransferState::Running && status.priority > Priority::Copy
+        })
     }
 
     pub(super) fn list(&self) -> Vec<(ImageId, TransferStatus)> {
         let mut ids: Vec<_> = self.transfers.iter().collect();
         ids.sort_by_key(|(_, transfer)| {
-            (!transfer.is_running(), std::cmp::Reverse(transfer.priority()), transfer.position)
+            (
+                !transfer.is_running(),
+                std::cmp::Reverse(transfer.priority()),
+                transfer.position,
+            )
         });
-        ids.into_iter().filter_map(|(image, _)| Some((*image, self.status(*image)?))).collect()
+        ids.into_iter()
+            .filter_map(|(image, _)| Some((*image, self.status(*image)?)))
+            .collect()
     }
 
     /// Returns the number of transfers of each priority in each state.
     pub(super) fn counts(&self) -> BTreeMap<(Priority, &'static str), i64> {
-        let all = Priority::ALL.into_iter().flat_map(|priority| TransferState::WORDS.map(|word| ((priority, word), 0)));
+        let all = Priority::ALL
+            .into_iter()
+            .flat_map(|priority| TransferState::WORDS.map(|word| ((priority, word), 0)));
         let mut counts: BTreeMap<_, i64> = all.collect();
-        for status in self.transfers.keys().filter_map(|image| self.status(*image)) {
-            *counts.entry((status.priority, status.state.word())).or_default() += 1;
+        for status in self
+            .transfers
+            .keys()
+            .filter_map(|image| self.status(*image))
+        {
+            *counts
+                .entry((status.priority, status.state.word()))
+                .or_default() += 1;
         }
         counts
     }
 
     /// Starts the next transfer, if one is due and there is a slot for it. It counts as running from then on.
     pub(super) fn start(&mut self, now: Instant) -> Option<(u64, FetchRequest)> {
-        let rank = |transfer: &Transfer| (std::cmp::Reverse(transfer.priority()), transfer.position);
-        let due = self.transfers.iter().filter(|(image, next)| next.is_due(now) && !self.paused.contains(image));
-        let next = due.min_by_key(|(_, next)| rank(next)).map(|(image, next)| (*image, next.priority()));
-        let runs_needed = self.transfers.values().any(|other| other.is_running() && other.priority().is_needed());
+        let rank =
+            |transfer: &Transfer| (std::cmp::Reverse(transfer.priority()), transfer.position);
+        let due = self
+            .transfers
+            .iter()
+            .filter(|(image, next)| next.is_due(now) && !self.paused.contains(image));
+        let next = due
+            .min_by_key(|(_, next)| rank(next))
+            .map(|(image, next)| (*image, next.priority()));
+        let runs_needed = self
+            .transfers
+            .values()
+            .any(|other| other.is_running() && other.priority().is_needed());
         if runs_needed || next.is_some_and(|(_, priority)| priority.is_needed()) {
             // Stop prefetches even if there are free slots, because they would slow down the more urgent transfer.
-            let ahead = self.transfers.values_mut().filter(|other| other.is_running() && !other.priority().is_needed());
+            let ahead = self
+                .transfers
+                .values_mut()
+                .filter(|other| other.is_running() && !other.priority().is_needed());
             ahead.for_each(Transfer::requeue);
         }
-        let (image, priority) = next.filter(|(_, priority)| priority.is_needed() || !runs_needed)?;
-        let running = self.transfers.values().filter(|transfer| transfer.is_running());
+        let (image, priority) =
+            next.filter(|(_, priority)| priority.is_needed() || !runs_needed)?;
+        let running = self
+            .transfers
+            .values()
+            .filter(|transfer| transfer.is_running());
         if running.count() >= self.running_max {
-            let less = self.transfers.values_mut().filter(|other| other.is_running() && other.priority() < priority);
+            let less = self
+                .transfers
+                .values_mut()
+                .filter(|other| other.is_running() && other.priority() < priority);
             match less.max_by_key(|other| rank(other)) {
                 Some(other) => other.requeue(),
                 // A guest waits for this content, and would get read errors after a while, so it needs no slot.
@@ -353,15 +419,31 @@ impl Queue {
         next.meter = Meter::default();
         next.progress.send_modify(|progress| {
             progress.bytes_sparse = progress.bytes_sparse.saturating_sub(progress.bytes_zero);
-            (progress.bytes_received, progress.bytes_reused, progress.bytes_zero) = (0, 0, 0);
+            (
+                progress.bytes_received,
+                progress.bytes_reused,
+                progress.bytes_zero,
+            ) = (0, 0, 0);
         });
         let (manifest, sources) = (next.manifest.clone(), next.sources.subscribe());
-        Some((attempt, FetchRequest { image, manifest, sources, priority, progress: next.progress.clone() }))
+        Some((
+            attempt,
+            FetchRequest {
+                image,
+                manifest,
+                sources,
+                priority,
+                progress: next.progress.clone(),
+            },
+        ))
     }
 
     /// Records the task of a transfer that was started.
     pub(super) fn started(&mut self, image: ImageId, attempt: u64, task: AbortHandle) {
-        let started = self.transfers.get_mut(&image).filter(|transfer| transfer.attempt == attempt);
+        let started = self
+            .transfers
+            .get_mut(&image)
+            .filter(|transfer| transfer.attempt == attempt);
         match started.filter(|transfer| transfer.is_running()) {
             Some(transfer) => transfer.state = State::Running(Some(task)),
             // The transfer was queued again or cancelled in the meantime.
@@ -371,7 +453,11 @@ impl Queue {
 
     /// Measures the progress of the running transfers.
     pub(super) fn measure(&mut self, now: Instant) {
-        for transfer in self.transfers.values_mut().filter(|transfer| transfer.is_running()) {
+        for transfer in self
+            .transfers
+            .values_mut()
+            .filter(|transfer| transfer.is_running())
+        {
             let bytes_received = transfer.progress.borrow().bytes_received;
             transfer.meter.note(now, bytes_received);
         }
@@ -387,20 +473,28 @@ impl Queue {
         spread: u8,
     ) {
         let position = self.next_position();
-        let ended = self.transfers.get_mut(&image).filter(|transfer| transfer.attempt == attempt);
-        let Some(transfer) = ended.filter(|transfer| transfer.is_running()) else { return };
+        let ended = self
+            .transfers
+            .get_mut(&image)
+            .filter(|transfer| transfer.attempt == attempt);
+        let Some(transfer) = ended.filter(|transfer| transfer.is_running()) else {
+            return;
+        };
         match result {
             Ok(()) => {
                 self.transfers.remove(&image);
             }
             Err(failure) => {
                 // If a source delivered something, the delay does not grow. If the disk lost the content, it does.
-                let has_received = failure.class.is_of_sources() && transfer.progress.borrow().bytes_received > 0;
+                let has_received =
+                    failure.class.is_of_sources() && transfer.progress.borrow().bytes_received > 0;
                 let before = if has_received { 0 } else { transfer.failures };
                 transfer.failures = before.saturating_add(1);
                 transfer.position = position;
                 let doubled = backoff::doubled(transfer.failures, BACKOFF_MIN, BACKOFF_MAX);
-                let retry_at = failure.is_retried().then(|| now + backoff::spread(doubled, spread));
+                let retry_at = failure
+                    .is_retried()
+                    .then(|| now + backoff::spread(doubled, spread));
                 transfer.state = State::Failed { retry_at };
                 transfer.failure = Some(failure);
             }
@@ -409,17 +503,28 @@ impl Queue {
 
     /// Queues the running transfers again, after their worker has ended.
     pub(super) fn requeue_running(&mut self) {
-        self.transfers.values_mut().filter(|transfer| transfer.is_running()).for_each(Transfer::requeue);
+        self.transfers
+            .values_mut()
+            .filter(|transfer| transfer.is_running())
+            .for_each(Transfer::requeue);
     }
 
     /// Returns the time of the next retry or deadline. No other event wakes the worker for these.
     pub(super) fn next_due(&self, now: Instant) -> Option<Instant> {
-        let retries = self.transfers.values().filter_map(|transfer| match &transfer.state {
-            // A transfer that is already due waits for a slot. The end of another transfer wakes the worker for it.
-            State::Failed { retry_at: Some(retry_at) } if *retry_at > now => Some(*retry_at),
-            _ => None,
-        });
-        let deadlines = self.transfers.values().filter_map(|transfer| transfer.deadline);
+        let retries = self
+            .transfers
+            .values()
+            .filter_map(|transfer| match &transfer.state {
+                // A transfer that is already due waits for a slot. The end of another transfer wakes the worker for it.
+                State::Failed {
+                    retry_at: Some(retry_at),
+                } if *retry_at > now => Some(*retry_at),
+                _ => None,
+            });
+        let deadlines = self
+            .transfers
+            .values()
+            .filter_map(|transfer| transfer.deadline);
         retries.chain(deadlines).min()
     }
 }

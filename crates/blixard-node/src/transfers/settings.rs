@@ -45,16 +45,27 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("transfers.json");
         let open = || KeptFile::<TransferSettings>::open(&path, &FILE_KIND);
-        let rates = Rates { up_bytes_per_s: Some(7 << 20), down_bytes_per_s: None };
+        let rates = Rates {
+            up_bytes_per_s: Some(7 << 20),
+            down_bytes_per_s: None,
+        };
         let set = |settings: &mut TransferSettings| {
             settings.peers.insert(EndpointId([1; 32]), rates);
         };
         open().unwrap().change(set, |_| ()).await.unwrap();
         assert_eq!(open().unwrap().read().peers[&EndpointId([1; 32])], rates);
-        for text in ["", "{", "{\"limit\": {}}", "{\"limits\": {\"up_bytes_per_s\": -1}}"] {
+        for text in [
+            "",
+            "{",
+            "{\"limit\": {}}",
+            "{\"limits\": {\"up_bytes_per_s\": -1}}",
+        ] {
             std::fs::write(&path, text).unwrap();
             let damage = open().unwrap_err().downcast::<Damage>().unwrap();
-            assert!(damage.problem.contains("damaged") && damage.next_step.contains("transfer limit"), "{damage}");
+            assert!(
+                damage.problem.contains("damaged") && damage.next_step.contains("transfer limit"),
+                "{damage}"
+            );
         }
     }
 }

@@ -75,7 +75,11 @@ fn expire_requests(shared: &Shared) {
     }
     for image in &expired {
         let class = FailureClass::Deadline.word();
-        shared.metrics.transfer_failures.get_or_create(&[("class", class.into())]).inc();
+        shared
+            .metrics
+            .transfer_failures
+            .get_or_create(&[("class", class.into())])
+            .inc();
         tracing::warn!(image = %image.short(), "the deadline of a transfer passed before the image was complete");
     }
     shared.expired().extend(expired);
@@ -84,7 +88,9 @@ fn expire_requests(shared: &Shared) {
 
 fn start_due(shared: &Arc<Shared>, running: &mut JoinSet<Ended>) {
     loop {
-        let Some((attempt, request)) = shared.queue().start(Instant::now()) else { return };
+        let Some((attempt, request)) = shared.queue().start(Instant::now()) else {
+            return;
+        };
         let image = request.image;
         tracing::debug!(image = %image.short(), sources = request.sources.borrow().len(), "transfer started");
         let fetch = std::panic::AssertUnwindSafe((shared.fetch)(request)).catch_unwind();
@@ -92,7 +98,9 @@ fn start_due(shared: &Arc<Shared>, running: &mut JoinSet<Ended>) {
         let task = running.spawn(async move {
             let result = fetch.await.unwrap_or_else(|_| {
                 panicked.metrics.transfer_panics.inc();
-                Err(Failure::storage("the transfer panicked: see the log of this node"))
+                Err(Failure::storage(
+                    "the transfer panicked: see the log of this node",
+                ))
             });
             (image, attempt, result)
         });
@@ -102,15 +110,25 @@ fn start_due(shared: &Arc<Shared>, running: &mut JoinSet<Ended>) {
 }
 
 fn end(shared: &Shared, (image, attempt, result): Ended) {
-    shared.metrics.fetches.get_or_create(&outcome(result.is_ok())).inc();
+    shared
+        .metrics
+        .fetches
+        .get_or_create(&outcome(result.is_ok()))
+        .inc();
     match &result {
         Ok(()) => tracing::info!(image = %image.short(), "image complete"),
         Err(failure) => {
             let Failure { class, reason } = failure;
-            shared.metrics.transfer_failures.get_or_create(&[("class", class.word().into())]).inc();
+            shared
+                .metrics
+                .transfer_failures
+                .get_or_create(&[("class", class.word().into())])
+                .inc();
             tracing::warn!(image = %image.short(), reason, is_retried = failure.is_retried(), "transfer failed");
         }
     }
-    shared.queue().ended(image, attempt, result, Instant::now(), random_byte());
+    shared
+        .queue()
+        .ended(image, attempt, result, Instant::now(), random_byte());
     shared.publish_state();
 }

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use blixard_core::{NodeId, VmName};
 use blixard_hypervisor::{ExitReason, FakeDriver, FakeScript};
 use blixard_node::api::{
-    AddImage, Client, ClientError, ClusterView, CreateVm, FaultKind, ImageSource, ImageView, NodeState, NodeView,
-    Target, VmView,
+    AddImage, Client, ClientError, ClusterView, CreateVm, FaultKind, ImageSource, ImageView,
+    NodeState, NodeView, Target, VmView,
 };
 use blixard_node::config::{HTTP_PORT_OFFSET, Layers, NodeConfig};
 use blixard_node::transport::{Registry, SecretKey, Transport, TransportConfig};
@@ -35,8 +35,13 @@ impl Bench {
         let filter = tracing_subscriber::EnvFilter::try_from_env("BLIXARD_LOG");
         let filter = filter.unwrap_or_else(|_| "blixard_=info".into());
         // This fails when another test of the process has already installed a subscriber.
-        let _ = tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().try_init();
-        Self { dir: tempfile::tempdir().unwrap() }
+        let _ = tracing_subscriber::fmt()
+            .with_env_filter(filter)
+            .with_test_writer()
+            .try_init();
+        Self {
+            dir: tempfile::tempdir().unwrap(),
+        }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
@@ -53,11 +58,21 @@ impl Bench {
         let mut layers = Layers::defaults()
             .flag("--id", "id", &id.to_string())
             .and_then(|layers| layers.flag("--bind", "bind", &format!("127.0.0.1:{}", free_port())))
-            .and_then(|layers| layers.flag("--data-dir", "data_dir", self.path(&format!("data{id}")).to_str().unwrap()))
+            .and_then(|layers| {
+                layers.flag(
+                    "--data-dir",
+                    "data_dir",
+                    self.path(&format!("data{id}")).to_str().unwrap(),
+                )
+            })
             .and_then(|layers| layers.flag("--hypervisor", "hypervisor", "fake"))
             .unwrap();
         // These capacities are fixed, so that a test does not depend on the size of the host.
-        for (key, value) in [("capacity.vcpus", "8"), ("capacity.memory_mib", "8192"), ("capacity.disk_mib", "65536")] {
+        for (key, value) in [
+            ("capacity.vcpus", "8"),
+            ("capacity.memory_mib", "8192"),
+            ("capacity.disk_mib", "65536"),
+        ] {
             layers = layers.flag("test", key, value).unwrap();
         }
         for (key, value) in settings {
@@ -76,9 +91,15 @@ impl Bench {
     }
 
     /// Starts a node as the given user.
-    pub(crate) async fn try_start_as(&self, user: &str, config: &NodeConfig) -> Result<Node, StartError> {
+    pub(crate) async fn try_start_as(
+        &self,
+        user: &str,
+        config: &NodeConfig,
+    ) -> Result<Node, StartError> {
         let started = Node::start(config.clone(), self.user(user));
-        tokio::time::timeout(TIMEOUT, started).await.expect("the node did not start in time")
+        tokio::time::timeout(TIMEOUT, started)
+            .await
+            .expect("the node did not start in time")
     }
 
     /// Opens a client of the default user, with the address from a node's registry file.
@@ -118,21 +139,35 @@ impl Bench {
         let peer = first.bind.to_string();
         let mut configs = vec![first];
         configs.extend((2..=count).map(|id| {
-            let joining: Vec<_> = settings.iter().copied().chain([("peers", peer.as_str())]).collect();
+            let joining: Vec<_> = settings
+                .iter()
+                .copied()
+                .chain([("peers", peer.as_str())])
+                .collect();
             self.config(id, &joining)
         }));
         configs
     }
 
     /// Starts the nodes and waits until all are ready and `voting` of them vote.
-    pub(crate) async fn start_all(&self, configs: &[NodeConfig], voting: usize) -> (Vec<Node>, Client) {
+    pub(crate) async fn start_all(
+        &self,
+        configs: &[NodeConfig],
+        voting: usize,
+    ) -> (Vec<Node>, Client) {
         let mut nodes = vec![self.start(&configs[0]).await];
         let others = configs[1..].iter().map(|config| self.start(config));
         nodes.extend(futures::future::join_all(others).await);
         let client = self.client(&nodes[0]).await;
         until("all nodes ready and enough of them voting", async || {
-            let Ok(view) = client.cluster(false).await else { return false };
-            let ready = view.nodes.iter().filter(|node| node.state == NodeState::Ready).count();
+            let Ok(view) = client.cluster(false).await else {
+                return false;
+            };
+            let ready = view
+                .nodes
+                .iter()
+                .filter(|node| node.state == NodeState::Ready)
+                .count();
             let settled = view.voters == voting && !view.voters_changing;
             view.leader.is_some() && settled && ready == configs.len()
         })
@@ -147,7 +182,13 @@ impl Bench {
 
     /// Ends the run of a vm on a node as if the guest had ended by itself.
     pub(crate) fn end_run(&self, node: u64, vm: &VmView, reason: ExitReason) {
-        assert!(self.driver(node).end_run(&vm.id.to_string(), reason).unwrap(), "vm {} does not run", vm.name);
+        assert!(
+            self.driver(node)
+                .end_run(&vm.id.to_string(), reason)
+                .unwrap(),
+            "vm {} does not run",
+            vm.name
+        );
     }
 
     /// Sets the failures that a node's driver simulates from this call on.
@@ -159,7 +200,9 @@ impl Bench {
 pub(crate) async fn client(user: &UserState, registry: &Path) -> Client {
     let target: Target = registry.to_str().unwrap().parse().unwrap();
     let (peers, _) = target.resolve(&[]).await.unwrap();
-    Client::open(user.client_key().unwrap(), peers).await.unwrap()
+    Client::open(user.client_key().unwrap(), peers)
+        .await
+        .unwrap()
 }
 
 /// Returns the number of voters, or `None` when the cluster does not answer or has no leader.
@@ -186,18 +229,38 @@ pub(crate) fn kernel(mark: u8, bytes: usize) -> Vec<u8> {
 /// Opens an endpoint with this key that knows the node's address.
 pub(crate) async fn endpoint(key: SecretKey, node: &Node) -> Transport {
     let bind = vec!["127.0.0.1:0".parse().unwrap()];
-    let transport = Transport::open(TransportConfig { key, bind, uses_relays: false }).await.unwrap();
+    let transport = Transport::open(TransportConfig {
+        key,
+        bind,
+        uses_relays: false,
+    })
+    .await
+    .unwrap();
     transport.learn(&Registry::read(node.registry()).unwrap().address());
     transport
 }
 
 /// Imports a kernel image with the given content at the client's node.
 pub(crate) async fn import(client: &Client, name: &str, content: Vec<u8>) -> ImageView {
-    let pieces: Vec<std::io::Result<Bytes>> = content.chunks(64 << 10).map(|c| Ok(Bytes::copy_from_slice(c))).collect();
+    let pieces: Vec<std::io::Result<Bytes>> = content
+        .chunks(64 << 10)
+        .map(|c| Ok(Bytes::copy_from_slice(c)))
+        .collect();
     let blob = client.upload(futures::stream::iter(pieces)).await.unwrap();
     assert_eq!(blob.bytes, content.len() as u64);
-    let source = ImageSource::Kernel { kernel: blob.hash, initrd: None, root: None, cmdline: "console=ttyS0".into() };
-    client.add_image(&AddImage { name: name.parse().unwrap(), source }).await.unwrap()
+    let source = ImageSource::Kernel {
+        kernel: blob.hash,
+        initrd: None,
+        root: None,
+        cmdline: "console=ttyS0".into(),
+    };
+    client
+        .add_image(&AddImage {
+            name: name.parse().unwrap(),
+            source,
+        })
+        .await
+        .unwrap()
 }
 
 /// Builds the request for a small vm, which the test can adapt.
@@ -227,7 +290,12 @@ pub(crate) async fn until_phase(client: &Client, name: &str, phase: &str) -> VmV
 }
 
 /// Waits until a condition on a vm holds.
-pub(crate) async fn until_vm(client: &Client, name: &str, what: &str, holds: impl Fn(&VmView) -> bool) -> VmView {
+pub(crate) async fn until_vm(
+    client: &Client,
+    name: &str,
+    what: &str,
+    holds: impl Fn(&VmView) -> bool,
+) -> VmView {
     let name: VmName = name.parse().unwrap();
     let mut last = None;
     let deadline = Instant::now() + TIMEOUT;
@@ -236,7 +304,10 @@ pub(crate) async fn until_vm(client: &Client, name: &str, what: &str, holds: imp
             Ok(view) if holds(&view) => return view,
             other => last = Some(other).or(last),
         }
-        assert!(Instant::now() < deadline, "waited {TIMEOUT:?} for vm {name} to be {what}: {last:?}");
+        assert!(
+            Instant::now() < deadline,
+            "waited {TIMEOUT:?} for vm {name} to be {what}: {last:?}"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -260,8 +331,14 @@ impl Host {
     pub(crate) async fn start(bench: &Bench, config: &NodeConfig) -> Self {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let starting = runtime.spawn(Node::start(config.clone(), bench.user("user")));
-        let started = tokio::time::timeout(TIMEOUT, starting).await.expect("the node did not start in time");
-        Self { config: config.clone(), node: started.unwrap().unwrap(), runtime: Some(runtime) }
+        let started = tokio::time::timeout(TIMEOUT, starting)
+            .await
+            .expect("the node did not start in time");
+        Self {
+            config: config.clone(),
+            node: started.unwrap().unwrap(),
+            runtime: Some(runtime),
+        }
     }
 
     /// Ends all tasks of the node at once, without a transfer, a flush or a message. Returns the configuration of a
@@ -277,7 +354,9 @@ impl Host {
         });
         ended.await.unwrap();
         let left = config.data_dir.clone();
-        config.data_dir.set_file_name(format!("left-by-{}", config.id));
+        config
+            .data_dir
+            .set_file_name(format!("left-by-{}", config.id));
         copy_dir(&left, &config.data_dir);
         config.bind.set_port(free_port());
         // Dropping the node would close it in order, which is no crash. So its resources, such as its port, stay open.
@@ -309,9 +388,13 @@ fn copy_dir(from: &Path, to: &Path) {
 
 /// Reads a node's own metrics from its HTTP server.
 pub(crate) async fn metrics(config: &NodeConfig) -> String {
-    let address = std::net::SocketAddr::new(config.bind.ip(), config.bind.port() + HTTP_PORT_OFFSET);
+    let address =
+        std::net::SocketAddr::new(config.bind.ip(), config.bind.port() + HTTP_PORT_OFFSET);
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n").await.unwrap();
+    stream
+        .write_all(b"GET /metrics HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n")
+        .await
+        .unwrap();
     let mut text = String::new();
     stream.read_to_string(&mut text).await.unwrap();
     text
@@ -320,8 +403,12 @@ pub(crate) async fn metrics(config: &NodeConfig) -> String {
 /// Reads one of these metrics.
 pub(crate) async fn metric(config: &NodeConfig, name: &str) -> u64 {
     let text = metrics(config).await;
-    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    line.unwrap_or_else(|| panic!("no metric {name} in {text}")).parse().unwrap()
+    let line = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    line.unwrap_or_else(|| panic!("no metric {name} in {text}"))
+        .parse()
+        .unwrap()
 }
 
 /// Returns a free UDP port. The TCP port 1000 above it is free as well.

@@ -24,7 +24,10 @@ impl Notices {
                 }
             }
         };
-        assert!(tokio::time::timeout(TIMEOUT, waiting).await.is_ok(), "no notice of {what}");
+        assert!(
+            tokio::time::timeout(TIMEOUT, waiting).await.is_ok(),
+            "no notice of {what}"
+        );
     }
 }
 
@@ -41,31 +44,65 @@ async fn each_change_on_any_node_is_followed_by_a_notice() {
     for round in (1..=4).rev() {
         let rate = Some(round << 17);
         for node in [1, 2] {
-            let set = SetLimits { peer: None, up_bytes_per_s: rate, down_bytes_per_s: None };
+            let set = SetLimits {
+                peer: None,
+                up_bytes_per_s: rate,
+                down_bytes_per_s: None,
+            };
             leader.set_limits(Some(NodeId(node)), &set).await.unwrap();
             limits
-                .until("a limit", async || client.limits(Some(NodeId(node))).await.unwrap().up_bytes_per_s == rate)
+                .until("a limit", async || {
+                    client
+                        .limits(Some(NodeId(node)))
+                        .await
+                        .unwrap()
+                        .up_bytes_per_s
+                        == rate
+                })
                 .await;
         }
         let name = format!("notes-{round}").parse().unwrap();
-        until("a new document", async || client.create_document(&name).await.is_ok()).await;
+        until("a new document", async || {
+            client.create_document(&name).await.is_ok()
+        })
+        .await;
         documents
-            .until("a document", async || client.documents().await.unwrap().iter().any(|it| it.name == name))
+            .until("a document", async || {
+                client
+                    .documents()
+                    .await
+                    .unwrap()
+                    .iter()
+                    .any(|it| it.name == name)
+            })
             .await;
     }
 
     // At the last limit, the second copy takes longer than the test.
     let mut content = kernel(1, 16 << 20);
-    blake3::Hasher::new().finalize_xof().fill(&mut content[4096..]);
+    blake3::Hasher::new()
+        .finalize_xof()
+        .fill(&mut content[4096..]);
     import(&leader, "large", content).await;
-    let done = async || leader.transfers().await.unwrap()[1].transfers.first().map_or(0, |it| it.bytes_done);
+    let done = async || {
+        leader.transfers().await.unwrap()[1]
+            .transfers
+            .first()
+            .map_or(0, |it| it.bytes_done)
+    };
     for _ in 0..3 {
         let before = done().await;
-        transfers.until("progress", async || done().await > before).await;
+        transfers
+            .until("progress", async || done().await > before)
+            .await;
     }
 
     let mut cluster = Notices::of(&client, Followed::Cluster).await;
     cluster.until("the beginning", async || true).await;
     nodes.remove(0).shutdown().await;
-    cluster.until("the lost leader", async || client.cluster(true).await.unwrap().leader.is_none()).await;
+    cluster
+        .until("the lost leader", async || {
+            client.cluster(true).await.unwrap().leader.is_none()
+        })
+        .await;
 }

@@ -8,7 +8,8 @@ use blixard_node::Node;
 use blixard_node::api::{Client, GrantClient};
 use blixard_node::config::{HTTP_PORT_OFFSET, NodeConfig};
 use blixard_node::transport::{
-    BUSY, Connection, Protocol, RecvStream, Registry, SecretKey, SendStream, Transport, load_or_create_key,
+    BUSY, Connection, Protocol, RecvStream, Registry, SecretKey, SendStream, Transport,
+    load_or_create_key,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
@@ -31,12 +32,20 @@ async fn connect(transport: &Transport, node: &Node, protocol: Protocol) -> Conn
 /// Grants a role to a new client, and returns its key.
 async fn new_client(admin: &Client, role: ClientRole) -> SecretKey {
     let key = SecretKey::generate();
-    admin.grant_client(key.id(), &GrantClient { role, name: None }).await.unwrap();
+    admin
+        .grant_client(key.id(), &GrantClient { role, name: None })
+        .await
+        .unwrap();
     key
 }
 
 /// Sends `head`, then repeats `piece` until the node stops reading. Returns the node's answer, which can be empty.
-async fn send_until_cut(connection: Connection, head: Vec<u8>, piece: Vec<u8>, pause: Duration) -> Vec<u8> {
+async fn send_until_cut(
+    connection: Connection,
+    head: Vec<u8>,
+    piece: Vec<u8>,
+    pause: Duration,
+) -> Vec<u8> {
     let (send, recv): (SendStream, RecvStream) = connection.open_bi().await.unwrap();
     pump(send, recv, head, piece, pause).await
 }
@@ -64,7 +73,10 @@ async fn pump(
 }
 
 /// Waits until the node has cut off all abusive clients, and checks `serves` in the meantime.
-async fn cut_while_served<T>(abusive: impl Future<Output = T>, mut serves: impl AsyncFnMut() -> bool) -> T {
+async fn cut_while_served<T>(
+    abusive: impl Future<Output = T>,
+    mut serves: impl AsyncFnMut() -> bool,
+) -> T {
     let mut abusive = std::pin::pin!(tokio::time::timeout(CUT_OFF_TIMEOUT, abusive));
     loop {
         tokio::select! {
@@ -81,12 +93,34 @@ fn text(answer: &[u8]) -> String {
 
 /// Sends all kinds of abusive HTTP requests. The control API and the protocol between members must both stop them.
 async fn abuse_http(connection: &Connection, path: &str) {
-    let request = |method: &str, rest: &str| format!("{method} {path} HTTP/1.1\r\nhost: x\r\n{rest}").into_bytes();
+    let request = |method: &str, rest: &str| {
+        format!("{method} {path} HTTP/1.1\r\nhost: x\r\n{rest}").into_bytes()
+    };
     let (slow, endless) = (SLOW_INTERVAL, Duration::ZERO);
-    let slow_head = send_until_cut(connection.clone(), request("GET", "x-slow: "), b"a".to_vec(), slow);
-    let huge_head = send_until_cut(connection.clone(), request("GET", "x-huge: "), vec![b'a'; HUGE_BYTES], endless);
-    let many_heads = send_until_cut(connection.clone(), request("GET", ""), b"x-a: b\r\n".repeat(1024), endless);
-    let no_http = send_until_cut(connection.clone(), vec![0xff; 100], vec![0; 1 << 16], endless);
+    let slow_head = send_until_cut(
+        connection.clone(),
+        request("GET", "x-slow: "),
+        b"a".to_vec(),
+        slow,
+    );
+    let huge_head = send_until_cut(
+        connection.clone(),
+        request("GET", "x-huge: "),
+        vec![b'a'; HUGE_BYTES],
+        endless,
+    );
+    let many_heads = send_until_cut(
+        connection.clone(),
+        request("GET", ""),
+        b"x-a: b\r\n".repeat(1024),
+        endless,
+    );
+    let no_http = send_until_cut(
+        connection.clone(),
+        vec![0xff; 100],
+        vec![0; 1 << 16],
+        endless,
+    );
     let chunk = format!("10000\r\n{}\r\n", "z".repeat(0x1_0000)).into_bytes();
     let body = request("GET", "transfer-encoding: chunked\r\n\r\n");
     let endless_body = send_until_cut(connection.clone(), body, chunk, endless);
@@ -101,8 +135,12 @@ async fn the_control_api_cuts_off_slow_endless_and_oversized_requests() {
     let transport = endpoint(new_client(&honest, ClientRole::Admin).await, &node).await;
     let peer = Registry::read(node.registry()).unwrap().endpoint_id;
     until("the node to accept the client", async || {
-        let Ok(connection) = transport.connect(peer, Protocol::Api).await else { return false };
-        let Ok((mut send, mut recv)) = connection.open_bi().await else { return false };
+        let Ok(connection) = transport.connect(peer, Protocol::Api).await else {
+            return false;
+        };
+        let Ok((mut send, mut recv)) = connection.open_bi().await else {
+            return false;
+        };
         let request = b"GET /v1/cluster HTTP/1.1\r\nhost: x\r\n\r\n";
         send.write_all(request).await.is_ok() && matches!(recv.read(&mut [0]).await, Ok(Some(_)))
     })
@@ -111,28 +149,62 @@ async fn the_control_api_cuts_off_slow_endless_and_oversized_requests() {
 
     let post = |length: usize| {
         let kind = "content-type: application/json\r\n";
-        format!("POST /v1/tokens HTTP/1.1\r\nhost: x\r\n{kind}content-length: {length}\r\n\r\n{{").into_bytes()
+        format!("POST /v1/tokens HTTP/1.1\r\nhost: x\r\n{kind}content-length: {length}\r\n\r\n{{")
+            .into_bytes()
     };
-    let slow_body = send_until_cut(connection.clone(), post(100_000), b" ".to_vec(), SLOW_INTERVAL);
-    let huge_body = send_until_cut(connection.clone(), post(64 << 20), vec![b' '; 1 << 16], Duration::ZERO);
-    let head = "POST /v1/blobs HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\n".as_bytes().to_vec();
-    let slow_upload = send_until_cut(connection.clone(), head, b"1\r\nx\r\n".to_vec(), SLOW_INTERVAL);
+    let slow_body = send_until_cut(
+        connection.clone(),
+        post(100_000),
+        b" ".to_vec(),
+        SLOW_INTERVAL,
+    );
+    let huge_body = send_until_cut(
+        connection.clone(),
+        post(64 << 20),
+        vec![b' '; 1 << 16],
+        Duration::ZERO,
+    );
+    let head = "POST /v1/blobs HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\n"
+        .as_bytes()
+        .to_vec();
+    let slow_upload = send_until_cut(
+        connection.clone(),
+        head,
+        b"1\r\nx\r\n".to_vec(),
+        SLOW_INTERVAL,
+    );
     let takes_nothing = async {
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
-        send.write_all(b"GET /v1/images/large/parts/kernel HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
+        send.write_all(b"GET /v1/images/large/parts/kernel HTTP/1.1\r\nhost: x\r\n\r\n")
+            .await
+            .unwrap();
         // The client reads nothing, but still learns when the node gives up.
-        recv.received_reset().await.unwrap().expect("the answer was not reset")
+        recv.received_reset()
+            .await
+            .unwrap()
+            .expect("the answer was not reset")
     };
     let abusive = async {
-        tokio::join!(slow_body, huge_body, slow_upload, takes_nothing, abuse_http(&connection, "/v1/cluster"))
+        tokio::join!(
+            slow_body,
+            huge_body,
+            slow_upload,
+            takes_nothing,
+            abuse_http(&connection, "/v1/cluster")
+        )
     };
-    let (slow, huge, upload, ..) = cut_while_served(abusive, async || honest.cluster(false).await.is_ok()).await;
+    let (slow, huge, upload, ..) =
+        cut_while_served(abusive, async || honest.cluster(false).await.is_ok()).await;
     assert!(text(&slow).contains("too slowly"), "{}", text(&slow));
     assert!(text(&huge).contains("1048576 bytes"), "{}", text(&huge));
     assert!(text(&upload).contains("too slowly"), "{}", text(&upload));
     // The connection of the abusive requests stays open.
     assert!(connection.close_reason().is_none());
-    assert_eq!(honest.tokens().await.unwrap().len(), 1, "a partial request had an effect");
+    assert_eq!(
+        honest.tokens().await.unwrap().len(),
+        1,
+        "a partial request had an effect"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -153,12 +225,23 @@ async fn malformed_and_endless_messages_of_members_are_cut_off() {
             send_until_cut(raft.clone(), frame(1, 1000), vec![0], slow),
             send_until_cut(raft.clone(), frame(2, 1000), vec![0], slow),
             send_until_cut(raft.clone(), frame(1, u32::MAX), vec![0; 1 << 16], endless),
-            send_until_cut(raft.clone(), frame(2, 1 << 20), vec![0xff; 1 << 16], endless),
+            send_until_cut(
+                raft.clone(),
+                frame(2, 1 << 20),
+                vec![0xff; 1 << 16],
+                endless
+            ),
             send_until_cut(raft.clone(), vec![7], vec![7; 1 << 16], endless),
             abuse_http(&peer, "/group"),
         )
     };
-    cut_while_served(abusive, async || honest.cluster(false).await.is_ok_and(|view| view.leader.is_some())).await;
+    cut_while_served(abusive, async || {
+        honest
+            .cluster(false)
+            .await
+            .is_ok_and(|view| view.leader.is_some())
+    })
+    .await;
     assert!(raft.close_reason().is_none() && peer.close_reason().is_none());
 }
 
@@ -174,8 +257,10 @@ async fn unknown_clients_get_little_time_and_memory() {
     let other = endpoint(SecretKey::generate(), &node).await;
     let connection = connect(&other, &node, Protocol::Join).await;
     let endless = send_until_cut(connection, vec![1], vec![0; 1 << 16], Duration::ZERO);
-    let answers =
-        cut_while_served(async { tokio::join!(slow, endless) }, async || honest.cluster(false).await.is_ok()).await;
+    let answers = cut_while_served(async { tokio::join!(slow, endless) }, async || {
+        honest.cluster(false).await.is_ok()
+    })
+    .await;
     assert_eq!(answers, (vec![], vec![]));
 
     // The node accepts little unread data, no matter how many streams carry it.
@@ -183,15 +268,23 @@ async fn unknown_clients_get_little_time_and_memory() {
     let connection = connect(&flooding, &node, Protocol::Join).await;
     let mut streams = Vec::new();
     let mut sent = 0;
-    while let Ok(Ok((mut send, recv))) = tokio::time::timeout(SLOW_INTERVAL, connection.open_bi()).await {
-        while let Ok(Ok(len)) = tokio::time::timeout(SLOW_INTERVAL, send.write(&[0; 1 << 12])).await {
+    while let Ok(Ok((mut send, recv))) =
+        tokio::time::timeout(SLOW_INTERVAL, connection.open_bi()).await
+    {
+        while let Ok(Ok(len)) = tokio::time::timeout(SLOW_INTERVAL, send.write(&[0; 1 << 12])).await
+        {
             sent += len;
-            assert!(sent <= 256 << 10, "the node accepted {sent} unread bytes of an unknown client");
+            assert!(
+                sent <= 256 << 10,
+                "the node accepted {sent} unread bytes of an unknown client"
+            );
         }
         streams.push((send, recv));
         assert!(streams.len() <= 8, "an unknown client has too many streams");
     }
-    tokio::time::timeout(CUT_OFF_TIMEOUT, connection.closed()).await.expect("the connection was not closed");
+    tokio::time::timeout(CUT_OFF_TIMEOUT, connection.closed())
+        .await
+        .expect("the connection was not closed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -199,22 +292,38 @@ async fn the_connections_of_one_key_are_limited() {
     let bench = Bench::new();
     let (_, node, honest) = bench.one(&[]).await;
     let client = new_client(&honest, ClientRole::Viewer).await;
-    for (protocol, key, max) in [(Protocol::Join, SecretKey::generate(), 4), (Protocol::Api, client, 128)] {
+    for (protocol, key, max) in [
+        (Protocol::Join, SecretKey::generate(), 4),
+        (Protocol::Api, client, 128),
+    ] {
         let endpoint = endpoint(key, &node).await;
         let peer = Registry::read(node.registry()).unwrap().endpoint_id;
         let is_busy = |connection: &Connection| {
-            connection.close_reason().is_some_and(|reason| format!("{reason:?}").contains(&BUSY.to_string()))
+            connection
+                .close_reason()
+                .is_some_and(|reason| format!("{reason:?}").contains(&BUSY.to_string()))
         };
         // The node learns of the client a moment after the grant, and idle connections of unknown endpoints are closed
         // soon. So the test repeats this until all connections exist at once.
         until("a connection above the limit to be refused", async || {
-            let connecting = (0..max + 2).map(async |_| endpoint.dial_known(peer, protocol).await.ok());
-            let connections: Vec<_> = futures::future::join_all(connecting).await.into_iter().flatten().collect();
+            let connecting =
+                (0..max + 2).map(async |_| endpoint.dial_known(peer, protocol).await.ok());
+            let connections: Vec<_> = futures::future::join_all(connecting)
+                .await
+                .into_iter()
+                .flatten()
+                .collect();
             let busy = futures::future::join_all(connections.iter().map(async |connection| {
-                tokio::time::timeout(SLOW_INTERVAL, connection.closed()).await.is_ok() && is_busy(connection)
+                tokio::time::timeout(SLOW_INTERVAL, connection.closed())
+                    .await
+                    .is_ok()
+                    && is_busy(connection)
             }));
             let busy = busy.await.into_iter().filter(|is_busy| *is_busy).count();
-            let still = connections.iter().filter(|connection| connection.close_reason().is_none()).count();
+            let still = connections
+                .iter()
+                .filter(|connection| connection.close_reason().is_none())
+                .count();
             busy > 0 && still <= max
         })
         .await;
@@ -232,7 +341,10 @@ async fn connect_http(config: &NodeConfig, from: &str) -> TcpStream {
 /// Returns true when a client with another IP address gets an answer.
 async fn is_healthy(config: &NodeConfig) -> bool {
     let mut stream = connect_http(config, "127.0.0.2").await;
-    stream.write_all(b"GET /healthz HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
+    stream
+        .write_all(b"GET /healthz HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n")
+        .await
+        .unwrap();
     let mut answer = String::new();
     let read = tokio::time::timeout(TIMEOUT, stream.read_to_string(&mut answer)).await;
     matches!(read, Ok(Ok(_))) && answer.starts_with("HTTP/1.1 200")
@@ -265,8 +377,16 @@ async fn the_http_server_cuts_off_slow_endless_and_oversized_requests() {
         };
         tokio::join!(
             abuse(format!("{get}x-slow: "), b"a".to_vec(), SLOW_INTERVAL),
-            abuse(format!("{get}x-huge: "), vec![b'a'; HUGE_BYTES], Duration::ZERO),
-            abuse(format!("{get}transfer-encoding: chunked\r\n\r\n"), chunk, Duration::ZERO),
+            abuse(
+                format!("{get}x-huge: "),
+                vec![b'a'; HUGE_BYTES],
+                Duration::ZERO
+            ),
+            abuse(
+                format!("{get}transfer-encoding: chunked\r\n\r\n"),
+                chunk,
+                Duration::ZERO
+            ),
             abuse(String::new(), vec![0; 1 << 16], Duration::ZERO),
             silent,
             crowd,

@@ -16,7 +16,8 @@ const BYTES_PER_S_MAX: f64 = 2800.0;
 async fn an_idle_cluster_sends_little_and_keeps_only_the_connections_of_raft() {
     let bench = Bench::new();
     let (configs, _nodes, client) = bench.three().await;
-    let sent = async || futures::future::join_all(configs.iter().map(|config| metric(config, SENT))).await;
+    let sent =
+        async || futures::future::join_all(configs.iter().map(|config| metric(config, SENT))).await;
     let mut earlier = (Instant::now(), sent().await.iter().sum::<u64>());
     until("the traffic of a cluster at rest", async || {
         if earlier.0.elapsed() < WINDOW {
@@ -30,9 +31,16 @@ async fn an_idle_cluster_sends_little_and_keeps_only_the_connections_of_raft() {
     // The nodes have compared their clocks by now.
     until("the end of the connections for requests", async || {
         let texts = futures::future::join_all(configs.iter().map(metrics)).await;
-        let is_open = |line: &str| line.contains("connections{protocol=\"peer\"") && !line.ends_with(" 0");
+        let is_open =
+            |line: &str| line.contains("connections{protocol=\"peer\"") && !line.ends_with(" 0");
         !texts.concat().lines().any(is_open)
     })
     .await;
-    client.create_token(&CreateToken { ttl_ms: None, uses: None }).await.unwrap();
+    client
+        .create_token(&CreateToken {
+            ttl_ms: None,
+            uses: None,
+        })
+        .await
+        .unwrap();
 }

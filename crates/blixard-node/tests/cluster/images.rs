@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 
 use blixard_core::{NodeId, Part};
 use blixard_node::Node;
-use blixard_node::api::{AddImage, Client, CreateShare, FaultKind, ImageSource, ImageView, PathKind};
+use blixard_node::api::{
+    AddImage, Client, CreateShare, FaultKind, ImageSource, ImageView, PathKind,
+};
 use blixard_node::shares::Packed;
 use bytes::BytesMut;
 use futures::TryStreamExt;
@@ -31,7 +33,10 @@ async fn holders(client: &Client, name: &str, count: usize) -> Vec<NodeId> {
 }
 
 async fn exported(client: &Client, name: &str, part: &str) -> Vec<u8> {
-    let content = client.export_image(&name.parse().unwrap(), part).await.unwrap();
+    let content = client
+        .export_image(&name.parse().unwrap(), part)
+        .await
+        .unwrap();
     let content: BytesMut = content
         .try_fold(BytesMut::new(), async |mut all, piece| {
             all.extend_from_slice(&piece);
@@ -44,7 +49,9 @@ async fn exported(client: &Client, name: &str, part: &str) -> Vec<u8> {
 
 /// Returns the size of the largest file in a folder, in bytes, or 0 when it is empty.
 fn largest(dir: &Path) -> u64 {
-    let Ok(entries) = std::fs::read_dir(dir) else { return 0 };
+    let Ok(entries) = std::fs::read_dir(dir) else {
+        return 0;
+    };
     let sizes = entries.flatten().map(|entry| match entry.metadata() {
         Ok(meta) if meta.is_dir() => largest(&entry.path()),
         Ok(meta) => meta.len(),
@@ -69,10 +76,16 @@ async fn an_image_is_replicated_fetched_on_demand_and_deleted_everywhere() {
     let clients = clients(&bench, &nodes).await;
     let content = kernel(1, CONTENT_BYTES);
     let added = import(&client, "tiny", content.clone()).await;
-    assert_eq!((added.holders.as_slice(), added.bytes), (&[NodeId(1)][..], CONTENT_BYTES as u64));
+    assert_eq!(
+        (added.holders.as_slice(), added.bytes),
+        (&[NodeId(1)][..], CONTENT_BYTES as u64)
+    );
     let two = holders(&client, "tiny", 2).await;
     assert!(two.contains(&NodeId(1)));
-    let third = (1..=3).map(NodeId).find(|node| !two.contains(node)).unwrap();
+    let third = (1..=3)
+        .map(NodeId)
+        .find(|node| !two.contains(node))
+        .unwrap();
     let at = usize::try_from(third.0).unwrap() - 1;
     assert!(
         largest(&blobs(&bench, third.0)) < CONTENT_BYTES as u64,
@@ -92,13 +105,25 @@ async fn an_image_is_replicated_fetched_on_demand_and_deleted_everywhere() {
     assert_eq!(exported(&clients[at], "tiny", "kernel").await, content);
 
     let (kind, text) = fault(clients[1].delete_image(&added.name).await);
-    assert!(kind == FaultKind::Conflict && text.contains("web"), "{text}");
+    assert!(
+        kind == FaultKind::Conflict && text.contains("web"),
+        "{text}"
+    );
     client.delete_vm(&request.name).await.unwrap();
-    until("the vm to be deleted", async || client.vms(false).await.unwrap().is_empty()).await;
+    until("the vm to be deleted", async || {
+        client.vms(false).await.unwrap().is_empty()
+    })
+    .await;
     clients[1].delete_image(&added.name).await.unwrap();
-    assert_eq!(fault(client.image(&added.name).await).0, FaultKind::NotFound);
+    assert_eq!(
+        fault(client.image(&added.name).await).0,
+        FaultKind::NotFound
+    );
     for node in 1..=3 {
-        until("the content to be removed", async || largest(&blobs(&bench, node)) < CONTENT_BYTES as u64).await;
+        until("the content to be removed", async || {
+            largest(&blobs(&bench, node)) < CONTENT_BYTES as u64
+        })
+        .await;
     }
     // The name and the content can be used again.
     import(&clients[2], "tiny", content).await;
@@ -119,24 +144,43 @@ async fn a_node_reports_traffic_and_paths_of_its_peers() {
         // The first node must return the same peers when it is asked about the second.
         if at == 1 {
             let through = clients[0].peers(Some(NodeId(2))).await.unwrap();
-            let nodes = |peers: &[blixard_node::api::PeerView]| peers.iter().map(|peer| peer.node).collect::<Vec<_>>();
+            let nodes = |peers: &[blixard_node::api::PeerView]| {
+                peers.iter().map(|peer| peer.node).collect::<Vec<_>>()
+            };
             assert_eq!(nodes(&through), nodes(&peers));
         }
-        let others: Vec<NodeId> = configs.iter().map(|config| config.id).filter(|id| *id != configs[at].id).collect();
-        assert_eq!(peers.iter().map(|peer| peer.node).collect::<Vec<_>>(), others);
+        let others: Vec<NodeId> = configs
+            .iter()
+            .map(|config| config.id)
+            .filter(|id| *id != configs[at].id)
+            .collect();
+        assert_eq!(
+            peers.iter().map(|peer| peer.node).collect::<Vec<_>>(),
+            others
+        );
         for peer in &peers {
-            assert_eq!((peer.site.as_deref(), peer.lies), (Some("lab"), 0), "{peer:?}");
+            assert_eq!(
+                (peer.site.as_deref(), peer.lies),
+                (Some("lab"), 0),
+                "{peer:?}"
+            );
             // Every node communicates with the leader, node 1. Two other nodes may not have exchanged anything.
             if at == 0 || peer.node == NodeId(1) {
                 assert_eq!(peer.path, PathKind::Lan, "{peer:?}");
                 assert!(peer.round_trip_us.is_some_and(|time| time > 0), "{peer:?}");
                 assert!(peer.sent_bytes > 0 && peer.received_bytes > 0, "{peer:?}");
-                assert!(peer.path_since.is_some() && peer.path_reason.is_none(), "{peer:?}");
+                assert!(
+                    peer.path_since.is_some() && peer.path_reason.is_none(),
+                    "{peer:?}"
+                );
             }
         }
         came += peers.iter().map(|peer| peer.content_bytes).sum::<u64>();
     }
-    assert!(came >= 2 * CONTENT_BYTES as u64, "two nodes fetched the image, but received only {came} bytes");
+    assert!(
+        came >= 2 * CONTENT_BYTES as u64,
+        "two nodes fetched the image, but received only {came} bytes"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -145,19 +189,42 @@ async fn image_names_and_contents_are_unique() {
     let (_, _nodes, client) = bench.one(&[]).await;
     let first = import(&client, "tiny", kernel(1, 4096)).await;
     assert_eq!(import(&client, "tiny", kernel(1, 4096)).await.id, first.id);
-    let other = client.upload(futures::stream::iter([Ok(kernel(2, 4096).into())])).await.unwrap();
-    let source = |kernel| ImageSource::Kernel { kernel, initrd: None, root: None, cmdline: "console=ttyS0".into() };
+    let other = client
+        .upload(futures::stream::iter([Ok(kernel(2, 4096).into())]))
+        .await
+        .unwrap();
+    let source = |kernel| ImageSource::Kernel {
+        kernel,
+        initrd: None,
+        root: None,
+        cmdline: "console=ttyS0".into(),
+    };
     let add = async |name: &str, hash| {
-        let request = AddImage { name: name.parse().unwrap(), source: source(hash) };
+        let request = AddImage {
+            name: name.parse().unwrap(),
+            source: source(hash),
+        };
         client.add_image(&request).await
     };
     assert_eq!(fault(add("tiny", other.hash).await).0, FaultKind::Conflict);
-    let same = client.upload(futures::stream::iter([Ok(kernel(1, 4096).into())])).await.unwrap();
+    let same = client
+        .upload(futures::stream::iter([Ok(kernel(1, 4096).into())]))
+        .await
+        .unwrap();
     assert_eq!(fault(add("small", same.hash).await).0, FaultKind::Conflict);
-    let text = client.upload(futures::stream::iter([Ok(b"#!/bin/sh".as_slice().into())])).await.unwrap();
+    let text = client
+        .upload(futures::stream::iter([Ok(b"#!/bin/sh".as_slice().into())]))
+        .await
+        .unwrap();
     let (kind, why) = fault(add("script", text.hash).await);
-    assert!(kind == FaultKind::Conflict && why.contains("not a Linux kernel"), "{why}");
-    assert_eq!(fault(add("nothing", blixard_core::BlobHash([7; 32])).await).0, FaultKind::NotFound);
+    assert!(
+        kind == FaultKind::Conflict && why.contains("not a Linux kernel"),
+        "{why}"
+    );
+    assert_eq!(
+        fault(add("nothing", blixard_core::BlobHash([7; 32])).await).0,
+        FaultKind::NotFound
+    );
     // The rejected imports have not damaged the existing image.
     assert_eq!(exported(&client, "tiny", "kernel").await, kernel(1, 4096));
     assert_eq!(client.images().await.unwrap().len(), 1);
@@ -168,14 +235,33 @@ async fn each_upload_can_be_used_once() {
     let bench = Bench::new();
     let (_, _node, client) = bench.one(&[]).await;
     let add = async |kernel| {
-        let source = ImageSource::Kernel { kernel, initrd: None, root: None, cmdline: "console=ttyS0".into() };
-        client.add_image(&AddImage { name: "tiny".parse().unwrap(), source }).await
+        let source = ImageSource::Kernel {
+            kernel,
+            initrd: None,
+            root: None,
+            cmdline: "console=ttyS0".into(),
+        };
+        client
+            .add_image(&AddImage {
+                name: "tiny".parse().unwrap(),
+                source,
+            })
+            .await
     };
     let mut uploaded = Vec::new();
     for _ in 0..2 {
-        uploaded.push(client.upload(futures::stream::iter([Ok(kernel(1, 4096).into())])).await.unwrap().hash);
+        uploaded.push(
+            client
+                .upload(futures::stream::iter([Ok(kernel(1, 4096).into())]))
+                .await
+                .unwrap()
+                .hash,
+        );
     }
-    assert_eq!(add(uploaded[0]).await.unwrap().id, add(uploaded[1]).await.unwrap().id);
+    assert_eq!(
+        add(uploaded[0]).await.unwrap().id,
+        add(uploaded[1]).await.unwrap().id
+    );
     assert_eq!(fault(add(uploaded[0]).await).0, FaultKind::NotFound);
 
     let path = bench.path("notes");
@@ -184,11 +270,32 @@ async fn each_upload_can_be_used_once() {
     for _ in 0..2 {
         let packed = Packed::look(&path, "notes").unwrap();
         let content = client.upload(packed.content()).await.unwrap();
-        let listing = packed.listing(Some(Part { hash: content.hash, bytes: content.bytes })).unwrap();
-        listings.push(client.upload(futures::stream::iter([Ok(listing.into())])).await.unwrap().hash);
+        let listing = packed
+            .listing(Some(Part {
+                hash: content.hash,
+                bytes: content.bytes,
+            }))
+            .unwrap();
+        listings.push(
+            client
+                .upload(futures::stream::iter([Ok(listing.into())]))
+                .await
+                .unwrap()
+                .hash,
+        );
     }
-    let share = async |listing| client.create_share(&CreateShare { listing, ttl_ms: None }).await;
-    assert_ne!(share(listings[0]).await.unwrap().share.id, share(listings[1]).await.unwrap().share.id);
+    let share = async |listing| {
+        client
+            .create_share(&CreateShare {
+                listing,
+                ttl_ms: None,
+            })
+            .await
+    };
+    assert_ne!(
+        share(listings[0]).await.unwrap().share.id,
+        share(listings[1]).await.unwrap().share.id
+    );
     assert_eq!(fault(share(listings[0]).await).0, FaultKind::NotFound);
 }
 
@@ -202,19 +309,33 @@ async fn a_cluster_works_without_image_sharing() {
     request.node = Some(NodeId(2));
     clients[2].create_vm(&request).await.unwrap();
     let pending = until_vm(&clients[1], "web", "refused for the image", |vm| {
-        vm.reason.as_ref().is_some_and(|reason| reason.contains("shares no images"))
+        vm.reason
+            .as_ref()
+            .is_some_and(|reason| reason.contains("shares no images"))
     })
     .await;
     assert_eq!(pending.phase, "pending");
     let explained = client.explain_vm(&request.name).await.unwrap();
-    let words = &explained.verdicts.iter().find(|verdict| verdict.node == NodeId(2)).unwrap().text;
+    let words = &explained
+        .verdicts
+        .iter()
+        .find(|verdict| verdict.node == NodeId(2))
+        .unwrap()
+        .text;
     assert_eq!(words, "would have to fetch the image but shares no images");
     client.create_vm(&vm("free", "tiny")).await.unwrap();
-    assert_eq!(until_phase(&client, "free", "running").await.node, Some(NodeId(1)), "the node that holds it");
+    assert_eq!(
+        until_phase(&client, "free", "running").await.node,
+        Some(NodeId(1)),
+        "the node that holds it"
+    );
     assert_eq!(image(&client, "tiny").await.holders, [NodeId(1)]);
     // The requested node can also get its own copy by an import.
     import(&clients[1], "tiny", kernel(1, 4096)).await;
-    assert_eq!(until_phase(&client, "web", "running").await.node, Some(NodeId(2)));
+    assert_eq!(
+        until_phase(&client, "web", "running").await.node,
+        Some(NodeId(2))
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -224,7 +345,10 @@ async fn an_image_is_fetched_when_one_of_its_holders_returns() {
     let (configs, mut nodes, client) = bench.cluster(3, &settings, 3).await;
     let third = bench.client(&nodes[2]).await;
     import(&third, "tiny", kernel(1, CONTENT_BYTES)).await;
-    assert_eq!(exported(&client, "tiny", "kernel").await.len(), CONTENT_BYTES);
+    assert_eq!(
+        exported(&client, "tiny", "kernel").await.len(),
+        CONTENT_BYTES
+    );
     nodes.pop().unwrap().shutdown().await;
     until("the loss of node 3 to be detected", async || {
         let view = client.cluster(false).await.unwrap();
@@ -234,7 +358,10 @@ async fn an_image_is_fetched_when_one_of_its_holders_returns() {
     let mut request = vm("web", "tiny");
     request.node = Some(NodeId(1));
     client.create_vm(&request).await.unwrap();
-    let gone = client.export_image(&"tiny".parse().unwrap(), "kernel").await.map(drop);
+    let gone = client
+        .export_image(&"tiny".parse().unwrap(), "kernel")
+        .await
+        .map(drop);
     assert_eq!(fault(gone).0, FaultKind::Unavailable);
     let waiting = client.vm(&request.name).await.unwrap();
     assert_eq!(waiting.phase, "pending", "{:?}", waiting.reason);
@@ -250,7 +377,9 @@ async fn concurrent_imports_of_the_same_content_create_one_image() {
     for round in 1..=4 {
         let name = format!("same-{round}");
         let content = kernel(round, CONTENT_BYTES);
-        let imports = clients.iter().map(|client| import(client, &name, content.clone()));
+        let imports = clients
+            .iter()
+            .map(|client| import(client, &name, content.clone()));
         let views = futures::future::join_all(imports).await;
         assert!(views.iter().all(|view| view.id == views[0].id), "{views:?}");
         assert_eq!(holders(&client, &name, 3).await, [1, 2, 3].map(NodeId));
@@ -267,27 +396,55 @@ async fn one_of_several_concurrent_imports_gets_a_name_and_the_others_can_use_an
     let (_, nodes, client) = bench.cluster(3, &[("cluster.copies", "1")], 3).await;
     let clients = clients(&bench, &nodes).await;
     let add = async |client: &Client, name: &str, kernel| {
-        let source = ImageSource::Kernel { kernel, initrd: None, root: None, cmdline: "console=ttyS0".into() };
-        client.add_image(&AddImage { name: name.parse().unwrap(), source }).await
+        let source = ImageSource::Kernel {
+            kernel,
+            initrd: None,
+            root: None,
+            cmdline: "console=ttyS0".into(),
+        };
+        client
+            .add_image(&AddImage {
+                name: name.parse().unwrap(),
+                source,
+            })
+            .await
     };
     let uploads = clients.iter().zip(1..).map(async |(client, mark)| {
         let content = futures::stream::iter([Ok(kernel(mark, CONTENT_BYTES).into())]);
         (mark, client.upload(content).await.unwrap().hash)
     });
     let uploads = futures::future::join_all(uploads).await;
-    let adds = clients.iter().zip(&uploads).map(async |(client, (_, kernel))| add(client, "tiny", *kernel).await);
+    let adds = clients
+        .iter()
+        .zip(&uploads)
+        .map(async |(client, (_, kernel))| add(client, "tiny", *kernel).await);
     let added = futures::future::join_all(adds).await;
     let got: Vec<usize> = (0..3).filter(|at| added[*at].is_ok()).collect();
-    let [winner] = got[..] else { panic!("exactly one import gets the name: {added:?}") };
-    for (at, refused) in added.into_iter().enumerate().filter(|(at, _)| *at != winner) {
+    let [winner] = got[..] else {
+        panic!("exactly one import gets the name: {added:?}")
+    };
+    for (at, refused) in added
+        .into_iter()
+        .enumerate()
+        .filter(|(at, _)| *at != winner)
+    {
         assert_eq!(fault(refused).0, FaultKind::Conflict);
         // The rejected upload still exists and can be added under another name.
         let name = format!("tiny-{at}");
         add(&clients[at], &name, uploads[at].1).await.unwrap();
-        assert_eq!(exported(&client, &name, "kernel").await, kernel(uploads[at].0, CONTENT_BYTES));
+        assert_eq!(
+            exported(&client, &name, "kernel").await,
+            kernel(uploads[at].0, CONTENT_BYTES)
+        );
     }
-    assert_eq!(holders(&client, "tiny", 1).await, [NodeId(winner as u64 + 1)]);
+    assert_eq!(
+        holders(&client, "tiny", 1).await,
+        [NodeId(winner as u64 + 1)]
+    );
     for client in &clients {
-        assert_eq!(exported(client, "tiny", "kernel").await, kernel(uploads[winner].0, CONTENT_BYTES));
+        assert_eq!(
+            exported(client, "tiny", "kernel").await,
+            kernel(uploads[winner].0, CONTENT_BYTES)
+        );
     }
 }

@@ -52,7 +52,10 @@ async fn a_cluster_recovers_with_one_of_three_nodes_and_refuses_the_others() {
     let bench = Bench::new();
     let configs = bench.configs(3, &[]);
     let first = bench.start(&configs[0]).await;
-    let (second, third) = (Host::start(&bench, &configs[1]).await, Host::start(&bench, &configs[2]).await);
+    let (second, third) = (
+        Host::start(&bench, &configs[1]).await,
+        Host::start(&bench, &configs[2]).await,
+    );
     let client = bench.client(&first).await;
     until("three voters", async || voters(&client).await == Some(3)).await;
     import(&client, "tiny", kernel(1, 2048)).await;
@@ -64,13 +67,23 @@ async fn a_cluster_recovers_with_one_of_three_nodes_and_refuses_the_others() {
     }
     let (kind, message) = fault(client.recovery(None).await);
     assert_eq!(kind, FaultKind::Conflict);
-    assert!(message.contains("nothing needs to be recovered"), "{message}");
+    assert!(
+        message.contains("nothing needs to be recovered"),
+        "{message}"
+    );
     let before = bench.driver(1).list().unwrap();
 
     let left = [second.kill().await, third.kill().await];
     let plan = plan(&client, &[2, 3]).await;
-    assert_eq!((plan.node, plan.may_lose_changes, plan.survivors), (NodeId(1), true, vec![NodeId(1)]));
-    let lost: Vec<_> = plan.lost.iter().map(|lost| (lost.id.0, lost.vms.len())).collect();
+    assert_eq!(
+        (plan.node, plan.may_lose_changes, plan.survivors),
+        (NodeId(1), true, vec![NodeId(1)])
+    );
+    let lost: Vec<_> = plan
+        .lost
+        .iter()
+        .map(|lost| (lost.id.0, lost.vms.len()))
+        .collect();
     assert_eq!(lost, [(2, 1), (3, 0)]);
     let (_, message) = fault(client.recovery(Some(&[NodeId(2)])).await);
     assert!(message.contains("start node 3 again"), "{message}");
@@ -78,15 +91,41 @@ async fn a_cluster_recovers_with_one_of_three_nodes_and_refuses_the_others() {
     client.recover(&[NodeId(2), NodeId(3)]).await.unwrap();
     let first = restart_for_recovery(&bench, &configs[0], first).await;
     let client = bench.client(&first).await;
-    until("node 1 to lead alone", async || voters(&client).await == Some(1)).await;
+    until("node 1 to lead alone", async || {
+        voters(&client).await == Some(1)
+    })
+    .await;
     let view = client.cluster(false).await.unwrap();
-    assert_eq!(view.nodes.iter().map(|node| node.id).collect::<BTreeSet<_>>(), nodes(&[1]));
-    assert!(view.term < 100, "the term shows the generation: {}", view.term);
-    assert_eq!(bench.driver(1).list().unwrap(), before, "the guest on node 1 was affected");
-    assert_eq!(client.vm(&"there".parse().unwrap()).await.unwrap().node, None);
+    assert_eq!(
+        view.nodes
+            .iter()
+            .map(|node| node.id)
+            .collect::<BTreeSet<_>>(),
+        nodes(&[1])
+    );
+    assert!(
+        view.term < 100,
+        "the term shows the generation: {}",
+        view.term
+    );
+    assert_eq!(
+        bench.driver(1).list().unwrap(),
+        before,
+        "the guest on node 1 was affected"
+    );
+    assert_eq!(
+        client.vm(&"there".parse().unwrap()).await.unwrap().node,
+        None
+    );
     let trail = client.audit(100).await.unwrap();
-    let entry = trail.iter().find(|entry| entry.deed == AuditOperation::RecoverCluster).unwrap();
-    assert!(entry.client.is_some() && entry.object == "node=1 lost=2, 3", "{entry:?}");
+    let entry = trail
+        .iter()
+        .find(|entry| entry.deed == AuditOperation::RecoverCluster)
+        .unwrap();
+    assert!(
+        entry.client.is_some() && entry.object == "node=1 lost=2, 3",
+        "{entry:?}"
+    );
 
     // Both nodes start at once. Together they are a majority of the voters that they know.
     futures::future::join_all(left.iter().map(|config| expect_removal(&bench, config))).await;
@@ -94,8 +133,13 @@ async fn a_cluster_recovers_with_one_of_three_nodes_and_refuses_the_others() {
     until_phase(&client, "after", "running").await;
     let peer = configs[0].bind.to_string();
     let fresh = bench.start(&bench.config(4, &[("peers", &peer)])).await;
-    until("the new node to be a member", async || client.cluster(false).await.is_ok_and(|view| view.nodes.len() == 2))
-        .await;
+    until("the new node to be a member", async || {
+        client
+            .cluster(false)
+            .await
+            .is_ok_and(|view| view.nodes.len() == 2)
+    })
+    .await;
     fresh.shutdown().await;
     first.shutdown().await;
 }
@@ -105,11 +149,18 @@ async fn other_survivors_rejoin_a_recovered_cluster_and_vote() {
     let bench = Bench::new();
     let configs = bench.configs(5, &[]);
     let first = bench.start(&configs[0]).await;
-    let lost = [Host::start(&bench, &configs[1]).await, Host::start(&bench, &configs[2]).await];
+    let lost = [
+        Host::start(&bench, &configs[1]).await,
+        Host::start(&bench, &configs[2]).await,
+    ];
     let client = bench.client(&first).await;
     until("three voters", async || voters(&client).await == Some(3)).await;
     // These nodes join later, and so become learners.
-    let mut left = vec![first, bench.start(&configs[3]).await, bench.start(&configs[4]).await];
+    let mut left = vec![
+        first,
+        bench.start(&configs[3]).await,
+        bench.start(&configs[4]).await,
+    ];
     import(&client, "tiny", kernel(1, 2048)).await;
     for host in lost {
         host.kill().await;
@@ -118,20 +169,33 @@ async fn other_survivors_rejoin_a_recovered_cluster_and_vote() {
     let plan = plan(&client, &[2, 3]).await;
     assert_eq!(plan.survivors, [1, 4, 5].map(NodeId));
     client.recover(&[NodeId(2), NodeId(3)]).await.unwrap();
-    let at = plan.survivors.iter().position(|node| *node == plan.node).unwrap();
+    let at = plan
+        .survivors
+        .iter()
+        .position(|node| *node == plan.node)
+        .unwrap();
     let went_on = left.remove(at);
-    let config = configs.iter().find(|config| config.id == plan.node).unwrap();
+    let config = configs
+        .iter()
+        .find(|config| config.id == plan.node)
+        .unwrap();
     let went_on = restart_for_recovery(&bench, config, went_on).await;
     for node in left.iter().chain([&went_on]) {
         let client = bench.client(node).await;
-        until("three voters again", async || voters(&client).await == Some(3)).await;
+        until("three voters again", async || {
+            voters(&client).await == Some(3)
+        })
+        .await;
         assert_eq!(client.images().await.unwrap().len(), 1);
         assert_eq!(client.cluster(false).await.unwrap().nodes.len(), 3);
     }
     // The remaining nodes can write without the node that continued the cluster.
     went_on.shutdown().await;
     let client = bench.client(&left[0]).await;
-    until("a write without it", async || client.create_vm(&vm("after", "tiny")).await.is_ok()).await;
+    until("a write without it", async || {
+        client.create_vm(&vm("after", "tiny")).await.is_ok()
+    })
+    .await;
     for node in left {
         node.shutdown().await;
     }

@@ -36,7 +36,10 @@ async fn done(connection: &Connection, id: &str, line: &str, body: &str) -> Stri
 
 async fn refused(connection: &Connection, id: &str, line: &str, body: &str) {
     let (status, answer) = send(connection, id, line, body).await;
-    assert!(status == StatusCode::CONFLICT && answer.contains("an id of its own"), "{line} {body}: {status} {answer}");
+    assert!(
+        status == StatusCode::CONFLICT && answer.contains("an id of its own"),
+        "{line} {body}: {status} {answer}"
+    );
 }
 
 fn viewed(answer: &str) -> VmView {
@@ -60,7 +63,12 @@ async fn connections(bench: &Bench, nodes: &[Node]) -> (Transport, Vec<Connectio
     for node in nodes {
         let address = Registry::read(node.registry()).unwrap().address();
         transport.learn(&address);
-        connections.push(transport.connect(address.endpoint, Protocol::Api).await.unwrap());
+        connections.push(
+            transport
+                .connect(address.endpoint, Protocol::Api)
+                .await
+                .unwrap(),
+        );
     }
     (transport, connections)
 }
@@ -78,8 +86,14 @@ async fn a_repeated_request_has_one_effect_and_one_answer() {
     let again = viewed(&done(there, &id(1), create, &web).await);
     assert_eq!(first.id, again.id);
     let (status, answer) = send(there, &id(2), create, &web).await;
-    assert!(status == StatusCode::CONFLICT && answer.contains("exists already"), "{status} {answer}");
-    assert_eq!(send(there, "short", create, &web).await.0, StatusCode::BAD_REQUEST);
+    assert!(
+        status == StatusCode::CONFLICT && answer.contains("exists already"),
+        "{status} {answer}"
+    );
+    assert_eq!(
+        send(there, "short", create, &web).await.0,
+        StatusCode::BAD_REQUEST
+    );
     assert_eq!(client.vms(false).await.unwrap().len(), 1);
 
     // The retry of a delete succeeds, although the vm no longer exists. It does not delete a newer vm with the same
@@ -89,19 +103,35 @@ async fn a_repeated_request_has_one_effect_and_one_answer() {
     done(here, &id(3), delete, "").await;
     until("the vm to be deleted", removed).await;
     done(there, &id(3), delete, "").await;
-    assert_eq!(send(there, &id(4), delete, "").await.0, StatusCode::NOT_FOUND);
+    assert_eq!(
+        send(there, &id(4), delete, "").await.0,
+        StatusCode::NOT_FOUND
+    );
     let second = viewed(&done(here, &id(5), create, &web).await);
     done(there, &id(3), delete, "").await;
-    assert!(!client.vm(&"web".parse().unwrap()).await.unwrap().desired.deleting);
+    assert!(
+        !client
+            .vm(&"web".parse().unwrap())
+            .await
+            .unwrap()
+            .desired
+            .deleting
+    );
     assert_ne!(second.id, first.id);
     done(here, &id(6), delete, "").await;
     until("the second vm to be deleted", removed).await;
     done(here, &id(7), "DELETE /v1/images/base", "").await;
     done(there, &id(7), "DELETE /v1/images/base", "").await;
-    assert_eq!(send(there, &id(8), "DELETE /v1/images/base", "").await.0, StatusCode::NOT_FOUND);
+    assert_eq!(
+        send(there, &id(8), "DELETE /v1/images/base", "").await.0,
+        StatusCode::NOT_FOUND
+    );
     // The image no longer exists. The retry is still recognised as the request that created a vm from it.
     let (status, answer) = send(there, &id(1), create, &web).await;
-    assert!(status == StatusCode::NOT_FOUND && answer.contains("the vm was deleted"), "{status} {answer}");
+    assert!(
+        status == StatusCode::NOT_FOUND && answer.contains("the vm was deleted"),
+        "{status} {answer}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -114,7 +144,11 @@ async fn reusing_a_request_id_for_another_request_is_rejected() {
     for (byte, name) in [(1, "web"), (2, "db")] {
         done(here, &id(byte), "POST /v1/vms", &created(name)).await;
     }
-    let other = serde_json::to_string(&blixard_node::api::CreateVm { vcpus: 2, ..vm("web", "base") }).unwrap();
+    let other = serde_json::to_string(&blixard_node::api::CreateVm {
+        vcpus: 2,
+        ..vm("web", "base")
+    })
+    .unwrap();
     refused(here, &id(1), "POST /v1/vms", &created("db")).await;
     refused(there, &id(1), "POST /v1/vms", &other).await;
 
@@ -123,9 +157,14 @@ async fn reusing_a_request_id_for_another_request_is_rejected() {
     for (byte, verb) in [(3, "stop"), (4, "start"), (5, "restart")] {
         let first = viewed(&done(here, &id(byte), &format!("POST /v1/vms/web/{verb}"), "{}").await);
         refused(there, &id(byte), &format!("POST /v1/vms/db/{verb}"), "{}").await;
-        let again = viewed(&done(there, &id(byte), &format!("POST /v1/vms/web/{verb}"), "{}").await);
+        let again =
+            viewed(&done(there, &id(byte), &format!("POST /v1/vms/web/{verb}"), "{}").await);
         assert_eq!((first.name.as_str(), again.id), ("web", first.id), "{verb}");
-        for line in ["POST /v1/vms/web/stop", "POST /v1/vms/web/start", "POST /v1/vms/web/restart"] {
+        for line in [
+            "POST /v1/vms/web/stop",
+            "POST /v1/vms/web/start",
+            "POST /v1/vms/web/restart",
+        ] {
             if !line.ends_with(&format!("/{verb}")) {
                 refused(there, &id(byte), line, "{}").await;
             }
@@ -139,7 +178,13 @@ async fn reusing_a_request_id_for_another_request_is_rejected() {
     for byte in 1..=5 {
         refused(there, &id(byte), "DELETE /v1/vms/web", "").await;
         refused(there, &id(byte), "DELETE /v1/images/base", "").await;
-        refused(there, &id(byte), "PUT /v1/cluster/settings", r#"{"voters":1,"copies":1}"#).await;
+        refused(
+            there,
+            &id(byte),
+            "PUT /v1/cluster/settings",
+            r#"{"voters":1,"copies":1}"#,
+        )
+        .await;
         refused(there, &id(byte), "POST /v1/cluster/leave", "{}").await;
         refused(there, &id(byte), "POST /v1/tokens", "{}").await;
     }
@@ -152,15 +197,26 @@ async fn reusing_a_request_id_for_another_request_is_rejected() {
 
     // An id belongs to the client that used it first.
     let key = SecretKey::generate();
-    let grant = GrantClient { role: ClientRole::Admin, name: Some("grace".to_owned()) };
+    let grant = GrantClient {
+        role: ClientRole::Admin,
+        name: Some("grace".to_owned()),
+    };
     client.grant_client(key.id(), &grant).await.unwrap();
     let transport = endpoint(key, &nodes[0]).await;
     let node = Registry::read(nodes[0].registry()).unwrap().endpoint_id;
     let mut hers = None;
     until("the node to know the key", async || {
-        let Ok(connection) = transport.connect(node, Protocol::Api).await else { return false };
-        let request = Request::get("/v1/vms").header("host", "test").body(axum::body::Body::empty()).unwrap();
-        hers = wire::send(&connection, request).await.is_ok().then_some(connection);
+        let Ok(connection) = transport.connect(node, Protocol::Api).await else {
+            return false;
+        };
+        let request = Request::get("/v1/vms")
+            .header("host", "test")
+            .body(axum::body::Body::empty())
+            .unwrap();
+        hers = wire::send(&connection, request)
+            .await
+            .is_ok()
+            .then_some(connection);
         hers.is_some()
     })
     .await;
@@ -184,16 +240,43 @@ async fn lists_come_in_pages_and_the_digest_can_be_left_out() {
     }
     let (_transport, connections) = connections(&bench, &nodes).await;
     for (list, name) in [("vms", "/name"), ("definitions", "/definition/name")] {
-        for (query, expected) in [("", "abcd"), ("limit=3", "abc"), ("limit=3&after=c", "d"), ("after=a1", "bcd")] {
-            let page = done(&connections[0], &id(1), &format!("GET /v1/{list}?{query}"), "").await;
+        for (query, expected) in [
+            ("", "abcd"),
+            ("limit=3", "abc"),
+            ("limit=3&after=c", "d"),
+            ("after=a1", "bcd"),
+        ] {
+            let page = done(
+                &connections[0],
+                &id(1),
+                &format!("GET /v1/{list}?{query}"),
+                "",
+            )
+            .await;
             let page: Vec<serde_json::Value> = serde_json::from_str(&page).unwrap();
-            let names: String = page.iter().map(|vm| vm.pointer(name).unwrap().as_str().unwrap()).collect();
+            let names: String = page
+                .iter()
+                .map(|vm| vm.pointer(name).unwrap().as_str().unwrap())
+                .collect();
             assert_eq!(names, expected, "{list}?{query}");
         }
     }
-    assert_eq!(send(&connections[0], &id(1), "GET /v1/vms?limit=0", "").await.0, StatusCode::BAD_REQUEST);
+    assert_eq!(
+        send(&connections[0], &id(1), "GET /v1/vms?limit=0", "")
+            .await
+            .0,
+        StatusCode::BAD_REQUEST
+    );
     assert_ne!(client.cluster(false).await.unwrap().state_digest.0, [0; 32]);
-    assert_eq!(client.cluster_without_digest(false).await.unwrap().state_digest.0, [0; 32]);
+    assert_eq!(
+        client
+            .cluster_without_digest(false)
+            .await
+            .unwrap()
+            .state_digest
+            .0,
+        [0; 32]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -201,18 +284,45 @@ async fn a_client_with_an_earlier_list_of_vms_gets_only_its_changes() {
     let bench = Bench::new();
     let (_, nodes, client) = bench.cluster(1, &[], 1).await;
     import(&client, "base", kernel(1, 4096)).await;
-    let create = async |name| client.create_vm(&CreateVm { start: false, ..vm(name, "base") }).await.unwrap().id;
-    let (kept, changed, deleted) = (create("kept").await, create("changed").await, create("deleted").await);
+    let create = async |name| {
+        client
+            .create_vm(&CreateVm {
+                start: false,
+                ..vm(name, "base")
+            })
+            .await
+            .unwrap()
+            .id
+    };
+    let (kept, changed, deleted) = (
+        create("kept").await,
+        create("changed").await,
+        create("deleted").await,
+    );
     let (_transport, connections) = connections(&bench, &nodes).await;
     let changes = async |since: &str| {
-        let answer = done(&connections[0], &id(1), &format!("GET /v1/vm-changes?since={since}"), "").await;
+        let answer = done(
+            &connections[0],
+            &id(1),
+            &format!("GET /v1/vm-changes?since={since}"),
+            "",
+        )
+        .await;
         let answer: blixard_api::VmChangesView = serde_json::from_str(&answer).unwrap();
         let ids: BTreeSet<_> = answer.vms.iter().map(|vm| vm.id).collect();
         (answer.version, (answer.is_whole, ids, answer.deleted))
     };
 
     // The placement and the first report change a VM too.
-    until("the reports", async || client.vms(false).await.unwrap().iter().all(|vm| vm.phase == "stopped")).await;
+    until("the reports", async || {
+        client
+            .vms(false)
+            .await
+            .unwrap()
+            .iter()
+            .all(|vm| vm.phase == "stopped")
+    })
+    .await;
     let (first, all) = changes("unknown").await;
     assert_eq!(all, (true, [kept, changed, deleted].into(), vec![]));
     client.start_vm(&"changed".parse().unwrap()).await.unwrap();
@@ -224,8 +334,13 @@ async fn a_client_with_an_earlier_list_of_vms_gets_only_its_changes() {
     .await;
     // Another client asks in between.
     let (second, _) = changes("").await;
-    assert_eq!(changes(&first).await.1, (false, [changed].into(), vec![deleted]));
-    assert!(matches!(changes(&second).await.1, (false, ids, deleted) if !ids.contains(&kept) && deleted.is_empty()));
+    assert_eq!(
+        changes(&first).await.1,
+        (false, [changed].into(), vec![deleted])
+    );
+    assert!(
+        matches!(changes(&second).await.1, (false, ids, deleted) if !ids.contains(&kept) && deleted.is_empty())
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -234,6 +349,13 @@ async fn a_node_on_the_same_host_reads_an_offered_file() {
     let (_, _nodes, client) = bench.cluster(1, &[], 1).await;
     let (path, content) = (bench.path("kernel"), kernel(1, 3 << 20));
     std::fs::write(&path, &content).unwrap();
-    let blob = client.offer_file(&std::fs::File::open(path).unwrap(), drop).await.unwrap().expect("the node reads it");
-    assert_eq!((blob.hash.0, blob.bytes), (*blake3::hash(&content).as_bytes(), 3 << 20));
+    let blob = client
+        .offer_file(&std::fs::File::open(path).unwrap(), drop)
+        .await
+        .unwrap()
+        .expect("the node reads it");
+    assert_eq!(
+        (blob.hash.0, blob.bytes),
+        (*blake3::hash(&content).as_bytes(), 3 << 20)
+    );
 }

@@ -12,7 +12,9 @@ use http::{Method, Request, StatusCode};
 use http_body_util::BodyExt;
 use tokio::io::AsyncReadExt;
 
-use crate::bench::{Bench, TIMEOUT, client, endpoint, fault, import, kernel, until, until_phase, vm};
+use crate::bench::{
+    Bench, TIMEOUT, client, endpoint, fault, import, kernel, until, until_phase, vm,
+};
 
 /// Lowest role for each request, written independently of the code.
 const EXPECTED: &[(&str, &str, ClientRole)] = &[
@@ -80,12 +82,20 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("GET", "/v1/catalogs", Viewer),
     ("PUT", "/v1/catalogs/catalog/images/{name}", Operator),
     ("DELETE", "/v1/catalogs/catalog/images/{name}", Operator),
-    ("POST", "/v1/catalogs/{document}/images/{name}/pull", Operator),
+    (
+        "POST",
+        "/v1/catalogs/{document}/images/{name}/pull",
+        Operator,
+    ),
     ("GET", "/v1/documents", Viewer),
     ("PUT", "/v1/documents/{document}", Operator),
     ("GET", "/v1/documents/{document}/shares", Viewer),
     ("POST", "/v1/documents/{document}/shares", Operator),
-    ("DELETE", "/v1/documents/{document}/shares/{share}", Operator),
+    (
+        "DELETE",
+        "/v1/documents/{document}/shares/{share}",
+        Operator,
+    ),
     ("PUT", "/v1/documents/{document}/origin", Operator),
     ("DELETE", "/v1/documents/{document}/origin", Operator),
     ("GET", "/v1/documents/{document}/entries", Viewer),
@@ -120,7 +130,11 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("GET", "/v1/vms/{name}/progress", Viewer),
     ("PUT", "/v1/vms/{name}/snapshots/{snapshot}", Operator),
     ("DELETE", "/v1/vms/{name}/snapshots/{snapshot}", Operator),
-    ("POST", "/v1/vms/{name}/snapshots/{snapshot}/restore", Operator),
+    (
+        "POST",
+        "/v1/vms/{name}/snapshots/{snapshot}/restore",
+        Operator,
+    ),
     ("POST", "/v1/vms/{name}/clone", Operator),
     ("GET", "/v1/vms/{name}/disk", Operator),
     ("POST", "/v1/vms/{name}/backups", Operator),
@@ -130,8 +144,16 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("GET", "/v1/targets/{target}/backups", Viewer),
     ("POST", "/v1/targets/{target}/verify", Operator),
     ("DELETE", "/v1/targets/{target}/backups/{backup}", Admin),
-    ("POST", "/v1/targets/{target}/backups/{backup}/image", Operator),
-    ("POST", "/v1/targets/{target}/backups/{backup}/restore", Operator),
+    (
+        "POST",
+        "/v1/targets/{target}/backups/{backup}/image",
+        Operator,
+    ),
+    (
+        "POST",
+        "/v1/targets/{target}/backups/{backup}/restore",
+        Operator,
+    ),
     ("GET", "/v1/volumes", Viewer),
     ("GET", "/v1/volumes/{volume}", Viewer),
     ("PUT", "/v1/volumes/{volume}", Operator),
@@ -167,7 +189,9 @@ async fn connect(transport: &Transport, node: &Node, protocol: Protocol) -> Conn
     let peer = Registry::read(node.registry()).unwrap().endpoint_id;
     let mut connected = None;
     until("the node to know the key", async || {
-        let Ok(connection) = transport.connect(peer, protocol).await else { return false };
+        let Ok(connection) = transport.connect(peer, protocol).await else {
+            return false;
+        };
         // A refusal arrives shortly after the handshake, so only the first request shows it.
         let answer = wire::send(&connection, request("GET", "/v1/nothing", &[])).await;
         connected = answer.is_ok().then_some(connection);
@@ -178,16 +202,23 @@ async fn connect(transport: &Transport, node: &Node, protocol: Protocol) -> Conn
 }
 
 fn request(method: &str, path: &str, headers: &[(&str, &str)]) -> Request<axum::body::Body> {
-    let request = Request::builder().method(method.parse::<Method>().unwrap()).uri(path).header("host", "test");
-    let request = headers.iter().fold(request.header("content-type", "application/json"), |request, (name, value)| {
-        request.header(*name, *value)
-    });
+    let request = Request::builder()
+        .method(method.parse::<Method>().unwrap())
+        .uri(path)
+        .header("host", "test");
+    let request = headers.iter().fold(
+        request.header("content-type", "application/json"),
+        |request, (name, value)| request.header(*name, *value),
+    );
     let body = if method == "GET" { "" } else { "{}" };
     request.body(axum::body::Body::from(body)).unwrap()
 }
 
 /// Returns the status of an answer, and the fault if the request failed.
-async fn ask(connection: &Connection, request: Request<axum::body::Body>) -> (StatusCode, Option<Fault>) {
+async fn ask(
+    connection: &Connection,
+    request: Request<axum::body::Body>,
+) -> (StatusCode, Option<Fault>) {
     let answered = async {
         let answer = wire::send(connection, request).await.unwrap();
         let status = answer.status();
@@ -201,7 +232,10 @@ async fn ask(connection: &Connection, request: Request<axum::body::Body>) -> (St
 }
 
 fn grant(role: ClientRole, name: &str) -> GrantClient {
-    GrantClient { role, name: Some(name.to_owned()) }
+    GrantClient {
+        role,
+        name: Some(name.to_owned()),
+    }
 }
 
 /// Fills a path with names that do not exist, so that allowed requests change nothing.
@@ -222,8 +256,14 @@ fn filled(path: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_request_requires_its_role() {
-    let table: Vec<_> = rules().into_iter().map(|rule| (rule.method.to_string(), rule.path, rule.least)).collect();
-    let expected: Vec<_> = EXPECTED.iter().map(|(method, path, least)| ((*method).to_owned(), *path, *least)).collect();
+    let table: Vec<_> = rules()
+        .into_iter()
+        .map(|rule| (rule.method.to_string(), rule.path, rule.least))
+        .collect();
+    let expected: Vec<_> = EXPECTED
+        .iter()
+        .map(|(method, path, least)| ((*method).to_owned(), *path, *least))
+        .collect();
     assert_eq!(table, expected);
 
     let bench = Bench::new();
@@ -231,26 +271,46 @@ async fn each_request_requires_its_role() {
     for role in ClientRole::ALL {
         let key = SecretKey::generate();
         let id = key.id();
-        admin.grant_client(id, &grant(role, role.word())).await.unwrap();
+        admin
+            .grant_client(id, &grant(role, role.word()))
+            .await
+            .unwrap();
         let transport = endpoint(key, &node).await;
         let connection = connect(&transport, &node, Protocol::Api).await;
         for (method, path, least) in EXPECTED {
             let (status, fault) = ask(&connection, request(method, &filled(path), &[])).await;
             if role >= *least {
-                assert_ne!(status, StatusCode::FORBIDDEN, "{role} {method} {path}: {fault:?}");
+                assert_ne!(
+                    status,
+                    StatusCode::FORBIDDEN,
+                    "{role} {method} {path}: {fault:?}"
+                );
                 continue;
             }
-            assert_eq!(status, StatusCode::FORBIDDEN, "{role} {method} {path}: {fault:?}");
+            assert_eq!(
+                status,
+                StatusCode::FORBIDDEN,
+                "{role} {method} {path}: {fault:?}"
+            );
             let fault = fault.unwrap();
             assert_eq!(fault.kind, FaultKind::Forbidden);
-            let reason = format!("this needs the role {least}, and client {role} has the role {role}");
+            let reason =
+                format!("this needs the role {least}, and client {role} has the role {role}");
             let advice = format!("`blixard cluster grant {id} --role {least}`");
-            assert!(fault.message.contains(&reason) && fault.message.contains(&advice), "{}", fault.message);
+            assert!(
+                fault.message.contains(&reason) && fault.message.contains(&advice),
+                "{}",
+                fault.message
+            );
         }
         transport.close().await;
     }
     let clients = admin.clients().await.unwrap();
-    assert_eq!(clients.len(), 4, "a forbidden request changed the clients: {clients:?}");
+    assert_eq!(
+        clients.len(),
+        4,
+        "a forbidden request changed the clients: {clients:?}"
+    );
 }
 
 /// The node refuses an upload before it has read all of it, and the client still receives the reason.
@@ -259,16 +319,26 @@ async fn a_client_receives_the_refusal_of_an_unfinished_upload() {
     let bench = Bench::new();
     let (_, node, admin) = bench.one(&[]).await;
     let key = SecretKey::generate();
-    admin.grant_client(key.id(), &grant(Viewer, "vera")).await.unwrap();
+    admin
+        .grant_client(key.id(), &grant(Viewer, "vera"))
+        .await
+        .unwrap();
     let transport = endpoint(key, &node).await;
     let connection = connect(&transport, &node, Protocol::Api).await;
     // The node does not have to read this body to its end: its answer arrives while the client still sends.
     for _ in 0..20 {
-        let chunks = (0..512).map(|_| Ok::<_, std::io::Error>(bytes::Bytes::from_static(&[7; 64 << 10])));
+        let chunks =
+            (0..512).map(|_| Ok::<_, std::io::Error>(bytes::Bytes::from_static(&[7; 64 << 10])));
         let body = axum::body::Body::from_stream(futures::stream::iter(chunks));
-        let upload = Request::post("/v1/blobs").header("host", "test").body(body).unwrap();
+        let upload = Request::post("/v1/blobs")
+            .header("host", "test")
+            .body(body)
+            .unwrap();
         let (status, fault) = ask(&connection, upload).await;
-        assert_eq!((status, fault.unwrap().kind), (StatusCode::FORBIDDEN, FaultKind::Forbidden));
+        assert_eq!(
+            (status, fault.unwrap().kind),
+            (StatusCode::FORBIDDEN, FaultKind::Forbidden)
+        );
     }
     transport.close().await;
     node.shutdown().await;
@@ -287,20 +357,40 @@ async fn roles_apply_to_forwarded_requests() {
 
     // The viewer asks node 1 about a vm on node 2.
     let viewer = bench.user("viewer").client_key().unwrap().id();
-    admin.grant_client(viewer, &grant(Viewer, "val")).await.unwrap();
+    admin
+        .grant_client(viewer, &grant(Viewer, "val"))
+        .await
+        .unwrap();
     let asks = client(&bench.user("viewer"), nodes[0].registry()).await;
-    until("the node to know the viewer", async || asks.vm(&web.name).await.is_ok()).await;
-    assert!(asks.vm_logs(&web.name, false, LogStart::Last(100)).await.is_ok());
+    until("the node to know the viewer", async || {
+        asks.vm(&web.name).await.is_ok()
+    })
+    .await;
+    assert!(
+        asks.vm_logs(&web.name, false, LogStart::Last(100))
+            .await
+            .is_ok()
+    );
     let (kind, message) = fault(asks.vm_console(&web.name).await.map(drop));
-    assert!(kind == FaultKind::Forbidden && message.contains("role operator"), "{message}");
+    assert!(
+        kind == FaultKind::Forbidden && message.contains("role operator"),
+        "{message}"
+    );
 
     // With node 2's own key the test acts as a member towards node 1.
     nodes.pop().unwrap().shutdown().await;
-    let member = endpoint(load_or_create_key(&configs[1].data_dir.join("node.key")).unwrap(), &nodes[0]).await;
+    let member = endpoint(
+        load_or_create_key(&configs[1].data_dir.join("node.key")).unwrap(),
+        &nodes[0],
+    )
+    .await;
     let connection = connect(&member, &nodes[0], Protocol::Peer).await;
     let id = viewer.to_string();
     let operator = SecretKey::generate().id();
-    admin.grant_client(operator, &grant(Operator, "olga")).await.unwrap();
+    admin
+        .grant_client(operator, &grant(Operator, "olga"))
+        .await
+        .unwrap();
     let (operator, unknown) = (operator.to_string(), EndpointId([7; 32]).to_string());
     for (path, client, is_forbidden) in [
         (format!("/vms/{}/console", web.id), &id, true),
@@ -316,11 +406,27 @@ async fn roles_apply_to_forwarded_requests() {
         (format!("/vms/{}/console", web.id), &operator, false),
         (format!("/blobs/{}", "0".repeat(64)), &operator, false),
     ] {
-        let (status, fault) = ask(&connection, request("GET", &path, &[("x-blixard-client", client)])).await;
-        assert_eq!(status == StatusCode::FORBIDDEN, is_forbidden, "{path} for {client}: {status} {fault:?}");
+        let (status, fault) = ask(
+            &connection,
+            request("GET", &path, &[("x-blixard-client", client)]),
+        )
+        .await;
+        assert_eq!(
+            status == StatusCode::FORBIDDEN,
+            is_forbidden,
+            "{path} for {client}: {status} {fault:?}"
+        );
     }
-    let (status, _) = ask(&connection, request("GET", &format!("/vms/{}/console", web.id), &[])).await;
-    assert_eq!(status, StatusCode::BAD_REQUEST, "requests of members must name a client");
+    let (status, _) = ask(
+        &connection,
+        request("GET", &format!("/vms/{}/console", web.id), &[]),
+    )
+    .await;
+    assert_eq!(
+        status,
+        StatusCode::BAD_REQUEST,
+        "requests of members must name a client"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -331,31 +437,69 @@ async fn open_streams_end_when_their_role_is_revoked() {
     admin.create_vm(&vm("web", "tiny")).await.unwrap();
     let web = until_phase(&admin, "web", "running").await.name;
     let key = bench.user("friend").client_key().unwrap().id();
-    admin.grant_client(key, &grant(Operator, "fred")).await.unwrap();
+    admin
+        .grant_client(key, &grant(Operator, "fred"))
+        .await
+        .unwrap();
     let friend = client(&bench.user("friend"), node.registry()).await;
-    until("the node to know the client", async || friend.vm(&web).await.is_ok()).await;
+    until("the node to know the client", async || {
+        friend.vm(&web).await.is_ok()
+    })
+    .await;
 
     let mut console = friend.vm_console(&web).await.unwrap();
-    let kept = admin.grant_client(key, &GrantClient { role: Viewer, name: None }).await.unwrap();
+    let kept = admin
+        .grant_client(
+            key,
+            &GrantClient {
+                role: Viewer,
+                name: None,
+            },
+        )
+        .await
+        .unwrap();
     assert_eq!((kept.name.as_str(), kept.role), ("fred", Viewer));
     let ended = async {
         let mut rest = [0; 1024];
         while console.read(&mut rest).await.is_ok_and(|len| len > 0) {}
     };
-    tokio::time::timeout(TIMEOUT, ended).await.expect("the console stayed open after the role was lost");
-    until("the node to accept the client as a viewer", async || friend.vm(&web).await.is_ok()).await;
-    assert_eq!(fault(friend.vm_console(&web).await.map(drop)).0, FaultKind::Forbidden);
+    tokio::time::timeout(TIMEOUT, ended)
+        .await
+        .expect("the console stayed open after the role was lost");
+    until("the node to accept the client as a viewer", async || {
+        friend.vm(&web).await.is_ok()
+    })
+    .await;
+    assert_eq!(
+        fault(friend.vm_console(&web).await.map(drop)).0,
+        FaultKind::Forbidden
+    );
 
-    let mut log = friend.vm_logs(&web, true, LogStart::Last(1000)).await.unwrap().content;
+    let mut log = friend
+        .vm_logs(&web, true, LogStart::Last(1000))
+        .await
+        .unwrap()
+        .content;
     admin.revoke_client(key).await.unwrap();
     let ended = async { while log.next().await.is_some_and(|piece| piece.is_ok()) {} };
-    tokio::time::timeout(TIMEOUT, ended).await.expect("the log stayed open after the revocation");
-    until("the client to be refused", async || matches!(friend.vm(&web).await, Err(ClientError::Refused(..)))).await;
+    tokio::time::timeout(TIMEOUT, ended)
+        .await
+        .expect("the log stayed open after the revocation");
+    until("the client to be refused", async || {
+        matches!(friend.vm(&web).await, Err(ClientError::Refused(..)))
+    })
+    .await;
 
     let me = bench.user("user").client_key().unwrap().id();
     let (kind, message) = fault(admin.revoke_client(me).await);
-    assert!(kind == FaultKind::Conflict && message.contains("only admin"), "{message}");
-    assert_eq!(fault(admin.grant_client(me, &grant(Viewer, "me")).await).0, FaultKind::Conflict);
+    assert!(
+        kind == FaultKind::Conflict && message.contains("only admin"),
+        "{message}"
+    );
+    assert_eq!(
+        fault(admin.grant_client(me, &grant(Viewer, "me")).await).0,
+        FaultKind::Conflict
+    );
 }
 
 /// Returns the reason for which the node closed a connection at the handshake.
@@ -363,8 +507,11 @@ async fn refused(transport: &Transport, node: &Node, protocol: Protocol) -> Stri
     let peer = Registry::read(node.registry()).unwrap().endpoint_id;
     match transport.connect(peer, protocol).await {
         Ok(connection) => {
-            tokio::time::timeout(TIMEOUT, connection.closed()).await.unwrap();
-            refusal(&connection).unwrap_or_else(|| panic!("{protocol:?}: closed, and not by refusal"))
+            tokio::time::timeout(TIMEOUT, connection.closed())
+                .await
+                .unwrap();
+            refusal(&connection)
+                .unwrap_or_else(|| panic!("{protocol:?}: closed, and not by refusal"))
         }
         Err(error) => error.to_string(),
     }
@@ -379,14 +526,26 @@ async fn each_key_gives_access_only_to_its_protocols() {
     let node = &nodes[0];
     let key = bench.user("user").client_key().unwrap();
     let client = endpoint(key, node).await;
-    let member = endpoint(load_or_create_key(&configs[1].data_dir.join("node.key")).unwrap(), node).await;
+    let member = endpoint(
+        load_or_create_key(&configs[1].data_dir.join("node.key")).unwrap(),
+        node,
+    )
+    .await;
     let unknown = endpoint(SecretKey::generate(), node).await;
-    for protocol in
-        [Protocol::Raft, Protocol::Peer, Protocol::Blobs, Protocol::Documents, Protocol::Values, Protocol::Replicas]
-    {
+    for protocol in [
+        Protocol::Raft,
+        Protocol::Peer,
+        Protocol::Blobs,
+        Protocol::Documents,
+        Protocol::Values,
+        Protocol::Replicas,
+    ] {
         for transport in [&client, &unknown] {
             let why = refused(transport, node, protocol).await;
-            assert!(why.contains("this key is not a member"), "{protocol:?}: {why}");
+            assert!(
+                why.contains("this key is not a member"),
+                "{protocol:?}: {why}"
+            );
         }
     }
     for transport in [&member, &unknown] {

@@ -10,22 +10,25 @@ use std::path::PathBuf;
 use axum::http::Method;
 use axum::response::IntoResponse;
 use blixard_core::{
-    BlobHash, ClientRole, ClusterId, ConfigSource, Deed, Desired, DocumentKey, DocumentName, EndpointId, ImageId,
-    ImageKind, ImageName, Manifest, NodeId, PublishedPort, RecoveryRefusal, Rejection, Resources, RestartPolicy, Seed,
-    Settings, ShareId, Strategy, TokenId, UnixMs, VmId, VmName,
+    BlobHash, ClientRole, ClusterId, ConfigSource, Deed, Desired, DocumentKey, DocumentName,
+    EndpointId, ImageId, ImageKind, ImageName, Manifest, NodeId, PublishedPort, RecoveryRefusal,
+    Rejection, Resources, RestartPolicy, Seed, Settings, ShareId, Strategy, TokenId, UnixMs, VmId,
+    VmName,
 };
 use blixard_node::Role;
 use blixard_node::api::bootstrap::Bootstrap;
 use blixard_node::api::{
-    AddImage, AuditView, BlobView, BootView, CachedView, CandidateView, CatalogView, ClientError, ClientView,
-    ClusterView, CollectedView, ComparedView, ConfigFileView, ConfinementView, CreateDocumentShare, CreateShare,
-    CreateToken, CreateVm, CreatedDocumentShare, CreatedShare, CreatedToken, DocumentRight, DocumentShareView,
-    DocumentTicket, DocumentView, EntryView, EventFilter, EventView, ExplainView, Fault, FaultKind, GrantClient,
-    HopView, ImageSource, ImageView, JoinDocument, LimitsView, LiveView, LogStart, LostNodeView, NodeCacheView,
-    NodeSharesView, NodeState, NodeTransfersView, NodeView, OriginView, PassView, PathKind, PathsView, PeerBytesView,
-    PeerLimitsView, PeerView, PingView, PrefetchView, PrivilegesView, PublishImage, PublishedView, PullImage, PullView,
-    QueuedState, QueuedView, RecoverCluster, RecoveryView, RelayedView, RemoveNode, Rule, SetLimits, ShareState,
-    ShareView, StopVm, Target, TokenView, TransferLeader, TransferOrder, TransferStatsView, TransferView, VerdictView,
+    AddImage, AuditView, BlobView, BootView, CachedView, CandidateView, CatalogView, ClientError,
+    ClientView, ClusterView, CollectedView, ComparedView, ConfigFileView, ConfinementView,
+    CreateDocumentShare, CreateShare, CreateToken, CreateVm, CreatedDocumentShare, CreatedShare,
+    CreatedToken, DocumentRight, DocumentShareView, DocumentTicket, DocumentView, EntryView,
+    EventFilter, EventView, ExplainView, Fault, FaultKind, GrantClient, HopView, ImageSource,
+    ImageView, JoinDocument, LimitsView, LiveView, LogStart, LostNodeView, NodeCacheView,
+    NodeSharesView, NodeState, NodeTransfersView, NodeView, OriginView, PassView, PathKind,
+    PathsView, PeerBytesView, PeerLimitsView, PeerView, PingView, PrefetchView, PrivilegesView,
+    PublishImage, PublishedView, PullImage, PullView, QueuedState, QueuedView, RecoverCluster,
+    RecoveryView, RelayedView, RemoveNode, Rule, SetLimits, ShareState, ShareView, StopVm, Target,
+    TokenView, TransferLeader, TransferOrder, TransferStatsView, TransferView, VerdictView,
     VerificationView, VerifiedState, VmLog, VmView, ZoneView,
 };
 use blixard_node::doctor::{Checkup, Finding, Severity};

@@ -4,15 +4,18 @@ use std::fmt::Debug;
 use std::io;
 use std::time::Duration;
 
-use blixard_core::{ClusterId, DocumentKey, DocumentName, EndpointId, ImageName, NodeId, Settings, TokenId};
+use blixard_core::{
+    ClusterId, DocumentKey, DocumentName, EndpointId, ImageName, NodeId, Settings, TokenId,
+};
 use blixard_node::api::bootstrap::Bootstrap;
 use blixard_node::api::{
-    AddImage, AuditView, BlobView, CatalogView, Client, ClientError, ClientView, ClusterView, CollectedView,
-    ComparedView, Console, CreateDocumentShare, CreateShare, CreateToken, CreateVm, CreatedDocumentShare, CreatedShare,
-    CreatedToken, DocumentShareView, DocumentView, EntryView, EventFilter, EventView, ExplainView, GrantClient,
-    ImageView, LimitsView, LogStart, NodeCacheView, NodeSharesView, NodeTransfersView, PathsView, PeerView, PingView,
-    Proxy, PublishImage, PullImage, PullView, RecoveryView, RelayedView, Rule, SetLimits, StopVm, Target, TokenView,
-    TransferOrder, VerificationView, VmLog, VmView, bootstrap, openapi, rules,
+    AddImage, AuditView, BlobView, CatalogView, Client, ClientError, ClientView, ClusterView,
+    CollectedView, ComparedView, Console, CreateDocumentShare, CreateShare, CreateToken, CreateVm,
+    CreatedDocumentShare, CreatedShare, CreatedToken, DocumentShareView, DocumentView, EntryView,
+    EventFilter, EventView, ExplainView, GrantClient, ImageView, LimitsView, LogStart,
+    NodeCacheView, NodeSharesView, NodeTransfersView, PathsView, PeerView, PingView, Proxy,
+    PublishImage, PullImage, PullView, RecoveryView, RelayedView, Rule, SetLimits, StopVm, Target,
+    TokenView, TransferOrder, VerificationView, VmLog, VmView, bootstrap, openapi, rules,
 };
 use blixard_node::doctor::Checkup;
 use blixard_node::transport::{AccessList, PeerAddress};
@@ -39,7 +42,8 @@ fn stream_of<T>(_: impl Stream<Item = T> + 'static) {}
 async fn connect(user: &UserState, address: &str, stream: TcpStream) -> anyhow::Result<()> {
     let _: Bootstrap = bootstrap::fetch(address).await?;
     let target: Target = address.parse()?;
-    let (peers, _): (Vec<PeerAddress>, Option<ClusterId>) = target.resolve(&user.known_peers()).await?;
+    let (peers, _): (Vec<PeerAddress>, Option<ClusterId>) =
+        target.resolve(&user.known_peers()).await?;
     let client: Client = Client::open(user.client_key()?, peers).await?;
     Proxy::new(client.clone(), None).serve(stream).await;
     client.close().await;
@@ -49,7 +53,12 @@ async fn connect(user: &UserState, address: &str, stream: TcpStream) -> anyhow::
 async fn cluster(client: &Client, node: NodeId, access: &AccessList) -> Result<(), ClientError> {
     let _: Client = client.with_members().await?;
     let _: ClusterView = client.cluster(false).await?;
-    let _: ClusterView = client.change_settings(&Settings { voters: 3, copies: 2 }).await?;
+    let _: ClusterView = client
+        .change_settings(&Settings {
+            voters: 3,
+            copies: 2,
+        })
+        .await?;
     let _: NodeId = client.transfer_leader(Some(node)).await?;
     let _: NodeId = client.leave(false).await?;
     client.remove_node(node, false).await?;
@@ -61,11 +70,19 @@ async fn cluster(client: &Client, node: NodeId, access: &AccessList) -> Result<(
     let _: Checkup = client.check_net(Some(node)).await?;
     let _: Checkup = client.doctor(Some(node)).await?;
     let _: RelayedView = client.relayed().await?;
-    let _: ClientError = client.clone().follow_relayed(access, "https://relay.example".to_owned()).await;
+    let _: ClientError = client
+        .clone()
+        .follow_relayed(access, "https://relay.example".to_owned())
+        .await;
     Ok(())
 }
 
-async fn access(client: &Client, token: TokenId, key: EndpointId, grant: &GrantClient) -> Result<(), ClientError> {
+async fn access(
+    client: &Client,
+    token: TokenId,
+    key: EndpointId,
+    grant: &GrantClient,
+) -> Result<(), ClientError> {
     let _: CreatedToken = client.create_token(&CreateToken::default()).await?;
     let _: Vec<TokenView> = client.tokens().await?;
     client.revoke_token(token).await?;
@@ -77,9 +94,15 @@ async fn access(client: &Client, token: TokenId, key: EndpointId, grant: &GrantC
     Ok(())
 }
 
-async fn images(client: &Client, request: &AddImage, node: Option<NodeId>) -> Result<(), ClientError> {
+async fn images(
+    client: &Client,
+    request: &AddImage,
+    node: Option<NodeId>,
+) -> Result<(), ClientError> {
     let name = &request.name;
-    let _: BlobView = client.upload(futures::stream::empty::<io::Result<Bytes>>()).await?;
+    let _: BlobView = client
+        .upload(futures::stream::empty::<io::Result<Bytes>>())
+        .await?;
     let _: ImageView = client.add_image(request).await?;
     let _: Vec<ImageView> = client.images().await?;
     let _: ImageView = client.image(name).await?;
@@ -94,20 +117,43 @@ async fn images(client: &Client, request: &AddImage, node: Option<NodeId>) -> Re
     Ok(())
 }
 
-async fn transfers(client: &Client, image: &ImageName, node: Option<NodeId>) -> Result<(), ClientError> {
+async fn transfers(
+    client: &Client,
+    image: &ImageName,
+    node: Option<NodeId>,
+) -> Result<(), ClientError> {
     let _: Vec<NodeTransfersView> = client.transfers().await?;
-    let _: NodeId = client.fetch_image(image, node, Some(Duration::from_secs(60))).await?;
-    let _: NodeId = client.order_transfer(image, node, TransferOrder::Pause).await?;
+    let _: NodeId = client
+        .fetch_image(image, node, Some(Duration::from_secs(60)))
+        .await?;
+    let _: NodeId = client
+        .order_transfer(image, node, TransferOrder::Pause)
+        .await?;
     let _: LimitsView = client.limits(node).await?;
     let _: LimitsView = client.set_limits(node, &SetLimits::default()).await?;
     Ok(())
 }
 
-async fn catalogs(client: &Client, catalog: &DocumentName, image: &ImageName) -> Result<(), ClientError> {
+async fn catalogs(
+    client: &Client,
+    catalog: &DocumentName,
+    image: &ImageName,
+) -> Result<(), ClientError> {
     let _: Vec<CatalogView> = client.catalogs().await?;
-    client.publish_image(image, &PublishImage { note: None }).await?;
+    client
+        .publish_image(image, &PublishImage { note: None })
+        .await?;
     client.withdraw_image(image).await?;
-    let _: PullView = client.pull_image(catalog, image, &PullImage { name: None, again: false }).await?;
+    let _: PullView = client
+        .pull_image(
+            catalog,
+            image,
+            &PullImage {
+                name: None,
+                again: false,
+            },
+        )
+        .await?;
     Ok(())
 }
 
@@ -130,7 +176,11 @@ async fn vms(client: &Client, request: &CreateVm) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn documents(client: &Client, document: &DocumentName, key: &DocumentKey) -> Result<(), ClientError> {
+async fn documents(
+    client: &Client,
+    document: &DocumentName,
+    key: &DocumentKey,
+) -> Result<(), ClientError> {
     let _: Vec<DocumentView> = client.documents().await?;
     client.create_document(document).await?;
     client.join_document(document, "ticket").await?;
@@ -140,7 +190,10 @@ async fn documents(client: &Client, document: &DocumentName, key: &DocumentKey) 
     let _: EntryView = client.set_value(document, key, Bytes::new()).await?;
     let _: EntryView = client.delete_value(document, key).await?;
     stream_of::<anyhow::Result<EntryView>>(client.watch_document(document, "web/").await?);
-    let request = CreateDocumentShare { write: false, ttl_ms: None };
+    let request = CreateDocumentShare {
+        write: false,
+        ttl_ms: None,
+    };
     let created: CreatedDocumentShare = client.share_document(document, request).await?;
     let _: Vec<DocumentShareView> = client.document_shares(document).await?;
     client.stop_document_share(document, created.share.id).await

@@ -17,8 +17,17 @@ use crate::start_node;
 
 fn unpack(release: &str) -> Result<TempDir> {
     let dir = tempfile::tempdir()?;
-    let archive = format!("{}/tests/released/data/{release}.tar.gz", env!("CARGO_MANIFEST_DIR"));
-    assert!(Command::new("tar").args(["-xzf", &archive]).current_dir(&dir).status()?.success());
+    let archive = format!(
+        "{}/tests/released/data/{release}.tar.gz",
+        env!("CARGO_MANIFEST_DIR")
+    );
+    assert!(
+        Command::new("tar")
+            .args(["-xzf", &archive])
+            .current_dir(&dir)
+            .status()?
+            .success()
+    );
     Ok(dir)
 }
 
@@ -27,22 +36,33 @@ fn unpack(release: &str) -> Result<TempDir> {
 fn extend_share(dir: &Path) -> Result<()> {
     let end = listed(dir, "share --list")?[0]["shares"][0]["expires_at"].to_string();
     for path in ["node/shares.json", "listed/share --list"].map(|file| dir.join(file)) {
-        std::fs::write(&path, std::fs::read_to_string(&path)?.replace(&end, "9999999999999"))?;
+        std::fs::write(
+            &path,
+            std::fs::read_to_string(&path)?.replace(&end, "9999999999999"),
+        )?;
     }
     Ok(())
 }
 
 /// Returns the output of a command of the release.
 fn listed(dir: &Path, command: &str) -> Result<Value> {
-    Ok(serde_json::from_slice(&std::fs::read(dir.join("listed").join(command))?)?)
+    Ok(serde_json::from_slice(&std::fs::read(
+        dir.join("listed").join(command),
+    )?)?)
 }
 
 /// Returns true if the values are equal, except for fields that were added since the release.
 fn has_all_of(today: &Value, released: &Value) -> bool {
     match (today, released) {
-        (Value::Object(_), Value::Object(fields)) => fields.iter().all(|(name, field)| has_all_of(&today[name], field)),
+        (Value::Object(_), Value::Object(fields)) => fields
+            .iter()
+            .all(|(name, field)| has_all_of(&today[name], field)),
         (Value::Array(now), Value::Array(then)) => {
-            now.len() == then.len() && now.iter().zip(then).all(|(now, then)| has_all_of(now, then))
+            now.len() == then.len()
+                && now
+                    .iter()
+                    .zip(then)
+                    .all(|(now, then)| has_all_of(now, then))
         }
         _ => today == released,
     }
@@ -56,14 +76,31 @@ async fn snapshot_and_log_give_the_digest_of_the_release() -> Result<()> {
 
 async fn check_digest(release: &str) -> Result<()> {
     let dir = unpack(release)?;
-    let (files, status) = (dir.path().join("node/raft"), listed(dir.path(), "cluster status")?);
+    let (files, status) = (
+        dir.path().join("node/raft"),
+        listed(dir.path(), "cluster status")?,
+    );
     blixard_consensus::prepare(&files, true)?;
     let config = RaftConfig::default();
-    let raft = Raft::start(&files, NodeId(1), config, testing::transport().await, Arc::default()).await?;
+    let raft = Raft::start(
+        &files,
+        NodeId(1),
+        config,
+        testing::transport().await,
+        Arc::default(),
+    )
+    .await?;
     raft.barrier().await?;
     let snapshot = raft.view().snapshot;
-    assert!(snapshot > 0 && Some(snapshot) < status["applied"].as_u64(), "the state must come from both files");
-    assert_eq!(json!(BlobHash(raft.read(|state| state.digest()))), status["state_digest"], "{release}");
+    assert!(
+        snapshot > 0 && Some(snapshot) < status["applied"].as_u64(),
+        "the state must come from both files"
+    );
+    assert_eq!(
+        json!(BlobHash(raft.read(|state| state.digest()))),
+        status["state_digest"],
+        "{release}"
+    );
     raft.shutdown().await;
     Ok(())
 }
@@ -82,21 +119,48 @@ async fn a_node_has_everything_that_release_0_2_0_stored() -> Result<()> {
     let dir = unpack("0.2.0")?;
     // Since release 0.3.0, each VM that boots from a disk has a screen. Its definition keeps what the user has chosen.
     let list = dir.path().join("listed/vm list");
-    std::fs::write(&list, std::fs::read_to_string(&list)?.replace(r#""screen": false"#, r#""screen": true"#))?;
+    std::fs::write(
+        &list,
+        std::fs::read_to_string(&list)?.replace(r#""screen": false"#, r#""screen": true"#),
+    )?;
     let (node, client) = open_and_compare(&dir, 2).await?;
-    assert!(has_all_of(&json!(client.recipients().await?), &listed(dir.path(), "notify list")?));
+    assert!(has_all_of(
+        &json!(client.recipients().await?),
+        &listed(dir.path(), "notify list")?
+    ));
 
     let shop = client.definition(&"shop".parse()?).await?.definition;
     let desktop = client.definition(&"desktop".parse()?).await?.definition;
     assert_eq!((shop.screen, desktop.screen), (false, true));
     // The release listed neither the login nor the user data.
-    assert_eq!((shop.first_boot.login, desktop.first_boot.login), (true, false));
-    assert_eq!(shop.first_boot.user_data.as_deref(), Some("#cloud-config\n"));
+    assert_eq!(
+        (shop.first_boot.login, desktop.first_boot.login),
+        (true, false)
+    );
+    assert_eq!(
+        shop.first_boot.user_data.as_deref(),
+        Some("#cloud-config\n")
+    );
 
     // Only the release has run the VM that it deleted.
-    let lines = client.node_log(NodeId(1), &LogSearch::default()).await?.lines;
-    assert!(lines.iter().any(|line| line.fields.get("name").is_some_and(|name| name == "deleted")), "{lines:?}");
-    assert!(lines.iter().any(|line| line.guest.as_ref().is_some_and(|vm| vm.as_str() == "deleted")), "{lines:?}");
+    let lines = client
+        .node_log(NodeId(1), &LogSearch::default())
+        .await?
+        .lines;
+    assert!(
+        lines.iter().any(|line| line
+            .fields
+            .get("name")
+            .is_some_and(|name| name == "deleted")),
+        "{lines:?}"
+    );
+    assert!(
+        lines.iter().any(|line| line
+            .guest
+            .as_ref()
+            .is_some_and(|vm| vm.as_str() == "deleted")),
+        "{lines:?}"
+    );
 
     client.close().await;
     node.shutdown().await;
@@ -122,17 +186,33 @@ async fn open_and_compare(dir: &TempDir, level: u8) -> Result<(Node, Client)> {
         ("cluster token list", json!(client.tokens().await?)),
         ("cluster clients", json!(client.clients().await?)),
         ("cluster log", json!(client.audit(100).await?)),
-        ("doc ls config", json!(client.entries(&config, "", false).await?)),
-        ("doc share config --list", json!(client.document_shares(&config).await?)),
+        (
+            "doc ls config",
+            json!(client.entries(&config, "", false).await?),
+        ),
+        (
+            "doc share config --list",
+            json!(client.document_shares(&config).await?),
+        ),
         ("catalog list", json!(client.catalogs().await?)),
         ("share --list", json!(client.shares().await?)),
         ("transfer limit", json!(client.limits(None).await?)),
     ] {
         let released = listed(dir.path(), command)?;
-        assert!(has_all_of(&today, &released), "{command}:\n{today}\nwas\n{released}");
+        assert!(
+            has_all_of(&today, &released),
+            "{command}:\n{today}\nwas\n{released}"
+        );
     }
-    assert_eq!(client.value(&config, &"app.conf".parse()?).await?, "level = 3\n");
-    let disk: Vec<_> = client.export_image(&"disk".parse()?, "disk").await?.try_collect().await?;
+    assert_eq!(
+        client.value(&config, &"app.conf".parse()?).await?,
+        "level = 3\n"
+    );
+    let disk: Vec<_> = client
+        .export_image(&"disk".parse()?, "disk")
+        .await?
+        .try_collect()
+        .await?;
     assert!(disk.concat() == std::fs::read(dir.path().join("disk.raw"))?);
     Ok((node, client))
 }

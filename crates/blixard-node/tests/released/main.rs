@@ -4,7 +4,10 @@
 //! variants, signatures and traits. Add a module for each new release, as `second_release` for 0.2.0, but never
 //! change or remove a line. When an item moves or gets a new name, re-export it under the old path.
 
-#![allow(deprecated, reason = "released items must work after they are deprecated")]
+#![allow(
+    deprecated,
+    reason = "released items must work after they are deprecated"
+)]
 #![allow(dead_code, reason = "it is enough that most functions compile")]
 #![allow(clippy::type_complexity, reason = "the types are those of the release")]
 
@@ -101,7 +104,10 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 #[tokio::test(flavor = "multi_thread")]
 async fn a_program_creates_and_lists_vms_on_its_own_node() -> anyhow::Result<()> {
     let vms = tokio::time::timeout(TIMEOUT, create_and_list_vms()).await??;
-    let shown: Vec<_> = vms.iter().map(|vm| format!("{} from {}", vm.name, vm.image)).collect();
+    let shown: Vec<_> = vms
+        .iter()
+        .map(|vm| format!("{} from {}", vm.name, vm.image))
+        .collect();
     assert_eq!(shown, ["web from empty"]);
     Ok(())
 }
@@ -111,11 +117,19 @@ async fn start_node(dir: &std::path::Path, number: u16) -> anyhow::Result<(Node,
     let user = UserState::at(dir.join("user"));
     let mut config = Layers::defaults().flag("--id", "id", "1")?.config()?;
     // Each process has its own port, so that several tests can run at the same time.
-    config.bind = ([127, 0, 0, 1], 10_000 + (std::process::id() % 500) as u16 * 4 + number).into();
+    config.bind = (
+        [127, 0, 0, 1],
+        10_000 + (std::process::id() % 500) as u16 * 4 + number,
+    )
+        .into();
     config.data_dir = dir.join("node");
     config.hypervisor = HypervisorKind::Fake;
     let node = Node::start(config, user.clone()).await?;
-    let client = Client::open(user.client_key()?, vec![Registry::read(node.registry())?.address()]).await?;
+    let client = Client::open(
+        user.client_key()?,
+        vec![Registry::read(node.registry())?.address()],
+    )
+    .await?;
     Ok((node, client))
 }
 
@@ -127,8 +141,15 @@ async fn create_and_list_vms() -> anyhow::Result<Vec<VmView>> {
     let mut disk = vec![0_u8; 1 << 20];
     // Signature of a boot sector, without which the node refuses the disk.
     disk[510..512].copy_from_slice(&[0x55, 0xaa]);
-    let blob = client.upload(futures::stream::iter([Ok(Bytes::from(disk))])).await?;
-    client.add_image(&AddImage { name: "empty".parse()?, source: ImageSource::Disk { disk: blob.hash } }).await?;
+    let blob = client
+        .upload(futures::stream::iter([Ok(Bytes::from(disk))]))
+        .await?;
+    client
+        .add_image(&AddImage {
+            name: "empty".parse()?,
+            source: ImageSource::Disk { disk: blob.hash },
+        })
+        .await?;
     let request = CreateVm {
         name: "web".parse()?,
         image: "empty".parse()?,

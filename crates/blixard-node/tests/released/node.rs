@@ -9,14 +9,15 @@ use std::path::{Path, PathBuf};
 
 use blixard_core::{ClusterId, EndpointId, NodeId, Rejection, Settings};
 use blixard_node::config::{
-    CacheConfig, CacheMax, CapacityConfig, HTTP_PORT_OFFSET, HypervisorKind, Layers, LazyConfig, NodeConfig, Origin,
-    RaftConfig, RelayConfig, RelayMode, TracingConfig, TransfersConfig,
+    CacheConfig, CacheMax, CapacityConfig, HTTP_PORT_OFFSET, HypervisorKind, Layers, LazyConfig,
+    NodeConfig, Origin, RaftConfig, RelayConfig, RelayMode, TracingConfig, TransfersConfig,
 };
 use blixard_node::trace::TARGET;
 use blixard_node::transport::{PeerAddress, Registry, SecretKey, Ticket};
 use blixard_node::user::UserState;
 use blixard_node::{
-    Asked, Damage, Ended, Finding, JoinPlan, JoinRefusal, Node, Role, StartError, doctor, explain_join,
+    Asked, Damage, Ended, Finding, JoinPlan, JoinRefusal, Node, Role, StartError, doctor,
+    explain_join,
 };
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -103,7 +104,9 @@ const _: fn(&UserState) -> String = UserState::user_name;
 
 fn settings(file: &Path) -> anyhow::Result<NodeConfig> {
     let layers: Layers = Layers::defaults().file(file)?.text("id = 1", file)?;
-    let layers: Layers = layers.environment(|name| std::env::var(name).ok())?.flag("--id", "id", "1")?;
+    let layers: Layers = layers
+        .environment(|name| std::env::var(name).ok())?
+        .flag("--id", "id", "1")?;
     let _: Vec<(&'static str, &toml::Value, &Origin)> = layers.effective().collect();
     layers.config()
 }

@@ -3,7 +3,10 @@
 #![allow(deprecated, reason = "the names are those of the release")]
 
 use blixard_core::chunks::{Chunk, Cutter, Fingerprint};
-use blixard_core::{Capacity, Happening, History, LocalImage, NodeId, RecoveryRefusal, RefusalReason, Standing, State};
+use blixard_core::{
+    Capacity, Happening, History, LocalImage, NodeId, RecoveryRefusal, RefusalReason, Standing,
+    State,
+};
 
 built! {
     Chunk { bytes: u64, print: Option<Fingerprint> }
@@ -15,6 +18,12 @@ variants! {
 }
 
 fn functions(_: Standing) {
-    let _ = (Capacity::promised, Cutter::new, Happening::words, History::reached_through_others, RefusalReason::sort);
+    let _ = (
+        Capacity::promised,
+        Cutter::new,
+        Happening::words,
+        History::reached_through_others,
+        RefusalReason::sort,
+    );
     let _ = (State::copies_beside, blixard_hypervisor::start_again);
 }

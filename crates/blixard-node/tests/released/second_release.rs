@@ -11,14 +11,16 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCo
 use blixard_api::console::{self, ConsolePosition, ConsoleQuery};
 use blixard_api::ssh::{self, Key, PublicKey};
 use blixard_api::{
-    AdjustedView, AuditView, ChangeView, Client, ClientError, DashboardLinkView, Fault, FaultKind, Followed,
-    HistoryView, ImageView, LevelView, LocalApi, LogIn, LogLevel, LogLine, LogPage, LogSearch, LoginView, Proxy,
-    RecipientView, SampleView, TransferOrder, Tunnel, VmOptionsView, VmView, bootstrap, headers,
+    AdjustedView, AuditView, ChangeView, Client, ClientError, DashboardLinkView, Fault, FaultKind,
+    Followed, HistoryView, ImageView, LevelView, LocalApi, LogIn, LogLevel, LogLine, LogPage,
+    LogSearch, LoginView, Proxy, RecipientView, SampleView, TransferOrder, Tunnel, VmOptionsView,
+    VmView, bootstrap, headers,
 };
 use blixard_core::{
-    AuditOperation, BootMode, CloudInitReport, EndpointId, FeatureLevel, Firmware, GuestReport, GuestSize, ImageId,
-    LevelObstacle, NameError, NodeId, PublishedPort, Recipient, RecipientKind, RecipientName, Rejection, Release,
-    RequestId, Resize, RestartPolicy, State, Topic, UnixMs, Vm, VmChange, VmId, VmName, VmOptions, VmPhase,
+    AuditOperation, BootMode, CloudInitReport, EndpointId, FeatureLevel, Firmware, GuestReport,
+    GuestSize, ImageId, LevelObstacle, NameError, NodeId, PublishedPort, Recipient, RecipientKind,
+    RecipientName, Rejection, Release, RequestId, Resize, RestartPolicy, State, Topic, UnixMs, Vm,
+    VmChange, VmId, VmName, VmOptions, VmPhase,
 };
 use blixard_node::config::{LogsConfig, NodeConfig, Redacted, UiConfig};
 use blixard_node::transport::{self, AccessList, Connection, TicketKind};
@@ -129,9 +131,18 @@ implements! {
 
 parsed! { PublicKey: String, RecipientName: NameError }
 
-const _: [&str; 4] =
-    [headers::REQUEST_HEADER, headers::CLIENT_HEADER, headers::LOG_POSITION_HEADER, headers::VM_HEADER];
-const _: [&str; 4] = [headers::CONSOLE_UPGRADE, headers::TUNNEL_UPGRADE, ssh::USER, transport::KEY_LOST];
+const _: [&str; 4] = [
+    headers::REQUEST_HEADER,
+    headers::CLIENT_HEADER,
+    headers::LOG_POSITION_HEADER,
+    headers::VM_HEADER,
+];
+const _: [&str; 4] = [
+    headers::CONSOLE_UPGRADE,
+    headers::TUNNEL_UPGRADE,
+    ssh::USER,
+    transport::KEY_LOST,
+];
 const _: StoredLog = StoredLog;
 const _: fn(String) -> Redacted<String> = Redacted;
 
@@ -170,7 +181,8 @@ const _: fn(FeatureLevel) -> u8 = FeatureLevel::number;
 const _: fn(FeatureLevel) -> Option<FeatureLevel> = FeatureLevel::next;
 const _: fn(FeatureLevel) -> Release = FeatureLevel::first_release;
 const _: fn(FeatureLevel, &str) -> bool = FeatureLevel::is_readable_by;
-const _: fn(FeatureLevel, &str, &BTreeMap<String, String>) -> Option<LevelObstacle> = FeatureLevel::obstacle;
+const _: fn(FeatureLevel, &str, &BTreeMap<String, String>) -> Option<LevelObstacle> =
+    FeatureLevel::obstacle;
 
 const _: fn(&State, &Vm) -> VmOptions = State::options_of;
 const _: fn(&State, &Vm) -> BootMode = State::boot_mode;
@@ -181,7 +193,11 @@ const _: fn(&State, VmId, &VmChange) -> Result<(Vm, VmOptions), Rejection> = Sta
 const _: fn(blixard_node::api::Client) -> Client = |client| client;
 const _: fn(blixard_api::user::UserState) -> UserState = |user| user;
 
-async fn start(config: &NodeConfig, user: &UserState, client: &mut Client) -> anyhow::Result<NodeId> {
+async fn start(
+    config: &NodeConfig,
+    user: &UserState,
+    client: &mut Client,
+) -> anyhow::Result<NodeId> {
     client.switch_node().await;
     let _: LevelView = client.feature_level(false).await?;
     choose_node_id(config, user).await
@@ -196,8 +212,14 @@ async fn guests(client: &Client, name: &VmName, login: &LogIn) -> Result<(), Cli
     Ok(())
 }
 
-async fn monitoring(client: &Client, node: NodeId, vm: &VmName, span: Duration) -> Result<(), ClientError> {
-    let _: BoxStream<'static, anyhow::Result<ChangeView>> = client.watch_changes(Followed::Cluster, Some(node)).await?;
+async fn monitoring(
+    client: &Client,
+    node: NodeId,
+    vm: &VmName,
+    span: Duration,
+) -> Result<(), ClientError> {
+    let _: BoxStream<'static, anyhow::Result<ChangeView>> =
+        client.watch_changes(Followed::Cluster, Some(node)).await?;
     let _: DashboardLinkView = client.dashboard_link(node).await?;
     let _: HistoryView = client.node_history(node, span).await?;
     let _: HistoryView = client.vm_history(vm, span).await?;
@@ -205,14 +227,23 @@ async fn monitoring(client: &Client, node: NodeId, vm: &VmName, span: Duration) 
     Ok(())
 }
 
-async fn notifications(client: &Client, name: &RecipientName, recipient: &Recipient) -> Result<(), ClientError> {
+async fn notifications(
+    client: &Client,
+    name: &RecipientName,
+    recipient: &Recipient,
+) -> Result<(), ClientError> {
     client.add_recipient(name, recipient).await?;
     let _: Vec<RecipientView> = client.recipients().await?;
     client.test_recipient(name).await?;
     client.remove_recipient(name).await
 }
 
-async fn forwarding(proxy: &Proxy, api: &LocalApi, client: EndpointId, vm: &VmName) -> Result<(), ClientError> {
+async fn forwarding(
+    proxy: &Proxy,
+    api: &LocalApi,
+    client: EndpointId,
+    vm: &VmName,
+) -> Result<(), ClientError> {
     let _: Response<Body> = proxy.forward(Request::new(Body::empty())).await;
     let _: Response<Body> = api.forward(client, Request::new(Body::empty())).await;
     let _: Tunnel = api.vm_console(client, vm).await?;

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use blixard_core::{BlobHash, Part};
 use blixard_node::api::{BlobView, Client, ClientError};
 use blixard_node::shares::{
-    ENTRIES_MAX, Entry, FetchError, FetchProgress, Fetched, Kind, LISTING_BYTES_MAX, Listing, ListingError, PackError,
-    Packed, ShareTicket, StagingError, fetch,
+    ENTRIES_MAX, Entry, FetchError, FetchProgress, Fetched, Kind, LISTING_BYTES_MAX, Listing,
+    ListingError, PackError, Packed, ShareTicket, StagingError, fetch,
 };
 use blixard_node::transport::{PeerAddress, TicketError};
 use serde::Serialize;

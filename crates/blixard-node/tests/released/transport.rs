@@ -15,9 +15,10 @@ use blixard_core::{ClientRole, ClusterId, EndpointId, NodeId, SecretHash, TokenI
 use blixard_node::transport::http::{Caller, Requests};
 use blixard_node::transport::relay::{Certificate, Door};
 use blixard_node::transport::{
-    AccessList, BUSY, ConnectError, Connection, Domain, Handler, Neighbour, PathKind, PeerAddress, Protocol, REFUSED,
-    RecvStream, Registry, SecretKey, SendStream, Ticket, TicketError, TicketSecret, Transport, TransportConfig,
-    dns_record, handler, http, load_or_create_key, look_around, refusal, relay, write_private,
+    AccessList, BUSY, ConnectError, Connection, Domain, Handler, Neighbour, PathKind, PeerAddress,
+    Protocol, REFUSED, RecvStream, Registry, SecretKey, SendStream, Ticket, TicketError,
+    TicketSecret, Transport, TransportConfig, dns_record, handler, http, load_or_create_key,
+    look_around, refusal, relay, write_private,
 };
 use hyper::body::Incoming;
 use schemars::JsonSchema;
@@ -112,7 +113,8 @@ const _: fn(&Connection) -> Option<String> = refusal;
 
 fn serve(transport: &Transport, app: Router) {
     let requests = Requests::new(8);
-    let serve_api = move |connection: Connection| http::serve(requests.clone(), connection, app.clone());
+    let serve_api =
+        move |connection: Connection| http::serve(requests.clone(), connection, app.clone());
     transport.serve(vec![(Protocol::Api, handler(serve_api))]);
 }
 
@@ -130,6 +132,13 @@ async fn connect(config: TransportConfig, peer: EndpointId) -> anyhow::Result<()
 async fn serve_relay(chain: PathBuf, key: PathBuf, access: AccessList) -> anyhow::Result<()> {
     let certificate: Certificate = Certificate::read(chain, key).await?;
     let listener: TcpListener = relay::listen(IpAddr::from([127, 0, 0, 1]), 443).await?;
-    relay::serve(vec![Door { listener: Arc::new(listener), certificate: Some(certificate) }], access).await;
+    relay::serve(
+        vec![Door {
+            listener: Arc::new(listener),
+            certificate: Some(certificate),
+        }],
+        access,
+    )
+    .await;
     Ok(())
 }

@@ -7,10 +7,11 @@ use std::net::IpAddr;
 use std::num::ParseIntError;
 
 use blixard_core::{
-    BlobHash, ClientRole, ClusterId, ConfigSource, ConfigSourceError, Deed, Desired, DiskFormat, DiskPart, DocumentKey,
-    DocumentKeyError, DocumentName, EndpointId, GuestPath, GuestPathError, ImageId, ImageKind, ImageName, Manifest,
-    NameError, NodeId, ParseIdError, ParseRoleError, Part, Power, Protocol, PublishedPort, Rejection, Resources,
-    RestartPolicy, SecretHash, Seed, Settings, ShareId, Strategy, TokenId, UnixMs, VmId, VmName,
+    BlobHash, ClientRole, ClusterId, ConfigSource, ConfigSourceError, Deed, Desired, DiskFormat,
+    DiskPart, DocumentKey, DocumentKeyError, DocumentName, EndpointId, GuestPath, GuestPathError,
+    ImageId, ImageKind, ImageName, Manifest, NameError, NodeId, ParseIdError, ParseRoleError, Part,
+    Power, Protocol, PublishedPort, Rejection, Resources, RestartPolicy, SecretHash, Seed,
+    Settings, ShareId, Strategy, TokenId, UnixMs, VmId, VmName,
 };
 use schemars::JsonSchema;
 use serde::Serialize;

@@ -41,9 +41,17 @@ pub struct Dropper {
 
 impl Dropper {
     /// Returns true for one packet in each interval in which all are late. So the burst after a loss passes.
-    pub fn drops(&mut self, lateness_ms: u32, now_ms: u32, round_trip: impl FnOnce() -> Duration) -> bool {
-        let limit_ms =
-            if lateness_ms < LATE_MS_MIN { LATE_MS_MIN } else { LATE_MS_MIN.max(round_trip().as_millis() as u32 * 2) };
+    pub fn drops(
+        &mut self,
+        lateness_ms: u32,
+        now_ms: u32,
+        round_trip: impl FnOnce() -> Duration,
+    ) -> bool {
+        let limit_ms = if lateness_ms < LATE_MS_MIN {
+            LATE_MS_MIN
+        } else {
+            LATE_MS_MIN.max(round_trip().as_millis() as u32 * 2)
+        };
         if lateness_ms < limit_ms {
             self.late_since_ms = None;
             return false;
@@ -64,7 +72,8 @@ mod tests {
     fn drops(round_trip_ms: u64, delay_ms: impl Fn(u32) -> u32) -> Vec<u32> {
         let (mut base, mut dropper) = (BaseDelay::default(), Dropper::default());
         let is_dropped = |now: &u32| {
-            let lateness = base.lateness_ms(now.wrapping_sub(delay_ms(*now)).wrapping_sub(300), *now);
+            let lateness =
+                base.lateness_ms(now.wrapping_sub(delay_ms(*now)).wrapping_sub(300), *now);
             dropper.drops(lateness, *now, || Duration::from_millis(round_trip_ms))
         };
         (0..1000).step_by(10).filter(is_dropped).collect()
@@ -74,7 +83,10 @@ mod tests {
     fn only_a_lasting_queue_loses_packets() {
         assert!(drops(1, |_| 700).is_empty());
         assert!(drops(1, |now| if (500..550).contains(&now) { 400 } else { 20 }).is_empty());
-        assert_eq!(drops(1, |now| if now >= 600 { 150 } else { 20 }), [700, 800, 900]);
+        assert_eq!(
+            drops(1, |now| if now >= 600 { 150 } else { 20 }),
+            [700, 800, 900]
+        );
         assert!(drops(80, |now| if now >= 600 { 150 } else { 20 }).is_empty());
     }
 }

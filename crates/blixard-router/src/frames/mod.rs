@@ -47,7 +47,8 @@ impl Frame {
     /// Makes a frame of the next packet of a device.
     pub async fn read_device(&mut self, device: &AsyncFd<OwnedFd>, clock: Clock) -> io::Result<()> {
         self.buffer.resize(HEADER_BYTES + BODY_BYTES_MAX, 0);
-        let read = |device: &OwnedFd| Ok(nix::unistd::read(device, &mut self.buffer[HEADER_BYTES..])?);
+        let read =
+            |device: &OwnedFd| Ok(nix::unistd::read(device, &mut self.buffer[HEADER_BYTES..])?);
         let length = device.async_io(Interest::READABLE, read).await?;
         self.buffer[..4].copy_from_slice(&(length as u32).to_be_bytes());
         self.buffer[4..8].copy_from_slice(&clock.now_ms().to_be_bytes());
@@ -56,14 +57,19 @@ impl Frame {
     }
 
     /// Reads the next frame of a stream, and returns its send time.
-    pub async fn read_stream(&mut self, stream: &mut BufReader<impl AsyncRead + Unpin>) -> io::Result<u32> {
+    pub async fn read_stream(
+        &mut self,
+        stream: &mut BufReader<impl AsyncRead + Unpin>,
+    ) -> io::Result<u32> {
         let (length, sent_ms) = (stream.read_u32().await? as usize, stream.read_u32().await?);
         if !(VIRTIO_HEADER_BYTES..=BODY_BYTES_MAX).contains(&length) {
             return Err(io::ErrorKind::InvalidData.into());
         }
         self.length = HEADER_BYTES + length;
         self.buffer.resize(self.buffer.len().max(self.length), 0);
-        stream.read_exact(&mut self.buffer[HEADER_BYTES..self.length]).await?;
+        stream
+            .read_exact(&mut self.buffer[HEADER_BYTES..self.length])
+            .await?;
         Ok(sent_ms)
     }
 
@@ -74,7 +80,9 @@ impl Frame {
 
     /// Returns its IP packet.
     pub fn packet(&self) -> &[u8] {
-        self.bytes().get(HEADER_BYTES + VIRTIO_HEADER_BYTES..).unwrap_or_default()
+        self.bytes()
+            .get(HEADER_BYTES + VIRTIO_HEADER_BYTES..)
+            .unwrap_or_default()
     }
 
     /// Gives its packet to a device. That never waits.
@@ -96,7 +104,10 @@ pub async fn carry(device: &AsyncFd<OwnedFd>, stream: impl AsyncRead + AsyncWrit
         }
     };
     let receive = async {
-        let (mut reader, mut frame) = (BufReader::with_capacity(BATCH_BYTES, reader), Frame::default());
+        let (mut reader, mut frame) = (
+            BufReader::with_capacity(BATCH_BYTES, reader),
+            Frame::default(),
+        );
         let (mut base, mut dropper) = (BaseDelay::default(), Dropper::default());
         loop {
             let (sent_ms, now_ms) = (frame.read_stream(&mut reader).await?, clock.now_ms());
@@ -106,6 +117,7 @@ pub async fn carry(device: &AsyncFd<OwnedFd>, stream: impl AsyncRead + AsyncWrit
             }
         }
     };
-    let Err::<Infallible, _>(error) = tokio::select! { ended = send => ended, ended = receive => ended };
+    let Err::<Infallible, _>(error) =
+        tokio::select! { ended = send => ended, ended = receive => ended };
     error
 }

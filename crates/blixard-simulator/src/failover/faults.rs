@@ -33,8 +33,11 @@ fn set(world: &World, number: u64, change: impl FnOnce(&mut HostState)) {
 pub(super) async fn run(world: Arc<World>) {
     let is_gentle = world.with_fleet(|fleet| fleet.is_gentle);
     while !world.faults_ended() {
-        let members: Vec<u64> =
-            world.numbers().into_iter().filter(|it| world.with_host(*it, |it| it.is_member)).collect();
+        let members: Vec<u64> = world
+            .numbers()
+            .into_iter()
+            .filter(|it| world.with_host(*it, |it| it.is_member))
+            .collect();
         let number = *world.rng.pick(&members).expect("a cluster has members");
         if is_gentle || world.rng.percent(15) {
             gentle(&world, number).await;
@@ -42,8 +45,18 @@ pub(super) async fn run(world: Arc<World>) {
             continue;
         }
 
-        let second = world.rng.pick(&members).copied().filter(|other| *other != number && world.rng.percent(15));
-        futures::future::join_all(second.into_iter().chain([number]).map(|number| harsh(&world, number))).await;
+        let second = world
+            .rng
+            .pick(&members)
+            .copied()
+            .filter(|other| *other != number && world.rng.percent(15));
+        futures::future::join_all(
+            second
+                .into_iter()
+                .chain([number])
+                .map(|number| harsh(&world, number)),
+        )
+        .await;
         if world.rng.percent(30) {
             stall_disk(&world, number, world.rng.millis(1_000, 4_000));
         }
@@ -77,7 +90,9 @@ async fn gentle(world: &Arc<World>, number: u64) {
 }
 
 async fn pause(world: &World, number: u64, time: Duration) {
-    let Some((_, process)) = world.raft_of(number) else { return };
+    let Some((_, process)) = world.raft_of(number) else {
+        return;
+    };
     process.pause();
     world.network.stop_answering(&process);
     world.with_oracle(|oracle| oracle.tally.pauses += 1);
@@ -88,9 +103,15 @@ async fn pause(world: &World, number: u64, time: Duration) {
 async fn harsh(world: &Arc<World>, number: u64) {
     let (kind, time_ms) = (world.rng.between(0, 11), world.rng.between(2_500, 9_000));
     let (time, until_ms) = (Duration::from_millis(time_ms), true_ms() + time_ms);
-    world.with_oracle(|oracle| oracle.note(&format!("fault {kind} on host {number} for {time_ms} ms")));
+    world.with_oracle(|oracle| {
+        oracle.note(&format!("fault {kind} on host {number} for {time_ms} ms"))
+    });
     if world.rng.percent(20) {
-        world.network.set_conditions(NetworkConditions { loss_percent: 5, detour_percent: 5, micros_max: 40_000 });
+        world.network.set_conditions(NetworkConditions {
+            loss_percent: 5,
+            detour_percent: 5,
+            micros_max: 40_000,
+        });
     }
     let others = world.numbers().into_iter().filter(|other| *other != number);
     match kind {
@@ -107,7 +128,9 @@ async fn harsh(world: &Arc<World>, number: u64) {
             guards::leave_original(world, number);
             restart(world, number);
         }
-        7 => set(world, number, |host| host.stall_after_grant = Some(time / 2)),
+        7 => set(world, number, |host| {
+            host.stall_after_grant = Some(time / 2)
+        }),
         _ => {
             set(world, number, |host| match kind {
                 8 => host.guards_stopped_until_ms = until_ms,
@@ -125,19 +148,34 @@ async fn harsh(world: &Arc<World>, number: u64) {
 /// Disturbs a leader that appends a fence to its log: the node is back, and the entry is either slow or lost. The caller
 /// is a task of the appending process.
 pub(super) fn on_append(world: &Arc<World>, number: u64, command: Command) {
-    let Change::Availability(AvailabilityChange::SetHolder { holder: None, node, .. }) = command.change else { return };
-    let Some((raft, _)) = world.raft_of(number).filter(|(raft, _)| raft.view().is_leader()) else { return };
+    let Change::Availability(AvailabilityChange::SetHolder {
+        holder: None, node, ..
+    }) = command.change
+    else {
+        return;
+    };
+    let Some((raft, _)) = world
+        .raft_of(number)
+        .filter(|(raft, _)| raft.view().is_leader())
+    else {
+        return;
+    };
     world.with_oracle(|oracle| oracle.note(&format!("node {number} fences node {node}")));
     if world.faults_ended() || world.rng.percent(60) {
         return;
     }
     world.network.heal();
     if world.rng.percent(50) {
-        return world.numbers().into_iter().for_each(|other| stall_disk(world, other, world.rng.millis(1_000, 3_000)));
+        return world
+            .numbers()
+            .into_iter()
+            .for_each(|other| stall_disk(world, other, world.rng.millis(1_000, 3_000)));
     }
 
     isolate(world, number);
     if world.is_planted(Planted::ForwardedFence) {
-        drop(runtime::spawn(async move { while !propose_once(&raft, command.change.clone()).await {} }));
+        drop(runtime::spawn(async move {
+            while !propose_once(&raft, command.change.clone()).await {}
+        }));
     }
 }

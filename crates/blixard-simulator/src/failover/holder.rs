@@ -29,22 +29,48 @@ pub(super) struct Host {
 impl Host {
     pub(super) fn new(world: Arc<World>, raft: Raft, number: u64) -> Self {
         let random = HolderId(u128::from(world.rng.between(0, u64::MAX - 1)).to_be_bytes());
-        let holder = world.with_fleet(|fleet| fleet.host(number).permit.as_ref().map_or(random, |it| it.holder));
-        Self { world, raft, number, holder }
+        let holder = world.with_fleet(|fleet| {
+            fleet
+                .host(number)
+                .permit
+                .as_ref()
+                .map_or(random, |it| it.holder)
+        });
+        Self {
+            world,
+            raft,
+            number,
+            holder,
+        }
     }
 
     /// Reads this node's lease from the state of a leader that it reaches.
     async fn lease_at_leader(&self) -> Option<Lease> {
-        let leads = |number: &u64| self.world.raft_of(*number).is_some_and(|(raft, _)| raft.view().is_leader());
-        let (leader, node) = (self.world.numbers().into_iter().find(leads)?, id(self.number));
-        let read = move |raft: Raft| async move { raft.read(|state| state.availability.leases.get(&node).copied()) };
-        within(LOOK_EVERY, self.world.ask(self.number, leader, read)).await.ok()?
+        let leads = |number: &u64| {
+            self.world
+                .raft_of(*number)
+                .is_some_and(|(raft, _)| raft.view().is_leader())
+        };
+        let (leader, node) = (
+            self.world.numbers().into_iter().find(leads)?,
+            id(self.number),
+        );
+        let read = move |raft: Raft| async move {
+            raft.read(|state| state.availability.leases.get(&node).copied())
+        };
+        within(LOOK_EVERY, self.world.ask(self.number, leader, read))
+            .await
+            .ok()?
     }
 
     async fn request(&self, mut wanted: LeaseRequest) -> Option<u64> {
         match self.world.planted {
             Some(Planted::HolderIgnored) => {
-                wanted.holder = self.lease_at_leader().await?.holder.unwrap_or(wanted.holder);
+                wanted.holder = self
+                    .lease_at_leader()
+                    .await?
+                    .holder
+                    .unwrap_or(wanted.holder);
             }
             Some(Planted::LeaseEpochIgnored) => wanted.epoch = self.lease_at_leader().await?.epoch,
             _ => {}
@@ -52,7 +78,8 @@ impl Host {
         let granted = lease::request(&self.raft, wanted).await;
         if granted.is_none() && self.world.is_planted(Planted::GrantsDuringFence) {
             let lease = self.lease_at_leader().await?;
-            return (lease.epoch == wanted.epoch && lease.holder == Some(wanted.holder)).then_some(lease.length_ms);
+            return (lease.epoch == wanted.epoch && lease.holder == Some(wanted.holder))
+                .then_some(lease.length_ms);
         }
         granted
     }
@@ -64,16 +91,23 @@ impl LeaseHost for Host {
     }
 
     fn now_ms(&self) -> u64 {
-        self.world.with_host(self.number, |host| host.hardware.boot_ms())
+        self.world
+            .with_host(self.number, |host| host.hardware.boot_ms())
     }
 
     fn renew(&self, mut wanted: LeaseRequest) -> BoxFuture<'_, Option<u64>> {
         Box::pin(async move {
-            if self.world.with_fleet(|fleet| fleet.host(self.number).is_stopping) {
+            if self
+                .world
+                .with_fleet(|fleet| fleet.host(self.number).is_stopping)
+            {
                 wanted.length_ms = LONG_LEASE_MS;
             }
             let (asked_ms, length_ms) = (self.now_ms(), self.request(wanted).await?);
-            if let Some(time) = self.world.with_fleet(|fleet| fleet.host(self.number).stall_after_grant.take()) {
+            if let Some(time) = self
+                .world
+                .with_fleet(|fleet| fleet.host(self.number).stall_after_grant.take())
+            {
                 crate::chaos::isolate(&self.world, self.number);
                 runtime::sleep(time).await;
             }
@@ -87,7 +121,8 @@ impl LeaseHost for Host {
     }
 
     fn publish(&self, permit: &Permit) {
-        self.world.with_fleet(|fleet| fleet.host(self.number).permit = Some(permit.clone()));
+        self.world
+            .with_fleet(|fleet| fleet.host(self.number).permit = Some(permit.clone()));
     }
 }
 
@@ -105,7 +140,11 @@ pub(super) async fn instruct_guards(world: Arc<World>, raft: Raft, number: u64) 
                 continue;
             }
             if let GuardOrder::Enforce(at, protection) = order {
-                let change = AvailabilityChange::Enforced { vm, at, number: protection };
+                let change = AvailabilityChange::Enforced {
+                    vm,
+                    at,
+                    number: protection,
+                };
                 propose_once(&raft, Change::Availability(change)).await;
             } else {
                 done.insert(vm, order);
@@ -128,7 +167,12 @@ pub(super) async fn fence_at_once(world: Arc<World>, raft: Raft, number: u64) {
                 let (epoch, length_ms) = (lease.epoch, lease.length_ms);
                 propose_once(
                     &raft,
-                    Change::Availability(AvailabilityChange::SetHolder { node, epoch, holder: None, length_ms }),
+                    Change::Availability(AvailabilityChange::SetHolder {
+                        node,
+                        epoch,
+                        holder: None,
+                        length_ms,
+                    }),
                 )
                 .await;
             }

@@ -30,7 +30,10 @@ use super::node::{OUTSIDE, image};
 use super::runtime;
 use super::world::{FailoverHooks, World};
 
-pub(crate) const HOOKS: FailoverHooks = FailoverHooks { start_tasks, on_append: faults::on_append };
+pub(crate) const HOOKS: FailoverHooks = FailoverHooks {
+    start_tasks,
+    on_append: faults::on_append,
+};
 /// Number of VMs. The last one has no `ha`.
 const VMS: u8 = 6;
 /// Time in which all VMs have to be protected, in seconds: at the beginning, and after the faults. A fence may wait a
@@ -51,11 +54,27 @@ fn start_tasks(world: &Arc<World>, raft: &Raft, number: u64) {
     drop(runtime::spawn(lease::hold(raft.clone(), host)));
     drop(runtime::spawn(lease::fence_nodes(raft.clone())));
     drop(runtime::spawn(lease::move_vms(raft.clone(), ask)));
-    drop(runtime::spawn(holder::instruct_guards(world.clone(), raft.clone(), number)));
-    drop(runtime::spawn(holder::fence_at_once(world.clone(), raft.clone(), number)));
-    drop(runtime::spawn(replicas::run(world.clone(), raft.clone(), number)));
+    drop(runtime::spawn(holder::instruct_guards(
+        world.clone(),
+        raft.clone(),
+        number,
+    )));
+    drop(runtime::spawn(holder::fence_at_once(
+        world.clone(),
+        raft.clone(),
+        number,
+    )));
+    drop(runtime::spawn(replicas::run(
+        world.clone(),
+        raft.clone(),
+        number,
+    )));
     if moves::are_wanted(world) {
-        drop(runtime::spawn(moves::run(world.clone(), raft.clone(), number)));
+        drop(runtime::spawn(moves::run(
+            world.clone(),
+            raft.clone(),
+            number,
+        )));
     }
 }
 
@@ -66,7 +85,15 @@ pub(crate) async fn run(world: &Arc<World>, time: Duration) {
         while known_definition(world, vm_id(number)).is_none() {
             let mut create = DefineVm::create(vm_id(number), definition(world, number));
             create.start = true;
-            drop(write(world, OUTSIDE, 1, client_command(world, Change::DefineVm(Box::new(create)))).await);
+            drop(
+                write(
+                    world,
+                    OUTSIDE,
+                    1,
+                    client_command(world, Change::DefineVm(Box::new(create))),
+                )
+                .await,
+            );
             SimRuntime::sleep(Duration::from_millis(100)).await;
         }
     }
@@ -74,24 +101,37 @@ pub(crate) async fn run(world: &Arc<World>, time: Duration) {
 
     let is_gentle = world.planted.is_none() && world.rng.percent(20);
     world.with_fleet(|fleet| fleet.is_gentle = is_gentle);
-    let mut tasks = vec![SimRuntime::spawn(faults::run(world.clone())), SimRuntime::spawn(change_vms(world.clone()))];
-    tasks.extend(moves::are_wanted(world).then(|| SimRuntime::spawn(moves::request(world.clone(), VMS))));
+    let mut tasks = vec![
+        SimRuntime::spawn(faults::run(world.clone())),
+        SimRuntime::spawn(change_vms(world.clone())),
+    ];
+    tasks.extend(
+        moves::are_wanted(world).then(|| SimRuntime::spawn(moves::request(world.clone(), VMS))),
+    );
     SimRuntime::sleep(time).await;
     world.end_faults();
     for task in tasks {
         if let Err(error) = task.await {
-            world.with_oracle(|oracle| oracle.violation(format!("the simulator itself failed: {error}")));
+            world.with_oracle(|oracle| {
+                oracle.violation(format!("the simulator itself failed: {error}"))
+            });
         }
     }
 }
 
 fn definition(world: &World, number: u8) -> VmDefinition {
-    let mut definition = VmDefinition::new(format!("vm-{number}").parse().expect("a vm name"), image().name);
+    let mut definition = VmDefinition::new(
+        format!("vm-{number}").parse().expect("a vm name"),
+        image().name,
+    );
     // The VMs of a lost node do not always fit on the others.
     definition.memory = Mebibytes(world.rng.between(1, 3) * 512);
     definition.set_disk_size(Mebibytes(1024));
     (definition.restart, definition.ha) = (RestartPolicy::Always, number < VMS);
-    (definition.replicas, definition.priority) = (u8::from(world.rng.percent(40)) + 1, (number % 3).cast_signed());
+    (definition.replicas, definition.priority) = (
+        u8::from(world.rng.percent(40)) + 1,
+        (number % 3).cast_signed(),
+    );
     definition
 }
 
@@ -104,9 +144,20 @@ async fn change_vms(world: Arc<World>) {
                 definition.ha = !definition.ha;
                 Change::DefineVm(Box::new(DefineVm::change(vm_id(1), definition)))
             }
-            None => Change::RestartVm { id: vm_id(2), timeout_ms: 1_000 },
+            None => Change::RestartVm {
+                id: vm_id(2),
+                timeout_ms: 1_000,
+            },
         };
-        drop(write(&world, OUTSIDE, any_node(&world), client_command(&world, change)).await);
+        drop(
+            write(
+                &world,
+                OUTSIDE,
+                any_node(&world),
+                client_command(&world, change),
+            )
+            .await,
+        );
     }
 }
 
@@ -115,22 +166,42 @@ pub(crate) async fn settle(world: &World) {
     let mut lacking = None;
     for _ in 0..SETTLE_S * 2 {
         SimRuntime::sleep(Duration::from_millis(500)).await;
-        let Some((raft, _)) = world.raft_of(1) else { continue };
+        let Some((raft, _)) = world.raft_of(1) else {
+            continue;
+        };
         lacking = raft.read(|state| {
             let is_settled = |vm: &&blixard_core::Vm| {
-                let is_enforced = state.availability.protections.get(&vm.id).map(|it| it.is_enforced);
-                let executes = vm.placement.is_some_and(|at| guards::executes(world, vm.id, at));
+                let is_enforced = state
+                    .availability
+                    .protections
+                    .get(&vm.id)
+                    .map(|it| it.is_enforced);
+                let executes = vm
+                    .placement
+                    .is_some_and(|at| guards::executes(world, vm.id, at));
                 executes && is_enforced == state.definition(vm).ha.then_some(true)
             };
             let vm = state.vms.values().find(|vm| !is_settled(vm));
-            let vm = vm.map(|vm| format!("{} is not running and protected: {:?}", vm.name, vm.observed));
+            let vm = vm.map(|vm| {
+                format!(
+                    "{} is not running and protected: {:?}",
+                    vm.name, vm.observed
+                )
+            });
             let has_moves = !state.moves.active.is_empty() || !state.moves.departures.is_empty();
             vm.or_else(|| has_moves.then(|| format!("moves have not ended: {:?}", state.moves)))
-                .or_else(|| state.fenced_nodes().first().map(|node| format!("node {node} is fenced")))
+                .or_else(|| {
+                    state
+                        .fenced_nodes()
+                        .first()
+                        .map(|node| format!("node {node} is fenced"))
+                })
         });
         if lacking.is_none() {
             return;
         }
     }
-    world.with_oracle(|oracle| oracle.violation(format!("after {SETTLE_S} s without faults, {lacking:?}")));
+    world.with_oracle(|oracle| {
+        oracle.violation(format!("after {SETTLE_S} s without faults, {lacking:?}"))
+    });
 }

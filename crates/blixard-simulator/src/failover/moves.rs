@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::{
-    Change, DiskId, Enforcer, LocalVmState, Migration, MoveChange, MoveStage, MoveStep, PointId, State, VmId,
+    Change, DiskId, Enforcer, LocalVmState, Migration, MoveChange, MoveStage, MoveStep, PointId,
+    State, VmId,
 };
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
@@ -28,23 +29,44 @@ const MOVE_MS_MAX: u64 = 20_000;
 
 /// Moves would only delay the search for other planted bugs.
 pub(super) fn are_wanted(world: &World) -> bool {
-    world.planted.is_none_or(|bug| bug == Planted::ResumeWithoutCancel)
+    world
+        .planted
+        .is_none_or(|bug| bug == Planted::ResumeWithoutCancel)
 }
 
 /// Begins and cancels moves of the VMs up to this number, until the faults end.
 pub(super) async fn request(world: Arc<World>, vms: u8) {
     while !world.faults_ended() {
         SimRuntime::sleep(world.rng.millis(200, 2_500)).await;
-        let (vm, node) = (super::vm_id(world.rng.between(1, vms.into()) as u8), any_node(&world));
-        let (new_id, is_live) = (PointId(world.rng.between(0, u64::MAX - 1).to_be_bytes()), world.rng.percent(80));
+        let (vm, node) = (
+            super::vm_id(world.rng.between(1, vms.into()) as u8),
+            any_node(&world),
+        );
+        let (new_id, is_live) = (
+            PointId(world.rng.between(0, u64::MAX - 1).to_be_bytes()),
+            world.rng.percent(80),
+        );
         let plan = |state: &State| match state.moves.active.get(&vm) {
-            Some(active) => Some(MoveChange::Step(vm, active.id, MoveStep::Cancel("a user has asked".to_owned()))),
-            None => {
-                Some(MoveChange::Begin(vm, Migration::new(new_id, state.vms.get(&vm)?.placement?, id(node), is_live)))
-            }
+            Some(active) => Some(MoveChange::Step(
+                vm,
+                active.id,
+                MoveStep::Cancel("a user has asked".to_owned()),
+            )),
+            None => Some(MoveChange::Begin(
+                vm,
+                Migration::new(new_id, state.vms.get(&vm)?.placement?, id(node), is_live),
+            )),
         };
         if let Some(change) = world.raft_of(node).and_then(|(raft, _)| raft.read(plan)) {
-            drop(write(&world, OUTSIDE, node, client_command(&world, Change::Move(change))).await);
+            drop(
+                write(
+                    &world,
+                    OUTSIDE,
+                    node,
+                    client_command(&world, Change::Move(change)),
+                )
+                .await,
+            );
         }
     }
 }
@@ -52,7 +74,11 @@ pub(super) async fn request(world: Arc<World>, vms: u8) {
 /// Never returns.
 pub(super) async fn run(world: Arc<World>, raft: Raft, number: u64) {
     while raft.barrier().await.is_err() {}
-    let side = Side { world: &world, raft: &raft, number };
+    let side = Side {
+        world: &world,
+        raft: &raft,
+        number,
+    };
     futures::future::join(side.arrivals(), side.departures()).await;
 }
 
@@ -69,28 +95,51 @@ fn release(guard: &mut Guard) {
 
 impl Side<'_> {
     fn moves(&self, is_own: impl Fn(&Migration) -> bool) -> Vec<(VmId, Migration)> {
-        self.raft
-            .read(|state| state.moves.active.iter().filter(|(_, it)| is_own(it)).map(|(vm, it)| (*vm, *it)).collect())
+        self.raft.read(|state| {
+            state
+                .moves
+                .active
+                .iter()
+                .filter(|(_, it)| is_own(it))
+                .map(|(vm, it)| (*vm, *it))
+                .collect()
+        })
     }
 
     fn with_held<T>(&self, act: impl FnOnce(&mut dyn Iterator<Item = &mut Guard>) -> T) -> T {
-        let is_held = |it: &&mut Guard| !it.has_ended && it.of_original.is_none() && it.held_for.is_some();
+        let is_held =
+            |it: &&mut Guard| !it.has_ended && it.of_original.is_none() && it.held_for.is_some();
         self.world.with_fleet(|fleet| {
-            act(&mut fleet.guards.iter_mut().filter(is_held).filter(|it| it.guest.host == self.number))
+            act(&mut fleet
+                .guards
+                .iter_mut()
+                .filter(is_held)
+                .filter(|it| it.guest.host == self.number))
         })
     }
 
     async fn step(&self, vm: VmId, migration: Migration, step: MoveStep) {
-        propose_once(self.raft, Change::Move(MoveChange::Step(vm, migration.id, step))).await;
+        propose_once(
+            self.raft,
+            Change::Move(MoveChange::Step(vm, migration.id, step)),
+        )
+        .await;
     }
 
     async fn departures(&self) {
         let mut deadlines = BTreeMap::new();
         loop {
             runtime::sleep(LOOK_EVERY).await;
-            self.raft.read(|state| self.with_held(|held| held.for_each(|guard| self.clean_up(state, guard))));
-            for (vm, migration) in self.moves(|it| it.from.node == id(self.number) && !it.is_committed()) {
-                let is_held = self.with_held(|held| held.filter_map(|it| it.held_for).any(|id| id == migration.id));
+            self.raft.read(|state| {
+                self.with_held(|held| held.for_each(|guard| self.clean_up(state, guard)))
+            });
+            for (vm, migration) in
+                self.moves(|it| it.from.node == id(self.number) && !it.is_committed())
+            {
+                let is_held = self.with_held(|held| {
+                    held.filter_map(|it| it.held_for)
+                        .any(|id| id == migration.id)
+                });
                 let limit_ms = true_ms() + if is_held { HELD_MS_MAX } else { MOVE_MS_MAX };
                 let deadline_ms = deadlines.entry(migration.id).or_insert(limit_ms);
                 *deadline_ms = limit_ms.min(*deadline_ms);
@@ -98,9 +147,19 @@ impl Side<'_> {
                     continue;
                 }
                 if !is_held || !self.world.is_planted(Planted::ResumeWithoutCancel) {
-                    self.step(vm, migration, MoveStep::Cancel("the new node is late".to_owned())).await;
-                } else if self.raft.barrier().await.is_ok() && !self.moves(|it| *it == migration).is_empty() {
-                    self.with_held(|held| held.filter(|it| it.held_for == Some(migration.id)).for_each(release));
+                    self.step(
+                        vm,
+                        migration,
+                        MoveStep::Cancel("the new node is late".to_owned()),
+                    )
+                    .await;
+                } else if self.raft.barrier().await.is_ok()
+                    && !self.moves(|it| *it == migration).is_empty()
+                {
+                    self.with_held(|held| {
+                        held.filter(|it| it.held_for == Some(migration.id))
+                            .for_each(release)
+                    });
                 }
             }
         }
@@ -109,7 +168,11 @@ impl Side<'_> {
     /// Ends a guest that has not arrived, and resumes one that has not left.
     fn clean_up(&self, state: &State, guard: &mut Guard) {
         let Guest { vm, epoch, .. } = guard.guest;
-        let at = state.vms.get(&vm).and_then(|vm| vm.placement).map(|at| (at.node.0, at.epoch));
+        let at = state
+            .vms
+            .get(&vm)
+            .and_then(|vm| vm.placement)
+            .map(|at| (at.node.0, at.epoch));
         match guard.held_for.and_then(|id| state.migration(vm, id)) {
             None if guard.is_arriving => guard.has_ended = true,
             None if at == Some((self.number, epoch)) => release(guard),
@@ -121,28 +184,60 @@ impl Side<'_> {
         loop {
             runtime::sleep(LOOK_EVERY).await;
             let own = self.moves(|it| it.to == id(self.number));
-            futures::future::join_all(own.into_iter().map(|(vm, migration)| self.arrive(vm, migration))).await;
+            futures::future::join_all(
+                own.into_iter()
+                    .map(|(vm, migration)| self.arrive(vm, migration)),
+            )
+            .await;
         }
     }
 
     /// Takes the next step of a move to this node.
     async fn arrive(&self, vm: VmId, migration: Migration) -> Option<()> {
-        let (disk, worker) = (DiskId::of_vm(vm), Worker { world: self.world, raft: self.raft, number: self.number });
-        let report = |report| propose_once(self.raft, Change::ReportStorage { node: id(self.number), report });
+        let (disk, worker) = (
+            DiskId::of_vm(vm),
+            Worker {
+                world: self.world,
+                raft: self.raft,
+                number: self.number,
+            },
+        );
+        let report = |report| {
+            propose_once(
+                self.raft,
+                Change::ReportStorage {
+                    node: id(self.number),
+                    report,
+                },
+            )
+        };
         if migration.is_committed() {
             if let Some(promoted) = self.raft.read(|state| worker.promote(state, disk)) {
                 self.take_over(vm, migration);
                 report(promoted).await;
-            } else if self.raft.read(|state| !state.storage.promotions.contains_key(&disk)) {
+            } else if self
+                .raft
+                .read(|state| !state.storage.promotions.contains_key(&disk))
+            {
                 self.step(vm, migration, MoveStep::Arrived(None)).await;
-                let has_ended = self.raft.read(|state| state.migration(vm, migration.id).is_none());
-                self.world.with_oracle(|oracle| oracle.tally.moves += u64::from(has_ended));
+                let has_ended = self
+                    .raft
+                    .read(|state| state.migration(vm, migration.id).is_none());
+                self.world
+                    .with_oracle(|oracle| oracle.tally.moves += u64::from(has_ended));
             }
             return None;
         }
 
         let begun = Some(wall_clock());
-        self.raft.read(|state| state.images.get(&state.vms.get(&vm)?.image())?.holders.get(&migration.to).copied())?;
+        self.raft.read(|state| {
+            state
+                .images
+                .get(&state.vms.get(&vm)?.image())?
+                .holders
+                .get(&migration.to)
+                .copied()
+        })?;
         if let Some(copied) = worker.replicate(disk).await {
             report(copied).await;
             return None;
@@ -157,37 +252,77 @@ impl Side<'_> {
             (stage, _) => (stage == MoveStage::Stopped).then_some(())?,
         }
         // Some commits meet the cancellation by the old node.
-        runtime::sleep(self.world.rng.millis(0, if self.world.rng.percent(30) { 2 * HELD_MS_MAX } else { 50 })).await;
-        let commit = MoveStep::Commit { disks: vec![disk], point: Some((migration.id, wall_clock())) };
+        runtime::sleep(self.world.rng.millis(
+            0,
+            if self.world.rng.percent(30) {
+                2 * HELD_MS_MAX
+            } else {
+                50
+            },
+        ))
+        .await;
+        let commit = MoveStep::Commit {
+            disks: vec![disk],
+            point: Some((migration.id, wall_clock())),
+        };
         self.step(vm, migration, commit).await;
         None
     }
 
     /// Has the old node hold its guest, and starts a held copy of it.
     async fn receive(&self, vm: VmId, migration: Migration) -> Option<()> {
-        if self.with_held(|held| held.filter_map(|it| it.held_for).any(|id| id == migration.id)) {
+        if self.with_held(|held| {
+            held.filter_map(|it| it.held_for)
+                .any(|id| id == migration.id)
+        }) {
             return Some(());
         }
         let (world, from) = (self.world.clone(), migration.from);
         let hold = move |raft: Raft| async move {
-            raft.read(|state| state.migration(vm, migration.id).filter(|it| !it.is_committed()))?;
+            raft.read(|state| {
+                state
+                    .migration(vm, migration.id)
+                    .filter(|it| !it.is_committed())
+            })?;
             let holder = crate::guards::holder(&world, from.node.0);
             raft.read(|state| state.check_handover(vm, holder)).ok()?;
             world.with_fleet(|fleet| {
                 let is_stopped = true_ms() < fleet.host(from.node.0).guards_stopped_until_ms;
-                let guard = fleet.guards.iter_mut().find(|it| it.is_of(from.node.0, vm) && !is_stopped)?;
+                let guard = fleet
+                    .guards
+                    .iter_mut()
+                    .find(|it| it.is_of(from.node.0, vm) && !is_stopped)?;
                 guard.enforcer.hold();
                 (guard.held_for, guard.executes) = (Some(migration.id), false);
-                Some((guard.guest.number, fleet.oracle.steps_of(guard.guest.number)))
+                Some((
+                    guard.guest.number,
+                    fleet.oracle.steps_of(guard.guest.number),
+                ))
             })
         };
-        let origin = within(ANSWER_TIMEOUT, self.world.ask(self.number, from.node.0, hold)).await.ok()??;
-        let protection = self.raft.read(|state| Some(state.availability.protections.get(&vm)?.number));
+        let origin = within(
+            ANSWER_TIMEOUT,
+            self.world.ask(self.number, from.node.0, hold),
+        )
+        .await
+        .ok()??;
+        let protection = self
+            .raft
+            .read(|state| Some(state.availability.protections.get(&vm)?.number));
         self.world.with_fleet(|fleet| {
-            let guest = Guest { vm, host: self.number, epoch: from.epoch + 1, number: fleet.guards.len() };
+            let guest = Guest {
+                vm,
+                host: self.number,
+                epoch: from.epoch + 1,
+                number: fleet.guards.len(),
+            };
             let guard = Guard::new(guest, Enforcer::held(protection));
             fleet.oracle.arrives(guest.number, origin);
-            fleet.guards.push(Guard { held_for: Some(migration.id), is_arriving: true, ..guard });
+            fleet.guards.push(Guard {
+                held_for: Some(migration.id),
+                is_arriving: true,
+                ..guard
+            });
         });
         Some(())
     }
@@ -195,15 +330,22 @@ impl Side<'_> {
     /// Lets the guest of a promoted disk continue, unless the host has lost it.
     fn take_over(&self, vm: VmId, migration: Migration) {
         let has_guest = self.world.with_fleet(|fleet| {
-            let is_awaited = |it: &Guard| it.is_arriving && !it.has_ended && it.held_for == Some(migration.id);
+            let is_awaited =
+                |it: &Guard| it.is_arriving && !it.has_ended && it.held_for == Some(migration.id);
             let position = fleet.guards.iter().position(is_awaited)?;
-            fleet.guards.iter_mut().for_each(|it| it.has_ended |= it.is_of(self.number, vm));
+            fleet
+                .guards
+                .iter_mut()
+                .for_each(|it| it.has_ended |= it.is_of(self.number, vm));
             release(&mut fleet.guards[position]);
             Some(())
         });
         self.world.with_host(self.number, |host| {
             if let Some(found) = has_guest.and(host.guests.vms.get_mut(&vm)) {
-                found.state = LocalVmState::Running { stopping: false, since: wall_clock() };
+                found.state = LocalVmState::Running {
+                    stopping: false,
+                    since: wall_clock(),
+                };
             }
         });
     }

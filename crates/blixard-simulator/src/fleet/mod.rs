@@ -77,7 +77,10 @@ pub(crate) struct Copy {
 
 impl Copy {
     pub(crate) fn after_power_loss(self) -> Self {
-        Self { written: self.flushed, ..self }
+        Self {
+            written: self.flushed,
+            ..self
+        }
     }
 }
 

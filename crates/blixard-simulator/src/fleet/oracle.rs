@@ -42,10 +42,22 @@ impl Oracle {
             return;
         }
         let (leases, protections) = (&state.availability.leases, &state.availability.protections);
-        let place = |vm: &VmId| state.vms[vm].placement.map(|at| (*vm, (at.node.0, at.epoch)));
+        let place = |vm: &VmId| {
+            state.vms[vm]
+                .placement
+                .map(|at| (*vm, (at.node.0, at.epoch)))
+        };
         self.index = index;
-        self.fenced = leases.iter().filter(|(_, it)| it.fenced_at.is_some()).map(|(node, _)| node.0).collect();
-        self.enforced = protections.iter().filter(|(_, it)| it.is_enforced).filter_map(|(vm, _)| place(vm)).collect();
+        self.fenced = leases
+            .iter()
+            .filter(|(_, it)| it.fenced_at.is_some())
+            .map(|(node, _)| node.0)
+            .collect();
+        self.enforced = protections
+            .iter()
+            .filter(|(_, it)| it.is_enforced)
+            .filter_map(|(vm, _)| place(vm))
+            .collect();
         self.ever_protected.extend(protections.keys());
     }
 
@@ -55,8 +67,14 @@ impl Oracle {
 
     pub(crate) fn executes(&mut self, guest: Guest, is_gentle: bool) -> Result<(), String> {
         let (vm, host) = (guest.vm.short(), guest.host);
-        if self.latest.get(&guest.vm).is_some_and(|latest| *latest > guest.number) {
-            return Err(format!("vm {vm} executes on host {host} after a later guest of it has executed"));
+        if self
+            .latest
+            .get(&guest.vm)
+            .is_some_and(|latest| *latest > guest.number)
+        {
+            return Err(format!(
+                "vm {vm} executes on host {host} after a later guest of it has executed"
+            ));
         }
         if self.fenced.contains(&host) && (is_gentle || self.is_protected(guest)) {
             return Err(format!("vm {vm} executes on host {host}, which is fenced"));
@@ -64,8 +82,12 @@ impl Oracle {
         *self.steps.entry(guest.number).or_default() += 1;
         let origin = self.origins.remove(&guest.number);
         self.continued.extend(origin.map(|(old, _)| old));
-        if self.continued.contains(&guest.number) || origin.is_some_and(|(old, sent)| self.steps_of(old) != sent) {
-            return Err(format!("vm {vm} has executed on both sides of a move; one is host {host}"));
+        if self.continued.contains(&guest.number)
+            || origin.is_some_and(|(old, sent)| self.steps_of(old) != sent)
+        {
+            return Err(format!(
+                "vm {vm} has executed on both sides of a move; one is host {host}"
+            ));
         }
         if self.is_protected(guest) {
             self.latest.insert(guest.vm, guest.number);
@@ -83,7 +105,11 @@ impl Oracle {
 
     pub(crate) fn pauses(&self, guest: Guest, is_gentle: bool) -> Result<(), String> {
         match is_gentle || !self.ever_protected.contains(&guest.vm) {
-            true => Err(format!("vm {} is paused on host {} without need", guest.vm.short(), guest.host)),
+            true => Err(format!(
+                "vm {} is paused on host {} without need",
+                guest.vm.short(),
+                guest.host
+            )),
             false => Ok(()),
         }
     }

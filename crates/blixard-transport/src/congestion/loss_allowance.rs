@@ -16,7 +16,9 @@ pub(super) struct LossAllowance {
 
 impl LossAllowance {
     pub(super) fn new() -> Self {
-        Self { bytes: SAVED_BYTES_MAX }
+        Self {
+            bytes: SAVED_BYTES_MAX,
+        }
     }
 
     pub(super) fn acknowledged(&mut self, bytes: u64) {
@@ -55,7 +57,10 @@ mod tests {
     #[test]
     fn only_frequent_losses_and_bursts_count_as_congestion() {
         assert_eq!(reported(|number| number % 100 == 0), 0);
-        assert!(reported(|number| number % 20 == 0) > 470, "5 % loss is congestion");
+        assert!(
+            reported(|number| number % 20 == 0) > 470,
+            "5 % loss is congestion"
+        );
         assert_eq!(reported(|number| (9000..9100).contains(&number)), 84);
     }
 }

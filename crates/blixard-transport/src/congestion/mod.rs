@@ -15,7 +15,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use noq_proto::RttEstimator;
-use noq_proto::congestion::{Bbr3Config, Controller, ControllerFactory, ControllerMetrics, CubicConfig};
+use noq_proto::congestion::{
+    Bbr3Config, Controller, ControllerFactory, ControllerMetrics, CubicConfig,
+};
 
 use loss_allowance::LossAllowance;
 use queue_limit::QueueLimit;
@@ -36,7 +38,9 @@ pub(super) struct ByDistance {
 
 impl ByDistance {
     pub(super) fn for_bulk() -> Self {
-        Self { bulk_epoch: Some(Instant::now()) }
+        Self {
+            bulk_epoch: Some(Instant::now()),
+        }
     }
 }
 
@@ -47,8 +51,16 @@ impl ControllerFactory for ByDistance {
             config.initial_window(BULK_WINDOW_BYTES);
         }
         let controller = Arc::new(config).build(now, mtu);
-        let bulk = self.bulk_epoch.map(|epoch| Bulk { losses: LossAllowance::new(), queue: QueueLimit::new(epoch) });
-        Box::new(AdaptiveController { controller, is_near: false, mtu, bulk })
+        let bulk = self.bulk_epoch.map(|epoch| Bulk {
+            losses: LossAllowance::new(),
+            queue: QueueLimit::new(epoch),
+        });
+        Box::new(AdaptiveController {
+            controller,
+            is_near: false,
+            mtu,
+            bulk,
+        })
     }
 }
 
@@ -72,7 +84,9 @@ impl Bulk {
 /// Returns true while BBR sends slower than its estimate on purpose, to empty the queue of its own probe.
 fn empties_queue(bbr: &ControllerMetrics) -> bool {
     // It sends at 99 % of the estimate otherwise, and at 89 % then. The estimate is in bits per second.
-    bbr.pacing_rate.zip(bbr.bandwidth_estimate).is_some_and(|(bytes, estimate)| bytes < estimate / 8 / 20 * 19)
+    bbr.pacing_rate
+        .zip(bbr.bandwidth_estimate)
+        .is_some_and(|(bytes, estimate)| bytes < estimate / 8 / 20 * 19)
 }
 
 /// BBR, replaced by CUBIC when the path turns out to be short.
@@ -89,7 +103,11 @@ impl AdaptiveController {
     fn choose(&mut self, now: Instant, shortest: Duration) {
         if !self.is_near && shortest < NEAR {
             let mut config = CubicConfig::default();
-            config.initial_window(self.controller.window().max(self.controller.initial_window()));
+            config.initial_window(
+                self.controller
+                    .window()
+                    .max(self.controller.initial_window()),
+            );
             (self.controller, self.is_near) = (Arc::new(config).build(now, self.mtu), true);
         }
     }
@@ -108,26 +126,59 @@ impl Controller for AdaptiveController {
         self.controller.on_cwnd_limited();
     }
 
-    fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, number: u64, app_limited: bool, rtt: &RttEstimator) {
+    fn on_ack(
+        &mut self,
+        now: Instant,
+        sent: Instant,
+        bytes: u64,
+        number: u64,
+        app_limited: bool,
+        rtt: &RttEstimator,
+    ) {
         self.choose(now, rtt.min());
         if let Some(bulk) = &mut self.bulk {
             bulk.losses.acknowledged(bytes);
             bulk.queue.acknowledged(now, sent, bytes, app_limited);
         }
-        self.controller.on_ack(now, sent, bytes, number, app_limited, rtt);
+        self.controller
+            .on_ack(now, sent, bytes, number, app_limited, rtt);
     }
 
-    fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, largest: Option<u64>) {
-        let has_room = !self.is_near && self.bulk.is_some_and(|bulk| !bulk.is_path_full(&self.controller.metrics()));
-        self.controller.on_end_acks(now, in_flight, app_limited || has_room, largest);
+    fn on_end_acks(
+        &mut self,
+        now: Instant,
+        in_flight: u64,
+        app_limited: bool,
+        largest: Option<u64>,
+    ) {
+        let has_room = !self.is_near
+            && self
+                .bulk
+                .is_some_and(|bulk| !bulk.is_path_full(&self.controller.metrics()));
+        self.controller
+            .on_end_acks(now, in_flight, app_limited || has_room, largest);
     }
 
-    fn on_congestion_event(&mut self, now: Instant, sent: Instant, persists: bool, is_ecn: bool, lost: u64, last: u64) {
-        self.controller.on_congestion_event(now, sent, persists, is_ecn, lost, last);
+    fn on_congestion_event(
+        &mut self,
+        now: Instant,
+        sent: Instant,
+        persists: bool,
+        is_ecn: bool,
+        lost: u64,
+        last: u64,
+    ) {
+        self.controller
+            .on_congestion_event(now, sent, persists, is_ecn, lost, last);
     }
 
     fn on_packet_lost(&mut self, bytes: u16, number: u64, now: Instant) {
-        if self.is_near || !self.bulk.as_mut().is_some_and(|bulk| bulk.losses.covers(bytes.into())) {
+        if self.is_near
+            || !self
+                .bulk
+                .as_mut()
+                .is_some_and(|bulk| bulk.losses.covers(bytes.into()))
+        {
             self.controller.on_packet_lost(bytes, number, now);
         }
     }
@@ -146,7 +197,9 @@ impl Controller for AdaptiveController {
     }
 
     fn window(&self) -> u64 {
-        self.controller.window().min(self.bulk.map_or(u64::MAX, |bulk| bulk.queue.window()))
+        self.controller
+            .window()
+            .min(self.bulk.map_or(u64::MAX, |bulk| bulk.queue.window()))
     }
 
     fn metrics(&self) -> ControllerMetrics {
@@ -156,7 +209,10 @@ impl Controller for AdaptiveController {
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        Box::new(Self { controller: self.controller.clone_box(), ..*self })
+        Box::new(Self {
+            controller: self.controller.clone_box(),
+            ..*self
+        })
     }
 
     fn initial_window(&self) -> u64 {
@@ -179,9 +235,14 @@ mod tests {
     /// Returns the controller of a new path after these shortest round trips.
     fn after(round_trips: &[Duration]) -> Box<AdaptiveController> {
         let now = Instant::now();
-        let mut chosen =
-            Arc::new(ByDistance::default()).build(now, 1452).into_any().downcast::<AdaptiveController>().unwrap();
-        round_trips.iter().for_each(|shortest| chosen.choose(now, *shortest));
+        let mut chosen = Arc::new(ByDistance::default())
+            .build(now, 1452)
+            .into_any()
+            .downcast::<AdaptiveController>()
+            .unwrap();
+        round_trips
+            .iter()
+            .for_each(|shortest| chosen.choose(now, *shortest));
         chosen
     }
 
@@ -191,10 +252,16 @@ mod tests {
 
     #[test]
     fn long_paths_use_bbr_and_short_paths_use_cubic() {
-        assert!(uses::<Bbr3>(&after(&[])), "the distance is unknown at first");
+        assert!(
+            uses::<Bbr3>(&after(&[])),
+            "the distance is unknown at first"
+        );
         assert!(uses::<Bbr3>(&after(&[Duration::from_millis(50), NEAR])));
         assert!(uses::<Cubic>(&after(&[NEAR - Duration::from_micros(1)])));
-        assert!(uses::<Cubic>(&after(&[Duration::from_millis(50), Duration::from_micros(100)])));
+        assert!(uses::<Cubic>(&after(&[
+            Duration::from_millis(50),
+            Duration::from_micros(100)
+        ])));
     }
 
     #[test]
@@ -208,8 +275,12 @@ mod tests {
     fn cubic_begins_with_the_window_of_bbr() {
         let (now, mut config) = (Instant::now(), Bbr3Config::default());
         config.initial_window(1 << 20);
-        let mut chosen =
-            AdaptiveController { controller: Arc::new(config).build(now, 1452), is_near: false, mtu: 1452, bulk: None };
+        let mut chosen = AdaptiveController {
+            controller: Arc::new(config).build(now, 1452),
+            is_near: false,
+            mtu: 1452,
+            bulk: None,
+        };
         chosen.choose(now, Duration::ZERO);
         assert!(uses::<Cubic>(&chosen));
         assert_eq!(chosen.window(), 1 << 20);
@@ -219,8 +290,14 @@ mod tests {
     fn a_queue_limits_bulk_data_on_a_short_path() {
         let epoch = Instant::now();
         let window = |round_trip_ms: u64| {
-            let factory = Arc::new(ByDistance { bulk_epoch: Some(epoch) });
-            let mut chosen = factory.build(epoch, 1452).into_any().downcast::<AdaptiveController>().unwrap();
+            let factory = Arc::new(ByDistance {
+                bulk_epoch: Some(epoch),
+            });
+            let mut chosen = factory
+                .build(epoch, 1452)
+                .into_any()
+                .downcast::<AdaptiveController>()
+                .unwrap();
             chosen.choose(epoch, Duration::from_millis(1));
             let queue = &mut chosen.bulk.as_mut().unwrap().queue;
             for (sent, now) in [(0, 1), (1, 1 + round_trip_ms)] {
@@ -247,11 +324,21 @@ mod tests {
 
         fn metrics(&self) -> ControllerMetrics {
             let mut metrics = ControllerMetrics::default();
-            (metrics.pacing_rate, metrics.bandwidth_estimate) = (Some(self.pacing_percent * 1000), Some(800_000));
+            (metrics.pacing_rate, metrics.bandwidth_estimate) =
+                (Some(self.pacing_percent * 1000), Some(800_000));
             metrics
         }
 
-        fn on_congestion_event(&mut self, _: Instant, _: Instant, _: bool, _: bool, _: u64, _: u64) {}
+        fn on_congestion_event(
+            &mut self,
+            _: Instant,
+            _: Instant,
+            _: bool,
+            _: bool,
+            _: u64,
+            _: u64,
+        ) {
+        }
 
         fn on_mtu_update(&mut self, _: u16) {}
 
@@ -276,15 +363,33 @@ mod tests {
     fn bbr_may_lower_its_estimate_only_on_a_full_path() {
         let epoch = Instant::now();
         let may_lower = |(round_trip_ms, lost_packets, pacing_percent): (u64, u64, u64)| {
-            let mut bulk = Bulk { losses: LossAllowance::new(), queue: QueueLimit::new(epoch) };
+            let mut bulk = Bulk {
+                losses: LossAllowance::new(),
+                queue: QueueLimit::new(epoch),
+            };
             for ms in [50, round_trip_ms] {
-                bulk.queue.acknowledged(epoch + Duration::from_millis(ms), epoch, 1452, false);
+                bulk.queue
+                    .acknowledged(epoch + Duration::from_millis(ms), epoch, 1452, false);
             }
-            let controller = Box::new(Recorder { pacing_percent, app_limited: None });
-            let mut chosen = AdaptiveController { controller, is_near: false, mtu: 1452, bulk: Some(bulk) };
+            let controller = Box::new(Recorder {
+                pacing_percent,
+                app_limited: None,
+            });
+            let mut chosen = AdaptiveController {
+                controller,
+                is_near: false,
+                mtu: 1452,
+                bulk: Some(bulk),
+            };
             (0..lost_packets).for_each(|number| chosen.on_packet_lost(1452, number, epoch));
             chosen.on_end_acks(epoch, 0, false, Some(0));
-            !chosen.controller.into_any().downcast::<Recorder>().unwrap().app_limited.unwrap()
+            !chosen
+                .controller
+                .into_any()
+                .downcast::<Recorder>()
+                .unwrap()
+                .app_limited
+                .unwrap()
         };
         let cases = [(55, 2, 99), (70, 0, 99), (70, 0, 89), (50, 12, 89)];
         assert_eq!(cases.map(may_lower), [false, true, false, true]);
@@ -294,7 +399,13 @@ mod tests {
     async fn a_connection_on_one_host_changes_to_cubic() {
         let open = async || {
             let bind = vec![([127, 0, 0, 1], 0).into()];
-            Transport::open(TransportConfig { key: SecretKey::generate(), bind, uses_relays: false }).await.unwrap()
+            Transport::open(TransportConfig {
+                key: SecretKey::generate(),
+                bind,
+                uses_relays: false,
+            })
+            .await
+            .unwrap()
         };
         let (caller, peer) = (open().await, open().await);
         let echo = handler(|connection| async move {
@@ -307,8 +418,15 @@ mod tests {
         let connection = caller.connect(peer.id(), Protocol::Join).await.unwrap();
         let is_near = || {
             let paths = connection.paths();
-            let mut states = paths.iter().filter_map(|path| connection.congestion_state(path.id()));
-            states.any(|state| state.into_any().downcast::<AdaptiveController>().is_ok_and(|chosen| chosen.is_near))
+            let mut states = paths
+                .iter()
+                .filter_map(|path| connection.congestion_state(path.id()));
+            states.any(|state| {
+                state
+                    .into_any()
+                    .downcast::<AdaptiveController>()
+                    .is_ok_and(|chosen| chosen.is_near)
+            })
         };
         let changed = async {
             while !is_near() {
@@ -318,7 +436,9 @@ mod tests {
                 recv.read_to_end(8 << 10).await.unwrap();
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), changed).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(60), changed)
+            .await
+            .unwrap();
         caller.close().await;
         peer.close().await;
     }

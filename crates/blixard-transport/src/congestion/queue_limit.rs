@@ -58,7 +58,12 @@ struct Round {
 
 impl Round {
     fn new(start: Instant) -> Self {
-        Self { start, shortest: Duration::MAX, bytes: 0, is_app_limited: true }
+        Self {
+            start,
+            shortest: Duration::MAX,
+            bytes: 0,
+            is_app_limited: true,
+        }
     }
 }
 
@@ -80,7 +85,11 @@ impl QueueLimit {
 
     /// Returns the most bytes that may be in flight.
     pub(super) fn window(&self) -> u64 {
-        let bytes = if self.is_draining { self.round_bytes / DRAIN_DIVISOR } else { self.limit_bytes as u64 };
+        let bytes = if self.is_draining {
+            self.round_bytes / DRAIN_DIVISOR
+        } else {
+            self.limit_bytes as u64
+        };
         bytes.max(WINDOW_BYTES_MIN)
     }
 
@@ -89,8 +98,16 @@ impl QueueLimit {
         self.has_queue && !self.is_draining
     }
 
-    pub(super) fn acknowledged(&mut self, now: Instant, sent: Instant, bytes: u64, is_app_limited: bool) {
-        let round_trip = now.saturating_duration_since(sent).max(Duration::from_micros(1));
+    pub(super) fn acknowledged(
+        &mut self,
+        now: Instant,
+        sent: Instant,
+        bytes: u64,
+        is_app_limited: bool,
+    ) {
+        let round_trip = now
+            .saturating_duration_since(sent)
+            .max(Duration::from_micros(1));
         let age_ms = now.saturating_duration_since(self.epoch).as_millis();
         let (period, offset_ms) = (age_ms / PERIOD.as_millis(), age_ms % PERIOD.as_millis());
         if period != self.period {
@@ -117,7 +134,11 @@ impl QueueLimit {
         }
         let factor = target.div_duration_f64(round.shortest);
         // The bytes of a round were in flight together. A change shows one round later, so growth takes half steps.
-        let limit_bytes = if factor < 1.0 { round.bytes as f64 * factor } else { self.limit_bytes * factor.sqrt() };
+        let limit_bytes = if factor < 1.0 {
+            round.bytes as f64 * factor
+        } else {
+            self.limit_bytes * factor.sqrt()
+        };
         (self.limit_bytes, self.round_bytes) = (limit_bytes + STEP_BYTES, round.bytes);
     }
 }
@@ -141,7 +162,8 @@ mod tests {
         let (mut in_flight, mut delivered) = (vec![0; senders], vec![0; senders]);
         let (mut packets, mut round_trips, mut free_ms) = (VecDeque::new(), Vec::new(), 0);
         for now in 0..120_000 {
-            while let Some((_, sent, sender)) = packets.pop_front_if(|(due, _, _): &mut (u64, u64, usize)| *due <= now)
+            while let Some((_, sent, sender)) =
+                packets.pop_front_if(|(due, _, _): &mut (u64, u64, usize)| *due <= now)
             {
                 limits[sender].acknowledged(at(now), at(sent), PACKET_BYTES, false);
                 in_flight[sender] -= 1;
@@ -154,7 +176,11 @@ mod tests {
             for sender in (0..senders).filter(|sender| now >= 1000 * *sender as u64) {
                 while in_flight[sender] < (limits[sender].window() / PACKET_BYTES).min(400) {
                     free_ms = now.max(free_ms) + 1;
-                    packets.push_back((free_ms + BASE_MS + if now > 10_000 { added_ms } else { 0 }, now, sender));
+                    packets.push_back((
+                        free_ms + BASE_MS + if now > 10_000 { added_ms } else { 0 },
+                        now,
+                        sender,
+                    ));
                     in_flight[sender] += 1;
                 }
             }
@@ -167,9 +193,17 @@ mod tests {
     fn senders_fill_and_share_a_link_with_a_short_queue() {
         for senders in [1, 2, 4, 8] {
             let (delivered, round_trip_ms) = simulate(senders, 0);
-            assert!(round_trip_ms < 2 * BASE_MS, "{senders} senders: {round_trip_ms} ms");
+            assert!(
+                round_trip_ms < 2 * BASE_MS,
+                "{senders} senders: {round_trip_ms} ms"
+            );
             assert!(delivered.iter().sum::<u64>() > 57_000, "{delivered:?}");
-            assert!(delivered.iter().all(|packets| packets * senders as u64 > 30_000), "{delivered:?}");
+            assert!(
+                delivered
+                    .iter()
+                    .all(|packets| packets * senders as u64 > 30_000),
+                "{delivered:?}"
+            );
         }
     }
 
@@ -179,8 +213,13 @@ mod tests {
         let drains = |delay_ms| {
             let mut limit = QueueLimit::new(epoch);
             for now in 100..8010 {
-                let round_trip = if now < 1000 { BASE_MS } else { BASE_MS + delay_ms };
-                let [now, sent] = [now, now - round_trip].map(|ms| epoch + Duration::from_millis(ms));
+                let round_trip = if now < 1000 {
+                    BASE_MS
+                } else {
+                    BASE_MS + delay_ms
+                };
+                let [now, sent] =
+                    [now, now - round_trip].map(|ms| epoch + Duration::from_millis(ms));
                 limit.acknowledged(now, sent, PACKET_BYTES, false);
             }
             limit.window() < BASE_MS * PACKET_BYTES

@@ -34,7 +34,10 @@ pub(super) struct Frames {
 
 impl Frames {
     pub(super) fn new(stream: RecvStream) -> Self {
-        Self { stream, received: BytesMut::new() }
+        Self {
+            stream,
+            received: BytesMut::new(),
+        }
     }
 
     /// Returns the next frame. None at the end of the stream.
@@ -43,7 +46,9 @@ impl Frames {
             if let Some(frame) = Frame::take(&mut self.received)? {
                 return Ok(Some(frame));
             }
-            let Some(bytes) = self.stream.read_chunk(READ_BYTES_MAX).await? else { return Ok(None) };
+            let Some(bytes) = self.stream.read_chunk(READ_BYTES_MAX).await? else {
+                return Ok(None);
+            };
             self.received.extend_from_slice(&bytes);
         }
     }
@@ -67,7 +72,12 @@ async fn write(stream: &mut SendStream, mut queue: mpsc::Receiver<Frame>) -> any
 
 /// Waits until one of these nodes is no longer a member.
 async fn member_removed(access: &AccessList, members: &[EndpointId]) {
-    select_all(members.iter().map(|member| Box::pin(access.revoked(member, Protocol::Hop.alpn())))).await;
+    select_all(
+        members
+            .iter()
+            .map(|member| Box::pin(access.revoked(member, Protocol::Hop.alpn()))),
+    )
+    .await;
 }
 
 /// One end of an open route.
@@ -86,25 +96,59 @@ pub(super) struct End {
 
 impl Hops {
     /// Opens a route that begins with this node.
-    pub(super) async fn open(&self, endpoint: &Endpoint, route: Vec<EndpointId>) -> anyhow::Result<End> {
-        let (next, last) = route.get(1).zip(route.last()).context("a route without two ends")?;
+    pub(super) async fn open(
+        &self,
+        endpoint: &Endpoint,
+        route: Vec<EndpointId>,
+    ) -> anyhow::Result<End> {
+        let (next, last) = route
+            .get(1)
+            .zip(route.last())
+            .context("a route without two ends")?;
         let link = self.shared.links.get(endpoint, *next).await?;
         let opening = async {
             let (mut send, recv) = link.connection.open_bi().await?;
-            wire::write(&mut send, &Request::Carry { route: route.clone() }).await?;
+            wire::write(
+                &mut send,
+                &Request::Carry {
+                    route: route.clone(),
+                },
+            )
+            .await?;
             let mut frames = Frames::new(recv);
-            frames.next().await?.context("the route ended before it was open")?;
+            frames
+                .next()
+                .await?
+                .context("the route ended before it was open")?;
             anyhow::Ok((send, frames))
         };
-        let (send, frames) = timeout(OPEN_TIMEOUT, opening).await.context("wait for the other end of a route")??;
+        let (send, frames) = timeout(OPEN_TIMEOUT, opening)
+            .await
+            .context("wait for the other end of a route")??;
         let others = route[1..].to_vec();
         let (open, going) = self.shared.open_routes.open(*last, route.clone());
-        Ok(End { open: Arc::new(open), from: *last, going, send, frames, others, _link: Some(link) })
+        Ok(End {
+            open: Arc::new(open),
+            from: *last,
+            going,
+            send,
+            frames,
+            others,
+            _link: Some(link),
+        })
     }
 
     /// Transfers packets at one end of a route until the route ends.
     pub(super) async fn run(&self, end: End) -> anyhow::Result<()> {
-        let End { open: _open, from, going, mut send, mut frames, others, _link } = end;
+        let End {
+            open: _open,
+            from,
+            going,
+            mut send,
+            mut frames,
+            others,
+            _link,
+        } = end;
         let access = self.access()?;
         tokio::select! {
             written = write(&mut send, going) => written,
@@ -124,16 +168,39 @@ impl Hops {
     ) -> anyhow::Result<()> {
         let access = self.access()?;
         let own = EndpointId(*endpoint.id().as_bytes());
-        let place = route.iter().position(|member| *member == own).context("this node is not on the route")?;
-        ensure!(place > 0 && route[place - 1] == caller, "the caller is not the previous node on the route");
-        let others: Vec<EndpointId> = route.iter().filter(|member| **member != own).copied().collect();
-        ensure!(others.iter().all(|member| access.is_member(member)), "the route contains a node that is not a member");
+        let place = route
+            .iter()
+            .position(|member| *member == own)
+            .context("this node is not on the route")?;
+        ensure!(
+            place > 0 && route[place - 1] == caller,
+            "the caller is not the previous node on the route"
+        );
+        let others: Vec<EndpointId> = route
+            .iter()
+            .filter(|member| **member != own)
+            .copied()
+            .collect();
+        ensure!(
+            others.iter().all(|member| access.is_member(member)),
+            "the route contains a node that is not a member"
+        );
         let mut frames = Frames::new(recv);
         let Some(next) = route.get(place + 1) else {
             send.write_chunk(Frame::empty().bytes().clone()).await?;
             let from = route[0];
             let (open, going) = self.shared.open_routes.open(from, route);
-            return self.run(End { open: Arc::new(open), from, going, send, frames, others, _link: None }).await;
+            return self
+                .run(End {
+                    open: Arc::new(open),
+                    from,
+                    going,
+                    send,
+                    frames,
+                    others,
+                    _link: None,
+                })
+                .await;
         };
         let _place = self
             .shared
@@ -142,13 +209,23 @@ impl Hops {
             .context("this node already forwards packets for the maximum number of routes")?;
         let link = self.shared.links.get(endpoint, *next).await?;
         let (mut onward, back) = link.connection.open_bi().await?;
-        wire::write(&mut onward, &Request::Carry { route: route.clone() }).await?;
+        wire::write(
+            &mut onward,
+            &Request::Carry {
+                route: route.clone(),
+            },
+        )
+        .await?;
         let mut returning = Frames::new(back);
-        let ((forward_queue, going), (return_queue, coming)) =
-            (mpsc::channel(QUEUE_FRAMES_MAX), mpsc::channel(QUEUE_FRAMES_MAX));
+        let ((forward_queue, going), (return_queue, coming)) = (
+            mpsc::channel(QUEUE_FRAMES_MAX),
+            mpsc::channel(QUEUE_FRAMES_MAX),
+        );
         // Frames that do not fit into the queue are dropped.
         let pass = |queue: &mpsc::Sender<Frame>, frame: Frame| {
-            self.shared.limiter.pass(frame.bytes().len(), || queue.try_send(frame).is_ok());
+            self.shared
+                .limiter
+                .pass(frame.bytes().len(), || queue.try_send(frame).is_ok());
         };
         tokio::select! {
             written = write(&mut onward, going) => written,

@@ -74,10 +74,24 @@ impl Links {
     ///
     /// # Errors
     /// When the helper cannot be reached in time, or only through other members.
-    pub(super) async fn get(&self, endpoint: &Endpoint, helper: EndpointId) -> anyhow::Result<Link> {
-        let slot = self.slots.lock().expect("no holder of this lock panics").entry(helper).or_default().clone();
+    pub(super) async fn get(
+        &self,
+        endpoint: &Endpoint,
+        helper: EndpointId,
+    ) -> anyhow::Result<Link> {
+        let slot = self
+            .slots
+            .lock()
+            .expect("no holder of this lock panics")
+            .entry(helper)
+            .or_default()
+            .clone();
         let mut slot = slot.lock().await;
-        if let Some(link) = slot.link.as_ref().filter(|link| link.connection.close_reason().is_none()) {
+        if let Some(link) = slot
+            .link
+            .as_ref()
+            .filter(|link| link.connection.close_reason().is_none())
+        {
             return Ok(link.clone());
         }
         slot.link = None;
@@ -87,10 +101,14 @@ impl Links {
         let dialling = DialGuard::begin(&self.dialling, helper);
         let dialled = timeout(DIAL_TIMEOUT, dial(endpoint, helper)).await;
         drop(dialling);
-        let dialled = dialled.unwrap_or_else(|_| Err(anyhow::anyhow!("no answer within {DIAL_TIMEOUT:?}")));
+        let dialled =
+            dialled.unwrap_or_else(|_| Err(anyhow::anyhow!("no answer within {DIAL_TIMEOUT:?}")));
         match dialled.with_context(|| format!("dial {} to forward packets", helper.short())) {
             Ok(connection) => {
-                let link = Link { connection, users: Arc::default() };
+                let link = Link {
+                    connection,
+                    users: Arc::default(),
+                };
                 tokio::spawn(close_when_unused(link.clone()));
                 slot.link = Some(link.clone());
                 Ok(link)
@@ -104,21 +122,33 @@ impl Links {
 
     /// Returns true while a helper is being dialled. This dial must not use a route.
     pub(super) fn is_dialling(&self, helper: EndpointId) -> bool {
-        self.dialling.lock().expect("no holder of this lock panics").contains(&helper)
+        self.dialling
+            .lock()
+            .expect("no holder of this lock panics")
+            .contains(&helper)
     }
 
     /// Drops all links, because they hold the endpoint.
     pub(super) fn clear(&self) {
-        self.slots.lock().expect("no holder of this lock panics").clear();
+        self.slots
+            .lock()
+            .expect("no holder of this lock panics")
+            .clear();
     }
 }
 
 async fn dial(endpoint: &Endpoint, helper: EndpointId) -> anyhow::Result<Connection> {
     let id = iroh::EndpointId::from_bytes(&helper.0)?;
-    let options = ConnectOptions::new().with_transport_config(quic_settings::common(IDLE_TIMEOUT, KEEP_ALIVE).build());
-    let connecting = endpoint.connect_with_opts(EndpointAddr::new(id), Protocol::Hop.alpn(), options).await?;
+    let options = ConnectOptions::new()
+        .with_transport_config(quic_settings::common(IDLE_TIMEOUT, KEEP_ALIVE).build());
+    let connecting = endpoint
+        .connect_with_opts(EndpointAddr::new(id), Protocol::Hop.alpn(), options)
+        .await?;
     let connection = connecting.await?;
-    ensure!(direct_round_trip(&connection).is_some(), "it is reachable only through other members");
+    ensure!(
+        direct_round_trip(&connection).is_some(),
+        "it is reachable only through other members"
+    );
     connection.set_receive_window(RECEIVE_BYTES_MAX.into());
     Ok(connection)
 }
@@ -154,13 +184,18 @@ struct DialGuard<'a> {
 
 impl<'a> DialGuard<'a> {
     fn begin(all: &'a Mutex<HashSet<EndpointId>>, helper: EndpointId) -> Self {
-        all.lock().expect("no holder of this lock panics").insert(helper);
+        all.lock()
+            .expect("no holder of this lock panics")
+            .insert(helper);
         Self { all, helper }
     }
 }
 
 impl Drop for DialGuard<'_> {
     fn drop(&mut self) {
-        self.all.lock().expect("no holder of this lock panics").remove(&self.helper);
+        self.all
+            .lock()
+            .expect("no holder of this lock panics")
+            .remove(&self.helper);
     }
 }

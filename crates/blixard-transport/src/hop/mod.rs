@@ -121,7 +121,11 @@ impl Transport {
     pub fn carried(&self) -> Carried {
         let shared = &self.inner.hops.shared;
         let (bytes, lost_bytes) = shared.limiter.counted();
-        Carried { routes: (CARRIED_MAX - shared.forward_permits.available_permits()) as u64, bytes, lost_bytes }
+        Carried {
+            routes: (CARRIED_MAX - shared.forward_permits.available_permits()) as u64,
+            bytes,
+            lost_bytes,
+        }
     }
 
     /// Sets how much this node forwards for others, in Mbit/s. 0 disables forwarding.
@@ -156,7 +160,11 @@ impl Hops {
     }
 
     fn access(&self) -> anyhow::Result<AccessList> {
-        Ok(self.transport().context("the endpoint is closed")?.access.clone())
+        Ok(self
+            .transport()
+            .context("the endpoint is closed")?
+            .access
+            .clone())
     }
 
     /// Returns the routes as a network for iroh.
@@ -202,9 +210,15 @@ impl Hops {
         mut send: SendStream,
         mut recv: RecvStream,
     ) -> anyhow::Result<()> {
-        let request = timeout(REQUEST_TIMEOUT, wire::read(&mut recv)).await.context("wait for a request")??;
+        let request = timeout(REQUEST_TIMEOUT, wire::read(&mut recv))
+            .await
+            .context("wait for a request")??;
         match Request::decode(&request)? {
-            Request::Reach { target, asked, further } => {
+            Request::Reach {
+                target,
+                asked,
+                further,
+            } => {
                 let answer = ReachResponse(self.answer(endpoint, target, &asked, further).await);
                 wire::write(&mut send, &answer).await
             }
@@ -222,13 +236,22 @@ impl Hops {
         let begin = Instant::now();
         sleep(SEARCH_DELAY).await;
         // The connection may have served its purpose and ended by now, which also counts as an answer.
-        if self.transport().is_none_or(|transport| transport.monitor.answered(member, begin)) {
+        if self
+            .transport()
+            .is_none_or(|transport| transport.monitor.answered(member, begin))
+        {
             return has_route();
         }
         let mut changes = self.shared.open_routes.changes();
         self.start_search(member);
         while !has_route() {
-            let search = self.shared.searches.lock().expect("no holder of this lock panics").get(&member).copied();
+            let search = self
+                .shared
+                .searches
+                .lock()
+                .expect("no holder of this lock panics")
+                .get(&member)
+                .copied();
             if search != Some(Search::Running) || changes.changed().await.is_err() {
                 return false;
             }
@@ -238,9 +261,15 @@ impl Hops {
 
     /// Starts a task that maintains a route to a member, unless there is one.
     fn start_search(&self, member: EndpointId) {
-        let Some(transport) = self.transport() else { return };
+        let Some(transport) = self.transport() else {
+            return;
+        };
         {
-            let mut searches = self.shared.searches.lock().expect("no holder of this lock panics");
+            let mut searches = self
+                .shared
+                .searches
+                .lock()
+                .expect("no holder of this lock panics");
             if searches.contains_key(&member) {
                 return;
             }
@@ -252,11 +281,19 @@ impl Hops {
             // The endpoint holds the port, so release it before the wait.
             drop(endpoint);
             if !was_open {
-                hops.shared.searches.lock().expect("no holder of this lock panics").insert(member, Search::Failed);
+                hops.shared
+                    .searches
+                    .lock()
+                    .expect("no holder of this lock panics")
+                    .insert(member, Search::Failed);
                 hops.shared.open_routes.notify_changes();
                 sleep(RETRY_AFTER).await;
             }
-            hops.shared.searches.lock().expect("no holder of this lock panics").remove(&member);
+            hops.shared
+                .searches
+                .lock()
+                .expect("no holder of this lock panics")
+                .remove(&member);
         });
     }
 
@@ -287,8 +324,14 @@ impl Hops {
 
     /// Returns true when the connections to a member have no path other than a route.
     fn is_needed(&self, member: EndpointId) -> bool {
-        let open = self.transport().map(|transport| transport.monitor.with(member)).unwrap_or_default();
-        !open.is_empty() && open.iter().all(|connection| direct_round_trip(connection).is_none())
+        let open = self
+            .transport()
+            .map(|transport| transport.monitor.with(member))
+            .unwrap_or_default();
+        !open.is_empty()
+            && open
+                .iter()
+                .all(|connection| direct_round_trip(connection).is_none())
     }
 
     /// Opens the fastest route to a member and returns it with its cost, a round trip in microseconds. If `current`
@@ -307,19 +350,34 @@ impl Hops {
                 now.map_or(cost_us, |now| now.round_trip_us)
             });
             // Ignore small gains, or connections would change their route with each fluctuation.
-            known.is_none_or(|known| reached.round_trip_us.saturating_add(5_000 + known / 5) < known)
+            known
+                .is_none_or(|known| reached.round_trip_us.saturating_add(5_000 + known / 5) < known)
         };
-        let best = found.first().filter(is_worth_it).context("no other member reaches the node")?;
+        let best = found
+            .first()
+            .filter(is_worth_it)
+            .context("no other member reaches the node")?;
         let own = EndpointId(*endpoint.id().as_bytes());
         let route = [&[own][..], &best.through, &[member]].concat();
         let end = self.open(endpoint, route).await?;
-        let through = best.through.iter().map(EndpointId::short).collect::<Vec<_>>().join(", ");
+        let through = best
+            .through
+            .iter()
+            .map(EndpointId::short)
+            .collect::<Vec<_>>()
+            .join(", ");
         tracing::info!(peer = %member.short(), through, "opened a route through other members");
         Ok((end, best.round_trip_us))
     }
 
     /// Runs this end of a route until the route ends or is no longer needed. Replaces it when there is a better one.
-    async fn run_best_route(&self, endpoint: &Endpoint, member: EndpointId, end: End, mut cost_us: u64) {
+    async fn run_best_route(
+        &self,
+        endpoint: &Endpoint,
+        member: EndpointId,
+        end: End,
+        mut cost_us: u64,
+    ) {
         // Dropping the set ends the tasks in it.
         let mut running = JoinSet::new();
         let run = |running: &mut JoinSet<()>, end: End| {
@@ -341,7 +399,10 @@ impl Hops {
                 return;
             }
             let through = self.shared.open_routes.through(member).unwrap_or_default();
-            if let Ok((better, better_cost_us)) = self.open_best(endpoint, member, Some((&through, cost_us))).await {
+            if let Ok((better, better_cost_us)) = self
+                .open_best(endpoint, member, Some((&through, cost_us)))
+                .await
+            {
                 let mut next = JoinSet::new();
                 open = run(&mut next, better);
                 (running, cost_us) = (next, better_cost_us);
@@ -363,9 +424,15 @@ impl AddressLookup for Hops {
         let searching = timeout(SEARCH_TIMEOUT, self.clone().wait_for_route(member));
         let item = move || {
             let data = EndpointData::from_iter([TransportAddr::Custom(address(member))]);
-            Ok(Item::new(EndpointInfo::from_parts(id, data), "members", None))
+            Ok(Item::new(
+                EndpointInfo::from_parts(id, data),
+                "members",
+                None,
+            ))
         };
-        let items = stream::once(searching).filter(|is_found| ready(matches!(is_found, Ok(true)))).map(move |_| item());
+        let items = stream::once(searching)
+            .filter(|is_found| ready(matches!(is_found, Ok(true))))
+            .map(move |_| item());
         Some(items.boxed())
     }
 }

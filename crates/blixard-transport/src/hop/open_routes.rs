@@ -14,7 +14,9 @@ use std::task::{Context, Poll};
 use blixard_core::EndpointId;
 use bytes::{Buf, Bytes};
 use iroh::TransportAddr;
-use iroh::endpoint::transports::{CustomEndpoint, CustomSender, CustomTransport, RecvInfo, Transmit};
+use iroh::endpoint::transports::{
+    CustomEndpoint, CustomSender, CustomTransport, RecvInfo, Transmit,
+};
 use iroh_base::CustomAddr;
 use n0_watcher::{Direct, Watchable};
 use noq_udp::RecvMeta;
@@ -88,19 +90,39 @@ impl Default for OpenRoutes {
 impl OpenRoutes {
     /// Registers an open route to a member. It counts as open until the returned [`RouteGuard`] is dropped. The
     /// receiver returns the frames to send.
-    pub(super) fn open(&self, to: EndpointId, route: Vec<EndpointId>) -> (RouteGuard, mpsc::Receiver<Frame>) {
+    pub(super) fn open(
+        &self,
+        to: EndpointId,
+        route: Vec<EndpointId>,
+    ) -> (RouteGuard, mpsc::Receiver<Frame>) {
         let (frames, going) = mpsc::channel(QUEUE_FRAMES_MAX);
         let number = self.0.numbers.fetch_add(1, Ordering::Relaxed);
         {
             let mut open = self.0.open.lock().expect("no holder of this lock panics");
             let open_routes = open.entry(to).or_default();
-            open_routes.push(OpenRoute { number, route, frames });
+            open_routes.push(OpenRoute {
+                number,
+                route,
+                frames,
+            });
             // Both ends may open a route at the same time. Both then use the routes of the end with the lower key,
             // and the latest of them.
-            open_routes.sort_by_key(|route_entry| (route_entry.route.first().copied(), Reverse(route_entry.number)));
+            open_routes.sort_by_key(|route_entry| {
+                (
+                    route_entry.route.first().copied(),
+                    Reverse(route_entry.number),
+                )
+            });
         }
         self.0.changes.send_replace(());
-        (RouteGuard { open_routes: self.clone(), to, number }, going)
+        (
+            RouteGuard {
+                open_routes: self.clone(),
+                to,
+                number,
+            },
+            going,
+        )
     }
 
     /// Returns the members through which packets to another member go now, in order.
@@ -126,7 +148,11 @@ impl OpenRoutes {
 
     /// Takes a frame that arrived from the other end of a route.
     pub(super) fn arrive(&self, from: EndpointId, frame: &Frame) {
-        let arrival = Arrival { from, packets: frame.packets(), packet_bytes: frame.packet_bytes() };
+        let arrival = Arrival {
+            from,
+            packets: frame.packets(),
+            packet_bytes: frame.packet_bytes(),
+        };
         if !arrival.packets.is_empty() {
             // Dropped when the queue is full.
             let _ = self.0.arrived.try_send(arrival);
@@ -145,7 +171,12 @@ pub(super) struct RouteGuard {
 impl RouteGuard {
     /// Returns true when packets use this route.
     pub(super) fn is_in_use(&self) -> bool {
-        let open = self.open_routes.0.open.lock().expect("no holder of this lock panics");
+        let open = self
+            .open_routes
+            .0
+            .open
+            .lock()
+            .expect("no holder of this lock panics");
         open.get(&self.to)
             .and_then(|open_routes| open_routes.first())
             .is_some_and(|route_entry| route_entry.number == self.number)
@@ -155,7 +186,12 @@ impl RouteGuard {
 impl Drop for RouteGuard {
     fn drop(&mut self) {
         {
-            let mut open = self.open_routes.0.open.lock().expect("no holder of this lock panics");
+            let mut open = self
+                .open_routes
+                .0
+                .open
+                .lock()
+                .expect("no holder of this lock panics");
             if let Some(open_routes) = open.get_mut(&self.to) {
                 open_routes.retain(|route_entry| route_entry.number != self.number);
                 if open_routes.is_empty() {
@@ -169,8 +205,14 @@ impl Drop for RouteGuard {
 
 impl CustomTransport for OpenRoutes {
     fn bind(&self) -> io::Result<Box<dyn CustomEndpoint>> {
-        let arriving = self.0.arriving.lock().expect("no holder of this lock panics").take();
-        let arriving = arriving.ok_or_else(|| io::Error::other("another endpoint already uses these routes"))?;
+        let arriving = self
+            .0
+            .arriving
+            .lock()
+            .expect("no holder of this lock panics")
+            .take();
+        let arriving = arriving
+            .ok_or_else(|| io::Error::other("another endpoint already uses these routes"))?;
         Ok(Box::new(RouteReceiver {
             open_routes: self.clone(),
             arriving,
@@ -257,7 +299,11 @@ impl CustomEndpoint for RouteReceiver {
                 self.rest = Some(arrival);
             }
         }
-        if filled == 0 { Poll::Pending } else { Poll::Ready(Ok(filled)) }
+        if filled == 0 {
+            Poll::Pending
+        } else {
+            Poll::Ready(Ok(filled))
+        }
     }
 
     fn max_transmit_segments(&self) -> NonZeroUsize {

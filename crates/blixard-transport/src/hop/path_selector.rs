@@ -31,9 +31,8 @@ fn rank(path: &FourTuple, round_trip: Duration) -> Rank {
 fn is_better(other: Rank, current: Option<Rank>) -> bool {
     match (other, current) {
         (_, None) => true,
-        (Rank::Direct(other), Some(Rank::Direct(current))) | (Rank::Helped(other), Some(Rank::Helped(current))) => {
-            other + GAIN_MIN <= current
-        }
+        (Rank::Direct(other), Some(Rank::Direct(current)))
+        | (Rank::Helped(other), Some(Rank::Helped(current))) => other + GAIN_MIN <= current,
         (other, Some(current)) => other < current,
     }
 }
@@ -51,7 +50,10 @@ impl PathSelector for DirectFirst {
             })
         };
         let current = context.current();
-        let current = ranked().filter(|(_, path)| Some(path.network_path()) == current).map(|(rank, _)| rank).min();
+        let current = ranked()
+            .filter(|(_, path)| Some(path.network_path()) == current)
+            .map(|(rank, _)| rank)
+            .min();
         let mut selection = PathSelection::none();
         if let Some((rank, best)) = ranked().min_by_key(|(rank, _)| *rank)
             && is_better(rank, current)
@@ -72,18 +74,38 @@ mod tests {
     #[test]
     fn direct_paths_are_preferred_and_then_faster_paths() {
         let ms = Duration::from_millis;
-        let direct = |port: u16| FourTuple::Ip { remote: ([192, 0, 2, 1], port).into(), local: None };
-        let sixth = FourTuple::Ip { remote: "[2001:db8::1]:1".parse().unwrap(), local: None };
-        let through = FourTuple::Custom { remote: CustomAddr::from_parts(1, &[1]), local: None };
-        let (key, url) = (iroh::SecretKey::from_bytes(&[1; 32]).public(), "https://relay.example".parse().unwrap());
-        let relay = FourTuple::Relay { url, endpoint_id: key };
+        let direct = |port: u16| FourTuple::Ip {
+            remote: ([192, 0, 2, 1], port).into(),
+            local: None,
+        };
+        let sixth = FourTuple::Ip {
+            remote: "[2001:db8::1]:1".parse().unwrap(),
+            local: None,
+        };
+        let through = FourTuple::Custom {
+            remote: CustomAddr::from_parts(1, &[1]),
+            local: None,
+        };
+        let (key, url) = (
+            iroh::SecretKey::from_bytes(&[1; 32]).public(),
+            "https://relay.example".parse().unwrap(),
+        );
+        let relay = FourTuple::Relay {
+            url,
+            endpoint_id: key,
+        };
         let goes = |from: (&FourTuple, u64), to: (&FourTuple, u64)| {
             is_better(rank(to.0, ms(to.1)), Some(rank(from.0, ms(from.1))))
         };
         assert!(goes((&through, 1), (&direct(1), 300)) && !goes((&direct(1), 300), (&through, 1)));
         assert!(goes((&through, 40), (&relay, 20)) && goes((&relay, 40), (&through, 20)));
-        assert!(!goes((&relay, 40), (&through, 38)), "changed the path for a gain below the minimum");
-        assert!(!goes((&direct(1), 20), (&direct(2), 16)) && goes((&direct(1), 20), (&direct(2), 15)));
+        assert!(
+            !goes((&relay, 40), (&through, 38)),
+            "changed the path for a gain below the minimum"
+        );
+        assert!(
+            !goes((&direct(1), 20), (&direct(2), 16)) && goes((&direct(1), 20), (&direct(2), 15))
+        );
         assert!(goes((&direct(1), 20), (&sixth, 18)));
         assert!(is_better(rank(&through, ms(500)), None));
     }

@@ -29,7 +29,12 @@ impl RateLimiter {
     /// Returns true when this many bytes may be sent now, and counts them.
     fn admit(&mut self, bytes: u64, now: Instant) -> bool {
         let begin = self.done_at.max(now);
-        let Some(takes_ns) = bytes.saturating_mul(1_000_000_000).checked_div(self.bytes_per_s) else { return false };
+        let Some(takes_ns) = bytes
+            .saturating_mul(1_000_000_000)
+            .checked_div(self.bytes_per_s)
+        else {
+            return false;
+        };
         let is_admitted = begin <= now + BURST;
         if is_admitted {
             self.done_at = begin + Duration::from_nanos(takes_ns);
@@ -40,8 +45,15 @@ impl RateLimiter {
 
 impl Default for ForwardLimiter {
     fn default() -> Self {
-        let rate_limiter = RateLimiter { bytes_per_s: bytes_per_s(MBIT_DEFAULT), done_at: Instant::now() };
-        Self { rate_limiter: Mutex::new(rate_limiter), carried_bytes: AtomicU64::new(0), lost_bytes: AtomicU64::new(0) }
+        let rate_limiter = RateLimiter {
+            bytes_per_s: bytes_per_s(MBIT_DEFAULT),
+            done_at: Instant::now(),
+        };
+        Self {
+            rate_limiter: Mutex::new(rate_limiter),
+            carried_bytes: AtomicU64::new(0),
+            lost_bytes: AtomicU64::new(0),
+        }
     }
 }
 
@@ -52,26 +64,44 @@ fn bytes_per_s(mbit: u32) -> u64 {
 impl ForwardLimiter {
     /// Sets the rate in Mbit/s. 0 disables forwarding.
     pub(super) fn set(&self, mbit: u32) {
-        self.rate_limiter.lock().expect("no holder of this lock panics").bytes_per_s = bytes_per_s(mbit);
+        self.rate_limiter
+            .lock()
+            .expect("no holder of this lock panics")
+            .bytes_per_s = bytes_per_s(mbit);
     }
 
     /// Returns true when forwarding is enabled.
     pub(super) fn is_enabled(&self) -> bool {
-        self.rate_limiter.lock().expect("no holder of this lock panics").bytes_per_s > 0
+        self.rate_limiter
+            .lock()
+            .expect("no holder of this lock panics")
+            .bytes_per_s
+            > 0
     }
 
     /// Calls `pass` if the rate admits the bytes, and counts them as forwarded if it returns true. Otherwise counts
     /// them as lost.
     pub(super) fn pass(&self, bytes: usize, pass: impl FnOnce() -> bool) {
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
-        let is_admitted = self.rate_limiter.lock().expect("no holder of this lock panics").admit(bytes, Instant::now());
-        let counted = if is_admitted && pass() { &self.carried_bytes } else { &self.lost_bytes };
+        let is_admitted = self
+            .rate_limiter
+            .lock()
+            .expect("no holder of this lock panics")
+            .admit(bytes, Instant::now());
+        let counted = if is_admitted && pass() {
+            &self.carried_bytes
+        } else {
+            &self.lost_bytes
+        };
         counted.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Returns the forwarded and the lost bytes.
     pub(super) fn counted(&self) -> (u64, u64) {
-        (self.carried_bytes.load(Ordering::Relaxed), self.lost_bytes.load(Ordering::Relaxed))
+        (
+            self.carried_bytes.load(Ordering::Relaxed),
+            self.lost_bytes.load(Ordering::Relaxed),
+        )
     }
 }
 
@@ -82,11 +112,18 @@ mod tests {
     #[test]
     fn traffic_stays_within_the_rate_and_one_burst() {
         let start = Instant::now();
-        let mut rate_limiter = RateLimiter { bytes_per_s: bytes_per_s(8), done_at: start };
+        let mut rate_limiter = RateLimiter {
+            bytes_per_s: bytes_per_s(8),
+            done_at: start,
+        };
         let mut sent = 0;
         for ms in 0..2000 {
             for _ in 0..10 {
-                sent += if rate_limiter.admit(1000, start + Duration::from_millis(ms)) { 1000 } else { 0 };
+                sent += if rate_limiter.admit(1000, start + Duration::from_millis(ms)) {
+                    1000
+                } else {
+                    0
+                };
             }
         }
         // 1 MB per second for 2 s, and a burst of 0.1 s.

@@ -34,12 +34,16 @@ impl Hops {
     ) -> Vec<Reached> {
         let own = EndpointId(*endpoint.id().as_bytes());
         let asked = [&[own][..], asked].concat();
-        let (found, answered) = self.ask_all(endpoint, &self.helpers(target, &asked), target, &asked, 0).await;
+        let (found, answered) = self
+            .ask_all(endpoint, &self.helpers(target, &asked), target, &asked, 0)
+            .await;
         if !found.is_empty() || further == 0 {
             return found;
         }
         let asked = [&asked[..], &answered].concat();
-        self.ask_all(endpoint, &answered, target, &asked, further).await.0
+        self.ask_all(endpoint, &answered, target, &asked, further)
+            .await
+            .0
     }
 
     /// Asks these helpers for a route to a member. Returns the routes, the fastest first, and the helpers that
@@ -52,8 +56,13 @@ impl Hops {
         asked: &[EndpointId],
         further: u8,
     ) -> (Vec<Reached>, Vec<EndpointId>) {
-        let request = &Request::Reach { target, asked: asked.iter().take(ASKED_MAX).copied().collect(), further };
-        let asking = |helper: EndpointId| async move { (helper, self.ask(endpoint, helper, request).await) };
+        let request = &Request::Reach {
+            target,
+            asked: asked.iter().take(ASKED_MAX).copied().collect(),
+            further,
+        };
+        let asking =
+            |helper: EndpointId| async move { (helper, self.ask(endpoint, helper, request).await) };
         let mut answers: FuturesUnordered<_> = helpers.iter().copied().map(asking).collect();
         // A helper that asks others does so in two rounds, so each further level doubles the time.
         let mut deadline = Instant::now() + ANSWER_TIMEOUT * (1 << further);
@@ -67,7 +76,10 @@ impl Hops {
                         found.push(reached);
                     }
                 }
-                Err(error) => tracing::debug!(error = format!("{error:#}"), "a helper did not answer a route request"),
+                Err(error) => tracing::debug!(
+                    error = format!("{error:#}"),
+                    "a helper did not answer a route request"
+                ),
             }
         }
         found.sort_by_key(|reached| reached.round_trip_us);
@@ -76,18 +88,30 @@ impl Hops {
 
     /// Selects the helpers to ask for a member: first the connected ones, the nearest first, then any others.
     fn helpers(&self, target: EndpointId, asked: &[EndpointId]) -> Vec<EndpointId> {
-        let Some(transport) = self.transport() else { return vec![] };
+        let Some(transport) = self.transport() else {
+            return vec![];
+        };
         let own = EndpointId(*transport.endpoint.id().as_bytes());
         let mut members: Vec<EndpointId> = transport.access.members().into_iter().collect();
         members.retain(|member| *member != own && *member != target && !asked.contains(member));
         // The others are in random order, so that each is asked at some time.
-        members.sort_by_cached_key(|member| (self.reaches(*member).unwrap_or(Duration::MAX), backoff::random_byte()));
+        members.sort_by_cached_key(|member| {
+            (
+                self.reaches(*member).unwrap_or(Duration::MAX),
+                backoff::random_byte(),
+            )
+        });
         members.truncate(HELPERS_MAX);
         members
     }
 
     /// Asks a helper for a route to a member, and adds the link to the helper to the answer.
-    async fn ask(&self, endpoint: &Endpoint, helper: EndpointId, request: &Request) -> anyhow::Result<Option<Reached>> {
+    async fn ask(
+        &self,
+        endpoint: &Endpoint,
+        helper: EndpointId,
+        request: &Request,
+    ) -> anyhow::Result<Option<Reached>> {
         let link = self.shared.links.get(endpoint, helper).await?;
         let (mut send, mut recv) = link.connection.open_bi().await?;
         wire::write(&mut send, request).await?;
@@ -95,7 +119,9 @@ impl Hops {
         let ReachResponse(answer) = ReachResponse::decode(&wire::read(&mut recv).await?)?;
         Ok(answer.map(|mut reached| {
             reached.through.insert(0, helper);
-            reached.round_trip_us = reached.round_trip_us.saturating_add(microseconds(link.round_trip()));
+            reached.round_trip_us = reached
+                .round_trip_us
+                .saturating_add(microseconds(link.round_trip()));
             reached
         }))
     }
@@ -113,17 +139,35 @@ impl Hops {
         }
         let direct = match self.reaches(target) {
             Some(round_trip) => Some(round_trip),
-            None => self.shared.links.get(endpoint, target).await.ok().map(|link| link.round_trip()),
+            None => self
+                .shared
+                .links
+                .get(endpoint, target)
+                .await
+                .ok()
+                .map(|link| link.round_trip()),
         };
         match direct {
-            Some(round_trip) => Some(Reached { through: vec![], round_trip_us: microseconds(round_trip) }),
-            None => self.find_routes(endpoint, target, asked, further.checked_sub(1)?).await.into_iter().next(),
+            Some(round_trip) => Some(Reached {
+                through: vec![],
+                round_trip_us: microseconds(round_trip),
+            }),
+            None => self
+                .find_routes(endpoint, target, asked, further.checked_sub(1)?)
+                .await
+                .into_iter()
+                .next(),
         }
     }
 
     /// Returns the round trip to a member that is connected directly or through a relay.
     fn reaches(&self, member: EndpointId) -> Option<Duration> {
-        self.transport()?.monitor.with(member).iter().filter_map(direct_round_trip).min()
+        self.transport()?
+            .monitor
+            .with(member)
+            .iter()
+            .filter_map(direct_round_trip)
+            .min()
     }
 }
 

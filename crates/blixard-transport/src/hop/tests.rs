@@ -12,9 +12,17 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An endpoint that returns all data that it receives.
 async fn echo(bind: &[&str]) -> Transport {
-    let bind = bind.iter().map(|address| address.parse().unwrap()).collect();
-    let transport =
-        Transport::open(TransportConfig { key: SecretKey::generate(), bind, uses_relays: false }).await.unwrap();
+    let bind = bind
+        .iter()
+        .map(|address| address.parse().unwrap())
+        .collect();
+    let transport = Transport::open(TransportConfig {
+        key: SecretKey::generate(),
+        bind,
+        uses_relays: false,
+    })
+    .await
+    .unwrap();
     let echo = handler(|connection| async move {
         while let Ok((mut send, mut recv)) = connection.accept_bi().await {
             tokio::spawn(async move { tokio::io::copy(&mut recv, &mut send).await });
@@ -28,7 +36,9 @@ async fn echo(bind: &[&str]) -> Transport {
 fn connect_members(all: &[&Transport]) {
     let addresses: Vec<PeerAddress> = all.iter().map(|transport| transport.address()).collect();
     for transport in all {
-        transport.access().set_members(addresses.iter().map(|address| address.endpoint));
+        transport
+            .access()
+            .set_members(addresses.iter().map(|address| address.endpoint));
         addresses
             .iter()
             .filter(|address| address.endpoint != transport.id())
@@ -43,7 +53,10 @@ async fn echoes(connection: &Connection, what: &[u8]) -> bool {
         send.finish().ok()?;
         recv.read_to_end(what.len() + 1).await.ok()
     };
-    timeout(TIMEOUT, exchange).await.unwrap().is_some_and(|back| back == what)
+    timeout(TIMEOUT, exchange)
+        .await
+        .unwrap()
+        .is_some_and(|back| back == what)
 }
 
 /// Retries until the connection is open.
@@ -62,10 +75,15 @@ async fn reach(from: &Transport, to: &Transport) -> Connection {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_route_changes_to_another_member_when_its_forwarder_dies() {
     let (old, new) = (echo(&["127.0.0.1:0"]).await, echo(&["[::1]:0"]).await);
-    let (first, second) = (echo(&["127.0.0.1:0", "[::1]:0"]).await, echo(&["127.0.0.1:0", "[::1]:0"]).await);
+    let (first, second) = (
+        echo(&["127.0.0.1:0", "[::1]:0"]).await,
+        echo(&["127.0.0.1:0", "[::1]:0"]).await,
+    );
     connect_members(&[&old, &new, &first]);
     let connection = reach(&old, &new).await;
-    let through = |transport: &Transport, to: &Transport| transport.inner.hops.shared.open_routes.through(to.id());
+    let through = |transport: &Transport, to: &Transport| {
+        transport.inner.hops.shared.open_routes.through(to.id())
+    };
     assert_eq!(through(&old, &new), Some(vec![first.id()]));
     assert_eq!(through(&new, &old), Some(vec![first.id()]));
     let long = vec![7; 1 << 20];
@@ -115,15 +133,31 @@ async fn a_route_through_two_members_is_found_and_replaced_by_a_direct_path() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(TIMEOUT, moved).await.expect("the connection did not change to the direct path");
+    timeout(TIMEOUT, moved)
+        .await
+        .expect("the connection did not change to the direct path");
 
     // A removed member can neither be the end of a route nor forward packets.
-    third.access().set_members([third.id(), second.id(), last.id()]);
-    let link = second.inner.hops.shared.links.get(&second.inner.endpoint, third.id()).await.unwrap();
+    third
+        .access()
+        .set_members([third.id(), second.id(), last.id()]);
+    let link = second
+        .inner
+        .hops
+        .shared
+        .links
+        .get(&second.inner.endpoint, third.id())
+        .await
+        .unwrap();
     let (mut send, mut recv) = link.connection.open_bi().await.unwrap();
     let route = all.map(Transport::id).to_vec();
-    wire::write(&mut send, &Request::Carry { route }).await.unwrap();
-    assert!(matches!(timeout(TIMEOUT, recv.read_chunk(1)).await.unwrap(), Ok(None) | Err(_)));
+    wire::write(&mut send, &Request::Carry { route })
+        .await
+        .unwrap();
+    assert!(matches!(
+        timeout(TIMEOUT, recv.read_chunk(1)).await.unwrap(),
+        Ok(None) | Err(_)
+    ));
     for transport in all {
         transport.close().await;
     }
@@ -139,9 +173,17 @@ async fn no_search_starts_for_a_member_that_has_answered() {
     // A slow dial of the seeker would start a search of its own.
     let connection = reach(&member, &seeker).await;
     assert!(echoes(&connection, b"hello").await);
-    seeker.inner.monitor.with(member.id()).iter().for_each(|open| open.close(0u32.into(), b"done"));
+    seeker
+        .inner
+        .monitor
+        .with(member.id())
+        .iter()
+        .for_each(|open| open.close(0u32.into(), b"done"));
     assert!(!timeout(TIMEOUT, sought).await.unwrap());
-    assert!(seeker.inner.hops.shared.searches.lock().unwrap().is_empty(), "a search has started");
+    assert!(
+        seeker.inner.hops.shared.searches.lock().unwrap().is_empty(),
+        "a search has started"
+    );
     seeker.close().await;
     member.close().await;
 }

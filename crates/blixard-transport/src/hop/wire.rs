@@ -53,7 +53,10 @@ pub(super) struct Reached {
 }
 
 fn is_unique(members: &[EndpointId]) -> bool {
-    members.iter().enumerate().all(|(place, member)| !members[..place].contains(member))
+    members
+        .iter()
+        .enumerate()
+        .all(|(place, member)| !members[..place].contains(member))
 }
 
 impl Request {
@@ -70,11 +73,20 @@ impl Request {
                     "a request that names {} asked members, more than {ASKED_MAX}",
                     asked.len()
                 );
-                ensure!(usize::from(*further) < FORWARDERS_MAX, "a route through more than {FORWARDERS_MAX} members");
+                ensure!(
+                    usize::from(*further) < FORWARDERS_MAX,
+                    "a route through more than {FORWARDERS_MAX} members"
+                );
             }
             Self::Carry { route } => {
-                let forwarders = route.len().checked_sub(2).context("a route without two ends")?;
-                ensure!((1..=FORWARDERS_MAX).contains(&forwarders), "a route through {forwarders} members");
+                let forwarders = route
+                    .len()
+                    .checked_sub(2)
+                    .context("a route without two ends")?;
+                ensure!(
+                    (1..=FORWARDERS_MAX).contains(&forwarders),
+                    "a route through {forwarders} members"
+                );
                 ensure!(is_unique(route), "a route that contains a member twice");
             }
         }
@@ -89,16 +101,27 @@ impl ReachResponse {
     /// When it is invalid, or its route exceeds a limit.
     pub fn decode(bytes: &[u8]) -> anyhow::Result<Self> {
         let answer: Self = decode(bytes)?;
-        let through = answer.0.as_ref().map_or(&[][..], |reached| &reached.through);
-        ensure!(through.len() < FORWARDERS_MAX, "a route through more than {FORWARDERS_MAX} members");
+        let through = answer
+            .0
+            .as_ref()
+            .map_or(&[][..], |reached| &reached.through);
+        ensure!(
+            through.len() < FORWARDERS_MAX,
+            "a route through more than {FORWARDERS_MAX} members"
+        );
         ensure!(is_unique(through), "a route that contains a member twice");
         Ok(answer)
     }
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> anyhow::Result<T> {
-    let (message, rest) = postcard::take_from_bytes(bytes).context("decode a message of another member")?;
-    ensure!(rest.is_empty(), "{} extra bytes after a message of another member", rest.len());
+    let (message, rest) =
+        postcard::take_from_bytes(bytes).context("decode a message of another member")?;
+    ensure!(
+        rest.is_empty(),
+        "{} extra bytes after a message of another member",
+        rest.len()
+    );
     Ok(message)
 }
 
@@ -106,9 +129,14 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> anyhow::Result<T> {
 ///
 /// # Errors
 /// When the stream has ended.
-pub(super) async fn write(stream: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> anyhow::Result<()> {
+pub(super) async fn write(
+    stream: &mut (impl AsyncWrite + Unpin),
+    message: &impl Serialize,
+) -> anyhow::Result<()> {
     let message = postcard::to_stdvec(message).context("encode a message to another member")?;
-    stream.write_u16(u16::try_from(message.len()).context("encode a message to another member")?).await?;
+    stream
+        .write_u16(u16::try_from(message.len()).context("encode a message to another member")?)
+        .await?;
     stream.write_all(&message).await?;
     Ok(())
 }
@@ -119,7 +147,10 @@ pub(super) async fn write(stream: &mut (impl AsyncWrite + Unpin), message: &impl
 /// When the stream ends too early, or the message is too long.
 pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> anyhow::Result<Vec<u8>> {
     let length = usize::from(stream.read_u16().await?);
-    ensure!(length <= MESSAGE_BYTES_MAX, "a message of {length} bytes; the longest has {MESSAGE_BYTES_MAX}");
+    ensure!(
+        length <= MESSAGE_BYTES_MAX,
+        "a message of {length} bytes; the longest has {MESSAGE_BYTES_MAX}"
+    );
     let mut message = vec![0; length];
     stream.read_exact(&mut message).await?;
     Ok(message)
@@ -139,13 +170,20 @@ impl Frame {
     /// Splits packets of equal length into as few frames as possible.
     pub(super) fn of(packets: &[u8], packet_bytes: usize) -> impl Iterator<Item = Self> {
         // Packets that are longer than a frame are dropped, as on a link that does not support their size.
-        let packet_bytes = if packets.is_empty() { 0 } else { packet_bytes.min(packets.len()) };
+        let packet_bytes = if packets.is_empty() {
+            0
+        } else {
+            packet_bytes.min(packets.len())
+        };
         let fitting = FRAME_BYTES_MAX.checked_div(packet_bytes).unwrap_or(0) * packet_bytes;
         let packets = if fitting == 0 { &[] } else { packets };
         packets.chunks(fitting.max(1)).map(move |some| {
             let mut frame = BytesMut::with_capacity(HEAD_BYTES + some.len());
             frame.put_u16(u16::try_from(some.len()).expect("a frame is shorter than 64 KiB"));
-            frame.put_u16(u16::try_from(packet_bytes.min(some.len())).expect("a frame is shorter than 64 KiB"));
+            frame.put_u16(
+                u16::try_from(packet_bytes.min(some.len()))
+                    .expect("a frame is shorter than 64 KiB"),
+            );
             frame.put_slice(some);
             Self(frame.freeze())
         })
@@ -156,9 +194,14 @@ impl Frame {
     /// # Errors
     /// When the bytes do not begin with a valid frame.
     pub fn take(received: &mut BytesMut) -> anyhow::Result<Option<Self>> {
-        let Some(mut head) = received.get(..HEAD_BYTES) else { return Ok(None) };
+        let Some(mut head) = received.get(..HEAD_BYTES) else {
+            return Ok(None);
+        };
         let (length, packet_bytes) = (usize::from(head.get_u16()), usize::from(head.get_u16()));
-        ensure!(length <= FRAME_BYTES_MAX, "a frame of {length} bytes; the longest has {FRAME_BYTES_MAX}");
+        ensure!(
+            length <= FRAME_BYTES_MAX,
+            "a frame of {length} bytes; the longest has {FRAME_BYTES_MAX}"
+        );
         ensure!(
             packet_bytes <= length && (packet_bytes > 0 || length == 0),
             "packets of {packet_bytes} bytes in {length}"
@@ -191,14 +234,21 @@ mod tests {
     use super::*;
 
     fn keys(numbers: &[u8]) -> Vec<EndpointId> {
-        numbers.iter().map(|number| EndpointId([*number; 32])).collect()
+        numbers
+            .iter()
+            .map(|number| EndpointId([*number; 32]))
+            .collect()
     }
 
     #[test]
     fn routes_with_too_many_or_repeated_members_are_refused() {
         let read = |numbers: &[u8]| {
-            let request = Request::Carry { route: keys(numbers) };
-            Request::decode(&postcard::to_stdvec(&request).unwrap()).map(drop).map_err(|error| error.to_string())
+            let request = Request::Carry {
+                route: keys(numbers),
+            };
+            Request::decode(&postcard::to_stdvec(&request).unwrap())
+                .map(drop)
+                .map_err(|error| error.to_string())
         };
         assert_eq!(read(&[1, 2, 3]), Ok(()));
         assert_eq!(read(&[1, 2, 3, 4, 5]), Ok(()));
@@ -210,31 +260,59 @@ mod tests {
 
     #[test]
     fn frames_preserve_packets() {
-        for (length, packet_bytes) in [(1200, 1200), (14_520, 1452), (3000, 1452), (40_000, 1300), (1, 1), (900, 1200)]
-        {
+        for (length, packet_bytes) in [
+            (1200, 1200),
+            (14_520, 1452),
+            (3000, 1452),
+            (40_000, 1300),
+            (1, 1),
+            (900, 1200),
+        ] {
             let packets: Vec<u8> = (0..length).map(|place| (place % 251) as u8).collect();
             let mut stream = BytesMut::new();
-            Frame::of(&packets, packet_bytes).for_each(|frame| stream.extend_from_slice(frame.bytes()));
+            Frame::of(&packets, packet_bytes)
+                .for_each(|frame| stream.extend_from_slice(frame.bytes()));
             let mut received = BytesMut::new();
             let mut got: Vec<Vec<u8>> = vec![];
             // The stream may be cut anywhere on its way.
             for piece in stream.chunks(777) {
                 received.extend_from_slice(piece);
                 while let Some(frame) = Frame::take(&mut received).unwrap() {
-                    got.extend(frame.packets().chunks(frame.packet_bytes()).map(<[u8]>::to_vec));
+                    got.extend(
+                        frame
+                            .packets()
+                            .chunks(frame.packet_bytes())
+                            .map(<[u8]>::to_vec),
+                    );
                 }
             }
             assert!(received.is_empty());
-            assert_eq!(got, packets.chunks(packet_bytes).map(<[u8]>::to_vec).collect::<Vec<_>>());
+            assert_eq!(
+                got,
+                packets
+                    .chunks(packet_bytes)
+                    .map(<[u8]>::to_vec)
+                    .collect::<Vec<_>>()
+            );
         }
-        assert_eq!(Frame::of(&[0; 20_000], 20_000).count(), 0, "a packet that is too long for any link");
-        assert_eq!(Frame::take(&mut BytesMut::from(&[0, 0, 0, 0][..])).unwrap(), Some(Frame::empty()));
+        assert_eq!(
+            Frame::of(&[0; 20_000], 20_000).count(),
+            0,
+            "a packet that is too long for any link"
+        );
+        assert_eq!(
+            Frame::take(&mut BytesMut::from(&[0, 0, 0, 0][..])).unwrap(),
+            Some(Frame::empty())
+        );
     }
 
     #[test]
     fn invalid_frame_headers_are_refused_before_the_content_arrives() {
         for head in [[255, 255, 1, 0], [0, 1, 0, 0], [0, 1, 0, 2], [0, 0, 0, 1]] {
-            assert!(Frame::take(&mut BytesMut::from(&head[..])).is_err(), "{head:?}");
+            assert!(
+                Frame::take(&mut BytesMut::from(&head[..])).is_err(),
+                "{head:?}"
+            );
         }
     }
 }

@@ -52,11 +52,14 @@ pub struct Question {
 impl Question {
     /// Returns true when the sender needs no answer from this node.
     pub(super) fn is_answered(&self, own: EndpointId) -> bool {
-        self.queries.iter().map(Query::name).all(|asked| match asked {
-            _ if *asked == name(SERVICE) => self.knows.contains(&own),
-            _ if *asked == name(SERVICES) => self.knows_service,
-            _ => !is_about_nodes(asked),
-        })
+        self.queries
+            .iter()
+            .map(Query::name)
+            .all(|asked| match asked {
+                _ if *asked == name(SERVICE) => self.knows.contains(&own),
+                _ if *asked == name(SERVICES) => self.knows_service,
+                _ => !is_about_nodes(asked),
+            })
     }
 }
 
@@ -85,23 +88,39 @@ pub(super) fn question() -> anyhow::Result<Vec<u8>> {
 pub(super) fn answer(node: &Neighbour, question: Option<&Question>) -> anyhow::Result<Vec<u8>> {
     let mut message = Message::response(question.map_or(0, |question| question.id), OpCode::Query);
     message.metadata.authoritative = true;
-    message.add_queries(question.into_iter().flat_map(|question| question.queries.iter().cloned()));
-    let ttl_s = if question.is_some() { UNICAST_TTL_S } else { TTL_S };
+    message.add_queries(
+        question
+            .into_iter()
+            .flat_map(|question| question.queries.iter().cloned()),
+    );
+    let ttl_s = if question.is_some() {
+        UNICAST_TTL_S
+    } else {
+        TTL_S
+    };
     let record = |name: &Name, data| Record::from_rdata(name.clone(), ttl_s, data);
     message.add_answer(record(&name(SERVICES), RData::PTR(PTR(name(SERVICE)))));
-    let label = BASE32_NOPAD.encode(&node.endpoint_id.0).to_ascii_lowercase();
+    let label = BASE32_NOPAD
+        .encode(&node.endpoint_id.0)
+        .to_ascii_lowercase();
     let instance = name(&format!("{label}.{SERVICE}"));
     message.add_answer(record(&name(SERVICE), RData::PTR(PTR(instance.clone()))));
-    let attributes = [format!("cluster={}", node.cluster_id), format!("node={}", node.node_id)];
-    let attributes =
-        TXT::try_new(attributes.into_iter().map(String::into_bytes)).context("encode the attributes of a node")?;
+    let attributes = [
+        format!("cluster={}", node.cluster_id),
+        format!("node={}", node.node_id),
+    ];
+    let attributes = TXT::try_new(attributes.into_iter().map(String::into_bytes))
+        .context("encode the attributes of a node")?;
     message.add_answer(record(&instance, RData::TXT(attributes)));
     let mut ports = BTreeSet::new();
     for address in &node.addresses {
         // Each port has its own host name, because the real host name belongs to the host.
         let host = name(&format!("{label}-{}.local.", address.port()));
         if ports.insert(address.port()) {
-            message.add_answer(record(&instance, RData::SRV(SRV::new(0, 0, address.port(), host.clone()))));
+            message.add_answer(record(
+                &instance,
+                RData::SRV(SRV::new(0, 0, address.port(), host.clone())),
+            ));
         }
         let data = match address.ip() {
             IpAddr::V4(ip) => RData::A(A(ip)),
@@ -117,17 +136,31 @@ pub fn read(message: &[u8]) -> Option<Received> {
     let message = Message::from_vec(message).ok()?;
     let service = name(SERVICE);
     if message.metadata.message_type == MessageType::Query {
-        let known = message.answers.iter().filter(|record| record.ttl >= TTL_S / 2);
+        let known = message
+            .answers
+            .iter()
+            .filter(|record| record.ttl >= TTL_S / 2);
         let known = known.filter_map(|record| match &record.data {
             RData::PTR(PTR(known)) => Some(known),
             _ => None,
         });
         let known: Vec<&Name> = known.collect();
-        let knows = known.iter().filter_map(|instance| read_key(instance, &service)).collect();
+        let knows = known
+            .iter()
+            .filter_map(|instance| read_key(instance, &service))
+            .collect();
         let knows_service = known.contains(&&service);
-        let is_asked = message.queries.iter().any(|query| is_about_nodes(query.name()));
+        let is_asked = message
+            .queries
+            .iter()
+            .any(|query| is_about_nodes(query.name()));
         let (id, queries) = (message.metadata.id, message.queries);
-        return is_asked.then_some(Received::Question(Question { id, queries, knows, knows_service }));
+        return is_asked.then_some(Received::Question(Question {
+            id,
+            queries,
+            knows,
+            knows_service,
+        }));
     }
     let records = || message.answers.iter().chain(&message.additionals);
     let mut hosts: BTreeMap<&Name, Vec<IpAddr>> = BTreeMap::new();
@@ -142,23 +175,42 @@ pub fn read(message: &[u8]) -> Option<Received> {
             }
             _ => continue,
         };
-        hosts.entry(&record.name).or_default().extend(is_reachable(ip).then_some(ip));
+        hosts
+            .entry(&record.name)
+            .or_default()
+            .extend(is_reachable(ip).then_some(ip));
     }
     let mut found: BTreeMap<EndpointId, Neighbour> = BTreeMap::new();
     for record in records() {
-        let RData::SRV(place) = &record.data else { continue };
-        let (Some(endpoint_id), Some(attributes)) = (read_key(&record.name, &service), attributes.get(&record.name))
-        else {
+        let RData::SRV(place) = &record.data else {
+            continue;
+        };
+        let (Some(endpoint_id), Some(attributes)) = (
+            read_key(&record.name, &service),
+            attributes.get(&record.name),
+        ) else {
             continue;
         };
         let (cluster_id, node_id) = *attributes;
-        let fresh = || Neighbour { cluster_id, node_id, endpoint_id, addresses: vec![] };
-        let ips = hosts.get(&place.target).into_iter().flatten().take(ADDRESSES_MAX);
+        let fresh = || Neighbour {
+            cluster_id,
+            node_id,
+            endpoint_id,
+            addresses: vec![],
+        };
+        let ips = hosts
+            .get(&place.target)
+            .into_iter()
+            .flatten()
+            .take(ADDRESSES_MAX);
         let addresses = &mut found.entry(endpoint_id).or_insert_with(fresh).addresses;
         addresses.extend(ips.map(|ip| SocketAddr::new(*ip, place.port)));
         addresses.truncate(ADDRESSES_MAX);
     }
-    let found: Vec<Neighbour> = found.into_values().filter(|node| !node.addresses.is_empty()).collect();
+    let found: Vec<Neighbour> = found
+        .into_values()
+        .filter(|node| !node.addresses.is_empty())
+        .collect();
     (!found.is_empty()).then_some(Received::Neighbours(found))
 }
 
@@ -175,28 +227,51 @@ fn is_about_nodes(asked: &Name) -> bool {
 
 /// Returns true for the host name of a node, which consists of its key and a port.
 fn is_host_of_node(host: &Name) -> bool {
-    let label = host.iter().next().and_then(|label| std::str::from_utf8(label).ok());
-    let key = label.and_then(|label| label.split_once('-')).map(|(key, _)| key);
+    let label = host
+        .iter()
+        .next()
+        .and_then(|label| std::str::from_utf8(label).ok());
+    let key = label
+        .and_then(|label| label.split_once('-'))
+        .map(|(key, _)| key);
     host.num_labels() == 2 && key.is_some_and(|key| key_of_label(key.as_bytes()).is_some())
 }
 
 /// Reads the key at the start of a service name.
 fn read_key(instance: &Name, service: &Name) -> Option<EndpointId> {
-    key_of_label(instance.iter().next().filter(|_| instance.base_name() == *service)?)
+    key_of_label(
+        instance
+            .iter()
+            .next()
+            .filter(|_| instance.base_name() == *service)?,
+    )
 }
 
 fn key_of_label(label: &[u8]) -> Option<EndpointId> {
-    let key: [u8; 32] = BASE32_NOPAD.decode(&label.to_ascii_uppercase()).ok()?.try_into().ok()?;
-    iroh::EndpointId::from_bytes(&key).is_ok().then_some(EndpointId(key))
+    let key: [u8; 32] = BASE32_NOPAD
+        .decode(&label.to_ascii_uppercase())
+        .ok()?
+        .try_into()
+        .ok()?;
+    iroh::EndpointId::from_bytes(&key)
+        .is_ok()
+        .then_some(EndpointId(key))
 }
 
 fn read_attributes(text: &TXT) -> Option<(ClusterId, NodeId)> {
     let attribute = |key: &str| {
-        let mut attributes =
-            text.txt_data.iter().filter_map(|attribute| std::str::from_utf8(attribute).ok()?.split_once('='));
-        attributes.find(|(known, _)| *known == key).map(|(_, value)| value)
+        let mut attributes = text
+            .txt_data
+            .iter()
+            .filter_map(|attribute| std::str::from_utf8(attribute).ok()?.split_once('='));
+        attributes
+            .find(|(known, _)| *known == key)
+            .map(|(_, value)| value)
     };
-    Some((attribute("cluster")?.parse().ok()?, attribute("node")?.parse().ok()?))
+    Some((
+        attribute("cluster")?.parse().ok()?,
+        attribute("node")?.parse().ok()?,
+    ))
 }
 
 #[cfg(test)]
@@ -210,17 +285,26 @@ mod tests {
             cluster_id: ClusterId([3; 32]),
             node_id: NodeId(300),
             endpoint_id: SecretKey::generate().id(),
-            addresses: addresses.iter().map(|address| address.parse().unwrap()).collect(),
+            addresses: addresses
+                .iter()
+                .map(|address| address.parse().unwrap())
+                .collect(),
         }
     }
 
     #[test]
     fn queries_and_announcements_round_trip() {
-        let Some(Received::Question(asked)) = read(&question().unwrap()) else { panic!("it is a question") };
+        let Some(Received::Question(asked)) = read(&question().unwrap()) else {
+            panic!("it is a question")
+        };
         let node = node(&["192.0.2.1:7001", "[2001:db8::1]:7001", "192.0.2.9:7002"]);
         assert!(!asked.is_answered(node.endpoint_id));
         let said = answer(&node, None).unwrap();
-        assert!(said.len() < 1200, "{} bytes do not fit into one packet on every network", said.len());
+        assert!(
+            said.len() < 1200,
+            "{} bytes do not fit into one packet on every network",
+            said.len()
+        );
         assert_eq!(read(&said), Some(Received::Neighbours(vec![node])));
     }
 
@@ -228,7 +312,12 @@ mod tests {
     fn answers_to_other_programs_follow_the_rfcs() {
         let node = node(&["192.0.2.1:7001"]);
         let said = Message::from_vec(&answer(&node, None).unwrap()).unwrap();
-        let instance = said.answers.iter().find(|record| record.name == name(SERVICE)).unwrap().clone();
+        let instance = said
+            .answers
+            .iter()
+            .find(|record| record.name == name(SERVICE))
+            .unwrap()
+            .clone();
         let host = said.additionals[0].name.clone();
         let asked = |asked: Name, known: Option<Record>| {
             let mut message = Message::new(7, MessageType::Query, OpCode::Query);
@@ -242,15 +331,25 @@ mod tests {
         // RFC 6763, section 9: programs first query for all services.
         let types = asked(name(SERVICES), None);
         assert!(!types.is_answered(node.endpoint_id));
-        assert!(said.answers.iter().any(|record| record.name == name(SERVICES)));
-        assert!(!asked(host, None).is_answered(node.endpoint_id), "a query for the host name of a node got no answer");
+        assert!(
+            said.answers
+                .iter()
+                .any(|record| record.name == name(SERVICES))
+        );
+        assert!(
+            !asked(host, None).is_answered(node.endpoint_id),
+            "a query for the host name of a node got no answer"
+        );
         // RFC 6762, section 7.1: an answer that the sender knows is not repeated, unless it expires soon.
         assert!(asked(name(SERVICE), Some(instance.clone())).is_answered(node.endpoint_id));
         let old = Record::from_rdata(instance.name.clone(), TTL_S / 2 - 1, instance.data.clone());
         assert!(!asked(name(SERVICE), Some(old)).is_answered(node.endpoint_id));
         // Section 6.7: the answer to a resolver without mDNS repeats its id and its query, and has a short lifetime.
         let reply = Message::from_vec(&answer(&node, Some(&types)).unwrap()).unwrap();
-        assert_eq!((reply.metadata.id, reply.queries[0].name()), (7, &name(SERVICES)));
+        assert_eq!(
+            (reply.metadata.id, reply.queries[0].name()),
+            (7, &name(SERVICES))
+        );
         assert!(reply.answers.iter().all(|record| record.ttl <= 10));
     }
 
@@ -260,29 +359,58 @@ mod tests {
         let said = Message::from_vec(&answer(&node, None).unwrap()).unwrap();
         let is_answered = |asked: &[&str], known: &str| {
             let mut message = Message::new(0, MessageType::Query, OpCode::Query);
-            message.add_queries(asked.iter().map(|asked| Query::query(name(asked), RecordType::PTR)));
-            message.add_answers(said.answers.iter().filter(|record| record.name == name(known)).cloned());
-            let Some(Received::Question(asked)) = read(&message.to_vec().unwrap()) else { panic!("it is a question") };
+            message.add_queries(
+                asked
+                    .iter()
+                    .map(|asked| Query::query(name(asked), RecordType::PTR)),
+            );
+            message.add_answers(
+                said.answers
+                    .iter()
+                    .filter(|record| record.name == name(known))
+                    .cloned(),
+            );
+            let Some(Received::Question(asked)) = read(&message.to_vec().unwrap()) else {
+                panic!("it is a question")
+            };
             asked.is_answered(node.endpoint_id)
         };
         assert!(is_answered(&[SERVICES], SERVICES));
         assert!(!is_answered(&[SERVICES], SERVICE) && !is_answered(&[SERVICE], SERVICES));
         assert!(!is_answered(&[SERVICE, SERVICES], SERVICE));
-        assert!(is_answered(&[SERVICE, "_ipp._tcp.local."], SERVICE), "queries for other services must be ignored");
+        assert!(
+            is_answered(&[SERVICE, "_ipp._tcp.local."], SERVICE),
+            "queries for other services must be ignored"
+        );
     }
 
     #[test]
     fn unreachable_addresses_and_invalid_keys_are_ignored() {
-        let useless = ["127.0.0.1:7001", "0.0.0.0:7001", "224.0.0.251:7001", "[fe80::1]:7001", "[::1]:7001"];
+        let useless = [
+            "127.0.0.1:7001",
+            "0.0.0.0:7001",
+            "224.0.0.251:7001",
+            "[fe80::1]:7001",
+            "[::1]:7001",
+        ];
         assert_eq!(read(&answer(&node(&useless), None).unwrap()), None);
-        let many: Vec<String> = (1..=200).map(|host| format!("192.0.2.{host}:7001")).collect();
+        let many: Vec<String> = (1..=200)
+            .map(|host| format!("192.0.2.{host}:7001"))
+            .collect();
         let many = node(&many.iter().map(String::as_str).collect::<Vec<_>>());
         let Some(Received::Neighbours(found)) = read(&answer(&many, None).unwrap()) else {
             panic!("expected a neighbour")
         };
         assert_eq!(found[0].addresses, many.addresses[..ADDRESSES_MAX]);
-        let invalid = Neighbour { endpoint_id: EndpointId([2; 32]), ..node(&["192.0.2.1:7001"]) };
-        assert_eq!(read(&answer(&invalid, None).unwrap()), None, "the key is invalid");
+        let invalid = Neighbour {
+            endpoint_id: EndpointId([2; 32]),
+            ..node(&["192.0.2.1:7001"])
+        };
+        assert_eq!(
+            read(&answer(&invalid, None).unwrap()),
+            None,
+            "the key is invalid"
+        );
     }
 
     #[test]

@@ -99,7 +99,10 @@ impl Shared {
         let now = Instant::now();
         self.known.send_modify(|known| {
             known.retain(|_, (at, _)| now.duration_since(*at) < KEPT_FOR);
-            for node in heard.into_iter().filter(|node| node.endpoint_id != self.own) {
+            for node in heard
+                .into_iter()
+                .filter(|node| node.endpoint_id != self.own)
+            {
                 if known.len() < NEIGHBOURS_MAX || known.contains_key(&node.endpoint_id) {
                     known.insert(node.endpoint_id, (now, node));
                 }
@@ -117,13 +120,21 @@ impl Shared {
             let _ = tokio::time::timeout(ANSWER_TIMEOUT, known.wait_for(is_fresh)).await;
         }
         let known = known.borrow();
-        known.get(&key).filter(|(at, _)| at.elapsed() < KEPT_FOR).map(|(_, node)| node.clone())
+        known
+            .get(&key)
+            .filter(|(at, _)| at.elapsed() < KEPT_FOR)
+            .map(|(_, node)| node.clone())
     }
 
     /// Announcement of this node, once it is allowed.
     fn as_neighbour(&self, addresses: &[SocketAddr]) -> Option<Neighbour> {
         let (cluster_id, node_id) = (*self.announced.borrow())?;
-        Some(Neighbour { cluster_id, node_id, endpoint_id: self.own, addresses: addresses.to_vec() })
+        Some(Neighbour {
+            cluster_id,
+            node_id,
+            endpoint_id: self.own,
+            addresses: addresses.to_vec(),
+        })
     }
 
     /// Handles a packet from the local network.
@@ -150,14 +161,28 @@ impl Shared {
     }
 
     /// Answers a program that asks from its own port and does not receive multicast messages.
-    async fn reply(&self, sockets: &Sockets, question: &Question, to: SocketAddr, addresses: &[SocketAddr]) {
-        let Some(node) = self.as_neighbour(addresses) else { return };
+    async fn reply(
+        &self,
+        sockets: &Sockets,
+        question: &Question,
+        to: SocketAddr,
+        addresses: &[SocketAddr],
+    ) {
+        let Some(node) = self.as_neighbour(addresses) else {
+            return;
+        };
         let replied = match message::answer(&node, Some(question)) {
-            Ok(message) => sockets.send_to(&message, to).await.map_err(anyhow::Error::from),
+            Ok(message) => sockets
+                .send_to(&message, to)
+                .await
+                .map_err(anyhow::Error::from),
             Err(error) => Err(error),
         };
         if let Err(error) = replied {
-            tracing::debug!(error = format!("{error:#}"), "failed to answer an mDNS query");
+            tracing::debug!(
+                error = format!("{error:#}"),
+                "failed to answer an mDNS query"
+            );
         }
     }
 
@@ -248,7 +273,10 @@ async fn listen(shared: Arc<Shared>, own_addresses: impl Fn() -> Vec<SocketAddr>
                     warn_once(&mut problem, &error);
                 }
             }
-            Err(error) => tracing::warn!(error = format!("{error:#}"), "failed to encode an mDNS message"),
+            Err(error) => tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to encode an mDNS message"
+            ),
         }
     }
 }
@@ -260,12 +288,18 @@ fn is_local(from: IpAddr, own: &[SocketAddr]) -> bool {
         IpAddr::V4(from) => {
             let network = |address: Ipv4Addr| address.to_bits() >> 8;
             let is_near = |own: &SocketAddr| matches!(own.ip(), IpAddr::V4(own) if network(own) == network(from));
-            from.is_private() || from.is_link_local() || from.is_loopback() || own.iter().any(is_near)
+            from.is_private()
+                || from.is_link_local()
+                || from.is_loopback()
+                || own.iter().any(is_near)
         }
         IpAddr::V6(from) => {
             let network = |address: Ipv6Addr| address.to_bits() >> 64;
             let is_near = |own: &SocketAddr| matches!(own.ip(), IpAddr::V6(own) if network(own) == network(from));
-            from.is_unique_local() || from.is_unicast_link_local() || from.is_loopback() || own.iter().any(is_near)
+            from.is_unique_local()
+                || from.is_unicast_link_local()
+                || from.is_loopback()
+                || own.iter().any(is_near)
         }
     }
 }
@@ -280,7 +314,10 @@ impl AddressLookup for Lookup {
         self.0.addresses_changed.notify_one();
     }
 
-    fn resolve(&self, id: iroh::EndpointId) -> Option<futures::stream::BoxStream<'static, Result<Item, Error>>> {
+    fn resolve(
+        &self,
+        id: iroh::EndpointId,
+    ) -> Option<futures::stream::BoxStream<'static, Result<Item, Error>>> {
         if !self.0.is_open.load(Ordering::Relaxed) {
             return None;
         }
@@ -288,9 +325,17 @@ impl AddressLookup for Lookup {
         let found = async move {
             let node = shared.find(EndpointId(*id.as_bytes())).await?;
             let data = EndpointData::from(node.addresses.into_iter().collect::<BTreeSet<_>>());
-            Some(Ok(Item::new(EndpointInfo::from_parts(id, data), "mdns", None)))
+            Some(Ok(Item::new(
+                EndpointInfo::from_parts(id, data),
+                "mdns",
+                None,
+            )))
         };
-        Some(futures::stream::once(found).filter_map(std::future::ready).boxed())
+        Some(
+            futures::stream::once(found)
+                .filter_map(std::future::ready)
+                .boxed(),
+        )
     }
 }
 
@@ -303,12 +348,22 @@ impl Transport {
     pub fn meet_neighbours(&self) -> anyhow::Result<()> {
         let inner = Arc::downgrade(&self.inner);
         let own_addresses = move || {
-            let mut own = inner.upgrade().map(|inner| inner.own_addresses()).unwrap_or_default();
+            let mut own = inner
+                .upgrade()
+                .map(|inner| inner.own_addresses())
+                .unwrap_or_default();
             own.retain(|address| !address.ip().is_loopback());
             own
         };
-        let neighbours = self.inner.neighbours.get_or_init(|| Neighbours::start(self.id(), own_addresses));
-        let lookup = self.inner.endpoint.address_lookup().context("look up addresses on the local network")?;
+        let neighbours = self
+            .inner
+            .neighbours
+            .get_or_init(|| Neighbours::start(self.id(), own_addresses));
+        let lookup = self
+            .inner
+            .endpoint
+            .address_lookup()
+            .context("look up addresses on the local network")?;
         lookup.add(Lookup(neighbours.shared.clone()));
         Ok(())
     }
@@ -316,13 +371,21 @@ impl Transport {
     /// Announces the cluster and id of this node on the local network.
     pub fn introduce(&self, cluster: ClusterId, node: NodeId) {
         if let Some(neighbours) = self.inner.neighbours.get() {
-            neighbours.shared.announced.send_replace(Some((cluster, node)));
+            neighbours
+                .shared
+                .announced
+                .send_replace(Some((cluster, node)));
         }
     }
 
     /// Queries the local network for this time, and returns all known nodes.
     async fn query_nodes(&self, time_limit: Duration) -> anyhow::Result<Vec<Neighbour>> {
-        let shared = &self.inner.neighbours.get().context("discovery on the local network has not started")?.shared;
+        let shared = &self
+            .inner
+            .neighbours
+            .get()
+            .context("discovery on the local network has not started")?
+            .shared;
         let asking = async {
             loop {
                 // The task limits how often it really sends a query.
@@ -334,7 +397,12 @@ impl Transport {
         if !shared.is_open.load(Ordering::Relaxed) {
             bail!("mDNS works on no local network of this host");
         }
-        let mut found: Vec<Neighbour> = shared.known.borrow().values().map(|(_, node)| node.clone()).collect();
+        let mut found: Vec<Neighbour> = shared
+            .known
+            .borrow()
+            .values()
+            .map(|(_, node)| node.clone())
+            .collect();
         found.sort_by_key(|node| (node.cluster_id, node.node_id, node.endpoint_id));
         Ok(found)
     }
@@ -347,8 +415,16 @@ impl Transport {
 /// When mDNS works on no local network.
 pub async fn look_around(time_limit: Duration) -> anyhow::Result<Vec<Neighbour>> {
     // The endpoint is needed for the addresses of this host, so it binds all of them.
-    let bind = vec![SocketAddr::from(([0, 0, 0, 0], 0)), SocketAddr::from(([0; 16], 0))];
-    let transport = Transport::open(TransportConfig { key: SecretKey::generate(), bind, uses_relays: false }).await?;
+    let bind = vec![
+        SocketAddr::from(([0, 0, 0, 0], 0)),
+        SocketAddr::from(([0; 16], 0)),
+    ];
+    let transport = Transport::open(TransportConfig {
+        key: SecretKey::generate(),
+        bind,
+        uses_relays: false,
+    })
+    .await?;
     let found = match transport.meet_neighbours() {
         Ok(()) => transport.query_nodes(time_limit).await,
         Err(error) => Err(error),
@@ -372,7 +448,8 @@ mod tests {
 
     #[test]
     fn queries_from_other_networks_get_no_answer() {
-        let own = ["203.0.113.5:7001", "[2001:db8:1:2::5]:7001"].map(|address| address.parse().unwrap());
+        let own =
+            ["203.0.113.5:7001", "[2001:db8:1:2::5]:7001"].map(|address| address.parse().unwrap());
         for (from, is_near) in [
             ("192.168.7.9", true),
             ("169.254.3.4", true),
@@ -391,28 +468,54 @@ mod tests {
     async fn a_query_from_another_port_is_answered_to_that_port() {
         let open = async || UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let (socket, program) = (open().await, open().await);
-        program.send_to(&message::question().unwrap(), socket.local_addr().unwrap()).await.unwrap();
+        program
+            .send_to(&message::question().unwrap(), socket.local_addr().unwrap())
+            .await
+            .unwrap();
         // Without addresses, this opens no sockets.
         let node = Neighbours::start(SecretKey::generate().id(), Vec::new);
-        node.shared.announced.send_replace(Some((ClusterId([3; 32]), NodeId(2))));
-        let (sockets, mut schedule, mut buffer) =
-            (Sockets::with_socket(socket), Schedule::default(), vec![0; PACKET_BYTES_MAX]);
+        node.shared
+            .announced
+            .send_replace(Some((ClusterId([3; 32]), NodeId(2))));
+        let (sockets, mut schedule, mut buffer) = (
+            Sockets::with_socket(socket),
+            Schedule::default(),
+            vec![0; PACKET_BYTES_MAX],
+        );
         let (length, from) = sockets.receive_packet(&mut buffer).await.unwrap();
         let own = [SocketAddr::from(([192, 0, 2, 7], 7001))];
-        node.shared.receive(&sockets, &mut schedule, &buffer[..length], from, &own).await;
+        node.shared
+            .receive(&sockets, &mut schedule, &buffer[..length], from, &own)
+            .await;
         let answer = tokio::time::timeout(Duration::from_secs(60), program.recv(&mut buffer)).await;
         let length = answer.expect("an answer").unwrap();
-        let Some(Received::Neighbours(found)) = read(&buffer[..length]) else { panic!("expected a list of nodes") };
-        assert_eq!((found[0].node_id, &found[0].addresses[..]), (NodeId(2), &own[..]));
-        assert_eq!(schedule.answer_at(), None, "an answer to the multicast group is scheduled");
+        let Some(Received::Neighbours(found)) = read(&buffer[..length]) else {
+            panic!("expected a list of nodes")
+        };
+        assert_eq!(
+            (found[0].node_id, &found[0].addresses[..]),
+            (NodeId(2), &own[..])
+        );
+        assert_eq!(
+            schedule.answer_at(),
+            None,
+            "an answer to the multicast group is scheduled"
+        );
     }
 
     #[tokio::test]
     async fn a_wanted_peer_answers_a_query() {
         let (one, other) = (neighbours(7001), neighbours(7002));
         let key = other.shared.own;
-        assert_eq!(one.shared.find(key).await, None, "it has not announced itself");
-        other.shared.announced.send_replace(Some((ClusterId([3; 32]), NodeId(2))));
+        assert_eq!(
+            one.shared.find(key).await,
+            None,
+            "it has not announced itself"
+        );
+        other
+            .shared
+            .announced
+            .send_replace(Some((ClusterId([3; 32]), NodeId(2))));
         let found = async {
             loop {
                 if let Some(found) = one.shared.find(key).await {
@@ -420,8 +523,13 @@ mod tests {
                 }
             }
         };
-        let found = tokio::time::timeout(Duration::from_secs(60), found).await.unwrap();
-        assert_eq!((found.node_id, found.addresses), (NodeId(2), vec![([192, 0, 2, 7], 7002).into()]));
+        let found = tokio::time::timeout(Duration::from_secs(60), found)
+            .await
+            .unwrap();
+        assert_eq!(
+            (found.node_id, found.addresses),
+            (NodeId(2), vec![([192, 0, 2, 7], 7002).into()])
+        );
     }
 
     #[tokio::test]
@@ -431,7 +539,12 @@ mod tests {
             let mut endpoint_id = EndpointId([0; 32]);
             endpoint_id.0[..8].copy_from_slice(&number.to_be_bytes());
             let addresses = vec!["192.0.2.1:7001".parse().unwrap()];
-            Neighbour { cluster_id: ClusterId([3; 32]), node_id: NodeId(number), endpoint_id, addresses }
+            Neighbour {
+                cluster_id: ClusterId([3; 32]),
+                node_id: NodeId(number),
+                endpoint_id,
+                addresses,
+            }
         };
         one.shared.store((0..2000).map(node).collect());
         assert_eq!(one.shared.known.borrow().len(), NEIGHBOURS_MAX);

@@ -49,7 +49,9 @@ impl Schedule {
     }
 
     fn answer_after(&mut self, at: Instant) {
-        let at = self.answered_at.map_or(at, |answered| at.max(answered + ANSWER_EVERY));
+        let at = self
+            .answered_at
+            .map_or(at, |answered| at.max(answered + ANSWER_EVERY));
         self.answer_at = Some(self.answer_at.map_or(at, |planned| planned.min(at)));
     }
 
@@ -75,7 +77,10 @@ impl Schedule {
         if self.ask_after.is_some_and(|after| now < after) {
             return false;
         }
-        if self.ask_after.is_some_and(|after| now > after + ASK_WAIT_MAX) {
+        if self
+            .ask_after
+            .is_some_and(|after| now > after + ASK_WAIT_MAX)
+        {
             // No peer was wanted for a while.
             self.questions = 0;
         }
@@ -93,7 +98,9 @@ mod tests {
     #[test]
     fn programs_get_at_most_ten_answers_per_second() {
         let (mut schedule, start) = (Schedule::default(), Instant::now());
-        let answered = (0..1000).filter(|ms| schedule.may_reply(start + Duration::from_millis(*ms))).count();
+        let answered = (0..1000)
+            .filter(|ms| schedule.may_reply(start + Duration::from_millis(*ms)))
+            .count();
         assert_eq!(answered, 10);
     }
 
@@ -127,12 +134,22 @@ mod tests {
     fn queries_for_an_absent_peer_back_off() {
         let (mut schedule, begin) = (Schedule::default(), Instant::now());
         let asked = |schedule: &mut Schedule, seconds: std::ops::Range<u64>| {
-            seconds.filter(|second| schedule.may_ask(begin + Duration::from_secs(*second))).count()
+            seconds
+                .filter(|second| schedule.may_ask(begin + Duration::from_secs(*second)))
+                .count()
         };
         assert_eq!(asked(&mut schedule, 0..60), 6);
         assert_eq!(asked(&mut schedule, 60..3600), 59);
-        assert_eq!(asked(&mut schedule, 4000..4004), 3, "the wait is not reset after a pause");
+        assert_eq!(
+            asked(&mut schedule, 4000..4004),
+            3,
+            "the wait is not reset after a pause"
+        );
         schedule.heard_question(begin + Duration::from_secs(5000));
-        assert_eq!(asked(&mut schedule, 5000..5002), 1, "another node has just sent a query");
+        assert_eq!(
+            asked(&mut schedule, 5000..5002),
+            1,
+            "another node has just sent a query"
+        );
     }
 }

@@ -33,21 +33,30 @@ impl Sockets {
     /// # Errors
     /// When it works on none of them.
     pub(super) fn open(own: &[SocketAddr]) -> io::Result<Self> {
-        let v4: Vec<Ipv4Addr> = own.iter().filter_map(|address| as_v4(address.ip())).collect();
+        let v4: Vec<Ipv4Addr> = own
+            .iter()
+            .filter_map(|address| as_v4(address.ip()))
+            .collect();
         let v6 = interfaces_of(own);
         let v4 = (!v4.is_empty()).then(|| open_v4(v4)).transpose();
         let v6 = (!v6.is_empty()).then(|| open_v6(v6)).transpose();
         match (v4, v6) {
             // Fail only when no family is left: a host may have addresses of a family that does not work.
             (Err(error), Ok(None) | Err(_)) | (Ok(None), Err(error)) => Err(error),
-            (v4, v6) => Ok(Self { v4: v4.unwrap_or(None), v6: v6.unwrap_or(None) }),
+            (v4, v6) => Ok(Self {
+                v4: v4.unwrap_or(None),
+                v6: v6.unwrap_or(None),
+            }),
         }
     }
 
     /// Uses this IPv4 socket, and sends nothing to the group.
     #[cfg(test)]
     pub(super) fn with_socket(socket: UdpSocket) -> Self {
-        Self { v4: Some((socket, vec![])), v6: None }
+        Self {
+            v4: Some((socket, vec![])),
+            v6: None,
+        }
     }
 
     /// Returns true when at least one socket is open.
@@ -76,7 +85,11 @@ impl Sockets {
         }
         if let Some((socket, interfaces)) = &self.v6 {
             for interface in interfaces {
-                record_result(socket.send_to(message, SocketAddrV6::new(GROUP_V6, PORT, 0, *interface)).await);
+                record_result(
+                    socket
+                        .send_to(message, SocketAddrV6::new(GROUP_V6, PORT, 0, *interface))
+                        .await,
+                );
             }
         }
         result
@@ -87,18 +100,31 @@ impl Sockets {
     /// # Errors
     /// When it cannot be sent.
     pub(super) async fn send_to(&self, message: &[u8], to: SocketAddr) -> io::Result<()> {
-        let (v4, v6) = (self.v4.as_ref().map(|(socket, _)| socket), self.v6.as_ref().map(|(socket, _)| socket));
+        let (v4, v6) = (
+            self.v4.as_ref().map(|(socket, _)| socket),
+            self.v6.as_ref().map(|(socket, _)| socket),
+        );
         let socket = if to.is_ipv4() { v4 } else { v6 };
-        socket.ok_or(io::ErrorKind::NetworkUnreachable)?.send_to(message, to).await.map(drop)
+        socket
+            .ok_or(io::ErrorKind::NetworkUnreachable)?
+            .send_to(message, to)
+            .await
+            .map(drop)
     }
 
     /// Waits for the next packet. Returns its length and sender.
     ///
     /// # Errors
     /// When a socket fails.
-    pub(super) async fn receive_packet(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
+    pub(super) async fn receive_packet(
+        &self,
+        buffer: &mut [u8],
+    ) -> io::Result<(usize, SocketAddr)> {
         loop {
-            let (v4, v6) = (self.v4.as_ref().map(|(socket, _)| socket), self.v6.as_ref().map(|(socket, _)| socket));
+            let (v4, v6) = (
+                self.v4.as_ref().map(|(socket, _)| socket),
+                self.v6.as_ref().map(|(socket, _)| socket),
+            );
             let socket = tokio::select! {
                 ready = wait_readable(v4) => ready?,
                 ready = wait_readable(v6) => ready?,
@@ -113,12 +139,18 @@ impl Sockets {
 
 /// Waits until a socket has data. Without a socket, this never returns.
 async fn wait_readable(socket: Option<&UdpSocket>) -> io::Result<&UdpSocket> {
-    let Some(socket) = socket else { return std::future::pending().await };
+    let Some(socket) = socket else {
+        return std::future::pending().await;
+    };
     socket.readable().await.map(|()| socket)
 }
 
 fn as_v4(ip: IpAddr) -> Option<Ipv4Addr> {
-    if let IpAddr::V4(ip) = ip { Some(ip) } else { None }
+    if let IpAddr::V4(ip) = ip {
+        Some(ip)
+    } else {
+        None
+    }
 }
 
 fn open_socket(domain: Domain) -> io::Result<Socket> {
@@ -140,7 +172,11 @@ fn joined<T>(interfaces: Vec<T>, join: impl Fn(&T) -> io::Result<()>) -> io::Res
             Err(error) => failure = error,
         }
     }
-    if joined.is_empty() { Err(failure) } else { Ok(joined) }
+    if joined.is_empty() {
+        Err(failure)
+    } else {
+        Ok(joined)
+    }
 }
 
 fn open_v4(interfaces: Vec<Ipv4Addr>) -> io::Result<(UdpSocket, Vec<Ipv4Addr>)> {
@@ -148,7 +184,9 @@ fn open_v4(interfaces: Vec<Ipv4Addr>) -> io::Result<(UdpSocket, Vec<Ipv4Addr>)> 
     socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT)).into())?;
     socket.set_multicast_all_v4(false)?;
     socket.set_multicast_ttl_v4(HOPS)?;
-    let interfaces = joined(interfaces, |interface| socket.join_multicast_v4(&GROUP_V4, interface))?;
+    let interfaces = joined(interfaces, |interface| {
+        socket.join_multicast_v4(&GROUP_V4, interface)
+    })?;
     Ok((UdpSocket::from_std(socket.into())?, interfaces))
 }
 
@@ -158,7 +196,9 @@ fn open_v6(interfaces: Vec<u32>) -> io::Result<(UdpSocket, Vec<u32>)> {
     socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, PORT)).into())?;
     socket.set_multicast_all_v6(false)?;
     socket.set_multicast_hops_v6(HOPS)?;
-    let interfaces = joined(interfaces, |interface| socket.join_multicast_v6(&GROUP_V6, *interface))?;
+    let interfaces = joined(interfaces, |interface| {
+        socket.join_multicast_v6(&GROUP_V6, *interface)
+    })?;
     Ok((UdpSocket::from_std(socket.into())?, interfaces))
 }
 

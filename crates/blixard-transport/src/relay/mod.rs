@@ -40,7 +40,11 @@ const RELAYS_MAX: usize = 6;
 
 /// Public relays that the developers of iroh run.
 pub fn public_relays() -> Vec<String> {
-    prod::default_relay_map().urls::<Vec<_>>().iter().map(ToString::to_string).collect()
+    prod::default_relay_map()
+        .urls::<Vec<_>>()
+        .iter()
+        .map(ToString::to_string)
+        .collect()
 }
 
 /// Derives the pass that admits a joining node to the relays of a cluster. Any holder of the ticket can compute it,
@@ -85,7 +89,12 @@ struct Changes {
 impl RelaySelection {
     /// Updates the choice. `named` are the relays to choose from, and `home` is the current home relay, with `true`
     /// if it is connected.
-    fn update(&mut self, named: BTreeSet<RelayUrl>, home: Option<(RelayUrl, bool)>, now: Instant) -> Changes {
+    fn update(
+        &mut self,
+        named: BTreeSet<RelayUrl>,
+        home: Option<(RelayUrl, bool)>,
+        now: Instant,
+    ) -> Changes {
         let has_no_home = home.is_none();
         if let Some((home, true)) = &home {
             self.answered = Some(home.clone());
@@ -97,10 +106,13 @@ impl RelaySelection {
         };
         let mut wanted = named;
         wanted.extend(self.passes.keys().cloned());
-        self.paused.retain(|relay, until| *until > now && wanted.contains(relay));
+        self.paused
+            .retain(|relay, until| *until > now && wanted.contains(relay));
         if let Some((home, since)) = &self.silent
             && now.duration_since(*since) >= HOME_TIMEOUT
-            && wanted.iter().any(|relay| relay != home && !self.paused.contains_key(relay))
+            && wanted
+                .iter()
+                .any(|relay| relay != home && !self.paused.contains_key(relay))
         {
             self.paused.insert(home.clone(), now + PAUSE);
         }
@@ -117,16 +129,22 @@ impl RelaySelection {
             // The endpoint also tries again by itself, but rarely. It would find a relay that was started after this
             // node only much later.
             changes.new.extend(self.used.first().cloned());
-            self.retries = (times + 1, Some(now + backoff::after(times + 1, RETRY_MIN, RETRY_MAX)));
+            self.retries = (
+                times + 1,
+                Some(now + backoff::after(times + 1, RETRY_MIN, RETRY_MAX)),
+            );
         }
         changes
     }
 
     /// Returns true when a home relay may be announced to other nodes.
     fn may_announce(&self, home: &RelayUrl, now: Instant) -> bool {
-        let is_gone =
-            |(silent, since): &(RelayUrl, Instant)| silent == home && now.duration_since(*since) >= GONE_AFTER;
-        self.used.contains(home) && self.answered.as_ref() == Some(home) && !self.silent.as_ref().is_some_and(is_gone)
+        let is_gone = |(silent, since): &(RelayUrl, Instant)| {
+            silent == home && now.duration_since(*since) >= GONE_AFTER
+        };
+        self.used.contains(home)
+            && self.answered.as_ref() == Some(home)
+            && !self.silent.as_ref().is_some_and(is_gone)
     }
 }
 
@@ -136,8 +154,15 @@ impl Relays {
     /// # Errors
     /// When no port on loopback can be bound.
     pub(super) async fn open(is_on: bool) -> anyhow::Result<Self> {
-        let proxy = if is_on { Some(Proxy::start().await?) } else { None };
-        Ok(Self { proxy, selection: Mutex::default() })
+        let proxy = if is_on {
+            Some(Proxy::start().await?)
+        } else {
+            None
+        };
+        Ok(Self {
+            proxy,
+            selection: Mutex::default(),
+        })
     }
 
     /// URL of the proxy through which the endpoint connects to relays. None when relays are disabled.
@@ -146,7 +171,9 @@ impl Relays {
     }
 
     fn selection(&self) -> MutexGuard<'_, RelaySelection> {
-        self.selection.lock().unwrap_or_else(PoisonError::into_inner)
+        self.selection
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the relays at which a peer may be when its own relay does not reach it: it may have changed to another
@@ -154,8 +181,10 @@ impl Relays {
     /// as well.
     pub(super) fn alternatives(&self) -> BTreeSet<RelayUrl> {
         let selection = self.selection();
-        let home =
-            selection.answered.as_ref().filter(|home| selection.used.contains(*home) && selection.silent.is_none());
+        let home = selection
+            .answered
+            .as_ref()
+            .filter(|home| selection.used.contains(*home) && selection.silent.is_none());
         home.map_or_else(|| selection.used.clone(), |home| [home.clone()].into())
     }
 }
@@ -188,7 +217,11 @@ impl Transport {
     pub(super) fn home_relay(&self) -> Option<String> {
         let address = self.inner.endpoint.addr();
         let home = address.relay_urls().next()?;
-        self.inner.relays.selection().may_announce(home, Instant::now()).then(|| home.to_string())
+        self.inner
+            .relays
+            .selection()
+            .may_announce(home, Instant::now())
+            .then(|| home.to_string())
     }
 
     /// Sets the relays to choose from, at most [`RELAYS_MAX`], and replaces a home relay that does not answer. To be
@@ -198,14 +231,24 @@ impl Transport {
             return;
         }
         let mut relays = BTreeSet::new();
-        for relay in named.into_iter().filter_map(|relay| relay.parse::<RelayUrl>().ok()) {
+        for relay in named
+            .into_iter()
+            .filter_map(|relay| relay.parse::<RelayUrl>().ok())
+        {
             if relays.len() < RELAYS_MAX {
                 relays.insert(relay);
             }
         }
         let home = self.inner.endpoint.home_relay_status().get();
-        let home = home.into_iter().next().map(|home| (home.url().clone(), home.is_connected()));
-        let changes = self.inner.relays.selection().update(relays, home, Instant::now());
+        let home = home
+            .into_iter()
+            .next()
+            .map(|home| (home.url().clone(), home.is_connected()));
+        let changes = self
+            .inner
+            .relays
+            .selection()
+            .update(relays, home, Instant::now());
         for relay in changes.gone {
             tracing::info!(%relay, "stopped using a relay that does not answer, or that no member uses any more");
             self.inner.endpoint.remove_relay(&relay).await;
@@ -213,21 +256,33 @@ impl Transport {
         for relay in changes.new {
             tracing::debug!(%relay, "measuring the round trip to a relay");
             let pass = self.inner.relays.selection().passes.get(&relay).cloned();
-            self.inner.endpoint.insert_relay(relay.clone(), config(&relay, pass).into()).await;
+            self.inner
+                .endpoint
+                .insert_relay(relay.clone(), config(&relay, pass).into())
+                .await;
         }
     }
 
     /// Uses a relay of a cluster before this endpoint is a member. The pass comes from the secret of the ticket.
     pub async fn show_pass(&self, relay: &str, secret: &SecretHash) {
-        let Ok(relay) = relay.parse::<RelayUrl>() else { return };
+        let Ok(relay) = relay.parse::<RelayUrl>() else {
+            return;
+        };
         let pass = pass(secret);
         let is_new = {
             let mut selection = self.inner.relays.selection();
             selection.used.insert(relay.clone());
-            selection.passes.insert(relay.clone(), pass.clone()).as_ref() != Some(&pass)
+            selection
+                .passes
+                .insert(relay.clone(), pass.clone())
+                .as_ref()
+                != Some(&pass)
         };
         if self.inner.relays.proxy_url().is_some() && is_new {
-            self.inner.endpoint.insert_relay(relay.clone(), config(&relay, Some(pass)).into()).await;
+            self.inner
+                .endpoint
+                .insert_relay(relay.clone(), config(&relay, Some(pass)).into())
+                .await;
         }
     }
 
@@ -256,23 +311,44 @@ mod tests {
     #[test]
     fn an_unanswering_home_relay_is_replaced_if_there_is_another() {
         let mut selection = RelaySelection::default();
-        let named = |names: &[&str]| names.iter().map(|name| relay(name)).collect::<BTreeSet<_>>();
+        let named = |names: &[&str]| {
+            names
+                .iter()
+                .map(|name| relay(name))
+                .collect::<BTreeSet<_>>()
+        };
         let start = Instant::now();
         let at = |seconds: u64| start + Duration::from_secs(seconds);
-        assert_eq!(selection.update(named(&["a", "b"]), None, at(0)), changes(&[], &["a", "b"]));
-        assert_eq!(selection.update(named(&["a", "b"]), Some((relay("a"), false)), at(1)), changes(&[], &[]));
+        assert_eq!(
+            selection.update(named(&["a", "b"]), None, at(0)),
+            changes(&[], &["a", "b"])
+        );
+        assert_eq!(
+            selection.update(named(&["a", "b"]), Some((relay("a"), false)), at(1)),
+            changes(&[], &[])
+        );
         assert_eq!(
             selection.update(named(&["a", "b"]), Some((relay("a"), true)), at(9)),
             changes(&[], &[]),
             "a relay that answers was removed"
         );
-        assert_eq!(selection.update(named(&["a", "b"]), Some((relay("a"), false)), at(10)), changes(&[], &[]));
-        assert_eq!(selection.update(named(&["a", "b"]), Some((relay("a"), false)), at(13)), changes(&["a"], &[]));
+        assert_eq!(
+            selection.update(named(&["a", "b"]), Some((relay("a"), false)), at(10)),
+            changes(&[], &[])
+        );
+        assert_eq!(
+            selection.update(named(&["a", "b"]), Some((relay("a"), false)), at(13)),
+            changes(&["a"], &[])
+        );
         assert!(
-            !selection.may_announce(&relay("a"), at(13)) && !selection.may_announce(&relay("b"), at(13)),
+            !selection.may_announce(&relay("a"), at(13))
+                && !selection.may_announce(&relay("b"), at(13)),
             "a relay that does not answer is announced"
         );
-        assert_eq!(selection.update(named(&["a", "b"]), Some((relay("b"), true)), at(72)), changes(&[], &[]));
+        assert_eq!(
+            selection.update(named(&["a", "b"]), Some((relay("b"), true)), at(72)),
+            changes(&[], &[])
+        );
         assert!(selection.may_announce(&relay("b"), at(72)));
         assert_eq!(
             selection.update(named(&["a", "b"]), Some((relay("b"), true)), at(73)),
@@ -291,9 +367,16 @@ mod tests {
         let mut selection = RelaySelection::default();
         let start = Instant::now();
         let mut count_retries = |home: Option<(RelayUrl, bool)>| {
-            let mut ask =
-                |second| selection.update([relay("a")].into(), home.clone(), start + Duration::from_secs(second));
-            (0..100).filter(|second| !ask(*second).new.is_empty()).count()
+            let mut ask = |second| {
+                selection.update(
+                    [relay("a")].into(),
+                    home.clone(),
+                    start + Duration::from_secs(second),
+                )
+            };
+            (0..100)
+                .filter(|second| !ask(*second).new.is_empty())
+                .count()
         };
         assert!((5..20).contains(&count_retries(None)));
         assert_eq!(count_retries(Some((relay("a"), true))), 0);

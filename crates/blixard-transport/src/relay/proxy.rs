@@ -53,14 +53,22 @@ impl Proxy {
     pub(crate) async fn start() -> anyhow::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await;
         let listener = listener.context("bind a port of 127.0.0.1 for the relay proxy")?;
-        let address = listener.local_addr().context("read the port of the relay proxy")?;
+        let address = listener
+            .local_addr()
+            .context("read the port of the relay proxy")?;
         let mut secret = [0; 32];
         getrandom::fill(&mut secret).context("generate the password of the relay proxy")?;
         let secret = data_encoding::HEXLOWER.encode(&secret);
         let url = format!("http://relays:{secret}@{address}/");
-        let expected = format!("Basic {}", data_encoding::BASE64.encode(format!("relays:{secret}").as_bytes()));
+        let expected = format!(
+            "Basic {}",
+            data_encoding::BASE64.encode(format!("relays:{secret}").as_bytes())
+        );
         let serving = AbortOnDropHandle::new(tokio::spawn(serve(listener, expected.into())));
-        Ok(Self { url, _serving: serving })
+        Ok(Self {
+            url,
+            _serving: serving,
+        })
     }
 }
 
@@ -106,7 +114,9 @@ async fn serve(listener: TcpListener, expected: Arc<str>) {
 
 fn is_allowed(headers: &HeaderMap, expected: &str) -> bool {
     // Comparing hashes takes a time that does not depend on the password.
-    let given = headers.get(PROXY_AUTHORIZATION).map(|given| blake3::hash(given.as_bytes()));
+    let given = headers
+        .get(PROXY_AUTHORIZATION)
+        .map(|given| blake3::hash(given.as_bytes()));
     given == Some(blake3::hash(expected.as_bytes()))
 }
 
@@ -120,26 +130,45 @@ async fn dial(relay: &Uri) -> anyhow::Result<TcpStream> {
     let mut connector = HttpConnector::new();
     connector.set_connect_timeout(Some(DIAL_TIMEOUT));
     connector.set_nodelay(true);
-    let stream = connector.oneshot(relay.clone()).await.with_context(|| format!("connect to {relay}"))?;
+    let stream = connector
+        .oneshot(relay.clone())
+        .await
+        .with_context(|| format!("connect to {relay}"))?;
     Ok(stream.into_inner())
 }
 
 /// Connects the caller to a relay, as soon as the relay accepts the connection.
-async fn join<P: Send + 'static>(request: Request<Incoming>, permit: P) -> anyhow::Result<Response<Body>> {
-    let relay = request.uri().authority().context("a request names no relay")?;
-    let relay = Uri::builder().scheme("http").authority(relay.clone()).path_and_query("/").build()?;
+async fn join<P: Send + 'static>(
+    request: Request<Incoming>,
+    permit: P,
+) -> anyhow::Result<Response<Body>> {
+    let relay = request
+        .uri()
+        .authority()
+        .context("a request names no relay")?;
+    let relay = Uri::builder()
+        .scheme("http")
+        .authority(relay.clone())
+        .path_and_query("/")
+        .build()?;
     let dialling = async {
         loop {
             match dial(&relay).await {
                 Ok(stream) => return stream,
-                Err(error) => tracing::trace!(error = format!("{error:#}"), "dialling a relay again"),
+                Err(error) => {
+                    tracing::trace!(error = format!("{error:#}"), "dialling a relay again")
+                }
             }
             tokio::time::sleep(PAUSE).await;
         }
     };
-    let mut stream = tokio::time::timeout(WAIT_MAX, dialling).await.context("wait for a relay")?;
+    let mut stream = tokio::time::timeout(WAIT_MAX, dialling)
+        .await
+        .context("wait for a relay")?;
     tokio::spawn(async move {
-        let Ok(caller) = hyper::upgrade::on(request).await else { return };
+        let Ok(caller) = hyper::upgrade::on(request).await else {
+            return;
+        };
         let (mut from_caller, mut to_caller) = tokio::io::split(TokioIo::new(caller));
         let (mut from_relay, mut to_relay) = stream.split();
         // Close both directions when one ends. Neither side closes only one, and the other would stay open if the
@@ -159,7 +188,12 @@ async fn forward(mut request: Request<Incoming>) -> anyhow::Result<Response<Body
     let stream = dial(request.uri()).await?;
     let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let driving = AbortOnDropHandle::new(tokio::spawn(driver));
-    let authority = request.uri().authority().context("a request names no relay")?.as_str().parse()?;
+    let authority = request
+        .uri()
+        .authority()
+        .context("a request names no relay")?
+        .as_str()
+        .parse()?;
     request.headers_mut().remove(PROXY_AUTHORIZATION);
     request.headers_mut().entry(HOST).or_insert(authority);
     let path = request.uri().path_and_query().cloned();
@@ -193,8 +227,15 @@ mod tests {
     }
 
     fn secret(proxy: &Proxy) -> String {
-        let (secret, _) = proxy.url.trim_start_matches("http://").split_once('@').unwrap();
-        format!("Proxy-Authorization: Basic {}\r\n", data_encoding::BASE64.encode(secret.as_bytes()))
+        let (secret, _) = proxy
+            .url
+            .trim_start_matches("http://")
+            .split_once('@')
+            .unwrap();
+        format!(
+            "Proxy-Authorization: Basic {}\r\n",
+            data_encoding::BASE64.encode(secret.as_bytes())
+        )
     }
 
     /// A port that is bound but not listening: it refuses connections.
@@ -209,7 +250,10 @@ mod tests {
     async fn a_refused_connection_to_a_relay_is_retried() {
         let proxy = Proxy::start().await.unwrap();
         let (socket, relay) = refusing_port();
-        let request_text = format!("CONNECT {relay} HTTP/1.1\r\nHost: 127.0.0.1\r\n{}\r\n", secret(&proxy));
+        let request_text = format!(
+            "CONNECT {relay} HTTP/1.1\r\nHost: 127.0.0.1\r\n{}\r\n",
+            secret(&proxy)
+        );
         let answer = ask(&proxy, &request_text);
         tokio::pin!(answer);
         let refusals = tokio::time::timeout(2 * PAUSE, &mut answer).await;
@@ -225,19 +269,26 @@ mod tests {
         caller.read_exact(&mut received[1]).await.unwrap();
         assert_eq!(received, [*b"there", *b"back!"]);
         drop(relay);
-        assert_eq!(caller.read(&mut [0]).await.unwrap(), 0, "the connection stays open without the relay");
+        assert_eq!(
+            caller.read(&mut [0]).await.unwrap(),
+            0,
+            "the connection stays open without the relay"
+        );
     }
 
     #[tokio::test]
     async fn measuring_requests_are_forwarded_and_refusals_reported() {
         let proxy = Proxy::start().await.unwrap();
         let (socket, relay) = refusing_port();
-        let request_text = |secret| format!("GET http://{relay}/ping HTTP/1.1\r\nHost: 127.0.0.1\r\n{secret}\r\n");
+        let request_text =
+            |secret| format!("GET http://{relay}/ping HTTP/1.1\r\nHost: 127.0.0.1\r\n{secret}\r\n");
         let (answer, _) = ask(&proxy, &request_text(secret(&proxy))).await;
         assert!(answer.starts_with("HTTP/1.1 502"), "{answer}");
-        let router = axum::Router::new().route("/ping", axum::routing::get(async || StatusCode::NO_CONTENT));
+        let router =
+            axum::Router::new().route("/ping", axum::routing::get(async || StatusCode::NO_CONTENT));
         let listener = socket.listen(1).unwrap();
-        let _serving = AbortOnDropHandle::new(tokio::spawn(async { axum::serve(listener, router).await }));
+        let _serving =
+            AbortOnDropHandle::new(tokio::spawn(async { axum::serve(listener, router).await }));
         let (answer, _) = ask(&proxy, &request_text(secret(&proxy))).await;
         assert!(answer.starts_with("HTTP/1.1 204"), "{answer}");
         let (answer, _) = ask(&proxy, &request_text(String::new())).await;

@@ -16,8 +16,8 @@ use iroh_relay::defaults::DEFAULT_RELAY_QUIC_PORT;
 use iroh_relay::http::RELAY_PROBE_PATH;
 use iroh_relay::server::http_server::{BytesBody, Handlers, RelayService, TlsConfig};
 use iroh_relay::server::{
-    Access, AccessControl, ClientRequest, ConnectionId, DEFAULT_CERT_RELOAD_INTERVAL, QuicConfig, Server, ServerConfig,
-    reloading_resolver,
+    Access, AccessControl, ClientRequest, ConnectionId, DEFAULT_CERT_RELOAD_INTERVAL, QuicConfig,
+    Server, ServerConfig, reloading_resolver,
 };
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -49,18 +49,27 @@ struct RelayPeer {
 
 impl RelayAccess {
     fn refuse(&self, relay_peer: &RelayPeer) -> Option<&'static str> {
-        self.access.refuse_relaying(&EndpointId(*relay_peer.key.as_bytes()), relay_peer.pass.as_deref())
+        self.access.refuse_relaying(
+            &EndpointId(*relay_peer.key.as_bytes()),
+            relay_peer.pass.as_deref(),
+        )
     }
 
     /// Disconnects peers that have lost access, until the future is dropped.
     async fn disconnect_revoked(&self, service: &RelayService) {
         let mut changes = self.access.changes();
         loop {
-            let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let peers = self
+                .peers
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .clone();
             for (connection, relay_peer) in peers {
                 if let Some(reason) = self.refuse(&relay_peer) {
                     tracing::info!(peer = %relay_peer.key.fmt_short(), reason, "disconnected a peer that may no longer use this relay");
-                    service.clients().disconnect(relay_peer.key, Some(connection));
+                    service
+                        .clients()
+                        .disconnect(relay_peer.key, Some(connection));
                 }
             }
             let _ = tokio::time::timeout(CHECK_EVERY, changes.changed()).await;
@@ -70,17 +79,28 @@ impl RelayAccess {
 
 impl AccessControl for RelayAccess {
     async fn on_connect(&self, request: &ClientRequest) -> Access {
-        let relay_peer = RelayPeer { key: request.endpoint_id(), pass: request.auth_token() };
+        let relay_peer = RelayPeer {
+            key: request.endpoint_id(),
+            pass: request.auth_token(),
+        };
         if let Some(reason) = self.refuse(&relay_peer) {
             tracing::debug!(peer = %relay_peer.key.fmt_short(), reason, "refused a peer that may not use this relay");
-            return Access::Deny { reason: Some(reason.to_owned()) };
+            return Access::Deny {
+                reason: Some(reason.to_owned()),
+            };
         }
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner).insert(request.connection_id(), relay_peer);
+        self.peers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(request.connection_id(), relay_peer);
         Access::Allow
     }
 
     fn on_disconnect(&self, _: iroh::EndpointId, connection: ConnectionId) {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner).remove(&connection);
+        self.peers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .remove(&connection);
     }
 }
 
@@ -107,12 +127,23 @@ impl Certificate {
     /// # Errors
     /// When one of them cannot be read, or is not valid.
     pub async fn read(chain: PathBuf, key: PathBuf) -> anyhow::Result<Self> {
-        let what = format!("read the certificate {} with its key {}", chain.display(), key.display());
+        let what = format!(
+            "read the certificate {} with its key {}",
+            chain.display(),
+            key.display()
+        );
         let provider = iroh_relay::tls::default_provider();
-        let resolver = reloading_resolver(&provider, chain, key, DEFAULT_CERT_RELOAD_INTERVAL).await;
-        let resolver = resolver.map_err(|error| anyhow::anyhow!("{error:#}")).context(what)?;
-        let config = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-        let config = config.context("choose versions of TLS")?.with_no_client_auth().with_cert_resolver(resolver);
+        let resolver =
+            reloading_resolver(&provider, chain, key, DEFAULT_CERT_RELOAD_INTERVAL).await;
+        let resolver = resolver
+            .map_err(|error| anyhow::anyhow!("{error:#}"))
+            .context(what)?;
+        let config = rustls::ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions();
+        let config = config
+            .context("choose versions of TLS")?
+            .with_no_client_auth()
+            .with_cert_resolver(resolver);
         Ok(Self(Arc::new(config)))
     }
 
@@ -143,7 +174,9 @@ pub async fn listen(address: IpAddr, port: u16) -> anyhow::Result<TcpListener> {
         }
     }
     let address = SocketAddr::new(address, port);
-    TcpListener::bind(address).await.with_context(|| format!("bind TCP {address}, the port of the relay"))
+    TcpListener::bind(address)
+        .await
+        .with_context(|| format!("bind TCP {address}, the port of the relay"))
 }
 
 /// A port of a relay, for HTTPS with a certificate and otherwise for HTTP.
@@ -170,13 +203,17 @@ impl RelayPort {
                 }
             }
         }
-        let tls = self.certificate.map(|certificate| TlsConfig::new(certificate.0));
+        let tls = self
+            .certificate
+            .map(|certificate| TlsConfig::new(certificate.0));
         while let Ok(permit) = permits.clone().acquire_owned().await {
             match self.listener.accept().await {
                 Ok((stream, _)) => {
                     let (service, tls) = (service.clone(), tls.clone());
                     tokio::spawn(async move {
-                        service.handle_connection(stream, tls, HANDSHAKE_TIMEOUT).await;
+                        service
+                            .handle_connection(stream, tls, HANDSHAKE_TIMEOUT)
+                            .await;
                         drop(permit);
                     });
                 }
@@ -200,12 +237,24 @@ pub async fn serve(ports: Vec<RelayPort>, access: AccessList) {
     };
     // Endpoints use this request to measure how fast relays answer.
     handlers.insert((http::Method::GET, RELAY_PROBE_PATH), Box::new(answer));
-    let relay_access = Arc::new(RelayAccess { access, peers: Mutex::default() });
+    let relay_access = Arc::new(RelayAccess {
+        access,
+        peers: Mutex::default(),
+    });
     let keys = KeyCache::new(KEYS_MAX);
-    let service = RelayService::new(handlers, http::HeaderMap::new(), None, keys, relay_access.clone(), Arc::default());
+    let service = RelayService::new(
+        handlers,
+        http::HeaderMap::new(),
+        None,
+        keys,
+        relay_access.clone(),
+        Arc::default(),
+    );
     let _shutdown = ShutdownOnDrop(service.clone());
     let permits = Arc::new(Semaphore::new(HANDSHAKES_MAX));
-    let accepting = ports.into_iter().map(|port| port.accept_connections(&service, &permits));
+    let accepting = ports
+        .into_iter()
+        .map(|port| port.accept_connections(&service, &permits));
     tokio::select! {
         _ = futures::future::join_all(accepting) => {}
         () = relay_access.disconnect_revoked(&service) => {}
@@ -225,7 +274,13 @@ mod tests {
 
     async fn endpoint() -> Transport {
         let bind = vec![([127, 0, 0, 1], 0).into()];
-        Transport::open(TransportConfig { key: SecretKey::generate(), bind, uses_relays: true }).await.unwrap()
+        Transport::open(TransportConfig {
+            key: SecretKey::generate(),
+            bind,
+            uses_relays: true,
+        })
+        .await
+        .unwrap()
     }
 
     #[tokio::test]
@@ -233,26 +288,45 @@ mod tests {
         let listener = Arc::new(listen([127, 0, 0, 1].into(), 0).await.unwrap());
         let relay = format!("http://{}/", listener.local_addr().unwrap());
         let access = AccessList::default();
-        let relaying = tokio::spawn(serve(vec![RelayPort { listener, certificate: None }], access.clone()));
+        let relaying = tokio::spawn(serve(
+            vec![RelayPort {
+                listener,
+                certificate: None,
+            }],
+            access.clone(),
+        ));
         let (member, unknown_peer, joiner) = (endpoint().await, endpoint().await, endpoint().await);
         access.set_members([member.id()]);
-        member.serve(vec![(Protocol::Join, handler(async |connection| drop(connection.closed().await)))]);
+        member.serve(vec![(
+            Protocol::Join,
+            handler(async |connection| drop(connection.closed().await)),
+        )]);
         let found = async {
             while member.address().relay_url.is_none() {
                 member.tend_relays([relay.clone()]).await;
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        tokio::time::timeout(TIMEOUT, found).await.expect("the member has no relay");
+        tokio::time::timeout(TIMEOUT, found)
+            .await
+            .expect("the member has no relay");
         // Without direct addresses, so that only the relay is left.
-        let there = PeerAddress { addresses: vec![], ..member.address() };
-        assert!(unknown_peer.dial(&there, Protocol::Join).await.is_err(), "the relay admitted an unknown key");
+        let there = PeerAddress {
+            addresses: vec![],
+            ..member.address()
+        };
+        assert!(
+            unknown_peer.dial(&there, Protocol::Join).await.is_err(),
+            "the relay admitted an unknown key"
+        );
         let secret = SecretHash([7; 32]);
         access.set_passes([(pass(&secret), None)]);
         joiner.show_pass(&relay, &secret).await;
         let connection = joiner.dial(&there, Protocol::Join).await.unwrap();
         access.set_passes([]);
-        tokio::time::timeout(TIMEOUT, connection.closed()).await.expect("a peer without access stayed connected");
+        tokio::time::timeout(TIMEOUT, connection.closed())
+            .await
+            .expect("a peer without access stayed connected");
         for endpoint in [member, unknown_peer, joiner] {
             endpoint.close().await;
         }

@@ -97,13 +97,30 @@ pub async fn carry(
 ) -> Result<(), Broken> {
     let (from_client, mut to_client) = tokio::io::split(client);
     let (from_guest, mut to_guest) = tokio::io::split(guest);
-    let Progress { from_client: up, from_guest: down } = progress;
+    let Progress {
+        from_client: up,
+        from_guest: down,
+    } = progress;
     let mut last_answer = None;
 
     let result = {
         let (mut last_question, is_regular) = (None, std::future::ready(Ok(())));
-        let sending = pass(from_client, &mut to_guest, up, down, &mut last_question, is_regular);
-        let receiving = pass(from_guest, &mut to_client, down, up, &mut last_answer, check_end);
+        let sending = pass(
+            from_client,
+            &mut to_guest,
+            up,
+            down,
+            &mut last_question,
+            is_regular,
+        );
+        let receiving = pass(
+            from_guest,
+            &mut to_client,
+            down,
+            up,
+            &mut last_answer,
+            check_end,
+        );
         let sending = async { blame(sending.await, down, Broken::Client, Broken::Guest).await };
         let receiving = async { blame(receiving.await, up, Broken::Guest, Broken::Client).await };
         tokio::try_join!(sending, receiving)

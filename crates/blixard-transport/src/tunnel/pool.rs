@@ -30,14 +30,19 @@ impl std::ops::Deref for PooledConnection {
     type Target = Connection;
 
     fn deref(&self) -> &Connection {
-        self.0.get().expect("the pool hands out only open connections")
+        self.0
+            .get()
+            .expect("the pool hands out only open connections")
     }
 }
 
 impl Pool {
     /// Returns a new slot, or the one with the fewest tunnels.
     fn choose(&self, peer: EndpointId, protocol: Protocol) -> Arc<Slot> {
-        let is_usable = |slot: Arc<Slot>| slot.get().is_none_or(|connection| connection.close_reason().is_none());
+        let is_usable = |slot: Arc<Slot>| {
+            slot.get()
+                .is_none_or(|connection| connection.close_reason().is_none())
+        };
         let mut peers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         peers.retain(|_, slots| {
             slots.retain(|slot| slot.upgrade().is_some_and(is_usable));
@@ -45,12 +50,17 @@ impl Pool {
         });
 
         let slots = peers.entry((peer, protocol)).or_default();
-        let least_used = slots.iter().min_by_key(|slot| slot.strong_count()).and_then(Weak::upgrade);
-        least_used.filter(|_| slots.len() >= TUNNEL_CONNECTIONS_MAX).unwrap_or_else(|| {
-            let slot = Arc::default();
-            slots.push(Arc::downgrade(&slot));
-            slot
-        })
+        let least_used = slots
+            .iter()
+            .min_by_key(|slot| slot.strong_count())
+            .and_then(Weak::upgrade);
+        least_used
+            .filter(|_| slots.len() >= TUNNEL_CONNECTIONS_MAX)
+            .unwrap_or_else(|| {
+                let slot = Arc::default();
+                slots.push(Arc::downgrade(&slot));
+                slot
+            })
     }
 }
 
@@ -65,7 +75,8 @@ impl Transport {
         protocol: Protocol,
     ) -> Result<PooledConnection, ConnectError> {
         let slot = self.inner.tunnels.choose(peer, protocol);
-        slot.get_or_try_init(|| self.dial_known(peer, protocol)).await?;
+        slot.get_or_try_init(|| self.dial_known(peer, protocol))
+            .await?;
         Ok(PooledConnection(slot))
     }
 }

@@ -47,8 +47,16 @@ impl Cut {
     }
 
     fn of_code(code: VarInt) -> Option<Self> {
-        let known = [Self::Other, Self::Refused, Self::Reset, Self::VmStopped, Self::NodeLost];
-        known.into_iter().find(|cut| *cut as u64 == code.into_inner())
+        let known = [
+            Self::Other,
+            Self::Refused,
+            Self::Reset,
+            Self::VmStopped,
+            Self::NodeLost,
+        ];
+        known
+            .into_iter()
+            .find(|cut| *cut as u64 == code.into_inner())
     }
 }
 
@@ -76,8 +84,16 @@ pub(crate) struct RawStream {
 }
 
 impl RawStream {
-    pub(crate) fn new(recv: RecvStream, send: SendStream, connection: Option<PooledConnection>) -> Self {
-        let stopped = send.stopped().map(|stopped| !matches!(stopped, Ok(None))).boxed().fuse();
+    pub(crate) fn new(
+        recv: RecvStream,
+        send: SendStream,
+        connection: Option<PooledConnection>,
+    ) -> Self {
+        let stopped = send
+            .stopped()
+            .map(|stopped| !matches!(stopped, Ok(None)))
+            .boxed()
+            .fuse();
         Self {
             recv,
             send,
@@ -95,9 +111,15 @@ impl Drop for RawStream {
         if let Some(cut) = self.reset_on_drop {
             // The stream may have ended already.
             let code = VarInt::from(cut as u32);
-            let _ = if self.is_unused { self.recv.stop(code) } else { self.send.reset(code) };
-        } else if let (Some(connection), Ok(runtime)) = (self.connection.take(), tokio::runtime::Handle::try_current())
-        {
+            let _ = if self.is_unused {
+                self.recv.stop(code)
+            } else {
+                self.send.reset(code)
+            };
+        } else if let (Some(connection), Ok(runtime)) = (
+            self.connection.take(),
+            tokio::runtime::Handle::try_current(),
+        ) {
             // A connection closes with its last handle, and drops what it has not delivered.
             runtime.spawn(self.send.stopped().map(move |_| drop(connection)));
         }
@@ -105,7 +127,11 @@ impl Drop for RawStream {
 }
 
 impl AsyncRead for RawStream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         AsyncRead::poll_read(Pin::new(&mut self.recv), cx, buffer).map_err(|error| {
             match error.get_ref().and_then(|inner| inner.downcast_ref()) {
                 Some(ReadError::Reset(code)) => Cut::of_code(*code).unwrap_or(Cut::Other).into(),
@@ -116,7 +142,11 @@ impl AsyncRead for RawStream {
 }
 
 impl AsyncWrite for RawStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.is_unused = false;
         AsyncWrite::poll_write(Pin::new(&mut self.send), cx, bytes)
     }
@@ -151,15 +181,26 @@ impl Stream {
         let served = |upgraded: Upgraded| {
             let parts = upgraded.downcast::<TokioIo<Halves>>()?;
             let (recv, send) = parts.io.into_inner().into_inner();
-            Ok((parts.read_buf, RawStream::new(recv, send.into_tunnel(), None)))
+            Ok((
+                parts.read_buf,
+                RawStream::new(recv, send.into_tunnel(), None),
+            ))
         };
-        let dialled = upgraded.downcast::<TokioIo<RawStream>>().map(|parts| (parts.read_buf, parts.io.into_inner()));
+        let dialled = upgraded
+            .downcast::<TokioIo<RawStream>>()
+            .map(|parts| (parts.read_buf, parts.io.into_inner()));
         match dialled.or_else(served) {
             Ok((first, mut raw)) => {
                 raw.reset_on_drop = Some(Cut::Other);
-                Self { first, rest: Inner::Quic(raw) }
+                Self {
+                    first,
+                    rest: Inner::Quic(raw),
+                }
             }
-            Err(other) => Self { first: Bytes::new(), rest: Inner::Local(TokioIo::new(other)) },
+            Err(other) => Self {
+                first: Bytes::new(),
+                rest: Inner::Local(TokioIo::new(other)),
+            },
         }
     }
 
@@ -179,7 +220,11 @@ impl Stream {
 }
 
 impl AsyncRead for Stream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         if !self.first.is_empty() {
             let len = self.first.len().min(buffer.remaining());
             buffer.put_slice(&self.first[..len]);
@@ -206,7 +251,11 @@ impl AsyncRead for Stream {
 }
 
 impl AsyncWrite for Stream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.writer().poll_write(cx, bytes)
     }
 
@@ -216,7 +265,10 @@ impl AsyncWrite for Stream {
                 raw.has_reader_left = raw.stopped.poll_unpin(cx) == Poll::Ready(true);
             }
             if raw.has_reader_left {
-                return Poll::Ready(Err(io::Error::new(io::ErrorKind::BrokenPipe, "the reader closed the stream")));
+                return Poll::Ready(Err(io::Error::new(
+                    io::ErrorKind::BrokenPipe,
+                    "the reader closed the stream",
+                )));
             }
         }
         self.writer().poll_flush(cx)

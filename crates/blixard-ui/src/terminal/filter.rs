@@ -32,7 +32,9 @@ impl Filter {
             (Place::Escape, b'[') => (Place::ControlSequence, Some(byte)),
             (Place::Escape, b'P' | b'X' | b'^' | b'_') => (Place::Command, Some(CANCEL)),
             (Place::ControlSequence, b'b') if self.is_after_unicode => (Place::Text, Some(CANCEL)),
-            (Place::Escape, b'0'..=b'~') | (Place::ControlSequence, b'@'..=b'~') => (Place::Text, Some(byte)),
+            (Place::Escape, b'0'..=b'~') | (Place::ControlSequence, b'@'..=b'~') => {
+                (Place::Text, Some(byte))
+            }
             (Place::Text, b' '..=b'~' | 0x80..) => {
                 self.is_after_unicode = !byte.is_ascii();
                 (Place::Text, Some(byte))

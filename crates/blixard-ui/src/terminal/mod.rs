@@ -32,7 +32,10 @@ pub(crate) struct Size {
 
 impl Default for Size {
     fn default() -> Self {
-        Self { columns: 80, rows: 24 }
+        Self {
+            columns: 80,
+            rows: 24,
+        }
     }
 }
 
@@ -48,7 +51,14 @@ enum Input {
 
 pub(crate) async fn show_console(socket: &mut Socket, console: Duplex) -> Result<(), Fault> {
     let (output, input) = console.into_inner();
-    show(socket, output, input, watch::channel(Size::default()).0, REPLAY_TIME).await
+    show(
+        socket,
+        output,
+        input,
+        watch::channel(Size::default()).0,
+        REPLAY_TIME,
+    )
+    .await
 }
 
 /// Connects a page to the output and the input of a guest, until one of them ends. Announces each size in `sizes`.
@@ -60,7 +70,9 @@ pub(crate) async fn show(
     replay_time: Duration,
 ) -> Result<(), Fault> {
     socket.open().await?;
-    let Some(Input::Size(size)) = socket.receive().await? else { return Ok(()) };
+    let Some(Input::Size(size)) = socket.receive().await? else {
+        return Ok(());
+    };
     let (mut emulator, answers_from) = (Emulator::new(size), Instant::now() + replay_time);
     sizes.send_replace(emulator.size());
 
@@ -77,7 +89,9 @@ pub(crate) async fn show(
     let (mut is_drawn, mut has_changed, mut has_ended) = (true, true, false);
     loop {
         if has_changed && (is_drawn || has_ended) {
-            socket.send(serde_json::to_vec(&emulator.frame()).map_err(unavailable)?).await?;
+            socket
+                .send(serde_json::to_vec(&emulator.frame()).map_err(unavailable)?)
+                .await?;
             (is_drawn, has_changed) = (false, false);
         }
         if has_ended {

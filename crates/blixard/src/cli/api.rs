@@ -53,9 +53,10 @@ pub(super) struct ProxyArgs {
 pub(super) fn loopback(text: &str) -> Result<SocketAddr, String> {
     match text.parse::<SocketAddr>() {
         Ok(address) if address.ip().is_loopback() => Ok(address),
-        Ok(_) => {
-            Err("expected a loopback address: on any other, hosts on the network could use your rights".to_owned())
-        }
+        Ok(_) => Err(
+            "expected a loopback address: on any other, hosts on the network could use your rights"
+                .to_owned(),
+        ),
         Err(_) => Err("expected a loopback address with a port, such as 127.0.0.1:8080".to_owned()),
     }
 }
@@ -64,14 +65,22 @@ pub(super) fn loopback(text: &str) -> Result<SocketAddr, String> {
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     match verb {
         Verb::Openapi => {
-            let text = serde_json::to_string_pretty(&openapi()).context("encode the document")? + "\n";
+            let text =
+                serde_json::to_string_pretty(&openapi()).context("encode the document")? + "\n";
             output::print(text.as_bytes())
         }
-        Verb::Proxy(ProxyArgs { socket: Some(path), .. }) => {
-            node.ask(async |client| until_interrupted(on_socket(client, &path)).await).await
+        Verb::Proxy(ProxyArgs {
+            socket: Some(path), ..
+        }) => {
+            node.ask(async |client| until_interrupted(on_socket(client, &path)).await)
+                .await
         }
-        Verb::Proxy(ProxyArgs { listen: Some(address), .. }) => {
-            node.ask(async |client| until_interrupted(on_port(client, address)).await).await
+        Verb::Proxy(ProxyArgs {
+            listen: Some(address),
+            ..
+        }) => {
+            node.ask(async |client| until_interrupted(on_port(client, address)).await)
+                .await
         }
         Verb::Proxy(_) => bail!(Failure::usage("name a socket file or a loopback address")),
     }
@@ -88,7 +97,10 @@ impl Drop for SocketFile<'_> {
 }
 
 async fn on_socket(client: &Client, path: &Path) -> anyhow::Result<()> {
-    if UnixStream::connect(path).await.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused) {
+    if UnixStream::connect(path)
+        .await
+        .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    {
         // A proxy that was killed left this file behind.
         std::fs::remove_file(path).with_context(|| format!("remove {}", path.display()))?;
     }
@@ -98,8 +110,12 @@ async fn on_socket(client: &Client, path: &Path) -> anyhow::Result<()> {
     nix::sys::stat::umask(previous);
     let listener = listener.with_context(|| format!("listen on {}", path.display()))?;
     let _file = SocketFile(path);
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).context("restrict access to the socket")?;
-    output::note(&format!("curl --unix-socket {} http://blixard/v1/cluster", path.display()));
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))
+        .context("restrict access to the socket")?;
+    output::note(&format!(
+        "curl --unix-socket {} http://blixard/v1/cluster",
+        path.display()
+    ));
     let proxy = Proxy::new(client.clone(), None);
     loop {
         let (stream, _) = listener.accept().await.context("accept a connection")?;
@@ -108,13 +124,17 @@ async fn on_socket(client: &Client, path: &Path) -> anyhow::Result<()> {
 }
 
 async fn on_port(client: &Client, address: SocketAddr) -> anyhow::Result<()> {
-    let listener = TcpListener::bind(address).await.with_context(|| format!("listen on {address}"))?;
+    let listener = TcpListener::bind(address)
+        .await
+        .with_context(|| format!("listen on {address}"))?;
     let address = listener.local_addr().context("read the port")?;
     let mut random = [0; SECRET_BYTES];
     getrandom::fill(&mut random).context("generate a token")?;
     let secret: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
     output::note("warning: every program with this token has your rights while the proxy runs");
-    output::note(&format!("curl -H 'Authorization: Bearer {secret}' http://{address}/v1/cluster"));
+    output::note(&format!(
+        "curl -H 'Authorization: Bearer {secret}' http://{address}/v1/cluster"
+    ));
     // Standard output has only the secret, for programs.
     output::print(format!("{secret}\n").as_bytes())?;
     let proxy = Proxy::new(client.clone(), Some(secret));

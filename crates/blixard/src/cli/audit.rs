@@ -25,11 +25,20 @@ pub(super) struct Log {
 
 /// Prints the log.
 pub(super) async fn run(client: &Client, log: Log) -> anyhow::Result<()> {
-    let Log { last, follow, output } = log;
-    let numbers = |entries: &[AuditView]| entries.iter().map(|entry| entry.number).collect::<Vec<_>>();
+    let Log {
+        last,
+        follow,
+        output,
+    } = log;
+    let numbers =
+        |entries: &[AuditView]| entries.iter().map(|entry| entry.number).collect::<Vec<_>>();
     if !follow {
         let entries = client.audit(last).await?;
-        return output.show(&entries, |entries| entries.iter().map(line).collect(), |entries| numbers(entries));
+        return output.show(
+            &entries,
+            |entries| entries.iter().map(line).collect(),
+            |entries| numbers(entries),
+        );
     }
     let entries = client.watch_audit(last).await?;
     pin_mut!(entries);
@@ -43,9 +52,11 @@ pub(super) async fn run(client: &Client, log: Log) -> anyhow::Result<()> {
         seen = Some(entry.number);
         output.show_item(&entry, line, |entry| entry.number)?;
     }
-    Err(Failure::new(Exit::Unreachable, "the node ended the stream of the log")
-        .next_step("try again, or name another node with --addr")
-        .into())
+    Err(
+        Failure::new(Exit::Unreachable, "the node ended the stream of the log")
+            .next_step("try again, or name another node with --addr")
+            .into(),
+    )
 }
 
 /// Formats an entry as one line: time, client, action, object and outcome.
@@ -53,7 +64,9 @@ fn line(entry: &AuditView) -> String {
     // A time beyond the year 9999 has no such format, and is shown in milliseconds.
     let mut at = String::new();
     let since = Duration::from_millis(entry.at.0);
-    let shown = UNIX_EPOCH.checked_add(since).map(|at_utc| write!(at, "{}", humantime::format_rfc3339_seconds(at_utc)));
+    let shown = UNIX_EPOCH
+        .checked_add(since)
+        .map(|at_utc| write!(at, "{}", humantime::format_rfc3339_seconds(at_utc)));
     if !matches!(shown, Some(Ok(()))) {
         at = format!("{} ms", entry.at.0);
     }
@@ -63,9 +76,18 @@ fn line(entry: &AuditView) -> String {
         (None, None, Some(node)) => format!("node {node}"),
         (None, None, None) => "unknown".to_owned(),
     };
-    let end = entry.rejection.as_ref().map_or_else(|| "done".to_owned(), |why| format!("rejected: {why}"));
-    let operation = entry.action.clone().unwrap_or_else(|| entry.deed.to_string());
-    output::clean(&format!("{at}  {by:<12}  {operation:<15}  {}: {end}", entry.object)) + "\n"
+    let end = entry
+        .rejection
+        .as_ref()
+        .map_or_else(|| "done".to_owned(), |why| format!("rejected: {why}"));
+    let operation = entry
+        .action
+        .clone()
+        .unwrap_or_else(|| entry.deed.to_string());
+    output::clean(&format!(
+        "{at}  {by:<12}  {operation:<15}  {}: {end}",
+        entry.object
+    )) + "\n"
 }
 
 #[cfg(test)]
@@ -87,11 +109,17 @@ mod tests {
             object: "web image=tiny".into(),
             rejection: None,
         };
-        assert_eq!(line(&entry), "2023-11-14T22:13:20Z  ada           create vm        web image=tiny: done\n");
+        assert_eq!(
+            line(&entry),
+            "2023-11-14T22:13:20Z  ada           create vm        web image=tiny: done\n"
+        );
         entry.client_name = Some("a\u{1b}[2Jda".into());
         entry.rejection = Some("a vm named web exists already".into());
         let shown = line(&entry);
-        assert!(shown.ends_with("web image=tiny: rejected: a vm named web exists already\n"), "{shown}");
+        assert!(
+            shown.ends_with("web image=tiny: rejected: a vm named web exists already\n"),
+            "{shown}"
+        );
         assert!(!shown.contains('\u{1b}'), "{shown:?}");
         (entry.client_name, entry.client, entry.node) = (None, None, Some(NodeId(3)));
         entry.at = UnixMs(1 << 53);

@@ -5,7 +5,8 @@ use std::time::Duration;
 use anyhow::bail;
 use blixard_core::{DocumentName, ImageName, ShareId};
 use blixard_node::api::{
-    CatalogView, Client, CreateDocumentShare, DocumentTicket, PublishImage, PublishedView, PullImage, PullView,
+    CatalogView, Client, CreateDocumentShare, DocumentTicket, PublishImage, PublishedView,
+    PullImage, PullView,
 };
 use clap::Subcommand;
 
@@ -113,26 +114,46 @@ If you interrupt the command, the pull continues: `blixard transfer list` shows 
 /// Runs `blixard catalog`.
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     match verb {
-        Verb::Publish { images, note, expires, output } => {
-            node.ask(async |client| publish(client, &images, &note, expires, output).await).await
+        Verb::Publish {
+            images,
+            note,
+            expires,
+            output,
+        } => {
+            node.ask(async |client| publish(client, &images, &note, expires, output).await)
+                .await
         }
         Verb::Withdraw { image, output } => {
             node.ask(async |client| {
                 client.withdraw_image(&image).await?;
                 let answer = serde_json::json!({ "withdrawn": image });
-                output.show(&answer, |_| format!("image {image} is no longer published\n"), |_| vec![image.clone()])
+                output.show(
+                    &answer,
+                    |_| format!("image {image} is no longer published\n"),
+                    |_| vec![image.clone()],
+                )
             })
             .await
         }
-        Verb::Follow { ticket, name, output } => {
+        Verb::Follow {
+            ticket,
+            name,
+            output,
+        } => {
             let ticket: DocumentTicket = ticket_argument(&ticket)?;
             if ticket.name != DocumentName::catalog() {
-                bail!(Failure::usage("this is the ticket of a document, not of a catalog: use `blixard doc join`"));
+                bail!(Failure::usage(
+                    "this is the ticket of a document, not of a catalog: use `blixard doc join`"
+                ));
             }
             node.ask(async |client| {
                 client.join_document(&name, &ticket.to_string()).await?;
                 let answer = serde_json::json!({ "name": name });
-                output.show(&answer, |_| format!("following catalog {name}\n"), |_| vec![name.clone()])
+                output.show(
+                    &answer,
+                    |_| format!("following catalog {name}\n"),
+                    |_| vec![name.clone()],
+                )
             })
             .await
         }
@@ -140,20 +161,41 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             node.ask(async |client| {
                 client.leave_document(&name).await?;
                 let answer = serde_json::json!({ "left": name });
-                output.show(&answer, |_| format!("stopped following catalog {name}\n"), |_| vec![name.clone()])
+                output.show(
+                    &answer,
+                    |_| format!("stopped following catalog {name}\n"),
+                    |_| vec![name.clone()],
+                )
             })
             .await
         }
         Verb::List { output } => {
-            node.ask(async |client| output.show(&client.catalogs().await?, |all| text(all), |all| names(all))).await
+            node.ask(async |client| {
+                output.show(&client.catalogs().await?, |all| text(all), |all| names(all))
+            })
+            .await
         }
-        Verb::Pull { catalog, image, name, no_wait, output } => {
+        Verb::Pull {
+            catalog,
+            image,
+            name,
+            no_wait,
+            output,
+        } => {
             node.ask(async |client| {
                 let name = name.as_ref();
                 let pulled = pull(client, &catalog, &image, name, no_wait).await?;
                 let named = name.unwrap_or(&image);
-                let state = if pulled.here { "is complete" } else { "is being pulled: see `blixard transfer list`" };
-                output.show(&pulled, |_| format!("image {named} {state}\n"), |_| vec![named.clone()])
+                let state = if pulled.here {
+                    "is complete"
+                } else {
+                    "is being pulled: see `blixard transfer list`"
+                };
+                output.show(
+                    &pulled,
+                    |_| format!("image {named} {state}\n"),
+                    |_| vec![named.clone()],
+                )
             })
             .await
         }
@@ -168,20 +210,40 @@ async fn publish(
     output: Output,
 ) -> anyhow::Result<()> {
     for image in images {
-        client.publish_image(image, &PublishImage { note: note.clone() }).await?;
+        client
+            .publish_image(image, &PublishImage { note: note.clone() })
+            .await?;
     }
     let catalog = DocumentName::catalog();
     if images.is_empty() {
         client.create_document(&catalog).await?;
-    } else if expires.is_none() && client.document_shares(&catalog).await?.iter().any(|share| !share.expired) {
+    } else if expires.is_none()
+        && client
+            .document_shares(&catalog)
+            .await?
+            .iter()
+            .any(|share| !share.expired)
+    {
         // No node stores the text of a ticket, so an existing one cannot be printed again.
         let none = serde_json::json!({ "ticket": null, "share": null });
         output.show(&none, |_| String::new(), |_| Vec::<ShareId>::new())?;
-        output::note("published for all clusters with a ticket; `blixard catalog publish` prints another ticket");
+        output::note(
+            "published for all clusters with a ticket; `blixard catalog publish` prints another ticket",
+        );
         return Ok(());
     }
-    let ttl_ms = expires.and_then(|Ttl(ttl)| ttl).map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
-    let created = client.share_document(&catalog, CreateDocumentShare { write: false, ttl_ms }).await?;
+    let ttl_ms = expires
+        .and_then(|Ttl(ttl)| ttl)
+        .map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+    let created = client
+        .share_document(
+            &catalog,
+            CreateDocumentShare {
+                write: false,
+                ttl_ms,
+            },
+        )
+        .await?;
     let end = show_ticket(output, &created, &created.ticket, created.share.id, ttl_ms)?;
     let id = created.share.id;
     output::note(&format!(
@@ -198,7 +260,10 @@ async fn pull(
     name: Option<&ImageName>,
     no_wait: bool,
 ) -> anyhow::Result<PullView> {
-    let mut request = PullImage { name: name.cloned(), again: false };
+    let mut request = PullImage {
+        name: name.cloned(),
+        again: false,
+    };
     let line = StatusLine::start();
     loop {
         let pulled = client.pull_image(catalog, image, &request).await?;
@@ -212,18 +277,28 @@ async fn pull(
 }
 
 fn progress(image: &ImageName, pulled: &PullView) -> String {
-    let (done, total) = (output::bytes(pulled.bytes_done), output::bytes(pulled.bytes_total));
+    let (done, total) = (
+        output::bytes(pulled.bytes_done),
+        output::bytes(pulled.bytes_total),
+    );
     match &pulled.failure {
         Some(failure) => format!("pulling {image}: {}; retrying", output::clean(failure)),
         None if pulled.bytes_total == 0 => format!("pulling {image}: searching for sources"),
         None if pulled.sources == 1 => format!("pulling {image}: {done} of {total} from 1 node"),
-        None => format!("pulling {image}: {done} of {total} from {} nodes", pulled.sources),
+        None => format!(
+            "pulling {image}: {done} of {total} from {} nodes",
+            pulled.sources
+        ),
     }
 }
 
 fn names(catalogs: &[CatalogView]) -> Vec<String> {
     let of = |catalog: &CatalogView| {
-        catalog.images.iter().map(|image| format!("{}/{}", catalog.name, image.name)).collect::<Vec<_>>()
+        catalog
+            .images
+            .iter()
+            .map(|image| format!("{}/{}", catalog.name, image.name))
+            .collect::<Vec<_>>()
     };
     catalogs.iter().flat_map(of).collect()
 }
@@ -231,8 +306,20 @@ fn names(catalogs: &[CatalogView]) -> Vec<String> {
 fn text(catalogs: &[CatalogView]) -> String {
     let mut table = Table::new(&["CATALOG", "IMAGE", "KIND", "SIZE", "AGE", "STATE", "NOTE"]);
     for catalog in catalogs {
-        if let Some(failure) = catalog.origin.as_ref().and_then(|origin| origin.failure.as_ref()) {
-            table.row([&catalog.name, &"-", &"", &"", &"", &output::clean(failure), &""]);
+        if let Some(failure) = catalog
+            .origin
+            .as_ref()
+            .and_then(|origin| origin.failure.as_ref())
+        {
+            table.row([
+                &catalog.name,
+                &"-",
+                &"",
+                &"",
+                &"",
+                &output::clean(failure),
+                &"",
+            ]);
         }
         for image in &catalog.images {
             let note = output::clean(image.note.as_deref().unwrap_or_default());

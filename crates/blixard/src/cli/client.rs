@@ -43,41 +43,70 @@ pub(super) fn run(verb: Verb) -> anyhow::Result<()> {
     let user = UserState::locate()?;
     let (id, name) = (user.client_key()?.id(), user.user_name());
     // Standard output has only the id, for scripts. The advice goes to standard error.
-    output.show(&serde_json::json!({ "id": id, "name": name }), |_| format!("{id}\n"), |_| vec![id])?;
+    output.show(
+        &serde_json::json!({ "id": id, "name": name }),
+        |_| format!("{id}\n"),
+        |_| vec![id],
+    )?;
     output::note("an admin gives this key access with `blixard cluster grant ID --role ROLE`");
     Ok(())
 }
 
 /// Grants a role to a client, or changes its role.
 pub(super) async fn grant(client: &Client, grant: Grant) -> anyhow::Result<()> {
-    let request = GrantClient { role: grant.role, name: grant.name };
+    let request = GrantClient {
+        role: grant.role,
+        name: grant.name,
+    };
     let granted = client.grant_client(grant.client, &request).await?;
     grant.output.show(
         &granted,
         |granted| {
-            format!("client {} ({}) has the role {}\n", output::clean(&granted.name), granted.id.short(), granted.role)
+            format!(
+                "client {} ({}) has the role {}\n",
+                output::clean(&granted.name),
+                granted.id.short(),
+                granted.role
+            )
         },
         |granted| vec![granted.id],
     )
 }
 
 /// Revokes all rights of a client.
-pub(super) async fn revoke(client: &Client, revoked: EndpointId, output: Output) -> anyhow::Result<()> {
+pub(super) async fn revoke(
+    client: &Client,
+    revoked: EndpointId,
+    output: Output,
+) -> anyhow::Result<()> {
     client.revoke_client(revoked).await?;
     let answer = serde_json::json!({ "revoked": revoked });
-    output.show(&answer, |_| format!("client {} is revoked\n", revoked.short()), |_| vec![revoked])
+    output.show(
+        &answer,
+        |_| format!("client {} is revoked\n", revoked.short()),
+        |_| vec![revoked],
+    )
 }
 
 /// Lists the clients of the cluster.
 pub(super) async fn list(client: &Client, output: Output) -> anyhow::Result<()> {
     let ids = |clients: &Vec<ClientView>| clients.iter().map(|client| client.id).collect();
-    output.show(&client.clients().await?, |clients| clients_text(clients), ids)
+    output.show(
+        &client.clients().await?,
+        |clients| clients_text(clients),
+        ids,
+    )
 }
 
 fn clients_text(clients: &[ClientView]) -> String {
     let mut table = Table::new(&["NAME", "ROLE", "AGE", "CLIENT"]);
     for client in clients {
-        table.row([&client.name, &client.role, &output::age(client.added_at), &client.id]);
+        table.row([
+            &client.name,
+            &client.role,
+            &output::age(client.added_at),
+            &client.id,
+        ]);
     }
     table.render()
 }

@@ -259,7 +259,12 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Upgrade { output } => upgrade::run(client, output).await,
         Verb::Set(set) => {
             let settings = client.cluster_without_digest(false).await?.settings;
-            let view = client.change_settings(&Settings { copies: set.copies, ..settings }).await?;
+            let view = client
+                .change_settings(&Settings {
+                    copies: set.copies,
+                    ..settings
+                })
+                .await?;
             set.output.show(
                 &view,
                 |view| format!("the cluster now has {}\n", status::settings(view)),
@@ -269,38 +274,68 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Voters(Voters { count, output }) => {
             let mut view = client.cluster(false).await?;
             if let Some(voters) = count {
-                view = client.change_settings(&Settings { voters, ..view.settings }).await?;
+                view = client
+                    .change_settings(&Settings {
+                        voters,
+                        ..view.settings
+                    })
+                    .await?;
             }
-            output.show(&view, voters::text, |view| voters::of(view).map(|node| node.id).collect())
+            output.show(&view, voters::text, |view| {
+                voters::of(view).map(|node| node.id).collect()
+            })
         }
         Verb::WhatIf(what_if) => what_if.run(client).await,
         Verb::TransferLeader { to, output } => {
             let leader = client.transfer_leader(to).await?;
             let answer = serde_json::json!({ "leader": leader });
-            output.show(&answer, |_| format!("node {leader} is the leader\n"), |_| vec![leader])
+            output.show(
+                &answer,
+                |_| format!("node {leader} is the leader\n"),
+                |_| vec![leader],
+            )
         }
         Verb::Drain(drain) => drain.run(client).await,
         Verb::Cordon(of) => of.cordon(client).await,
         Verb::Uncordon(of) => of.uncordon(client).await,
         Verb::Rebalance(rebalance) => rebalance.run(client).await,
-        Verb::Leave { drain, force, output } => {
+        Verb::Leave {
+            drain,
+            force,
+            output,
+        } => {
             if drain {
                 super::drain::drain(client, client.own_node().await?, false).await?;
             }
             let node = client.leave(force).await?;
             let answer = serde_json::json!({ "left": node });
-            output.show(&answer, |_| format!("node {node} has left the cluster and stops\n"), |_| vec![node])
+            output.show(
+                &answer,
+                |_| format!("node {node} has left the cluster and stops\n"),
+                |_| vec![node],
+            )
         }
-        Verb::Remove { node, force, output } => {
+        Verb::Remove {
+            node,
+            force,
+            output,
+        } => {
             client.remove_node(node, force).await?;
             let answer = serde_json::json!({ "removed": node });
-            output.show(&answer, |_| format!("node {node} is removed from the cluster\n"), |_| vec![node])
+            output.show(
+                &answer,
+                |_| format!("node {node} is removed from the cluster\n"),
+                |_| vec![node],
+            )
         }
         Verb::Recover(recover) => recover::run(client, recover).await,
         Verb::DnsRecord { name, output } => dns::print_records(client, &name, output).await,
         Verb::Token(verb) => run_token(client, verb).await,
         Verb::Grant(grant) => client::grant(client, grant).await,
-        Verb::Revoke { client: revoked, output } => client::revoke(client, revoked, output).await,
+        Verb::Revoke {
+            client: revoked,
+            output,
+        } => client::revoke(client, revoked, output).await,
         Verb::Clients { output } => client::list(client, output).await,
         Verb::RotateLogins(rotate) => rotation::run(client, &node, rotate).await,
         Verb::Log(log) => audit::run(client, log).await,
@@ -310,7 +345,11 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
 
 async fn run_token(client: &Client, verb: TokenVerb) -> anyhow::Result<()> {
     match verb {
-        TokenVerb::Create { ttl: Ttl(ttl), uses: Uses(uses), output } => {
+        TokenVerb::Create {
+            ttl: Ttl(ttl),
+            uses: Uses(uses),
+            output,
+        } => {
             let ttl_ms = ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
             let created = client.create_token(&CreateToken { ttl_ms, uses }).await?;
             // Standard output has only the ticket, for `--join $(...)`. Its limits go to standard error.
@@ -324,7 +363,10 @@ async fn run_token(client: &Client, verb: TokenVerb) -> anyhow::Result<()> {
                 Some(1) => "one node".to_owned(),
                 Some(uses) => format!("{uses} nodes"),
             };
-            let end = ttl_ms.map_or_else(|| "until it is revoked".to_owned(), |ms| format!("for {}", output::span(ms)));
+            let end = ttl_ms.map_or_else(
+                || "until it is revoked".to_owned(),
+                |ms| format!("for {}", output::span(ms)),
+            );
             output::note(&format!(
                 "the ticket is valid for {nodes} {end}: `blixard node --join TICKET`; token {}",
                 created.token.id
@@ -337,7 +379,11 @@ async fn run_token(client: &Client, verb: TokenVerb) -> anyhow::Result<()> {
         }
         TokenVerb::Revoke { id, output } => {
             client.revoke_token(id).await?;
-            output.show(&serde_json::json!({ "revoked": id }), |_| format!("token {id} is revoked\n"), |_| vec![id])
+            output.show(
+                &serde_json::json!({ "revoked": id }),
+                |_| format!("token {id} is revoked\n"),
+                |_| vec![id],
+            )
         }
     }
 }
@@ -352,8 +398,16 @@ fn tokens_text(tokens: &[TokenView]) -> String {
                 ms => output::span(ms),
             },
         };
-        let uses = token.uses_left.map_or_else(|| "any".to_owned(), |uses| uses.to_string());
-        table.row([&token.id, &token.state, &uses, &expires, &output::age(token.created_at)]);
+        let uses = token
+            .uses_left
+            .map_or_else(|| "any".to_owned(), |uses| uses.to_string());
+        table.row([
+            &token.id,
+            &token.state,
+            &uses,
+            &expires,
+            &output::age(token.created_at),
+        ]);
     }
     table.render()
 }

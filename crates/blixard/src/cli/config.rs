@@ -53,7 +53,10 @@ impl ValueEnum for Hypervisor {
     fn to_possible_value(&self) -> Option<PossibleValue> {
         // A kind that is new here also belongs in the list above.
         let (name, help) = match self.0 {
-            HypervisorKind::Qemu => ("qemu", "QEMU: with KVM where it works, otherwise by emulation"),
+            HypervisorKind::Qemu => (
+                "qemu",
+                "QEMU: with KVM where it works, otherwise by emulation",
+            ),
             HypervisorKind::Fake => ("fake", "No guests run: for tests"),
         };
         Some(PossibleValue::new(name).help(help))
@@ -112,7 +115,11 @@ impl NodeSettings {
         layers.map_err(|error| Failure::usage(format!("{error:#}")).into())
     }
 
-    fn combine(&self, file_default: &Path, variables: impl Fn(&str) -> Option<String>) -> anyhow::Result<Layers> {
+    fn combine(
+        &self,
+        file_default: &Path,
+        variables: impl Fn(&str) -> Option<String>,
+    ) -> anyhow::Result<Layers> {
         let mut layers = Layers::defaults();
         match &self.config {
             Some(file) => layers = layers.file(file)?,
@@ -125,25 +132,53 @@ impl NodeSettings {
         }
         layers = layers.environment(variables)?;
         let data_dir = match &self.data_dir {
-            Some(path) => Some(path.to_str().context("--data-dir must be UTF-8 text")?.to_owned()),
+            Some(path) => Some(
+                path.to_str()
+                    .context("--data-dir must be UTF-8 text")?
+                    .to_owned(),
+            ),
             None => None,
         };
         let some_of = |items: &[String]| (!items.is_empty()).then(|| items.join(","));
-        let labels: Vec<String> = self.labels.iter().map(|label| format!("{}={}", label.key, label.value)).collect();
+        let labels: Vec<String> = self
+            .labels
+            .iter()
+            .map(|label| format!("{}={}", label.key, label.value))
+            .collect();
         let hypervisor = self.hypervisor.and_then(|kind| kind.to_possible_value());
         let flags = [
             ("--id", "id", self.id.map(|id| id.to_string())),
             ("--bind", "bind", self.bind.map(|bind| bind.to_string())),
             ("--data-dir", "data_dir", data_dir),
             ("--peers", "peers", some_of(&self.peers)),
-            ("--join", SECRET_SETTING, self.join.clone().map(|ticket| ticket.0)),
+            (
+                "--join",
+                SECRET_SETTING,
+                self.join.clone().map(|ticket| ticket.0),
+            ),
             ("--label", "labels", some_of(&labels)),
             ("--relay", "relay.urls", some_of(&self.relays)),
             // Relays on the command line override the relay mode in the file, which may be off.
-            ("--relay", "relay.mode", (!self.relays.is_empty()).then(|| "custom".to_owned())),
-            ("--witness", "witness", self.witness.then(|| "true".to_owned())),
-            ("--hypervisor", "hypervisor", hypervisor.map(|value| value.get_name().to_owned())),
-            ("--otlp-endpoint", "tracing.otlp_endpoint", self.otlp_endpoint.clone()),
+            (
+                "--relay",
+                "relay.mode",
+                (!self.relays.is_empty()).then(|| "custom".to_owned()),
+            ),
+            (
+                "--witness",
+                "witness",
+                self.witness.then(|| "true".to_owned()),
+            ),
+            (
+                "--hypervisor",
+                "hypervisor",
+                hypervisor.map(|value| value.get_name().to_owned()),
+            ),
+            (
+                "--otlp-endpoint",
+                "tracing.otlp_endpoint",
+                self.otlp_endpoint.clone(),
+            ),
         ];
         for (flag, key, value) in flags {
             if let Some(value) = value {
@@ -161,7 +196,8 @@ fn ticket(text: &str) -> Result<Redacted<String>, String> {
 
 /// Returns true if the file exists but this user may not read it.
 fn is_unreadable(file: &Path) -> bool {
-    std::fs::File::open(file).is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
+    std::fs::File::open(file)
+        .is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
 }
 
 /// Returns the configuration that results from all layers.
@@ -169,9 +205,15 @@ fn is_unreadable(file: &Path) -> bool {
 /// # Errors
 /// Fails when a value is missing or invalid.
 pub(super) fn resolve(layers: &Layers) -> anyhow::Result<NodeConfig> {
-    let mut config = layers.config().map_err(|error| Failure::usage(format!("{error:#}")))?;
+    let mut config = layers
+        .config()
+        .map_err(|error| Failure::usage(format!("{error:#}")))?;
     // A mistyped ticket leads to no node. A node that waits to join reports such peers at its public HTTP port.
-    for peer in config.peers.iter_mut().filter(|peer| peer.parse::<Target>().is_err()) {
+    for peer in config
+        .peers
+        .iter_mut()
+        .filter(|peer| peer.parse::<Target>().is_err())
+    {
         *peer = without_tickets(peer);
     }
     Ok(config)
@@ -180,7 +222,14 @@ pub(super) fn resolve(layers: &Layers) -> anyhow::Result<NodeConfig> {
 /// Returns the settings of a node on this host, from its configuration file, its environment and these two flags. If no
 /// node number is set, it is 1.
 fn host_layers(config: Option<PathBuf>, data_dir: Option<PathBuf>) -> anyhow::Result<Layers> {
-    with_id(NodeSettings { config, data_dir, ..NodeSettings::default() }.layers()?)
+    with_id(
+        NodeSettings {
+            config,
+            data_dir,
+            ..NodeSettings::default()
+        }
+        .layers()?,
+    )
 }
 
 fn has_id(layers: &Layers) -> bool {
@@ -188,7 +237,11 @@ fn has_id(layers: &Layers) -> bool {
 }
 
 fn with_id(layers: Layers) -> anyhow::Result<Layers> {
-    if has_id(&layers) { Ok(layers) } else { layers.flag("--id", "id", "1") }
+    if has_id(&layers) {
+        Ok(layers)
+    } else {
+        layers.flag("--id", "id", "1")
+    }
 }
 
 /// Returns the configuration of a node, and true if it has a number. If not, the number in it is 1.
@@ -199,12 +252,18 @@ pub(super) fn of_node(settings: &NodeSettings) -> anyhow::Result<(NodeConfig, bo
 }
 
 /// Returns the data directory of a node on this host.
-pub(super) fn data_dir(config: Option<PathBuf>, data_dir: Option<PathBuf>) -> anyhow::Result<PathBuf> {
+pub(super) fn data_dir(
+    config: Option<PathBuf>,
+    data_dir: Option<PathBuf>,
+) -> anyhow::Result<PathBuf> {
     Ok(resolve(&host_layers(config, data_dir)?)?.data_dir)
 }
 
 /// Returns all settings of a node on this host, without tickets.
-pub(super) fn as_json(config: Option<PathBuf>, data_dir: Option<PathBuf>) -> anyhow::Result<serde_json::Value> {
+pub(super) fn as_json(
+    config: Option<PathBuf>,
+    data_dir: Option<PathBuf>,
+) -> anyhow::Result<serde_json::Value> {
     serde_json::to_value(shown(&host_layers(config, data_dir)?)?).context("encode the settings")
 }
 
@@ -228,7 +287,9 @@ pub(super) fn run(verb: Verb) -> anyhow::Result<()> {
         }
         table.render()
     };
-    output.show(&shown, text, |shown| shown.iter().map(|setting| setting.key).collect())?;
+    output.show(&shown, text, |shown| {
+        shown.iter().map(|setting| setting.key).collect()
+    })?;
     resolve(&with_id(layers)?).map(drop)
 }
 
@@ -238,7 +299,11 @@ fn shown(layers: &Layers) -> anyhow::Result<Vec<Setting>> {
         if key == SECRET_SETTING {
             value = describe_ticket(&value);
         }
-        Ok(Setting { key, value: Redacted(value), origin: origin.to_string() })
+        Ok(Setting {
+            key,
+            value: Redacted(value),
+            origin: origin.to_string(),
+        })
     };
     layers.effective().map(setting).collect()
 }
@@ -261,8 +326,16 @@ mod tests {
     use super::*;
 
     fn joining_ticket() -> String {
-        let secret = TicketSecret { token: blixard_core::TokenId([1; 8]), secret: [9; 32] };
-        Ticket { cluster: ClusterId([3; 32]), peers: vec![], secret: Some(secret) }.to_string()
+        let secret = TicketSecret {
+            token: blixard_core::TokenId([1; 8]),
+            secret: [9; 32],
+        };
+        Ticket {
+            cluster: ClusterId([3; 32]),
+            peers: vec![],
+            secret: Some(secret),
+        }
+        .to_string()
     }
 
     #[test]
@@ -270,35 +343,75 @@ mod tests {
         let text = joining_ticket();
         let layers = Layers::defaults().flag("--join", "join", &text).unwrap();
         let shown = serde_json::to_string(&shown(&layers).unwrap()).unwrap();
-        assert!(!shown.contains(&text) && shown.contains("a ticket for cluster 0303030303"), "{shown}");
+        assert!(
+            !shown.contains(&text) && shown.contains("a ticket for cluster 0303030303"),
+            "{shown}"
+        );
     }
 
     #[test]
     fn tickets_among_the_peers_are_not_shown() {
         let (good, mistyped) = (joining_ticket(), joining_ticket()[1..].to_uppercase());
         let peers = format!("{good},{mistyped},a:1");
-        let layers = Layers::defaults().flag("--id", "id", "1").unwrap().flag("--peers", "peers", &peers).unwrap();
+        let layers = Layers::defaults()
+            .flag("--id", "id", "1")
+            .unwrap()
+            .flag("--peers", "peers", &peers)
+            .unwrap();
         let settings = serde_json::to_string(&shown(&layers).unwrap()).unwrap();
-        assert!(settings.contains(r#"["(a ticket)","(a ticket)","a:1"]"#), "{settings}");
-        assert_eq!(resolve(&layers).unwrap().peers, [good.as_str(), "(a ticket)", "a:1"], "a valid ticket is used");
-        let arguments = NodeSettings { join: Some(Redacted(good.clone())), ..NodeSettings::default() };
+        assert!(
+            settings.contains(r#"["(a ticket)","(a ticket)","a:1"]"#),
+            "{settings}"
+        );
+        assert_eq!(
+            resolve(&layers).unwrap().peers,
+            [good.as_str(), "(a ticket)", "a:1"],
+            "a valid ticket is used"
+        );
+        let arguments = NodeSettings {
+            join: Some(Redacted(good.clone())),
+            ..NodeSettings::default()
+        };
         assert!(!format!("{arguments:?}").contains(&good));
     }
 
     #[test]
     fn the_default_file_is_read_unless_another_is_named() {
         let dir = tempfile::tempdir().unwrap();
-        let (default_file, other) = (dir.path().join("default_file.toml"), dir.path().join("other.toml"));
+        let (default_file, other) = (
+            dir.path().join("default_file.toml"),
+            dir.path().join("other.toml"),
+        );
         let id = |settings: &NodeSettings| {
             let layers = settings.combine(&default_file, |_| None).unwrap();
-            layers.effective().find(|(key, ..)| *key == "id").map(|(_, value, _)| value.to_string())
+            layers
+                .effective()
+                .find(|(key, ..)| *key == "id")
+                .map(|(_, value, _)| value.to_string())
         };
-        assert_eq!(id(&NodeSettings::default()), None, "there is no such file yet");
+        assert_eq!(
+            id(&NodeSettings::default()),
+            None,
+            "there is no such file yet"
+        );
         std::fs::write(&default_file, "id = 1").unwrap();
         std::fs::write(&other, "id = 2").unwrap();
         assert_eq!(id(&NodeSettings::default()).as_deref(), Some("1"));
-        assert_eq!(id(&NodeSettings { config: Some(other), ..Default::default() }).as_deref(), Some("2"));
-        let missing = NodeSettings { config: Some(dir.path().join("missing")), ..Default::default() };
-        assert!(missing.combine(&default_file, |_| None).is_err(), "a named file must exist");
+        assert_eq!(
+            id(&NodeSettings {
+                config: Some(other),
+                ..Default::default()
+            })
+            .as_deref(),
+            Some("2")
+        );
+        let missing = NodeSettings {
+            config: Some(dir.path().join("missing")),
+            ..Default::default()
+        };
+        assert!(
+            missing.combine(&default_file, |_| None).is_err(),
+            "a named file must exist"
+        );
     }
 }

@@ -24,7 +24,10 @@ impl Confirmation {
     /// Like [`Self::ask`], for a fact that only the user can know. So it fails if it cannot ask.
     pub(super) async fn require(self, question: &str) -> anyhow::Result<()> {
         if !self.yes && !has_terminal() {
-            bail!(Failure::usage(output::clean(question)).next_step("confirm it with --yes; nothing was changed"));
+            bail!(
+                Failure::usage(output::clean(question))
+                    .next_step("confirm it with --yes; nothing was changed")
+            );
         }
         self.ask(question).await
     }
@@ -38,7 +41,10 @@ impl Confirmation {
         let answer = tokio::task::spawn_blocking(|| io::stdin().lines().next().transpose()).await?;
         let answer = answer.context("read the answer")?.unwrap_or_default();
         if !matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
-            bail!(Failure::new(Exit::Failure, "cancelled: nothing was changed"));
+            bail!(Failure::new(
+                Exit::Failure,
+                "cancelled: nothing was changed"
+            ));
         }
         Ok(())
     }

@@ -94,38 +94,70 @@ struct Shown {
 
 /// Runs `blixard context`.
 pub(super) fn run(node: &NodeAddress, verb: Verb) -> anyhow::Result<()> {
-    let file = || ContextFile::locate().context("no folder for contexts: set BLIXARD_CONFIG_DIR or HOME");
+    let file =
+        || ContextFile::locate().context("no folder for contexts: set BLIXARD_CONFIG_DIR or HOME");
     match verb {
         Verb::Show { output } => show(node.choose()?, output),
         Verb::List { output } => {
             let Contexts { current, contexts } = file()?.read()?;
             let shown = contexts.into_iter().map(|(name, entry)| {
                 let is_current = current.as_ref() == Some(&name);
-                Shown { name, is_current, nodes: without_secrets(&entry.nodes) }
+                Shown {
+                    name,
+                    is_current,
+                    nodes: without_secrets(&entry.nodes),
+                }
             });
-            let names = |shown: &Vec<Shown>| shown.iter().map(|context| context.name.clone()).collect();
+            let names =
+                |shown: &Vec<Shown>| shown.iter().map(|context| context.name.clone()).collect();
             output.show(&shown.collect(), list_text, names)
         }
-        Verb::Add { name, nodes, make_current, replace, output } => {
-            let shown = file()?.change(|contexts| {
-                if !replace && contexts.contexts.contains_key(&name) {
-                    let failure = Failure::usage(format!("context {name} exists already"));
-                    bail!(failure.next_step("choose another name, or replace the context with --replace"));
-                }
-                contexts.contexts.insert(name.clone(), Entry { nodes: nodes.clone() });
-                if make_current {
-                    contexts.current = Some(name.clone());
-                }
-                let is_current = contexts.current.as_ref() == Some(&name);
-                Ok(Shown { name: name.clone(), is_current, nodes })
-            })?;
+        Verb::Add {
+            name,
+            nodes,
+            make_current,
+            replace,
+            output,
+        } => {
+            let shown =
+                file()?.change(|contexts| {
+                    if !replace && contexts.contexts.contains_key(&name) {
+                        let failure = Failure::usage(format!("context {name} exists already"));
+                        bail!(failure.next_step(
+                            "choose another name, or replace the context with --replace"
+                        ));
+                    }
+                    contexts.contexts.insert(
+                        name.clone(),
+                        Entry {
+                            nodes: nodes.clone(),
+                        },
+                    );
+                    if make_current {
+                        contexts.current = Some(name.clone());
+                    }
+                    let is_current = contexts.current.as_ref() == Some(&name);
+                    Ok(Shown {
+                        name: name.clone(),
+                        is_current,
+                        nodes,
+                    })
+                })?;
             let text = |shown: &Shown| {
-                let state = if shown.is_current { "the current context" } else { "not the current context" };
+                let state = if shown.is_current {
+                    "the current context"
+                } else {
+                    "not the current context"
+                };
                 format!("context {name} is saved, and is {state}\n")
             };
             output.show(&shown, text, |shown| vec![shown.name.clone()])
         }
-        Verb::Use { name, none: _, output } => {
+        Verb::Use {
+            name,
+            none: _,
+            output,
+        } => {
             file()?.change(|contexts| {
                 if let Some(name) = &name {
                     named(contexts, name)?;
@@ -137,7 +169,9 @@ pub(super) fn run(node: &NodeAddress, verb: Verb) -> anyhow::Result<()> {
                 Some(name) => format!("context {name} is the current context\n"),
                 None => "there is no current context\n".to_owned(),
             };
-            output.show(&serde_json::json!({ "current": name }), text, |_| name.iter().cloned().collect())
+            output.show(&serde_json::json!({ "current": name }), text, |_| {
+                name.iter().cloned().collect()
+            })
         }
         Verb::Remove { name, output } => {
             file()?.change(|contexts| {
@@ -147,7 +181,11 @@ pub(super) fn run(node: &NodeAddress, verb: Verb) -> anyhow::Result<()> {
                 Ok(())
             })?;
             let answer = serde_json::json!({ "removed": name });
-            output.show(&answer, |_| format!("context {name} is removed\n"), |_| vec![name.clone()])
+            output.show(
+                &answer,
+                |_| format!("context {name} is removed\n"),
+                |_| vec![name.clone()],
+            )
         }
     }
 }
@@ -166,25 +204,44 @@ pub(super) fn named<'a>(contexts: &'a Contexts, name: &ContextName) -> anyhow::R
 }
 
 fn show(choice: Choice, output: Output) -> anyhow::Result<()> {
-    let choice = Choice { nodes: without_secrets(&choice.nodes), ..choice };
+    let choice = Choice {
+        nodes: without_secrets(&choice.nodes),
+        ..choice
+    };
     let text = |choice: &Choice| {
         let mut table = Table::of_pairs();
-        table.row([&"context", &choice.context.as_ref().map(ToString::to_string).unwrap_or_default()]);
+        table.row([
+            &"context",
+            &choice
+                .context
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
+        ]);
         match choice.nodes.as_slice() {
             [] => table.row([&"nodes", &"those that you started on this host"]),
-            nodes => table.row([&"nodes", &output::list(nodes.iter().map(|node| short_form(node)))]),
+            nodes => table.row([
+                &"nodes",
+                &output::list(nodes.iter().map(|node| short_form(node))),
+            ]),
         }
         table.row([&"selected by", &choice.origin]);
         table.render()
     };
-    output.show(&choice, text, |choice| choice.context.iter().cloned().collect())
+    output.show(&choice, text, |choice| {
+        choice.context.iter().cloned().collect()
+    })
 }
 
 fn list_text(contexts: &Vec<Shown>) -> String {
     let mut table = Table::new(&["NAME", "CURRENT", "NODES"]);
     for context in contexts {
         let mark = if context.is_current { "yes" } else { "" };
-        table.row([&context.name, &mark, &output::list(context.nodes.iter().map(|node| short_form(node)))]);
+        table.row([
+            &context.name,
+            &mark,
+            &output::list(context.nodes.iter().map(|node| short_form(node))),
+        ]);
     }
     table.render()
 }
@@ -192,7 +249,11 @@ fn list_text(contexts: &Vec<Shown>) -> String {
 /// Removes the secrets of tickets. `--addr` still takes the result.
 fn without_secrets(nodes: &[String]) -> Vec<String> {
     let shown = |node: &String| match node.parse() {
-        Ok(Target::Ticket(ticket)) => Ticket { secret: None, ..*ticket }.to_string(),
+        Ok(Target::Ticket(ticket)) => Ticket {
+            secret: None,
+            ..*ticket
+        }
+        .to_string(),
         _ => without_tickets(node),
     };
     nodes.iter().map(shown).collect()
@@ -216,10 +277,28 @@ mod tests {
 
     #[test]
     fn shown_tickets_have_no_secret() {
-        let secret = TicketSecret { token: TokenId([1; 8]), secret: [9; 32] };
-        let open = Ticket { cluster: ClusterId([3; 32]), peers: vec![], secret: None };
-        let ticket = Ticket { secret: Some(secret), ..open.clone() }.to_string();
-        let shown = without_secrets(&[ticket.clone(), ticket[1..].to_uppercase(), "10.0.0.1:7001".to_owned()]);
-        assert_eq!(shown, [open.to_string().as_str(), "(a ticket)", "10.0.0.1:7001"]);
+        let secret = TicketSecret {
+            token: TokenId([1; 8]),
+            secret: [9; 32],
+        };
+        let open = Ticket {
+            cluster: ClusterId([3; 32]),
+            peers: vec![],
+            secret: None,
+        };
+        let ticket = Ticket {
+            secret: Some(secret),
+            ..open.clone()
+        }
+        .to_string();
+        let shown = without_secrets(&[
+            ticket.clone(),
+            ticket[1..].to_uppercase(),
+            "10.0.0.1:7001".to_owned(),
+        ]);
+        assert_eq!(
+            shown,
+            [open.to_string().as_str(), "(a ticket)", "10.0.0.1:7001"]
+        );
     }
 }

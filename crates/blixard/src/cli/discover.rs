@@ -52,13 +52,21 @@ command changes nothing: `blixard node` joins.")]
 pub(super) async fn run(verb: Verb) -> anyhow::Result<()> {
     match verb {
         Verb::Discover { output } => discover(output).await,
-        Verb::Join { explain, settings, output } => join(explain, &settings, output).await,
+        Verb::Join {
+            explain,
+            settings,
+            output,
+        } => join(explain, &settings, output).await,
     }
 }
 
 async fn discover(output: Output) -> anyhow::Result<()> {
     let found = look_around(ANSWER_TIMEOUT).await?;
-    output.show(&found, |found| neighbours(found), |found| found.iter().map(|node| node.endpoint_id).collect())?;
+    output.show(
+        &found,
+        |found| neighbours(found),
+        |found| found.iter().map(|node| node.endpoint_id).collect(),
+    )?;
     if found.is_empty() {
         output::note("no node answers on the local network");
     }
@@ -69,7 +77,12 @@ fn neighbours(found: &[Neighbour]) -> String {
     let mut table = Table::new(&["CLUSTER", "NODE", "KEY", "ADDRESSES"]);
     for node in found {
         let addresses = output::list(node.addresses.iter());
-        table.row([&node.cluster_id.short(), &node.node_id, &node.endpoint_id.short(), &addresses]);
+        table.row([
+            &node.cluster_id.short(),
+            &node.node_id,
+            &node.endpoint_id.short(),
+            &addresses,
+        ]);
     }
     table.render()
 }
@@ -81,15 +94,26 @@ async fn join(explain: bool, settings: &NodeSettings, output: Output) -> anyhow:
     let (mut config, has_id) = config::of_node(settings)?;
     if !has_id {
         // Without an answer, the dry run below reports why there is none.
-        let choosing =
-            tokio::time::timeout(NUMBER_TIMEOUT, blixard_node::choose_node_id(&config, &UserState::locate()?)).await;
+        let choosing = tokio::time::timeout(
+            NUMBER_TIMEOUT,
+            blixard_node::choose_node_id(&config, &UserState::locate()?),
+        )
+        .await;
         config.id = choosing.unwrap_or(Ok(config.id))?;
     }
     let plan = without_secrets(explain_join(&config, &UserState::locate()?).await?);
     let outcome = outcome(&config, &plan);
     let text = |plan: &JoinPlan| {
-        let attempts = if explain { attempts(plan) } else { String::new() };
-        attempts + &outcome.as_ref().map(|text| format!("{text}\n")).unwrap_or_default()
+        let attempts = if explain {
+            attempts(plan)
+        } else {
+            String::new()
+        };
+        attempts
+            + &outcome
+                .as_ref()
+                .map(|text| format!("{text}\n"))
+                .unwrap_or_default()
     };
     let accepting = |plan: &JoinPlan| {
         let accepting = plan.asked.iter().filter(|asked| asked.is_willing);
@@ -116,8 +140,11 @@ fn outcome(config: &NodeConfig, plan: &JoinPlan) -> Result<String, Failure> {
         let cluster = cluster.short();
         return match (reachable, plan.asked.len()) {
             (0, 1..) => {
-                let message = format!("this host is a member of cluster {cluster}, and no other node answers");
-                Err(Failure::new(Exit::Unreachable, message).next_step("--explain shows each attempt"))
+                let message = format!(
+                    "this host is a member of cluster {cluster}, and no other node answers"
+                );
+                Err(Failure::new(Exit::Unreachable, message)
+                    .next_step("--explain shows each attempt"))
             }
             (reachable, all) => Ok(format!(
                 "this host is a member of cluster {cluster}: `blixard node` reconnects; {reachable} of {all} other nodes answer"
@@ -131,27 +158,46 @@ fn outcome(config: &NodeConfig, plan: &JoinPlan) -> Result<String, Failure> {
     for asked in &plan.asked {
         if asked.is_willing {
             let cluster = asked.cluster_id.short();
-            return Ok(format!("cluster {cluster} would accept node {id}: run `blixard node` with the same arguments"));
+            return Ok(format!(
+                "cluster {cluster} would accept node {id}: run `blixard node` with the same arguments"
+            ));
         }
         if let Some(refusal) = &asked.refusal {
-            return Err(Failure::new(Exit::JoinRefused, format!("the cluster would refuse this node: {refusal}")));
+            return Err(Failure::new(
+                Exit::JoinRefused,
+                format!("the cluster would refuse this node: {refusal}"),
+            ));
         }
     }
-    let failure = Failure::new(Exit::Unreachable, "no node of the cluster accepts new nodes now");
+    let failure = Failure::new(
+        Exit::Unreachable,
+        "no node of the cluster accepts new nodes now",
+    );
     Err(failure.next_step("--explain shows each attempt; `blixard node` keeps trying"))
 }
 
 fn attempts(plan: &JoinPlan) -> String {
     let mut findings = Table::new(&["FOUND BY", "KEY", "ADDRESSES"]);
     for finding in &plan.findings {
-        let key = finding.endpoint_id.map(|key| key.short()).unwrap_or_default();
-        let addresses = finding.problem.clone().unwrap_or_else(|| output::list(finding.addresses.iter()));
+        let key = finding
+            .endpoint_id
+            .map(|key| key.short())
+            .unwrap_or_default();
+        let addresses = finding
+            .problem
+            .clone()
+            .unwrap_or_else(|| output::list(finding.addresses.iter()));
         findings.row([&finding.by, &key, &addresses]);
     }
     let mut answers = Table::new(&["KEY", "CLUSTER", "TOOK", "ANSWER"]);
     for asked in &plan.asked {
         let took = format!("{}ms", asked.took_ms);
-        answers.row([&asked.endpoint_id.short(), &asked.cluster_id.short(), &took, &asked.answer]);
+        answers.row([
+            &asked.endpoint_id.short(),
+            &asked.cluster_id.short(),
+            &took,
+            &asked.answer,
+        ]);
     }
     format!("{}\n{}\n", findings.render(), answers.render())
 }
@@ -166,10 +212,22 @@ mod tests {
     fn explained_joins_hide_tickets() {
         let ticket = format!("blixard{}", "a2b3c4d5".repeat(16));
         let problem = Some(format!("{ticket:?} is no address"));
-        let finding = Finding { by: ticket, endpoint_id: None, addresses: vec![], problem };
-        let plan = without_secrets(JoinPlan { member_of: None, findings: vec![finding], asked: vec![] });
+        let finding = Finding {
+            by: ticket,
+            endpoint_id: None,
+            addresses: vec![],
+            problem,
+        };
+        let plan = without_secrets(JoinPlan {
+            member_of: None,
+            findings: vec![finding],
+            asked: vec![],
+        });
         assert_eq!(plan.findings[0].by, "(a ticket)");
-        assert_eq!(plan.findings[0].problem.as_deref(), Some("\"(a ticket)\" is no address"));
+        assert_eq!(
+            plan.findings[0].problem.as_deref(),
+            Some("\"(a ticket)\" is no address")
+        );
         assert!(!attempts(&plan).contains("a2b3"));
     }
 }

@@ -42,31 +42,64 @@ pub(super) struct ExportDisk {
 }
 
 pub(super) async fn run(client: &Client, args: ExportDisk) -> anyhow::Result<()> {
-    let ExportDisk { name, file, snapshot, volume, output } = args;
+    let ExportDisk {
+        name,
+        file,
+        snapshot,
+        volume,
+        output,
+    } = args;
     if files::is_stdio(&file) || file.symlink_metadata().is_ok() {
-        let problem =
-            if files::is_stdio(&file) { "a qcow2 file cannot be written to a pipe" } else { "it exists already" };
-        bail!(Failure::usage(format!("{}: {problem}", file.display())).next_step("name a new file"));
+        let problem = if files::is_stdio(&file) {
+            "a qcow2 file cannot be written to a pipe"
+        } else {
+            "it exists already"
+        };
+        bail!(
+            Failure::usage(format!("{}: {problem}", file.display())).next_step("name a new file")
+        );
     }
     let vm = client.vm(&name).await?;
-    let firmware = until_interrupted(export(client, &vm, (snapshot.as_ref(), volume.as_ref()), &file)).await?;
+    let firmware = until_interrupted(export(
+        client,
+        &vm,
+        (snapshot.as_ref(), volume.as_ref()),
+        &file,
+    ))
+    .await?;
 
     let mut written = vec![file.clone()];
     for (kind, content) in firmware {
         let mut path = file.clone().into_os_string();
         path.push(format!(".{}", kind.name()));
         // The state of a TPM has the guest's secrets.
-        let created = File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
-        created.and_then(|mut file| file.write_all(&content)).with_context(|| format!("write {}", path.display()))?;
+        let created = File::options()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(&path);
+        created
+            .and_then(|mut file| file.write_all(&content))
+            .with_context(|| format!("write {}", path.display()))?;
         written.push(path.into());
     }
-    let names: Vec<String> = written.iter().map(|path| path.display().to_string()).collect();
+    let names: Vec<String> = written
+        .iter()
+        .map(|path| path.display().to_string())
+        .collect();
     let text = format!("vm {name}: wrote {}\n", output::clean(&names.join(" and ")));
-    output.show(&serde_json::json!({ "files": names }), |_| text, |_| names.clone())
+    output.show(
+        &serde_json::json!({ "files": names }),
+        |_| text,
+        |_| names.clone(),
+    )
 }
 
 /// Ends work at Ctrl-C, so that it removes its temporary files.
-pub(super) async fn until_interrupted<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+pub(super) async fn until_interrupted<T>(
+    work: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
     let interrupted = interrupt::listen()?;
     tokio::select! {
         done = work => done,
@@ -81,8 +114,12 @@ pub(super) async fn export(
     (snapshot, volume): (Option<&SnapshotName>, Option<&VolumeName>),
     path: &Path,
 ) -> anyhow::Result<FirmwareFiles> {
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let file = NamedTempFile::new_in(folder).with_context(|| format!("create a file in {}", folder.display()))?;
+    let folder = path
+        .parent()
+        .filter(|folder| !folder.as_os_str().is_empty())
+        .unwrap_or(Path::new("."));
+    let file = NamedTempFile::new_in(folder)
+        .with_context(|| format!("create a file in {}", folder.display()))?;
     // The image comes first, because a running guest's writes take extra space on its node during the export.
     let base = if vm.options.boot_mode.cdrom || volume.is_some() {
         None
@@ -90,13 +127,20 @@ pub(super) async fn export(
         raw_image(client, &client.image(&vm.image).await?, folder).await?
     };
 
-    let mut frames = StreamReader::new(Box::pin(client.export_disk(&vm.name, snapshot, volume).await?));
-    let (runtime, output) = (tokio::runtime::Handle::current(), file.as_file().try_clone()?);
+    let mut frames = StreamReader::new(Box::pin(
+        client.export_disk(&vm.name, snapshot, volume).await?,
+    ));
+    let (runtime, output) = (
+        tokio::runtime::Handle::current(),
+        file.as_file().try_clone()?,
+    );
     let (bar, progress) = (ProgressBar::start("disk"), Progress::new(|| Ok(())));
     let write = move || {
         let mut read_exact = |buffer: &mut [u8]| {
             let read = runtime.block_on(frames.read_exact(buffer));
-            read.map(drop).map_err(|error| io::Error::other(format!("the connection to the node was lost: {error}")))
+            read.map(drop).map_err(|error| {
+                io::Error::other(format!("the connection to the node was lost: {error}"))
+            })
         };
         let count = |piece: Piece| {
             progress.count(&piece)?;
@@ -104,28 +148,45 @@ pub(super) async fn export(
             bar.set(bytes_done, bytes_total);
             Ok(piece)
         };
-        let mut pieces =
-            std::iter::from_fn(|| stream::decode(&mut read_exact).transpose()).map(|piece| piece.and_then(count));
+        let mut pieces = std::iter::from_fn(|| stream::decode(&mut read_exact).transpose())
+            .map(|piece| piece.and_then(count));
         hypervisor::flatten(base.as_ref(), &mut pieces, &output)
     };
-    let firmware =
-        tokio::task::spawn_blocking(write).await?.with_context(|| format!("export the disk of vm {}", vm.name))?;
-    file.persist_noclobber(path).with_context(|| format!("create {}", path.display()))?;
+    let firmware = tokio::task::spawn_blocking(write)
+        .await?
+        .with_context(|| format!("export the disk of vm {}", vm.name))?;
+    file.persist_noclobber(path)
+        .with_context(|| format!("create {}", path.display()))?;
     Ok(firmware)
 }
 
 /// Downloads the disk of an image, if it has one, to a temporary file with the bytes that a guest reads.
-async fn raw_image(client: &Client, image: &ImageView, folder: &Path) -> anyhow::Result<Option<File>> {
-    let Some(disk) = image.manifest.disk() else { return Ok(None) };
-    let downloads = tempfile::tempdir_in(folder).with_context(|| format!("create a folder in {}", folder.display()))?;
-    let part = if image.kind == blixard_core::ImageKind::Disk { "disk" } else { "root" };
+async fn raw_image(
+    client: &Client,
+    image: &ImageView,
+    folder: &Path,
+) -> anyhow::Result<Option<File>> {
+    let Some(disk) = image.manifest.disk() else {
+        return Ok(None);
+    };
+    let downloads = tempfile::tempdir_in(folder)
+        .with_context(|| format!("create a folder in {}", folder.display()))?;
+    let part = if image.kind == blixard_core::ImageKind::Disk {
+        "disk"
+    } else {
+        "root"
+    };
     let path = downloads.path().join(part);
     download_part(client, &image.name, (part, disk.part), &path).await?;
 
     let (file, folder) = (File::open(path)?, folder.to_owned());
     drop(downloads);
     let convert = move || hypervisor::raw_image(file, format_of(disk.format), &folder);
-    Ok(Some(tokio::task::spawn_blocking(convert).await?.with_context(|| format!("read image {}", image.name))?))
+    Ok(Some(
+        tokio::task::spawn_blocking(convert)
+            .await?
+            .with_context(|| format!("read image {}", image.name))?,
+    ))
 }
 
 pub(super) fn format_of(format: DiskFormat) -> hypervisor::DiskFormat {

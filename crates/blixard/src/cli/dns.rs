@@ -25,13 +25,30 @@ struct Record {
 }
 
 /// Prints a record for each voter, because voters stay in the cluster longer than other nodes.
-pub(super) async fn print_records(client: &Client, domain: &Domain, output: Output) -> anyhow::Result<()> {
+pub(super) async fn print_records(
+    client: &Client,
+    domain: &Domain,
+    output: Output,
+) -> anyhow::Result<()> {
     let cluster = client.cluster_without_digest(false).await?;
-    let voters = cluster.nodes.into_iter().filter(|node| matches!(node.role, Some(Role::Leader | Role::Voter)));
+    let voters = cluster
+        .nodes
+        .into_iter()
+        .filter(|node| matches!(node.role, Some(Role::Leader | Role::Voter)));
     let record = |node: blixard_api::NodeView| {
-        let peer = PeerAddress { endpoint: node.endpoint_id, addresses: node.addresses, relay_url: node.relay_url };
+        let peer = PeerAddress {
+            endpoint: node.endpoint_id,
+            addresses: node.addresses,
+            relay_url: node.relay_url,
+        };
         let value = dns_record(cluster.cluster_id, peer);
-        Record { name: domain.record_name(), kind: "TXT", ttl_s: TTL_S, value, node: node.id }
+        Record {
+            name: domain.record_name(),
+            kind: "TXT",
+            ttl_s: TTL_S,
+            value,
+            node: node.id,
+        }
     };
     let records: Vec<Record> = voters.map(record).collect();
     if records.is_empty() {
@@ -42,11 +59,22 @@ pub(super) async fn print_records(client: &Client, domain: &Domain, output: Outp
         |records| records.iter().map(zone_line).collect(),
         |records| records.iter().map(|record| record.value.clone()).collect(),
     )?;
-    output::note(&format!("publish these records; then `--peers {domain}` and `--addr {domain}` find the cluster"));
+    output::note(&format!(
+        "publish these records; then `--peers {domain}` and `--addr {domain}` find the cluster"
+    ));
     Ok(())
 }
 
 fn zone_line(record: &Record) -> String {
-    let Record { name, kind, ttl_s, value, node } = record;
-    format!("{name} {ttl_s} IN {kind} \"{}\" ; node {node}\n", output::clean(value))
+    let Record {
+        name,
+        kind,
+        ttl_s,
+        value,
+        node,
+    } = record;
+    format!(
+        "{name} {ttl_s} IN {kind} \"{}\" ; node {node}\n",
+        output::clean(value)
+    )
 }

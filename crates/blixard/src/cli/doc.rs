@@ -9,7 +9,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use blixard_core::limits::DOCUMENT_VALUE_BYTES_MAX;
 use blixard_core::{DocumentKey, DocumentName, ShareId};
-use blixard_node::api::{Client, CreateDocumentShare, DocumentShareView, DocumentTicket, DocumentView, EntryView};
+use blixard_node::api::{
+    Client, CreateDocumentShare, DocumentShareView, DocumentTicket, DocumentView, EntryView,
+};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use futures::{StreamExt, pin_mut};
@@ -192,7 +194,12 @@ pub(super) struct KeySelection {
     #[arg(value_name = "DOCUMENT")]
     document: DocumentName,
     /// Select only keys that begin with this text.
-    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "TEXT",
+        default_value = "",
+        hide_default_value = true
+    )]
     prefix: String,
 }
 
@@ -203,20 +210,36 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             node.ask(async |client| {
                 client.create_document(&document).await?;
                 let answer = serde_json::json!({ "name": document });
-                output.show(&answer, |_| format!("document {document} is ready\n"), |_| vec![document.clone()])
+                output.show(
+                    &answer,
+                    |_| format!("document {document} is ready\n"),
+                    |_| vec![document.clone()],
+                )
             })
             .await
         }
         Verb::Share(args) => node.ask(async |client| share(client, &args).await).await,
-        Verb::Join { ticket, name, output } => {
+        Verb::Join {
+            ticket,
+            name,
+            output,
+        } => {
             let ticket: DocumentTicket = ticket_argument(&ticket)?;
             let name = name.unwrap_or_else(|| ticket.name.clone());
             node.ask(async |client| {
                 client.join_document(&name, &ticket.to_string()).await?;
                 let write = ticket.right.is_write();
                 let answer = serde_json::json!({ "name": name, "write": write });
-                let right = if write { "reading and writing" } else { "reading" };
-                output.show(&answer, |_| format!("joined document {name} for {right}\n"), |_| vec![name.clone()])
+                let right = if write {
+                    "reading and writing"
+                } else {
+                    "reading"
+                };
+                output.show(
+                    &answer,
+                    |_| format!("joined document {name} for {right}\n"),
+                    |_| vec![name.clone()],
+                )
             })
             .await
         }
@@ -224,49 +247,98 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             node.ask(async |client| {
                 client.leave_document(&document).await?;
                 let answer = serde_json::json!({ "left": document });
-                output.show(&answer, |_| format!("left document {document}\n"), |_| vec![document.clone()])
+                output.show(
+                    &answer,
+                    |_| format!("left document {document}\n"),
+                    |_| vec![document.clone()],
+                )
             })
             .await
         }
         Verb::List { output } => {
-            let names = |documents: &Vec<DocumentView>| documents.iter().map(|one| one.name.clone()).collect();
-            node.ask(async |client| output.show(&client.documents().await?, |all| documents_text(all), names)).await
+            let names = |documents: &Vec<DocumentView>| {
+                documents.iter().map(|one| one.name.clone()).collect()
+            };
+            node.ask(async |client| {
+                output.show(&client.documents().await?, |all| documents_text(all), names)
+            })
+            .await
         }
         Verb::Ls { keys, all, output } => {
             node.ask(async |client| {
                 let entries = client.entries(&keys.document, &keys.prefix, all).await?;
-                output.show(&entries, |entries| entries_text(entries), |entries| keys_of(entries))
+                output.show(
+                    &entries,
+                    |entries| entries_text(entries),
+                    |entries| keys_of(entries),
+                )
             })
             .await
         }
-        Verb::Get { key: KeyName { document, key }, file } => {
-            node.ask(async |client| write_value(&client.value(&document, &key).await?, &file)).await
+        Verb::Get {
+            key: KeyName { document, key },
+            file,
+        } => {
+            node.ask(async |client| write_value(&client.value(&document, &key).await?, &file))
+                .await
         }
-        Verb::Set { key: KeyName { document, key }, file, output } => {
+        Verb::Set {
+            key: KeyName { document, key },
+            file,
+            output,
+        } => {
             let value = read_value(&file)?;
             node.ask(async |client| {
                 let entry = client.set_value(&document, &key, value).await?;
-                let text = |entry: &EntryView| format!("{key} in {document} is set: {}\n", output::bytes(entry.bytes));
+                let text = |entry: &EntryView| {
+                    format!(
+                        "{key} in {document} is set: {}\n",
+                        output::bytes(entry.bytes)
+                    )
+                };
                 output.show(&entry, text, key_of)
             })
             .await
         }
-        Verb::Delete { key: KeyName { document, key }, output } => {
+        Verb::Delete {
+            key: KeyName { document, key },
+            output,
+        } => {
             node.ask(async |client| {
                 let entry = client.delete_value(&document, &key).await?;
-                output.show(&entry, |_| format!("{key} in {document} is deleted\n"), key_of)
+                output.show(
+                    &entry,
+                    |_| format!("{key} in {document} is deleted\n"),
+                    key_of,
+                )
             })
             .await
         }
-        Verb::Watch { keys, output } => node.ask(async |client| watch(client, &keys, output).await).await,
-        Verb::Export { keys, folder, output } => {
-            node.ask(async |client| export::export(client, &keys, &folder, output).await).await
+        Verb::Watch { keys, output } => {
+            node.ask(async |client| watch(client, &keys, output).await)
+                .await
+        }
+        Verb::Export {
+            keys,
+            folder,
+            output,
+        } => {
+            node.ask(async |client| export::export(client, &keys, &folder, output).await)
+                .await
         }
     }
 }
 
 async fn share(client: &Client, args: &Share) -> anyhow::Result<()> {
-    let Share { document, write, expires: Ttl(ttl), list, stop, output, .. } = args;
+    let Share {
+        document,
+        write,
+        expires: Ttl(ttl),
+        list,
+        stop,
+        output,
+        ..
+    } = args;
     if *list {
         let shares = client.document_shares(document).await?;
         let ids = |shares: &Vec<DocumentShareView>| shares.iter().map(|share| share.id).collect();
@@ -275,14 +347,32 @@ async fn share(client: &Client, args: &Share) -> anyhow::Result<()> {
     if let Some(id) = stop {
         client.stop_document_share(document, *id).await?;
         let answer = serde_json::json!({ "stopped": id });
-        return output.show(&answer, |_| format!("ticket {id} of {document} is no longer valid\n"), |_| vec![*id]);
+        return output.show(
+            &answer,
+            |_| format!("ticket {id} of {document} is no longer valid\n"),
+            |_| vec![*id],
+        );
     }
     let ttl_ms = ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
-    let created = client.share_document(document, CreateDocumentShare { write: *write, ttl_ms }).await?;
+    let created = client
+        .share_document(
+            document,
+            CreateDocumentShare {
+                write: *write,
+                ttl_ms,
+            },
+        )
+        .await?;
     let end = show_ticket(*output, &created, &created.ticket, created.share.id, ttl_ms)?;
-    let right = if *write { "reading and writing" } else { "reading" };
+    let right = if *write {
+        "reading and writing"
+    } else {
+        "reading"
+    };
     let id = created.share.id;
-    output::note(&format!("the ticket allows {right} {document} {end}: `blixard doc join TICKET`; its id is {id}"));
+    output::note(&format!(
+        "the ticket allows {right} {document} {end}: `blixard doc join TICKET`; its id is {id}"
+    ));
     Ok(())
 }
 
@@ -290,7 +380,9 @@ async fn share(client: &Client, args: &Share) -> anyhow::Result<()> {
 fn read_value(file: &Path) -> anyhow::Result<Bytes> {
     let (name, reader): (String, Box<dyn Read>) = match files::is_stdio(file) {
         true if io::stdin().is_terminal() => {
-            bail!(Failure::usage("standard input is a terminal: pipe the value in, or name a file instead of -"))
+            bail!(Failure::usage(
+                "standard input is a terminal: pipe the value in, or name a file instead of -"
+            ))
         }
         true => ("standard input".to_owned(), Box::new(io::stdin())),
         false => {
@@ -300,11 +392,18 @@ fn read_value(file: &Path) -> anyhow::Result<Bytes> {
         }
     };
     let mut value = Vec::new();
-    reader.take(DOCUMENT_VALUE_BYTES_MAX + 1).read_to_end(&mut value).with_context(|| format!("read {name}"))?;
+    reader
+        .take(DOCUMENT_VALUE_BYTES_MAX + 1)
+        .read_to_end(&mut value)
+        .with_context(|| format!("read {name}"))?;
     let problem = match value.len() as u64 {
-        0 => "is empty, and a value needs at least one byte: `blixard doc delete` removes a key".to_owned(),
+        0 => "is empty, and a value needs at least one byte: `blixard doc delete` removes a key"
+            .to_owned(),
         bytes if bytes > DOCUMENT_VALUE_BYTES_MAX => {
-            format!("is larger than {}, the maximum size of a value", output::bytes(DOCUMENT_VALUE_BYTES_MAX))
+            format!(
+                "is larger than {}, the maximum size of a value",
+                output::bytes(DOCUMENT_VALUE_BYTES_MAX)
+            )
         }
         _ => return Ok(value.into()),
     };
@@ -317,10 +416,14 @@ fn write_value(value: &[u8], file: &Path) -> anyhow::Result<()> {
         return replacement::commit(&[Replacement::write(value, file)?]);
     }
     // Another user may have written the value, so control characters in it must not reach this user's terminal.
-    let is_text =
-        |text: &str| text.lines().all(|line| output::clean(&line.replace('\t', " ")) == line.replace('\t', " "));
+    let is_text = |text: &str| {
+        text.lines()
+            .all(|line| output::clean(&line.replace('\t', " ")) == line.replace('\t', " "))
+    };
     if io::stdout().is_terminal() && !std::str::from_utf8(value).is_ok_and(is_text) {
-        bail!(Failure::usage("the value is not plain text: write it to a file with -o FILE, or redirect it"));
+        bail!(Failure::usage(
+            "the value is not plain text: write it to a file with -o FILE, or redirect it"
+        ));
     }
     output::print(value)
 }
@@ -331,7 +434,10 @@ async fn watch(client: &Client, keys: &KeySelection, output: Output) -> anyhow::
     while let Some(entry) = changes.next().await {
         output.show_item(&entry?, line, |entry| entry.key.clone())?;
     }
-    bail!("the node ended the stream of document {}: try again, or name another node with --addr", keys.document)
+    bail!(
+        "the node ended the stream of document {}: try again, or name another node with --addr",
+        keys.document
+    )
 }
 
 fn key_of(entry: &EntryView) -> Vec<DocumentKey> {
@@ -348,7 +454,11 @@ fn documents_text(documents: &[DocumentView]) -> String {
         let (from, state) = match &document.origin {
             None => ("this cluster", "ready".to_owned()),
             Some(origin) => {
-                let from = if origin.write { "another cluster, read-write" } else { "another cluster, read-only" };
+                let from = if origin.write {
+                    "another cluster, read-write"
+                } else {
+                    "another cluster, read-only"
+                };
                 let state = match (&origin.failure, origin.met_at) {
                     (Some(failure), _) => output::clean(failure),
                     (None, Some(met_at)) => format!("last contact {} ago", output::age(met_at)),
@@ -357,7 +467,13 @@ fn documents_text(documents: &[DocumentView]) -> String {
                 (from, state)
             }
         };
-        table.row([&document.name, &document.keys, &output::bytes(document.bytes), &from, &state]);
+        table.row([
+            &document.name,
+            &document.keys,
+            &output::bytes(document.bytes),
+            &from,
+            &state,
+        ]);
     }
     table.render()
 }
@@ -374,14 +490,22 @@ fn shares_text(shares: &[DocumentShareView]) -> String {
                 ms => output::span(ms),
             },
         };
-        table.row([&share.id, &right, &state, &expires, &output::age(share.created_at)]);
+        table.row([
+            &share.id,
+            &right,
+            &state,
+            &expires,
+            &output::age(share.created_at),
+        ]);
     }
     table.render()
 }
 
 /// Returns the node that wrote an entry: its number, or the beginning of its key if it has left the cluster.
 fn writer(entry: &EntryView) -> String {
-    entry.node.map_or_else(|| entry.written_by.short(), |node| format!("node {node}"))
+    entry
+        .node
+        .map_or_else(|| entry.written_by.short(), |node| format!("node {node}"))
 }
 
 /// Returns the state of an entry.
@@ -412,6 +536,11 @@ fn entries_text(entries: &[EntryView]) -> String {
 fn line(entry: &EntryView) -> String {
     match entry.deleted {
         true => format!("{}  deleted by {}\n", entry.key, writer(entry)),
-        false => format!("{}  {} by {}\n", entry.key, output::bytes(entry.bytes), writer(entry)),
+        false => format!(
+            "{}  {} by {}\n",
+            entry.key,
+            output::bytes(entry.bytes),
+            writer(entry)
+        ),
     }
 }

@@ -49,7 +49,11 @@ pub(super) async fn run(node: NodeAddress, doctor: Doctor) -> anyhow::Result<Exi
     let has_no_target = node.choose()?.nodes.is_empty() && UserState::locate()?.nodes().is_empty();
     let checked = node.ask(async |client| {
         let checkups = check(client, &doctor).await?;
-        let state = if doctor.bundle.is_some() { bundle::cluster_state(client).await } else { Vec::new() };
+        let state = if doctor.bundle.is_some() {
+            bundle::cluster_state(client).await
+        } else {
+            Vec::new()
+        };
         Ok((checkups, state))
     });
     let (checkups, state) = match checked.await {
@@ -62,7 +66,10 @@ pub(super) async fn run(node: NodeAddress, doctor: Doctor) -> anyhow::Result<Exi
     if let Some(file) = &doctor.bundle {
         let settings = config::as_json(doctor.config.clone(), doctor.data_dir.clone());
         bundle::write(file, &checkups, settings, state)?;
-        output::note(&format!("wrote {}; review it before you share it", file.display()));
+        output::note(&format!(
+            "wrote {}; review it before you share it",
+            file.display()
+        ));
     }
     show(&checkups, doctor.output)
 }
@@ -72,11 +79,19 @@ async fn check(client: &Client, doctor: &Doctor) -> anyhow::Result<Vec<Checkup>>
         return Ok(vec![client.doctor(doctor.node).await?]);
     }
     let nodes = client.cluster_without_digest(true).await?.nodes;
-    let checked = join_all(nodes.iter().map(async |node| (node.id, client.doctor(Some(node.id)).await))).await;
+    let checked = join_all(
+        nodes
+            .iter()
+            .map(async |node| (node.id, client.doctor(Some(node.id)).await)),
+    )
+    .await;
     let checkup = |(node, result): (NodeId, Result<Checkup, ClientError>)| match result {
         Err(ClientError::Fault(fault)) if fault.kind == FaultKind::Unavailable => {
             let advice = "run `blixard doctor` on its host";
-            Ok(Checkup { node: Some(node), findings: vec![Finding::failure("node", fault.message, advice)] })
+            Ok(Checkup {
+                node: Some(node),
+                findings: vec![Finding::failure("node", fault.message, advice)],
+            })
         }
         result => Ok(result?),
     };
@@ -88,17 +103,39 @@ async fn check_this_host(doctor: &Doctor, error: &anyhow::Error) -> anyhow::Resu
     let mut data_dir = config::data_dir(doctor.config.clone(), doctor.data_dir.clone())?;
     if !data_dir.exists() && doctor.data_dir.is_none() {
         // A node that a user started by hand may have its data in another folder.
-        let known = UserState::locate().map(|user| user.nodes()).unwrap_or_default();
-        let used = known.into_iter().filter_map(|(registry, _)| registry.parent().map(PathBuf::from));
-        data_dir = used.into_iter().find(|dir| dir.exists()).unwrap_or(data_dir);
+        let known = UserState::locate()
+            .map(|user| user.nodes())
+            .unwrap_or_default();
+        let used = known
+            .into_iter()
+            .filter_map(|(registry, _)| registry.parent().map(PathBuf::from));
+        data_dir = used
+            .into_iter()
+            .find(|dir| dir.exists())
+            .unwrap_or(data_dir);
     }
-    let guard: Vec<OsString> =
-        vec![std::env::current_exe().context("find this program, which also tests KVM")?.into(), "guard".into()];
-    let advice = "`systemctl start blixard` starts it, or `blixard node`; its log says why it ended";
-    let mut findings = vec![Finding::failure("node", format!("no node answers: {error:#}"), advice)];
-    findings
-        .extend(tokio::task::spawn_blocking(move || check_host(&data_dir, &guard)).await.context("check this host")?);
-    Ok(Checkup { node: None, findings })
+    let guard: Vec<OsString> = vec![
+        std::env::current_exe()
+            .context("find this program, which also tests KVM")?
+            .into(),
+        "guard".into(),
+    ];
+    let advice =
+        "`systemctl start blixard` starts it, or `blixard node`; its log says why it ended";
+    let mut findings = vec![Finding::failure(
+        "node",
+        format!("no node answers: {error:#}"),
+        advice,
+    )];
+    findings.extend(
+        tokio::task::spawn_blocking(move || check_host(&data_dir, &guard))
+            .await
+            .context("check this host")?,
+    );
+    Ok(Checkup {
+        node: None,
+        findings,
+    })
 }
 
 /// Prints the findings, and returns the exit code for their severity.
@@ -116,7 +153,11 @@ pub(super) fn show(checkups: &[Checkup], output: Output) -> anyhow::Result<ExitC
 
 /// Returns 0 without problems, 1 with warnings, 2 with failures.
 fn code(checkups: &[Checkup]) -> u8 {
-    let worst = checkups.iter().flat_map(|checkup| &checkup.findings).map(|finding| finding.severity).max();
+    let worst = checkups
+        .iter()
+        .flat_map(|checkup| &checkup.findings)
+        .map(|finding| finding.severity)
+        .max();
     match worst {
         None | Some(Severity::Ok) => 0,
         Some(Severity::Warning) => 1,
@@ -134,10 +175,20 @@ fn text(checkups: &[Checkup]) -> String {
         }
         let mut findings: Vec<&Finding> = findings.iter().collect();
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
-        for Finding { about, severity, says, advice } in findings {
+        for Finding {
+            about,
+            severity,
+            says,
+            advice,
+        } in findings
+        {
             let word = severity.word();
             let blanks = " ".repeat(8 - word.len().min(7));
-            text += &format!("{}{blanks} {about:<10} {}\n", output::state(word), output::clean(says));
+            text += &format!(
+                "{}{blanks} {about:<10} {}\n",
+                output::state(word),
+                output::clean(says)
+            );
             if let Some(advice) = advice {
                 text += &format!("{:20}to do: {}\n", "", output::clean(advice));
             }

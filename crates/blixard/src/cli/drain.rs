@@ -61,15 +61,26 @@ impl OfNode {
     pub(super) async fn cordon(self, client: &Client) -> anyhow::Result<()> {
         let node = self.node;
         client.cordon(node, &PutCordon::default()).await?;
-        let text = format!("node {node} gets no more VMs and replicas, until `blixard cluster uncordon {node}`\n");
-        self.output.show(&serde_json::json!({ "cordoned": node }), |_| text, |_| vec![node])
+        let text = format!(
+            "node {node} gets no more VMs and replicas, until `blixard cluster uncordon {node}`\n"
+        );
+        self.output.show(
+            &serde_json::json!({ "cordoned": node }),
+            |_| text,
+            |_| vec![node],
+        )
     }
 
     pub(super) async fn uncordon(self, client: &Client) -> anyhow::Result<()> {
         let node = self.node;
         client.uncordon(node).await?;
-        let text = format!("node {node} gets VMs again; `blixard cluster rebalance` moves some there\n");
-        self.output.show(&serde_json::json!({ "uncordoned": node }), |_| text, |_| vec![node])
+        let text =
+            format!("node {node} gets VMs again; `blixard cluster rebalance` moves some there\n");
+        self.output.show(
+            &serde_json::json!({ "uncordoned": node }),
+            |_| text,
+            |_| vec![node],
+        )
     }
 }
 
@@ -82,12 +93,20 @@ impl Drain {
             _ => drain(client, node, self.cold).await?,
         };
         let empty = match view.is_draining {
-            true => format!("node {node} is empty, and gets no VMs until `blixard cluster uncordon {node}`\n"),
+            true => format!(
+                "node {node} is empty, and gets no VMs until `blixard cluster uncordon {node}`\n"
+            ),
             false => format!("node {node} has nothing to move\n"),
         };
         output.show(
             &view,
-            |view| if view.moves.is_empty() { empty } else { table(&view.moves) },
+            |view| {
+                if view.moves.is_empty() {
+                    empty
+                } else {
+                    table(&view.moves)
+                }
+            },
             |view| names(&view.moves),
         )
     }
@@ -101,9 +120,16 @@ async fn begin(client: &Client, node: NodeId, allows_cold: bool) -> anyhow::Resu
 }
 
 /// Drains a node, and waits until it is empty. Fails with what cannot move.
-pub(super) async fn drain(client: &Client, node: NodeId, allows_cold: bool) -> anyhow::Result<DrainView> {
+pub(super) async fn drain(
+    client: &Client,
+    node: NodeId,
+    allows_cold: bool,
+) -> anyhow::Result<DrainView> {
     let interrupted = interrupt::listen()?;
-    let (view, client) = (begin(client, node, allows_cold).await?, &client.with_members().await?);
+    let (view, client) = (
+        begin(client, node, allows_cold).await?,
+        &client.with_members().await?,
+    );
     if !view.moves.is_empty() {
         output::note(table(&view.moves).trim_end());
     }
@@ -116,13 +142,20 @@ pub(super) async fn drain(client: &Client, node: NodeId, allows_cold: bool) -> a
         () = interrupted => bail!(Failure::new(Exit::Interrupted, "interrupted").next_step(continues)),
     };
     if !view.is_draining {
-        bail!(Failure::new(Exit::WaitFailed, format!("another request has ended the drain of node {node}")));
+        bail!(Failure::new(
+            Exit::WaitFailed,
+            format!("another request has ended the drain of node {node}")
+        ));
     }
     if !view.moves.is_empty() {
         output::note(table(&view.moves).trim_end());
-        let failure =
-            Failure::new(Exit::WaitFailed, format!("node {node} still has {}", output::list(names(&view.moves))));
-        bail!(failure.next_step(format!("remove the reasons above, and run `blixard cluster drain {node}` again")));
+        let failure = Failure::new(
+            Exit::WaitFailed,
+            format!("node {node} still has {}", output::list(names(&view.moves))),
+        );
+        bail!(failure.next_step(format!(
+            "remove the reasons above, and run `blixard cluster drain {node}` again"
+        )));
     }
     Ok(view)
 }
@@ -150,14 +183,37 @@ async fn wait(
             Err(_) => continue,
         };
 
-        let is_left = |old: &PlannedMove| view.moves.iter().any(|new| (new.kind, &new.name) == (old.kind, &old.name));
-        for (gone, to) in last.moves.iter().filter(|old| !is_left(old)).filter_map(|old| Some((old, old.to?))) {
-            output::note(&output::clean(&format!("{} {} is on node {to}", gone.kind, gone.name)));
+        let is_left = |old: &PlannedMove| {
+            view.moves
+                .iter()
+                .any(|new| (new.kind, &new.name) == (old.kind, &old.name))
+        };
+        for (gone, to) in last
+            .moves
+            .iter()
+            .filter(|old| !is_left(old))
+            .filter_map(|old| Some((old, old.to?)))
+        {
+            output::note(&output::clean(&format!(
+                "{} {} is on node {to}",
+                gone.kind, gone.name
+            )));
         }
-        let active = output::list(view.moves.iter().filter(|it| it.is_active).map(|it| &it.name));
-        line.set(&format!("node {node}: {} left; moving: {active}", view.moves.len()));
-        blocked_since =
-            view.moves.iter().all(PlannedMove::is_blocked).then(|| blocked_since.unwrap_or_else(Instant::now));
+        let active = output::list(
+            view.moves
+                .iter()
+                .filter(|it| it.is_active)
+                .map(|it| &it.name),
+        );
+        line.set(&format!(
+            "node {node}: {} left; moving: {active}",
+            view.moves.len()
+        ));
+        blocked_since = view
+            .moves
+            .iter()
+            .all(PlannedMove::is_blocked)
+            .then(|| blocked_since.unwrap_or_else(Instant::now));
         (last, heard_at) = (view, Instant::now());
     }
     Ok(last)
@@ -169,7 +225,11 @@ impl Rebalance {
         let moves: Vec<&PlannedMove> = plan.iter().filter(|line| line.to.is_some()).collect();
         if self.dry_run || plan.is_empty() {
             let text = |plan: &Vec<_>| {
-                if plan.is_empty() { "no move would improve the balance\n".to_owned() } else { table(plan) }
+                if plan.is_empty() {
+                    "no move would improve the balance\n".to_owned()
+                } else {
+                    table(plan)
+                }
             };
             return self.output.show(&plan, text, |plan| names(plan));
         }
@@ -185,18 +245,33 @@ impl Rebalance {
             }
             let mut request = Migrate::default();
             request.to = line.to;
-            output::note(&move_and_wait(client, &line.name.parse()?, &request, false).await?.text());
+            output::note(
+                &move_and_wait(client, &line.name.parse()?, &request, false)
+                    .await?
+                    .text(),
+            );
         }
 
-        let staying: Vec<&String> = plan.iter().filter(|line| line.to.is_none()).map(|line| &line.name).collect();
+        let staying: Vec<&String> = plan
+            .iter()
+            .filter(|line| line.to.is_none())
+            .map(|line| &line.name)
+            .collect();
         if !staying.is_empty() {
             let failure = Failure::new(
                 Exit::WaitFailed,
-                format!("placement rules are still broken by {}", output::list(staying)),
+                format!(
+                    "placement rules are still broken by {}",
+                    output::list(staying)
+                ),
             );
             bail!(failure.next_step("remove the reasons above, and run the command again"));
         }
-        self.output.show(&plan, |plan| format!("moved: {}\n", output::list(names(plan))), |plan| names(plan))
+        self.output.show(
+            &plan,
+            |plan| format!("moved: {}\n", output::list(names(plan))),
+            |plan| names(plan),
+        )
     }
 }
 
@@ -207,10 +282,26 @@ fn names(moves: &[PlannedMove]) -> Vec<String> {
 fn table(moves: &[PlannedMove]) -> String {
     let mut table = Table::new(&["KIND", "NAME", "FROM", "TO", "HOW", "REASON"]);
     for line in moves {
-        let to = line.to.map_or(if line.is_blocked() { "stays" } else { "waits" }.to_owned(), |to| to.to_string());
-        let reasons = line.reason.iter().chain(line.obstacle.as_ref().map(|obstacle| &obstacle.reason));
-        let (mode, reasons) = (line.mode.map(|mode| mode.to_string()), Vec::from_iter(reasons.cloned()));
-        table.row([&line.kind, &line.name, &line.from, &to, &mode.unwrap_or_default(), &reasons.join(", but ")]);
+        let to = line.to.map_or(
+            if line.is_blocked() { "stays" } else { "waits" }.to_owned(),
+            |to| to.to_string(),
+        );
+        let reasons = line
+            .reason
+            .iter()
+            .chain(line.obstacle.as_ref().map(|obstacle| &obstacle.reason));
+        let (mode, reasons) = (
+            line.mode.map(|mode| mode.to_string()),
+            Vec::from_iter(reasons.cloned()),
+        );
+        table.row([
+            &line.kind,
+            &line.name,
+            &line.from,
+            &to,
+            &mode.unwrap_or_default(),
+            &reasons.join(", but "),
+        ]);
     }
     table.render()
 }

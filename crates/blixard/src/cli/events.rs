@@ -43,7 +43,13 @@ pub(super) struct Events {
 
 /// Prints the events.
 pub(super) async fn run(node: NodeAddress, events: Events) -> anyhow::Result<()> {
-    let Events { follow, vm, node: about, last, output } = events;
+    let Events {
+        follow,
+        vm,
+        node: about,
+        last,
+        output,
+    } = events;
     let filter = EventFilter { vm, node: about };
     node.ask(async |client| {
         let mut seen = client.events(&filter, last).await?;
@@ -53,7 +59,11 @@ pub(super) async fn run(node: NodeAddress, events: Events) -> anyhow::Result<()>
         // Without a filter, the last event shown is the newest of the cluster. Otherwise the newest number needs a
         // request of its own.
         let newest = if seen.is_empty() || filter != EventFilter::default() {
-            client.events(&EventFilter::default(), 1).await?.last().map_or(0, |event| event.number)
+            client
+                .events(&EventFilter::default(), 1)
+                .await?
+                .last()
+                .map_or(0, |event| event.number)
         } else {
             seen.last().map_or(0, |event| event.number)
         };
@@ -69,7 +79,12 @@ pub(super) async fn run(node: NodeAddress, events: Events) -> anyhow::Result<()>
 
 /// Prints events as they happen. When the connection to a node is lost, continues at another node after the last event:
 /// event numbers are the same in the whole cluster.
-async fn watch(client: &Client, filter: &EventFilter, mut after: u64, output: Output) -> anyhow::Result<()> {
+async fn watch(
+    client: &Client,
+    filter: &EventFilter,
+    mut after: u64,
+    output: Output,
+) -> anyhow::Result<()> {
     let mut client = client.with_members().await?;
     let mut silent_since = None;
     loop {
@@ -90,7 +105,9 @@ async fn watch(client: &Client, filter: &EventFilter, mut after: u64, output: Ou
                     }
                 }
             }
-            Err(error @ (ClientError::Refused(..) | ClientError::Unreadable(_))) => return Err(error.into()),
+            Err(error @ (ClientError::Refused(..) | ClientError::Unreadable(_))) => {
+                return Err(error.into());
+            }
             Err(error) => {
                 if let ClientError::Fault(_) = error {
                     // A node that is cut off from the cluster still answers, but gets no new events.
@@ -100,13 +117,22 @@ async fn watch(client: &Client, filter: &EventFilter, mut after: u64, output: Ou
             }
         };
         let since = *silent_since.get_or_insert_with(|| {
-            output::note(&format!("lost the stream of events ({}); trying another node", output::clean(&why)));
+            output::note(&format!(
+                "lost the stream of events ({}); trying another node",
+                output::clean(&why)
+            ));
             tokio::time::Instant::now()
         });
         if since.elapsed() >= RETRY_TIMEOUT {
-            let message = format!("no node has sent events for {} s: {why}", RETRY_TIMEOUT.as_secs());
-            let next_step = "check that the nodes run; `blixard cluster status --stale` asks without a leader";
-            return Err(Failure::new(Exit::Unreachable, message).next_step(next_step).into());
+            let message = format!(
+                "no node has sent events for {} s: {why}",
+                RETRY_TIMEOUT.as_secs()
+            );
+            let next_step =
+                "check that the nodes run; `blixard cluster status --stale` asks without a leader";
+            return Err(Failure::new(Exit::Unreachable, message)
+                .next_step(next_step)
+                .into());
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
@@ -132,12 +158,20 @@ fn text(event: &EventView) -> String {
 
 /// Formats an event as one line of a stream.
 fn line(event: &EventView) -> String {
-    let (time, kind, text) = (time(event), output::clean(&event.kind), output::clean(&text(event)));
+    let (time, kind, text) = (
+        time(event),
+        output::clean(&event.kind),
+        output::clean(&text(event)),
+    );
     format!("{time:TIME_WIDTH$}  {kind:KIND_WIDTH$}  {text}\n")
 }
 
 fn table(events: &[EventView]) -> String {
-    if events.is_empty() { "no events\n".to_owned() } else { rows(events).render() }
+    if events.is_empty() {
+        "no events\n".to_owned()
+    } else {
+        rows(events).render()
+    }
 }
 
 /// Returns a table with one row for each event.
@@ -170,11 +204,23 @@ mod tests {
 
     #[test]
     fn lines_are_aligned_and_name_clients() {
-        assert_eq!(line(&event("node 2", "vm a runs")), "2023-11-14T22:13:20Z  vm started        vm a runs\n");
-        assert_eq!(line(&event("ada", "x\x1b[2J")), "2023-11-14T22:13:20Z  vm started        x\\u{1b}[2J (by ada)\n");
-        assert!(table(&[event("ada", "it")]).ends_with("2023-11-14T22:13:20Z  vm started  it (by ada)\n"));
+        assert_eq!(
+            line(&event("node 2", "vm a runs")),
+            "2023-11-14T22:13:20Z  vm started        vm a runs\n"
+        );
+        assert_eq!(
+            line(&event("ada", "x\x1b[2J")),
+            "2023-11-14T22:13:20Z  vm started        x\\u{1b}[2J (by ada)\n"
+        );
+        assert!(
+            table(&[event("ada", "it")])
+                .ends_with("2023-11-14T22:13:20Z  vm started  it (by ada)\n")
+        );
         assert_eq!(table(&[]), "no events\n");
-        let never = EventView { at: UnixMs(u64::MAX), ..event("ada", "it") };
+        let never = EventView {
+            at: UnixMs(u64::MAX),
+            ..event("ada", "it")
+        };
         assert!(line(&never).starts_with("9999-12-31T23:59:59Z"));
     }
 }

@@ -40,7 +40,11 @@ pub(super) struct Fetch {
 
 /// Runs `blixard fetch`.
 pub(super) async fn run(fetch: Fetch) -> anyhow::Result<()> {
-    let Fetch { ticket, target, force } = fetch;
+    let Fetch {
+        ticket,
+        target,
+        force,
+    } = fetch;
     let ticket: ShareTicket = ticket_argument(&ticket)?;
     let progress = watch::Sender::default();
     let shown = show(progress.subscribe());
@@ -48,16 +52,30 @@ pub(super) async fn run(fetch: Fetch) -> anyhow::Result<()> {
         fetched = shares::fetch(&ticket, target.as_deref(), force, &progress) => fetched,
         () = shown => unreachable!("showing the progress never ends"),
     };
-    let Fetched { path, files, bytes, received_bytes, leftover, .. } = fetched.map_err(failure)?;
+    let Fetched {
+        path,
+        files,
+        bytes,
+        received_bytes,
+        leftover,
+        ..
+    } = fetched.map_err(failure)?;
     if let Some(leftover) = leftover {
-        let text = format!("warning: some of the replaced content could not be removed: {}", leftover.display());
+        let text = format!(
+            "warning: some of the replaced content could not be removed: {}",
+            leftover.display()
+        );
         output::note(&output::clean(&text));
     }
     let before = match bytes - received_bytes {
         0 => String::new(),
         before => format!(", of which {} were fetched earlier", output::bytes(before)),
     };
-    let text = format!("{} is fetched: {}{before}", path.display(), size(bytes, files));
+    let text = format!(
+        "{} is fetched: {}{before}",
+        path.display(),
+        size(bytes, files)
+    );
     output::print((output::clean(&text) + "\n").as_bytes())
 }
 
@@ -66,8 +84,12 @@ pub(super) fn ticket_argument<T: FromStr<Err = TicketError>>(given: &str) -> any
     let mut text = given.to_owned();
     if given == "-" {
         let mut bytes = Vec::new();
-        io::stdin().take(TICKET_BYTES_MAX).read_to_end(&mut bytes).context("read the ticket from standard input")?;
-        text = blixard_node::decode_text(&bytes).ok_or_else(|| Failure::usage("standard input is not text"))?;
+        io::stdin()
+            .take(TICKET_BYTES_MAX)
+            .read_to_end(&mut bytes)
+            .context("read the ticket from standard input")?;
+        text = blixard_node::decode_text(&bytes)
+            .ok_or_else(|| Failure::usage("standard input is not text"))?;
     }
     Ok(text.parse().map_err(Failure::usage)?)
 }
@@ -92,7 +114,12 @@ fn failure(error: FetchError) -> anyhow::Error {
 /// Shows the progress of a fetch: as a bar on a terminal, otherwise as lines. Never returns.
 async fn show(mut progress: watch::Receiver<FetchProgress>) {
     let is_terminal = io::stderr().is_terminal();
-    let mut shown = Shown { bar: None, rate: Rate::default(), line_at: None, waits: None };
+    let mut shown = Shown {
+        bar: None,
+        rate: Rate::default(),
+        line_at: None,
+        waits: None,
+    };
     loop {
         let now = progress.borrow_and_update().clone();
         if is_terminal {
@@ -114,9 +141,15 @@ struct Shown {
 
 impl Shown {
     fn on_terminal(&mut self, now: &FetchProgress) {
-        let bar = self.bar.get_or_insert_with(|| ByteBar::start("searching for the node", None));
+        let bar = self
+            .bar
+            .get_or_insert_with(|| ByteBar::start("searching for the node", None));
         if now.name.is_empty() {
-            bar.set_label(&now.waits.as_ref().map_or_else(String::new, |reason| format!("waiting: {reason}")));
+            bar.set_label(
+                &now.waits
+                    .as_ref()
+                    .map_or_else(String::new, |reason| format!("waiting: {reason}")),
+            );
             return;
         }
         if self.line_at.is_none() {
@@ -125,9 +158,10 @@ impl Shown {
             self.line_at = Some(Instant::now());
         }
         bar.set(now.done_bytes, now.found_bytes);
-        bar.set_label(
-            &now.waits.as_ref().map_or_else(|| now.name.clone(), |reason| format!("{} is waiting: {reason}", now.name)),
-        );
+        bar.set_label(&now.waits.as_ref().map_or_else(
+            || now.name.clone(),
+            |reason| format!("{} is waiting: {reason}", now.name),
+        ));
     }
 
     fn in_lines(&mut self, now: &FetchProgress) {
@@ -151,11 +185,20 @@ fn line(now: &FetchProgress, rate: Option<u64>) -> String {
     let left = now.total_bytes.saturating_sub(now.done_bytes);
     let speed = match rate {
         Some(rate) if rate > 0 => {
-            format!(", {}/s, {} left", output::bytes(rate), output::span(left.saturating_mul(1000) / rate))
+            format!(
+                ", {}/s, {} left",
+                output::bytes(rate),
+                output::span(left.saturating_mul(1000) / rate)
+            )
         }
         _ => String::new(),
     };
-    format!("{}: {} of {}{speed}", now.name, output::bytes(now.done_bytes), output::bytes(now.total_bytes))
+    format!(
+        "{}: {} of {}{speed}",
+        now.name,
+        output::bytes(now.done_bytes),
+        output::bytes(now.total_bytes)
+    )
 }
 
 impl Drop for Shown {
@@ -180,6 +223,9 @@ mod tests {
         };
         assert_eq!(line(&now, None), "stuff: 25 MiB of 100 MiB");
         assert_eq!(line(&now, Some(0)), "stuff: 25 MiB of 100 MiB");
-        assert_eq!(line(&now, Some(5 << 20)), "stuff: 25 MiB of 100 MiB, 5 MiB/s, 15s left");
+        assert_eq!(
+            line(&now, Some(5 << 20)),
+            "stuff: 25 MiB of 100 MiB, 5 MiB/s, 15s left"
+        );
     }
 }

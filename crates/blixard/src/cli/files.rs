@@ -31,7 +31,10 @@ pub(super) fn is_stdio(path: &Path) -> bool {
 
 /// Returns the folder for temporary files of the size of a disk.
 pub(super) fn scratch_folder() -> PathBuf {
-    std::env::var_os("TMPDIR").filter(|folder| !folder.is_empty()).unwrap_or(SCRATCH_FOLDER.into()).into()
+    std::env::var_os("TMPDIR")
+        .filter(|folder| !folder.is_empty())
+        .unwrap_or(SCRATCH_FOLDER.into())
+        .into()
 }
 
 /// File or standard input, opened for an upload.
@@ -68,24 +71,44 @@ impl Source {
         let failure = ReadFailure::default();
         if is_stdio(path) {
             if io::stdin().is_terminal() {
-                bail!(Failure::usage("standard input is a terminal: pipe the image in, or name a file instead of -"));
+                bail!(Failure::usage(
+                    "standard input is a terminal: pipe the image in, or name a file instead of -"
+                ));
             }
-            return Ok(Self { file: None, name: "standard input".to_owned(), bytes_total: None, failure });
+            return Ok(Self {
+                file: None,
+                name: "standard input".to_owned(),
+                bytes_total: None,
+                failure,
+            });
         }
         let name = path.display().to_string();
         if name.contains("://") && !path.exists() {
-            let failure = Failure::usage(format!("{} is a URL, and only a disk is downloaded", without_secrets(&name)));
+            let failure = Failure::usage(format!(
+                "{} is a URL, and only a disk is downloaded",
+                without_secrets(&name)
+            ));
             bail!(failure.next_step("download the file first"));
         }
 
-        let file = File::open(path).await.with_context(|| format!("open {name}"))?;
-        let meta = file.metadata().await.with_context(|| format!("open {name}"))?;
+        let file = File::open(path)
+            .await
+            .with_context(|| format!("open {name}"))?;
+        let meta = file
+            .metadata()
+            .await
+            .with_context(|| format!("open {name}"))?;
         if meta.is_dir() {
             bail!("{name} is a directory: name the file in it that holds the disk or kernel");
         }
         // Virtual files, as in /proc, report a size of 0. Their size is known only after reading.
         let bytes_total = Some(meta.len()).filter(|bytes| meta.is_file() && *bytes > 0);
-        Ok(Self { file: Some(file.into_std().await), name, bytes_total, failure })
+        Ok(Self {
+            file: Some(file.into_std().await),
+            name,
+            bytes_total,
+            failure,
+        })
     }
 
     /// Opens a disk like [`Self::open`]. Unpacks and converts a regular file first, if a node cannot use it as it is.
@@ -98,12 +121,16 @@ impl Source {
         }
         let folder = scratch_folder();
         let (path, line) = (path.to_owned(), StatusLine::start());
-        let report = move |step: &str, bytes| line.set(&format!("{step}: {}", output::bytes(bytes)));
+        let report =
+            move |step: &str, bytes| line.set(&format!("{step}: {}", output::bytes(bytes)));
         match tokio::task::spawn_blocking(move || unpack_disk(&path, &folder, &report)).await? {
             Ok(None) => Ok(source),
             Ok(Some(disk)) => Ok(Self::of_file(source.name, disk)?),
             Err(InspectError::Refused { reason, .. }) => {
-                bail!(Failure::new(Exit::Conflict, format!("{} cannot be used: {reason}", source.name)))
+                bail!(Failure::new(
+                    Exit::Conflict,
+                    format!("{} cannot be used: {reason}", source.name)
+                ))
             }
             Err(error) => Err(error.into()),
         }
@@ -112,7 +139,12 @@ impl Source {
     /// Takes an open regular file whose position is its start.
     pub(super) fn of_file(name: String, file: std::fs::File) -> io::Result<Self> {
         let bytes_total = Some(file.metadata()?.len());
-        Ok(Self { name, bytes_total, file: Some(file), failure: ReadFailure::default() })
+        Ok(Self {
+            name,
+            bytes_total,
+            file: Some(file),
+            failure: ReadFailure::default(),
+        })
     }
 
     /// Returns a name for messages.
@@ -136,7 +168,10 @@ impl Source {
     }
 
     /// Returns the content as a stream, and counts its bytes in a progress bar. An empty file is an error.
-    pub(super) fn into_stream(self, bar: ByteBar) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
+    pub(super) fn into_stream(
+        self,
+        bar: ByteBar,
+    ) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
         let reader: Box<dyn AsyncRead + Send + Unpin> = match self.file {
             Some(file) => Box::new(File::from_std(file)),
             None => Box::new(tokio::io::stdin()),
@@ -190,18 +225,29 @@ impl Sink {
     pub(super) async fn open(path: &Path) -> anyhow::Result<Self> {
         if is_stdio(path) {
             if io::stdout().is_terminal() {
-                bail!(Failure::usage("standard output is a terminal: redirect it, or name a file instead of -"));
+                bail!(Failure::usage(
+                    "standard output is a terminal: redirect it, or name a file instead of -"
+                ));
             }
             return Ok(Self::Stdout);
         }
         if path.is_dir() {
-            bail!(Failure::usage(format!("{} is a directory: name a file in it", path.display())));
+            bail!(Failure::usage(format!(
+                "{} is a directory: name a file in it",
+                path.display()
+            )));
         }
         let mut temporary = path.as_os_str().to_owned();
         temporary.push(".part");
         let temporary = PathBuf::from(temporary);
-        let file = File::create(&temporary).await.with_context(|| format!("create {}", temporary.display()))?;
-        Ok(Self::File { file, temporary: TemporaryFile(temporary), path: path.to_owned() })
+        let file = File::create(&temporary)
+            .await
+            .with_context(|| format!("create {}", temporary.display()))?;
+        Ok(Self::File {
+            file,
+            temporary: TemporaryFile(temporary),
+            path: path.to_owned(),
+        })
     }
 
     /// Writes all of `content`. Fails if its length is not `bytes_expected`.
@@ -212,7 +258,11 @@ impl Sink {
         bar: &ByteBar,
     ) -> anyhow::Result<()> {
         let (mut file, end) = match self {
-            Self::File { file, temporary, path } => (Some(file), Some((temporary, path))),
+            Self::File {
+                file,
+                temporary,
+                path,
+            } => (Some(file), Some((temporary, path))),
             Self::Stdout => (None, None),
         };
         let mut bytes_done = 0;
@@ -230,7 +280,8 @@ impl Sink {
         }
         if let (Some(file), Some((temporary, path))) = (file, end) {
             file.sync_all().await.context("write the image")?;
-            std::fs::rename(&temporary.0, &path).with_context(|| format!("rename to {}", path.display()))?;
+            std::fs::rename(&temporary.0, &path)
+                .with_context(|| format!("rename to {}", path.display()))?;
         }
         Ok(())
     }

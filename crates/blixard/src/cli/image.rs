@@ -270,19 +270,31 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     }
 }
 
-async fn export(client: &Client, name: &ImageName, part: Option<PartName>, file: &Path) -> anyhow::Result<()> {
+async fn export(
+    client: &Client,
+    name: &ImageName,
+    part: Option<PartName>,
+    file: &Path,
+) -> anyhow::Result<()> {
     let image = client.image(name).await?;
     let parts = parts(&image.manifest);
     let words = || output::list(parts.iter().map(|(part, _)| part.word()));
     let (part, content) = match (part, parts.as_slice()) {
         (None, [only]) => *only,
         (None, _) => {
-            bail!(Failure::usage(format!("image {name} has several parts: choose one with --part ({})", words())))
+            bail!(Failure::usage(format!(
+                "image {name} has several parts: choose one with --part ({})",
+                words()
+            )))
         }
         (Some(part), parts) => match parts.iter().find(|(known, _)| *known == part) {
             Some(found) => *found,
             None => {
-                let message = format!("image {name} has no part {}: it has {}", part.word(), words());
+                let message = format!(
+                    "image {name} has no part {}: it has {}",
+                    part.word(),
+                    words()
+                );
                 bail!(Failure::new(Exit::NotFound, message));
             }
         },
@@ -309,10 +321,18 @@ pub(super) async fn download_part(
 fn parts(manifest: &Manifest) -> Vec<(PartName, Part)> {
     match manifest {
         Manifest::Disk(disk) => vec![(PartName::Disk, disk.part)],
-        Manifest::Kernel { kernel, initrd, root, .. } => {
+        Manifest::Kernel {
+            kernel,
+            initrd,
+            root,
+            ..
+        } => {
             let initrd = initrd.map(|initrd| (PartName::Initrd, initrd));
             let root = root.map(|root| (PartName::Root, root.part));
-            [Some((PartName::Kernel, *kernel)), initrd, root].into_iter().flatten().collect()
+            [Some((PartName::Kernel, *kernel)), initrd, root]
+                .into_iter()
+                .flatten()
+                .collect()
         }
     }
 }
@@ -338,7 +358,16 @@ fn holders(image: &ImageView) -> Vec<String> {
 }
 
 fn images_text(images: &[ImageView]) -> String {
-    let mut table = Table::new(&["NAME", "KIND", "SIZE", "ID", "HELD BY", "FETCHED BY", "USED BY", "AGE"]);
+    let mut table = Table::new(&[
+        "NAME",
+        "KIND",
+        "SIZE",
+        "ID",
+        "HELD BY",
+        "FETCHED BY",
+        "USED BY",
+        "AGE",
+    ]);
     for image in images {
         let used = match image.used_by.len() {
             0 => "-".to_owned(),
@@ -372,14 +401,25 @@ fn image_text(image: &ImageView) -> String {
     table.row([&"kind", &kind_word(image.kind)]);
     table.row([&"size", &output::bytes(image.bytes)]);
     for (name, part) in parts(&image.manifest) {
-        table.row([&name.word(), &format!("{}, blake3 {}", output::bytes(part.bytes), part.hash)]);
+        table.row([
+            &name.word(),
+            &format!("{}, blake3 {}", output::bytes(part.bytes), part.hash),
+        ]);
     }
-    if let Some(DiskPart { format, virtual_bytes, .. }) = image.manifest.disk() {
+    if let Some(DiskPart {
+        format,
+        virtual_bytes,
+        ..
+    }) = image.manifest.disk()
+    {
         let format = match format {
             DiskFormat::Raw => "raw",
             DiskFormat::Qcow2 => "qcow2",
         };
-        table.row([&"guest's disk", &format!("{}, {format}", output::bytes(virtual_bytes))]);
+        table.row([
+            &"guest's disk",
+            &format!("{}, {format}", output::bytes(virtual_bytes)),
+        ]);
     }
     if let Manifest::Kernel { cmdline, .. } = &image.manifest {
         table.row([&"command line", cmdline]);
@@ -388,9 +428,20 @@ fn image_text(image: &ImageView) -> String {
     table.row([&"fetched by", &nodes(&wanted)]);
     table.row([&"used by", &output::list(&image.used_by)]);
     if let Some(boot) = &image.boot {
-        let ranges = if boot.places == 1 { "1 range".to_owned() } else { format!("{} ranges", boot.places) };
-        let end = if boot.is_whole { "" } else { ", recorded in part" };
-        table.row([&"read at boot", &format!("{} in {ranges}{end}", output::bytes(boot.bytes))]);
+        let ranges = if boot.places == 1 {
+            "1 range".to_owned()
+        } else {
+            format!("{} ranges", boot.places)
+        };
+        let end = if boot.is_whole {
+            ""
+        } else {
+            ", recorded in part"
+        };
+        table.row([
+            &"read at boot",
+            &format!("{} in {ranges}{end}", output::bytes(boot.bytes)),
+        ]);
     }
     table.row([&"added", &format!("{} ago", output::age(image.added_at))]);
     table.render()

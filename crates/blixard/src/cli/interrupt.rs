@@ -13,7 +13,9 @@ pub(super) fn listen() -> anyhow::Result<impl Future<Output = ()>> {
 }
 
 /// Serves until an error, or until Ctrl-C, which is the regular way to end.
-pub(super) async fn until_interrupted(serving: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+pub(super) async fn until_interrupted(
+    serving: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<()> {
     let interrupted = listen()?;
     tokio::select! {
         served = serving => served,

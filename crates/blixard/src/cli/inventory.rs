@@ -26,11 +26,16 @@ pub(super) struct Inventory {
 }
 
 pub(super) async fn run(node: NodeAddress, arguments: Inventory) -> anyhow::Result<()> {
-    let mut vms = node.ask(async |client| Ok(client.vms_with_labels(false, &arguments.labels.filters).await?)).await?;
+    let mut vms = node
+        .ask(async |client| {
+            Ok(client
+                .vms_with_labels(false, &arguments.labels.filters)
+                .await?)
+        })
+        .await?;
     vms.retain(|vm| !vm.desired.deleting);
 
-    let shared =
-        json!({ "ansible_user": ssh::USER, "ansible_ssh_common_args": format!("-F {}", config::write(&node)?) });
+    let shared = json!({ "ansible_user": ssh::USER, "ansible_ssh_common_args": format!("-F {}", config::write(&node)?) });
     let text = if arguments.list {
         serde_json::to_string_pretty(&for_script(&vms, shared))? + "\n"
     } else {
@@ -40,19 +45,35 @@ pub(super) async fn run(node: NodeAddress, arguments: Inventory) -> anyhow::Resu
 }
 
 fn for_file(vms: &[VmView], shared: Value) -> Value {
-    let hosts =
-        |names: BTreeSet<&str>| Value::Object(names.into_iter().map(|name| (name.to_owned(), json!({}))).collect());
-    let mut inventory: BTreeMap<String, Value> =
-        groups(vms).into_iter().map(|(group, names)| (group, json!({ "hosts": hosts(names) }))).collect();
-    inventory.insert("blixard".to_owned(), json!({ "hosts": variables(vms), "vars": shared }));
+    let hosts = |names: BTreeSet<&str>| {
+        Value::Object(
+            names
+                .into_iter()
+                .map(|name| (name.to_owned(), json!({})))
+                .collect(),
+        )
+    };
+    let mut inventory: BTreeMap<String, Value> = groups(vms)
+        .into_iter()
+        .map(|(group, names)| (group, json!({ "hosts": hosts(names) })))
+        .collect();
+    inventory.insert(
+        "blixard".to_owned(),
+        json!({ "hosts": variables(vms), "vars": shared }),
+    );
     json!({ "all": { "children": inventory } })
 }
 
 fn for_script(vms: &[VmView], shared: Value) -> Value {
-    let mut inventory: BTreeMap<String, Value> =
-        groups(vms).into_iter().map(|(group, names)| (group, json!({ "hosts": names }))).collect();
+    let mut inventory: BTreeMap<String, Value> = groups(vms)
+        .into_iter()
+        .map(|(group, names)| (group, json!({ "hosts": names })))
+        .collect();
     let hosts = variables(vms);
-    inventory.insert("blixard".to_owned(), json!({ "hosts": hosts.keys().collect::<Vec<_>>(), "vars": shared }));
+    inventory.insert(
+        "blixard".to_owned(),
+        json!({ "hosts": hosts.keys().collect::<Vec<_>>(), "vars": shared }),
+    );
     inventory.insert("_meta".to_owned(), json!({ "hostvars": hosts }));
     json!(inventory)
 }
@@ -67,11 +88,19 @@ fn variables(vms: &[VmView]) -> BTreeMap<&str, Value> {
 fn groups(vms: &[VmView]) -> BTreeMap<String, BTreeSet<&str>> {
     let mut groups: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
     for vm in vms {
-        let state = if vm.unknown_since.is_some() { "unknown" } else { &vm.phase };
-        let labels = vm.options.labels.iter().map(|(key, value)| match value.as_str() {
-            "" => format!("label_{key}"),
-            value => format!("label_{key}_{value}"),
-        });
+        let state = if vm.unknown_since.is_some() {
+            "unknown"
+        } else {
+            &vm.phase
+        };
+        let labels = vm
+            .options
+            .labels
+            .iter()
+            .map(|(key, value)| match value.as_str() {
+                "" => format!("label_{key}"),
+                value => format!("label_{key}_{value}"),
+            });
         let node = vm.node.map(|node| format!("node_{node}"));
 
         for group in labels.chain(node).chain([format!("state_{state}")]) {

@@ -49,12 +49,23 @@ impl JobArgs {
     ) -> anyhow::Result<()> {
         let vm = &job.vm;
         let (result, text) = match self.no_wait {
-            true => {
-                (None, format!("vm {vm}: the {what} is accepted; `blixard vm status {vm}` lists it until it has ended"))
-            }
+            true => (
+                None,
+                format!(
+                    "vm {vm}: the {what} is accepted; `blixard vm status {vm}` lists it until it has ended"
+                ),
+            ),
             false => result(wait(client, job, what).await?),
         };
-        self.output.show(&Outcome { job, is_complete: !self.no_wait, result }, |_| text + "\n", |_| vec![job.job])
+        self.output.show(
+            &Outcome {
+                job,
+                is_complete: !self.no_wait,
+                result,
+            },
+            |_| text + "\n",
+            |_| vec![job.job],
+        )
     }
 }
 
@@ -66,12 +77,20 @@ pub(super) struct ProgressBar {
 
 impl ProgressBar {
     pub(super) fn start(label: &str) -> Self {
-        Self { bar: ByteBar::start(label, Some(0)), label: label.to_owned() }
+        Self {
+            bar: ByteBar::start(label, Some(0)),
+            label: label.to_owned(),
+        }
     }
 
     pub(super) fn show(&self, progress: &ProgressView) {
         let label = &self.label;
-        self.bar.set_label(&progress.delay.as_ref().map_or(label.clone(), |delay| format!("{label}: {delay}")));
+        self.bar.set_label(
+            &progress
+                .delay
+                .as_ref()
+                .map_or(label.clone(), |delay| format!("{label}: {delay}")),
+        );
         self.set(progress.bytes_done, progress.bytes_total);
     }
 
@@ -97,7 +116,12 @@ pub(super) async fn wait(client: &Client, job: &JobView, what: &str) -> anyhow::
     }
 }
 
-async fn poll(client: &Client, job: &JobView, what: &str, continues: &str) -> anyhow::Result<PointsView> {
+async fn poll(
+    client: &Client,
+    job: &JobView,
+    what: &str,
+    continues: &str,
+) -> anyhow::Result<PointsView> {
     let (vm, bar) = (&job.vm, ProgressBar::start(what));
     let (mut wait, mut heard_at) = (POLL_MIN, Instant::now());
     loop {
@@ -122,15 +146,23 @@ async fn poll(client: &Client, job: &JobView, what: &str, continues: &str) -> an
                 let problem = match ended.map(|ended| &ended.failure) {
                     Some(None) => return Ok(points),
                     Some(Some(reason)) => format!("has failed: {}", output::clean(reason)),
-                    None => format!("has ended with an unknown result: see `blixard events --vm {vm}`"),
+                    None => {
+                        format!("has ended with an unknown result: see `blixard events --vm {vm}`")
+                    }
                 };
-                bail!(Failure::new(Exit::WaitFailed, format!("vm {vm}: the {what} {problem}")));
+                bail!(Failure::new(
+                    Exit::WaitFailed,
+                    format!("vm {vm}: the {what} {problem}")
+                ));
             }
             Err(error) if error.is_passing() => error,
             Err(error) => return Err(error.into()),
         };
         if heard_at.elapsed() > SILENCE_MAX {
-            bail!(Failure::new(Exit::WaitFailed, silence).next_step(format!("once that has passed, {continues}")));
+            bail!(
+                Failure::new(Exit::WaitFailed, silence)
+                    .next_step(format!("once that has passed, {continues}"))
+            );
         }
     }
 }

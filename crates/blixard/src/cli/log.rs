@@ -39,7 +39,8 @@ struct WithoutTickets<W>(W);
 
 impl<W: Write> Write for WithoutTickets<W> {
     fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
-        self.0.write_all(without_tickets(&String::from_utf8_lossy(lines)).as_bytes())?;
+        self.0
+            .write_all(without_tickets(&String::from_utf8_lossy(lines)).as_bytes())?;
         Ok(lines.len())
     }
 
@@ -64,12 +65,21 @@ fn current_targets(filter: &str) -> String {
 ///
 /// # Errors
 /// Fails when the log filter in the environment is invalid.
-pub(super) fn start(default_filter: &str, format: LogFormat, traces: Option<&Traces>) -> anyhow::Result<()> {
-    let text = std::env::var(VARIABLE).ok().filter(|text| !text.is_empty()).map(|text| current_targets(&text));
-    let filter = EnvFilter::try_new(text.as_deref().unwrap_or(default_filter)).map_err(|error| {
-        Failure::usage(format!("{VARIABLE} is not a log filter: {error}"))
-            .next_step(format!("write it as in {VARIABLE}=info or {VARIABLE}=warn,blixard_node=debug"))
-    })?;
+pub(super) fn start(
+    default_filter: &str,
+    format: LogFormat,
+    traces: Option<&Traces>,
+) -> anyhow::Result<()> {
+    let text = std::env::var(VARIABLE)
+        .ok()
+        .filter(|text| !text.is_empty())
+        .map(|text| current_targets(&text));
+    let filter =
+        EnvFilter::try_new(text.as_deref().unwrap_or(default_filter)).map_err(|error| {
+            Failure::usage(format!("{VARIABLE} is not a log filter: {error}")).next_step(format!(
+                "write it as in {VARIABLE}=info or {VARIABLE}=warn,blixard_node=debug"
+            ))
+        })?;
     // Without this, every log line would begin with the exported spans around it.
     let off = format!("{TARGET}=off").parse().expect("a directive");
     let filter = filter.add_directive(off);
@@ -78,7 +88,10 @@ pub(super) fn start(default_filter: &str, format: LogFormat, traces: Option<&Tra
         LogFormat::Json => layer.json().boxed(),
         LogFormat::Pretty => {
             let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-            layer.with_ansi(io::stderr().is_terminal() && !no_color).with_target(false).boxed()
+            layer
+                .with_ansi(io::stderr().is_terminal() && !no_color)
+                .with_target(false)
+                .boxed()
         }
     };
     // Without a node in this process, the layer keeps only the first few lines.
@@ -102,13 +115,18 @@ mod tests {
         let path = dir.path().join("log");
         let file = std::fs::File::create(&path).unwrap();
         let filter = EnvFilter::new(current_targets("off,blixard_node=info"));
-        let layer = fmt::layer().with_writer(move || file.try_clone().unwrap()).with_filter(filter);
+        let layer = fmt::layer()
+            .with_writer(move || file.try_clone().unwrap())
+            .with_filter(filter);
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
             tracing::info!(target: "blixard_consensus::leader", "from the leader");
             tracing::info!(target: "iroh::socket", "from a library");
         });
         let log = std::fs::read_to_string(path).unwrap();
-        assert!(log.contains("from the leader") && !log.contains("from a library"), "{log}");
+        assert!(
+            log.contains("from the leader") && !log.contains("from a library"),
+            "{log}"
+        );
     }
 
     #[test]
@@ -122,11 +140,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let file = std::fs::File::create(&path).unwrap();
-        let layer = fmt::layer().json().with_writer(move || WithoutTickets(file.try_clone().unwrap()));
+        let layer = fmt::layer()
+            .json()
+            .with_writer(move || WithoutTickets(file.try_clone().unwrap()));
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
-            tracing::warn!(problem = format!("{ticket:?} is no address"), "join refused");
+            tracing::warn!(
+                problem = format!("{ticket:?} is no address"),
+                "join refused"
+            );
         });
         let log = std::fs::read_to_string(&path).unwrap();
-        assert!(log.contains("(a ticket)") && log.contains("join refused") && !log.contains("a2b3"), "{log}");
+        assert!(
+            log.contains("(a ticket)") && log.contains("join refused") && !log.contains("a2b3"),
+            "{log}"
+        );
     }
 }

@@ -72,7 +72,12 @@ use usage::{exit_with, with_other_groups, without_harmful_tips};
 
 /// Turn Linux hosts in any location into one VM cluster.
 #[derive(Debug, Parser)]
-#[command(name = "blixard", version, max_term_width = 100, arg_required_else_help = true)]
+#[command(
+    name = "blixard",
+    version,
+    max_term_width = 100,
+    arg_required_else_help = true
+)]
 pub(crate) struct Cli {
     #[command(flatten)]
     node: NodeAddress,
@@ -281,13 +286,27 @@ impl Verb {
             | Self::Router { .. }
             | Self::Version
             | Self::Names { .. } => true,
-            Self::Run(_) | Self::SshConfig | Self::Logs(_) | Self::Notify(_) | Self::Top | Self::Ui(_) => false,
+            Self::Run(_)
+            | Self::SshConfig
+            | Self::Logs(_)
+            | Self::Notify(_)
+            | Self::Top
+            | Self::Ui(_) => false,
             Self::Apply(_) | Self::Export(_) | Self::Inventory(_) | Self::Volume(_) => false,
             Self::Backup(verb) => matches!(verb, backup::Verb::Extract { .. }),
             Self::Api(verb) => matches!(verb, api::Verb::Openapi),
             Self::Cluster(verb) => matches!(verb, ClusterVerb::WithoutNode(_)),
-            Self::Image(_) | Self::Catalog(_) | Self::Doc(_) | Self::Peer(_) | Self::Transfer(_) => false,
-            Self::Vm(_) | Self::Events(_) | Self::Share(_) | Self::Relay(_) | Self::Net(_) | Self::Doctor(_) => false,
+            Self::Image(_)
+            | Self::Catalog(_)
+            | Self::Doc(_)
+            | Self::Peer(_)
+            | Self::Transfer(_) => false,
+            Self::Vm(_)
+            | Self::Events(_)
+            | Self::Share(_)
+            | Self::Relay(_)
+            | Self::Net(_)
+            | Self::Doctor(_) => false,
         }
     }
 }
@@ -315,7 +334,8 @@ Usage: blixard <COMMAND>
 fn closing_help() -> String {
     let mut text = format!("{EXAMPLES}\n\nExit codes:\n");
     for (exit, meaning) in EXIT_CODES {
-        writeln!(text, "  {:>3}  {meaning}", *exit as u8).expect("writing to a string does not fail");
+        writeln!(text, "  {:>3}  {meaning}", *exit as u8)
+            .expect("writing to a string does not fail");
     }
     text
 }
@@ -329,9 +349,14 @@ fn command() -> clap::Command {
 const SHORT_NAMES: &[(&str, &str)] = &[("list", "ls"), ("delete", "rm"), ("remove", "rm")];
 
 fn with_short_names(mut command: clap::Command) -> clap::Command {
-    let names: Vec<String> = command.get_subcommands().map(|inner| inner.get_name().to_owned()).collect();
+    let names: Vec<String> = command
+        .get_subcommands()
+        .map(|inner| inner.get_name().to_owned())
+        .collect();
     for name in &names {
-        let short = SHORT_NAMES.iter().find(|(long, short)| long == name && names.iter().all(|name| name != short));
+        let short = SHORT_NAMES
+            .iter()
+            .find(|(long, short)| long == name && names.iter().all(|name| name != short));
         command = command.mut_subcommand(name, |inner| {
             let inner = with_short_names(inner);
             match short {
@@ -351,21 +376,36 @@ pub(crate) fn parse() -> Cli {
     }
     let mut command = command();
     let matches = command.try_get_matches_from_mut(std::env::args_os());
-    let matches = matches.unwrap_or_else(|error| exit_with(without_harmful_tips(with_other_groups(error, &command))));
-    let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| exit_with(error.format(&mut command)));
+    let matches = matches.unwrap_or_else(|error| {
+        exit_with(without_harmful_tips(with_other_groups(error, &command)))
+    });
+    let mut cli = Cli::from_arg_matches(&matches)
+        .unwrap_or_else(|error| exit_with(error.format(&mut command)));
     let verbs = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
-    cli.full_name = ["blixard"].into_iter().chain(verbs.map(|(verb, _)| verb)).collect::<Vec<_>>().join(" ");
-    let names_a_node = [connect::ADDR, connect::CONTEXT].iter().any(|id| matches.value_source(id).is_some());
+    cli.full_name = ["blixard"]
+        .into_iter()
+        .chain(verbs.map(|(verb, _)| verb))
+        .collect::<Vec<_>>()
+        .join(" ");
+    let names_a_node = [connect::ADDR, connect::CONTEXT]
+        .iter()
+        .any(|id| matches.value_source(id).is_some());
     if cli.verb.ignores_node_address() && names_a_node {
         let message = "this command does not use --addr and --context";
-        command.error(clap::error::ErrorKind::ArgumentConflict, message).exit();
+        command
+            .error(clap::error::ErrorKind::ArgumentConflict, message)
+            .exit();
     }
     cli
 }
 
 /// Runs the command. Returns success, or an exit code of the command's own, as guards and checks have.
 pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
-    let Cli { node, verb, full_name } = cli;
+    let Cli {
+        node,
+        verb,
+        full_name,
+    } = cli;
     let done = match verb {
         // The hypervisor dies with the thread that started it. So the guard runs on this thread, and starts no other.
         Verb::Guard { arguments } => return Ok(blixard_hypervisor::guard::run(arguments)),
@@ -416,14 +456,18 @@ fn ask<T>(full_name: &str, verb: impl Future<Output = anyhow::Result<T>>) -> any
         log::start("off", log::LogFormat::Pretty, traces.as_ref())?;
     }
     // This span is the parent of all spans that the command causes, on any node.
-    let span = tracing::info_span!(target: blixard_node::trace::TARGET, "command", otel.name = full_name);
+    let span =
+        tracing::info_span!(target: blixard_node::trace::TARGET, "command", otel.name = full_name);
     block_on(verb.instrument(span))
 }
 
 fn block_on<T>(verb: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     // One worker thread serves all short tasks: passing tasks between threads costs more than the tasks themselves.
     // Bulk transfers, disk access and long computations run on other threads.
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build();
     let runtime = runtime.context("start the async runtime")?;
     let result = runtime.block_on(verb);
     // A blocking thread may still wait for a key press, so the runtime does not wait for its threads.

@@ -110,39 +110,78 @@ struct Explained {
 }
 
 fn destination(text: &str) -> Result<(VmName, Option<Ports>), String> {
-    let (name, ports) = text.split_once(':').map_or((text, None), |(name, ports)| (name, Some(ports)));
-    let name = name.trim_end_matches(".internal").parse::<VmName>().map_err(|error| error.to_string())?;
+    let (name, ports) = text
+        .split_once(':')
+        .map_or((text, None), |(name, ports)| (name, Some(ports)));
+    let name = name
+        .trim_end_matches(".internal")
+        .parse::<VmName>()
+        .map_err(|error| error.to_string())?;
     Ok((name, ports.map(str::parse).transpose()?))
 }
 
 /// Runs `blixard net`.
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<ExitCode> {
     match verb {
-        Verb::Check { node: checked, output } => {
-            let checkup = node.ask(async |client| Ok(client.check_net(checked).await?)).await?;
+        Verb::Check {
+            node: checked,
+            output,
+        } => {
+            let checkup = node
+                .ask(async |client| Ok(client.check_net(checked).await?))
+                .await?;
             doctor::show(&[checkup], output)
         }
-        Verb::Explain { from, to: (to, ports), output } => {
-            let explained = node.ask(async |client| explain(client, &from, &to, ports).await).await?;
-            output.show(&explained, text, |explained| vec![explained.reach.to.clone()])?;
-            Ok(if explained.reach.is_allowed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        Verb::Explain {
+            from,
+            to: (to, ports),
+            output,
+        } => {
+            let explained = node
+                .ask(async |client| explain(client, &from, &to, ports).await)
+                .await?;
+            output.show(&explained, text, |explained| {
+                vec![explained.reach.to.clone()]
+            })?;
+            Ok(if explained.reach.is_allowed {
+                ExitCode::SUCCESS
+            } else {
+                ExitCode::FAILURE
+            })
         }
-        Verb::Create { name, bridge, vlan, output } => {
+        Verb::Create {
+            name,
+            bridge,
+            vlan,
+            output,
+        } => {
             let lan = LanDefinition::new(name, bridge, vlan);
-            node.ask(async |client| lans::create(client, &lan, output).await).await.map(|()| ExitCode::SUCCESS)
+            node.ask(async |client| lans::create(client, &lan, output).await)
+                .await
+                .map(|()| ExitCode::SUCCESS)
         }
         Verb::List(output) => {
             let views = node.ask(async |client| Ok(client.lans().await?)).await?;
             lans::show(&views, output).map(|()| ExitCode::SUCCESS)
         }
         Verb::Delete { name, output } => {
-            node.ask(async |client| Ok(client.delete_lan(&name).await?)).await?;
-            output.show(&name, |name| format!("network {name} is deleted\n"), |name| vec![name.clone()])?;
+            node.ask(async |client| Ok(client.delete_lan(&name).await?))
+                .await?;
+            output.show(
+                &name,
+                |name| format!("network {name} is deleted\n"),
+                |name| vec![name.clone()],
+            )?;
             Ok(ExitCode::SUCCESS)
         }
-        Verb::Connect => node.ask(async |client| connect::run(client).await).await.map(|()| ExitCode::SUCCESS),
+        Verb::Connect => node
+            .ask(async |client| connect::run(client).await)
+            .await
+            .map(|()| ExitCode::SUCCESS),
         Verb::Restart { node: host, output } => {
-            let host = node.ask(async |client| Ok(client.restart_router(host).await?)).await?;
+            let host = node
+                .ask(async |client| Ok(client.restart_router(host).await?))
+                .await?;
             output.show(
                 &host,
                 |host| format!("node {host} has a new router, if it needs one\n"),
@@ -153,15 +192,34 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<ExitCod
     }
 }
 
-async fn explain(client: &Client, from: &VmName, to: &VmName, ports: Option<Ports>) -> anyhow::Result<Explained> {
+async fn explain(
+    client: &Client,
+    from: &VmName,
+    to: &VmName,
+    ports: Option<Ports>,
+) -> anyhow::Result<Explained> {
     let mut reach = client.reach(from, to, ports).await?;
     let mut path = None;
-    if let Some((from, to)) = reach.from_node.zip(reach.to_node).filter(|(from, to)| from != to) {
+    if let Some((from, to)) = reach
+        .from_node
+        .zip(reach.to_node)
+        .filter(|(from, to)| from != to)
+    {
         match client.ping(to, Some(from)).await {
-            Ok(ping) => path = Some(format!("{}, {}", path_name(ping.path), milliseconds(ping.round_trip_us))),
+            Ok(ping) => {
+                path = Some(format!(
+                    "{}, {}",
+                    path_name(ping.path),
+                    milliseconds(ping.round_trip_us)
+                ))
+            }
             Err(error) if reach.is_allowed => {
-                reach.reason = format!("{}, but node {from} does not reach node {to}: {error}", reach.reason);
-                (reach.is_allowed, reach.advice) = (false, Some("see `blixard cluster status`".to_owned()));
+                reach.reason = format!(
+                    "{}, but node {from} does not reach node {to}: {error}",
+                    reach.reason
+                );
+                (reach.is_allowed, reach.advice) =
+                    (false, Some("see `blixard cluster status`".to_owned()));
             }
             Err(_) => {}
         }
@@ -169,31 +227,50 @@ async fn explain(client: &Client, from: &VmName, to: &VmName, ports: Option<Port
 
     // A host without a router gives its guests the user-mode network, whatever the state says.
     for (name, node) in [(from, reach.from_node), (to, reach.to_node)] {
-        let Some(node) = node.filter(|_| reach.is_allowed) else { continue };
+        let Some(node) = node.filter(|_| reach.is_allowed) else {
+            continue;
+        };
         let router = client.router(Some(node)).await?;
         let obstacle = match router.failure {
             Some(failure) => format!("node {node} has no router: {failure}"),
-            None if router.fallbacks.contains(name) => format!("{name} was started without a router"),
+            None if router.fallbacks.contains(name) => {
+                format!("{name} was started without a router")
+            }
             None => continue,
         };
         reach.reason = format!("{}, but {obstacle}", reach.reason);
-        (reach.is_allowed, reach.advice) = (false, Some(format!("see `blixard doctor --node {node}`")));
+        (reach.is_allowed, reach.advice) =
+            (false, Some(format!("see `blixard doctor --node {node}`")));
     }
     Ok(Explained { reach, path })
 }
 
 fn text(Explained { reach, path }: &Explained) -> String {
     let place = |name: &VmName, address: Option<Ipv4Addr>, node: Option<NodeId>| {
-        let address = address.map(|address| format!(" at {address}")).unwrap_or_default();
-        format!("{name}{address}{}", node.map(|node| format!(" on node {node}")).unwrap_or_default())
+        let address = address
+            .map(|address| format!(" at {address}"))
+            .unwrap_or_default();
+        format!(
+            "{name}{address}{}",
+            node.map(|node| format!(" on node {node}"))
+                .unwrap_or_default()
+        )
     };
     let mut table = Table::of_pairs();
-    table.row([&"from", &place(&reach.from, reach.from_address, reach.from_node)]);
+    table.row([
+        &"from",
+        &place(&reach.from, reach.from_address, reach.from_node),
+    ]);
     table.row([&"to", &place(&reach.to, reach.to_address, reach.to_node)]);
     for (name, value) in [("path", path), ("next", &reach.advice)] {
         if let Some(value) = value {
             table.row([&name, value]);
         }
     }
-    format!("{}: {}\n{}", if reach.is_allowed { "yes" } else { "no" }, output::clean(&reach.reason), table.render())
+    format!(
+        "{}: {}\n{}",
+        if reach.is_allowed { "yes" } else { "no" },
+        output::clean(&reach.reason),
+        table.render()
+    )
 }

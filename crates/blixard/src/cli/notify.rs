@@ -89,7 +89,11 @@ fn one_of<T: Copy + Send + Sync + 'static, const N: usize>(
     all: [T; N],
     word: fn(T) -> &'static str,
 ) -> impl TypedValueParser<Value = T> {
-    let find = move |text: String| all.into_iter().find(|value| word(*value) == text).ok_or("unknown value");
+    let find = move |text: String| {
+        all.into_iter()
+            .find(|value| word(*value) == text)
+            .ok_or("unknown value")
+    };
     PossibleValuesParser::new(all.map(word)).try_map(find)
 }
 
@@ -101,8 +105,11 @@ fn read_url(url: String) -> anyhow::Result<String> {
     let mut bytes = Vec::new();
     // UTF-16 takes two bytes for each character. The cluster rejects a URL that is too long.
     let mut input = std::io::stdin().take(4 * RECIPIENT_URL_BYTES_MAX as u64);
-    input.read_to_end(&mut bytes).context("read the URL from standard input")?;
-    let text = blixard_node::decode_text(&bytes).ok_or_else(|| Failure::usage("standard input is not text"))?;
+    input
+        .read_to_end(&mut bytes)
+        .context("read the URL from standard input")?;
+    let text = blixard_node::decode_text(&bytes)
+        .ok_or_else(|| Failure::usage("standard input is not text"))?;
     Ok(text.trim().to_owned())
 }
 
@@ -117,20 +124,28 @@ fn stored_url(
         RecipientKind::Webhook => HttpRecipient::webhook(&url),
         _ if format.is_some() => bail!(Failure::usage("--format is only for a webhook")),
         RecipientKind::Ntfy => HttpRecipient::ntfy(&url),
-        RecipientKind::Email if headers.is_some() => bail!(Failure::usage("--headers is only for a webhook or ntfy")),
+        RecipientKind::Email if headers.is_some() => {
+            bail!(Failure::usage("--headers is only for a webhook or ntfy"))
+        }
         RecipientKind::Email => return Ok((url, None)),
     };
     // The cluster would reject the URL with this exit code.
-    let mut recipient = parsed.map_err(|error| Failure::new(Exit::Conflict, format!("{error:#}")))?;
+    let mut recipient =
+        parsed.map_err(|error| Failure::new(Exit::Conflict, format!("{error:#}")))?;
 
     recipient.choose_format(format);
     if let Some(path) = headers {
-        recipient.add_headers(outbound::read_headers(path).map_err(|error| Failure::usage(format!("{error:#}")))?);
+        recipient.add_headers(
+            outbound::read_headers(path).map_err(|error| Failure::usage(format!("{error:#}")))?,
+        );
     }
 
     let url = recipient.stored_url();
     if headers.is_some() && url.len() > RECIPIENT_URL_BYTES_MAX {
-        let message = format!("the URL and the headers take {} bytes, more than {RECIPIENT_URL_BYTES_MAX}", url.len());
+        let message = format!(
+            "the URL and the headers take {} bytes, more than {RECIPIENT_URL_BYTES_MAX}",
+            url.len()
+        );
         bail!(Failure::usage(message).next_step("use fewer headers, or a shorter token"));
     }
     Ok((url, recipient.format()))
@@ -139,24 +154,53 @@ fn stored_url(
 /// Runs `blixard notify`.
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     node.ask(async |client| match verb {
-        Verb::Add { kind, url, on, webhook_format, headers, name, output } => {
+        Verb::Add {
+            kind,
+            url,
+            on,
+            webhook_format,
+            headers,
+            name,
+            output,
+        } => {
             let name = name.map_or_else(|| kind.word().parse(), Ok)?;
-            let topics = if on.is_empty() { Topic::ALL.into() } else { on.into_iter().collect() };
-            let (url, format) = stored_url(kind, read_url(url)?, webhook_format, headers.as_deref())?;
-            client.add_recipient(&name, &Recipient { kind, url, topics }).await?;
+            let topics = if on.is_empty() {
+                Topic::ALL.into()
+            } else {
+                on.into_iter().collect()
+            };
+            let (url, format) =
+                stored_url(kind, read_url(url)?, webhook_format, headers.as_deref())?;
+            client
+                .add_recipient(&name, &Recipient { kind, url, topics })
+                .await?;
 
-            let format = format.map(|format| format!(" with --format {}", format.word())).unwrap_or_default();
-            let text = format!("added recipient {name}{format}; `blixard notify test {name}` sends it a test\n");
+            let format = format
+                .map(|format| format!(" with --format {}", format.word()))
+                .unwrap_or_default();
+            let text = format!(
+                "added recipient {name}{format}; `blixard notify test {name}` sends it a test\n"
+            );
             output.show(&json!({ "added": name }), |_| text, |_| vec![&name])
         }
         Verb::List { output } => {
-            let names = |recipients: &Vec<RecipientView>| recipients.iter().map(|it| it.name.clone()).collect();
-            output.show(&client.recipients().await?, |recipients| table(recipients), names)
+            let names = |recipients: &Vec<RecipientView>| {
+                recipients.iter().map(|it| it.name.clone()).collect()
+            };
+            output.show(
+                &client.recipients().await?,
+                |recipients| table(recipients),
+                names,
+            )
         }
         Verb::Test { name, output } => test(client, name, output).await,
         Verb::Remove { name, output } => {
             client.remove_recipient(&name).await?;
-            output.show(&json!({ "removed": name }), |_| format!("removed recipient {name}\n"), |_| vec![&name])
+            output.show(
+                &json!({ "removed": name }),
+                |_| format!("removed recipient {name}\n"),
+                |_| vec![&name],
+            )
         }
     })
     .await
@@ -166,20 +210,38 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
 async fn test(client: &Client, name: Option<RecipientName>, output: Output) -> anyhow::Result<()> {
     let names = match name {
         Some(name) => vec![name],
-        None => client.recipients().await?.into_iter().map(|recipient| recipient.name).collect(),
+        None => client
+            .recipients()
+            .await?
+            .into_iter()
+            .map(|recipient| recipient.name)
+            .collect(),
     };
     if names.is_empty() {
-        bail!(Failure::new(Exit::NotFound, "there are no recipients").next_step("add one with `blixard notify add`"));
+        bail!(
+            Failure::new(Exit::NotFound, "there are no recipients")
+                .next_step("add one with `blixard notify add`")
+        );
     }
     let (mut accepted, mut failure) = (Vec::new(), None::<anyhow::Error>);
     for name in names {
         match test_one(client, &name).await {
             Ok(()) => accepted.push(name),
-            Err(error) => failure.replace(error.into()).iter().for_each(|earlier| output::report(earlier, None)),
+            Err(error) => failure
+                .replace(error.into())
+                .iter()
+                .for_each(|earlier| output::report(earlier, None)),
         }
     }
-    let text = accepted.iter().map(|name| format!("the server of {name} has accepted the test\n")).collect();
-    output.show(&json!({ "accepted": accepted }), |_| text, |_| accepted.clone())?;
+    let text = accepted
+        .iter()
+        .map(|name| format!("the server of {name} has accepted the test\n"))
+        .collect();
+    output.show(
+        &json!({ "accepted": accepted }),
+        |_| text,
+        |_| accepted.clone(),
+    )?;
     failure.map_or(Ok(()), Err)
 }
 
@@ -204,12 +266,37 @@ fn table(recipients: &[RecipientView]) -> String {
         return "no recipients: add one with `blixard notify add`\n".to_owned();
     }
     let mut table = Table::new(&["NAME", "KIND", "ADDRESS", "TOPICS", "WAITING", "FAILURE"]);
-    for RecipientView { name, kind, format, address, topics, waiting, failure } in recipients {
+    for RecipientView {
+        name,
+        kind,
+        format,
+        address,
+        topics,
+        waiting,
+        failure,
+    } in recipients
+    {
         let words = topics.iter().map(|topic| topic.word());
-        let topics = if topics.len() == Topic::ALL.len() { "all".to_owned() } else { output::list(words) };
-        let format = format.as_ref().filter(|format| *format != WebhookFormat::Json.word());
-        let kind = format.map_or_else(|| kind.word().to_owned(), |format| format!("{} ({format})", kind.word()));
-        table.row([name, &kind, address, &topics, waiting, &failure.as_deref().unwrap_or_default()]);
+        let topics = if topics.len() == Topic::ALL.len() {
+            "all".to_owned()
+        } else {
+            output::list(words)
+        };
+        let format = format
+            .as_ref()
+            .filter(|format| *format != WebhookFormat::Json.word());
+        let kind = format.map_or_else(
+            || kind.word().to_owned(),
+            |format| format!("{} ({format})", kind.word()),
+        );
+        table.row([
+            name,
+            &kind,
+            address,
+            &topics,
+            waiting,
+            &failure.as_deref().unwrap_or_default(),
+        ]);
     }
     table.render()
 }

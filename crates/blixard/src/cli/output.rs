@@ -72,12 +72,20 @@ impl Output {
                 let is_coloured = wants_colour(&io::stdout());
                 IS_COLOURED.store(is_coloured, Ordering::Relaxed);
                 let size = rustix::termios::tcgetwinsize(io::stdout());
-                WIDTH.store(size.map_or(0, |size| usize::from(size.ws_col)), Ordering::Relaxed);
+                WIDTH.store(
+                    size.map_or(0, |size| usize::from(size.ws_col)),
+                    Ordering::Relaxed,
+                );
                 table(result)
             }
-            OutputFormat::Json => serde_json::to_string_pretty(result).context("encode the answer as JSON")? + "\n",
+            OutputFormat::Json => {
+                serde_json::to_string_pretty(result).context("encode the answer as JSON")? + "\n"
+            }
             OutputFormat::Yaml => yaml(result)?,
-            OutputFormat::Name => names(result).iter().map(|name| clean(&name.to_string()) + "\n").collect(),
+            OutputFormat::Name => names(result)
+                .iter()
+                .map(|name| clean(&name.to_string()) + "\n")
+                .collect(),
         };
         print(text.as_bytes())
     }
@@ -94,7 +102,9 @@ impl Output {
     ) -> anyhow::Result<()> {
         let text = match self.format {
             OutputFormat::Table => line(result),
-            OutputFormat::Json => serde_json::to_string(result).context("encode the answer as JSON")? + "\n",
+            OutputFormat::Json => {
+                serde_json::to_string(result).context("encode the answer as JSON")? + "\n"
+            }
             OutputFormat::Yaml => format!("---\n{}", yaml(result)?),
             OutputFormat::Name => clean(&name(result).to_string()) + "\n",
         };
@@ -118,12 +128,20 @@ pub(super) fn wants_colour(stream: &impl RawStream) -> bool {
 
 /// Returns a word in a style, or unchanged when `is_coloured` is false.
 fn styled(word: &str, style: Style, is_coloured: bool) -> String {
-    if is_coloured { format!("{style}{word}{style:#}") } else { word.to_owned() }
+    if is_coloured {
+        format!("{style}{word}{style:#}")
+    } else {
+        word.to_owned()
+    }
 }
 
 /// Returns the word of a state in the colour that it has in the column of states.
 pub(super) fn state(word: &str) -> String {
-    styled(word, style_of_state(word).unwrap_or_default(), IS_COLOURED.load(Ordering::Relaxed))
+    styled(
+        word,
+        style_of_state(word).unwrap_or_default(),
+        IS_COLOURED.load(Ordering::Relaxed),
+    )
 }
 
 /// Returns the colour of a state: green for good, yellow for transitional, red for failed. Other words have none.
@@ -131,9 +149,8 @@ pub(super) fn style_of_state(state: &str) -> Option<Style> {
     let colour = match state {
         "ready" | "running" | "valid" | "ok" => AnsiColor::Green,
         "failed" | "unreachable" | "failure" => AnsiColor::Red,
-        "pending" | "preparing" | "joining" | "stopping" | "deleting" | "unknown" | "queued" | "paused" | "warning" => {
-            AnsiColor::Yellow
-        }
+        "pending" | "preparing" | "joining" | "stopping" | "deleting" | "unknown" | "queued"
+        | "paused" | "warning" => AnsiColor::Yellow,
         _ => return None,
     };
     Some(colour.on_default())
@@ -166,7 +183,11 @@ pub(super) fn note(text: &str) {
 pub(crate) fn report(error: &anyhow::Error, next_step: Option<&str>) {
     let is_coloured = wants_colour(&io::stderr());
     let label = |word, colour: AnsiColor| styled(word, colour.on_default().bold(), is_coloured);
-    note(&format!("{} {}", label("error:", AnsiColor::Red), clean(&format!("{error:#}"))));
+    note(&format!(
+        "{} {}",
+        label("error:", AnsiColor::Red),
+        clean(&format!("{error:#}"))
+    ));
     if let Some(next_step) = next_step {
         note(&format!("{}  {next_step}", label("next:", AnsiColor::Cyan)));
     }
@@ -176,7 +197,8 @@ pub(crate) fn report(error: &anyhow::Error, next_step: Option<&str>) {
 /// the cursor or reorder what the user reads.
 pub(super) fn clean(text: &str) -> String {
     let is_harmful = |c: char| {
-        c.is_control() || matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+        c.is_control()
+            || matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
     };
     let mut cleaned = String::with_capacity(text.len());
     for c in text.chars() {
@@ -200,12 +222,20 @@ pub(super) struct Table {
 impl Table {
     /// Creates a table with a head.
     pub(super) fn new(head: &[&str]) -> Self {
-        Self { rows: vec![head.iter().map(ToString::to_string).collect()], has_head: true, dropped_first: &[] }
+        Self {
+            rows: vec![head.iter().map(ToString::to_string).collect()],
+            has_head: true,
+            dropped_first: &[],
+        }
     }
 
     /// Creates a table of names and values, without a head.
     pub(super) fn of_pairs() -> Self {
-        Self { rows: Vec::new(), has_head: false, dropped_first: &[] }
+        Self {
+            rows: Vec::new(),
+            has_head: false,
+            dropped_first: &[],
+        }
     }
 
     /// Sets the columns to drop when the terminal is too narrow for all. They are dropped in this order.
@@ -225,8 +255,14 @@ impl Table {
 
     /// Removes a column.
     pub(super) fn remove(&mut self, column: &str) {
-        if let Some(position) = self.rows.first().and_then(|head| head.iter().position(|name| name == column)) {
-            self.rows.iter_mut().for_each(|row| drop(row.remove(position)));
+        if let Some(position) = self
+            .rows
+            .first()
+            .and_then(|head| head.iter().position(|name| name == column))
+        {
+            self.rows
+                .iter_mut()
+                .for_each(|row| drop(row.remove(position)));
         }
     }
 
@@ -236,7 +272,8 @@ impl Table {
             0 => usize::MAX,
             width => width,
         };
-        self.fitted(width_max).render_with(IS_COLOURED.load(Ordering::Relaxed))
+        self.fitted(width_max)
+            .render_with(IS_COLOURED.load(Ordering::Relaxed))
     }
 
     /// Returns the rows, beginning with the head, and the columns that may be dropped. For callers with a layout of
@@ -247,43 +284,75 @@ impl Table {
 
     fn widths(&self) -> Vec<usize> {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
-        let width =
-            |column: usize| self.rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max();
-        (0..columns).map(|column| width(column).unwrap_or(0)).collect()
+        let width = |column: usize| {
+            self.rows
+                .iter()
+                .filter_map(|row| row.get(column))
+                .map(|cell| cell.chars().count())
+                .max()
+        };
+        (0..columns)
+            .map(|column| width(column).unwrap_or(0))
+            .collect()
     }
 
     /// Returns a copy that fits this width: without the columns that may be dropped, and with the last column cut.
     fn fitted(&self, width_max: usize) -> Self {
-        let (mut rows, has_head, dropped_first) = (self.rows.clone(), self.has_head, self.dropped_first);
+        let (mut rows, has_head, dropped_first) =
+            (self.rows.clone(), self.has_head, self.dropped_first);
         let total = |rows: &Vec<Vec<String>>| {
-            let widths = Self { rows: rows.clone(), has_head, dropped_first }.widths();
+            let widths = Self {
+                rows: rows.clone(),
+                has_head,
+                dropped_first,
+            }
+            .widths();
             widths.iter().sum::<usize>() + GAP.len() * widths.len().saturating_sub(1)
         };
         for name in self.dropped_first {
-            let column = rows.first().and_then(|head| head.iter().position(|cell| cell == name));
+            let column = rows
+                .first()
+                .and_then(|head| head.iter().position(|cell| cell == name));
             if let Some(column) = column.filter(|_| total(&rows) > width_max) {
                 rows.iter_mut().for_each(|row| drop(row.remove(column)));
             }
         }
         let over = total(&rows).saturating_sub(width_max);
-        let widths = Self { rows: rows.clone(), has_head, dropped_first }.widths();
+        let widths = Self {
+            rows: rows.clone(),
+            has_head,
+            dropped_first,
+        }
+        .widths();
         if let Some(last) = widths.last().filter(|_| over > 0) {
             // A shorter column would be useless. The terminal wraps the line then.
             let width = last.saturating_sub(over).max(LAST_WIDTH_MIN);
-            for cell in rows.iter_mut().filter(|row| row.len() == widths.len()).filter_map(|row| row.last_mut()) {
+            for cell in rows
+                .iter_mut()
+                .filter(|row| row.len() == widths.len())
+                .filter_map(|row| row.last_mut())
+            {
                 if cell.chars().count() > width {
                     *cell = cell.chars().take(width - 1).chain(['…']).collect();
                 }
             }
         }
-        Self { rows, has_head, dropped_first }
+        Self {
+            rows,
+            has_head,
+            dropped_first,
+        }
     }
 
     fn render_with(&self, is_coloured: bool) -> String {
         let widths = self.widths();
         let style = |row: usize, column: usize, cell: &str| match row {
             0 if self.has_head => Some(BOLD),
-            _ if self.has_head && self.rows[0].get(column).is_some_and(|head| head == STATE_COLUMN) => {
+            _ if self.has_head
+                && self.rows[0]
+                    .get(column)
+                    .is_some_and(|head| head == STATE_COLUMN) =>
+            {
                 style_of_state(cell)
             }
             _ => None,
@@ -309,7 +378,11 @@ impl Table {
 
 /// Joins a list for one cell.
 pub(super) fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
-    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+    items
+        .into_iter()
+        .map(|item| item.to_string())
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 #[cfg(test)]
@@ -323,7 +396,10 @@ mod tests {
         let mut table = Table::new(&["NAME", "STATE"]);
         table.row([&"a", &"running"]);
         table.row([&"größer", &""]);
-        assert_eq!(table.render(), "NAME    STATE\na       running\ngrößer  -\n");
+        assert_eq!(
+            table.render(),
+            "NAME    STATE\na       running\ngrößer  -\n"
+        );
         assert_eq!(Table::of_pairs().render(), "");
     }
 
@@ -331,12 +407,27 @@ mod tests {
     fn narrow_terminals_drop_columns_and_cut_the_last() {
         let mut table = Table::new(&["NODE", "ADDRESS", "STATE", "WHY"]);
         table.may_drop(&["ADDRESS"]);
-        table.row([&"1", &"10.0.0.1:7001", &"ready", &"it is all as it should be"]);
+        table.row([
+            &"1",
+            &"10.0.0.1:7001",
+            &"ready",
+            &"it is all as it should be",
+        ]);
         let fitted = |width| table.fitted(width).render_with(false);
-        assert_eq!(fitted(usize::MAX), table.render(), "without a terminal, the table is complete");
+        assert_eq!(
+            fitted(usize::MAX),
+            table.render(),
+            "without a terminal, the table is complete"
+        );
         assert_eq!(fitted(53), table.render(), "the table fits exactly");
-        assert_eq!(fitted(52), "NODE  STATE  WHY\n1     ready  it is all as it should be\n");
-        assert_eq!(fitted(30), "NODE  STATE  WHY\n1     ready  it is all as it …\n");
+        assert_eq!(
+            fitted(52),
+            "NODE  STATE  WHY\n1     ready  it is all as it should be\n"
+        );
+        assert_eq!(
+            fitted(30),
+            "NODE  STATE  WHY\n1     ready  it is all as it …\n"
+        );
         assert_eq!(
             fitted(5),
             "NODE  STATE  WHY\n1     ready  it is all a…\n",
@@ -350,9 +441,15 @@ mod tests {
         table.row([&"running", &"failed", &"1d"]);
         table.row([&"b", &"stopped", &"2d"]);
         let (plain, coloured) = (table.render_with(false), table.render_with(true));
-        assert_eq!(plain, "NAME     STATE    AGE\nrunning  failed   1d\nb        stopped  2d\n");
+        assert_eq!(
+            plain,
+            "NAME     STATE    AGE\nrunning  failed   1d\nb        stopped  2d\n"
+        );
         assert_eq!(anstream::adapter::strip_str(&coloured).to_string(), plain);
-        assert!(coloured.contains("\nrunning  \x1b[31mfailed\x1b[0m   1d\nb        stopped  2d\n"), "{coloured:?}");
+        assert!(
+            coloured.contains("\nrunning  \x1b[31mfailed\x1b[0m   1d\nb        stopped  2d\n"),
+            "{coloured:?}"
+        );
         assert_eq!(table.render(), plain, "no colours without a known terminal");
     }
 
@@ -368,13 +465,16 @@ mod tests {
                 Yaml::String(text) => text.as_str().into(),
                 Yaml::Array(items) => items.iter().map(value).collect(),
                 Yaml::Hash(pairs) => {
-                    let pair = |(key, item): (&Yaml, &Yaml)| (key.as_str().expect("a name").to_owned(), value(item));
+                    let pair = |(key, item): (&Yaml, &Yaml)| {
+                        (key.as_str().expect("a name").to_owned(), value(item))
+                    };
                     serde_json::Value::Object(pairs.iter().map(pair).collect())
                 }
                 other => panic!("JSON has no {other:?}"),
             }
         }
-        let documents = yaml_rust2::YamlLoader::load_from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"));
+        let documents = yaml_rust2::YamlLoader::load_from_str(text)
+            .unwrap_or_else(|error| panic!("{error}: {text}"));
         assert_eq!(documents.len(), 1, "{text}");
         value(&documents[0])
     }
@@ -449,15 +549,26 @@ mod tests {
         let mut table = Table::of_pairs();
         table.row([&"a\x1b[2Jb\r\n\u{9b}1m\u{202e}c\u{7f}"]);
         let text = table.render();
-        assert!(text.trim_end_matches('\n').chars().all(|c| !c.is_control() && c != '\u{202e}'), "{text:?}");
+        assert!(
+            text.trim_end_matches('\n')
+                .chars()
+                .all(|c| !c.is_control() && c != '\u{202e}'),
+            "{text:?}"
+        );
         assert!(text.contains("a\\u{1b}[2Jb\\r\\n"), "{text}");
         assert_eq!(clean("plain äöü – text"), "plain äöü – text");
     }
 
     #[test]
     fn time_spans_and_sizes_use_suitable_units() {
-        let spans =
-            [(0, "0ms"), (999, "999ms"), (59_999, "59s"), (180_000, "3m"), (7_200_000, "2h"), (172_800_000, "2d")];
+        let spans = [
+            (0, "0ms"),
+            (999, "999ms"),
+            (59_999, "59s"),
+            (180_000, "3m"),
+            (7_200_000, "2h"),
+            (172_800_000, "2d"),
+        ];
         for (ms, text) in spans {
             assert_eq!(span(ms), text);
         }

@@ -70,19 +70,34 @@ Below 50, a node is a source only of content that no other node has. Half of the
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     match verb {
         Verb::List { node: from, output } => {
-            let peers = node.ask(async |client| Ok(client.peers(from).await?)).await?;
-            output.show(&peers, |peers| text(peers), |peers| peers.iter().map(|peer| peer.node).collect())
+            let peers = node
+                .ask(async |client| Ok(client.peers(from).await?))
+                .await?;
+            output.show(
+                &peers,
+                |peers| text(peers),
+                |peers| peers.iter().map(|peer| peer.node).collect(),
+            )
         }
-        Verb::Ping { route, count, output } => {
-            node.ask(async |client| reach::ping(client, &route, count, output).await).await
+        Verb::Ping {
+            route,
+            count,
+            output,
+        } => {
+            node.ask(async |client| reach::ping(client, &route, count, output).await)
+                .await
         }
         Verb::Path { route, output } => {
             let view = node.ask(async |client| route.paths(client).await).await?;
-            output.show(&view, reach::paths, |view| view.paths.iter().map(|path| path.address.clone()).collect())
+            output.show(&view, reach::paths, |view| {
+                view.paths.iter().map(|path| path.address.clone()).collect()
+            })
         }
         Verb::Trace { route, output } => {
             let view = node.ask(async |client| route.paths(client).await).await?;
-            output.show(&view, reach::trace, |view| view.hops.iter().map(|hop| hop.name.clone()).collect())
+            output.show(&view, reach::trace, |view| {
+                view.hops.iter().map(|hop| hop.name.clone()).collect()
+            })
         }
     }
 }
@@ -103,7 +118,15 @@ fn text(peers: &[PeerView]) -> String {
         "BAD CONTENT",
         "REASON",
     ]);
-    table.may_drop(&["BAD CONTENT", "FAILURES", "CONTENT", "SITE", "SENT", "RECEIVED", "SINCE"]);
+    table.may_drop(&[
+        "BAD CONTENT",
+        "FAILURES",
+        "CONTENT",
+        "SITE",
+        "SENT",
+        "RECEIVED",
+        "SINCE",
+    ]);
     for peer in peers {
         let site = peer.site.as_deref().unwrap_or_default();
         let since = peer.path_since.map(output::age).unwrap_or_default();
@@ -112,7 +135,12 @@ fn text(peers: &[PeerView]) -> String {
         let rate = |bytes_per_s| output::bytes(bytes_per_s) + "/s";
         let (sent, received) = (rate(peer.sent_bytes_per_s), rate(peer.received_bytes_per_s));
         let content = output::bytes(peer.content_bytes);
-        let reasons: Vec<&str> = peer.path_reason.iter().chain(&peer.reason).map(String::as_str).collect();
+        let reasons: Vec<&str> = peer
+            .path_reason
+            .iter()
+            .chain(&peer.reason)
+            .map(String::as_str)
+            .collect();
         table.row([
             &peer.node,
             &site,
@@ -137,7 +165,14 @@ fn path(peer: &PeerView) -> String {
     match &peer.via[..] {
         [] => path_name(peer.path),
         [node] => format!("via node {node}"),
-        nodes => format!("via nodes {}", nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")),
+        nodes => format!(
+            "via nodes {}",
+            nodes
+                .iter()
+                .map(NodeId::to_string)
+                .collect::<Vec<_>>()
+                .join(", ")
+        ),
     }
 }
 
@@ -200,15 +235,41 @@ mod tests {
             round_trip_us: None,
             ..fine.clone()
         };
-        let helped = PeerView { path: PathKind::PeerRelay, via: vec![NodeId(4)], ..fine.clone() };
+        let helped = PeerView {
+            path: PathKind::PeerRelay,
+            via: vec![NodeId(4)],
+            ..fine.clone()
+        };
         let lines: Vec<Vec<String>> = text(&[fine, bad, helped])
             .lines()
-            .map(|line| line.split("  ").filter(|word| !word.is_empty()).map(|word| word.trim().to_owned()).collect())
+            .map(|line| {
+                line.split("  ")
+                    .filter(|word| !word.is_empty())
+                    .map(|word| word.trim().to_owned())
+                    .collect()
+            })
             .collect();
-        let fine = ["2", "lab", "direct v4", "0s", "1.5ms", "1.5%", "2 KiB/s", "0 B/s", "100", "5 MiB", "0", "0", "-"];
+        let fine = [
+            "2",
+            "lab",
+            "direct v4",
+            "0s",
+            "1.5ms",
+            "1.5%",
+            "2 KiB/s",
+            "0 B/s",
+            "100",
+            "5 MiB",
+            "0",
+            "0",
+            "-",
+        ];
         assert_eq!(lines[1], fine);
         assert_eq!(lines[2][..6], ["3", "-", "none", "0s", "-", "-"]);
         assert_eq!(lines[3][2], "via node 4");
-        assert_eq!(lines[2][12], "no address of it is known; what it sent does not match the hash");
+        assert_eq!(
+            lines[2][12],
+            "no address of it is known; what it sent does not match the hash"
+        );
     }
 }

@@ -24,14 +24,20 @@ tokio::task_local! {
 
 fn new_bar(bytes_total: Option<u64>) -> ProgressBar {
     let bar = ProgressBar::with_draw_target(bytes_total, ProgressDrawTarget::hidden());
-    if OBSERVED.try_with(|newest| newest.replace(bar.downgrade())).is_err() {
+    if OBSERVED
+        .try_with(|newest| newest.replace(bar.downgrade()))
+        .is_err()
+    {
         bar.set_draw_target(ProgressDrawTarget::stderr());
     }
     bar
 }
 
 /// Runs work, and passes the text, the bytes done and all bytes of its newest bar to `report`.
-pub(super) async fn observe<T>(work: impl Future<Output = T>, report: impl Fn(&str, u64, Option<u64>)) -> T {
+pub(super) async fn observe<T>(
+    work: impl Future<Output = T>,
+    report: impl Fn(&str, u64, Option<u64>),
+) -> T {
     let observed = async {
         let mut work = std::pin::pin!(work);
         loop {
@@ -54,8 +60,8 @@ impl StatusLine {
     /// Creates an empty status line.
     pub(super) fn start() -> Self {
         let bar = new_bar(None);
-        let style =
-            ProgressStyle::with_template("{spinner} {wide_msg} {elapsed}").expect("the template is well formed");
+        let style = ProgressStyle::with_template("{spinner} {wide_msg} {elapsed}")
+            .expect("the template is well formed");
         bar.set_style(style);
         bar.enable_steady_tick(TICK);
         Self(bar)
@@ -91,11 +97,15 @@ impl ByteBar {
     pub(super) fn start(label: &str, bytes_total: Option<u64>) -> Self {
         let bar = new_bar(bytes_total);
         let template = match bytes_total {
-            Some(_) => "{msg} [{wide_bar:.}] {binary_bytes}/{binary_total_bytes} {binary_bytes_per_sec} {eta}",
+            Some(_) => {
+                "{msg} [{wide_bar:.}] {binary_bytes}/{binary_total_bytes} {binary_bytes_per_sec} {eta}"
+            }
             None => "{spinner} {msg} {binary_bytes} {binary_bytes_per_sec}",
         };
         bar.set_style(
-            ProgressStyle::with_template(template).expect("the templates are well formed").progress_chars("=> "),
+            ProgressStyle::with_template(template)
+                .expect("the templates are well formed")
+                .progress_chars("=> "),
         );
         bar.set_message(clean(label));
         bar.enable_steady_tick(TICK);
@@ -142,7 +152,11 @@ pub(super) struct Rate {
 impl Rate {
     /// Takes the number of bytes done. Returns bytes per second once there are two values to compare.
     pub(super) fn update(&mut self, at: Instant, bytes_done: u64) -> Option<u64> {
-        if self.samples.last().is_some_and(|(_, last)| bytes_done < *last) {
+        if self
+            .samples
+            .last()
+            .is_some_and(|(_, last)| bytes_done < *last)
+        {
             self.samples.clear();
         }
         self.samples.push((at, bytes_done));
@@ -152,7 +166,9 @@ impl Rate {
             self.samples.remove(0);
         }
         let (then, before) = *self.samples.first()?;
-        let ms = u64::try_from(at.duration_since(then).as_millis()).ok().filter(|ms| *ms > 0)?;
+        let ms = u64::try_from(at.duration_since(then).as_millis())
+            .ok()
+            .filter(|ms| *ms > 0)?;
         Some((bytes_done - before).saturating_mul(1000) / ms)
     }
 }
@@ -172,7 +188,11 @@ mod tests {
         for second in 3..20 {
             rate.update(at(second), 2000 + (second - 2) * 50);
         }
-        assert_eq!(rate.update(at(20), 2900), Some(50), "the fast start is forgotten");
+        assert_eq!(
+            rate.update(at(20), 2900),
+            Some(50),
+            "the fast start is forgotten"
+        );
         assert!(rate.samples.len() < 10, "old samples are removed");
         assert_eq!(rate.update(at(21), 10), None, "another transfer");
         assert_eq!(rate.update(at(121), 1010), Some(10), "updates may be rare");

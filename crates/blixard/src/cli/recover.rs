@@ -34,7 +34,12 @@ pub(super) struct Recover {
 }
 
 pub(super) async fn run(client: &Client, recover: Recover) -> anyhow::Result<()> {
-    let Recover { lost, yes, dry_run, output } = recover;
+    let Recover {
+        lost,
+        yes,
+        dry_run,
+        output,
+    } = recover;
     let plan = client.recovery(lost.as_deref()).await?;
     if dry_run {
         return output.show(&plan, text, lost_names);
@@ -44,7 +49,10 @@ pub(super) async fn run(client: &Client, recover: Recover) -> anyhow::Result<()>
     if !yes {
         confirm(&lost)?;
     }
-    match client.recover(&lost.iter().copied().collect::<Vec<_>>()).await {
+    match client
+        .recover(&lost.iter().copied().collect::<Vec<_>>())
+        .await
+    {
         // The connection breaks if the node that answered is the one that restarts.
         Ok(_) | Err(ClientError::Lost(_)) => {}
         Err(error) => return Err(error.into()),
@@ -52,14 +60,23 @@ pub(super) async fn run(client: &Client, recover: Recover) -> anyhow::Result<()>
     let deadline = Instant::now() + LEADER_TIMEOUT;
     let leader = loop {
         match client.cluster_without_digest(false).await {
-            Ok(view) if !view.nodes.iter().any(|node| lost.contains(&node.id)) && view.leader.is_some() => {
+            Ok(view)
+                if !view.nodes.iter().any(|node| lost.contains(&node.id))
+                    && view.leader.is_some() =>
+            {
                 break view.leader;
             }
             _ if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
             _ => {
-                let message = format!("node {} is not the leader after {} s", plan.node, LEADER_TIMEOUT.as_secs());
+                let message = format!(
+                    "node {} is not the leader after {} s",
+                    plan.node,
+                    LEADER_TIMEOUT.as_secs()
+                );
                 let next_step = "check its log, and run this again: a recovery takes effect completely or not at all";
-                return Err(Failure::new(Exit::WaitFailed, message).next_step(next_step).into());
+                return Err(Failure::new(Exit::WaitFailed, message)
+                    .next_step(next_step)
+                    .into());
             }
         }
     };
@@ -84,8 +101,13 @@ fn lost_names(plan: &RecoveryView) -> Vec<NodeId> {
 fn confirm(lost: &BTreeSet<NodeId>) -> anyhow::Result<()> {
     let named = output::list(lost);
     if !io::stdin().is_terminal() {
-        let next_step = format!("name them, and confirm: --lost {} --yes", named.replace(' ', ""));
-        return Err(Failure::usage("name the nodes that are lost for good").next_step(next_step).into());
+        let next_step = format!(
+            "name them, and confirm: --lost {} --yes",
+            named.replace(' ', "")
+        );
+        return Err(Failure::usage("name the nodes that are lost for good")
+            .next_step(next_step)
+            .into());
     }
     output::note(&format!(
         "These nodes must be destroyed, or switched off and never started again: a node that still runs continues to run its \n\
@@ -97,11 +119,19 @@ fn confirm(lost: &BTreeSet<NodeId>) -> anyhow::Result<()> {
         return Ok(());
     }
     let next_step = "to keep a node that is only stopped, name the others with --lost";
-    Err(Failure::usage(format!("nothing was changed: {:?} is not {named}", line.trim())).next_step(next_step).into())
+    Err(Failure::usage(format!(
+        "nothing was changed: {:?} is not {named}",
+        line.trim()
+    ))
+    .next_step(next_step)
+    .into())
 }
 
 fn is_confirmed(lost: &BTreeSet<NodeId>, typed: &str) -> bool {
-    let words = typed.split([',', ' ']).map(str::trim).filter(|word| !word.is_empty());
+    let words = typed
+        .split([',', ' '])
+        .map(str::trim)
+        .filter(|word| !word.is_empty());
     let typed: Result<BTreeSet<NodeId>, _> = words.map(str::parse).collect();
     // An empty line does not confirm.
     typed.is_ok_and(|typed| !typed.is_empty() && typed == *lost)
@@ -109,8 +139,13 @@ fn is_confirmed(lost: &BTreeSet<NodeId>, typed: &str) -> bool {
 
 fn text(plan: &RecoveryView) -> String {
     let mut facts = Table::of_pairs();
-    let nodes =
-        |nodes: &[NodeId]| format!("{} {}", if nodes.len() == 1 { "node" } else { "nodes" }, output::list(nodes));
+    let nodes = |nodes: &[NodeId]| {
+        format!(
+            "{} {}",
+            if nodes.len() == 1 { "node" } else { "nodes" },
+            output::list(nodes)
+        )
+    };
     facts.row([&"reachable", &nodes(&plan.survivors)]);
     facts.row([
         &"continues with",
@@ -127,13 +162,30 @@ fn text(plan: &RecoveryView) -> String {
         facts.row([&"removes", &format!("node {}: {vms}", lost.id)]);
     }
     if !plan.lost_images.is_empty() {
-        facts.row([&"lost images", &format!("{} (no other node has a copy)", output::list(&plan.lost_images))]);
+        facts.row([
+            &"lost images",
+            &format!(
+                "{} (no other node has a copy)",
+                output::list(&plan.lost_images)
+            ),
+        ]);
     }
     if !plan.away.is_empty() {
-        facts.row([&"keeps", &format!("{}, which stay members and reconnect when they run", nodes(&plan.away))]);
+        facts.row([
+            &"keeps",
+            &format!(
+                "{}, which stay members and reconnect when they run",
+                nodes(&plan.away)
+            ),
+        ]);
     }
-    let age = plan.last_change.map_or_else(String::new, |at| format!("{} ago, ", output::age(at)));
-    facts.row([&"last change", &format!("{age}at index {}", plan.last_index)]);
+    let age = plan
+        .last_change
+        .map_or_else(String::new, |at| format!("{} ago, ", output::age(at)));
+    facts.row([
+        &"last change",
+        &format!("{age}at index {}", plan.last_index),
+    ]);
     let changes = if plan.may_lose_changes {
         "may be lost: the unreachable nodes could have committed some without the others"
     } else {

@@ -46,12 +46,28 @@ pub(super) async fn run(node: NodeAddress, args: RelayArgs) -> anyhow::Result<()
     let listener = Arc::new(relay::listen(args.bind.ip(), args.bind.port()).await?);
     // Listener for this process itself, which does not know the public address of the relay.
     let inner = Arc::new(relay::listen(Ipv4Addr::LOCALHOST.into(), 0).await?);
-    let own = format!("http://{}", inner.local_addr().context("read the address of a listener")?);
-    let listeners = vec![RelayPort { listener, certificate }, RelayPort { listener: inner, certificate: None }];
+    let own = format!(
+        "http://{}",
+        inner
+            .local_addr()
+            .context("read the address of a listener")?
+    );
+    let listeners = vec![
+        RelayPort {
+            listener,
+            certificate,
+        },
+        RelayPort {
+            listener: inner,
+            certificate: None,
+        },
+    ];
     let access = AccessList::default();
     let access_updates = async {
         if args.allow.is_empty() {
-            return node.ask(async |client| Err(client.clone().follow_relayed(&access, own).await.into())).await;
+            return node
+                .ask(async |client| Err(client.clone().follow_relayed(&access, own).await.into()))
+                .await;
         }
         access.set_members(args.allow);
         std::future::pending().await

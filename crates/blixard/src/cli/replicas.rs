@@ -19,16 +19,24 @@ pub(super) struct FailoverArgs {
 
 impl FailoverArgs {
     /// Says what a failover loses, and carries it out once the user has confirmed it.
-    pub(super) async fn fail_over(self, client: &Client, of: &GroupName) -> anyhow::Result<FailoverView> {
+    pub(super) async fn fail_over(
+        self,
+        client: &Client,
+        of: &GroupName,
+    ) -> anyhow::Result<FailoverView> {
         let mut request = FailOver::default();
         request.to = self.to;
         let plan = client.fail_over(of, &request).await?;
 
         let host = match plan.from.filter(|_| !plan.from_answers && !plan.is_fenced) {
-            Some(node) if of.vm().is_some() => format!(" If the host of node {node} is still on, {of} runs twice."),
+            Some(node) if of.vm().is_some() => {
+                format!(" If the host of node {node} is still on, {of} runs twice.")
+            }
             _ => String::new(),
         };
-        self.confirmation.require(&format!("{}{host} Fail over?", loss(of, &plan))).await?;
+        self.confirmation
+            .require(&format!("{}{host} Fail over?", loss(of, &plan)))
+            .await?;
 
         (request.to, request.is_confirmed) = (Some(plan.to), true);
         let done = client.fail_over(of, &request).await?;
@@ -47,8 +55,12 @@ fn loss(of: &GroupName, failover: &FailoverView) -> String {
 
 /// Describes the replicas that the state knows in one line.
 pub(super) fn copies_text(copies: &[CopyView], wanted: u8) -> String {
-    let lacking = usize::from(wanted).checked_sub(copies.len()).filter(|count| *count > 0);
-    let each = copies.iter().map(|copy| format!("node {} {}", copy.node, copy.state));
+    let lacking = usize::from(wanted)
+        .checked_sub(copies.len())
+        .filter(|count| *count > 0);
+    let each = copies
+        .iter()
+        .map(|copy| format!("node {} {}", copy.node, copy.state));
     Vec::from_iter(each.chain(lacking.map(|count| format!("{count} without a node")))).join(", ")
 }
 
@@ -64,7 +76,11 @@ pub(super) fn add_rows(table: &mut Table, replicas: &[ReplicaView]) {
             }
         }
         if replica.bytes_total > 0 {
-            parts.push(format!("got {} of {}", output::bytes(replica.bytes_done), output::bytes(replica.bytes_total)));
+            parts.push(format!(
+                "got {} of {}",
+                output::bytes(replica.bytes_done),
+                output::bytes(replica.bytes_total)
+            ));
         }
         parts.extend(replica.delay.clone());
         table.row([&"replica", &parts.join(", ")]);

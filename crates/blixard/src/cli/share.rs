@@ -42,41 +42,77 @@ pub(super) struct Share {
 
 /// Runs `blixard share`.
 pub(super) async fn run(node: NodeAddress, share: Share) -> anyhow::Result<()> {
-    let Share { path, expires: Ttl(ttl), name, list, stop, output } = share;
+    let Share {
+        path,
+        expires: Ttl(ttl),
+        name,
+        list,
+        stop,
+        output,
+    } = share;
     if list {
         let ids = |views: &Vec<NodeSharesView>| {
-            views.iter().flat_map(|view| &view.shares).map(|share| share.id).collect::<Vec<_>>()
+            views
+                .iter()
+                .flat_map(|view| &view.shares)
+                .map(|share| share.id)
+                .collect::<Vec<_>>()
         };
-        return node.ask(async |client| output.show(&client.shares().await?, |views| text(views), ids)).await;
+        return node
+            .ask(async |client| output.show(&client.shares().await?, |views| text(views), ids))
+            .await;
     }
     if let Some(id) = stop {
-        return node.ask(async |client| stop_share(client, id, output).await).await;
+        return node
+            .ask(async |client| stop_share(client, id, output).await)
+            .await;
     }
-    let Some(path) = path else { bail!(Failure::usage("name a file or a folder to share")) };
+    let Some(path) = path else {
+        bail!(Failure::usage("name a file or a folder to share"))
+    };
     let name = match name {
         Some(name) => name,
         None => name_of(&path)?,
     };
     // Checks the content before the upload, so that invalid content is found early.
     let packing = tokio::task::spawn_blocking(move || Packed::look(&path, &name));
-    let packed = packing.await.context("read the content to share")?.map_err(|error| match error {
-        error @ PackError::Read { .. } => anyhow::Error::from(error),
-        error => Failure::usage(error).into(),
-    })?;
+    let packed = packing
+        .await
+        .context("read the content to share")?
+        .map_err(|error| match error {
+            error @ PackError::Read { .. } => anyhow::Error::from(error),
+            error => Failure::usage(error).into(),
+        })?;
     let ttl_ms = ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
-    node.ask(async |client| create(client, packed, ttl_ms, output).await).await
+    node.ask(async |client| create(client, packed, ttl_ms, output).await)
+        .await
 }
 
 /// Returns the file name of a path, also for paths such as `.`.
 fn name_of(path: &Path) -> anyhow::Result<String> {
-    let whole = path.canonicalize().with_context(|| format!("read {}", path.display()))?;
+    let whole = path
+        .canonicalize()
+        .with_context(|| format!("read {}", path.display()))?;
     // For a symbolic link this is the name of the link, not that of its target.
-    let name = path.file_name().or(whole.file_name()).and_then(|name| name.to_str());
-    let failure = || Failure::usage(format!("{} has no usable name: set one with --name", path.display()));
+    let name = path
+        .file_name()
+        .or(whole.file_name())
+        .and_then(|name| name.to_str());
+    let failure = || {
+        Failure::usage(format!(
+            "{} has no usable name: set one with --name",
+            path.display()
+        ))
+    };
     Ok(name.ok_or_else(failure)?.to_owned())
 }
 
-async fn create(client: &Client, packed: Packed, ttl_ms: Option<u64>, output: Output) -> anyhow::Result<()> {
+async fn create(
+    client: &Client,
+    packed: Packed,
+    ttl_ms: Option<u64>,
+    output: Output,
+) -> anyhow::Result<()> {
     let (name, bytes, files) = (packed.name(), packed.bytes(), packed.files());
     let content = match bytes {
         0 => None,
@@ -98,9 +134,19 @@ async fn create(client: &Client, packed: Packed, ttl_ms: Option<u64>, output: Ou
             }
         }
     };
-    let listing = packed.listing(content.map(|blob| Part { hash: blob.hash, bytes: blob.bytes }))?;
-    let listing = client.upload(futures::stream::iter([Ok(Bytes::from(listing))])).await?;
-    let created = client.create_share(&CreateShare { listing: listing.hash, ttl_ms }).await?;
+    let listing = packed.listing(content.map(|blob| Part {
+        hash: blob.hash,
+        bytes: blob.bytes,
+    }))?;
+    let listing = client
+        .upload(futures::stream::iter([Ok(Bytes::from(listing))]))
+        .await?;
+    let created = client
+        .create_share(&CreateShare {
+            listing: listing.hash,
+            ttl_ms,
+        })
+        .await?;
     let end = show_ticket(output, &created, &created.ticket, created.share.id, ttl_ms)?;
     let size = size(bytes, files);
     output::note(&output::clean(&format!(
@@ -112,28 +158,54 @@ async fn create(client: &Client, packed: Packed, ttl_ms: Option<u64>, output: Ou
 
 /// Formats a size and a number of files.
 pub(super) fn size(bytes: u64, files: usize) -> String {
-    let files = if files == 1 { "1 file".to_owned() } else { format!("{files} files") };
+    let files = if files == 1 {
+        "1 file".to_owned()
+    } else {
+        format!("{files} files")
+    };
     format!("{} in {files}", output::bytes(bytes))
 }
 
 async fn stop_share(client: &Client, id: ShareId, output: Output) -> anyhow::Result<()> {
     let nodes = client.shares().await?;
-    let Some(holder) = nodes.iter().find(|view| view.shares.iter().any(|share| share.id == id)) else {
-        let silent: Vec<String> =
-            nodes.iter().filter(|view| view.silent.is_some()).map(|view| view.node.to_string()).collect();
+    let Some(holder) = nodes
+        .iter()
+        .find(|view| view.shares.iter().any(|share| share.id == id))
+    else {
+        let silent: Vec<String> = nodes
+            .iter()
+            .filter(|view| view.silent.is_some())
+            .map(|view| view.node.to_string())
+            .collect();
         let message = match silent.as_slice() {
             [] => format!("no node has share {id}"),
-            silent => format!("no reachable node has share {id}; unreachable nodes: {}", output::list(silent)),
+            silent => format!(
+                "no reachable node has share {id}; unreachable nodes: {}",
+                output::list(silent)
+            ),
         };
         bail!(Failure::new(Exit::NotFound, message).next_step("see `blixard share --list`"));
     };
     let node = client.stop_share(id, Some(holder.node)).await?;
     let answer = serde_json::json!({ "stopped": id, "node": node });
-    output.show(&answer, |_| format!("share {id} is stopped on node {node}\n"), |_| vec![id])
+    output.show(
+        &answer,
+        |_| format!("share {id} is stopped on node {node}\n"),
+        |_| vec![id],
+    )
 }
 
 fn text(views: &[NodeSharesView]) -> String {
-    let mut table = Table::new(&["NODE", "ID", "STATE", "NAME", "SIZE", "FILES", "EXPIRES IN", "AGE"]);
+    let mut table = Table::new(&[
+        "NODE",
+        "ID",
+        "STATE",
+        "NAME",
+        "SIZE",
+        "FILES",
+        "EXPIRES IN",
+        "AGE",
+    ]);
     for view in views {
         if let Some(silent) = &view.silent {
             table.row([&view.node, &"-", &"unknown", &silent, &"", &"", &"", &""]);
@@ -151,9 +223,22 @@ fn text(views: &[NodeSharesView]) -> String {
                     ms => output::span(ms),
                 },
             };
-            let name = if share.is_folder { format!("{}/", share.name) } else { share.name.clone() };
+            let name = if share.is_folder {
+                format!("{}/", share.name)
+            } else {
+                share.name.clone()
+            };
             let (bytes, age) = (output::bytes(share.bytes), output::age(share.created_at));
-            table.row([&view.node, &share.id, &state, &name, &bytes, &share.files, &expires, &age]);
+            table.row([
+                &view.node,
+                &share.id,
+                &state,
+                &name,
+                &bytes,
+                &share.files,
+                &expires,
+                &age,
+            ]);
         }
     }
     table.render()
@@ -168,6 +253,13 @@ pub(super) fn show_ticket<T: Serialize>(
     id: ShareId,
     ttl_ms: Option<u64>,
 ) -> anyhow::Result<String> {
-    output.show(created, |_| format!("{}\n", output::clean(ticket)), |_| vec![id])?;
-    Ok(ttl_ms.map_or_else(|| "until it is stopped".to_owned(), |ms| format!("for {}", output::span(ms))))
+    output.show(
+        created,
+        |_| format!("{}\n", output::clean(ticket)),
+        |_| vec![id],
+    )?;
+    Ok(ttl_ms.map_or_else(
+        || "until it is stopped".to_owned(),
+        |ms| format!("for {}", output::span(ms)),
+    ))
 }

@@ -49,7 +49,8 @@ pub(super) fn completions(mut command: Command, args: &CompletionsArgs) -> anyho
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut command, name, &mut script);
     let script = String::from_utf8(script).context("generate the script")?;
-    let at_start = |lines: &str| script.replacen(FUNCTION_START, &format!("{FUNCTION_START}{lines}"), 1);
+    let at_start =
+        |lines: &str| script.replacen(FUNCTION_START, &format!("{FUNCTION_START}{lines}"), 1);
     let script = match args.shell {
         Shell::Bash => at_start(BASH_NAMES),
         Shell::Zsh => at_start(ZSH_NAMES),
@@ -62,15 +63,29 @@ pub(super) fn completions(mut command: Command, args: &CompletionsArgs) -> anyho
 /// Prints the names of the vms or images that may follow a command line. Fails if something else follows.
 pub(super) async fn names(line: &str) -> anyhow::Result<()> {
     let mut words: Vec<&str> = line.split_whitespace().collect();
-    let begun = if line.ends_with(char::is_whitespace) { "" } else { words.pop().unwrap_or_default() };
+    let begun = if line.ends_with(char::is_whitespace) {
+        ""
+    } else {
+        words.pop().unwrap_or_default()
+    };
     let node = NodeAddress::among(&words);
-    let is_global =
-        |at: usize| ["--addr", "--context"].iter().any(|flag| words[at].starts_with(flag) || words[at - 1] == *flag);
-    let own: Vec<&str> = (1..words.len()).filter(|at| !is_global(*at)).map(|at| words[at]).collect();
+    let is_global = |at: usize| {
+        ["--addr", "--context"]
+            .iter()
+            .any(|flag| words[at].starts_with(flag) || words[at - 1] == *flag)
+    };
+    let own: Vec<&str> = (1..words.len())
+        .filter(|at| !is_global(*at))
+        .map(|at| words[at])
+        .collect();
     let is_for_vms = match own[..] {
-        _ if begun.starts_with('-') || matches!(words.last(), Some(&("--addr" | "--context"))) => bail!(NO_NAME),
+        _ if begun.starts_with('-') || matches!(words.last(), Some(&("--addr" | "--context"))) => {
+            bail!(NO_NAME)
+        }
         [.., "--image" | "--base"] | ["run"] => false,
-        ["image", verb] if !["import", "search", "list", "ls", "cache", "gc"].contains(&verb) => false,
+        ["image", verb] if !["import", "search", "list", "ls", "cache", "gc"].contains(&verb) => {
+            false
+        }
         [.., "--vm"] => true,
         ["vm", "start" | "stop" | "delete" | "rm", .., last] if !last.starts_with('-') => true,
         ["vm", verb] if !["create", "list", "ls", "ps", "cp"].contains(&verb) => true,
@@ -78,11 +93,26 @@ pub(super) async fn names(line: &str) -> anyhow::Result<()> {
     };
     let listing = node.ask(async |client| {
         Ok(match is_for_vms {
-            true => client.vms(true).await?.iter().map(|vm| format!("{}\n", vm.name)).collect::<String>(),
-            false => client.images().await?.iter().map(|image| format!("{}\n", image.name)).collect(),
+            true => client
+                .vms(true)
+                .await?
+                .iter()
+                .map(|vm| format!("{}\n", vm.name))
+                .collect::<String>(),
+            false => client
+                .images()
+                .await?
+                .iter()
+                .map(|image| format!("{}\n", image.name))
+                .collect(),
         })
     });
-    output::print(tokio::time::timeout(NAMES_TIMEOUT, listing).await.context("ask the cluster")??.as_bytes())
+    output::print(
+        tokio::time::timeout(NAMES_TIMEOUT, listing)
+            .await
+            .context("ask the cluster")??
+            .as_bytes(),
+    )
 }
 
 /// Arguments of `blixard man`.
@@ -105,6 +135,12 @@ pub(super) fn man(mut command: Command, args: &ManArgs) -> anyhow::Result<()> {
 }
 
 fn write_pages(command: &Command, source: &str, dir: &Path) -> std::io::Result<()> {
-    Man::new(command.clone()).source(source).manual("Blixard").generate_to(dir)?;
-    command.get_subcommands().filter(|inner| !inner.is_hide_set()).try_for_each(|inner| write_pages(inner, source, dir))
+    Man::new(command.clone())
+        .source(source)
+        .manual("Blixard")
+        .generate_to(dir)?;
+    command
+        .get_subcommands()
+        .filter(|inner| !inner.is_hide_set())
+        .try_for_each(|inner| write_pages(inner, source, dir))
 }

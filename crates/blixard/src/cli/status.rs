@@ -26,65 +26,130 @@ struct Status {
 }
 
 /// Prints the status.
-pub(super) async fn run(client: &Client, stale: bool, all: bool, output: Output) -> anyhow::Result<()> {
+pub(super) async fn run(
+    client: &Client,
+    stale: bool,
+    all: bool,
+    output: Output,
+) -> anyhow::Result<()> {
     let cordons = async {
-        client.cordons().await.or_else(|error| if error.needs_upgrade() { Ok(Vec::new()) } else { Err(error) })
+        client.cordons().await.or_else(|error| {
+            if error.needs_upgrade() {
+                Ok(Vec::new())
+            } else {
+                Err(error)
+            }
+        })
     };
-    let (cluster, level, cordons) = tokio::try_join!(client.cluster(stale), client.feature_level(stale), cordons)?;
+    let (cluster, level, cordons) =
+        tokio::try_join!(client.cluster(stale), client.feature_level(stale), cordons)?;
     output.show(
-        &Status { feature_level: LevelStatus::new(level, &cluster), cluster, cordons },
+        &Status {
+            feature_level: LevelStatus::new(level, &cluster),
+            cluster,
+            cordons,
+        },
         |status| text(&status.cluster, &status.feature_level, &status.cordons, all),
         |status| status.cluster.nodes.iter().map(|node| node.id).collect(),
     )
 }
 
-fn plural<Count: std::fmt::Display + PartialEq + From<u8>>(count: Count, one: &str, many: &str) -> String {
+fn plural<Count: std::fmt::Display + PartialEq + From<u8>>(
+    count: Count,
+    one: &str,
+    many: &str,
+) -> String {
     format!("{count} {}", if count == 1.into() { one } else { many })
 }
 
 /// Describes the settings of the cluster.
 pub(super) fn settings(view: &ClusterView) -> String {
     let voters = plural(view.settings.voters, "voter", "voters");
-    format!("{voters} and {} of each image", plural(view.settings.copies, "copy", "copies"))
+    format!(
+        "{voters} and {} of each image",
+        plural(view.settings.copies, "copy", "copies")
+    )
 }
 
 /// Formats the state of the cluster. Lists every node if `all` is set.
-fn text(view: &ClusterView, level: &LevelStatus, cordons: &[blixard_api::CordonView], all: bool) -> String {
+fn text(
+    view: &ClusterView,
+    level: &LevelStatus,
+    cordons: &[blixard_api::CordonView],
+    all: bool,
+) -> String {
     let mut facts = Table::of_pairs();
     facts.row([&"cluster", &view.cluster_id]);
-    let leader = view.leader.map_or_else(|| "none".to_owned(), |leader| format!("node {leader}"));
+    let leader = view
+        .leader
+        .map_or_else(|| "none".to_owned(), |leader| format!("node {leader}"));
     facts.row([&"leader", &format!("{leader}, term {}", view.term)]);
     facts.row([&"quorum", &view.margin]);
     facts.row([&"nodes", &nodes_text(view)]);
     if !cordons.is_empty() {
-        let each = cordons.iter().map(|it| format!("node {}{}", it.node, if it.is_draining { " (drain)" } else { "" }));
+        let each = cordons.iter().map(|it| {
+            format!(
+                "node {}{}",
+                it.node,
+                if it.is_draining { " (drain)" } else { "" }
+            )
+        });
         facts.row([&"cordoned", &output::list(each)]);
     }
     facts.row([&"settings", &settings(view)]);
-    let unknown = if view.vms_unknown > 0 { format!(" ({} unknown)", view.vms_unknown) } else { String::new() };
-    let (vms, images) = (plural(view.vms, "vm", "vms"), plural(view.images, "image", "images"));
+    let unknown = if view.vms_unknown > 0 {
+        format!(" ({} unknown)", view.vms_unknown)
+    } else {
+        String::new()
+    };
+    let (vms, images) = (
+        plural(view.vms, "vm", "vms"),
+        plural(view.images, "image", "images"),
+    );
     facts.row([&"contents", &format!("{vms}{unknown}, {images}")]);
     facts.row([&"in use", &use_text(view)]);
     facts.row([
         &"state",
-        &format!("{} at index {}, seen by node {}", view.state_digest.short(), view.applied, view.seen_by),
+        &format!(
+            "{} at index {}, seen by node {}",
+            view.state_digest.short(),
+            view.applied,
+            view.seen_by
+        ),
     ]);
     let versions = count(view.nodes.iter().map(|node| node.version.as_str()));
     if let [_, _, ..] = versions.as_slice() {
-        let versions = versions.iter().map(|(version, count)| format!("{version} on {count}"));
+        let versions = versions
+            .iter()
+            .map(|(version, count)| format!("{version} on {count}"));
         facts.row([&"versions", &output::list(versions)]);
     }
     facts.row([&"features", &level.text()]);
     let mut nodes: Vec<&NodeView> = view.nodes.iter().collect();
     nodes.sort_by_key(|node| (problem(node), role_rank(node), node.id));
-    let with_problem = nodes.iter().filter(|node| problem(node) < Problem::None).count();
-    let shown = if all { nodes.len() } else { NODES_SHOWN.max(with_problem.min(PROBLEMS_SHOWN_MAX)).min(nodes.len()) };
+    let with_problem = nodes
+        .iter()
+        .filter(|node| problem(node) < Problem::None)
+        .count();
+    let shown = if all {
+        nodes.len()
+    } else {
+        NODES_SHOWN
+            .max(with_problem.min(PROBLEMS_SHOWN_MAX))
+            .min(nodes.len())
+    };
     let (shown, others) = nodes.split_at(shown);
     let mut text = format!("{}\n{}", facts.render(), table(shown).render());
     if !others.is_empty() {
         let states = count(others.iter().map(|node| state_word(node)));
-        let states = states.iter().map(|(state, count)| format!("{count} {state}"));
-        text.push_str(&format!("and {} more: {} (`--all` shows them)\n", others.len(), output::list(states)));
+        let states = states
+            .iter()
+            .map(|(state, count)| format!("{count} {state}"));
+        text.push_str(&format!(
+            "and {} more: {} (`--all` shows them)\n",
+            others.len(),
+            output::list(states)
+        ));
     }
     text.push_str(&advice(view));
     text
@@ -98,7 +163,8 @@ fn advice(view: &ClusterView) -> String {
                 they are lost for good, `blixard cluster recover --dry-run` shows the consequences of continuing without them.\n"
             .to_owned();
     }
-    let ([_, _], 1, Some(voter)) = (view.nodes.as_slice(), view.voters, voters::of(view).next()) else {
+    let ([_, _], 1, Some(voter)) = (view.nodes.as_slice(), view.voters, voters::of(view).next())
+    else {
         return String::new();
     };
     format!(
@@ -112,7 +178,8 @@ fn advice(view: &ClusterView) -> String {
 /// Returns a table with one row for each node.
 pub(super) fn table(nodes: &[&NodeView]) -> Table {
     let mut table = Table::new(&[
-        "NODE", "ADDRESS", "ROLE", "STATE", "CONTACT", "VCPUS", "MEMORY", "DISK", "VMS", "LABELS", "VERSION",
+        "NODE", "ADDRESS", "ROLE", "STATE", "CONTACT", "VCPUS", "MEMORY", "DISK", "VMS", "LABELS",
+        "VERSION",
     ]);
     table.may_drop(DROPPED_FIRST);
     for node in nodes {
@@ -126,7 +193,11 @@ pub(super) fn table(nodes: &[&NodeView]) -> Table {
             &share(node.used.memory_mib, node.capacity.memory_mib),
             &share(node.used.disk_mib, node.capacity.disk_mib),
             &node.vms,
-            &output::list(node.labels.iter().map(|(key, value)| format!("{key}={value}"))),
+            &output::list(
+                node.labels
+                    .iter()
+                    .map(|(key, value)| format!("{key}={value}")),
+            ),
             &node.version,
         ]);
     }
@@ -188,26 +259,41 @@ pub(super) fn count<'a>(words: impl Iterator<Item = &'a str>) -> Vec<(&'a str, u
 /// Formats the number of nodes in each state. Names those with problems while they are few.
 pub(super) fn nodes_text(view: &ClusterView) -> String {
     const NAMED_MAX: usize = 5;
-    let counts = count(view.nodes.iter().map(state_word)).into_iter().map(|(state, count)| {
-        let has_problem = |node: &&NodeView| state_word(node) == state && problem(node) < Problem::None;
-        let named: Vec<_> = view.nodes.iter().filter(has_problem).map(|node| node.id).collect();
-        match named.len() {
-            1..=NAMED_MAX => format!("{count} {state} (node {})", output::list(named)),
-            _ => format!("{count} {state}"),
-        }
-    });
+    let counts = count(view.nodes.iter().map(state_word))
+        .into_iter()
+        .map(|(state, count)| {
+            let has_problem =
+                |node: &&NodeView| state_word(node) == state && problem(node) < Problem::None;
+            let named: Vec<_> = view
+                .nodes
+                .iter()
+                .filter(has_problem)
+                .map(|node| node.id)
+                .collect();
+            match named.len() {
+                1..=NAMED_MAX => format!("{count} {state} (node {})", output::list(named)),
+                _ => format!("{count} {state}"),
+            }
+        });
     format!("{}: {}", view.nodes.len(), output::list(counts))
 }
 
 /// Formats the resources that all vms use, out of those that all nodes have.
 pub(super) fn use_text(view: &ClusterView) -> String {
-    let sum = |amount: fn(&NodeView) -> u64| view.nodes.iter().map(amount).fold(0, u64::saturating_add);
+    let sum =
+        |amount: fn(&NodeView) -> u64| view.nodes.iter().map(amount).fold(0, u64::saturating_add);
     format!(
         "{}/{} vcpus, {} memory, {} disk",
         sum(|node| node.used.vcpus),
         sum(|node| node.capacity.vcpus),
-        share(sum(|node| node.used.memory_mib), sum(|node| node.capacity.memory_mib)),
-        share(sum(|node| node.used.disk_mib), sum(|node| node.capacity.disk_mib)),
+        share(
+            sum(|node| node.used.memory_mib),
+            sum(|node| node.capacity.memory_mib)
+        ),
+        share(
+            sum(|node| node.used.disk_mib),
+            sum(|node| node.capacity.disk_mib)
+        ),
     )
 }
 
@@ -232,7 +318,11 @@ pub(super) fn contact_text(ms: Option<u64>) -> String {
 
 /// Formats an amount as used of capacity.
 fn share(used_mib: u64, capacity_mib: u64) -> String {
-    format!("{}/{}", output::mebibytes(used_mib), output::mebibytes(capacity_mib))
+    format!(
+        "{}/{}",
+        output::mebibytes(used_mib),
+        output::mebibytes(capacity_mib)
+    )
 }
 
 #[cfg(test)]
@@ -246,7 +336,11 @@ pub(super) mod tests {
             name: None,
             id: NodeId(id),
             endpoint_id: EndpointId([1; 32]),
-            addresses: vec![format!("10.0.{}.{}:7001", id / 250, id % 250).parse().expect("an address")],
+            addresses: vec![
+                format!("10.0.{}.{}:7001", id / 250, id % 250)
+                    .parse()
+                    .expect("an address"),
+            ],
             relay_url: None,
             role: Some(match id {
                 7 => Role::Leader,
@@ -255,8 +349,16 @@ pub(super) mod tests {
             }),
             state: NodeState::Ready,
             last_contact_ms: Some(40),
-            capacity: Resources { vcpus: 64, memory_mib: 128 << 10, disk_mib: 2 << 20 },
-            used: Resources { vcpus: id % 64, memory_mib: (id % 100) << 10, disk_mib: id << 10 },
+            capacity: Resources {
+                vcpus: 64,
+                memory_mib: 128 << 10,
+                disk_mib: 2 << 20,
+            },
+            used: Resources {
+                vcpus: id % 64,
+                memory_mib: (id % 100) << 10,
+                disk_mib: id << 10,
+            },
             vms: 3,
             labels: [("zone".to_owned(), format!("z{}", id % 3))].into(),
             version: "0.1.0".to_owned(),
@@ -291,13 +393,22 @@ pub(super) mod tests {
     }
 
     fn text(view: &ClusterView, all: bool) -> String {
-        super::text(view, &LevelStatus::new(blixard_api::LevelView { level: 1 }, view), &[], all)
+        super::text(
+            view,
+            &LevelStatus::new(blixard_api::LevelView { level: 1 }, view),
+            &[],
+            all,
+        )
     }
 
     /// Returns the first column of the table of nodes.
     fn nodes_in(text: &str) -> Vec<u64> {
-        let rows = text.lines().skip_while(|line| !line.starts_with("NODE")).skip(1);
-        rows.filter_map(|row| row.split_whitespace().next()?.parse().ok()).collect()
+        let rows = text
+            .lines()
+            .skip_while(|line| !line.starts_with("NODE"))
+            .skip(1);
+        rows.filter_map(|row| row.split_whitespace().next()?.parse().ok())
+            .collect()
     }
 
     #[test]
@@ -305,9 +416,19 @@ pub(super) mod tests {
         let mut view = cluster(3, &[2]);
         view.nodes[2].role = Some(Role::Leader);
         let text = text(&view, false);
-        assert_eq!(nodes_in(&text), [2, 3, 1], "problems first, then the leader");
-        assert!(text.contains("\nnodes     3: 2 ready, 1 unreachable (node 2)\n"), "{text}");
-        assert!(text.contains("6/192 vcpus, 6 GiB/384 GiB memory") && !text.contains("more"), "{text}");
+        assert_eq!(
+            nodes_in(&text),
+            [2, 3, 1],
+            "problems first, then the leader"
+        );
+        assert!(
+            text.contains("\nnodes     3: 2 ready, 1 unreachable (node 2)\n"),
+            "{text}"
+        );
+        assert!(
+            text.contains("6/192 vcpus, 6 GiB/384 GiB memory") && !text.contains("more"),
+            "{text}"
+        );
     }
 
     #[test]
@@ -317,10 +438,20 @@ pub(super) mod tests {
         view.nodes[60].version = "0.2.0".to_owned();
         let text = text(&view, false);
         assert_eq!(nodes_in(&text)[..7], [42, 99, 50, 7, 8, 9, 1], "{text}");
-        assert!(text.lines().count() <= 40, "more than a screen: {} lines", text.lines().count());
-        assert!(text.contains("100: 97 ready, 2 unreachable (node 42, 99), 1 joining (node 50)"), "{text}");
+        assert!(
+            text.lines().count() <= 40,
+            "more than a screen: {} lines",
+            text.lines().count()
+        );
+        assert!(
+            text.contains("100: 97 ready, 2 unreachable (node 42, 99), 1 joining (node 50)"),
+            "{text}"
+        );
         assert!(text.contains("versions  0.1.0 on 99, 0.2.0 on 1"), "{text}");
-        assert!(text.ends_with("and 80 more: 80 ready (`--all` shows them)\n"), "{text}");
+        assert!(
+            text.ends_with("and 80 more: 80 ready (`--all` shows them)\n"),
+            "{text}"
+        );
         assert_eq!(nodes_in(&self::text(&view, true)).len(), 100);
     }
 
@@ -329,7 +460,10 @@ pub(super) mod tests {
         let lost: Vec<u64> = (10..=100).collect();
         let text = text(&cluster(100, &lost), false);
         assert_eq!(nodes_in(&text).len(), PROBLEMS_SHOWN_MAX);
-        assert!(text.ends_with("and 60 more: 51 unreachable, 9 ready (`--all` shows them)\n"), "{text}");
+        assert!(
+            text.ends_with("and 60 more: 51 unreachable, 9 ready (`--all` shows them)\n"),
+            "{text}"
+        );
         assert!(text.contains("100: 91 unreachable, 9 ready"), "{text}");
     }
 
@@ -337,10 +471,16 @@ pub(super) mod tests {
     fn advice_depends_on_the_nodes_and_the_leader() {
         let mut view = cluster(2, &[]);
         (view.nodes[1].role, view.voters) = (Some(Role::Leader), 1);
-        assert!(text(&view, false).contains("While node 2 is down") && text(&view, false).contains("--witness"));
+        assert!(
+            text(&view, false).contains("While node 2 is down")
+                && text(&view, false).contains("--witness")
+        );
         view = cluster(3, &[]);
         view.nodes[1].role = Some(Role::Leader);
-        assert!(!text(&view, false).contains("--witness") && !text(&view, false).contains("cluster recover"));
+        assert!(
+            !text(&view, false).contains("--witness")
+                && !text(&view, false).contains("cluster recover")
+        );
         view.leader = None;
         assert!(text(&view, false).contains("`blixard cluster recover --dry-run`"));
     }
@@ -348,7 +488,10 @@ pub(super) mod tests {
     #[test]
     fn settings_have_singular_and_plural() {
         let mut view = cluster(3, &[]);
-        view.settings = Settings { voters: 1, copies: 1 };
+        view.settings = Settings {
+            voters: 1,
+            copies: 1,
+        };
         assert_eq!(settings(&view), "1 voter and 1 copy of each image");
         view.settings = Settings::default();
         assert_eq!(settings(&view), "3 voters and 2 copies of each image");

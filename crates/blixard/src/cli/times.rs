@@ -2,7 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use chrono::{DateTime, FixedOffset, Local, NaiveDate, NaiveDateTime, NaiveTime, TimeDelta, TimeZone};
+use chrono::{
+    DateTime, FixedOffset, Local, NaiveDate, NaiveDateTime, NaiveTime, TimeDelta, TimeZone,
+};
 
 /// Forms of a date with a time, without a zone. The last two are those of `journalctl` and `date`.
 const FORMS: [&str; 6] = [
@@ -18,7 +20,8 @@ const FORMS: [&str; 6] = [
 pub(super) fn parse(text: &str) -> Option<SystemTime> {
     let text = text.trim().to_uppercase();
     if let Some(seconds) = text.strip_prefix('@') {
-        return SystemTime::UNIX_EPOCH.checked_add(Duration::try_from_secs_f64(seconds.parse().ok()?).ok()?);
+        return SystemTime::UNIX_EPOCH
+            .checked_add(Duration::try_from_secs_f64(seconds.parse().ok()?).ok()?);
     }
     if let Ok(time) = DateTime::parse_from_rfc2822(&text) {
         return Some(time.into());
@@ -34,7 +37,10 @@ pub(super) fn parse(text: &str) -> Option<SystemTime> {
 /// Separates the offset from UTC, if the text has one.
 fn split_offset(text: &str) -> (String, Option<FixedOffset>) {
     let utc = FixedOffset::east_opt(0);
-    if let Some(name) = [" UTC", " GMT"].into_iter().find(|name| text.contains(name)) {
+    if let Some(name) = [" UTC", " GMT"]
+        .into_iter()
+        .find(|name| text.contains(name))
+    {
         // In `UTC+2`, the offset follows the name.
         let (rest, offset) = split_offset(&text.replacen(name, "", 1));
         return (rest, offset.or(utc));
@@ -44,7 +50,9 @@ fn split_offset(text: &str) -> (String, Option<FixedOffset>) {
     }
 
     // A sign before the first colon belongs to the date.
-    let sign = text.rfind(['+', '-']).filter(|sign| text[..*sign].contains(':'));
+    let sign = text
+        .rfind(['+', '-'])
+        .filter(|sign| text[..*sign].contains(':'));
     match sign.and_then(|sign| Some((sign, parse_offset(&text[sign..])?))) {
         Some((sign, offset)) => (text[..sign].to_owned(), Some(offset)),
         None => (text.to_owned(), None),
@@ -55,7 +63,11 @@ fn split_offset(text: &str) -> (String, Option<FixedOffset>) {
 fn parse_offset(text: &str) -> Option<FixedOffset> {
     let (sign, digits) = text.split_at(1);
     let digits = digits.replacen(':', "", 1);
-    let complete = if digits.len() <= 2 { format!("{digits:0>2}00") } else { format!("{digits:0>4}") };
+    let complete = if digits.len() <= 2 {
+        format!("{digits:0>2}00")
+    } else {
+        format!("{digits:0>4}")
+    };
     (!digits.is_empty() && complete.len() == 4).then(|| format!("{sign}{complete}").parse().ok())?
 }
 
@@ -65,7 +77,9 @@ fn in_zone<Zone: TimeZone>(text: &str, zone: &Zone) -> Option<SystemTime> {
     // When clocks go back, a time occurs twice, and the earlier one counts. When they go forward, it may not occur.
     let earliest = |time: NaiveDateTime| {
         let found = zone.from_local_datetime(&time);
-        Some(SystemTime::from(found.clone().earliest()?.min(found.latest()?)))
+        Some(SystemTime::from(
+            found.clone().earliest()?.min(found.latest()?),
+        ))
     };
     earliest(time).or_else(|| earliest(time.checked_add_signed(TimeDelta::hours(1))?))
 }
@@ -77,10 +91,20 @@ fn wall_clock_time(text: &str, today: NaiveDate) -> Option<NaiveDateTime> {
         "TOMORROW" => today.succ_opt(),
         _ => NaiveDate::parse_from_str(text, "%Y-%m-%d").ok(),
     };
-    let time_today = || ["%H:%M:%S%.f", "%H:%M"].iter().find_map(|form| NaiveTime::parse_from_str(text, form).ok());
+    let time_today = || {
+        ["%H:%M:%S%.f", "%H:%M"]
+            .iter()
+            .find_map(|form| NaiveTime::parse_from_str(text, form).ok())
+    };
 
-    let time = day.map(|day| day.and_time(NaiveTime::MIN)).or_else(|| Some(today.and_time(time_today()?)));
-    let time = time.or_else(|| FORMS.iter().find_map(|form| NaiveDateTime::parse_from_str(text, form).ok()));
+    let time = day
+        .map(|day| day.and_time(NaiveTime::MIN))
+        .or_else(|| Some(today.and_time(time_today()?)));
+    let time = time.or_else(|| {
+        FORMS
+            .iter()
+            .find_map(|form| NaiveDateTime::parse_from_str(text, form).ok())
+    });
     // A year with two digits is more likely a day, as in 14-11-23.
     time.filter(|time| chrono::Datelike::year(time) >= 1000)
 }
@@ -105,10 +129,24 @@ mod tests {
             "Tue 2023-11-14 22:13:00 UTC",
             "@1699999980",
         ] {
-            assert_eq!(parse(text), Some(SystemTime::UNIX_EPOCH + Duration::from_secs(1_699_999_980)), "{text}");
+            assert_eq!(
+                parse(text),
+                Some(SystemTime::UNIX_EPOCH + Duration::from_secs(1_699_999_980)),
+                "{text}"
+            );
         }
-        for text in ["", "5", "14-11-2023", "14-11-23", "2023-02-30", "22:13+", "22:13+ö", "22:13 CET", "@-1", "@1e99"]
-        {
+        for text in [
+            "",
+            "5",
+            "14-11-2023",
+            "14-11-23",
+            "2023-02-30",
+            "22:13+",
+            "22:13+ö",
+            "22:13 CET",
+            "@-1",
+            "@1e99",
+        ] {
             assert_eq!(parse(text), None, "{text}");
         }
     }

@@ -46,9 +46,13 @@ impl Traces {
     /// # Errors
     /// Fails when the endpoint is not a usable URL.
     pub(super) fn of_node(config: &TracingConfig, name: String) -> anyhow::Result<Option<Self>> {
-        let Some(endpoint) = &config.otlp_endpoint else { return Ok(None) };
+        let Some(endpoint) = &config.otlp_endpoint else {
+            return Ok(None);
+        };
         let warn = |error: &str| tracing::warn!(error, "failed to send traces");
-        Self::start(endpoint, config.headers_file.clone(), name, warn).context("tracing.otlp_endpoint").map(Some)
+        Self::start(endpoint, config.headers_file.clone(), name, warn)
+            .context("tracing.otlp_endpoint")
+            .map(Some)
     }
 
     /// Starts the export of a command's traces, if the environment has an endpoint.
@@ -57,27 +61,57 @@ impl Traces {
     /// Fails when the endpoint is not a usable URL.
     pub(super) fn of_command() -> anyhow::Result<Option<Self>> {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-        let Some(endpoint) = variable(ENDPOINT_VARIABLE) else { return Ok(None) };
+        let Some(endpoint) = variable(ENDPOINT_VARIABLE) else {
+            return Ok(None);
+        };
         let headers_file = variable(HEADERS_VARIABLE).map(PathBuf::from);
-        let warn = |error: &str| output::note(&output::clean(&format!("warning: failed to send traces: {error}")));
-        Self::start(&endpoint, headers_file, "command".to_owned(), warn).context(ENDPOINT_VARIABLE).map(Some)
+        let warn = |error: &str| {
+            output::note(&output::clean(&format!(
+                "warning: failed to send traces: {error}"
+            )))
+        };
+        Self::start(&endpoint, headers_file, "command".to_owned(), warn)
+            .context(ENDPOINT_VARIABLE)
+            .map(Some)
     }
 
-    fn start(endpoint: &str, headers_file: Option<PathBuf>, process: String, warn: fn(&str)) -> anyhow::Result<Self> {
+    fn start(
+        endpoint: &str,
+        headers_file: Option<PathBuf>,
+        process: String,
+        warn: fn(&str),
+    ) -> anyhow::Result<Self> {
         let url = outbound::with_path(&outbound::http_url(endpoint)?, PATH);
         let exporter = SpanExporter::builder()
             .with_http()
             // The collector has the whole URL, so that no error of the library can show a password.
             .with_endpoint(url.origin().ascii_serialization())
-            .with_http_client(Collector { url, headers_file, warn, state: Mutex::default() })
+            .with_http_client(Collector {
+                url,
+                headers_file,
+                warn,
+                state: Mutex::default(),
+            })
             .with_timeout(EXPORT_TIMEOUT)
             .build()
             .context("set up the export of traces")?;
-        let config = BatchConfigBuilder::default().with_scheduled_delay(BATCH_DELAY).build();
-        let processor = BatchSpanProcessor::builder(exporter).with_batch_config(config).build();
+        let config = BatchConfigBuilder::default()
+            .with_scheduled_delay(BATCH_DELAY)
+            .build();
+        let processor = BatchSpanProcessor::builder(exporter)
+            .with_batch_config(config)
+            .build();
         let instance = KeyValue::new("service.instance.id", process);
-        let resource = Resource::builder_empty().with_service_name("blixard").with_attribute(instance).build();
-        Ok(Self(SdkTracerProvider::builder().with_span_processor(processor).with_resource(resource).build()))
+        let resource = Resource::builder_empty()
+            .with_service_name("blixard")
+            .with_attribute(instance)
+            .build();
+        Ok(Self(
+            SdkTracerProvider::builder()
+                .with_span_processor(processor)
+                .with_resource(resource)
+                .build(),
+        ))
     }
 
     /// Returns the layer that collects the exported spans, and no others.
@@ -121,12 +155,19 @@ impl Collector {
     fn export(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let mut answer = Response::builder();
-        if let Some(wait) = state.paused_until.and_then(|end| end.checked_duration_since(Instant::now())) {
-            answer = answer.status(StatusCode::TOO_MANY_REQUESTS).header(RETRY_AFTER, wait.as_secs() + 1);
+        if let Some(wait) = state
+            .paused_until
+            .and_then(|end| end.checked_duration_since(Instant::now()))
+        {
+            answer = answer
+                .status(StatusCode::TOO_MANY_REQUESTS)
+                .header(RETRY_AFTER, wait.as_secs() + 1);
             return Ok(answer.body(Bytes::new())?);
         }
 
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
         let posted = runtime.block_on(self.post(&mut state.client, request));
         // A lookup in the DNS may still block.
         runtime.shutdown_background();
@@ -140,14 +181,19 @@ impl Collector {
         if state.failing.replace(status) != Some(status) {
             (self.warn)(&format!("{error:#}"));
         }
-        state.paused_until = rejected.and_then(|rejected| Some(Instant::now() + rejected.retry_after?));
+        state.paused_until =
+            rejected.and_then(|rejected| Some(Instant::now() + rejected.retry_after?));
         match status {
             Some(status) => Ok(answer.status(status).body(Bytes::new())?),
             None => Err(error.into()),
         }
     }
 
-    async fn post(&self, client: &mut Option<Client>, request: Request<Bytes>) -> anyhow::Result<()> {
+    async fn post(
+        &self,
+        client: &mut Option<Client>,
+        request: Request<Bytes>,
+    ) -> anyhow::Result<()> {
         let (parts, body) = request.into_parts();
         let mut headers = parts.headers;
         if let Some(path) = &self.headers_file {
@@ -160,8 +206,12 @@ impl Collector {
             None if self.url.scheme() == "http" => client.insert(Client::direct(&self.url).await?),
             None => client.insert(Client::new(&self.url).await?),
         };
-        let posted = tokio::time::timeout(EXPORT_TIMEOUT, client.post(&self.url, headers, body)).await;
-        posted.ok().context("the collector does not answer")?.map(drop)
+        let posted =
+            tokio::time::timeout(EXPORT_TIMEOUT, client.post(&self.url, headers, body)).await;
+        posted
+            .ok()
+            .context("the collector does not answer")?
+            .map(drop)
     }
 }
 

@@ -4,7 +4,9 @@ pub(super) mod text;
 
 use std::time::{Duration, Instant};
 
-use blixard_api::{Client, LimitsView, NodeTransfersView, QueuedState, QueuedView, SetLimits, TransferOrder};
+use blixard_api::{
+    Client, LimitsView, NodeTransfersView, QueuedState, QueuedView, SetLimits, TransferOrder,
+};
 use blixard_core::{ImageName, NodeId};
 use clap::{Args, Subcommand};
 
@@ -104,15 +106,27 @@ pub(super) struct Limit {
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     let nodes = |views: &Vec<NodeTransfersView>| views.iter().map(|view| view.node).collect();
     node.ask(async |client| match verb {
-        Verb::List { output } => {
-            output.show(&client.transfers().await?, |views| text::queues(views), |views| text::images(views))
-        }
+        Verb::List { output } => output.show(
+            &client.transfers().await?,
+            |views| text::queues(views),
+            |views| text::images(views),
+        ),
         Verb::Watch { output } => watch(client, output).await,
-        Verb::Stats { output } => output.show(&client.transfers().await?, |views| text::stats(views), nodes),
+        Verb::Stats { output } => output.show(
+            &client.transfers().await?,
+            |views| text::stats(views),
+            nodes,
+        ),
         Verb::Pause(args) => order(client, args, TransferOrder::Pause, "paused").await,
         Verb::Resume(args) => order(client, args, TransferOrder::Resume, "resumed").await,
         Verb::Cancel(args) => order(client, args, TransferOrder::Cancel, "cancelled").await,
-        Verb::Limit(Limit { up, down, peer, node, output }) => {
+        Verb::Limit(Limit {
+            up,
+            down,
+            peer,
+            node,
+            output,
+        }) => {
             let mut view = client.limits(node).await?;
             if up.is_some() || down.is_some() {
                 let mut limits = current_limits(&view, peer);
@@ -127,11 +141,24 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     .await
 }
 
-async fn order(client: &Client, args: Order, order: TransferOrder, done: &str) -> anyhow::Result<()> {
-    let Order { image, node, output } = args;
+async fn order(
+    client: &Client,
+    args: Order,
+    order: TransferOrder,
+    done: &str,
+) -> anyhow::Result<()> {
+    let Order {
+        image,
+        node,
+        output,
+    } = args;
     let node = client.order_transfer(&image, node, order).await?;
     let answer = serde_json::json!({ "image": image, "node": node });
-    output.show(&answer, |_| format!("{done} the transfer of image {image} to node {node}\n"), |_| vec![image.clone()])
+    output.show(
+        &answer,
+        |_| format!("{done} the transfer of image {image} to node {node}\n"),
+        |_| vec![image.clone()],
+    )
 }
 
 /// Prints the queues on each change, until no node has a waiting or running transfer.
@@ -143,7 +170,11 @@ async fn watch(client: &Client, output: Output) -> anyhow::Result<()> {
     loop {
         let views = client.transfers().await?;
         if shown.as_ref() != Some(&views) {
-            output.show_item(&views, |views| text::queues(views) + "\n", |views| output::list(text::images(views)))?;
+            output.show_item(
+                &views,
+                |views| text::queues(views) + "\n",
+                |views| output::list(text::images(views)),
+            )?;
         }
         if views.iter().all(|view| view.silent.is_none()) {
             answered_at = Instant::now();
@@ -159,18 +190,26 @@ async fn watch(client: &Client, output: Output) -> anyhow::Result<()> {
 /// Returns the result of a watch if it ends, or `None` if it goes on. `silence` is the time since all nodes answered.
 fn end_of_watch(views: &[NodeTransfersView], silence: Duration) -> Option<Result<(), Failure>> {
     // A transfer that failed for good stays in the list until a user resumes or cancels it.
-    let goes_on = |queued: &QueuedView| queued.state != QueuedState::Failed || queued.retry_in_ms.is_some();
+    let goes_on =
+        |queued: &QueuedView| queued.state != QueuedState::Failed || queued.retry_in_ms.is_some();
     if views.iter().flat_map(|view| &view.transfers).any(goes_on) {
         return None;
     }
-    let silent: Vec<NodeId> = views.iter().filter(|view| view.silent.is_some()).map(|view| view.node).collect();
+    let silent: Vec<NodeId> = views
+        .iter()
+        .filter(|view| view.silent.is_some())
+        .map(|view| view.node)
+        .collect();
     if silent.is_empty() {
         return Some(Ok(()));
     }
     if silence < SILENCE_MAX {
         return None;
     }
-    let message = format!("no transfers are left on the reachable nodes; unreachable nodes: {}", output::list(silent));
+    let message = format!(
+        "no transfers are left on the reachable nodes; unreachable nodes: {}",
+        output::list(silent)
+    );
     Some(Err(Failure::new(Exit::Unreachable, message)))
 }
 
@@ -180,23 +219,42 @@ fn current_limits(view: &LimitsView, peer: Option<NodeId>) -> SetLimits {
         None => (view.up_bytes_per_s, view.down_bytes_per_s),
         Some(_) => {
             let known = view.peers.iter().find(|limits| limits.peer == peer);
-            known.map_or((None, None), |limits| (limits.up_bytes_per_s, limits.down_bytes_per_s))
+            known.map_or((None, None), |limits| {
+                (limits.up_bytes_per_s, limits.down_bytes_per_s)
+            })
         }
     };
-    SetLimits { peer, up_bytes_per_s, down_bytes_per_s }
+    SetLimits {
+        peer,
+        up_bytes_per_s,
+        down_bytes_per_s,
+    }
 }
 
 fn rate_text(bytes_per_s: Option<u64>) -> String {
-    bytes_per_s.map_or_else(|| "none".to_owned(), |rate| format!("{}/s", output::bytes(rate)))
+    bytes_per_s.map_or_else(
+        || "none".to_owned(),
+        |rate| format!("{}/s", output::bytes(rate)),
+    )
 }
 
 fn limits_text(view: &LimitsView) -> String {
     let mut table = Table::new(&["NODE", "PEER", "SENDS AT MOST", "RECEIVES AT MOST"]);
-    let (up, down) = (rate_text(view.up_bytes_per_s), rate_text(view.down_bytes_per_s));
+    let (up, down) = (
+        rate_text(view.up_bytes_per_s),
+        rate_text(view.down_bytes_per_s),
+    );
     table.row([&view.node, &"all", &up, &down]);
     for limits in &view.peers {
-        let peer = limits.peer.map_or_else(|| limits.endpoint_id.short(), |peer| peer.to_string());
-        table.row([&view.node, &peer, &rate_text(limits.up_bytes_per_s), &rate_text(limits.down_bytes_per_s)]);
+        let peer = limits
+            .peer
+            .map_or_else(|| limits.endpoint_id.short(), |peer| peer.to_string());
+        table.row([
+            &view.node,
+            &peer,
+            &rate_text(limits.up_bytes_per_s),
+            &rate_text(limits.down_bytes_per_s),
+        ]);
     }
     table.render()
 }
@@ -217,17 +275,38 @@ mod tests {
             transfers,
             stats: TransferStatsView::default(),
         };
-        let ends = |view: NodeTransfersView, silence| end_of_watch(&[view], silence).map(|end| end.is_ok());
+        let ends = |view: NodeTransfersView, silence| {
+            end_of_watch(&[view], silence).map(|end| end.is_ok())
+        };
         let (now, long) = (Duration::ZERO, SILENCE_MAX);
         assert_eq!(ends(view(None, vec![]), now), Some(true));
-        for state in [QueuedState::Queued, QueuedState::Running, QueuedState::Paused] {
-            assert_eq!(ends(view(None, vec![queued(state)]), long), None, "{state:?}");
+        for state in [
+            QueuedState::Queued,
+            QueuedState::Running,
+            QueuedState::Paused,
+        ] {
+            assert_eq!(
+                ends(view(None, vec![queued(state)]), long),
+                None,
+                "{state:?}"
+            );
         }
         let failed = queued(QueuedState::Failed);
-        let retried = QueuedView { retry_in_ms: Some(5000), ..failed.clone() };
+        let retried = QueuedView {
+            retry_in_ms: Some(5000),
+            ..failed.clone()
+        };
         assert_eq!(ends(view(None, vec![failed.clone(), retried]), now), None);
-        assert_eq!(ends(view(None, vec![failed]), now), Some(true), "it stays in the list for ever");
-        assert_eq!(ends(view(Some("it is busy"), vec![]), now), None, "it may answer the next time");
+        assert_eq!(
+            ends(view(None, vec![failed]), now),
+            Some(true),
+            "it stays in the list for ever"
+        );
+        assert_eq!(
+            ends(view(Some("it is busy"), vec![]), now),
+            None,
+            "it may answer the next time"
+        );
         assert_eq!(ends(view(Some("it is down"), vec![]), long), Some(false));
     }
 
@@ -239,16 +318,30 @@ mod tests {
             up_bytes_per_s: Some(5 << 20),
             down_bytes_per_s: None,
         };
-        let view =
-            LimitsView { node: NodeId(1), up_bytes_per_s: None, down_bytes_per_s: Some(50 << 20), peers: vec![peer] };
+        let view = LimitsView {
+            node: NodeId(1),
+            up_bytes_per_s: None,
+            down_bytes_per_s: Some(50 << 20),
+            peers: vec![peer],
+        };
         let rates = |limits: SetLimits| (limits.up_bytes_per_s, limits.down_bytes_per_s);
         assert_eq!(rates(current_limits(&view, None)), (None, Some(50 << 20)));
-        assert_eq!(rates(current_limits(&view, Some(NodeId(3)))), (Some(5 << 20), None));
+        assert_eq!(
+            rates(current_limits(&view, Some(NodeId(3)))),
+            (Some(5 << 20), None)
+        );
         assert_eq!(rates(current_limits(&view, Some(NodeId(2)))), (None, None));
         let text = limits_text(&view);
-        let rows: Vec<Vec<&str>> =
-            text.lines().map(|line| line.split("  ").filter(|word| !word.is_empty()).collect()).collect();
-        let words = |row: &Vec<&str>| row.iter().map(|word| word.trim()).collect::<Vec<_>>().join("|");
+        let rows: Vec<Vec<&str>> = text
+            .lines()
+            .map(|line| line.split("  ").filter(|word| !word.is_empty()).collect())
+            .collect();
+        let words = |row: &Vec<&str>| {
+            row.iter()
+                .map(|word| word.trim())
+                .collect::<Vec<_>>()
+                .join("|")
+        };
         assert_eq!(words(&rows[1]), "1|all|none|50 MiB/s", "{text}");
         assert_eq!(words(&rows[2]), "1|3|5 MiB/s|none", "{text}");
     }

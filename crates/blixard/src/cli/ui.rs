@@ -39,7 +39,10 @@ pub(super) struct Ui {
 pub(super) async fn run(node: NodeAddress, ui: Ui) -> anyhow::Result<()> {
     match ui.node {
         Some(id) => node.ask(async |client| print_link(client, id).await).await,
-        None => node.ask(async |client| until_interrupted(serve(client, &ui, node.typed_flags())).await).await,
+        None => {
+            node.ask(async |client| until_interrupted(serve(client, &ui, node.typed_flags())).await)
+                .await
+        }
     }
 }
 
@@ -47,9 +50,14 @@ async fn print_link(client: &Client, node: NodeId) -> anyhow::Result<()> {
     let view = client.dashboard_link(node).await?;
     if let Some(fingerprint) = &view.fingerprint {
         let fingerprint = output::clean(fingerprint);
-        output::note(&format!("Browsers warn of the node's certificate. Accept it if its SHA-256 is\n  {fingerprint}"));
+        output::note(&format!(
+            "Browsers warn of the node's certificate. Accept it if its SHA-256 is\n  {fingerprint}"
+        ));
     }
-    output::note(&format!("For {} minutes, this link logs in one browser with your rights:", view.valid_s / 60));
+    output::note(&format!(
+        "For {} minutes, this link logs in one browser with your rights:",
+        view.valid_s / 60
+    ));
     output::print(format!("{}\n", output::clean(&view.link)).as_bytes())
 }
 
@@ -60,18 +68,29 @@ async fn serve(client: &Client, ui: &Ui, flags: Vec<String>) -> anyhow::Result<(
         Failure::new(Exit::Failure, format!("listen on {}: {error}", ui.listen))
             .next_step("choose another port with --listen")
     })?;
-    let (address, logins) = (listener.local_addr().context("read the port")?, Logins::default());
+    let (address, logins) = (
+        listener.local_addr().context("read the port")?,
+        Logins::default(),
+    );
     let user = UserState::locate()?.client_key()?.id();
     let new_link = || logins.link(&format!("http://{address}"), user, Duration::MAX);
     let dashboard = Dashboard::of_client(client, logins.clone(), address.port(), flags);
-    let (dashboard, link) = (dashboard.with_tools(Some(super::image::dashboard::tools())), new_link()?);
-    output::note("The dashboard acts with your rights until Ctrl-C. This link logs in one browser:");
+    let (dashboard, link) = (
+        dashboard.with_tools(Some(super::image::dashboard::tools())),
+        new_link()?,
+    );
+    output::note(
+        "The dashboard acts with your rights until Ctrl-C. This link logs in one browser:",
+    );
     output::print(format!("{link}\n").as_bytes())?;
-    let has_display =
-        ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()));
+    let has_display = ["DISPLAY", "WAYLAND_DISPLAY"]
+        .iter()
+        .any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()));
     let mut redirect = None;
     if has_display && !ui.no_open {
-        let failed = |error: &anyhow::Error| output::note(&format!("warning: {error:#}; open the link yourself"));
+        let failed = |error: &anyhow::Error| {
+            output::note(&format!("warning: {error:#}; open the link yourself"))
+        };
         redirect = open_browser(&link).inspect_err(failed).ok();
     }
     loop {
@@ -93,13 +112,24 @@ async fn serve(client: &Client, ui: &Ui, flags: Vec<String>) -> anyhow::Result<(
 
 /// Opens the link through a private file that redirects to it, because all users can read the arguments of a process.
 fn open_browser(link: &str) -> anyhow::Result<NamedTempFile> {
-    let file = tempfile::Builder::new().prefix("blixard-ui-").suffix(".html").tempfile();
+    let file = tempfile::Builder::new()
+        .prefix("blixard-ui-")
+        .suffix(".html")
+        .tempfile();
     let mut file = file.context("create a temporary file")?;
-    write!(file, r#"<!doctype html><meta http-equiv="refresh" content="0;url={link}">"#)
-        .context("write a temporary file")?;
+    write!(
+        file,
+        r#"<!doctype html><meta http-equiv="refresh" content="0;url={link}">"#
+    )
+    .context("write a temporary file")?;
     let mut command = Command::new("xdg-open");
     // In a process group of its own, the browser survives Ctrl-C.
-    command.arg(file.path()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
+    command
+        .arg(file.path())
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .process_group(0);
     command.spawn().context("start xdg-open")?;
     Ok(file)
 }

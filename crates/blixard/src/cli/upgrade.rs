@@ -42,26 +42,44 @@ struct Step {
 
 /// Prints the plan.
 pub(super) async fn run(client: &Client, output: Output) -> anyhow::Result<()> {
-    let (cluster, level) = tokio::try_join!(client.cluster_without_digest(false), client.feature_level(false))?;
+    let (cluster, level) = tokio::try_join!(
+        client.cluster_without_digest(false),
+        client.feature_level(false)
+    )?;
     let (vms, images) = tokio::try_join!(client.vms(false), client.images())?;
     let can_drain = level.level >= blixard_core::FeatureLevel::THIRD.number();
-    let versions = cluster.nodes.iter().map(|node| node.version.as_str()).chain([env!("CARGO_PKG_VERSION")]);
-    let newest = versions.filter_map(Release::of).max().context("read the version of this program")?;
+    let versions = cluster
+        .nodes
+        .iter()
+        .map(|node| node.version.as_str())
+        .chain([env!("CARGO_PKG_VERSION")]);
+    let newest = versions
+        .filter_map(Release::of)
+        .max()
+        .context("read the version of this program")?;
     let mut plan = Plan {
         version: newest.to_string(),
         feature_level: LevelStatus::new(level, &cluster),
         steps: steps(&cluster, newest, dependent_vms(&vms, &images)),
     };
-    let drains = futures::stream::iter(plan.steps.iter_mut().filter(|_| can_drain)).for_each_concurrent(
-        DRAINS_AT_ONCE,
-        async |step| {
+    let drains = futures::stream::iter(plan.steps.iter_mut().filter(|_| can_drain))
+        .for_each_concurrent(DRAINS_AT_ONCE, async |step| {
             // The order of the nodes does not depend on this answer.
-            let Ok(view) = client.drain_plan(step.node, false).await else { return };
-            step.stays_in_drain = Some(view.moves.into_iter().filter(|it| it.is_blocked()).map(|it| it.name).collect());
-        },
-    );
+            let Ok(view) = client.drain_plan(step.node, false).await else {
+                return;
+            };
+            step.stays_in_drain = Some(
+                view.moves
+                    .into_iter()
+                    .filter(|it| it.is_blocked())
+                    .map(|it| it.name)
+                    .collect(),
+            );
+        });
     drains.await;
-    output.show(&plan, text, |plan| plan.steps.iter().map(|step| step.node).collect())
+    output.show(&plan, text, |plan| {
+        plan.steps.iter().map(|step| step.node).collect()
+    })
 }
 
 /// Returns the vms that need the process of each node. A vm that runs before its image has arrived reads the disk
@@ -69,13 +87,21 @@ pub(super) async fn run(client: &Client, output: Output) -> anyhow::Result<()> {
 fn dependent_vms(vms: &[VmView], images: &[ImageView]) -> BTreeMap<NodeId, Vec<VmName>> {
     let images: BTreeMap<_, _> = images.iter().map(|image| (image.id, image)).collect();
     let mut dependent: BTreeMap<NodeId, Vec<VmName>> = BTreeMap::new();
-    for vm in vms.iter().filter(|vm| VmPhase::from_word(&vm.phase) == Some(VmPhase::Running)) {
-        let (Some(node), Some(image)) = (vm.node, images.get(&vm.image_id)) else { continue };
+    for vm in vms
+        .iter()
+        .filter(|vm| VmPhase::from_word(&vm.phase) == Some(VmPhase::Running))
+    {
+        let (Some(node), Some(image)) = (vm.node, images.get(&vm.image_id)) else {
+            continue;
+        };
         if image.holders.contains(&node) {
             continue;
         }
         dependent.entry(node).or_default().push(vm.name.clone());
-        let mut sources = image.holders.iter().filter(|holder| !image.unreachable.contains(holder));
+        let mut sources = image
+            .holders
+            .iter()
+            .filter(|holder| !image.unreachable.contains(holder));
         if let (Some(only), None) = (sources.next(), sources.next()) {
             dependent.entry(*only).or_default().push(vm.name.clone());
         }
@@ -85,12 +111,29 @@ fn dependent_vms(vms: &[VmView], images: &[ImageView]) -> BTreeMap<NodeId, Vec<V
 
 /// Orders the nodes that are older than `release`. Those that are down come first, because their return adds to the
 /// majority. Learners try the release before voters do. The leader is last, so that leadership moves once.
-fn steps(cluster: &ClusterView, release: Release, mut dependent: BTreeMap<NodeId, Vec<VmName>>) -> Vec<Step> {
+fn steps(
+    cluster: &ClusterView,
+    release: Release,
+    mut dependent: BTreeMap<NodeId, Vec<VmName>>,
+) -> Vec<Step> {
     let is_ready = |node: &NodeView| node.state == NodeState::Ready;
     let votes = |node: &NodeView| matches!(node.role, Some(Role::Leader | Role::Voter));
-    let has_spare_voter = cluster.voters_reachable.is_some_and(|reachable| reachable > cluster.voters / 2 + 1);
-    let mut nodes: Vec<_> = cluster.nodes.iter().filter(|node| Release::of(&node.version) < Some(release)).collect();
-    nodes.sort_by_key(|node| (is_ready(node), votes(node), node.role == Some(Role::Leader), node.id));
+    let has_spare_voter = cluster
+        .voters_reachable
+        .is_some_and(|reachable| reachable > cluster.voters / 2 + 1);
+    let mut nodes: Vec<_> = cluster
+        .nodes
+        .iter()
+        .filter(|node| Release::of(&node.version) < Some(release))
+        .collect();
+    nodes.sort_by_key(|node| {
+        (
+            is_ready(node),
+            votes(node),
+            node.role == Some(Role::Leader),
+            node.id,
+        )
+    });
     let step = |node: &NodeView| Step {
         node: node.id,
         role: status::role_word(node),
@@ -104,9 +147,17 @@ fn steps(cluster: &ClusterView, release: Release, mut dependent: BTreeMap<NodeId
 }
 
 fn text(plan: &Plan) -> String {
-    let Plan { version, feature_level, steps } = plan;
+    let Plan {
+        version,
+        feature_level,
+        steps,
+    } = plan;
     let mut facts = Table::of_pairs();
-    let progress = if steps.is_empty() { "all nodes run it".to_owned() } else { format!("{} to upgrade", steps.len()) };
+    let progress = if steps.is_empty() {
+        "all nodes run it".to_owned()
+    } else {
+        format!("{} to upgrade", steps.len())
+    };
     facts.row([&"version", &format!("{version}: {progress}")]);
     facts.row([&"features", &feature_level.text()]);
     let mut parts = vec![facts.render()];
@@ -133,19 +184,44 @@ fn text(plan: &Plan) -> String {
 fn drain_advice(steps: &[Step]) -> Option<String> {
     steps.iter().find(|step| step.stays_in_drain.is_some())?;
     let staying = steps.iter().filter_map(|step| {
-        let names = step.stays_in_drain.as_ref().filter(|names| !names.is_empty())?;
-        Some(format!("A drain of node {} would leave {} there.\n", step.node, output::list(names)))
+        let names = step
+            .stays_in_drain
+            .as_ref()
+            .filter(|names| !names.is_empty())?;
+        Some(format!(
+            "A drain of node {} would leave {} there.\n",
+            step.node,
+            output::list(names)
+        ))
     });
     let advice = "If a host has to reboot too, run `blixard cluster drain NODE` before, and\n`blixard cluster uncordon NODE` after.\n";
     Some(staying.fold(advice.to_owned(), |text, line| text + &line))
 }
 
 fn table(steps: &[Step]) -> String {
-    let mut table = Table::new(&["STEP", "NODE", "ROLE", "STATE", "VERSION", "WAITS FOR THE RESTART"]);
+    let mut table = Table::new(&[
+        "STEP",
+        "NODE",
+        "ROLE",
+        "STATE",
+        "VERSION",
+        "WAITS FOR THE RESTART",
+    ]);
     for (number, step) in (1..).zip(steps) {
-        let writes = step.pauses_writes.then(|| "all writes (no majority)".to_owned());
-        let waiting = writes.into_iter().chain(step.stalls_vms.iter().map(|vm| format!("vm {vm}")));
-        table.row([&number, &step.node, &step.role, &step.state, &step.version, &output::list(waiting)]);
+        let writes = step
+            .pauses_writes
+            .then(|| "all writes (no majority)".to_owned());
+        let waiting = writes
+            .into_iter()
+            .chain(step.stalls_vms.iter().map(|vm| format!("vm {vm}")));
+        table.row([
+            &number,
+            &step.node,
+            &step.role,
+            &step.state,
+            &step.version,
+            &output::list(waiting),
+        ]);
     }
     table.render()
 }
@@ -161,14 +237,22 @@ mod tests {
     /// Returns the nodes in their order, and those of them that pause writes.
     fn order(cluster: &ClusterView) -> (Vec<u64>, Vec<u64>) {
         let steps = steps(cluster, Release::of("0.2.0").unwrap(), BTreeMap::new());
-        let pausing = steps.iter().filter(|step| step.pauses_writes).map(|step| step.node.0);
-        (steps.iter().map(|step| step.node.0).collect(), pausing.collect())
+        let pausing = steps
+            .iter()
+            .filter(|step| step.pauses_writes)
+            .map(|step| step.node.0);
+        (
+            steps.iter().map(|step| step.node.0).collect(),
+            pausing.collect(),
+        )
     }
 
     #[test]
     fn learners_come_first_and_the_leader_last() {
         let mut view = cluster(10, &[]);
-        view.nodes[1..5].iter_mut().for_each(|node| node.version = "0.2.0".into());
+        view.nodes[1..5]
+            .iter_mut()
+            .for_each(|node| node.version = "0.2.0".into());
         assert_eq!(order(&view), (vec![1, 6, 10, 8, 9, 7], vec![]));
         (view.nodes[8].state, view.voters_reachable) = (NodeState::Unreachable, Some(2));
         assert_eq!(order(&view), (vec![9, 1, 6, 10, 8, 7], vec![8, 7]));
@@ -189,8 +273,14 @@ mod tests {
                 "manifest": { "kernel": { "kernel": { "hash": id, "bytes": 1 }, "cmdline": "" } },
                 "wanted": [], "prefetches": [], "used_by": [], "added_at": 0,
             });
-            let (vm, image) = (serde_json::from_value(vm).unwrap(), serde_json::from_value(image).unwrap());
-            dependent_vms(&[vm], &[image]).into_keys().map(|node| node.0).collect()
+            let (vm, image) = (
+                serde_json::from_value(vm).unwrap(),
+                serde_json::from_value(image).unwrap(),
+            );
+            dependent_vms(&[vm], &[image])
+                .into_keys()
+                .map(|node| node.0)
+                .collect()
         };
         assert_eq!(dependent("running", &[2, 3]), [1]);
         assert_eq!(dependent("running", &[2, 4]), [1, 2]);

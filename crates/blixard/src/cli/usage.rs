@@ -7,7 +7,10 @@ use super::output;
 /// Returns the full command lines of all commands with this name, from all groups.
 fn verbs_named(command: &clap::Command, name: &str) -> Vec<String> {
     let mut found = Vec::new();
-    for inner in command.get_subcommands().filter(|inner| !inner.is_hide_set()) {
+    for inner in command
+        .get_subcommands()
+        .filter(|inner| !inner.is_hide_set())
+    {
         let path = format!("{} {}", command.get_name(), inner.get_name());
         if inner.get_name() == name || inner.get_all_aliases().any(|alias| alias == name) {
             found.push(path);
@@ -21,24 +24,37 @@ fn verbs_named(command: &clap::Command, name: &str) -> Vec<String> {
 /// Extends the error about an unknown command with the groups that have a command of that name.
 pub(super) fn with_other_groups(mut error: clap::Error, command: &clap::Command) -> clap::Error {
     use clap::error::{ContextKind, ContextValue};
-    let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else { return error };
+    let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else {
+        return error;
+    };
     let found = verbs_named(command, name);
     if !found.is_empty() {
-        let tips = found.into_iter().map(|path| format!("there is `{path}`").into());
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips.collect()));
+        let tips = found
+            .into_iter()
+            .map(|path| format!("there is `{path}`").into());
+        error.insert(
+            ContextKind::Suggested,
+            ContextValue::StyledStrs(tips.collect()),
+        );
     }
     error
 }
 
 /// Commands that are never suggested for a word that only looks like them.
-const HARMFUL: [&str; 10] = ["cancel", "delete", "gc", "leave", "recover", "remove", "restart", "revoke", "rm", "stop"];
+const HARMFUL: [&str; 10] = [
+    "cancel", "delete", "gc", "leave", "recover", "remove", "restart", "revoke", "rm", "stop",
+];
 
 pub(super) fn without_harmful_tips(mut error: clap::Error) -> clap::Error {
     use clap::error::{ContextKind, ContextValue};
-    if let Some(ContextValue::Strings(mut similar)) = error.remove(ContextKind::SuggestedSubcommand) {
+    if let Some(ContextValue::Strings(mut similar)) = error.remove(ContextKind::SuggestedSubcommand)
+    {
         similar.retain(|name| !HARMFUL.contains(&name.as_str()));
         if !similar.is_empty() {
-            error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(similar));
+            error.insert(
+                ContextKind::SuggestedSubcommand,
+                ContextValue::Strings(similar),
+            );
         }
     }
     error
@@ -50,14 +66,22 @@ fn text_without_tickets(error: &mut clap::Error) -> Option<String> {
     use clap::error::{ContextKind, ContextValue, ErrorKind};
     let text = error.render().to_string();
     let argument = error.get(ContextKind::InvalidArg);
-    let takes_ticket = matches!(argument, Some(ContextValue::String(name)) if name.contains("<TICKET>"));
+    let takes_ticket =
+        matches!(argument, Some(ContextValue::String(name)) if name.contains("<TICKET>"));
     if takes_ticket && error.kind() == ErrorKind::ValueValidation {
         // `without_tickets` does not recognize every part of a ticket.
-        error.insert(ContextKind::InvalidValue, ContextValue::String("(hidden)".to_owned()));
+        error.insert(
+            ContextKind::InvalidValue,
+            ContextValue::String("(hidden)".to_owned()),
+        );
     }
     let mut shown = without_tickets(&error.render().to_string());
     // clap repeats a misplaced URL, which may have a password.
-    for kind in [ContextKind::InvalidValue, ContextKind::InvalidArg, ContextKind::InvalidSubcommand] {
+    for kind in [
+        ContextKind::InvalidValue,
+        ContextKind::InvalidArg,
+        ContextKind::InvalidSubcommand,
+    ] {
         if let Some(ContextValue::String(url)) = error.get(kind)
             && url.contains("://")
         {
@@ -94,11 +118,18 @@ mod tests {
             &["blixard", &ticket],
         ];
         for arguments in cases {
-            let mut error = command().try_get_matches_from(arguments).expect_err("the ticket is mistyped or misplaced");
+            let mut error = command()
+                .try_get_matches_from(arguments)
+                .expect_err("the ticket is mistyped or misplaced");
             let text = text_without_tickets(&mut error).expect("clap repeats the argument");
-            assert!(text.starts_with("error: ") && !text.to_lowercase().contains("a2b3"), "{arguments:?}: {text}");
+            assert!(
+                text.starts_with("error: ") && !text.to_lowercase().contains("a2b3"),
+                "{arguments:?}: {text}"
+            );
         }
-        let mut other = command().try_get_matches_from(["blixard", "node", "--id", "0"]).expect_err("0 is invalid");
+        let mut other = command()
+            .try_get_matches_from(["blixard", "node", "--id", "0"])
+            .expect_err("0 is invalid");
         assert_eq!(text_without_tickets(&mut other), None);
     }
 }

@@ -44,7 +44,8 @@ pub(super) fn node_id(text: &str) -> Result<NodeId, String> {
 
 /// Parses an address of this host, with a port.
 pub(super) fn bind(text: &str) -> Result<SocketAddr, String> {
-    text.parse().map_err(|_| "expected ADDRESS:PORT, such as 0.0.0.0:7001 or [::]:7001".to_owned())
+    text.parse()
+        .map_err(|_| "expected ADDRESS:PORT, such as 0.0.0.0:7001 or [::]:7001".to_owned())
 }
 
 /// Parses the host and port of another node, or a DNS name under which nodes are published.
@@ -54,8 +55,7 @@ pub(super) fn peer(text: &str) -> Result<String, String> {
         Ok(Target::Domain(domain)) => Ok(domain.to_string()),
         Err(error) if Domain::is_meant(text) => Err(error.to_string()),
         _ => {
-            let expected =
-                "expected HOST:PORT of the other node's --bind, such as 10.0.0.1:7001, or dns:cluster.example.org";
+            let expected = "expected HOST:PORT of the other node's --bind, such as 10.0.0.1:7001, or dns:cluster.example.org";
             Err(expected.to_owned())
         }
     }
@@ -63,18 +63,27 @@ pub(super) fn peer(text: &str) -> Result<String, String> {
 
 /// Parses the DNS name of a cluster. The prefix `dns:` may be left out.
 pub(super) fn domain(text: &str) -> Result<Domain, String> {
-    let text = if Domain::is_meant(text) { text.to_owned() } else { format!("dns:{text}") };
-    text.parse().map_err(|error: anyhow::Error| error.to_string())
+    let text = if Domain::is_meant(text) {
+        text.to_owned()
+    } else {
+        format!("dns:{text}")
+    };
+    text.parse()
+        .map_err(|error: anyhow::Error| error.to_string())
 }
 
 /// Parses a ticket. Drops the quotes and line breaks that were copied with it.
 pub(super) fn ticket(text: &str) -> Result<String, String> {
-    text.parse::<Ticket>().map(|ticket| ticket.to_string()).map_err(|error| error.to_string())
+    text.parse::<Ticket>()
+        .map(|ticket| ticket.to_string())
+        .map_err(|error| error.to_string())
 }
 
 /// Parses the URL of a relay.
 pub(super) fn relay(text: &str) -> Result<String, String> {
-    let is_url = ["https://", "http://"].iter().any(|scheme| text.len() > scheme.len() && text.starts_with(scheme));
+    let is_url = ["https://", "http://"]
+        .iter()
+        .any(|scheme| text.len() > scheme.len() && text.starts_with(scheme));
     if !is_url || text.contains([',', ' ']) {
         return Err("expected the URL of a relay, such as https://relay.example.org".to_owned());
     }
@@ -84,7 +93,10 @@ pub(super) fn relay(text: &str) -> Result<String, String> {
 /// Parses a label.
 pub(super) fn label(text: &str) -> Result<Label, String> {
     match text.split_once('=') {
-        Some((key, value)) if !key.is_empty() => Ok(Label { key: key.to_owned(), value: value.to_owned() }),
+        Some((key, value)) if !key.is_empty() => Ok(Label {
+            key: key.to_owned(),
+            value: value.to_owned(),
+        }),
         _ => Err("expected KEY=VALUE, such as zone=home".to_owned()),
     }
 }
@@ -102,7 +114,10 @@ pub(super) fn node_label(text: &str) -> Result<Label, String> {
 
 /// Parses a duration.
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
-    if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
+    if text
+        .split(|c: char| !c.is_alphabetic())
+        .any(|unit| unit == "M")
+    {
         return Err("M is ambiguous: write 30m for minutes, or 3months".to_owned());
     }
     humantime::parse_duration(text.trim())
@@ -115,13 +130,17 @@ pub(super) fn ttl(text: &str) -> Result<Ttl, String> {
         return Ok(Ttl(None));
     }
     if let Some(end) = times::parse(text) {
-        let ttl = end.duration_since(SystemTime::now()).map_err(|_| "that time has passed".to_owned())?;
+        let ttl = end
+            .duration_since(SystemTime::now())
+            .map_err(|_| "that time has passed".to_owned())?;
         return Ok(Ttl(Some(Duration::from_secs(ttl.as_secs() + 1))));
     }
     match duration(text) {
         Ok(Duration::ZERO) => Err("the time must be longer than 0s".to_owned()),
         Ok(ttl) => Ok(Ttl(Some(ttl))),
-        Err(error) => Err(format!("{error}, a time such as \"2030-05-01 14:00\", or {UNLIMITED}")),
+        Err(error) => Err(format!(
+            "{error}, a time such as \"2030-05-01 14:00\", or {UNLIMITED}"
+        )),
     }
 }
 
@@ -148,8 +167,14 @@ pub(super) fn rate(text: &str) -> Result<Rate, String> {
     if text == NO_RATE || text == UNLIMITED {
         return Ok(Rate(None));
     }
-    let expected = || format!("expected a whole number with a unit, such as 500KiB/s, 20MiB/s or 1GiB/s, or {NO_RATE}");
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let expected = || {
+        format!(
+            "expected a whole number with a unit, such as 500KiB/s, 20MiB/s or 1GiB/s, or {NO_RATE}"
+        )
+    };
+    let digits = text
+        .find(|c: char| !c.is_ascii_digit())
+        .unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
     let number: u64 = number.parse().map_err(|_| expected())?;
     let unit = unit.trim().to_ascii_lowercase();
@@ -160,9 +185,13 @@ pub(super) fn rate(text: &str) -> Result<Rate, String> {
         "g" => 30,
         _ => return Err(expected()),
     };
-    let rate = number.checked_mul(1 << shift).ok_or("the rate is too high")?;
+    let rate = number
+        .checked_mul(1 << shift)
+        .ok_or("the rate is too high")?;
     if rate == 0 {
-        Err(format!("the rate must be higher than 0; {NO_RATE} removes the limit"))
+        Err(format!(
+            "the rate must be higher than 0; {NO_RATE} removes the limit"
+        ))
     } else {
         Ok(Rate(Some(rate)))
     }
@@ -180,7 +209,10 @@ pub(super) fn restart_policy(text: &str) -> Result<RestartPolicy, String> {
 
 /// Parses a number of replicas.
 pub(super) fn replicas(text: &str) -> Result<u8, String> {
-    let count = text.parse().ok().filter(|count| usize::from(*count) <= REPLICAS_MAX);
+    let count = text
+        .parse()
+        .ok()
+        .filter(|count| usize::from(*count) <= REPLICAS_MAX);
     count.ok_or_else(|| format!("expected a number from 0 to {REPLICAS_MAX}"))
 }
 
@@ -228,9 +260,15 @@ mod tests {
         assert_eq!(duration("1h 30m"), Ok(Duration::from_secs(5400)));
         assert_eq!(duration("250ms"), Ok(Duration::from_millis(250)));
         for text in ["", "30", "-1s", "soon", "1x"] {
-            assert!(duration(text).is_err_and(|error| error.contains("30s")), "{text}");
+            assert!(
+                duration(text).is_err_and(|error| error.contains("30s")),
+                "{text}"
+            );
         }
-        assert!(duration("1h 30M").is_err_and(|error| error.contains("30m")) && duration("1month").is_ok());
+        assert!(
+            duration("1h 30M").is_err_and(|error| error.contains("30m"))
+                && duration("1month").is_ok()
+        );
         assert_eq!(ttl("1h"), Ok(Ttl(Some(Duration::from_secs(3600)))));
         assert_eq!(ttl("unlimited"), Ok(Ttl(None)));
         assert!(ttl("0s").is_err() && ttl("forever").is_err());
@@ -238,11 +276,29 @@ mod tests {
 
     #[test]
     fn rates_are_bytes_per_second() {
-        for (text, rate) in [("20MiB/s", 20 << 20), ("500KiB/s", 500 << 10), ("1g", 1 << 30), ("7 m/s", 7 << 20)] {
+        for (text, rate) in [
+            ("20MiB/s", 20 << 20),
+            ("500KiB/s", 500 << 10),
+            ("1g", 1 << 30),
+            ("7 m/s", 7 << 20),
+        ] {
             assert_eq!(super::rate(text), Ok(Rate(Some(rate))), "{text}");
         }
-        assert_eq!((rate("none"), rate("unlimited")), (Ok(Rate(None)), Ok(Rate(None))));
-        for text in ["", "20", "20MB/s", "20Mbit/s", "0M", "-1M", "1.5M", "99999999999999G", "/s"] {
+        assert_eq!(
+            (rate("none"), rate("unlimited")),
+            (Ok(Rate(None)), Ok(Rate(None)))
+        );
+        for text in [
+            "",
+            "20",
+            "20MB/s",
+            "20Mbit/s",
+            "0M",
+            "-1M",
+            "1.5M",
+            "99999999999999G",
+            "/s",
+        ] {
             assert!(rate(text).is_err(), "{text}");
         }
     }
@@ -250,13 +306,21 @@ mod tests {
     #[test]
     fn uses_are_a_number_or_unlimited() {
         assert_eq!(uses("3"), Ok(Uses(Some(3))));
-        assert_eq!((uses("0"), uses("unlimited")), (Ok(Uses(None)), Ok(Uses(None))));
+        assert_eq!(
+            (uses("0"), uses("unlimited")),
+            (Ok(Uses(None)), Ok(Uses(None)))
+        );
         assert!(uses("-1").is_err() && uses("").is_err());
     }
 
     #[test]
     fn labels_have_a_key() {
-        let pair = |key: &str, value: &str| Ok(Label { key: key.to_owned(), value: value.to_owned() });
+        let pair = |key: &str, value: &str| {
+            Ok(Label {
+                key: key.to_owned(),
+                value: value.to_owned(),
+            })
+        };
         assert_eq!(label("zone=a"), pair("zone", "a"));
         assert_eq!(label("gpu="), pair("gpu", ""));
         assert_eq!(label("a=b=c"), pair("a", "b=c"));
@@ -269,14 +333,26 @@ mod tests {
     fn peers_are_hosts_with_ports() {
         assert_eq!(peer("localhost:7001").as_deref(), Ok("localhost:7001"));
         assert_eq!(peer("[::1]:7001").as_deref(), Ok("[::1]:7001"));
-        assert_eq!(peer("dns:cluster.example.org").as_deref(), Ok("dns:cluster.example.org"));
-        assert_eq!(domain("cluster.example.org"), domain("dns:cluster.example.org"));
+        assert_eq!(
+            peer("dns:cluster.example.org").as_deref(),
+            Ok("dns:cluster.example.org")
+        );
+        assert_eq!(
+            domain("cluster.example.org"),
+            domain("dns:cluster.example.org")
+        );
         for text in ["localhost", ":7001", "host:port", "./registry.json", "dns:"] {
             assert!(peer(text).is_err(), "{text}");
         }
-        assert!(bind("7001").is_err() && bind("localhost:7001").is_err() && bind("[::]:7001").is_ok());
+        assert!(
+            bind("7001").is_err() && bind("localhost:7001").is_err() && bind("[::]:7001").is_ok()
+        );
         assert!(relay("https://relay.example.org").is_ok());
-        assert!(relay("relay.example.org").is_err() && relay("https://").is_err() && relay("https://a,b").is_err());
+        assert!(
+            relay("relay.example.org").is_err()
+                && relay("https://").is_err()
+                && relay("https://a,b").is_err()
+        );
         assert!(ticket("blixardabc").is_err_and(|error| error.contains("copy it again")));
         assert!(node_id("0").is_err() && node_id("one").is_err() && node_id("3") == Ok(NodeId(3)));
     }
@@ -286,7 +362,10 @@ mod tests {
         assert_eq!(restart_policy("always"), Ok(RestartPolicy::Always));
         assert_eq!(restart_policy("never"), Ok(RestartPolicy::Never));
         assert_eq!(restart_policy("on-failure"), Ok(RestartPolicy::default()));
-        assert_eq!(restart_policy("on-failure:3"), Ok(RestartPolicy::OnFailure { limit: 3 }));
+        assert_eq!(
+            restart_policy("on-failure:3"),
+            Ok(RestartPolicy::OnFailure { limit: 3 })
+        );
         for text in ["on-failure:", "on-failure:0", "on-failure:x", "sometimes"] {
             assert!(restart_policy(text).is_err(), "{text}");
         }

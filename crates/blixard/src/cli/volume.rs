@@ -122,7 +122,11 @@ pub(super) struct Named {
 
 impl Named {
     fn show(&self, view: &VolumeView, text: &str) -> anyhow::Result<()> {
-        self.output.show(view, |_| format!("volume {} {text}\n", self.name), |_| vec![&self.name])
+        self.output.show(
+            view,
+            |_| format!("volume {} {text}\n", self.name),
+            |_| vec![&self.name],
+        )
     }
 
     fn group(&self) -> GroupName {
@@ -132,9 +136,20 @@ impl Named {
 
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     node.ask(async |client| match verb {
-        Verb::Create { volume, size, image, replicas } => {
+        Verb::Create {
+            volume,
+            size,
+            image,
+            replicas,
+        } => {
             let view = create(client, &volume.name, size, image, replicas).await?;
-            volume.show(&view, &format!("is created; `blixard volume attach {} VM` gives it to a VM", volume.name))
+            volume.show(
+                &view,
+                &format!(
+                    "is created; `blixard volume attach {} VM` gives it to a VM",
+                    volume.name
+                ),
+            )
         }
         Verb::List(output) => output.show(
             &client.volumes().await?,
@@ -142,28 +157,58 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             |all| all.iter().map(|it| it.name.clone()).collect(),
         ),
         Verb::Status(volume) => status(client, &volume).await,
-        Verb::Attach { volume, vm, waiting } => attach(client, &volume, &vm, waiting).await,
-        Verb::Detach { volume, force, waiting } => detach(client, &volume, force, waiting).await,
-        Verb::Set { volume, size, replicas } => {
+        Verb::Attach {
+            volume,
+            vm,
+            waiting,
+        } => attach(client, &volume, &vm, waiting).await,
+        Verb::Detach {
+            volume,
+            force,
+            waiting,
+        } => detach(client, &volume, force, waiting).await,
+        Verb::Set {
+            volume,
+            size,
+            replicas,
+        } => {
             let mut request = PutVolume::default();
             (request.size, request.replicas) = (size.map(Mebibytes), replicas);
             let view = client.put_volume(&volume.name, &request).await?;
-            let later = if size.is_some() { update_guest(client, &view).await? } else { String::new() };
+            let later = if size.is_some() {
+                update_guest(client, &view).await?
+            } else {
+                String::new()
+            };
             let (size, replicas) = (output::mebibytes(view.size_mib), view.replicas);
             volume.show(&view, &format!("has {size}, replicas: {replicas}{later}"))
         }
-        Verb::Delete { volume, confirmation } => {
+        Verb::Delete {
+            volume,
+            confirmation,
+        } => {
             let view = client.volume(&volume.name).await?;
             if view.vm.is_none() {
-                let (size, age) = (output::mebibytes(view.size_mib), output::age(view.created_at));
-                confirmation.ask(&format!("This erases volume {} ({size}, {age} old). Delete?", view.name)).await?;
+                let (size, age) = (
+                    output::mebibytes(view.size_mib),
+                    output::age(view.created_at),
+                );
+                confirmation
+                    .ask(&format!(
+                        "This erases volume {} ({size}, {age} old). Delete?",
+                        view.name
+                    ))
+                    .await?;
             }
             client.delete_volume(&volume.name).await?;
             volume.show(&view, "is deleted")
         }
         Verb::Failover { volume, failover } => {
             let to = failover.fail_over(client, &volume.group()).await?.to;
-            volume.show(&client.volume(&volume.name).await?, &format!("is on node {to}"))
+            volume.show(
+                &client.volume(&volume.name).await?,
+                &format!("is on node {to}"),
+            )
         }
     })
     .await
@@ -178,23 +223,45 @@ pub(super) async fn create(
     replicas: Option<u8>,
 ) -> Result<VolumeView, ClientError> {
     let size_mib = match (size_mib, &image) {
-        (None, Some(image)) => {
-            Some(client.image(image).await?.manifest.disk().map_or(1, |disk| disk.virtual_bytes.div_ceil(1 << 20)))
-        }
+        (None, Some(image)) => Some(
+            client
+                .image(image)
+                .await?
+                .manifest
+                .disk()
+                .map_or(1, |disk| disk.virtual_bytes.div_ceil(1 << 20)),
+        ),
         _ => size_mib,
     };
     let mut request = PutVolume::default();
-    (request.size, request.image, request.replicas, request.only_new) =
-        (size_mib.map(Mebibytes), image, replicas, true);
+    (
+        request.size,
+        request.image,
+        request.replicas,
+        request.only_new,
+    ) = (size_mib.map(Mebibytes), image, replicas, true);
     client.put_volume(name, &request).await
 }
 
 fn table(volumes: &[VolumeView]) -> String {
     let mut table = Table::new(&["NAME", "STATE", "SIZE", "VM", "NODE", "AGE", "REPLICAS"]);
     for view in volumes {
-        let (size, age) = (output::mebibytes(view.size_mib), output::age(view.created_at));
-        let copies = output::list(Some(replicas::copies_text(&view.copies, 0)).filter(|text| !text.is_empty()));
-        table.row([&view.name, &view.state, &size, &output::list(&view.vm), &output::list(view.node), &age, &copies]);
+        let (size, age) = (
+            output::mebibytes(view.size_mib),
+            output::age(view.created_at),
+        );
+        let copies = output::list(
+            Some(replicas::copies_text(&view.copies, 0)).filter(|text| !text.is_empty()),
+        );
+        table.row([
+            &view.name,
+            &view.state,
+            &size,
+            &output::list(&view.vm),
+            &output::list(view.node),
+            &age,
+            &copies,
+        ]);
     }
     table.render()
 }
@@ -208,9 +275,14 @@ struct Status {
 }
 
 async fn status(client: &Client, named: &Named) -> anyhow::Result<()> {
-    let status =
-        Status { volume: client.volume(&named.name).await?, replica_status: client.replicas(&named.group()).await? };
-    let text = |Status { volume, replica_status }: &Status| {
+    let status = Status {
+        volume: client.volume(&named.name).await?,
+        replica_status: client.replicas(&named.group()).await?,
+    };
+    let text = |Status {
+                    volume,
+                    replica_status,
+                }: &Status| {
         let mut table = Table::of_pairs();
         table.row([&"name", &volume.name]);
         table.row([&"id", &volume.id]);
@@ -221,7 +293,10 @@ async fn status(client: &Client, named: &Named) -> anyhow::Result<()> {
         table.row([&"node", &output::list(volume.node)]);
         table.row([&"replicas", &volume.replicas]);
         replicas::add_rows(&mut table, replica_status);
-        table.row([&"created", &format!("{} ago", output::age(volume.created_at))]);
+        table.row([
+            &"created",
+            &format!("{} ago", output::age(volume.created_at)),
+        ]);
         table.render()
     };
     named.output.show(&status, text, |_| vec![&named.name])
@@ -229,7 +304,11 @@ async fn status(client: &Client, named: &Named) -> anyhow::Result<()> {
 
 /// Has the running guest of a volume take it in its present size. Returns the end of a line if that has failed.
 async fn update_guest(client: &Client, volume: &VolumeView) -> anyhow::Result<String> {
-    let Some(vm) = volume.vm.as_ref().filter(|_| volume.state == VolumeState::Attached) else {
+    let Some(vm) = volume
+        .vm
+        .as_ref()
+        .filter(|_| volume.state == VolumeState::Attached)
+    else {
         return Ok(String::new());
     };
     if client.vm(vm).await?.phase != VmPhase::Running.word() {
@@ -237,41 +316,80 @@ async fn update_guest(client: &Client, volume: &VolumeView) -> anyhow::Result<St
     }
     let failure = client.adjust_vm(vm).await.err();
     Ok(failure
-        .map(|error| format!("; its guest does not have that yet: {}", output::clean(&error.to_string())))
+        .map(|error| {
+            format!(
+                "; its guest does not have that yet: {}",
+                output::clean(&error.to_string())
+            )
+        })
         .unwrap_or_default())
 }
 
-async fn attach(client: &Client, volume: &Named, vm: &VmName, waiting: Waiting) -> anyhow::Result<()> {
+async fn attach(
+    client: &Client,
+    volume: &Named,
+    vm: &VmName,
+    waiting: Waiting,
+) -> anyhow::Result<()> {
     let name = &volume.name;
     edit(client, vm, |definition| {
-        definition.volumes.extend(Some(name.clone()).filter(|it| !definition.volumes.contains(it)));
+        definition
+            .volumes
+            .extend(Some(name.clone()).filter(|it| !definition.volumes.contains(it)));
         Ok(())
     })
     .await?;
     if client.vm(vm).await?.node.is_none() {
-        return volume.show(&client.volume(name).await?, &format!("belongs to VM {vm}, which has no node yet"));
+        return volume.show(
+            &client.volume(name).await?,
+            &format!("belongs to VM {vm}, which has no node yet"),
+        );
     }
 
-    let view =
-        wait(client, volume, waiting, |view| !matches!(view.state, VolumeState::Attaching | VolumeState::Moving))
-            .await?;
+    let view = wait(client, volume, waiting, |view| {
+        !matches!(view.state, VolumeState::Attaching | VolumeState::Moving)
+    })
+    .await?;
     if view.state == VolumeState::Lost {
-        let failure = Failure::new(Exit::WaitFailed, format!("the node of volume {name} was removed"));
-        bail!(failure.next_step(format!("run `blixard volume failover {name}`, or detach it")));
+        let failure = Failure::new(
+            Exit::WaitFailed,
+            format!("the node of volume {name} was removed"),
+        );
+        bail!(failure.next_step(format!(
+            "run `blixard volume failover {name}`, or detach it"
+        )));
     }
     let later = update_guest(client, &view).await?;
-    volume.show(&view, &format!("is {}: VM {vm}, serial number {}{later}", view.state, view.serial))
+    volume.show(
+        &view,
+        &format!(
+            "is {}: VM {vm}, serial number {}{later}",
+            view.state, view.serial
+        ),
+    )
 }
 
-async fn detach(client: &Client, volume: &Named, force: bool, waiting: Waiting) -> anyhow::Result<()> {
+async fn detach(
+    client: &Client,
+    volume: &Named,
+    force: bool,
+    waiting: Waiting,
+) -> anyhow::Result<()> {
     let (name, before) = (&volume.name, client.volume(&volume.name).await?);
-    let Some(vm) = &before.vm else { return volume.show(&before, "is detached") };
+    let Some(vm) = &before.vm else {
+        return volume.show(&before, "is detached");
+    };
     let is_in_guest = matches!(before.state, VolumeState::Attached | VolumeState::Detaching);
     if is_in_guest && !force {
         let problem = match client.mounts(vm, name).await?.mounts {
             Some(paths) if paths.is_empty() => None,
-            Some(paths) => Some(format!("has volume {name} mounted at {}", output::clean(&paths.join(", ")))),
-            None => Some(format!("may have volume {name} mounted: no guest agent answers")),
+            Some(paths) => Some(format!(
+                "has volume {name} mounted at {}",
+                output::clean(&paths.join(", "))
+            )),
+            None => Some(format!(
+                "may have volume {name} mounted: no guest agent answers"
+            )),
         };
         if let Some(problem) = problem {
             let failure = Failure::new(Exit::Conflict, format!("the guest of VM {vm} {problem}"));
@@ -287,12 +405,20 @@ async fn detach(client: &Client, volume: &Named, force: bool, waiting: Waiting) 
     if is_in_guest && force {
         let unplugged = client.unplug(vm, name).await;
         unplugged.map_err(|error| {
-            anyhow::Error::from(error).context(format!("VM {vm} no longer lists volume {name}, but still has it"))
+            anyhow::Error::from(error).context(format!(
+                "VM {vm} no longer lists volume {name}, but still has it"
+            ))
         })?;
     }
-    let view = wait(client, volume, waiting, |view| view.state != VolumeState::Detaching).await?;
-    let copies =
-        if view.replicas == 0 && !before.copies.is_empty() { "; it keeps no replica without `--replicas`" } else { "" };
+    let view = wait(client, volume, waiting, |view| {
+        view.state != VolumeState::Detaching
+    })
+    .await?;
+    let copies = if view.replicas == 0 && !before.copies.is_empty() {
+        "; it keeps no replica without `--replicas`"
+    } else {
+        ""
+    };
     volume.show(&view, &format!("is {}{copies}", view.state))
 }
 
@@ -309,21 +435,28 @@ async fn wait(
     until_interrupted(async {
         loop {
             let view = client.volume(name).await?;
-            let Some(limit) = waiting.limit().filter(|_| !is_done(&view)) else { return Ok(view) };
+            let Some(limit) = waiting.limit().filter(|_| !is_done(&view)) else {
+                return Ok(view);
+            };
 
-            let replicas =
-                if view.state == VolumeState::Moving { client.replicas(&volume.group()).await? } else { Vec::new() };
+            let replicas = if view.state == VolumeState::Moving {
+                client.replicas(&volume.group()).await?
+            } else {
+                Vec::new()
+            };
             if let Some(copy) = replicas.iter().find(|replica| replica.bytes_total > 0) {
-                bar.get_or_insert_with(|| ProgressBar::start("moving")).set(copy.bytes_done, copy.bytes_total);
+                bar.get_or_insert_with(|| ProgressBar::start("moving"))
+                    .set(copy.bytes_done, copy.bytes_total);
                 if last.replace(copy.bytes_done) != Some(copy.bytes_done) {
                     changed_at = Instant::now();
                 }
             }
             if changed_at.elapsed() > limit.time {
-                let failure = Failure::new(limit.exit, format!("volume {name} is still {}", view.state));
-                bail!(
-                    failure.next_step(format!("it continues: see `blixard volume status {name}` and `blixard doctor`"))
-                );
+                let failure =
+                    Failure::new(limit.exit, format!("volume {name} is still {}", view.state));
+                bail!(failure.next_step(format!(
+                    "it continues: see `blixard volume status {name}` and `blixard doctor`"
+                )));
             }
             tokio::time::sleep(POLL).await;
         }

@@ -8,7 +8,9 @@ use super::status;
 
 /// Returns the nodes that vote.
 pub(super) fn of(view: &ClusterView) -> impl Iterator<Item = &NodeView> {
-    view.nodes.iter().filter(|node| matches!(node.role, Some(Role::Leader | Role::Voter)))
+    view.nodes
+        .iter()
+        .filter(|node| matches!(node.role, Some(Role::Leader | Role::Voter)))
 }
 
 pub(super) fn text(view: &ClusterView) -> String {
@@ -24,7 +26,11 @@ pub(super) fn text(view: &ClusterView) -> String {
         let zone = node.labels.get("zone").map_or("", String::as_str);
         let contact = status::contact_text(node.last_contact_ms);
         let is_witness = node.capacity == Resources::default() && node.role == Some(Role::Voter);
-        let role = if is_witness { "witness" } else { status::role_word(node) };
+        let role = if is_witness {
+            "witness"
+        } else {
+            status::role_word(node)
+        };
         voters.row([&node.id, &zone, &role, &status::state_word(node), &contact]);
     }
     let zones = match view.zones.as_slice() {

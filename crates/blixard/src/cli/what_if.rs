@@ -17,18 +17,31 @@ pub(super) struct WhatIf {
 
 impl WhatIf {
     pub(super) async fn run(self, client: &Client) -> anyhow::Result<()> {
-        let staying_down =
-            |view: &WhatIfView| view.vms.iter().filter(|vm| vm.to.is_none()).map(|vm| vm.name.clone()).collect();
-        self.output.show(&client.what_if(&self.lose).await?, text, staying_down)
+        let staying_down = |view: &WhatIfView| {
+            view.vms
+                .iter()
+                .filter(|vm| vm.to.is_none())
+                .map(|vm| vm.name.clone())
+                .collect()
+        };
+        self.output
+            .show(&client.what_if(&self.lose).await?, text, staying_down)
     }
 }
 
 fn text(view: &WhatIfView) -> String {
-    let (nodes, moving) = (output::list(&view.lost), view.vms.iter().filter(|vm| vm.to.is_some()).count());
-    let mut text =
-        format!("without node {nodes}: {moving} of {} running VMs would restart elsewhere\n", view.vms.len());
+    let (nodes, moving) = (
+        output::list(&view.lost),
+        view.vms.iter().filter(|vm| vm.to.is_some()).count(),
+    );
+    let mut text = format!(
+        "without node {nodes}: {moving} of {} running VMs would restart elsewhere\n",
+        view.vms.len()
+    );
     if !view.has_majority {
-        text.push_str("no majority of the voters would be left: protected guests on all nodes would pause\n");
+        text.push_str(
+            "no majority of the voters would be left: protected guests on all nodes would pause\n",
+        );
     }
     if view.vms.is_empty() {
         return text;
@@ -36,8 +49,17 @@ fn text(view: &WhatIfView) -> String {
 
     let mut table = Table::new(&["VM", "NODE", "PRIORITY", "TO", "LOSES", "WHY NOT"]);
     for vm in &view.vms {
-        let to = vm.to.map_or_else(|| "stays down".to_owned(), |node| node.to_string());
-        table.row([&vm.name, &vm.node, &vm.priority, &to, &loss(vm), &vm.reason.as_deref().unwrap_or_default()]);
+        let to = vm
+            .to
+            .map_or_else(|| "stays down".to_owned(), |node| node.to_string());
+        table.row([
+            &vm.name,
+            &vm.node,
+            &vm.priority,
+            &to,
+            &loss(vm),
+            &vm.reason.as_deref().unwrap_or_default(),
+        ]);
     }
     format!("{text}\n{}", table.render())
 }

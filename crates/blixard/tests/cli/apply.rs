@@ -4,7 +4,8 @@ use serde_json::json;
 
 use crate::test_node::{CommandResult, TestEnv, free_address};
 
-const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEB ada";
+const KEY: &str =
+    "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEB ada";
 const WEB: &str = "images:\n- {name: base, from: base.raw}\nvms:\n- name: web\n  image: base\n  memory: 64M\n  \
                    disks: [{size: 8M}]\n  labels: {team: a shop}\n";
 const DB: &str = "- {name: db, image: base, memory: 64M}\n";
@@ -24,7 +25,10 @@ fn apply(env: &TestEnv, content: &str, flags: &str) -> CommandResult {
 }
 
 fn names(env: &TestEnv) -> String {
-    run(env, "vm list -o name").ends_with(0).stdout.replace('\n', " ")
+    run(env, "vm list -o name")
+        .ends_with(0)
+        .stdout
+        .replace('\n', " ")
 }
 
 #[test]
@@ -32,24 +36,54 @@ fn a_file_creates_changes_and_prunes_only_its_own_vms() {
     let env = TestEnv::new();
     let _node = env.node();
     let both = format!("{WEB}{DB}");
-    assert!(apply(&env, &both, "--dry-run").ends_with(0).stdout.ends_with("VMs: 2 to create\n"));
+    assert!(
+        apply(&env, &both, "--dry-run")
+            .ends_with(0)
+            .stdout
+            .ends_with("VMs: 2 to create\n")
+    );
     assert_eq!(run(&env, "image list -o name").stdout, "");
     apply(&env, &both, "").ends_with(0);
     run(&env, "vm create other --image base --memory 64M").ends_with(0);
 
     let writes = || run(&env, "cluster log -n 1000").stdout;
-    let (before, id) = (writes(), run(&env, "vm status web -o json").json()["id"].clone());
-    assert_eq!(apply(&env, &both.replace("8M", "8192 kib"), "").ends_with(0).stdout, "VMs: 2 unchanged\n");
-    let plan = apply(&env, &both.replace("memory: 64M\n", "memory: 32M\n"), "--dry-run").ends_with(0).stdout;
-    assert!(plan.starts_with("vm web: to change\n  memory: 64M -> 32M (applies at the next start)\n"), "{plan}");
+    let (before, id) = (
+        writes(),
+        run(&env, "vm status web -o json").json()["id"].clone(),
+    );
+    assert_eq!(
+        apply(&env, &both.replace("8M", "8192 kib"), "")
+            .ends_with(0)
+            .stdout,
+        "VMs: 2 unchanged\n"
+    );
+    let plan = apply(
+        &env,
+        &both.replace("memory: 64M\n", "memory: 32M\n"),
+        "--dry-run",
+    )
+    .ends_with(0)
+    .stdout;
+    assert!(
+        plan.starts_with("vm web: to change\n  memory: 64M -> 32M (applies at the next start)\n"),
+        "{plan}"
+    );
 
     // One refusal keeps the whole file from being applied.
     let smaller = both.replace("8M", "4M").replace("db", "new");
     let refusal = apply(&env, &smaller, "--prune").ends_with(6).stderr;
-    assert!(refusal.contains("cluster.yaml:4:3: VM web: the disk") && refusal.contains("--replace web"), "{refusal}");
+    assert!(
+        refusal.contains("cluster.yaml:4:3: VM web: the disk") && refusal.contains("--replace web"),
+        "{refusal}"
+    );
     assert_eq!(writes(), before);
 
-    assert!(apply(&env, WEB, "").ends_with(0).stdout.contains("vm db: no longer in the file"));
+    assert!(
+        apply(&env, WEB, "")
+            .ends_with(0)
+            .stdout
+            .contains("vm db: no longer in the file")
+    );
     run(&env, "vm set db --protect").ends_with(0);
     run(&env, "vm delete db").ends_with(6);
     apply(&env, WEB, "--prune").ends_with(6);
@@ -77,15 +111,27 @@ fn the_export_of_a_vm_with_every_flag_changes_nothing_and_makes_it_again() {
                  --publish 127.0.0.1:53:53/udp --user-data user.yaml --no-check --ssh-key key.pub --restart on-failure:2 \
                  --config-file /etc/motd=doc:config/motd --no-lazy --no-login --label v=1.10 --description yes \
                  --firmware uefi --screen --protect --no-start --no-wait";
-    run(&env, &format!("vm create all --cdrom base {flags}").replace(" --no-lazy", "")).ends_with(0);
+    run(
+        &env,
+        &format!("vm create all --cdrom base {flags}").replace(" --no-lazy", ""),
+    )
+    .ends_with(0);
     run(&env, &format!("vm create disk --image base {flags}")).ends_with(0);
 
     let exported = run(&env, "export").ends_with(0).stdout;
-    assert_eq!(apply(&env, &exported, "--prune").ends_with(0).stdout, "VMs: 3 unchanged\n");
+    assert_eq!(
+        apply(&env, &exported, "--prune").ends_with(0).stdout,
+        "VMs: 3 unchanged\n"
+    );
 
     run(&env, "vm set all --protect=off").ends_with(0);
     run(&env, "vm delete all").ends_with(0);
-    assert!(apply(&env, &exported, "").ends_with(6).stderr.contains("must be `#cloud-config`"));
+    assert!(
+        apply(&env, &exported, "")
+            .ends_with(6)
+            .stderr
+            .contains("must be `#cloud-config`")
+    );
     apply(&env, &exported, "--no-check --no-start").ends_with(0);
     assert_eq!(run(&env, "export").stdout, exported);
 }
@@ -96,13 +142,27 @@ fn the_node_refuses_what_a_guest_could_not_use() {
     let _node = env.node();
     apply(&env, WEB, "").ends_with(0);
     for (field, reason) in [
-        (format!("first_boot: {{ssh_keys: [{}]}}", &KEY[..50]), "ssh key 1 is not a whole public key"),
-        ("first_boot: {user_data: \"#cloud-config\\na: b: c\"}".to_owned(), "invalid YAML at its line 2"),
+        (
+            format!("first_boot: {{ssh_keys: [{}]}}", &KEY[..50]),
+            "ssh key 1 is not a whole public key",
+        ),
+        (
+            "first_boot: {user_data: \"#cloud-config\\na: b: c\"}".to_owned(),
+            "invalid YAML at its line 2",
+        ),
         ("vcpus: 241".to_owned(), "vcpus"),
-        ("network_cards: [{publish: ['[::1]:80:80']}]".to_owned(), "IPv4"),
-        ("network_cards: [{publish: ['0:80']}]".to_owned(), "ports are 1 to 65535"),
+        (
+            "network_cards: [{publish: ['[::1]:80:80']}]".to_owned(),
+            "IPv4",
+        ),
+        (
+            "network_cards: [{publish: ['0:80']}]".to_owned(),
+            "ports are 1 to 65535",
+        ),
     ] {
-        let refusal = apply(&env, &format!("{WEB}  {field}\n"), "").ends_with(6).stderr;
+        let refusal = apply(&env, &format!("{WEB}  {field}\n"), "")
+            .ends_with(6)
+            .stderr;
         assert!(refusal.contains(reason), "{field}: {refusal}");
     }
 }
@@ -112,13 +172,25 @@ fn labels_select_vms_and_become_groups() {
     let env = TestEnv::new();
     let _node = env.node();
     apply(&env, &format!("{WEB}{DB}"), "").ends_with(0);
-    assert_eq!(env.run(&["vm", "list", "--label", "team=a shop", "-o", "name"]).stdout, "web\n");
-    assert!(!run(&env, "export --label team").ends_with(0).stdout.contains("name: db"));
+    assert_eq!(
+        env.run(&["vm", "list", "--label", "team=a shop", "-o", "name"])
+            .stdout,
+        "web\n"
+    );
+    assert!(
+        !run(&env, "export --label team")
+            .ends_with(0)
+            .stdout
+            .contains("name: db")
+    );
 
     let inventory = run(&env, "inventory --list").ends_with(0).json();
     assert_eq!(inventory["label_team_a_shop"]["hosts"], json!(["web"]));
     assert_eq!(inventory["state_running"]["hosts"], json!(["db", "web"]));
-    assert_eq!(inventory["_meta"]["hostvars"]["db"]["ansible_host"], "db.blixard");
+    assert_eq!(
+        inventory["_meta"]["hostvars"]["db"]["ansible_host"],
+        "db.blixard"
+    );
 }
 
 #[test]

@@ -27,7 +27,9 @@ fn with_files() -> TestEnv {
 /// Imports the file `in` that a script makes in an empty folder. Asserts the exit code, and returns the messages.
 #[track_caller]
 fn import(env: &TestEnv, script: &str, code: i32) -> String {
-    env.shell(&format!("{FUNCTIONS}\nrm -rf work; mkdir work; cd work; cp ../tools.iso ../notes .\n{script}"));
+    env.shell(&format!(
+        "{FUNCTIONS}\nrm -rf work; mkdir work; cd work; cp ../tools.iso ../notes .\n{script}"
+    ));
     let ran = env.run(&["image", "import", "--name", "x", "work/in"]);
     assert_eq!(ran.code, code, "{script}: {ran:?}");
     ran.stderr
@@ -63,17 +65,31 @@ fn the_disk_is_found_among_other_files() {
     ] {
         assert_image_is(&env, "d.raw", script);
     }
-    assert_image_is(&env, "tools.iso", "zip -q z.zip notes tools.iso; mv z.zip in");
+    assert_image_is(
+        &env,
+        "tools.iso",
+        "zip -q z.zip notes tools.iso; mv z.zip in",
+    );
 }
 
 #[test]
 fn the_extents_of_a_large_vmdk_are_joined() {
     let env = with_files();
     let _node = env.node();
-    env.shell("cp d.raw big.raw; dd if=d.raw of=big.raw bs=1M seek=2047; truncate -s 2100M big.raw");
-    assert_image_is(&env, "big.raw", "vmdk twoGbMaxExtentSparse d.vmdk ../big.raw; zip -q z.zip *.vmdk; mv z.zip in");
+    env.shell(
+        "cp d.raw big.raw; dd if=d.raw of=big.raw bs=1M seek=2047; truncate -s 2100M big.raw",
+    );
+    assert_image_is(
+        &env,
+        "big.raw",
+        "vmdk twoGbMaxExtentSparse d.vmdk ../big.raw; zip -q z.zip *.vmdk; mv z.zip in",
+    );
 
-    let refused = import(&env, "vmdk twoGbMaxExtentSparse d.vmdk ../big.raw; tar cf in d.vmdk d-s001.vmdk", 6);
+    let refused = import(
+        &env,
+        "vmdk twoGbMaxExtentSparse d.vmdk ../big.raw; tar cf in d.vmdk d-s001.vmdk",
+        6,
+    );
     assert!(refused.contains(r#""d-s002.vmdk" is missing"#), "{refused}");
 }
 
@@ -81,29 +97,83 @@ fn the_extents_of_a_large_vmdk_are_joined() {
 fn archives_without_exactly_one_whole_disk_are_refused() {
     let env = with_files();
     for (script, reason) in [
-        ("vmdk streamOptimized a.vmdk; gzip <a.vmdk >b.vmdk.gz; tar cf in a.vmdk b.vmdk.gz", "several disks"),
-        ("cp ../d.raw .; truncate -s 1M data.raw; tar cf in d.raw data.raw", "several disks"),
-        ("ovf d.vmdk 1; tar cf in app.ovf tools.iso", r#"disk "d.vmdk" is missing"#),
-        ("vmdk streamOptimized d.vmdk; flip d.vmdk 0; tar cf in tools.iso d.vmdk", "neither"),
-        ("seq 400000 >disk.bin; tar cf in tools.iso disk.bin", r#"other files, such as "disk.bin""#),
-        ("head -c 512 ../d.raw >boot.img; seq 999 >bash; tar cf in boot.img bash", "other files"),
-        ("seq 99999 >manual; tar cf in tools.iso manual ../d.raw; truncate -s 1400K in", r#"ends within "manual""#),
-        ("cp ../d.raw .; manifest 512 d.raw; flip d.raw 9999; tar cf in d.raw app.mf", "the manifest lists"),
-        ("cp ../d.raw .; zip -q0 z.zip d.raw; flip z.zip 9999; mv z.zip in", "damaged"),
+        (
+            "vmdk streamOptimized a.vmdk; gzip <a.vmdk >b.vmdk.gz; tar cf in a.vmdk b.vmdk.gz",
+            "several disks",
+        ),
+        (
+            "cp ../d.raw .; truncate -s 1M data.raw; tar cf in d.raw data.raw",
+            "several disks",
+        ),
+        (
+            "ovf d.vmdk 1; tar cf in app.ovf tools.iso",
+            r#"disk "d.vmdk" is missing"#,
+        ),
+        (
+            "vmdk streamOptimized d.vmdk; flip d.vmdk 0; tar cf in tools.iso d.vmdk",
+            "neither",
+        ),
+        (
+            "seq 400000 >disk.bin; tar cf in tools.iso disk.bin",
+            r#"other files, such as "disk.bin""#,
+        ),
+        (
+            "head -c 512 ../d.raw >boot.img; seq 999 >bash; tar cf in boot.img bash",
+            "other files",
+        ),
+        (
+            "seq 99999 >manual; tar cf in tools.iso manual ../d.raw; truncate -s 1400K in",
+            r#"ends within "manual""#,
+        ),
+        (
+            "cp ../d.raw .; manifest 512 d.raw; flip d.raw 9999; tar cf in d.raw app.mf",
+            "the manifest lists",
+        ),
+        (
+            "cp ../d.raw .; zip -q0 z.zip d.raw; flip z.zip 9999; mv z.zip in",
+            "damaged",
+        ),
         (
             "qemu-img convert -c -O qcow2 ../d.raw in; dd if=/dev/zero of=in bs=64K seek=8 count=1 conv=notrunc",
             "damaged",
         ),
-        ("vmdk monolithicSparse in; truncate -s -512 in", "the file is cut off"),
-        ("chunks; rm d.vmdk.000000001; tar cf in d.vmdk.0*", "chunk 1"),
-        ("chunks; tar cf in app.ovf d.vmdk.00000000[01]", "the last chunks"),
-        ("vmdk twoGbMaxExtentSparse d.vmdk; truncate -s 1M d-s001.vmdk; tar cf in *.vmdk", "is cut off"),
-        ("vmdk monolithicFlat d.vmdk; truncate -s 1M d-flat.vmdk; tar cf in *.vmdk", "should have 4194304 bytes"),
-        ("vmdk monolithicFlat d.vmdk; sed -i s,d-flat,$PWD/d-flat, d.vmdk; tar cf in d.vmdk", "is missing"),
-        ("cp --sparse=always ../d.raw .; tar --format=posix --sparse-version=0.1 -Scf in d.raw", "unpack it first"),
-        ("{ gzip <../d.raw; echo; gzip <notes; } >in", "other data follows"),
+        (
+            "vmdk monolithicSparse in; truncate -s -512 in",
+            "the file is cut off",
+        ),
+        (
+            "chunks; rm d.vmdk.000000001; tar cf in d.vmdk.0*",
+            "chunk 1",
+        ),
+        (
+            "chunks; tar cf in app.ovf d.vmdk.00000000[01]",
+            "the last chunks",
+        ),
+        (
+            "vmdk twoGbMaxExtentSparse d.vmdk; truncate -s 1M d-s001.vmdk; tar cf in *.vmdk",
+            "is cut off",
+        ),
+        (
+            "vmdk monolithicFlat d.vmdk; truncate -s 1M d-flat.vmdk; tar cf in *.vmdk",
+            "should have 4194304 bytes",
+        ),
+        (
+            "vmdk monolithicFlat d.vmdk; sed -i s,d-flat,$PWD/d-flat, d.vmdk; tar cf in d.vmdk",
+            "is missing",
+        ),
+        (
+            "cp --sparse=always ../d.raw .; tar --format=posix --sparse-version=0.1 -Scf in d.raw",
+            "unpack it first",
+        ),
+        (
+            "{ gzip <../d.raw; echo; gzip <notes; } >in",
+            "other data follows",
+        ),
         (r"printf '7z\274\257\047\034' >in", "7z archive; unpack it"),
-        ("echo '<!doctype html><HTML lang=en>' >in", "it is a web page"),
+        (
+            "echo '<!doctype html><HTML lang=en>' >in",
+            "it is a web page",
+        ),
     ] {
         let refused = import(&env, script, 6);
         assert!(refused.contains(reason), "{script}: {refused}");
@@ -116,20 +186,51 @@ fn a_disk_that_is_shorter_than_its_content_is_refused() {
     let _node = env.node();
     let partition = "a partition ends beyond the disk";
     for (script, reason) in [
-        ("truncate -s 3G d; echo , | sfdisk -q d; vmdk twoGbMaxExtentFlat d.vmdk d; mv d-f001.vmdk in", partition),
-        ("truncate -s 8M in; printf ',1M\\n,,E\\n,\\n' | sfdisk -q in; truncate -s -512 in", partition),
-        ("truncate -s 8M in; echo ,,U | sfdisk -q -X gpt in; truncate -s 4M in", partition),
-        ("truncate -s 8M d; echo ,,U | sfdisk -q -X gpt d; head -c 4M d | gzip >in", partition),
-        ("truncate -s 8M d; echo , | sfdisk -q d; truncate -s 4M d; qemu-img convert -O qcow2 d in", partition),
-        ("truncate -s 8M d; echo , | sfdisk -q d; truncate -s 4M d; qemu-img convert -O vdi d in", partition),
-        ("mke2fs -q -t ext4 in 8M; truncate -s 6M in", "its file system ends beyond the disk"),
-        (r"cp tools.iso in; flip in 32849; printf '\0\10' | dd of=in bs=1 seek=32896 conv=notrunc", "file system ends"),
-        ("qemu-img convert -c -O qcow2 ../d.raw in; truncate -s -1024 in", "cut off"),
+        (
+            "truncate -s 3G d; echo , | sfdisk -q d; vmdk twoGbMaxExtentFlat d.vmdk d; mv d-f001.vmdk in",
+            partition,
+        ),
+        (
+            "truncate -s 8M in; printf ',1M\\n,,E\\n,\\n' | sfdisk -q in; truncate -s -512 in",
+            partition,
+        ),
+        (
+            "truncate -s 8M in; echo ,,U | sfdisk -q -X gpt in; truncate -s 4M in",
+            partition,
+        ),
+        (
+            "truncate -s 8M d; echo ,,U | sfdisk -q -X gpt d; head -c 4M d | gzip >in",
+            partition,
+        ),
+        (
+            "truncate -s 8M d; echo , | sfdisk -q d; truncate -s 4M d; qemu-img convert -O qcow2 d in",
+            partition,
+        ),
+        (
+            "truncate -s 8M d; echo , | sfdisk -q d; truncate -s 4M d; qemu-img convert -O vdi d in",
+            partition,
+        ),
+        (
+            "mke2fs -q -t ext4 in 8M; truncate -s 6M in",
+            "its file system ends beyond the disk",
+        ),
+        (
+            r"cp tools.iso in; flip in 32849; printf '\0\10' | dd of=in bs=1 seek=32896 conv=notrunc",
+            "file system ends",
+        ),
+        (
+            "qemu-img convert -c -O qcow2 ../d.raw in; truncate -s -1024 in",
+            "cut off",
+        ),
     ] {
         let refused = import(&env, script, 6);
         assert!(refused.contains(reason), "{script}: {refused}");
     }
 
     // Publishers shrink images to the end of the last partition, which drops the backup of a GPT.
-    import(&env, "truncate -s 8M in; echo 2048,2M,U | sfdisk -q -X gpt in; truncate -s 3M in", 0);
+    import(
+        &env,
+        "truncate -s 8M in; echo 2048,2M,U | sfdisk -q -X gpt in; truncate -s 3M in",
+        0,
+    );
 }

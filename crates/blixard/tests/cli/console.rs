@@ -8,8 +8,10 @@ use crate::test_node::{CommandResult, Node, TestEnv, terminate};
 
 fn with_vm(env: &TestEnv) -> Node {
     let node = env.node();
-    env.run(&["image", "import", "--name", "tiny", &env.disk("d.raw", 0)]).ends_with(0);
-    env.run(&["vm", "create", "web", "--image", "tiny"]).ends_with(0);
+    env.run(&["image", "import", "--name", "tiny", &env.disk("d.raw", 0)])
+        .ends_with(0);
+    env.run(&["vm", "create", "web", "--image", "tiny"])
+        .ends_with(0);
     node
 }
 
@@ -63,7 +65,12 @@ fn piped_input_is_sent_and_the_answer_is_printed() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    child.stdin.take().unwrap().write_all(b"from a pipe\n").unwrap();
+    child
+        .stdin
+        .take()
+        .unwrap()
+        .write_all(b"from a pipe\n")
+        .unwrap();
     let ran = CommandResult::of(child.wait_with_output().unwrap()).ends_with(0);
     assert!(ran.stdout.contains("from a pipe"), "{ran:?}");
     assert_eq!(ran.stderr, "");

@@ -19,28 +19,63 @@ struct Session {
 
 fn log_in(address: &str, link: &str, origin: &str) -> BrowserResponse {
     let token = format!("x-blixard-token: {}", link.split_once("#token=").unwrap().1);
-    request(address, "POST /session", &[&format!("Host: {address}"), &format!("Origin: {origin}"), &token], "")
+    request(
+        address,
+        "POST /session",
+        &[
+            &format!("Host: {address}"),
+            &format!("Origin: {origin}"),
+            &token,
+        ],
+        "",
+    )
 }
 
 fn session(dashboard: &Dashboard) -> Session {
     let address = dashboard.address();
     let answer = log_in(address, &dashboard.link, &format!("http://{address}"));
-    let (cookie, attributes) = answer.header("set-cookie").unwrap().split_once(';').unwrap();
-    assert!(attributes.contains("HttpOnly") && attributes.contains("SameSite=Strict"), "{answer:?}");
+    let (cookie, attributes) = answer
+        .header("set-cookie")
+        .unwrap()
+        .split_once(';')
+        .unwrap();
+    assert!(
+        attributes.contains("HttpOnly") && attributes.contains("SameSite=Strict"),
+        "{answer:?}"
+    );
     Session {
         host: format!("Host: {address}"),
         origin: format!("Origin: http://{address}"),
         cookie: format!("Cookie: other=ä; {cookie}"),
-        csrf: serde_json::from_str::<serde_json::Value>(&answer.body).unwrap()["csrf"].as_str().unwrap().to_owned(),
+        csrf: serde_json::from_str::<serde_json::Value>(&answer.body).unwrap()["csrf"]
+            .as_str()
+            .unwrap()
+            .to_owned(),
     }
 }
 
 /// Logs in to a dashboard. Returns a function that sends a request with a JSON body as its pages do.
 pub(crate) fn page_requests(dashboard: &Dashboard) -> impl Fn(&str, &str) -> BrowserResponse {
-    let Session { host, origin, cookie, csrf } = session(dashboard);
+    let Session {
+        host,
+        origin,
+        cookie,
+        csrf,
+    } = session(dashboard);
     let token = format!("x-blixard-csrf: {csrf}");
     move |line, body| {
-        request(dashboard.address(), line, &[&host, &origin, &cookie, &token, "Content-Type: application/json"], body)
+        request(
+            dashboard.address(),
+            line,
+            &[
+                &host,
+                &origin,
+                &cookie,
+                &token,
+                "Content-Type: application/json",
+            ],
+            body,
+        )
     }
 }
 
@@ -48,33 +83,72 @@ pub(crate) fn page_requests(dashboard: &Dashboard) -> impl Fn(&str, &str) -> Bro
 fn a_link_logs_in_once_and_reaches_the_browser_in_a_private_file() {
     let env = TestEnv::new();
     let _node = env.node();
-    let opener = env.write("xdg-open", "#!/bin/sh\necho \"$@\" > opening && /bin/mv opening opened\n");
+    let opener = env.write(
+        "xdg-open",
+        "#!/bin/sh\necho \"$@\" > opening && /bin/mv opening opened\n",
+    );
     std::fs::set_permissions(opener, std::fs::Permissions::from_mode(0o700)).unwrap();
     let mut command = env.command(&["ui"]);
-    command.env("DISPLAY", ":0").env("PATH", env.path("")).env("TMPDIR", env.path(""));
-    let dashboard = Dashboard::start(command.stderr(std::fs::File::create(env.path("notes")).unwrap()));
-    let opened = eventually("the browser", || std::fs::read_to_string(env.path("opened")).ok());
+    command
+        .env("DISPLAY", ":0")
+        .env("PATH", env.path(""))
+        .env("TMPDIR", env.path(""));
+    let dashboard =
+        Dashboard::start(command.stderr(std::fs::File::create(env.path("notes")).unwrap()));
+    let opened = eventually("the browser", || {
+        std::fs::read_to_string(env.path("opened")).ok()
+    });
     let redirect = Path::new(opened.trim());
-    assert!(std::fs::read_to_string(redirect).unwrap().contains(&dashboard.link));
-    assert_eq!(redirect.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    assert!(
+        std::fs::read_to_string(redirect)
+            .unwrap()
+            .contains(&dashboard.link)
+    );
+    assert_eq!(
+        redirect.metadata().unwrap().permissions().mode() & 0o777,
+        0o600
+    );
 
     let address = dashboard.address();
     let origin = format!("http://{address}");
-    let is_refused = |answer: BrowserResponse, status| answer.status == status && answer.header("set-cookie").is_none();
+    let is_refused = |answer: BrowserResponse, status| {
+        answer.status == status && answer.header("set-cookie").is_none()
+    };
     assert!(is_refused(log_in(address, "#token=", &origin), 401));
-    assert!(is_refused(log_in(address, &format!("{}0", dashboard.link), &origin), 401));
-    assert!(is_refused(log_in(address, &dashboard.link, "http://127.0.0.1:1"), 403));
+    assert!(is_refused(
+        log_in(address, &format!("{}0", dashboard.link), &origin),
+        401
+    ));
+    assert!(is_refused(
+        log_in(address, &dashboard.link, "http://127.0.0.1:1"),
+        403
+    ));
     assert_eq!(log_in(address, &dashboard.link, &origin).status, 200);
-    assert!(is_refused(log_in(address, &dashboard.link, &origin), 401), "the link is used up");
+    assert!(
+        is_refused(log_in(address, &dashboard.link, &origin), 401),
+        "the link is used up"
+    );
 
     let next = eventually("the next link", || {
         let notes = std::fs::read_to_string(env.path("notes")).unwrap();
-        Some(notes.split_once("another one: ")?.1.split_once('\n')?.0.to_owned())
+        Some(
+            notes
+                .split_once("another one: ")?
+                .1
+                .split_once('\n')?
+                .0
+                .to_owned(),
+        )
     });
     assert!(!redirect.exists());
     assert_eq!(log_in(address, &next, &origin).status, 200);
     env.run(&["ui", "--listen", "0.0.0.0:0"]).ends_with(2);
-    assert!(env.run(&["ui", "--listen", address]).ends_with(1).stderr.contains("another port"));
+    assert!(
+        env.run(&["ui", "--listen", address])
+            .ends_with(1)
+            .stderr
+            .contains("another port")
+    );
 }
 
 #[test]
@@ -82,40 +156,112 @@ fn requests_need_host_origin_cookie_and_csrf_token() {
     let env = TestEnv::new();
     let _node = env.node();
     let dashboard = Dashboard::start(&mut env.command(&["ui", "--no-open"]));
-    let Session { host, origin, cookie, csrf } = &session(&dashboard);
+    let Session {
+        host,
+        origin,
+        cookie,
+        csrf,
+    } = &session(&dashboard);
     let status = |line, headers: &[&str]| request(dashboard.address(), line, headers, "").status;
-    let (token, protocol) = (&format!("x-blixard-csrf: {csrf}"), &format!("Sec-WebSocket-Protocol: {csrf}"));
-    let upgrade = "Connection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==";
-    let (read, write, socket) = ("GET /v1/vms", "PUT /v1/documents/notes", "GET /socket/v1/events/watch");
+    let (token, protocol) = (
+        &format!("x-blixard-csrf: {csrf}"),
+        &format!("Sec-WebSocket-Protocol: {csrf}"),
+    );
+    let upgrade =
+        "Connection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==";
+    let (read, write, socket) = (
+        "GET /v1/vms",
+        "PUT /v1/documents/notes",
+        "GET /socket/v1/events/watch",
+    );
 
-    for (line, token) in [(read, token), (write, token), (socket, &format!("{upgrade}\r\n{protocol}"))] {
-        assert_eq!(status(line, &[host, origin, token]), 401, "{line} without the cookie");
-        assert_eq!(status(line, &[host, origin, &format!("{cookie}0"), token]), 401, "{line} with a wrong cookie");
-        assert_eq!(status(line, &[host, origin, cookie]), 401, "{line} without the token");
-        assert_eq!(status(line, &[host, origin, cookie, &format!("{token}0")]), 401, "{line} with a wrong token");
-        for other in ["Origin: null", "Origin: http://127.0.0.1:1", "Origin: http://site.example"] {
-            assert_eq!(status(line, &[host, other, cookie, token]), 403, "{line} with {other}");
+    for (line, token) in [
+        (read, token),
+        (write, token),
+        (socket, &format!("{upgrade}\r\n{protocol}")),
+    ] {
+        assert_eq!(
+            status(line, &[host, origin, token]),
+            401,
+            "{line} without the cookie"
+        );
+        assert_eq!(
+            status(line, &[host, origin, &format!("{cookie}0"), token]),
+            401,
+            "{line} with a wrong cookie"
+        );
+        assert_eq!(
+            status(line, &[host, origin, cookie]),
+            401,
+            "{line} without the token"
+        );
+        assert_eq!(
+            status(line, &[host, origin, cookie, &format!("{token}0")]),
+            401,
+            "{line} with a wrong token"
+        );
+        for other in [
+            "Origin: null",
+            "Origin: http://127.0.0.1:1",
+            "Origin: http://site.example",
+        ] {
+            assert_eq!(
+                status(line, &[host, other, cookie, token]),
+                403,
+                "{line} with {other}"
+            );
         }
         for name in ["site.example", "127.0.0.1.example", "localhost.example"] {
             let (host, origin) = (format!("Host: {name}"), format!("Origin: http://{name}"));
-            assert_eq!(status(line, &[&host, &origin, cookie, token]), 403, "{line} with {host}");
+            assert_eq!(
+                status(line, &[&host, &origin, cookie, token]),
+                403,
+                "{line} with {host}"
+            );
         }
     }
-    assert_eq!(status(write, &[host, cookie, token]), 403, "a write without an origin");
-    assert_eq!(status(socket, &[host, cookie, upgrade, protocol]), 403, "a WebSocket without an origin");
+    assert_eq!(
+        status(write, &[host, cookie, token]),
+        403,
+        "a write without an origin"
+    );
+    assert_eq!(
+        status(socket, &[host, cookie, upgrade, protocol]),
+        403,
+        "a WebSocket without an origin"
+    );
     assert_eq!(status("GET /session", &[host, cookie]), 401);
-    assert!(!env.run(&["doc", "list"]).ends_with(0).stdout.contains("notes"));
+    assert!(
+        !env.run(&["doc", "list"])
+            .ends_with(0)
+            .stdout
+            .contains("notes")
+    );
 
     assert_eq!(status(read, &[host, cookie, token]), 200);
-    assert_eq!(status(read, &["Host: localhost:8420", cookie, token]), 200, "through a forwarded port");
+    assert_eq!(
+        status(read, &["Host: localhost:8420", cookie, token]),
+        200,
+        "through a forwarded port"
+    );
     assert_eq!(status(write, &[host, origin, cookie, token]), 200);
     let with_bad_id: [&str; 5] = [host, origin, cookie, token, "x-blixard-request: bad"];
-    assert_eq!(status("POST /v1/vms/web/start", &with_bad_id), 400, "the node gets the id of the request");
-    assert_eq!(status(socket, &[host, origin, cookie, upgrade, protocol]), 101);
+    assert_eq!(
+        status("POST /v1/vms/web/start", &with_bad_id),
+        400,
+        "the node gets the id of the request"
+    );
+    assert_eq!(
+        status(socket, &[host, origin, cookie, upgrade, protocol]),
+        101
+    );
     assert_eq!(status("GET /../Cargo.toml", &[host, cookie, token]), 404);
     let page = request(dashboard.address(), "GET /", &[host], "");
     let policy = page.header("content-security-policy").unwrap();
-    assert!(policy.starts_with("default-src 'none'") && !policy.contains("unsafe"), "{page:?}");
+    assert!(
+        policy.starts_with("default-src 'none'") && !policy.contains("unsafe"),
+        "{page:?}"
+    );
 }
 
 /// Opens a section of the dashboard.
@@ -123,15 +269,28 @@ fn go(browser: &Browser, section: &str) {
     browser.press(&format!(".side a[href='#/{section}']"));
     browser.until(section, || {
         let shown = browser.evaluate("document.querySelector('.side [aria-current]').hash")?;
-        if shown == format!("#/{section}") { Ok(()) } else { Err(shown.to_string()) }
+        if shown == format!("#/{section}") {
+            Ok(())
+        } else {
+            Err(shown.to_string())
+        }
     });
 }
 
 /// Runs the command that the open dialog shows, in a shell, and closes the dialog.
 fn run_shown_command(env: &TestEnv, browser: &Browser) {
     let line = browser.text("dialog .command code");
-    let mut shell = env.command_of("sh", &["-ec", &format!("blixard() {{ \"$PROGRAM\" \"$@\"; }}\n{line}")]);
-    let output = shell.env("PROGRAM", crate::program::PROGRAM).output().unwrap();
+    let mut shell = env.command_of(
+        "sh",
+        &[
+            "-ec",
+            &format!("blixard() {{ \"$PROGRAM\" \"$@\"; }}\n{line}"),
+        ],
+    );
+    let output = shell
+        .env("PROGRAM", crate::program::PROGRAM)
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{line}: {output:?}");
     browser.cancel();
 }
@@ -140,15 +299,23 @@ fn run_shown_command(env: &TestEnv, browser: &Browser) {
 fn a_browser_walks_through_all_pages() {
     let env = TestEnv::new();
     let first = env.node();
-    let dashboard = Dashboard::start(&mut env.command(&["ui", "--no-open", "--addr", &first.address]));
+    let dashboard =
+        Dashboard::start(&mut env.command(&["ui", "--no-open", "--addr", &first.address]));
     let browser = Browser::open(&dashboard.link);
-    assert_eq!(browser.evaluate("location.hash + document.cookie").unwrap(), "#/", "scripts see no secret there");
+    assert_eq!(
+        browser.evaluate("location.hash + document.cookie").unwrap(),
+        "#/",
+        "scripts see no secret there"
+    );
     let host = nix::unistd::gethostname().unwrap().into_string().unwrap();
     browser.sees(".banner", &format!("{host} leads"));
     browser.sees(".user", "admin");
     let _second = env.join(&first, "2");
     browser.sees("table", "site=office");
-    let run = |arguments: &[&str]| env.run(&[arguments, &["--addr", &first.address]].concat()).ends_with(0);
+    let run = |arguments: &[&str]| {
+        env.run(&[arguments, &["--addr", &first.address]].concat())
+            .ends_with(0)
+    };
 
     go(&browser, "network");
     browser.sees("table", "direct");
@@ -158,7 +325,10 @@ fn a_browser_walks_through_all_pages() {
     go(&browser, "vms");
     browser.sees("main", "no VMs yet");
     let label = format!("note={MARKUP}");
-    run(&["vm", "create", "db", "--image", "debian", "--memory", "512M", "--disk", "16M", "--label", &label]);
+    run(&[
+        "vm", "create", "db", "--image", "debian", "--memory", "512M", "--disk", "16M", "--label",
+        &label,
+    ]);
     browser.sees("tbody", MARKUP);
     browser.press("header .primary");
     browser.type_into("[name=name]", "cache");
@@ -196,11 +366,21 @@ fn a_browser_walks_through_all_pages() {
     browser.press("[aria-label='Edit motd']");
     browser.type_into("[name=value]", "!");
     browser.submit();
-    assert_eq!(run(&["doc", "get", "config", "motd"]).stdout, format!("{MARKUP}!"));
+    assert_eq!(
+        run(&["doc", "get", "config", "motd"]).stdout,
+        format!("{MARKUP}!")
+    );
 
     go(&browser, "users");
     browser.press("header .primary");
-    browser.type_into("[name=id]", TestEnv::new().run(&["client", "id"]).ends_with(0).stdout.trim());
+    browser.type_into(
+        "[name=id]",
+        TestEnv::new()
+            .run(&["client", "id"])
+            .ends_with(0)
+            .stdout
+            .trim(),
+    );
     browser.type_into("[name=name]", MARKUP);
     browser.submit();
     browser.sees("tbody", MARKUP);
@@ -209,7 +389,8 @@ fn a_browser_walks_through_all_pages() {
     browser.type_into("[name=copies]", "\u{e013}");
     browser.submit();
     browser.sees("dd:last-child", "3 nodes");
-    env.run(&["image", "delete", "debian", "--addr", &first.address]).ends_with(6);
+    env.run(&["image", "delete", "debian", "--addr", &first.address])
+        .ends_with(6);
     go(&browser, "audit");
     browser.sees("tbody", "rejected");
     go(&browser, "nodes");
@@ -235,13 +416,32 @@ fn limit_and_pause_a_transfer(env: &TestEnv, browser: &Browser, first: &Node) {
     let mut disk = vec![0; 16 << 20];
     blake3::Hasher::new().finalize_xof().fill(&mut disk);
     disk[510..512].copy_from_slice(&[0x55, 0xaa]);
-    env.run(&["image", "import", "--name", "debian", &env.write("d.raw", disk), "--addr", &first.address]).ends_with(0);
+    env.run(&[
+        "image",
+        "import",
+        "--name",
+        "debian",
+        &env.write("d.raw", disk),
+        "--addr",
+        &first.address,
+    ])
+    .ends_with(0);
     go(browser, "tasks");
     browser.sees("tbody", "Transfer of debian");
     go(browser, "transfers");
     browser.press("[aria-label='Pause debian to node 2']");
     browser.sees("table[aria-label=transfers]", "paused");
-    env.run(&["transfer", "limit", "--down", "none", "--node", "2", "--addr", &first.address]).ends_with(0);
+    env.run(&[
+        "transfer",
+        "limit",
+        "--down",
+        "none",
+        "--node",
+        "2",
+        "--addr",
+        &first.address,
+    ])
+    .ends_with(0);
     browser.press("[aria-label='Resume debian to node 2']");
     go(browser, "images");
     browser.sees("tbody .badge.good", "(2)");
@@ -251,7 +451,10 @@ fn operate_a_vm(browser: &Browser) {
     go(browser, "vms");
     browser.press("header .primary");
     browser.type_into("[name=name]", "web");
-    browser.sees("dialog code", "blixard vm create web --image debian --vcpus 1 --memory 512M --addr 127.0.0.1:");
+    browser.sees(
+        "dialog code",
+        "blixard vm create web --image debian --vcpus 1 --memory 512M --addr 127.0.0.1:",
+    );
     browser.submit();
     browser.sees("h1 .badge", "running");
     go(browser, "vms");
@@ -308,14 +511,18 @@ fn find_and_delete_many(browser: &Browser) {
 
 fn upload_an_image(env: &TestEnv, browser: &Browser) {
     go(browser, "images");
-    for (file, outcome) in [(env.write("page.img", "<html>"), "a web page"), (env.disk("Own Disk.raw", 1), "is added")]
-    {
+    for (file, outcome) in [
+        (env.write("page.img", "<html>"), "a web page"),
+        (env.disk("Own Disk.raw", 1), "is added"),
+    ] {
         browser.press("header .primary");
         browser.click("A file on this device…");
         browser.type_into("[name=file]", &file);
         browser.click("Add");
         browser.sees("dialog, #notices", outcome);
-        browser.evaluate("document.querySelector('dialog')?.close()").unwrap();
+        browser
+            .evaluate("document.querySelector('dialog')?.close()")
+            .unwrap();
     }
     browser.sees("tbody", "own-disk");
     go(browser, "tasks");

@@ -46,7 +46,9 @@ fn the_guest_gets_the_same_disk_from_every_format() {
     for script in FORMATS.into_iter().chain([FIXED_VHD]) {
         import(&env, script, 0);
         env.run(&["image", "export", "x", "-o", "out"]).ends_with(0);
-        env.shell(&format!(": '{script}'; qemu-img convert -f qcow2 -O raw out out.raw; cmp d.raw out.raw"));
+        env.shell(&format!(
+            ": '{script}'; qemu-img convert -f qcow2 -O raw out out.raw; cmp d.raw out.raw"
+        ));
         env.run(&["image", "delete", "x"]).ends_with(0);
     }
 }
@@ -57,7 +59,10 @@ fn truncated_files_are_refused_before_a_node_is_contacted() {
     for script in FORMATS {
         let cut = format!("{script}; truncate -s $(( $(stat -c %s in) * 3 / 4 / 512 * 512 )) in");
         let refused = import(&env, &cut, 6);
-        assert!(refused.contains("damaged or incomplete"), "{script}: {refused}");
+        assert!(
+            refused.contains("damaged or incomplete"),
+            "{script}: {refused}"
+        );
     }
 }
 
@@ -67,11 +72,26 @@ fn files_without_exactly_one_whole_disk_are_refused() {
     let vmdk = "qemu-img convert -O vmdk d.raw";
     for (script, reason) in [
         ("tar -cf in notes", "no disk was found"),
-        ("cp d.raw e.raw; tar -cf in d.raw e.raw", r#"such as "d.raw" and "e.raw""#),
-        ("gzip <d.raw | gzip | gzip | gzip | gzip >in", "packed more than 4 times"),
-        (&format!("{vmdk} base; qemu-img create -f vmdk -F vmdk -b $PWD/base in"), "needs other files"),
-        (&format!("{vmdk} -o subformat=twoGbMaxExtentSparse p.vmdk; mv p-s001.vmdk in"), "needs other files"),
-        (&format!("{vmdk} in; dd if=/dev/zero of=in bs=1 seek=12 count=8 conv=notrunc"), "needs other files"),
+        (
+            "cp d.raw e.raw; tar -cf in d.raw e.raw",
+            r#"such as "d.raw" and "e.raw""#,
+        ),
+        (
+            "gzip <d.raw | gzip | gzip | gzip | gzip >in",
+            "packed more than 4 times",
+        ),
+        (
+            &format!("{vmdk} base; qemu-img create -f vmdk -F vmdk -b $PWD/base in"),
+            "needs other files",
+        ),
+        (
+            &format!("{vmdk} -o subformat=twoGbMaxExtentSparse p.vmdk; mv p-s001.vmdk in"),
+            "needs other files",
+        ),
+        (
+            &format!("{vmdk} in; dd if=/dev/zero of=in bs=1 seek=12 count=8 conv=notrunc"),
+            "needs other files",
+        ),
     ] {
         let refused = import(&env, script, 6);
         assert!(refused.contains(reason), "{script}: {refused}");
@@ -84,7 +104,8 @@ fn missing_tools_and_folders_are_named() {
     env.shell("zstd d.raw");
     for (variable, advice) in [("PATH", "start zstd"), ("TMPDIR", "set TMPDIR")] {
         let mut command = env.command(&["image", "import", "--name", "x", "d.raw.zst"]);
-        let failed = CommandResult::of(command.env(variable, "/nowhere").output().unwrap()).ends_with(1);
+        let failed =
+            CommandResult::of(command.env(variable, "/nowhere").output().unwrap()).ends_with(1);
         assert!(failed.stderr.contains(advice), "{failed:?}");
     }
 }

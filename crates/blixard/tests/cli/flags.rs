@@ -17,7 +17,11 @@ fn verbs(help: &str) -> Vec<String> {
     let commands = help.split("Commands:\n").nth(1).unwrap_or_default();
     let lines = commands.lines().take_while(|line| !line.is_empty());
     let verbs = lines.filter(|line| line.starts_with("  ") && !line.starts_with("   "));
-    verbs.filter_map(|line| line.split_whitespace().next()).map(str::to_owned).filter(|verb| verb != "help").collect()
+    verbs
+        .filter_map(|line| line.split_whitespace().next())
+        .map(str::to_owned)
+        .filter(|verb| verb != "help")
+        .collect()
 }
 
 #[test]
@@ -28,13 +32,23 @@ fn every_command_shows_examples() {
         let text = help(&group.iter().map(String::as_str).collect::<Vec<_>>());
         let inner = verbs(&text);
         if inner.is_empty() || group.is_empty() {
-            let examples = text.split("Examples:\n").nth(1).unwrap_or_else(|| panic!("{group:?} has no examples"));
-            assert!(examples.contains(&format!("blixard {}", group.join(" "))), "{group:?}: {examples}");
+            let examples = text
+                .split("Examples:\n")
+                .nth(1)
+                .unwrap_or_else(|| panic!("{group:?} has no examples"));
+            assert!(
+                examples.contains(&format!("blixard {}", group.join(" "))),
+                "{group:?}: {examples}"
+            );
         }
         if inner.is_empty() {
             seen.push(group.join(" "));
         }
-        groups.extend(inner.into_iter().map(|verb| [group.clone(), vec![verb]].concat()));
+        groups.extend(
+            inner
+                .into_iter()
+                .map(|verb| [group.clone(), vec![verb]].concat()),
+        );
     }
     seen.sort();
     let expected = "api openapi|api proxy|apply|backup create|backup delete|backup extract|backup list|\
@@ -143,7 +157,13 @@ fn the_examples_are_valid_commands() {
     ] {
         let path: Vec<&str> = group.split_whitespace().collect();
         let text = help(&path);
-        for line in text.split("Examples:\n").nth(1).unwrap().lines().take_while(|line| !line.is_empty()) {
+        for line in text
+            .split("Examples:\n")
+            .nth(1)
+            .unwrap()
+            .lines()
+            .take_while(|line| !line.is_empty())
+        {
             // Two spaces separate the command from its explanation. Lines that need a shell are skipped.
             let example = line.trim().split("  ").next().unwrap();
             if example.contains(['|', '$', '\'', '"', '>', '=']) {
@@ -152,8 +172,10 @@ fn the_examples_are_valid_commands() {
             let words: Vec<&str> = example.split_whitespace().skip(1).collect();
             // With an invalid address, a well-formed command fails only when it looks for its node or files.
             let mut arguments = words.clone();
-            let ignores_node_address =
-                matches!(words.first(), Some(&("client" | "completions" | "config" | "context")));
+            let ignores_node_address = matches!(
+                words.first(),
+                Some(&("client" | "completions" | "config" | "context"))
+            );
             if !ignores_node_address && !words.contains(&"--addr") {
                 arguments.extend(["--addr", "nowhere"]);
             }
@@ -168,8 +190,14 @@ fn the_examples_are_valid_commands() {
 fn the_exit_codes_are_documented() {
     let text = help(&[]);
     let codes = text.split("Exit codes:\n").nth(1).unwrap();
-    let listed: Vec<u8> = codes.lines().filter_map(|line| line.split_whitespace().next()?.parse().ok()).collect();
-    assert_eq!(listed, [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 130, 255]);
+    let listed: Vec<u8> = codes
+        .lines()
+        .filter_map(|line| line.split_whitespace().next()?.parse().ok())
+        .collect();
+    assert_eq!(
+        listed,
+        [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 130, 255]
+    );
     assert!(!text.contains("guard"), "guards are internal");
 }
 
@@ -188,30 +216,85 @@ fn errors_about_values_show_a_valid_one() {
         (&node, "--join", "blixardabcdefg", "copy it again"),
         (&node, "--label", "zone", "zone=home"),
         (&node, "--label", "zone=a,b", "comma"),
-        (&node, "--relay", "relay.example.org", "https://relay.example.org"),
+        (
+            &node,
+            "--relay",
+            "relay.example.org",
+            "https://relay.example.org",
+        ),
         (&node, "--hypervisor", "xen", "qemu"),
         (&node, "--log-format", "xml", "json"),
         (&node, "--config", "missing.toml", "missing.toml"),
         (&node, "--addr", "127.0.0.1:1", "does not use --addr"),
         (&["config", "show"], "--id", "0", "1 or higher"),
-        (&["cluster", "status"], "-o", "xml", "table, json, yaml, name"),
+        (
+            &["cluster", "status"],
+            "-o",
+            "xml",
+            "table, json, yaml, name",
+        ),
         (&["cluster", "status"], "--addr", "here", "HOST:PORT"),
         (&["cluster", "voters"], "--count", "many", "invalid"),
         (&["cluster", "set"], "--copies", "0", "0 is not in 1.."),
         (&["cluster", "remove"], "0", "--force", "1 or higher"),
         (&["cluster", "grant", KEY], "--role", "root", "operator"),
-        (&["cluster", "grant", "ada"], "--role", "viewer", "64 hexadecimal digits"),
+        (
+            &["cluster", "grant", "ada"],
+            "--role",
+            "viewer",
+            "64 hexadecimal digits",
+        ),
         (&["cluster", "token", "create"], "--ttl", "60", "30s"),
-        (&["cluster", "token", "create"], "--ttl", "0s", "longer than 0s"),
+        (
+            &["cluster", "token", "create"],
+            "--ttl",
+            "0s",
+            "longer than 0s",
+        ),
         (&["cluster", "token", "create"], "--uses", "-1", "-1"),
-        (&["cluster", "token", "revoke"], "xyz", "-ojson", "16 hexadecimal digits"),
+        (
+            &["cluster", "token", "revoke"],
+            "xyz",
+            "-ojson",
+            "16 hexadecimal digits",
+        ),
         (&["image", "import", "d.raw"], "--name", "Upper", "a-z"),
-        (&["image", "import", "d.raw"], "--kernel", "vmlinuz", "cannot be used with"),
-        (&["image", "import", "d.raw", "--name", "d"], "--initrd", "i", "DISKFILE"),
-        (&["image", "import", "d.raw", "--name", "d"], "--root", "r", "DISKFILE"),
-        (&["image", "import", "d.raw", "--name", "d"], "--cmdline", "c", "DISKFILE"),
-        (&["image", "import", "--kernel", "-", "--name", "d"], "--initrd", "-", "only one"),
-        (&["image", "export", "d", "-o", "x"], "--part", "tail", "kernel"),
+        (
+            &["image", "import", "d.raw"],
+            "--kernel",
+            "vmlinuz",
+            "cannot be used with",
+        ),
+        (
+            &["image", "import", "d.raw", "--name", "d"],
+            "--initrd",
+            "i",
+            "DISKFILE",
+        ),
+        (
+            &["image", "import", "d.raw", "--name", "d"],
+            "--root",
+            "r",
+            "DISKFILE",
+        ),
+        (
+            &["image", "import", "d.raw", "--name", "d"],
+            "--cmdline",
+            "c",
+            "DISKFILE",
+        ),
+        (
+            &["image", "import", "--kernel", "-", "--name", "d"],
+            "--initrd",
+            "-",
+            "only one",
+        ),
+        (
+            &["image", "export", "d", "-o", "x"],
+            "--part",
+            "tail",
+            "kernel",
+        ),
         (&create, "--vcpus", "0", "1..=240"),
         (&create, "--vcpus", "241", "1..=240"),
         (&create, "--memory", "256", "512M"),
@@ -225,9 +308,24 @@ fn errors_about_values_show_a_valid_one() {
         (&create, "--publish", "80:80/sctp", "/tcp|/udp"),
         (&create, "--restart", "sometimes", "on-failure:3"),
         (&create, "--timeout", "5", "5m"),
-        (&["vm", "create", "a_b", "--image", "tiny"], "--vcpus", "1", "a vm name"),
-        (&["vm", "stop", "web", "--force"], "--timeout", "1s", "cannot be used with"),
-        (&["vm", "start", "web", "--no-wait"], "--timeout", "1s", "cannot be used with"),
+        (
+            &["vm", "create", "a_b", "--image", "tiny"],
+            "--vcpus",
+            "1",
+            "a vm name",
+        ),
+        (
+            &["vm", "stop", "web", "--force"],
+            "--timeout",
+            "1s",
+            "cannot be used with",
+        ),
+        (
+            &["vm", "start", "web", "--no-wait"],
+            "--timeout",
+            "1s",
+            "cannot be used with",
+        ),
         (&["vm", "logs", "web"], "--tail", "all", "invalid digit"),
     ];
     for (before, flag, value, expected_text) in cases {
@@ -255,7 +353,10 @@ fn missing_arguments_are_named() {
         (&["cluster", "status"], "--addr"),
     ] {
         let ran = env.run(arguments).ends_with(2);
-        assert!(ran.stderr.contains(expected_text), "{arguments:?}: {expected_text:?} is missing: {ran:?}");
+        assert!(
+            ran.stderr.contains(expected_text),
+            "{arguments:?}: {expected_text:?} is missing: {ran:?}"
+        );
     }
 }
 
@@ -264,35 +365,84 @@ fn files_are_checked_before_a_node_is_contacted() {
     let env = TestEnv::new();
     let key = env.write("id", "-----BEGIN OPENSSH PRIVATE KEY-----\n");
     let large = env.write("large", "x".repeat(70 << 10));
-    let create = ["vm", "create", "web", "--image", "tiny", "--addr", "127.0.0.1:1"];
+    let create = [
+        "vm",
+        "create",
+        "web",
+        "--image",
+        "tiny",
+        "--addr",
+        "127.0.0.1:1",
+    ];
     let run = |arguments: &[&str]| env.run(&[&create[..], arguments].concat());
-    assert!(run(&["--ssh-key", &key]).ends_with(2).stderr.contains("id.pub"));
-    assert!(run(&["--user-data", &large]).ends_with(1).stderr.contains("64 KiB"));
-    assert!(run(&["--user-data", "missing"]).ends_with(1).stderr.contains("missing"));
-    let import = |file: &str| env.run(&["image", "import", "--name", "d", file, "--addr", "127.0.0.1:1"]).ends_with(1);
-    assert!(import("missing.raw").stderr.contains("open missing.raw: No such file"));
+    assert!(
+        run(&["--ssh-key", &key])
+            .ends_with(2)
+            .stderr
+            .contains("id.pub")
+    );
+    assert!(
+        run(&["--user-data", &large])
+            .ends_with(1)
+            .stderr
+            .contains("64 KiB")
+    );
+    assert!(
+        run(&["--user-data", "missing"])
+            .ends_with(1)
+            .stderr
+            .contains("missing")
+    );
+    let import = |file: &str| {
+        env.run(&[
+            "image",
+            "import",
+            "--name",
+            "d",
+            file,
+            "--addr",
+            "127.0.0.1:1",
+        ])
+        .ends_with(1)
+    };
+    assert!(
+        import("missing.raw")
+            .stderr
+            .contains("open missing.raw: No such file")
+    );
     assert!(import(".").stderr.contains("directory"));
 }
 
 #[test]
 fn common_aliases_work_and_similar_commands_are_suggested() {
     let ran = |words: &[&str]| CommandResult::of(command(words).output().unwrap());
-    for (short, long) in
-        [(["vm", "ls"], ["vm", "list"]), (["vm", "rm"], ["vm", "delete"]), (["image", "rm"], ["image", "delete"])]
-    {
+    for (short, long) in [
+        (["vm", "ls"], ["vm", "list"]),
+        (["vm", "rm"], ["vm", "delete"]),
+        (["image", "rm"], ["image", "delete"]),
+    ] {
         assert_eq!(help(&short), help(&long));
     }
     let status = ran(&["status"]).ends_with(2);
     for verb in ["`blixard cluster status`", "`blixard vm status`"] {
-        assert!(status.stderr.contains(&format!("tip: there is {verb}\n")), "{status:?}");
+        assert!(
+            status.stderr.contains(&format!("tip: there is {verb}\n")),
+            "{status:?}"
+        );
     }
     let pin = ran(&["vm", "pin"]).ends_with(2);
-    assert!(pin.stderr.contains("there is `blixard image pin`"), "{pin:?}");
+    assert!(
+        pin.stderr.contains("there is `blixard image pin`"),
+        "{pin:?}"
+    );
     for (typed, harmful) in [("destroy", "'restart'"), ("set", "'stop'")] {
         let unknown = ran(&["vm", typed, "web"]).ends_with(2);
         assert!(!unknown.stderr.contains(harmful), "{unknown:?}");
     }
     // For a simple typing error, the program suggests the similar command.
     let slip = ran(&["vm", "lst"]).ends_with(2);
-    assert!(slip.stderr.contains("'list'") && !slip.stderr.contains("there is"), "{slip:?}");
+    assert!(
+        slip.stderr.contains("'list'") && !slip.stderr.contains("there is"),
+        "{slip:?}"
+    );
 }

@@ -10,28 +10,46 @@ fn an_exported_image_equals_the_imported_one() {
     let env = TestEnv::new();
     let _node = env.node();
     let disk = env.disk("d.raw", 1);
-    let imported = env.run(&["image", "import", "--name", "one", &disk]).ends_with(0);
-    assert!(imported.stdout.starts_with("image one is imported: disk, 3 MiB"), "{imported:?}");
+    let imported = env
+        .run(&["image", "import", "--name", "one", &disk])
+        .ends_with(0);
+    assert!(
+        imported
+            .stdout
+            .starts_with("image one is imported: disk, 3 MiB"),
+        "{imported:?}"
+    );
     let piped = env.disk("p.raw", 2);
     let mut command = env.command(&["image", "import", "--name", "two", "-", "-o", "json"]);
-    let ran = CommandResult::of(command.stdin(File::open(&piped).unwrap()).output().unwrap()).ends_with(0);
+    let ran = CommandResult::of(command.stdin(File::open(&piped).unwrap()).output().unwrap())
+        .ends_with(0);
     assert_eq!(ran.json()["name"], "two");
     assert_eq!(ran.stderr, "", "no progress where there is no terminal");
 
-    env.run(&["image", "export", "one", "-o", "out.raw"]).ends_with(0);
+    env.run(&["image", "export", "one", "-o", "out.raw"])
+        .ends_with(0);
     assert!(std::fs::read(env.path("out.raw")).unwrap() == std::fs::read(&disk).unwrap());
     assert!(!env.path("out.raw.part").exists());
-    let streamed = env.command(&["image", "export", "two", "--part", "disk", "-o", "-"]).output().unwrap();
+    let streamed = env
+        .command(&["image", "export", "two", "--part", "disk", "-o", "-"])
+        .output()
+        .unwrap();
     assert!(streamed.stdout == std::fs::read(&piped).unwrap());
 
     let list = env.run(&["image", "list"]).ends_with(0).stdout;
     assert_eq!(list.lines().count(), 3, "{list}");
     let shown = env.run(&["image", "show", "one"]).ends_with(0).stdout;
-    assert!(shown.contains("held by       node 1") && shown.contains("3 MiB, raw"), "{shown}");
+    assert!(
+        shown.contains("held by       node 1") && shown.contains("3 MiB, raw"),
+        "{shown}"
+    );
 
-    let missing = env.run(&["image", "export", "one", "--part", "kernel", "-o", "x"]).ends_with(5);
+    let missing = env
+        .run(&["image", "export", "one", "--part", "kernel", "-o", "x"])
+        .ends_with(5);
     assert!(missing.stderr.contains("it has disk"), "{missing:?}");
-    env.run(&["image", "import", "--name", "one", &piped]).ends_with(6);
+    env.run(&["image", "import", "--name", "one", &piped])
+        .ends_with(6);
     env.run(&["image", "delete", "one"]).ends_with(0);
     env.run(&["image", "show", "one"]).ends_with(5);
 }
@@ -40,18 +58,43 @@ fn an_exported_image_equals_the_imported_one() {
 fn cached_images_are_listed_pinned_and_verified() {
     let env = TestEnv::new();
     let _node = env.node();
-    env.run(&["image", "import", "--name", "one", &env.disk("d.raw", 1)]).ends_with(0);
+    env.run(&["image", "import", "--name", "one", &env.disk("d.raw", 1)])
+        .ends_with(0);
     env.run(&["image", "pin", "one"]).ends_with(0);
-    let cache = env.run(&["image", "cache", "-o", "json"]).ends_with(0).json();
-    assert_eq!((&cache[0]["images"][0]["image"], &cache[0]["images"][0]["stays"]), (&"one".into(), &"pinned".into()));
+    let cache = env
+        .run(&["image", "cache", "-o", "json"])
+        .ends_with(0)
+        .json();
+    assert_eq!(
+        (
+            &cache[0]["images"][0]["image"],
+            &cache[0]["images"][0]["stays"]
+        ),
+        (&"one".into(), &"pinned".into())
+    );
     env.run(&["image", "unpin", "one"]).ends_with(0);
-    let kept = env.run(&["image", "cache", "--node", "1"]).ends_with(0).stdout;
-    assert!(kept.contains("stays: 0 other nodes hold it, and 2 copies are to be kept"), "{kept}");
+    let kept = env
+        .run(&["image", "cache", "--node", "1"])
+        .ends_with(0)
+        .stdout;
+    assert!(
+        kept.contains("stays: 0 other nodes hold it, and 2 copies are to be kept"),
+        "{kept}"
+    );
     env.run(&["image", "cache", "--node", "9"]).ends_with(5);
     let sound = env.run(&["image", "verify", "one"]).ends_with(0).stdout;
-    assert!(sound.contains("sound") && sound.contains("3 MiB"), "{sound}");
-    let explained = env.run(&["image", "explain", "one", "-o", "json"]).ends_with(0).json();
-    assert_eq!((&explained[0]["node"], &explained[0]["state"]), (&1.into(), &"held".into()));
+    assert!(
+        sound.contains("sound") && sound.contains("3 MiB"),
+        "{sound}"
+    );
+    let explained = env
+        .run(&["image", "explain", "one", "-o", "json"])
+        .ends_with(0)
+        .json();
+    assert_eq!(
+        (&explained[0]["node"], &explained[0]["state"]),
+        (&1.into(), &"held".into())
+    );
     let freed = env.run(&["image", "gc"]).ends_with(0).stdout;
     assert!(freed.starts_with("node 1 freed 0"), "{freed}");
     for verb in ["pin", "verify", "explain"] {
@@ -64,26 +107,49 @@ fn an_import_shows_the_amount_of_new_content() {
     const MIB: usize = 1 << 20;
     let env = TestEnv::new();
     let _node = env.node();
-    let mut disk: Vec<u8> = (0..4_u32 << 20).map(|n| (n.wrapping_mul(2_654_435_761) >> 24 ^ n >> 12) as u8).collect();
+    let mut disk: Vec<u8> = (0..4_u32 << 20)
+        .map(|n| (n.wrapping_mul(2_654_435_761) >> 24 ^ n >> 12) as u8)
+        .collect();
     disk[510..512].copy_from_slice(&[0x55, 0xaa]);
     disk[MIB..3 * MIB].fill(0);
     let (old, mut new) = (env.write("old.raw", &disk), disk);
     // Changes blocks 1 to 8. The last two of them are equal.
-    new[4096..9 * 4096].iter_mut().enumerate().for_each(|(at, byte)| *byte ^= 1 + (at / 4096 % 7) as u8);
+    new[4096..9 * 4096]
+        .iter_mut()
+        .enumerate()
+        .for_each(|(at, byte)| *byte ^= 1 + (at / 4096 % 7) as u8);
     new.copy_within(7 * 4096..8 * 4096, 8 * 4096);
     let new = env.write("new.raw", new);
 
-    let imported = env.run(&["image", "import", "--name", "old", &old]).ends_with(0).stdout;
-    assert!(imported.contains("of its disk, 2 MiB are data"), "{imported}");
+    let imported = env
+        .run(&["image", "import", "--name", "old", &old])
+        .ends_with(0)
+        .stdout;
+    assert!(
+        imported.contains("of its disk, 2 MiB are data"),
+        "{imported}"
+    );
     assert!(imported.contains("2 MiB are zeros"), "{imported}");
-    let imported = env.run(&["image", "import", "--name", "new", &new, "--base", "old", "-o", "json"]).ends_with(0);
+    let imported = env
+        .run(&[
+            "image", "import", "--name", "new", &new, "--base", "old", "-o", "json",
+        ])
+        .ends_with(0);
     let compared = &imported.json()["compared"];
-    assert_eq!((imported.json()["name"].as_str(), compared["base"].as_str()), (Some("new"), Some("old")));
-    let [zero, known, fresh, repeated] =
-        ["zero", "known", "fresh", "repeated"].map(|what| compared[format!("{what}_bytes")].as_u64().unwrap());
-    assert_eq!([zero, known, fresh, repeated], [2 << 20, (2 << 20) - (8 << 12), 7 << 12, 1 << 12], "{compared}");
+    assert_eq!(
+        (imported.json()["name"].as_str(), compared["base"].as_str()),
+        (Some("new"), Some("old"))
+    );
+    let [zero, known, fresh, repeated] = ["zero", "known", "fresh", "repeated"]
+        .map(|what| compared[format!("{what}_bytes")].as_u64().unwrap());
+    assert_eq!(
+        [zero, known, fresh, repeated],
+        [2 << 20, (2 << 20) - (8 << 12), 7 << 12, 1 << 12],
+        "{compared}"
+    );
 
-    env.run(&["image", "import", "--name", "x", &new, "--base", "nothing"]).ends_with(5);
+    env.run(&["image", "import", "--name", "x", &new, "--base", "nothing"])
+        .ends_with(5);
     env.run(&["image", "show", "x"]).ends_with(5);
 }
 
@@ -93,7 +159,9 @@ fn invalid_images_are_rejected() {
     let _node = env.node();
     let text = env.write("notes.txt", "nothing that boots\n".repeat(100));
     for arguments in [&["notes.txt"][..], &["--kernel", &text]] {
-        let ran = env.run(&[&["image", "import", "--name", "x"][..], arguments].concat()).ends_with(6);
+        let ran = env
+            .run(&[&["image", "import", "--name", "x"][..], arguments].concat())
+            .ends_with(6);
         assert!(ran.stderr.contains("cannot be used"), "{ran:?}");
     }
 }
@@ -104,10 +172,19 @@ fn read_errors_name_the_file() {
     let _node = env.node();
     env.write("empty", "");
     // The process's own memory, from address 0: the file opens, but the first read fails.
-    for (file, reason) in [("/proc/self/mem", "Input/output error"), ("empty", "it is empty"), ("-", "it is empty")] {
-        let ran = env.run(&["image", "import", "--name", "x", file]).ends_with(1);
+    for (file, reason) in [
+        ("/proc/self/mem", "Input/output error"),
+        ("empty", "it is empty"),
+        ("-", "it is empty"),
+    ] {
+        let ran = env
+            .run(&["image", "import", "--name", "x", file])
+            .ends_with(1);
         let name = if file == "-" { "standard input" } else { file };
-        assert!(ran.stderr.starts_with(&format!("error: read {name}: ")) && ran.stderr.contains(reason), "{ran:?}");
+        assert!(
+            ran.stderr.starts_with(&format!("error: read {name}: ")) && ran.stderr.contains(reason),
+            "{ran:?}"
+        );
     }
 }
 
@@ -115,7 +192,16 @@ fn read_errors_name_the_file() {
 fn an_image_is_not_read_from_a_terminal() {
     let env = TestEnv::new();
     let pty = nix::pty::openpty(None, None).unwrap();
-    let mut command = env.command(&["image", "import", "--name", "x", "-", "--addr", "127.0.0.1:1"]);
-    let ran = CommandResult::of(command.stdin(Stdio::from(pty.slave)).output().unwrap()).ends_with(2);
+    let mut command = env.command(&[
+        "image",
+        "import",
+        "--name",
+        "x",
+        "-",
+        "--addr",
+        "127.0.0.1:1",
+    ]);
+    let ran =
+        CommandResult::of(command.stdin(Stdio::from(pty.slave)).output().unwrap()).ends_with(2);
     assert!(ran.stderr.contains("pipe the image in"), "{ran:?}");
 }

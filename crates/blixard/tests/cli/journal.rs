@@ -18,7 +18,11 @@ esac
 #[test]
 fn the_log_has_what_only_the_journal_knows() {
     let env = TestEnv::new();
-    let now_us = std::time::UNIX_EPOCH.elapsed().unwrap().as_micros().to_string();
+    let now_us = std::time::UNIX_EPOCH
+        .elapsed()
+        .unwrap()
+        .as_micros()
+        .to_string();
     let machine_id = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
     let entry = |number: u8, transport, source, priority, message: Value| {
         let entry = json!({ "_MACHINE_ID": machine_id.trim(), "__CURSOR": format!("c{number}"), "__REALTIME_TIMESTAMP": now_us, "PRIORITY": priority,
@@ -37,19 +41,38 @@ fn the_log_has_what_only_the_journal_knows() {
         entry(5, "journal", "systemd", "4", json!("Failed with result 'oom-kill'.")),
     ];
     env.write("first", first.concat());
-    env.write("later", entry(6, "journal", "systemd", "6", json!("Started Blixard node.")));
-    std::fs::set_permissions(env.write("journalctl", JOURNALCTL), std::fs::Permissions::from_mode(0o700)).unwrap();
+    env.write(
+        "later",
+        entry(6, "journal", "systemd", "6", json!("Started Blixard node.")),
+    );
+    std::fs::set_permissions(
+        env.write("journalctl", JOURNALCTL),
+        std::fs::Permissions::from_mode(0o700),
+    )
+    .unwrap();
     let path = env.path("");
-    let _node = env.node_with("data", &[("PATH", path.to_str().unwrap()), ("BLIXARD_LOGS_UNIT", "vms.service")]);
+    let _node = env.node_with(
+        "data",
+        &[
+            ("PATH", path.to_str().unwrap()),
+            ("BLIXARD_LOGS_UNIT", "vms.service"),
+        ],
+    );
 
     let lines = eventually("the last entry", || {
-        Some(env.run(&["logs", "-o", "json"]).ends_with(0).stdout).filter(|lines| lines.contains("Started Blixard"))
+        Some(env.run(&["logs", "-o", "json"]).ends_with(0).stdout)
+            .filter(|lines| lines.contains("Started Blixard"))
     });
-    let lines = lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let lines = lines
+        .lines()
+        .map(|line| serde_json::from_str::<Value>(line).unwrap());
     // When journalctl ends again without an entry, the node begins anew.
-    let copied = lines.filter(|line| line["fields"]["journal"].is_string()).take(4);
-    let copied: Vec<_> =
-        copied.map(|line| json!([line["fields"]["journal"], line["level"], line["message"]])).collect();
+    let copied = lines
+        .filter(|line| line["fields"]["journal"].is_string())
+        .take(4);
+    let copied: Vec<_> = copied
+        .map(|line| json!([line["fields"]["journal"], line["level"], line["message"]]))
+        .collect();
     let expected = [
         json!(["blixard", "error", "thread 'main' panicked at src/main.rs"]),
         json!(["kernel", "error", "Out of memory: Killed process \u{fffd}"]),
@@ -61,5 +84,8 @@ fn the_log_has_what_only_the_journal_knows() {
         let calls = std::fs::read_to_string(env.path("calls")).unwrap();
         calls.lines().nth(2).map(str::to_owned)
     });
-    assert!(third.contains(" --after-cursor=c6 _PID=1 UNIT=vms.service + "), "{third}");
+    assert!(
+        third.contains(" --after-cursor=c6 _PID=1 UNIT=vms.service + "),
+        "{third}"
+    );
 }

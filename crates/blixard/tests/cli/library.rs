@@ -38,7 +38,13 @@ const PUBLISHED: [(&str, &str, &str, &str, &str); 11] = [
         "SHA256SUMS",
         "sha256sum -b other FILE",
     ),
-    ("fedora", "download.fedoraproject.org/100", "Fedora-Cloud-Base-Generic-100-1.2.x86_64.qcow2", "unused", "true"),
+    (
+        "fedora",
+        "download.fedoraproject.org/100",
+        "Fedora-Cloud-Base-Generic-100-1.2.x86_64.qcow2",
+        "unused",
+        "true",
+    ),
     (
         "alma",
         "repo.almalinux.org/almalinux/10/cloud/x86_64/images",
@@ -53,7 +59,13 @@ const PUBLISHED: [(&str, &str, &str, &str, &str); 11] = [
         "FILE.CHECKSUM",
         "echo '# FILE: 9 bytes'; sha256sum --tag FILE",
     ),
-    ("alpine", ALPINE, "alpine-3.24.10-x86_64-cloudinit-r1.qcow2", "FILE.sha512", "sha512sum FILE | cut -c-128"),
+    (
+        "alpine",
+        ALPINE,
+        "alpine-3.24.10-x86_64-cloudinit-r1.qcow2",
+        "FILE.sha512",
+        "sha512sum FILE | cut -c-128",
+    ),
     (
         "arch",
         "geo.mirror.pkgbuild.com/images/latest",
@@ -102,7 +114,9 @@ fn indexes(fedora_hash: &str) -> [(String, String); 4] {
         "alpine-3.24.2-x86_64-cloudinit-r2.qcow2",
         "generic_alpine-3.24.1-x86_64-bios-cloudinit-r0.qcow2",
     ];
-    let alpine = alpine.map(|file| format!("<a href=\"{file}\">{}..&gt;</a>\n", &file[..20])).concat();
+    let alpine = alpine
+        .map(|file| format!("<a href=\"{file}\">{}..&gt;</a>\n", &file[..20]))
+        .concat();
     let leap = r#"{"Leap": [{"version": "16.3", "state": "Beta"}, {"version": "16.2", "state": "Stable"},
         {"version": "16.1", "state": "Stable"}, {"version": "42.3", "state": "EOL"}]}"#;
     let ubuntu = "Dist: resolute\nVersion: 26.04.5 LTS\nSupported: 1\n\nDist: later\nVersion: 28.04.1 LTS\nSupported: 1\n\n\
@@ -110,8 +124,14 @@ fn indexes(fedora_hash: &str) -> [(String, String); 4] {
     [
         ("fedoraproject.org/releases.json".into(), fedora.to_string()),
         (format!("{ALPINE}/"), format!("<html>{alpine}</html>")),
-        ("get.opensuse.org/api/v0/distributions.json".into(), leap.into()),
-        ("changelogs.ubuntu.com/meta-release-lts".into(), ubuntu.into()),
+        (
+            "get.opensuse.org/api/v0/distributions.json".into(),
+            leap.into(),
+        ),
+        (
+            "changelogs.ubuntu.com/meta-release-lts".into(),
+            ubuntu.into(),
+        ),
     ]
 }
 
@@ -125,20 +145,33 @@ fn publishers(env: &TestEnv) -> WebServer {
         env.write(file, &disk);
         files.insert(format!("{folder}/{file}"), disk);
         let hashes = env.shell(&script.replace("FILE", file)).stdout;
-        files.insert(format!("{folder}/{}", list.replace("FILE", file)), hashes.into());
+        files.insert(
+            format!("{folder}/{}", list.replace("FILE", file)),
+            hashes.into(),
+        );
     }
 
     let fedora_hash = env.shell("sha256sum Fedora-*").stdout;
     files.extend(indexes(&fedora_hash[..64]).map(|(address, index)| (address, index.into())));
     WebServer::start(env, move |request, _| {
-        let file = files.get(&format!("{}{}", request.header("host").unwrap_or_default(), request.path()));
-        file.map_or_else(|| response("404 Not Found", ""), |file| response("200 OK", file))
+        let file = files.get(&format!(
+            "{}{}",
+            request.header("host").unwrap_or_default(),
+            request.path()
+        ));
+        file.map_or_else(
+            || response("404 Not Found", ""),
+            |file| response("200 OK", file),
+        )
     })
 }
 
 /// Returns the memory and the disk of a VM in MiB.
 fn sizes(env: &TestEnv, vm: &str) -> [u64; 2] {
-    let status = env.run(&["vm", "status", vm, "-o", "json"]).ends_with(0).json();
+    let status = env
+        .run(&["vm", "status", vm, "-o", "json"])
+        .ends_with(0)
+        .json();
     ["memory_mib", "disk_mib"].map(|field| status[field].as_u64().unwrap())
 }
 
@@ -153,13 +186,22 @@ fn every_built_in_name_leads_to_the_current_release() {
     let (_node, server) = (env.node(), publishers(&env));
     let mut names = PUBLISHED.map(|(name, ..)| format!("{name}\n"));
     names.sort();
-    assert_eq!(server.run(&env, "image search -o name").ends_with(0).stdout, names.concat());
+    assert_eq!(
+        server.run(&env, "image search -o name").ends_with(0).stdout,
+        names.concat()
+    );
 
     env.shell("mkdir debian");
     for (name, _, file, ..) in PUBLISHED {
-        let imported = server.run(&env, &format!("image import {name}")).ends_with(0);
-        assert!(!imported.stderr.contains("warning") && !imported.stderr.contains("not verified"), "{imported:?}");
-        env.run(&["image", "export", name, "-o", "copy"]).ends_with(0);
+        let imported = server
+            .run(&env, &format!("image import {name}"))
+            .ends_with(0);
+        assert!(
+            !imported.stderr.contains("warning") && !imported.stderr.contains("not verified"),
+            "{imported:?}"
+        );
+        env.run(&["image", "export", name, "-o", "copy"])
+            .ends_with(0);
         env.shell(&format!("cmp copy {file}"));
     }
 }
@@ -167,13 +209,28 @@ fn every_built_in_name_leads_to_the_current_release() {
 #[test]
 fn a_moved_image_points_to_the_list_of_the_user() {
     let env = TestEnv::new();
-    let (_node, server) = (env.node(), WebServer::start(&env, |_, _| response("404 Not Found", "")));
+    let (_node, server) = (
+        env.node(),
+        WebServer::start(&env, |_, _| response("404 Not Found", "")),
+    );
     let failed = server.run(&env, "run fedora").ends_with(1).stderr;
-    assert!(failed.contains("warning: the current release of fedora is unknown"), "{failed}");
-    assert!(failed.contains("/releases/45/") && failed.contains("[images.\"fedora\"] in /"), "{failed}");
+    assert!(
+        failed.contains("warning: the current release of fedora is unknown"),
+        "{failed}"
+    );
+    assert!(
+        failed.contains("/releases/45/") && failed.contains("[images.\"fedora\"] in /"),
+        "{failed}"
+    );
 
     write_list(&env, &format!("[images.own]\nurl = '{}/x'", server.url));
-    assert!(server.run(&env, "image import own").ends_with(1).stderr.contains("images.toml, line 2"));
+    assert!(
+        server
+            .run(&env, "image import own")
+            .ends_with(1)
+            .stderr
+            .contains("images.toml, line 2")
+    );
 }
 
 #[test]
@@ -181,27 +238,49 @@ fn run_refuses_a_system_without_cloud_init_before_the_download() {
     let env = TestEnv::new();
     let (_node, server) = (env.node(), publishers(&env));
     let refused = server.run(&env, "run flatcar").ends_with(2).stderr;
-    assert!(refused.contains("no cloud-init") && refused.contains("`blixard image import flatcar`"), "{refused}");
+    assert!(
+        refused.contains("no cloud-init") && refused.contains("`blixard image import flatcar`"),
+        "{refused}"
+    );
     assert!(server.requests().is_empty());
 
     server.run(&env, "image import flatcar").ends_with(0);
-    assert!(server.run(&env, "run flatcar").ends_with(2).stderr.contains("blixard vm console"));
-    assert_eq!(env.run(&["vm", "list", "-o", "name"]).ends_with(0).stdout, "");
+    assert!(
+        server
+            .run(&env, "run flatcar")
+            .ends_with(2)
+            .stderr
+            .contains("blixard vm console")
+    );
+    assert_eq!(
+        env.run(&["vm", "list", "-o", "name"]).ends_with(0).stdout,
+        ""
+    );
 }
 
 #[test]
 fn vms_get_the_sizes_that_their_system_needs() {
     let env = TestEnv::new();
-    let capacity = [("BLIXARD_CAPACITY_MEMORY_MIB", "8192"), ("BLIXARD_CAPACITY_DISK_MIB", "65536")];
+    let capacity = [
+        ("BLIXARD_CAPACITY_MEMORY_MIB", "8192"),
+        ("BLIXARD_CAPACITY_DISK_MIB", "65536"),
+    ];
     let (_node, server) = (env.node_with("data", &capacity), publishers(&env));
     // Guests of the fake driver have no network, so ssh fails after the VM has started.
     for name in ["debian", "debian-2"] {
         let ran = server.run(&env, "run debian -- true").ends_with(255).stderr;
         assert!(ran.contains(&format!("{name} runs on node 1")), "{ran}");
-        assert!(ran.contains("1 GiB of memory (--memory) and 10 GiB of disk (--disk)"), "{ran}");
+        assert!(
+            ran.contains("1 GiB of memory (--memory) and 10 GiB of disk (--disk)"),
+            "{ran}"
+        );
         assert_eq!(sizes(&env, name), [1024, 10_240]);
     }
-    assert_eq!(server.requests().len(), 2, "the image and its hashes are downloaded once");
+    assert_eq!(
+        server.requests().len(),
+        2,
+        "the image and its hashes are downloaded once"
+    );
 
     env.disk("plain.raw", 1);
     env.shell(
@@ -225,7 +304,12 @@ fn vms_get_the_sizes_that_their_system_needs() {
     .into_iter()
     .enumerate()
     {
-        server.run(&env, &format!("vm create x{number} --no-start --no-wait {flags}")).ends_with(0);
+        server
+            .run(
+                &env,
+                &format!("vm create x{number} --no-start --no-wait {flags}"),
+            )
+            .ends_with(0);
         assert_eq!(sizes(&env, &format!("x{number}")), expected, "{flags}");
     }
 }
@@ -233,35 +317,67 @@ fn vms_get_the_sizes_that_their_system_needs() {
 #[test]
 fn names_come_from_the_lists_of_the_user() {
     let (env, is_down) = (TestEnv::new(), Arc::new(AtomicBool::new(true)));
-    let (disk, down) = (std::fs::read(env.disk("d.raw", 1)).unwrap(), is_down.clone());
-    let server = WebServer::start(&env, move |request, _| match (request.path(), request.header("host")) {
-        ("/list.toml", _) if down.load(Ordering::SeqCst) => response("503 Service Unavailable", ""),
-        ("/list.toml", Some(host)) => {
-            response("200 OK", format!("[images.debian]\nurl = 'https://{host}/ours'\nmemory = '64M'\ndisk = '8M'"))
+    let (disk, down) = (
+        std::fs::read(env.disk("d.raw", 1)).unwrap(),
+        is_down.clone(),
+    );
+    let server = WebServer::start(&env, move |request, _| {
+        match (request.path(), request.header("host")) {
+            ("/list.toml", _) if down.load(Ordering::SeqCst) => {
+                response("503 Service Unavailable", "")
+            }
+            ("/list.toml", Some(host)) => response(
+                "200 OK",
+                format!(
+                    "[images.debian]\nurl = 'https://{host}/ours'\nmemory = '64M'\ndisk = '8M'"
+                ),
+            ),
+            _ => response("200 OK", &disk),
         }
-        _ => response("200 OK", &disk),
     });
     let (_node, url) = (env.node(), &server.url);
     write_list(
         &env,
-        &format!("include = ['{url}/list.toml']\n[images.own]\nurl = '{url}/x'\ndescription = 'Like Debian'"),
+        &format!(
+            "include = ['{url}/list.toml']\n[images.own]\nurl = '{url}/x'\ndescription = 'Like Debian'"
+        ),
     );
 
     let found = server.run(&env, "image search DEBIAN -o name").ends_with(0);
     assert_eq!(found.stdout, "debian\ndebian-12\nown\n");
-    assert!(found.stderr.starts_with("warning: ") && found.stderr.contains("images.toml, line 1"), "{found:?}");
+    assert!(
+        found.stderr.starts_with("warning: ") && found.stderr.contains("images.toml, line 1"),
+        "{found:?}"
+    );
     server.run(&env, "image import own").ends_with(0);
     server.run(&env, "image delete own").ends_with(0);
 
     is_down.store(false, Ordering::SeqCst);
-    assert!(server.run(&env, "run debain").ends_with(5).stderr.contains("blixard image search"));
+    assert!(
+        server
+            .run(&env, "run debain")
+            .ends_with(5)
+            .stderr
+            .contains("blixard image search")
+    );
     is_down.store(true, Ordering::SeqCst);
-    assert!(server.run(&env, "image import debian").ends_with(0).stderr.contains("the last copy"));
+    assert!(
+        server
+            .run(&env, "image import debian")
+            .ends_with(0)
+            .stderr
+            .contains("the last copy")
+    );
     assert_eq!(server.requests().last().unwrap().path(), "/ours");
 
     let requests = server.requests().len();
-    server.run(&env, "vm create web --image debian").ends_with(0);
-    assert_eq!((sizes(&env, "web"), server.requests().len()), ([64, 8], requests));
+    server
+        .run(&env, "vm create web --image debian")
+        .ends_with(0);
+    assert_eq!(
+        (sizes(&env, "web"), server.requests().len()),
+        ([64, 8], requests)
+    );
 }
 
 #[test]
@@ -269,19 +385,40 @@ fn errors_in_a_list_name_their_line() {
     let env = TestEnv::new();
     let _node = env.node();
     for (list, expected) in [
-        ("\n\n[images.ubuntu-24.04]\nurl = 'https://127.0.0.1/x'", &["line 3", "[images.\"ubuntu-24.04\"]"][..]),
+        (
+            "\n\n[images.ubuntu-24.04]\nurl = 'https://127.0.0.1/x'",
+            &["line 3", "[images.\"ubuntu-24.04\"]"][..],
+        ),
         ("[images.own]\nurl = https://127.0.0.1/x", &["line 2"]),
-        ("[images.own]\nurl = 'https://127.0.0.1/x'\nmemory = '2'", &["line 3", "512M"]),
-        ("[images.own]\nurl = 'https://127.0.0.1/x'\nchecksum = 'abc'", &["line 3", "SHA-256"]),
-        ("[images.own]\n\nurl = '127.0.0.1/x'", &["line 3", "https://"]),
+        (
+            "[images.own]\nurl = 'https://127.0.0.1/x'\nmemory = '2'",
+            &["line 3", "512M"],
+        ),
+        (
+            "[images.own]\nurl = 'https://127.0.0.1/x'\nchecksum = 'abc'",
+            &["line 3", "SHA-256"],
+        ),
+        (
+            "[images.own]\n\nurl = '127.0.0.1/x'",
+            &["line 3", "https://"],
+        ),
         ("\n[images.own]\ndescription = 'x'", &["line 2", "url"]),
         ("\n[images.Own]\nurl = 'https://127.0.0.1/x'", &["line 2"]),
     ] {
         write_list(&env, list);
         let failed = env.run(&["image", "import", "own"]).ends_with(2).stderr;
-        assert!(expected.iter().all(|part| failed.contains(part)), "{list}: {failed}");
+        assert!(
+            expected.iter().all(|part| failed.contains(part)),
+            "{list}: {failed}"
+        );
     }
 
-    env.run(&["image", "import", &env.disk("tiny.raw", 1)]).ends_with(0);
-    assert!(env.run(&["vm", "create", "web", "--image", "tiny"]).ends_with(0).stderr.contains("line 2"));
+    env.run(&["image", "import", &env.disk("tiny.raw", 1)])
+        .ends_with(0);
+    assert!(
+        env.run(&["vm", "create", "web", "--image", "tiny"])
+            .ends_with(0)
+            .stderr
+            .contains("line 2")
+    );
 }

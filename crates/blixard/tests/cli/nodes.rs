@@ -2,7 +2,9 @@
 
 use std::process::{Child, Stdio};
 
-use crate::test_node::{CommandResult, Node, TIMEOUT, TestEnv, eventually, free_address, terminate};
+use crate::test_node::{
+    CommandResult, Node, TIMEOUT, TestEnv, eventually, free_address, terminate,
+};
 
 /// Starts another node of the same user, without waiting for it.
 fn join(env: &TestEnv, id: &str, data_dir: &str, arguments: &[&str]) -> Joiner {
@@ -12,10 +14,26 @@ fn join(env: &TestEnv, id: &str, data_dir: &str, arguments: &[&str]) -> Joiner {
 /// Starts another node, of the user with this state folder.
 fn join_as(env: &TestEnv, user: &str, id: &str, data_dir: &str, arguments: &[&str]) -> Joiner {
     let address = free_address();
-    let fixed = ["node", "--id", id, "--bind", &address, "--data-dir", data_dir, "--hypervisor", "fake"];
+    let fixed = [
+        "node",
+        "--id",
+        id,
+        "--bind",
+        &address,
+        "--data-dir",
+        data_dir,
+        "--hypervisor",
+        "fake",
+    ];
     let mut command = env.command(&[&fixed[..], arguments].concat());
     command.env("BLIXARD_STATE_DIR", env.path(user));
-    Joiner(Some(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()))
+    Joiner(Some(
+        command
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap(),
+    ))
 }
 
 /// Node that ends by itself, or is killed when this value is dropped.
@@ -42,33 +60,61 @@ impl Drop for Joiner {
 fn is_ready(env: &TestEnv, node: &Node, id: u64) -> bool {
     let status = env.run(&["cluster", "status", "--addr", &node.address, "-o", "json"]);
     status.code == 0
-        && status.json()["nodes"].as_array().unwrap().iter().any(|node| node["id"] == id && node["state"] == "ready")
+        && status.json()["nodes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .any(|node| node["id"] == id && node["state"] == "ready")
 }
 
 #[test]
 fn nodes_join_by_peer_or_ticket_and_leave() {
     let env = TestEnv::new();
     let first = env.node();
-    let second = join(&env, "2", "data2", &["--peers", &first.address, "--label", "zone=b"]);
-    let ticket = env.run(&["cluster", "token", "create", "--addr", &first.address]).ends_with(0).stdout;
+    let second = join(
+        &env,
+        "2",
+        "data2",
+        &["--peers", &first.address, "--label", "zone=b"],
+    );
+    let ticket = env
+        .run(&["cluster", "token", "create", "--addr", &first.address])
+        .ends_with(0)
+        .stdout;
     // Another user starts this node, so that only the ticket lets it join.
     let third = join_as(&env, "stranger", "3", "data3", &["--join", ticket.trim()]);
     for id in [2, 3] {
         eventually("the node", || is_ready(&env, &first, id).then_some(()));
     }
     let table = env.run(&["cluster", "status"]).ends_with(0).stdout;
-    assert!(table.contains("zone=b") && table.lines().filter(|line| line.contains(" ready ")).count() == 3, "{table}");
+    assert!(
+        table.contains("zone=b")
+            && table
+                .lines()
+                .filter(|line| line.contains(" ready "))
+                .count()
+                == 3,
+        "{table}"
+    );
 
-    let without_ticket = join_as(&env, "stranger", "4", "data4", &["--peers", &first.address]).ends_with(10);
-    assert!(without_ticket.stderr.contains("needs a ticket"), "{without_ticket:?}");
+    let without_ticket =
+        join_as(&env, "stranger", "4", "data4", &["--peers", &first.address]).ends_with(10);
+    assert!(
+        without_ticket.stderr.contains("needs a ticket"),
+        "{without_ticket:?}"
+    );
     let used = join(&env, "4", "data4", &["--join", ticket.trim()]).ends_with(10);
     assert!(used.stderr.contains("used up"), "{used:?}");
     let twice = join(&env, "3", "data5", &["--peers", &first.address]).ends_with(10);
     assert!(twice.stderr.contains("another --id"), "{twice:?}");
 
-    env.run(&["cluster", "remove", "3", "--addr", &first.address]).ends_with(0);
+    env.run(&["cluster", "remove", "3", "--addr", &first.address])
+        .ends_with(0);
     let removed = third.ends_with(12);
-    assert!(removed.stderr.contains("empty data directory"), "{removed:?}");
+    assert!(
+        removed.stderr.contains("empty data directory"),
+        "{removed:?}"
+    );
     join(&env, "3", "data3", &["--join", ticket.trim()]).ends_with(12);
     drop(second);
 }
@@ -90,11 +136,21 @@ fn the_log_format_can_be_json() {
     let node = env.node();
     let invalid = join(&env, "2", "data2", &["--join", "blixardx"]).ends_with(2);
     assert!(invalid.stderr.contains("--join"), "{invalid:?}");
-    let twice = join(&env, "1", "data2", &["--peers", &node.address, "--log-format", "json"]).ends_with(10);
-    let (error, log): (Vec<&str>, Vec<&str>) = twice.stderr.lines().partition(|line| line.starts_with("error: "));
+    let twice = join(
+        &env,
+        "1",
+        "data2",
+        &["--peers", &node.address, "--log-format", "json"],
+    )
+    .ends_with(10);
+    let (error, log): (Vec<&str>, Vec<&str>) = twice
+        .stderr
+        .lines()
+        .partition(|line| line.starts_with("error: "));
     assert_eq!(error.len(), 1, "{twice:?}");
     for line in log.iter().filter(|line| !line.starts_with("next: ")) {
-        serde_json::from_str::<serde_json::Value>(line).unwrap_or_else(|error| panic!("{error}: {line}"));
+        serde_json::from_str::<serde_json::Value>(line)
+            .unwrap_or_else(|error| panic!("{error}: {line}"));
     }
 }
 
@@ -103,10 +159,16 @@ fn a_new_node_has_no_large_tables() {
     let env = TestEnv::new();
     let node = env.node();
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.child.id())).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("RssAnon:"))
+        .unwrap();
     let kib: u64 = line.trim().trim_end_matches(" kB").parse().unwrap();
     // The published base2histogram adds 24 MiB to about 12.
-    assert!(kib < 28 << 10, "{kib} KiB; is the patch of base2histogram in use?");
+    assert!(
+        kib < 28 << 10,
+        "{kib} KiB; is the patch of base2histogram in use?"
+    );
 }
 
 #[test]
@@ -116,13 +178,26 @@ fn the_node_sends_readiness_and_watchdog_messages_to_systemd() {
     let socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     let address = free_address();
-    let mut command = env.command(&["node", "--id", "1", "--bind", &address, "--data-dir", "data"]);
+    let mut command = env.command(&[
+        "node",
+        "--id",
+        "1",
+        "--bind",
+        &address,
+        "--data-dir",
+        "data",
+    ]);
     // Far shorter than in practice, so that several watchdog messages arrive in time, also on a busy machine.
-    command.args(["--hypervisor", "fake"]).env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "400000");
+    command
+        .args(["--hypervisor", "fake"])
+        .env("NOTIFY_SOCKET", &path)
+        .env("WATCHDOG_USEC", "400000");
     let mut child = command.stderr(Stdio::null()).spawn().unwrap();
     let received = || {
         let mut message = [0; 256];
-        let length = socket.recv(&mut message).expect("the node sends a message in time");
+        let length = socket
+            .recv(&mut message)
+            .expect("the node sends a message in time");
         String::from_utf8(message[..length].to_vec()).unwrap()
     };
     assert_eq!(received().trim(), "READY=1");

@@ -7,7 +7,8 @@ use crate::test_node::{CommandResult, TestEnv};
 
 /// Parses a result as YAML, with a library that the program does not use.
 fn yaml(ran: &CommandResult) -> Yaml {
-    let mut documents = YamlLoader::load_from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {ran:?}"));
+    let mut documents =
+        YamlLoader::load_from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {ran:?}"));
     assert_eq!(documents.len(), 1, "{ran:?}");
     documents.remove(0)
 }
@@ -16,11 +17,19 @@ fn yaml(ran: &CommandResult) -> Yaml {
 fn results_are_equal_in_all_formats() {
     let env = TestEnv::new();
     let _node = env.node();
-    let run = |line: &str| env.run(&line.split_whitespace().collect::<Vec<_>>()).ends_with(0);
+    let run = |line: &str| {
+        env.run(&line.split_whitespace().collect::<Vec<_>>())
+            .ends_with(0)
+    };
     let disk = env.disk("d.raw", 0);
-    assert_eq!(run(&format!("image import --name tiny {disk} -o name")).stdout, "tiny\n");
+    assert_eq!(
+        run(&format!("image import --name tiny {disk} -o name")).stdout,
+        "tiny\n"
+    );
     for name in ["web", "db"] {
-        let created = run(&format!("vm create {name} --image tiny --memory 64M -o name"));
+        let created = run(&format!(
+            "vm create {name} --image tiny --memory 64M -o name"
+        ));
         assert_eq!(created.stdout, format!("{name}\n"));
     }
 
@@ -29,7 +38,11 @@ fn results_are_equal_in_all_formats() {
     for (at, vm) in json.as_array().unwrap().iter().enumerate() {
         let same = &yaml_list[at];
         assert_eq!(same["name"].as_str(), vm["name"].as_str());
-        assert_eq!(same["id"].as_str(), vm["id"].as_str(), "an id of digits only stays a text");
+        assert_eq!(
+            same["id"].as_str(),
+            vm["id"].as_str(),
+            "an id of digits only stays a text"
+        );
         assert_eq!(same["memory_mib"].as_i64(), Some(64));
         assert_eq!(same["desired"]["power"].as_str(), Some("on"));
         assert!(same["reason"].is_null());
@@ -42,14 +55,26 @@ fn results_are_equal_in_all_formats() {
     assert_eq!(run("vm stop web --force -o name").stdout, "web\n");
     assert_eq!(run("vm delete web -o name").stdout, "web\n");
     let settings = run("config show -o name --id 1").stdout;
-    assert!(settings.lines().any(|line| line == "raft.heartbeat_ms"), "{settings}");
+    assert!(
+        settings.lines().any(|line| line == "raft.heartbeat_ms"),
+        "{settings}"
+    );
 
     let token = run("cluster token create -o name").stdout;
     let listed = run("cluster token list -o name").stdout;
-    assert!(listed.lines().any(|line| line == token.trim_end()), "{token} is not among {listed}");
-    assert_eq!(run(&format!("cluster token revoke {token} -o name")).stdout, token);
+    assert!(
+        listed.lines().any(|line| line == token.trim_end()),
+        "{token} is not among {listed}"
+    );
+    assert_eq!(
+        run(&format!("cluster token revoke {token} -o name")).stdout,
+        token
+    );
     let status = yaml(&run("cluster status -o yaml"));
-    assert!(!status["nodes"][0]["capacity"]["vcpus"].is_badvalue(), "{status:?}");
+    assert!(
+        !status["nodes"][0]["capacity"]["vcpus"].is_badvalue(),
+        "{status:?}"
+    );
 }
 
 #[test]
@@ -57,8 +82,16 @@ fn errors_are_text_on_standard_error_in_every_format() {
     let env = TestEnv::new();
     let _node = env.node();
     for format in ["table", "json", "yaml", "name"] {
-        let ran = env.run(&["vm", "status", "missing", "-o", format]).ends_with(5);
-        assert!(ran.stdout.is_empty() && ran.stderr.starts_with("error: there is no vm named missing"), "{ran:?}");
+        let ran = env
+            .run(&["vm", "status", "missing", "-o", format])
+            .ends_with(5);
+        assert!(
+            ran.stdout.is_empty()
+                && ran
+                    .stderr
+                    .starts_with("error: there is no vm named missing"),
+            "{ran:?}"
+        );
     }
 }
 
@@ -67,7 +100,10 @@ fn colours_appear_only_on_terminals_that_allow_them() {
     let env = TestEnv::new();
     let _node = env.node();
     let piped = env.run(&["cluster", "status"]).ends_with(0).stdout;
-    assert!(!piped.contains('\x1b') && piped.contains("ready"), "{piped:?}");
+    assert!(
+        !piped.contains('\x1b') && piped.contains("ready"),
+        "{piped:?}"
+    );
     let on_terminal = |variables: &[(&str, &str)]| {
         let mut command = env.command(&["cluster", "status"]);
         command.env("TERM", "xterm").envs(variables.iter().copied());
@@ -91,7 +127,9 @@ fn errors_are_coloured_on_terminals_that_allow_it() {
     let error = |variables: &[(&str, &str)]| {
         let mut command = env.command(&["cluster", "status", "--addr", "missing-registry.json"]);
         command.env("TERM", "xterm").envs(variables.iter().copied());
-        Session::start_command(command).finds("the advice", |seen| seen.contains("next:").then(|| seen.to_owned()))
+        Session::start_command(command).finds("the advice", |seen| {
+            seen.contains("next:").then(|| seen.to_owned())
+        })
     };
     assert!(error(&[]).contains("\x1b[1m\x1b[31merror:\x1b[0m "));
     assert!(error(&[("NO_COLOR", "1")]).starts_with("error: "));

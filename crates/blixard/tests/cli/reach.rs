@@ -9,23 +9,37 @@ use crate::test_node::{CommandResult, TestEnv, free_address};
 fn every_form_of_address_selects_the_node() {
     let env = TestEnv::new();
     let mut node = env.node();
-    let facts = env.run(&["cluster", "status", "-o", "json"]).ends_with(0).json();
+    let facts = env
+        .run(&["cluster", "status", "-o", "json"])
+        .ends_with(0)
+        .json();
     let endpoint = facts["nodes"][0]["endpoint_id"].as_str().unwrap();
     let ticket = env.run(&["cluster", "token", "create"]).ends_with(0);
     assert!(ticket.stderr.contains("one node for 1h"), "{ticket:?}");
     let ticket = ticket.stdout.trim();
     assert!(ticket.starts_with("blixard") && !ticket.contains(char::is_whitespace));
     for address in [&node.address, node.registry(), endpoint, ticket] {
-        let named = env.run(&["cluster", "status", "--addr", address, "-o", "json"]).ends_with(0).json();
+        let named = env
+            .run(&["cluster", "status", "--addr", address, "-o", "json"])
+            .ends_with(0)
+            .json();
         assert_eq!(named["cluster_id"], facts["cluster_id"], "{address}");
         let mut command = env.command(&["--addr", address, "vm", "list", "--stale", "-o", "json"]);
-        assert_eq!(CommandResult::of(command.output().unwrap()).ends_with(0).json(), serde_json::json!([]));
+        assert_eq!(
+            CommandResult::of(command.output().unwrap())
+                .ends_with(0)
+                .json(),
+            serde_json::json!([])
+        );
         let mut command = env.command(&["cluster", "status"]);
         CommandResult::of(command.env("BLIXARD_NODE_ADDR", address).output().unwrap()).ends_with(0);
     }
     assert_eq!(node.stop(), Some(0));
     let unreachable = env.run(&["cluster", "status"]).ends_with(3);
-    assert!(unreachable.stderr.contains("node-1-registry.json"), "{unreachable:?}");
+    assert!(
+        unreachable.stderr.contains("node-1-registry.json"),
+        "{unreachable:?}"
+    );
 }
 
 #[test]
@@ -43,11 +57,25 @@ fn unreachable_nodes_fail_within_the_time_limit() {
         })
         .to_string(),
     );
-    for address in [free_address(), registry, "missing-registry.json".to_owned(), "ab".repeat(32)] {
+    for address in [
+        free_address(),
+        registry,
+        "missing-registry.json".to_owned(),
+        "ab".repeat(32),
+    ] {
         let begun = Instant::now();
-        let ran = env.run(&["cluster", "status", "--addr", &address]).ends_with(3);
-        assert!(begun.elapsed() < Duration::from_secs(30), "{address} took {:?}", begun.elapsed());
-        assert!(ran.stderr.starts_with("error: ") && ran.stderr.contains("\nnext:  "), "{ran:?}");
+        let ran = env
+            .run(&["cluster", "status", "--addr", &address])
+            .ends_with(3);
+        assert!(
+            begun.elapsed() < Duration::from_secs(30),
+            "{address} took {:?}",
+            begun.elapsed()
+        );
+        assert!(
+            ran.stderr.starts_with("error: ") && ran.stderr.contains("\nnext:  "),
+            "{ran:?}"
+        );
         assert_eq!(ran.stderr.lines().count(), 2, "{ran:?}");
     }
 }
@@ -59,7 +87,10 @@ fn an_unknown_key_is_refused() {
     let mut command = env.command(&["vm", "list", "--addr", node.registry()]);
     command.env("BLIXARD_STATE_DIR", env.path("stranger"));
     let ran = CommandResult::of(command.output().unwrap()).ends_with(4);
-    assert!(ran.stderr.contains("stranger") && ran.stderr.contains("BLIXARD_STATE_DIR"), "{ran:?}");
+    assert!(
+        ran.stderr.contains("stranger") && ran.stderr.contains("BLIXARD_STATE_DIR"),
+        "{ran:?}"
+    );
 }
 
 #[test]
@@ -68,18 +99,40 @@ fn a_client_is_granted_roles_and_revoked() {
     let node = env.node();
     let friend = |arguments: &[&str]| {
         let mut command = env.command(&[arguments, &["--addr", node.registry()]].concat());
-        CommandResult::of(command.env("BLIXARD_STATE_DIR", env.path("friend")).output().unwrap())
+        CommandResult::of(
+            command
+                .env("BLIXARD_STATE_DIR", env.path("friend"))
+                .output()
+                .unwrap(),
+        )
     };
     let mut own = env.command(&["client", "id"]);
-    let id = CommandResult::of(own.env("BLIXARD_STATE_DIR", env.path("friend")).output().unwrap()).ends_with(0);
+    let id = CommandResult::of(
+        own.env("BLIXARD_STATE_DIR", env.path("friend"))
+            .output()
+            .unwrap(),
+    )
+    .ends_with(0);
     assert!(id.stderr.contains("blixard cluster grant"), "{id:?}");
     let id = id.stdout.trim();
     // The advice contains the complete command, with the key.
     let refused = friend(&["vm", "list"]).ends_with(4);
-    assert!(refused.stderr.contains(&format!("`blixard cluster grant {id} --role admin`")), "{refused:?}");
+    assert!(
+        refused
+            .stderr
+            .contains(&format!("`blixard cluster grant {id} --role admin`")),
+        "{refused:?}"
+    );
 
-    let granted = env.run(&["cluster", "grant", id, "--role", "viewer", "--name", "grace"]).ends_with(0);
-    assert_eq!(granted.stdout, format!("client grace ({}) has the role viewer\n", &id[..10]));
+    let granted = env
+        .run(&[
+            "cluster", "grant", id, "--role", "viewer", "--name", "grace",
+        ])
+        .ends_with(0);
+    assert_eq!(
+        granted.stdout,
+        format!("client grace ({}) has the role viewer\n", &id[..10])
+    );
     friend(&["vm", "list"]).ends_with(0);
     let forbidden = friend(&["cluster", "set", "--copies", "3"]).ends_with(4);
     let needs = format!(
@@ -87,21 +140,53 @@ fn a_client_is_granted_roles_and_revoked() {
                          `blixard cluster grant {id} --role admin`"
     );
     assert_eq!(forbidden.stderr, format!("error: {needs}\n"));
-    env.run(&["cluster", "grant", id, "--role", "admin"]).ends_with(0);
+    env.run(&["cluster", "grant", id, "--role", "admin"])
+        .ends_with(0);
     friend(&["cluster", "set", "--copies", "3"]).ends_with(0);
     let clients = friend(&["cluster", "clients"]).ends_with(0).stdout;
-    assert!(clients.lines().any(|line| line.starts_with("grace ") && line.ends_with(id)), "{clients}");
+    assert!(
+        clients
+            .lines()
+            .any(|line| line.starts_with("grace ") && line.ends_with(id)),
+        "{clients}"
+    );
     env.run(&["cluster", "revoke", id]).ends_with(0);
     let revoked = friend(&["vm", "list"]).ends_with(4);
-    assert!(revoked.stderr.contains("not known to the cluster"), "{revoked:?}");
+    assert!(
+        revoked.stderr.contains("not known to the cluster"),
+        "{revoked:?}"
+    );
     env.run(&["cluster", "revoke", id]).ends_with(5);
     let log = env.run(&["cluster", "log", "-n", "2"]).ends_with(0).stdout;
     let lines: Vec<&str> = log.lines().collect();
-    assert!(lines[0].ends_with(&format!("revoke client    {id} name=grace: done")), "{log}");
-    assert!(lines[1].ends_with(&format!("revoke client    {id}: rejected: no such client key")), "{log}");
-    assert_eq!(env.run(&["cluster", "log", "-n", "3", "-o", "name"]).ends_with(0).stdout.lines().count(), 3);
-    let me = env.run(&["client", "id", "-o", "json"]).ends_with(0).json()["id"].as_str().unwrap().to_owned();
-    assert!(env.run(&["cluster", "revoke", &me]).ends_with(6).stderr.contains("only admin"));
+    assert!(
+        lines[0].ends_with(&format!("revoke client    {id} name=grace: done")),
+        "{log}"
+    );
+    assert!(
+        lines[1].ends_with(&format!(
+            "revoke client    {id}: rejected: no such client key"
+        )),
+        "{log}"
+    );
+    assert_eq!(
+        env.run(&["cluster", "log", "-n", "3", "-o", "name"])
+            .ends_with(0)
+            .stdout
+            .lines()
+            .count(),
+        3
+    );
+    let me = env.run(&["client", "id", "-o", "json"]).ends_with(0).json()["id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    assert!(
+        env.run(&["cluster", "revoke", &me])
+            .ends_with(6)
+            .stderr
+            .contains("only admin")
+    );
 }
 
 #[test]
@@ -124,27 +209,65 @@ fn a_closed_standard_output_is_no_error() {
 fn tokens_and_settings_are_stored() {
     let env = TestEnv::new();
     let _node = env.node();
-    let created =
-        env.run(&["cluster", "token", "create", "--ttl", "unlimited", "--uses", "0", "-o", "json"]).ends_with(0);
+    let created = env
+        .run(&[
+            "cluster",
+            "token",
+            "create",
+            "--ttl",
+            "unlimited",
+            "--uses",
+            "0",
+            "-o",
+            "json",
+        ])
+        .ends_with(0);
     let created = created.json();
-    assert_eq!((&created["token"]["uses_left"], &created["token"]["expires_at"]), (&().into(), &().into()));
+    assert_eq!(
+        (
+            &created["token"]["uses_left"],
+            &created["token"]["expires_at"]
+        ),
+        (&().into(), &().into())
+    );
     let id = created["token"]["id"].as_str().unwrap();
     let state = || {
-        let tokens = env.run(&["cluster", "token", "list", "-o", "json"]).ends_with(0).json();
-        let token = tokens.as_array().unwrap().iter().find(|token| token["id"] == id).cloned().unwrap();
+        let tokens = env
+            .run(&["cluster", "token", "list", "-o", "json"])
+            .ends_with(0)
+            .json();
+        let token = tokens
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|token| token["id"] == id)
+            .cloned()
+            .unwrap();
         token["state"].as_str().unwrap().to_owned()
     };
     assert_eq!(state(), "valid");
     env.run(&["cluster", "token", "revoke", id]).ends_with(0);
     assert_eq!(state(), "revoked");
-    env.run(&["cluster", "token", "revoke", "0011223344556677"]).ends_with(5);
+    env.run(&["cluster", "token", "revoke", "0011223344556677"])
+        .ends_with(5);
 
     let set = env.run(&["cluster", "set", "--copies", "3"]).ends_with(0);
-    assert_eq!(set.stdout, "the cluster now has 3 voters and 3 copies of each image\n");
+    assert_eq!(
+        set.stdout,
+        "the cluster now has 3 voters and 3 copies of each image\n"
+    );
     env.run(&["cluster", "voters", "--count", "4"]).ends_with(6);
     let voters = env.run(&["cluster", "voters", "--count", "5"]).ends_with(0);
-    assert!(voters.stdout.contains("\ndesired  5 voters\n"), "{voters:?}");
-    assert_eq!(env.run(&["cluster", "voters", "-o", "name"]).ends_with(0).stdout, "1\n");
+    assert!(
+        voters.stdout.contains("\ndesired  5 voters\n"),
+        "{voters:?}"
+    );
+    assert_eq!(
+        env.run(&["cluster", "voters", "-o", "name"])
+            .ends_with(0)
+            .stdout,
+        "1\n"
+    );
     env.run(&["cluster", "remove", "7"]).ends_with(5);
     env.run(&["cluster", "leave"]).ends_with(6);
 }

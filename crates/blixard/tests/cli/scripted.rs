@@ -9,7 +9,9 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use blixard_core::{ClusterId, NodeId};
 use blixard_node::api::{Fault, FaultKind};
-use blixard_node::transport::{Protocol, Registry, SecretKey, Transport, TransportConfig, handler, http};
+use blixard_node::transport::{
+    Protocol, Registry, SecretKey, Transport, TransportConfig, handler, http,
+};
 use blixard_node::user::UserState;
 use serde_json::{Value, json};
 
@@ -30,7 +32,11 @@ impl Scripted {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let _inside = runtime.enter();
         let bind = vec!["127.0.0.1:0".parse().unwrap()];
-        let open = Transport::open(TransportConfig { key: SecretKey::generate(), bind, uses_relays: false });
+        let open = Transport::open(TransportConfig {
+            key: SecretKey::generate(),
+            bind,
+            uses_relays: false,
+        });
         let transport = runtime.block_on(open).unwrap();
         transport.access().set_clients([(
             UserState::at(env.path("state")).client_key().unwrap().id(),
@@ -49,12 +55,21 @@ impl Scripted {
             cluster_id: ClusterId([1; 32]),
         };
         registry.write(&env.path("data")).unwrap();
-        let registry = Registry::path(&env.path("data"), NodeId(1)).to_str().unwrap().to_owned();
-        Self { env, registry, _runtime: runtime, _transport: transport }
+        let registry = Registry::path(&env.path("data"), NodeId(1))
+            .to_str()
+            .unwrap()
+            .to_owned();
+        Self {
+            env,
+            registry,
+            _runtime: runtime,
+            _transport: transport,
+        }
     }
 
     fn run(&self, arguments: &[&str]) -> CommandResult {
-        self.env.run(&[&["--addr", &self.registry], arguments].concat())
+        self.env
+            .run(&[&["--addr", &self.registry], arguments].concat())
     }
 }
 
@@ -87,10 +102,17 @@ fn watched(script: Vec<Watch>) -> Router {
     let requests = Arc::new(AtomicUsize::new(0));
     let script = Arc::new(script);
     let watch = move || {
-        let entry = requests.fetch_add(1, Ordering::SeqCst).min(script.len() - 1);
+        let entry = requests
+            .fetch_add(1, Ordering::SeqCst)
+            .min(script.len() - 1);
         let script = script.clone();
         async move {
-            let lines = |views: &[Value]| views.iter().map(|view| format!("{view}\n")).collect::<String>();
+            let lines = |views: &[Value]| {
+                views
+                    .iter()
+                    .map(|view| format!("{view}\n"))
+                    .collect::<String>()
+            };
             match &script[entry] {
                 Watch::Views(views) => Body::from(lines(views)).into_response(),
                 Watch::Open(views) => {
@@ -104,7 +126,8 @@ fn watched(script: Vec<Watch>) -> Router {
     };
     let now = || async { Json(vm(&json!({ "phase": "pending" }))) };
     let stopping = || async {
-        let desired = json!({"power": "off", "run": 2, "stop_timeout_ms": 30_000, "deleting": false});
+        let desired =
+            json!({"power": "off", "run": 2, "stop_timeout_ms": 30_000, "deleting": false});
         Json(vm(&json!({ "phase": "stopping", "desired": desired })))
     };
     Router::new()
@@ -119,49 +142,96 @@ fn fault(kind: FaultKind) -> Response {
 }
 
 fn before_the_request() -> Value {
-    vm(&json!({ "desired": {"power": "on", "run": 1, "stop_timeout_ms": 0, "deleting": false}, "observed_run": 1 }))
+    vm(
+        &json!({ "desired": {"power": "on", "run": 1, "stop_timeout_ms": 0, "deleting": false}, "observed_run": 1 }),
+    )
 }
 
 #[test]
 fn waiting_survives_old_views_broken_streams_and_lost_leaders() {
     let server = Scripted::start(watched(vec![
-        Watch::Views(vec![before_the_request(), vm(&json!({ "phase": "preparing" }))]),
+        Watch::Views(vec![
+            before_the_request(),
+            vm(&json!({ "phase": "preparing" })),
+        ]),
         Watch::Fault(FaultKind::NoLeader),
         Watch::Open(vec![vm(&json!({ "phase": "preparing" })), vm(&json!({}))]),
     ]));
-    let view = server.run(&["vm", "start", "web", "-o", "json"]).ends_with(0).json();
-    assert_eq!((&view["phase"], &view["observed_run"]), (&"running".into(), &2.into()));
+    let view = server
+        .run(&["vm", "start", "web", "-o", "json"])
+        .ends_with(0)
+        .json();
+    assert_eq!(
+        (&view["phase"], &view["observed_run"]),
+        (&"running".into(), &2.into())
+    );
 }
 
 #[test]
 fn a_failure_ends_the_wait_with_its_reason() {
     let failed = vm(&json!({ "phase": "failed", "reason": "no \u{1b}[31mbootable disk" }));
     let retrying = vm(&json!({ "phase": "failed", "retrying": true, "reason": "too early" }));
-    let server = Scripted::start(watched(vec![Watch::Open(vec![before_the_request(), retrying, failed])]));
+    let server = Scripted::start(watched(vec![Watch::Open(vec![
+        before_the_request(),
+        retrying,
+        failed,
+    ])]));
     let ran = server.run(&["vm", "start", "web"]).ends_with(8);
-    assert!(ran.stderr.starts_with("error: vm web: no \\u{1b}[31mbootable disk\n"), "{ran:?}");
+    assert!(
+        ran.stderr
+            .starts_with("error: vm web: no \\u{1b}[31mbootable disk\n"),
+        "{ran:?}"
+    );
     assert!(ran.stderr.contains("blixard vm logs web"), "{ran:?}");
 }
 
 #[test]
 fn a_vm_that_disappears_is_a_failure_except_on_delete() {
-    let gone = || vec![Watch::Views(vec![vm(&json!({ "phase": "preparing" }))]), Watch::Fault(FaultKind::NotFound)];
-    let ran = Scripted::start(watched(gone())).run(&["vm", "start", "web"]).ends_with(8);
+    let gone = || {
+        vec![
+            Watch::Views(vec![vm(&json!({ "phase": "preparing" }))]),
+            Watch::Fault(FaultKind::NotFound),
+        ]
+    };
+    let ran = Scripted::start(watched(gone()))
+        .run(&["vm", "start", "web"])
+        .ends_with(8);
     assert!(ran.stderr.contains("deleted meanwhile"), "{ran:?}");
-    let ran = Scripted::start(watched(gone())).run(&["vm", "delete", "web"]).ends_with(0);
+    let ran = Scripted::start(watched(gone()))
+        .run(&["vm", "delete", "web"])
+        .ends_with(0);
     assert_eq!(ran.stdout, "vm web is deleted\n");
     let namesake = vm(&json!({ "id": "03".repeat(16) }));
-    let server = Scripted::start(watched(vec![Watch::Open(vec![vm(&json!({ "phase": "deleting" })), namesake])]));
-    assert_eq!(server.run(&["vm", "delete", "web"]).ends_with(0).stdout, "vm web is deleted\n");
+    let server = Scripted::start(watched(vec![Watch::Open(vec![
+        vm(&json!({ "phase": "deleting" })),
+        namesake,
+    ])]));
+    assert_eq!(
+        server.run(&["vm", "delete", "web"]).ends_with(0).stdout,
+        "vm web is deleted\n"
+    );
 }
 
 #[test]
 fn a_limited_wait_prints_its_reason_once_and_ends_with_code_9() {
     let server = Scripted::start(watched(vec![Watch::Open(vec![])]));
-    let ran = server.run(&["vm", "stop", "web", "--wait", "6s"]).ends_with(9);
-    let notes: Vec<&str> = ran.stderr.lines().filter(|line| line.contains("still waiting")).collect();
-    assert_eq!(notes, ["still waiting: vm web: no node has reported its state yet"], "{ran:?}");
-    assert!(ran.stderr.contains("error: vm web is not stopped after 6s"), "{ran:?}");
+    let ran = server
+        .run(&["vm", "stop", "web", "--wait", "6s"])
+        .ends_with(9);
+    let notes: Vec<&str> = ran
+        .stderr
+        .lines()
+        .filter(|line| line.contains("still waiting"))
+        .collect();
+    assert_eq!(
+        notes,
+        ["still waiting: vm web: no node has reported its state yet"],
+        "{ran:?}"
+    );
+    assert!(
+        ran.stderr.contains("error: vm web is not stopped after 6s"),
+        "{ran:?}"
+    );
 }
 
 #[test]
@@ -172,8 +242,14 @@ fn a_terminal_shows_the_progress_of_the_image() {
             &json!({ "phase": "preparing", "live": { "transfer": transfer, "pid": null, "accelerator": null, "confinement": null } }),
         )
     };
-    let server = Scripted::start(watched(vec![Watch::Open(vec![transfer(256), transfer(512)])]));
-    let mut session = Session::start(&server.env, &["vm", "start", "web", "--addr", &server.registry]);
+    let server = Scripted::start(watched(vec![Watch::Open(vec![
+        transfer(256),
+        transfer(512),
+    ])]));
+    let mut session = Session::start(
+        &server.env,
+        &["vm", "start", "web", "--addr", &server.registry],
+    );
     session.sees("image 50 % of 1 GiB from 2 nodes");
     session.ends_when_interrupted();
 }
@@ -190,9 +266,14 @@ fn each_kind_of_fault_has_an_exit_code() {
         (FaultKind::Unknown, 7),
         (FaultKind::Internal, 1),
     ] {
-        let server = Scripted::start(Router::new().route("/v1/vms", get(move || async move { fault(kind) })));
+        let server = Scripted::start(
+            Router::new().route("/v1/vms", get(move || async move { fault(kind) })),
+        );
         let ran = server.run(&["vm", "list"]).ends_with(code);
-        assert!(ran.stderr.starts_with("error: scripted fault\n") && ran.stdout.is_empty(), "{ran:?}");
+        assert!(
+            ran.stderr.starts_with("error: scripted fault\n") && ran.stdout.is_empty(),
+            "{ran:?}"
+        );
     }
 }
 
@@ -200,16 +281,25 @@ fn each_kind_of_fault_has_an_exit_code() {
 fn control_characters_from_nodes_are_escaped() {
     let hostile = "\u{1b}]52;c;eA==\u{7}\u{9b}2J\u{202e}";
     let list = Json(json!([vm(&json!({ "phase": hostile, "reason": hostile }))]));
-    let explain = Json(json!({ "vm": "web", "node": 1, "verdicts": [{ "node": 1, "fits": true, "text": hostile }] }));
+    let explain = Json(
+        json!({ "vm": "web", "node": 1, "verdicts": [{ "node": 1, "fits": true, "text": hostile }] }),
+    );
     let complain = move || async move { Fault::new(FaultKind::Conflict, hostile).into_response() };
     let app = Router::new()
         .route("/v1/vms", get(move || async move { list }))
         .route("/v1/vms/web/explain", get(move || async move { explain }))
         .route("/v1/vms/web", get(complain));
     let server = Scripted::start(app);
-    for (verb, code) in [(&["vm", "list"][..], 0), (&["vm", "explain", "web"], 0), (&["vm", "status", "web"], 6)] {
+    for (verb, code) in [
+        (&["vm", "list"][..], 0),
+        (&["vm", "explain", "web"], 0),
+        (&["vm", "status", "web"], 6),
+    ] {
         let ran = server.run(verb).ends_with(code);
         let harmless = |c: char| c == '\n' || !(c.is_control() || c == '\u{202e}');
-        assert!(ran.stdout.chars().chain(ran.stderr.chars()).all(harmless), "{ran:?}");
+        assert!(
+            ran.stdout.chars().chain(ran.stderr.chars()).all(harmless),
+            "{ran:?}"
+        );
     }
 }

@@ -13,11 +13,24 @@ const TEST_CRATES: [&str; 2] = ["blixard-lab", "blixard-simulator"];
 
 /// Returns the cells of a page's table whose first head cell is `head`.
 fn table(page: &str, head: &str) -> Vec<Vec<String>> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(page);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../../docs")
+        .join(page);
     let document = std::fs::read_to_string(path).unwrap();
-    let begin = document.find(&format!("| {head} |")).unwrap_or_else(|| panic!("there is no table of {head}"));
-    let rows = document[begin..].lines().skip(2).take_while(|line| line.starts_with('|'));
-    rows.map(|line| line.trim_matches('|').split('|').map(|cell| cell.trim().to_owned()).collect()).collect()
+    let begin = document
+        .find(&format!("| {head} |"))
+        .unwrap_or_else(|| panic!("there is no table of {head}"));
+    let rows = document[begin..]
+        .lines()
+        .skip(2)
+        .take_while(|line| line.starts_with('|'));
+    rows.map(|line| {
+        line.trim_matches('|')
+            .split('|')
+            .map(|cell| cell.trim().to_owned())
+            .collect()
+    })
+    .collect()
 }
 
 fn word(cell: &str) -> &str {
@@ -33,7 +46,11 @@ fn open_files(folder: &Path) -> Vec<PathBuf> {
         if meta.mode() & 0o077 == 0 {
             continue;
         }
-        if meta.is_dir() { found.extend(open_files(&path)) } else { found.push(path) }
+        if meta.is_dir() {
+            found.extend(open_files(&path))
+        } else {
+            found.push(path)
+        }
     }
     found
 }
@@ -41,19 +58,36 @@ fn open_files(folder: &Path) -> Vec<PathBuf> {
 /// Compares a table of docs/files.md with a folder. A row about a file that the test has not caused must have a name
 /// that the code contains.
 fn check_files(head: &str, folder: &Path, code: &str) {
-    let row = |cells: Vec<String>| (word(&cells[0]).replace("<id>", "1"), word(&cells[1]).to_owned());
-    let mut modes: BTreeMap<String, String> = table("files.md", head).into_iter().map(row).collect();
+    let row = |cells: Vec<String>| {
+        (
+            word(&cells[0]).replace("<id>", "1"),
+            word(&cells[1]).to_owned(),
+        )
+    };
+    let mut modes: BTreeMap<String, String> =
+        table("files.md", head).into_iter().map(row).collect();
     for entry in std::fs::read_dir(folder).unwrap().map(Result::unwrap) {
         let name = entry.file_name().into_string().unwrap();
         // A file that the node is replacing has another name for a moment.
-        let Some(meta) = entry.metadata().ok().filter(|_| !name.contains(".fresh-")) else { continue };
-        let mode = modes.remove(&name).unwrap_or_else(|| panic!("docs/files.md lacks {name} {head}"));
+        let Some(meta) = entry.metadata().ok().filter(|_| !name.contains(".fresh-")) else {
+            continue;
+        };
+        let mode = modes
+            .remove(&name)
+            .unwrap_or_else(|| panic!("docs/files.md lacks {name} {head}"));
         if mode != "by umask" {
-            assert_eq!(format!("{:o}", meta.mode() & 0o777), mode, "the mode of {name} {head}");
+            assert_eq!(
+                format!("{:o}", meta.mode() & 0o777),
+                mode,
+                "the mode of {name} {head}"
+            );
         }
     }
     for name in modes.keys() {
-        assert!(code.contains(&format!("\"{name}\"")), "there is no {name} {head}");
+        assert!(
+            code.contains(&format!("\"{name}\"")),
+            "there is no {name} {head}"
+        );
     }
 }
 
@@ -65,19 +99,39 @@ fn file_modes_are_those_in_the_document() {
     std::fs::set_permissions(env.path("data"), std::fs::Permissions::from_mode(0o755)).unwrap();
     let node = env.node_with("data", &[("BLIXARD_UI_LISTEN", "127.0.0.1:0")]);
     let disk = env.disk("hidden.raw", 1);
-    env.run(&["image", "import", "--name", "hidden-image", &disk]).ends_with(0);
+    env.run(&["image", "import", "--name", "hidden-image", &disk])
+        .ends_with(0);
     let secret = env.write("secret.yaml", "#cloud-config\npassword: hunter2\n");
-    let create = ["vm", "create", "hidden-vm", "--image", "hidden-image", "--memory", "64M", "--user-data", &secret];
+    let create = [
+        "vm",
+        "create",
+        "hidden-vm",
+        "--image",
+        "hidden-image",
+        "--memory",
+        "64M",
+        "--user-data",
+        &secret,
+    ];
     env.run(&create).ends_with(0);
-    env.run(&["share", &secret, "--name", "hidden-share"]).ends_with(0);
+    env.run(&["share", &secret, "--name", "hidden-share"])
+        .ends_with(0);
 
     let code = product_code();
     check_files("in the data directory", &env.path("data"), &code);
     check_files("in the state folder", &env.path("state"), &code);
-    let open: Vec<_> = open_files(&env.path("data")).into_iter().chain(open_files(&env.path("state"))).collect();
+    let open: Vec<_> = open_files(&env.path("data"))
+        .into_iter()
+        .chain(open_files(&env.path("state")))
+        .collect();
     // Files that other users can read must be empty.
     for path in &open {
-        assert_eq!(path.metadata().unwrap().len(), 0, "others can read {}", path.display());
+        assert_eq!(
+            path.metadata().unwrap().len(),
+            0,
+            "others can read {}",
+            path.display()
+        );
     }
 
     let (host, port) = node.address.rsplit_once(':').unwrap();
@@ -85,16 +139,29 @@ fn file_modes_are_those_in_the_document() {
     for path in ["/bootstrap", "/healthz", "/readyz", "/metrics"] {
         let answer = eventually("the answer of the public endpoint", || {
             let mut stream = std::net::TcpStream::connect(address).ok()?;
-            write!(stream, "GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").ok()?;
+            write!(
+                stream,
+                "GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n"
+            )
+            .ok()?;
             let mut answer = String::new();
             stream.read_to_string(&mut answer).ok()?;
             (!answer.is_empty()).then_some(answer)
         });
         assert!(answer.starts_with("HTTP/1.1 200"), "{path}: {answer}");
-        assert!(!answer.contains("hidden") && !answer.contains("hunter2"), "{path} exposes private data: {answer}");
+        assert!(
+            !answer.contains("hidden") && !answer.contains("hunter2"),
+            "{path} exposes private data: {answer}"
+        );
     }
-    let log = env.run(&["cluster", "log", "-n", "1000", "-o", "json"]).ends_with(0).stdout;
-    assert!(log.contains("hidden-vm") && !log.contains("hunter2"), "{log}");
+    let log = env
+        .run(&["cluster", "log", "-n", "1000", "-o", "json"])
+        .ends_with(0)
+        .stdout;
+    assert!(
+        log.contains("hidden-vm") && !log.contains("hunter2"),
+        "{log}"
+    );
 }
 
 /// Appends the Rust files below a folder to `text`.
@@ -111,8 +178,14 @@ fn sources(folder: &Path, text: &mut String) {
 
 /// Converts the amounts in a cell to the form in which the code writes them.
 fn amounts(cell: &str) -> Vec<String> {
-    let words: Vec<&str> = cell.split([' ', ',']).filter(|word| !word.is_empty()).collect();
-    let numbers = words.iter().enumerate().filter(|(_, word)| word.chars().all(|c| c.is_ascii_digit()));
+    let words: Vec<&str> = cell
+        .split([' ', ','])
+        .filter(|word| !word.is_empty())
+        .collect();
+    let numbers = words
+        .iter()
+        .enumerate()
+        .filter(|(_, word)| word.chars().all(|c| c.is_ascii_digit()));
     numbers
         .map(|(at, number)| match words.get(at + 1).copied() {
             Some("KiB") => format!("{number} << 10"),
@@ -141,7 +214,12 @@ fn documented_limits_are_those_in_the_code() {
     let code = product_code();
     let constants: Vec<(&str, &str)> = code
         .lines()
-        .filter_map(|line| line.split_once("const ")?.1.strip_suffix(';')?.split_once(" = "))
+        .filter_map(|line| {
+            line.split_once("const ")?
+                .1
+                .strip_suffix(';')?
+                .split_once(" = ")
+        })
         .filter_map(|(name, value)| Some((name.split_once(':')?.0, value)))
         .collect();
     let rows = table("security.md", "what");
@@ -151,7 +229,10 @@ fn documented_limits_are_those_in_the_code() {
         let values = amounts(&row[1]);
         assert_eq!(names.len(), values.len(), "{row:?}");
         for (name, value) in names.into_iter().zip(values) {
-            assert!(constants.contains(&(name, &value)), "{row:?}: the code has no {name} of {value}");
+            assert!(
+                constants.contains(&(name, &value)),
+                "{row:?}: the code has no {name} of {value}"
+            );
         }
     }
 }

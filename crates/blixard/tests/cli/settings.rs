@@ -7,42 +7,92 @@ use crate::test_node::{CommandResult, Node, TestEnv, eventually, free_address};
 /// Returns the value and origin of a setting.
 fn setting(ran: &CommandResult, key: &str) -> (serde_json::Value, String) {
     let settings = ran.json();
-    let found = settings.as_array().unwrap().iter().find(|setting| setting["key"] == key);
+    let found = settings
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|setting| setting["key"] == key);
     let found = found.unwrap_or_else(|| panic!("no {key} in {ran:?}"));
-    (found["value"].clone(), found["origin"].as_str().unwrap().to_owned())
+    (
+        found["value"].clone(),
+        found["origin"].as_str().unwrap().to_owned(),
+    )
 }
 
 #[test]
 fn flags_override_environment_file_and_defaults() {
     let env = TestEnv::new();
-    let file =
-        env.write("blixard.toml", "id = 1\nbind = '127.0.0.1:7009'\npeers = ['a:1']\n[raft]\nheartbeat_ms = 70\n");
+    let file = env.write(
+        "blixard.toml",
+        "id = 1\nbind = '127.0.0.1:7009'\npeers = ['a:1']\n[raft]\nheartbeat_ms = 70\n",
+    );
     let mut command = env.command(&["config", "show", "--config", &file, "-o", "json"]);
-    command.args(["--id", "3", "--peers", "b:2", "--peers", "c:3,d:4", "--label", "zone=a", "--label", "gpu="]);
-    command.env("BLIXARD_ID", "2").env("BLIXARD_RAFT_HEARTBEAT_MS", "80").env("BLIXARD_P2P_ENABLED", "no");
+    command.args([
+        "--id", "3", "--peers", "b:2", "--peers", "c:3,d:4", "--label", "zone=a", "--label", "gpu=",
+    ]);
+    command
+        .env("BLIXARD_ID", "2")
+        .env("BLIXARD_RAFT_HEARTBEAT_MS", "80")
+        .env("BLIXARD_P2P_ENABLED", "no");
     let ran = CommandResult::of(command.output().unwrap()).ends_with(0);
     assert_eq!(setting(&ran, "id"), (3.into(), "flag --id".to_owned()));
-    assert_eq!(setting(&ran, "peers"), (serde_json::json!(["b:2", "c:3", "d:4"]), "flag --peers".to_owned()));
-    assert_eq!(setting(&ran, "labels").0, serde_json::json!({"zone": "a", "gpu": ""}));
-    let heartbeat = (80.into(), "environment BLIXARD_RAFT_HEARTBEAT_MS".to_owned());
+    assert_eq!(
+        setting(&ran, "peers"),
+        (
+            serde_json::json!(["b:2", "c:3", "d:4"]),
+            "flag --peers".to_owned()
+        )
+    );
+    assert_eq!(
+        setting(&ran, "labels").0,
+        serde_json::json!({"zone": "a", "gpu": ""})
+    );
+    let heartbeat = (
+        80.into(),
+        "environment BLIXARD_RAFT_HEARTBEAT_MS".to_owned(),
+    );
     assert_eq!(setting(&ran, "raft.heartbeat_ms"), heartbeat);
-    assert_eq!(setting(&ran, "p2p_enabled"), (false.into(), "environment BLIXARD_P2P_ENABLED".to_owned()));
-    assert_eq!(setting(&ran, "bind"), ("127.0.0.1:7009".into(), format!("file {file}")));
-    assert_eq!(setting(&ran, "cluster.voters"), (3.into(), "default".to_owned()));
+    assert_eq!(
+        setting(&ran, "p2p_enabled"),
+        (false.into(), "environment BLIXARD_P2P_ENABLED".to_owned())
+    );
+    assert_eq!(
+        setting(&ran, "bind"),
+        ("127.0.0.1:7009".into(), format!("file {file}"))
+    );
+    assert_eq!(
+        setting(&ran, "cluster.voters"),
+        (3.into(), "default".to_owned())
+    );
 
-    let table = env.run(&["config", "show", "--config", &file]).ends_with(0).stdout;
-    let line = table.lines().find(|line| line.starts_with("raft.heartbeat_ms")).unwrap();
-    assert_eq!(line.split_whitespace().take(3).collect::<Vec<_>>(), ["raft.heartbeat_ms", "70", "file"]);
+    let table = env
+        .run(&["config", "show", "--config", &file])
+        .ends_with(0)
+        .stdout;
+    let line = table
+        .lines()
+        .find(|line| line.starts_with("raft.heartbeat_ms"))
+        .unwrap();
+    assert_eq!(
+        line.split_whitespace().take(3).collect::<Vec<_>>(),
+        ["raft.heartbeat_ms", "70", "file"]
+    );
 }
 
 #[test]
 fn invalid_settings_are_named_with_their_file() {
     let env = TestEnv::new();
-    let show = |file: &str| env.run(&["config", "show", "--config", file]).ends_with(2).stderr;
+    let show = |file: &str| {
+        env.run(&["config", "show", "--config", file])
+            .ends_with(2)
+            .stderr
+    };
     assert!(show(&env.write("a.toml", "id = 1\nvoters_typo = 1\n")).contains("voters_typo"));
     assert!(show(&env.write("b.toml", "id = ")).contains("b.toml"));
     assert!(show(&env.write("c.toml", "id = 1\nbind = 'here'\n")).contains("c.toml"));
-    assert!(show(&env.write("d.toml", "[raft]\nelection_min_ms = 1\n")).contains("election_min_ms"));
+    assert!(
+        show(&env.write("d.toml", "[raft]\nelection_min_ms = 1\n")).contains("election_min_ms")
+    );
     let mut command = env.command(&["config", "show"]);
     let ran = CommandResult::of(command.env("BLIXARD_ID", "first").output().unwrap()).ends_with(2);
     assert!(ran.stderr.contains("BLIXARD_ID"), "{ran:?}");
@@ -51,18 +101,26 @@ fn invalid_settings_are_named_with_their_file() {
 #[test]
 fn config_show_works_without_a_node_number() {
     let ran = TestEnv::new().run(&["config", "show"]).ends_with(0);
-    assert!(ran.stderr.is_empty() && ran.stdout.contains("data_dir"), "{ran:?}");
+    assert!(
+        ran.stderr.is_empty() && ran.stdout.contains("data_dir"),
+        "{ran:?}"
+    );
 }
 
 #[test]
 fn errors_output_and_logs_hide_tickets() {
     let env = TestEnv::new();
     let ticket = format!("blixard{}", "a2b3c4d5".repeat(16));
-    let file = env.write("blixard.toml", format!("id = 1\npeers = ['./{ticket}.json']\n"));
+    let file = env.write(
+        "blixard.toml",
+        format!("id = 1\npeers = ['./{ticket}.json']\n"),
+    );
     let mut context = env.command(&["context", "show", "-o", "json"]);
     for ran in [
-        env.run(&["node", "--id", "1", "--join", &ticket]).ends_with(2),
-        env.run(&["vm", "list", "--addr", &ticket[1..]]).ends_with(2),
+        env.run(&["node", "--id", "1", "--join", &ticket])
+            .ends_with(2),
+        env.run(&["vm", "list", "--addr", &ticket[1..]])
+            .ends_with(2),
         env.run(&["config", "show", "--config", &file]).ends_with(0),
         CommandResult::of(context.env("BLIXARD_NODE_ADDR", &ticket).output().unwrap()).ends_with(0),
     ] {
@@ -71,9 +129,27 @@ fn errors_output_and_logs_hide_tickets() {
 
     // The registry file is missing, so the node logs its name.
     let (path, address) = (env.path("node.log"), free_address());
-    let arguments = ["node", "--config", &file, "--bind", &address, "--data-dir", "data", "--hypervisor", "fake"];
-    let child = env.command(&arguments).stderr(std::fs::File::create(&path).unwrap()).spawn().unwrap();
-    let _node = Node { child, address, registry: PathBuf::new() };
+    let arguments = [
+        "node",
+        "--config",
+        &file,
+        "--bind",
+        &address,
+        "--data-dir",
+        "data",
+        "--hypervisor",
+        "fake",
+    ];
+    let child = env
+        .command(&arguments)
+        .stderr(std::fs::File::create(&path).unwrap())
+        .spawn()
+        .unwrap();
+    let _node = Node {
+        child,
+        address,
+        registry: PathBuf::new(),
+    };
     let log = eventually("a warning of the node", || {
         let log = std::fs::read_to_string(&path).unwrap();
         (log.contains("cannot join the cluster yet") && log.ends_with('\n')).then_some(log)
@@ -84,7 +160,10 @@ fn errors_output_and_logs_hide_tickets() {
 #[test]
 fn settings_are_read_as_people_write_them() {
     let env = TestEnv::new();
-    let utf16: Vec<u8> = "\u{feff}qemu = '/büro'\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let utf16: Vec<u8> = "\u{feff}qemu = '/büro'\r\n"
+        .encode_utf16()
+        .flat_map(u16::to_le_bytes)
+        .collect();
     let file = env.write("node.toml", utf16);
     let show = |variable: &str, text: &str| {
         let mut command = env.command(&["config", "show", "--config", &file, "-o", "json"]);
@@ -94,12 +173,27 @@ fn settings_are_read_as_people_write_them() {
         ("BLIXARD_QEMU", "", "qemu", r#""/büro""#),
         ("BLIXARD_P2P_ENABLED", "OFF", "p2p_enabled", "false"),
         ("BLIXARD_ID", "\"3\"", "id", "3"),
-        ("BLIXARD_LABELS", "zone = my home", "labels", r#"{"zone":"my home"}"#),
+        (
+            "BLIXARD_LABELS",
+            "zone = my home",
+            "labels",
+            r#"{"zone":"my home"}"#,
+        ),
         ("BLIXARD_CACHE_MAX", "200 GiB", "cache.max", r#""200 GiB""#),
     ] {
-        assert_eq!(setting(&show(variable, text).ends_with(0), key).0.to_string(), expected);
+        assert_eq!(
+            setting(&show(variable, text).ends_with(0), key)
+                .0
+                .to_string(),
+            expected
+        );
     }
-    assert!(show("BLIXARD_LABELS", "zone=home disk=ssd").ends_with(2).stderr.contains("commas"));
+    assert!(
+        show("BLIXARD_LABELS", "zone=home disk=ssd")
+            .ends_with(2)
+            .stderr
+            .contains("commas")
+    );
 }
 
 #[test]
@@ -108,10 +202,24 @@ fn a_tilde_is_the_home_folder_unless_data_is_stored_under_that_name() {
     env.shell("mkdir -p './~/old'");
     for (data_dir, expected) in [("~/new", "home/new"), ("~/old", "~/old")] {
         let address = free_address();
-        let mut node = env.command(&["node", "--id", "1", "--hypervisor", "fake", "--bind", &address]);
-        node.args(["--data-dir", data_dir]).env("HOME", env.path("home")).stderr(std::process::Stdio::null());
+        let mut node = env.command(&[
+            "node",
+            "--id",
+            "1",
+            "--hypervisor",
+            "fake",
+            "--bind",
+            &address,
+        ]);
+        node.args(["--data-dir", data_dir])
+            .env("HOME", env.path("home"))
+            .stderr(std::process::Stdio::null());
         let registry = env.path(expected).join("node-1-registry.json");
-        let node = Node { child: node.spawn().unwrap(), address, registry };
+        let node = Node {
+            child: node.spawn().unwrap(),
+            address,
+            registry,
+        };
         eventually(expected, || node.registry.exists().then_some(()));
     }
 }

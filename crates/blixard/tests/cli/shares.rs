@@ -12,13 +12,19 @@ const BYTES: usize = 24 << 20;
 fn outside(env: &TestEnv, arguments: &[&str]) -> std::process::Command {
     std::fs::create_dir_all(env.path("elsewhere")).unwrap();
     let mut command = crate::program::command(arguments);
-    command.env("BLIXARD_STATE_DIR", "/nonexistent").env("BLIXARD_CONFIG_DIR", "/nonexistent");
+    command
+        .env("BLIXARD_STATE_DIR", "/nonexistent")
+        .env("BLIXARD_CONFIG_DIR", "/nonexistent");
     command.current_dir(env.path("elsewhere"));
     command
 }
 
 fn fetch(env: &TestEnv, arguments: &[&str]) -> CommandResult {
-    CommandResult::of(outside(env, &[&["fetch"][..], arguments].concat()).output().unwrap())
+    CommandResult::of(
+        outside(env, &[&["fetch"][..], arguments].concat())
+            .output()
+            .unwrap(),
+    )
 }
 
 #[test]
@@ -32,15 +38,39 @@ fn a_shared_folder_is_fetched_without_a_node() {
     let shared = env.run(&["share", "trip", "--expires", "7d"]).ends_with(0);
     let ticket = shared.stdout.trim();
     assert!(ticket.starts_with("blixardshare"), "{shared:?}");
-    assert!(shared.stderr.contains("sharing trip, 21 B in 2 files, for 7d"), "{shared:?}");
+    assert!(
+        shared
+            .stderr
+            .contains("sharing trip, 21 B in 2 files, for 7d"),
+        "{shared:?}"
+    );
 
     let fetched = fetch(&env, &[ticket]).ends_with(0);
-    assert_eq!(fetched.stdout, format!("{} is fetched: 21 B in 2 files\n", as_text(&env.path("elsewhere/trip"))));
+    assert_eq!(
+        fetched.stdout,
+        format!(
+            "{} is fetched: 21 B in 2 files\n",
+            as_text(&env.path("elsewhere/trip"))
+        )
+    );
     let at = |name: &str| env.path("elsewhere").join(name);
-    assert_eq!(std::fs::read_to_string(at("trip/notes")).unwrap(), "by the sea\n");
-    assert_eq!(std::fs::metadata(at("trip/deep/tool")).unwrap().permissions().mode() & 0o777, 0o750);
+    assert_eq!(
+        std::fs::read_to_string(at("trip/notes")).unwrap(),
+        "by the sea\n"
+    );
+    assert_eq!(
+        std::fs::metadata(at("trip/deep/tool"))
+            .unwrap()
+            .permissions()
+            .mode()
+            & 0o777,
+        0o750
+    );
     let again = fetch(&env, &[ticket]).ends_with(1);
-    assert!(again.stderr.contains("exists already") && again.stderr.contains("--force"), "{again:?}");
+    assert!(
+        again.stderr.contains("exists already") && again.stderr.contains("--force"),
+        "{again:?}"
+    );
     fetch(&env, &[ticket, "--force"]).ends_with(0);
     fetch(&env, &[ticket, "-o", "other"]).ends_with(0);
     assert!(at("other/deep/tool").exists());
@@ -48,20 +78,44 @@ fn a_shared_folder_is_fetched_without_a_node() {
     // A share survives a restart of its node.
     assert_eq!(node.stop(), Some(0));
     let address = node.address.clone();
-    let arguments = ["node", "--id", "1", "--bind", &address, "--data-dir", "data", "--hypervisor", "fake"];
+    let arguments = [
+        "node",
+        "--id",
+        "1",
+        "--bind",
+        &address,
+        "--data-dir",
+        "data",
+        "--hypervisor",
+        "fake",
+    ];
     let log = std::fs::File::create(env.path("again.log")).unwrap();
     node.child = env.command(&arguments).stderr(log).spawn().unwrap();
-    eventually("the node to be back", || (env.run(&["cluster", "status"]).code == 0).then_some(()));
-    let listed = env.run(&["share", "--list", "-o", "json"]).ends_with(0).json();
+    eventually("the node to be back", || {
+        (env.run(&["cluster", "status"]).code == 0).then_some(())
+    });
+    let listed = env
+        .run(&["share", "--list", "-o", "json"])
+        .ends_with(0)
+        .json();
     let share = &listed[0]["shares"][0];
-    assert_eq!((&share["name"], &share["state"], &share["files"]), (&"trip".into(), &"ready".into(), &2.into()));
+    assert_eq!(
+        (&share["name"], &share["state"], &share["files"]),
+        (&"trip".into(), &"ready".into(), &2.into())
+    );
     assert!(!listed.to_string().contains("secret"), "{listed}");
     let table = env.run(&["share", "--list"]).ends_with(0).stdout;
-    assert!(table.contains("trip/") && table.contains("ready"), "{table}");
+    assert!(
+        table.contains("trip/") && table.contains("ready"),
+        "{table}"
+    );
     fetch(&env, &[ticket, "-o", "later"]).ends_with(0);
 
     let id = share["id"].as_str().unwrap();
-    assert_eq!(env.run(&["share", "--stop", id]).ends_with(0).stdout, format!("share {id} is stopped on node 1\n"));
+    assert_eq!(
+        env.run(&["share", "--stop", id]).ends_with(0).stdout,
+        format!("share {id} is stopped on node 1\n")
+    );
     env.run(&["share", "--stop", id]).ends_with(5);
     let refused = fetch(&env, &[ticket, "-o", "never"]).ends_with(4);
     assert!(refused.stderr.contains("refused the ticket"), "{refused:?}");
@@ -72,23 +126,43 @@ fn a_shared_folder_is_fetched_without_a_node() {
 fn a_killed_fetch_resumes() {
     let env = TestEnv::new();
     let _node = env.node();
-    let content: Vec<u8> = (0..BYTES as u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
+    let content: Vec<u8> = (0..BYTES as u32)
+        .map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8)
+        .collect();
     let file = env.write("big", &content);
-    let ticket = env.run(&["share", &file]).ends_with(0).stdout.trim().to_owned();
-    env.run(&["transfer", "limit", "--up", "2MiB/s"]).ends_with(0);
+    let ticket = env
+        .run(&["share", &file])
+        .ends_with(0)
+        .stdout
+        .trim()
+        .to_owned();
+    env.run(&["transfer", "limit", "--up", "2MiB/s"])
+        .ends_with(0);
     let received = || {
         let names = std::fs::read_dir(env.path("elsewhere")).ok()?;
-        let parts = names.map(|entry| entry.unwrap()).filter(|entry| as_text(&entry.path()).ends_with(".part"));
+        let parts = names
+            .map(|entry| entry.unwrap())
+            .filter(|entry| as_text(&entry.path()).ends_with(".part"));
         parts.map(|entry| entry.metadata().unwrap().len()).next()
     };
     let mut before = 0;
     for _ in 0..2 {
         let progress = std::fs::File::create(env.path("progress")).unwrap();
-        let mut fetching = outside(&env, &["fetch", &ticket]).stderr(progress).spawn().unwrap();
-        let has_line = || std::fs::read_to_string(env.path("progress")).unwrap().contains("big: ").then_some(());
+        let mut fetching = outside(&env, &["fetch", &ticket])
+            .stderr(progress)
+            .spawn()
+            .unwrap();
+        let has_line = || {
+            std::fs::read_to_string(env.path("progress"))
+                .unwrap()
+                .contains("big: ")
+                .then_some(())
+        };
         eventually("a progress line without a terminal", has_line);
         let enough = before + (2 << 20);
-        before = eventually("the next part of the file", || received().filter(|bytes| *bytes >= enough));
+        before = eventually("the next part of the file", || {
+            received().filter(|bytes| *bytes >= enough)
+        });
         signal(&fetching, nix::sys::signal::Signal::SIGKILL);
         fetching.wait().unwrap();
         assert!(before < BYTES as u64 && !env.path("elsewhere/big").exists());
@@ -96,7 +170,10 @@ fn a_killed_fetch_resumes() {
     env.run(&["transfer", "limit", "--up", "none"]).ends_with(0);
     let fetched = fetch(&env, &[&ticket]).ends_with(0);
     let kept: u64 = before >> 20;
-    assert!(fetched.stdout.contains(&"of which ".to_owned()) && kept >= 4, "{fetched:?}");
+    assert!(
+        fetched.stdout.contains(&"of which ".to_owned()) && kept >= 4,
+        "{fetched:?}"
+    );
     assert!(std::fs::read(env.path("elsewhere/big")).unwrap() == content);
     assert_eq!(received(), None);
 }
@@ -106,21 +183,35 @@ fn a_fetch_creates_no_hidden_file_and_replaces_no_folder_by_a_file() {
     let env = TestEnv::new();
     let _node = env.node();
     env.write("notes", "by the sea\n");
-    let shared = env.run(&["share", "notes", "--name", ".profile"]).ends_with(0);
+    let shared = env
+        .run(&["share", "notes", "--name", ".profile"])
+        .ends_with(0);
     let ticket = shared.stdout.trim();
     let at = |name: &str| env.path("elsewhere").join(name);
     let hidden = fetch(&env, &[ticket, "--force"]).ends_with(1);
-    assert!(hidden.stderr.contains("-o PATH") && !at(".profile").exists(), "{hidden:?}");
+    assert!(
+        hidden.stderr.contains("-o PATH") && !at(".profile").exists(),
+        "{hidden:?}"
+    );
 
     std::fs::create_dir(at("downloads")).unwrap();
     std::fs::write(at("downloads/own"), "kept").unwrap();
-    for arguments in [vec![ticket, "-o", "downloads/"], vec![ticket, "-o", "downloads/", "--force"]] {
+    for arguments in [
+        vec![ticket, "-o", "downloads/"],
+        vec![ticket, "-o", "downloads/", "--force"],
+    ] {
         let refused = fetch(&env, &arguments).ends_with(1);
-        assert!(refused.stderr.contains("is a folder") && !refused.stderr.contains("--force"), "{refused:?}");
+        assert!(
+            refused.stderr.contains("is a folder") && !refused.stderr.contains("--force"),
+            "{refused:?}"
+        );
         assert!(at("downloads/own").exists());
     }
     fetch(&env, &[ticket, "-o", "downloads/.profile"]).ends_with(0);
-    assert_eq!(std::fs::read_to_string(at("downloads/.profile")).unwrap(), "by the sea\n");
+    assert_eq!(
+        std::fs::read_to_string(at("downloads/.profile")).unwrap(),
+        "by the sea\n"
+    );
 }
 
 #[test]
@@ -129,15 +220,36 @@ fn invalid_shares_and_tickets_fail_before_a_node_is_contacted() {
     std::fs::create_dir(env.path("folder")).unwrap();
     std::os::unix::fs::symlink("/etc/passwd", env.path("folder/link")).unwrap();
     let share = |path: &str| env.run(&["share", path, "--addr", "127.0.0.1:1"]);
-    assert!(share("folder").ends_with(2).stderr.contains("folder/link is a link to /etc/passwd"));
+    assert!(
+        share("folder")
+            .ends_with(2)
+            .stderr
+            .contains("folder/link is a link to /etc/passwd")
+    );
     assert!(share("nothing").ends_with(1).stderr.contains("nothing"));
     env.run(&["share"]).ends_with(2);
     env.run(&["share", "folder", "--list"]).ends_with(2);
-    env.run(&["share", "folder", "--expires", "0s"]).ends_with(2);
-    assert!(fetch(&env, &["hello"]).ends_with(2).stderr.contains("not a ticket"));
-    assert!(fetch(&env, &["blixardshareaaaa"]).ends_with(2).stderr.contains("copy it again"));
+    env.run(&["share", "folder", "--expires", "0s"])
+        .ends_with(2);
+    assert!(
+        fetch(&env, &["hello"])
+            .ends_with(2)
+            .stderr
+            .contains("not a ticket")
+    );
+    assert!(
+        fetch(&env, &["blixardshareaaaa"])
+            .ends_with(2)
+            .stderr
+            .contains("copy it again")
+    );
     // The ticket of a cluster is refused, with advice on its use.
     let _node = env.node();
     let ticket = env.run(&["cluster", "token", "create"]).ends_with(0).stdout;
-    assert!(fetch(&env, &[ticket.trim()]).ends_with(2).stderr.contains("--join"));
+    assert!(
+        fetch(&env, &[ticket.trim()])
+            .ends_with(2)
+            .stderr
+            .contains("--join")
+    );
 }

@@ -5,7 +5,8 @@ use std::process::Child;
 use std::time::Instant;
 
 pub(crate) use crate::program::{
-    CommandResult, TIMEOUT, TestEnv, as_text, command, eventually, free_address, rest_after, terminate,
+    CommandResult, TIMEOUT, TestEnv, as_text, command, eventually, free_address, rest_after,
+    terminate,
 };
 
 impl TestEnv {
@@ -24,10 +25,29 @@ impl TestEnv {
         let address = free_address();
         let log_name = format!("{data_dir}.log");
         let log = std::fs::File::create(self.path(&log_name)).unwrap();
-        let arguments = ["node", "--id", "1", "--bind", &address, "--data-dir", data_dir, "--hypervisor", "fake"];
+        let arguments = [
+            "node",
+            "--id",
+            "1",
+            "--bind",
+            &address,
+            "--data-dir",
+            data_dir,
+            "--hypervisor",
+            "fake",
+        ];
         let mut command = self.command(&arguments);
-        let child = command.args(["--label", "zone=here"]).envs(variables.iter().copied()).stderr(log).spawn().unwrap();
-        let node = Node { child, address, registry: self.path(data_dir).join("node-1-registry.json") };
+        let child = command
+            .args(["--label", "zone=here"])
+            .envs(variables.iter().copied())
+            .stderr(log)
+            .spawn()
+            .unwrap();
+        let node = Node {
+            child,
+            address,
+            registry: self.path(data_dir).join("node-1-registry.json"),
+        };
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let check_started = Instant::now();
@@ -36,7 +56,11 @@ impl TestEnv {
                 return node;
             }
             let log = || std::fs::read_to_string(self.path(&log_name)).unwrap();
-            assert!(Instant::now() < deadline, "the node does not answer: {asked:?}\n{}", log());
+            assert!(
+                Instant::now() < deadline,
+                "the node does not answer: {asked:?}\n{}",
+                log()
+            );
             rest_after(check_started);
         }
     }
@@ -44,12 +68,37 @@ impl TestEnv {
     /// Starts another node of the cluster, and waits until it is ready.
     pub(crate) fn join(&self, first: &Node, id: &str) -> Node {
         let (address, data_dir) = (free_address(), format!("data-{id}"));
-        let mut command = self.command(&["node", "--id", id, "--bind", &address, "--data-dir", &data_dir]);
-        command.args(["--peers", &first.address, "--hypervisor", "fake", "--label", "site=office"]);
-        let child =
-            command.stderr(std::fs::File::create(self.path(&format!("{data_dir}.log"))).unwrap()).spawn().unwrap();
-        let node = Node { child, address, registry: self.path(&data_dir).join(format!("node-{id}-registry.json")) };
-        eventually("the node", || (self.run(&["vm", "list", "--addr", &node.address]).code == 0).then_some(()));
+        let mut command = self.command(&[
+            "node",
+            "--id",
+            id,
+            "--bind",
+            &address,
+            "--data-dir",
+            &data_dir,
+        ]);
+        command.args([
+            "--peers",
+            &first.address,
+            "--hypervisor",
+            "fake",
+            "--label",
+            "site=office",
+        ]);
+        let child = command
+            .stderr(std::fs::File::create(self.path(&format!("{data_dir}.log"))).unwrap())
+            .spawn()
+            .unwrap();
+        let node = Node {
+            child,
+            address,
+            registry: self
+                .path(&data_dir)
+                .join(format!("node-{id}-registry.json")),
+        };
+        eventually("the node", || {
+            (self.run(&["vm", "list", "--addr", &node.address]).code == 0).then_some(())
+        });
         node
     }
 
@@ -63,7 +112,9 @@ impl TestEnv {
 
     /// Writes a raw disk with a boot sector and some content.
     pub(crate) fn disk(&self, name: &str, seed: u8) -> String {
-        let mut disk: Vec<u8> = (0..3_u32 << 20).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8 ^ seed).collect();
+        let mut disk: Vec<u8> = (0..3_u32 << 20)
+            .map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8 ^ seed)
+            .collect();
         disk[510..512].copy_from_slice(&[0x55, 0xaa]);
         self.write(name, disk)
     }

@@ -21,22 +21,30 @@ fn restores_the_terminal(mut top: Session, code: i32) {
 fn the_dashboard_follows_and_changes_the_cluster() {
     let env = TestEnv::new();
     let mut node = env.node();
-    env.run(&["image", "import", "--name", "tiny", &env.disk("d.raw", 0)]).ends_with(0);
+    env.run(&["image", "import", "--name", "tiny", &env.disk("d.raw", 0)])
+        .ends_with(0);
     let mut top = start(&env, &node.address);
     top.shows(&["1 of 1 voters reachable", "no vms"]);
 
-    env.run(&["vm", "create", "db", "--image", "tiny"]).ends_with(0);
-    env.run(&["vm", "create", "web", "--image", "tiny"]).ends_with(0);
+    env.run(&["vm", "create", "db", "--image", "tiny"])
+        .ends_with(0);
+    env.run(&["vm", "create", "web", "--image", "tiny"])
+        .ends_with(0);
     top.shows(&["2: 2 running", "> db "]);
     top.screen_has("no colours", |screen| {
         let cells = (0..24).flat_map(|row| (0..80).map(move |column| (row, column)));
-        cells.filter_map(|(row, column)| screen.cell(row, column)).all(|cell| cell.fgcolor() == vt100::Color::Default)
+        cells
+            .filter_map(|(row, column)| screen.cell(row, column))
+            .all(|cell| cell.fgcolor() == vt100::Color::Default)
     });
     top.press(b"/web\rx");
     top.shows(&["$ blixard vm stop web", "Stop vm web?"]);
     top.press(b"y");
     top.shows(&["vm web is stopped on node 1", "1 running, 1 stopped"]);
-    assert_eq!(env.run(&["vm", "status", "web", "-o", "json"]).json()["phase"], "stopped");
+    assert_eq!(
+        env.run(&["vm", "status", "web", "-o", "json"]).json()["phase"],
+        "stopped"
+    );
     top.press(b"c");
     top.shows(&["$ blixard vm console web", "error: "]);
     top.press(b"s");
@@ -61,7 +69,11 @@ fn the_dashboard_follows_and_changes_the_cluster() {
     env.run(&["vm", "stop", "web", "--force"]).ends_with(0);
     top.shows(&["the console of vm web was closed"]);
     top.press(b"e");
-    top.shows(&["$ blixard vm ssh web", "error: vm web is stopped; next:", "> web "]);
+    top.shows(&[
+        "$ blixard vm ssh web",
+        "error: vm web is stopped; next:",
+        "> web ",
+    ]);
     top.press(b"d");
     top.shows(&["Delete vm web?"]);
     top.press(b"y");
@@ -75,7 +87,8 @@ fn the_dashboard_follows_and_changes_the_cluster() {
     top.shows(&["node 1, last 1h", "0 to 100 %"]);
     top.resize(140, 40);
     top.screen_has("the larger screen", |screen| {
-        screen.contents().contains("zone=here") && screen.rows(0, 140).nth(39).unwrap().contains("q quit")
+        screen.contents().contains("zone=here")
+            && screen.rows(0, 140).nth(39).unwrap().contains("q quit")
     });
 
     let mut other = start(&env, &node.address);
@@ -94,5 +107,8 @@ fn the_dashboard_follows_and_changes_the_cluster() {
 #[test]
 fn the_dashboard_needs_a_terminal() {
     let refused = TestEnv::new().run(&["top"]).ends_with(2);
-    assert!(refused.stderr.contains("needs a terminal") && refused.stdout.is_empty(), "{refused:?}");
+    assert!(
+        refused.stderr.contains("needs a terminal") && refused.stdout.is_empty(),
+        "{refused:?}"
+    );
 }

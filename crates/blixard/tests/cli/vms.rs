@@ -7,7 +7,8 @@ use crate::test_node::{CommandResult, Node, TestEnv, eventually};
 
 fn with_image(env: &TestEnv) -> Node {
     let node = env.node();
-    env.run(&["image", "import", "--name", "tiny", &env.disk("d.raw", 0)]).ends_with(0);
+    env.run(&["image", "import", "--name", "tiny", &env.disk("d.raw", 0)])
+        .ends_with(0);
     node
 }
 
@@ -28,29 +29,67 @@ fn a_vm_is_created_restarted_and_deleted() {
         "--require",
         "zone=here",
     ];
-    assert_eq!(env.run(&create).ends_with(0).stdout, "vm web is running on node 1\n");
+    assert_eq!(
+        env.run(&create).ends_with(0).stdout,
+        "vm web is running on node 1\n"
+    );
     env.run(&create).ends_with(6);
-    let view = env.run(&["vm", "status", "web", "-o", "json"]).ends_with(0).json();
-    assert_eq!((&view["phase"], &view["memory_mib"], &view["node"]), (&"running".into(), &256.into(), &1.into()));
+    let view = env
+        .run(&["vm", "status", "web", "-o", "json"])
+        .ends_with(0)
+        .json();
+    assert_eq!(
+        (&view["phase"], &view["memory_mib"], &view["node"]),
+        (&"running".into(), &256.into(), &1.into())
+    );
     let status = env.run(&["vm", "status", "web"]).ends_with(0).stdout;
-    assert!(status.contains("8080:80/tcp") && status.contains("running on node 1"), "{status}");
+    assert!(
+        status.contains("8080:80/tcp") && status.contains("running on node 1"),
+        "{status}"
+    );
 
-    assert_eq!(env.run(&["vm", "stop", "web"]).ends_with(0).stdout, "vm web is stopped on node 1\n");
-    let started = env.run(&["vm", "start", "web", "-o", "json"]).ends_with(0).json();
-    assert_eq!((&started["phase"], &started["observed_run"]), (&"running".into(), &2.into()));
+    assert_eq!(
+        env.run(&["vm", "stop", "web"]).ends_with(0).stdout,
+        "vm web is stopped on node 1\n"
+    );
+    let started = env
+        .run(&["vm", "start", "web", "-o", "json"])
+        .ends_with(0)
+        .json();
+    assert_eq!(
+        (&started["phase"], &started["observed_run"]),
+        (&"running".into(), &2.into())
+    );
     env.run(&["vm", "restart", "web", "--force"]).ends_with(0);
 
     let logs = env.run(&["vm", "logs", "web"]).ends_with(0).stdout;
     assert_eq!(logs.matches("ready").count(), 3, "one for each run: {logs}");
-    let last = env.run(&["vm", "logs", "web", "--tail", "1"]).ends_with(0).stdout;
-    assert_eq!(last.lines().collect::<Vec<_>>(), logs.lines().last().as_slice());
+    let last = env
+        .run(&["vm", "logs", "web", "--tail", "1"])
+        .ends_with(0)
+        .stdout;
+    assert_eq!(
+        last.lines().collect::<Vec<_>>(),
+        logs.lines().last().as_slice()
+    );
 
     let explained = env.run(&["vm", "explain", "web"]).ends_with(0).stdout;
-    assert!(explained.starts_with("vm web is on node 1: 1 of 1 nodes fit\n"), "{explained}");
+    assert!(
+        explained.starts_with("vm web is on node 1: 1 of 1 nodes fit\n"),
+        "{explained}"
+    );
     env.run(&["image", "delete", "tiny"]).ends_with(6);
-    assert_eq!(env.run(&["vm", "delete", "web"]).ends_with(0).stdout, "vm web is deleted\n");
-    assert_eq!(env.run(&["vm", "list", "-o", "json"]).ends_with(0).json(), serde_json::json!([]));
-    for verb in ["start", "stop", "restart", "status", "explain", "delete", "logs", "console"] {
+    assert_eq!(
+        env.run(&["vm", "delete", "web"]).ends_with(0).stdout,
+        "vm web is deleted\n"
+    );
+    assert_eq!(
+        env.run(&["vm", "list", "-o", "json"]).ends_with(0).json(),
+        serde_json::json!([])
+    );
+    for verb in [
+        "start", "stop", "restart", "status", "explain", "delete", "logs", "console",
+    ] {
         env.run(&["vm", verb, "web"]).ends_with(5);
     }
 }
@@ -59,20 +98,39 @@ fn a_vm_is_created_restarted_and_deleted() {
 fn waiting_ends_at_the_time_limit_with_the_state() {
     let env = TestEnv::new();
     let _node = with_image(&env);
-    let create = ["vm", "create", "web", "--image", "tiny", "--require", "zone=elsewhere"];
-    let ran = env.run(&[&create[..], &["--timeout", "300ms"]].concat()).ends_with(8);
+    let create = [
+        "vm",
+        "create",
+        "web",
+        "--image",
+        "tiny",
+        "--require",
+        "zone=elsewhere",
+    ];
+    let ran = env
+        .run(&[&create[..], &["--timeout", "300ms"]].concat())
+        .ends_with(8);
     assert!(
-        ran.stderr.contains("does not run after 300ms: pending") && ran.stderr.contains("zone=elsewhere"),
+        ran.stderr.contains("does not run after 300ms: pending")
+            && ran.stderr.contains("zone=elsewhere"),
         "{ran:?}"
     );
     let explained = env.run(&["vm", "explain", "web"]).ends_with(0).stdout;
-    assert!(explained.contains("no node yet") && explained.contains("zone=elsewhere"), "{explained}");
+    assert!(
+        explained.contains("no node yet") && explained.contains("zone=elsewhere"),
+        "{explained}"
+    );
     env.run(&["vm", "delete", "web", "--no-wait"]).ends_with(0);
-    eventually("the deletion", || (env.run(&["vm", "status", "web"]).code == 5).then_some(()));
+    eventually("the deletion", || {
+        (env.run(&["vm", "status", "web"]).code == 5).then_some(())
+    });
 
-    let created = env.run(&["vm", "create", "idle", "--image", "tiny", "--no-start"]).ends_with(0);
+    let created = env
+        .run(&["vm", "create", "idle", "--image", "tiny", "--no-start"])
+        .ends_with(0);
     assert!(created.stdout.contains("was not started"), "{created:?}");
-    env.run(&["vm", "create", "other", "--image", "missing"]).ends_with(5);
+    env.run(&["vm", "create", "other", "--image", "missing"])
+        .ends_with(5);
 }
 
 #[test]
@@ -80,15 +138,27 @@ fn an_interrupted_wait_says_that_the_request_continues() {
     let env = TestEnv::new();
     let _node = with_image(&env);
     let child = env
-        .command(&["vm", "create", "web", "--image", "tiny", "--require", "zone=elsewhere"])
+        .command(&[
+            "vm",
+            "create",
+            "web",
+            "--image",
+            "tiny",
+            "--require",
+            "zone=elsewhere",
+        ])
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    eventually("the request", || (env.run(&["vm", "status", "web"]).code == 0).then_some(()));
+    eventually("the request", || {
+        (env.run(&["vm", "status", "web"]).code == 0).then_some(())
+    });
     let pid = nix::unistd::Pid::from_raw(i32::try_from(child.id()).unwrap());
     // The wait begins after the request was accepted. A signal before that would kill the command.
-    eventually("catching signals", || catches(pid, nix::libc::SIGINT).then_some(()));
+    eventually("catching signals", || {
+        catches(pid, nix::libc::SIGINT).then_some(())
+    });
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGINT).unwrap();
     let ran = CommandResult::of(child.wait_with_output().unwrap()).ends_with(130);
     assert!(ran.stderr.contains("the request continues"), "{ran:?}");
@@ -97,9 +167,15 @@ fn an_interrupted_wait_says_that_the_request_continues() {
 
 /// Returns true if the process has a handler for the signal.
 pub(crate) fn catches(pid: nix::unistd::Pid, signal: i32) -> bool {
-    let Ok(status) = std::fs::read_to_string(format!("/proc/{pid}/status")) else { return false };
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).map(str::trim);
-    mask.and_then(|mask| u64::from_str_radix(mask, 16).ok()).is_some_and(|mask| mask & (1 << (signal - 1)) != 0)
+    let Ok(status) = std::fs::read_to_string(format!("/proc/{pid}/status")) else {
+        return false;
+    };
+    let mask = status
+        .lines()
+        .find_map(|line| line.strip_prefix("SigCgt:"))
+        .map(str::trim);
+    mask.and_then(|mask| u64::from_str_radix(mask, 16).ok())
+        .is_some_and(|mask| mask & (1 << (signal - 1)) != 0)
 }
 
 #[test]
@@ -107,14 +183,33 @@ fn one_command_changes_several_vms() {
     let env = TestEnv::new();
     let _node = with_image(&env);
     for name in ["a", "b"] {
-        env.run(&["vm", "create", name, "--image", "tiny", "--no-start"]).ends_with(0);
+        env.run(&["vm", "create", name, "--image", "tiny", "--no-start"])
+            .ends_with(0);
     }
-    assert_eq!(env.run(&["vm", "start", "a", "b", "-o", "name"]).ends_with(0).stdout, "a\nb\n");
-    let stopped = env.run(&["vm", "stop", "first-typo", "a", "second-typo", "b"]).ends_with(5);
-    assert_eq!(stopped.stdout, "vm a is stopped on node 1\nvm b is stopped on node 1\n");
-    assert!(stopped.stderr.contains("first-typo") && stopped.stderr.contains("second-typo"), "{stopped:?}");
+    assert_eq!(
+        env.run(&["vm", "start", "a", "b", "-o", "name"])
+            .ends_with(0)
+            .stdout,
+        "a\nb\n"
+    );
+    let stopped = env
+        .run(&["vm", "stop", "first-typo", "a", "second-typo", "b"])
+        .ends_with(5);
+    assert_eq!(
+        stopped.stdout,
+        "vm a is stopped on node 1\nvm b is stopped on node 1\n"
+    );
+    assert!(
+        stopped.stderr.contains("first-typo") && stopped.stderr.contains("second-typo"),
+        "{stopped:?}"
+    );
     env.run(&["vm", "delete", "a", "typo"]).ends_with(5);
-    assert_eq!(env.run(&["vm", "delete", "a", "b", "-o", "name"]).ends_with(0).stdout, "a\nb\n");
+    assert_eq!(
+        env.run(&["vm", "delete", "a", "b", "-o", "name"])
+            .ends_with(0)
+            .stdout,
+        "a\nb\n"
+    );
     assert_eq!(env.run(&["vm", "ps", "-o", "name"]).ends_with(0).stdout, "");
 }
 
@@ -128,13 +223,24 @@ fn a_user_at_a_terminal_confirms_the_loss_of_data() {
         session.press(keys);
         session.ends_with(code);
     };
-    env.run(&["vm", "create", "web", "--image", "tiny", "--disk", "1G"]).ends_with(0);
+    env.run(&["vm", "create", "web", "--image", "tiny", "--disk", "1G"])
+        .ends_with(0);
     answer(&["vm", "delete", "web"], "disk of web (1 GiB, ", b"\n", 1);
-    assert_eq!(env.run(&["vm", "show", "web", "-o", "json"]).ends_with(0).json()["phase"], "running");
+    assert_eq!(
+        env.run(&["vm", "show", "web", "-o", "json"])
+            .ends_with(0)
+            .json()["phase"],
+        "running"
+    );
     answer(&["vm", "delete", "web"], "[y/N]", b"Y\n", 0);
     env.run(&["vm", "show", "web"]).ends_with(5);
     let file = env.write("kept", "old");
-    answer(&["image", "export", "tiny", "-o", "kept"], "kept exists", b"no\n", 1);
+    answer(
+        &["image", "export", "tiny", "-o", "kept"],
+        "kept exists",
+        b"no\n",
+        1,
+    );
     assert_eq!(std::fs::read(&file).unwrap(), b"old");
     Session::start(&env, &["image", "export", "tiny", "-o", "kept", "--yes"]).ends_with(0);
     assert_eq!(std::fs::read(&file).unwrap().len(), 3 << 20);

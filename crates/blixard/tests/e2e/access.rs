@@ -16,9 +16,13 @@ pub(crate) struct Listening(Child, PathBuf);
 impl Listening {
     /// Starts a command, and waits until it says where it listens.
     pub(crate) fn start(cluster: &Cluster, line: &str) -> Self {
-        let (mut command, notes) =
-            (cluster.env.command(&line.split(' ').collect::<Vec<_>>()), cluster.env.path("notes"));
-        command.args(["--addr", &cluster.registry(1)]).stderr(std::fs::File::create(&notes).unwrap());
+        let (mut command, notes) = (
+            cluster.env.command(&line.split(' ').collect::<Vec<_>>()),
+            cluster.env.path("notes"),
+        );
+        command
+            .args(["--addr", &cluster.registry(1)])
+            .stderr(std::fs::File::create(&notes).unwrap());
         let mut listening = Self(command.spawn().unwrap(), notes);
         eventually(line, || {
             let notes = listening.notes();
@@ -63,7 +67,11 @@ fn a_running_guest_is_reached_and_changed_through_another_node() {
     let _forward = Listening::start(&cluster, &format!("vm forward web {web}:80 {closed}:81"));
     assert_eq!((page(web), page(closed)), (hello.clone(), None));
     let mut console = cluster.console(1, "web");
-    run_in_guest(&mut console, "large", "head -c 12000000 /dev/zero >/www/large");
+    run_in_guest(
+        &mut console,
+        "large",
+        "head -c 12000000 /dev/zero >/www/large",
+    );
     let mut paused = TcpStream::connect(("127.0.0.1", web)).unwrap();
     paused.set_read_timeout(Some(TIMEOUT)).unwrap();
     paused.write_all(b"GET /large HTTP/1.0\r\n\r\n").unwrap();
@@ -74,23 +82,45 @@ fn a_running_guest_is_reached_and_changed_through_another_node() {
     assert_eq!(large.iter().filter(|byte| **byte == 0).count(), 12_000_000);
 
     let published = free_tcp_port();
-    let set = run(&format!("vm set web --publish 127.0.0.1:{published}:80 --disk 32M --memory 320M")).ends_with(0);
+    let set = run(&format!(
+        "vm set web --publish 127.0.0.1:{published}:80 --disk 32M --memory 320M"
+    ))
+    .ends_with(0);
     let expected = "vm web: changed now: ports, disk size\nvm web: changes at its next start (`blixard vm restart web`): memory\n\
          not changed in the running guest: the guest was started without room for this size\n";
     assert_eq!((set.stdout.as_str(), page(published)), (expected, hello));
-    let sectors = |console: &mut _, marker: &str| run_in_guest(console, marker, "cat /sys/block/vda/size");
+    let sectors =
+        |console: &mut _, marker: &str| run_in_guest(console, marker, "cat /sys/block/vda/size");
     let mut tries = 0..;
-    eventually("the larger disk", || (sectors(&mut console, &format!("s{}", tries.next()?)) == "65536").then_some(()));
+    eventually("the larger disk", || {
+        (sectors(&mut console, &format!("s{}", tries.next()?)) == "65536").then_some(())
+    });
     run(&format!("vm set web --unpublish {published}")).ends_with(0);
     assert_eq!(page(published), None);
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port();
-    let blocked = run(&format!("vm set web --publish 127.0.0.1:{port}:80")).ends_with(0).stdout;
-    assert!(blocked.contains("not changed") && blocked.contains("it is in use"), "{blocked}");
+    let blocked = run(&format!("vm set web --publish 127.0.0.1:{port}:80"))
+        .ends_with(0)
+        .stdout;
+    assert!(
+        blocked.contains("not changed") && blocked.contains("it is in use"),
+        "{blocked}"
+    );
 
     run("vm stop web --force").ends_with(0);
-    assert!(run(&format!("vm forward web {published}:80")).ends_with(6).stderr.contains("does not run"));
-    assert!(run("vm start web").ends_with(8).stderr.contains("it is in use"), "a start fails without a long wait");
+    assert!(
+        run(&format!("vm forward web {published}:80"))
+            .ends_with(6)
+            .stderr
+            .contains("does not run")
+    );
+    assert!(
+        run("vm start web")
+            .ends_with(8)
+            .stderr
+            .contains("it is in use"),
+        "a start fails without a long wait"
+    );
     run("vm stop web").ends_with(0);
     run(&format!("vm set web --unpublish {port} --disk 48M")).ends_with(0);
     run("vm rename web shop").ends_with(0);
@@ -98,23 +128,37 @@ fn a_running_guest_is_reached_and_changed_through_another_node() {
     cluster.wait_for_boots(1, "shop", 2);
     let mut console = cluster.console(1, "shop");
     assert_eq!(
-        (sectors(&mut console, "later"), run_in_guest(&mut console, "name", "hostname")),
+        (
+            sectors(&mut console, "later"),
+            run_in_guest(&mut console, "name", "hostname")
+        ),
         ("98304".into(), "shop".into())
     );
-    let memory_kib: u64 =
-        run_in_guest(&mut console, "memory", "awk '/MemTotal/ {print $2}' /proc/meminfo").parse().unwrap();
+    let memory_kib: u64 = run_in_guest(
+        &mut console,
+        "memory",
+        "awk '/MemTotal/ {print $2}' /proc/meminfo",
+    )
+    .parse()
+    .unwrap();
     assert!(memory_kib > 256 << 10, "{memory_kib} KiB");
 
     // The node has measured the guest's process, and stored the lines of its console.
     let ((runtime, client), name) = (cluster.client(1), "shop".parse().unwrap());
     eventually("figures of the vm", || {
-        let samples = runtime.block_on(client.vm_history(&name, TIMEOUT * 10)).ok()?.samples;
-        samples.into_iter().find(|it| it.cpu_permille > 0 && it.memory_bytes > 32 << 20 && it.disk_bytes > 0)
+        let samples = runtime
+            .block_on(client.vm_history(&name, TIMEOUT * 10))
+            .ok()?
+            .samples;
+        samples
+            .into_iter()
+            .find(|it| it.cpu_permille > 0 && it.memory_bytes > 32 << 20 && it.disk_bytes > 0)
     });
     runtime.block_on(client.close());
     eventually("both boots in the log", || {
         let lines = run("logs --vm shop --grep blixard-guest:").stdout;
-        (lines.contains("vm web | blixard-guest: ready") && lines.contains("vm shop | blixard-guest: ready"))
-            .then_some(())
+        (lines.contains("vm web | blixard-guest: ready")
+            && lines.contains("vm shop | blixard-guest: ready"))
+        .then_some(())
     });
 }

@@ -33,16 +33,28 @@ fn disk_with(code: &[u8]) -> Vec<u8> {
 fn once(action: &[u8]) -> Vec<u8> {
     let first_boot = [
         // mov ax, 0x301; mov bx, 0x7c00; mov cx, 1; mov dx, 0x80; int 0x13: write this sector, with its counter
-        &[0xb8, 0x01, 0x03, 0xbb, 0x00, 0x7c, 0xb9, 0x01, 0x00, 0xba, 0x80, 0x00, 0xcd, 0x13],
+        &[
+            0xb8, 0x01, 0x03, 0xbb, 0x00, 0x7c, 0xb9, 0x01, 0x00, 0xba, 0x80, 0x00, 0xcd, 0x13,
+        ],
         action,
         HALT,
     ]
     .concat();
     // xor ax, ax; mov ds, ax; mov es, ax; inc byte [0x7d00]; cmp byte [0x7d00], 1; jne past the first boot
-    let count = [0x31, 0xc0, 0x8e, 0xd8, 0x8e, 0xc0, 0xfe, 0x06, 0x00, 0x7d, 0x80, 0x3e, 0x00, 0x7d, 0x01, 0x75];
+    let count = [
+        0x31, 0xc0, 0x8e, 0xd8, 0x8e, 0xc0, 0xfe, 0x06, 0x00, 0x7d, 0x80, 0x3e, 0x00, 0x7d, 0x01,
+        0x75,
+    ];
     // cli, because the BIOS writes its own text in a timer interrupt; mov dx, 0x3f8; mov al, letter; out dx, al; ...
-    let print = [0xfa, 0xba, 0xf8, 0x03].into_iter().chain(b"AGAIN".iter().flat_map(|letter| [0xb0, *letter, 0xee]));
-    count.into_iter().chain([first_boot.len() as u8]).chain(first_boot).chain(print).collect()
+    let print = [0xfa, 0xba, 0xf8, 0x03]
+        .into_iter()
+        .chain(b"AGAIN".iter().flat_map(|letter| [0xb0, *letter, 0xee]));
+    count
+        .into_iter()
+        .chain([first_boot.len() as u8])
+        .chain(first_boot)
+        .chain(print)
+        .collect()
 }
 
 impl Cluster {
@@ -52,8 +64,12 @@ impl Cluster {
 
     fn boot_code(&self, name: &str, code: &[u8]) {
         self.env.write(&format!("{name}.raw"), disk_with(code));
-        self.run_line(&format!("image import {name}.raw")).ends_with(0);
-        self.run_line(&format!("vm create {name} --image {name} --memory 64M --restart never --no-wait")).ends_with(0);
+        self.run_line(&format!("image import {name}.raw"))
+            .ends_with(0);
+        self.run_line(&format!(
+            "vm create {name} --image {name} --memory 64M --restart never --no-wait"
+        ))
+        .ends_with(0);
     }
 
     #[track_caller]
@@ -66,21 +82,53 @@ impl Cluster {
 fn grub_with_a_graphical_terminal_boots_and_a_panic_is_shown() {
     let _permits = GuestPermits::acquire(1);
     let cluster = Cluster::start(Plan::qemu(1));
-    cluster.run(1, &["image", "import", "--name", "grub", &guest_file("disk-gfxterm.qcow2")]).ends_with(0);
-    let vm = cluster.run_line("vm create web --image grub --restart never -o json").ends_with(0).json();
+    cluster
+        .run(
+            1,
+            &[
+                "image",
+                "import",
+                "--name",
+                "grub",
+                &guest_file("disk-gfxterm.qcow2"),
+            ],
+        )
+        .ends_with(0);
+    let vm = cluster
+        .run_line("vm create web --image grub --restart never -o json")
+        .ends_with(0)
+        .json();
     cluster.wait_for_boots(1, "web", 1);
 
     let processes = cluster.processes(1, &vm);
-    let has_huge_pages = |pid| fs::read_to_string(format!("/proc/{pid}/status")).unwrap().contains("THP_enabled:\t1");
-    assert_eq!([processes.guard, processes.hypervisor].map(has_huge_pages), [false, true]);
+    let has_huge_pages = |pid| {
+        fs::read_to_string(format!("/proc/{pid}/status"))
+            .unwrap()
+            .contains("THP_enabled:\t1")
+    };
+    assert_eq!(
+        [processes.guard, processes.hypervisor].map(has_huge_pages),
+        [false, true]
+    );
 
     let log = cluster.run_line("vm logs web --raw").stdout;
-    assert!(["SeaBIOS", "Booting from Hard Disk", "Loading Linux"].iter().all(|text| log.contains(text)), "{log}");
-    assert!(log.rfind("\x1b[?7h") > log.rfind("\x1b[?7l"), "the firmware has left line wrapping off: {log:?}");
+    assert!(
+        ["SeaBIOS", "Booting from Hard Disk", "Loading Linux"]
+            .iter()
+            .all(|text| log.contains(text)),
+        "{log}"
+    );
+    assert!(
+        log.rfind("\x1b[?7h") > log.rfind("\x1b[?7l"),
+        "the firmware has left line wrapping off: {log:?}"
+    );
 
     let mut console = cluster.console(1, "web");
     let uuid = run_in_guest(&mut console, "uuid", "cat /sys/class/dmi/id/product_uuid");
-    assert!(uuid.ends_with(&format!("-{}", &vm["id"].as_str().unwrap()[20..])), "{uuid}");
+    assert!(
+        uuid.ends_with(&format!("-{}", &vm["id"].as_str().unwrap()[20..])),
+        "{uuid}"
+    );
     // Guests name their network card by this address, which it also had before there was a video card.
     let card = run_in_guest(&mut console, "card", "readlink /sys/class/net/eth0");
     assert!(card.contains("/0000:00:03.0/"), "{card}");
@@ -88,8 +136,14 @@ fn grub_with_a_graphical_terminal_boots_and_a_panic_is_shown() {
     // This guest has no driver for the panic device, so only its console shows the panic.
     console.press(b"echo 0 >/proc/sys/kernel/panic; echo c >/proc/sysrq-trigger\r");
     let failed = cluster.wait_for_phase("web", "failed");
-    assert_eq!(failed["reason"], "the guest's kernel panicked: sysrq triggered crash");
-    assert!(is_alive(processes.hypervisor), "text on the console must not end a guest");
+    assert_eq!(
+        failed["reason"],
+        "the guest's kernel panicked: sysrq triggered crash"
+    );
+    assert!(
+        is_alive(processes.hypervisor),
+        "text on the console must not end a guest"
+    );
 }
 
 #[test]
@@ -98,24 +152,49 @@ fn only_repeated_resets_and_panics_are_failures() {
     let cluster = Cluster::start(Plan::qemu(1));
     for (name, action) in [("resets", RESET), ("sleeps", SUSPEND)] {
         cluster.boot_code(name, &once(action));
-        eventually("the second boot", || cluster.vm_log(1, name).contains("AGAIN").then_some(()));
+        eventually("the second boot", || {
+            cluster.vm_log(1, name).contains("AGAIN").then_some(())
+        });
         assert_eq!(cluster.wait_for_phase(name, "running")["restarts"], 0);
     }
 
     cluster.boot_code("loops", RESET);
     let failed = cluster.wait_for_phase("loops", "failed");
-    assert_eq!(failed["reason"], "the guest reset 5 times in a row, each within 30 s of its start");
+    assert_eq!(
+        failed["reason"],
+        "the guest reset 5 times in a row, each within 30 s of its start"
+    );
     assert_eq!(cluster.vm_log(1, "loops").matches("SeaBIOS").count(), 5);
 
     cluster.boot_code("panics", PANIC);
-    assert_eq!(cluster.wait_for_phase("panics", "failed")["reason"], "the guest's kernel panicked");
+    assert_eq!(
+        cluster.wait_for_phase("panics", "failed")["reason"],
+        "the guest's kernel panicked"
+    );
 
     // A kernel that is booted directly resets after a panic. This one finds no root file system, twice.
-    let import = ["image", "import", "--name", "bare", "--kernel", &guest_file("vmlinuz"), "--cmdline", "quiet"];
+    let import = [
+        "image",
+        "import",
+        "--name",
+        "bare",
+        "--kernel",
+        &guest_file("vmlinuz"),
+        "--cmdline",
+        "quiet",
+    ];
     cluster.run(1, &import).ends_with(0);
-    cluster.run_line("vm create bare --image bare --restart never --no-wait").ends_with(0);
+    cluster
+        .run_line("vm create bare --image bare --restart never --no-wait")
+        .ends_with(0);
     let failed = cluster.wait_for_phase("bare", "failed");
-    assert!(failed["reason"].as_str().unwrap().contains("panicked: VFS: Unable to mount root fs"), "{failed}");
+    assert!(
+        failed["reason"]
+            .as_str()
+            .unwrap()
+            .contains("panicked: VFS: Unable to mount root fs"),
+        "{failed}"
+    );
     assert_eq!(cluster.vm_log(1, "bare").matches("Kernel panic").count(), 2);
 }
 
@@ -127,24 +206,41 @@ fn a_guest_that_qemu_has_paused_is_not_running() {
     cluster.spawn(1);
     cluster.wait_complete();
     cluster.import_tiny(1);
-    let vm = cluster.run_line("vm create web --image tiny --disk 64M --restart never -o json").ends_with(0).json();
+    let vm = cluster
+        .run_line("vm create web --image tiny --disk 64M --restart never -o json")
+        .ends_with(0)
+        .json();
     cluster.wait_for_boots(1, "web", 1);
     let mut console = cluster.console(1, "web");
 
     disk.fill(0);
     console.press(b"yes | dd of=/dev/vda bs=4096 count=256 conv=fsync && echo WRIT''TEN\r");
     let paused = cluster.wait_for_phase("web", "failed");
-    assert!(paused["reason"].as_str().unwrap().contains("disk of its host is full") && paused["retrying"] == true);
+    assert!(
+        paused["reason"]
+            .as_str()
+            .unwrap()
+            .contains("disk of its host is full")
+            && paused["retrying"] == true
+    );
     disk.delete_filler();
     console.sees("WRITTEN");
     assert_eq!(cluster.wait_for_phase("web", "running")["restarts"], 0);
 
     // The path of the folder may be too long for the address of a socket.
     let folder = fs::File::open(cluster.vm_dir(1, &vm)).unwrap();
-    let mut monitor = UnixStream::connect(format!("/proc/self/fd/{}/monitor.sock", folder.as_raw_fd())).unwrap();
-    BufReader::new(&monitor).read_line(&mut String::new()).unwrap();
-    monitor.write_all(br#"{"execute": "qmp_capabilities"}{"execute": "stop"}"#).unwrap();
-    assert_eq!(cluster.wait_for_phase("web", "failed")["reason"], "QEMU has stopped the guest (state \"paused\")");
+    let mut monitor =
+        UnixStream::connect(format!("/proc/self/fd/{}/monitor.sock", folder.as_raw_fd())).unwrap();
+    BufReader::new(&monitor)
+        .read_line(&mut String::new())
+        .unwrap();
+    monitor
+        .write_all(br#"{"execute": "qmp_capabilities"}{"execute": "stop"}"#)
+        .unwrap();
+    assert_eq!(
+        cluster.wait_for_phase("web", "failed")["reason"],
+        "QEMU has stopped the guest (state \"paused\")"
+    );
     drop(monitor);
     cluster.run_line("vm delete web").ends_with(0);
 }
@@ -158,8 +254,15 @@ fn a_launch_that_the_host_prevents_is_repeated_under_any_restart_policy() {
     let other_program = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = other_program.local_addr().unwrap();
 
-    let create = format!("vm create web --image idle --memory 64M --restart never --publish {address}:80");
-    assert!(cluster.run_line(&create).ends_with(8).stderr.contains("cannot be published"));
+    let create =
+        format!("vm create web --image idle --memory 64M --restart never --publish {address}:80");
+    assert!(
+        cluster
+            .run_line(&create)
+            .ends_with(8)
+            .stderr
+            .contains("cannot be published")
+    );
     drop(other_program);
     assert_eq!(cluster.wait_for_phase("web", "running")["restarts"], 0);
 }

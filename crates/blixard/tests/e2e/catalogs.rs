@@ -12,47 +12,101 @@ fn another_cluster_follows_a_catalog_and_pulls_an_image() {
     let mut content: Vec<u8> = (0..IMAGE_BYTES).map(|at| ((at * at) >> 5) as u8).collect();
     content[510..512].copy_from_slice(&[0x55, 0xaa]);
     let file = publisher.env.write("appliance.raw", &content);
-    publisher.run(1, &["image", "import", "--name", "appliance", &file]).ends_with(0);
+    publisher
+        .run(1, &["image", "import", "--name", "appliance", &file])
+        .ends_with(0);
 
-    let published = publisher.run(1, &["catalog", "publish", "appliance", "--note", "first of May"]).ends_with(0);
+    let published = publisher
+        .run(
+            1,
+            &["catalog", "publish", "appliance", "--note", "first of May"],
+        )
+        .ends_with(0);
     let ticket = published.stdout.trim();
     assert!(
         ticket.starts_with("blixarddoc") && !ticket.contains('\n'),
         "standard output has more than the ticket: {ticket}"
     );
-    assert!(published.stderr.contains("blixard catalog follow"), "{}", published.stderr);
+    assert!(
+        published.stderr.contains("blixard catalog follow"),
+        "{}",
+        published.stderr
+    );
 
-    follower.run(1, &["catalog", "follow", ticket, "--as", "upstream"]).ends_with(0);
+    follower
+        .run(1, &["catalog", "follow", ticket, "--as", "upstream"])
+        .ends_with(0);
     let list = |cluster: &Cluster| cluster.run(1, &["catalog", "list"]).ends_with(0).stdout;
-    eventually("the follower to list the published image", || list(&follower).contains("first of May").then_some(()));
+    eventually("the follower to list the published image", || {
+        list(&follower).contains("first of May").then_some(())
+    });
     let row = list(&follower);
     for word in ["upstream", "appliance", "3 MiB", "available"] {
         assert!(row.contains(word), "no {word} in:\n{row}");
     }
-    follower.run(1, &["catalog", "pull", "upstream", "appliance", "--name", "mine"]).ends_with(0);
+    follower
+        .run(
+            1,
+            &["catalog", "pull", "upstream", "appliance", "--name", "mine"],
+        )
+        .ends_with(0);
     let pulled = follower.env.path("pulled.raw");
-    follower.run(1, &["image", "export", "mine", "-o", as_text(&pulled)]).ends_with(0);
-    assert!(std::fs::read(&pulled).unwrap() == content, "the pulled image differs from the published one");
-    assert!(list(&follower).contains("pulled as mine"), "{}", list(&follower));
+    follower
+        .run(1, &["image", "export", "mine", "-o", as_text(&pulled)])
+        .ends_with(0);
+    assert!(
+        std::fs::read(&pulled).unwrap() == content,
+        "the pulled image differs from the published one"
+    );
+    assert!(
+        list(&follower).contains("pulled as mine"),
+        "{}",
+        list(&follower)
+    );
 
     // A catalog cannot be followed under a second name.
-    let twice = follower.run(1, &["catalog", "follow", ticket, "--as", "other"]).ends_with(6);
+    let twice = follower
+        .run(1, &["catalog", "follow", ticket, "--as", "other"])
+        .ends_with(6);
     assert!(twice.stderr.contains("upstream"), "{}", twice.stderr);
     // A follower can read the catalog, but has no other access to the cluster.
     let note = follower.env.write("note", "forged");
     let forged = follower.run(1, &["doc", "set", "upstream", "appliance", &note]);
     assert_ne!(forged.code, 0, "a follower could write to the catalog");
-    let status = follower.env.run(&["cluster", "status", "--addr", publisher.address(1)]);
-    assert_ne!(status.code, 0, "a follower could query the other cluster: {}", status.stdout);
+    let status = follower
+        .env
+        .run(&["cluster", "status", "--addr", publisher.address(1)]);
+    assert_ne!(
+        status.code, 0,
+        "a follower could query the other cluster: {}",
+        status.stdout
+    );
 
     // A withdrawn image disappears from the list. Pulled copies stay.
-    publisher.run(1, &["catalog", "withdraw", "appliance"]).ends_with(0);
-    eventually("the withdrawn image to disappear from the follower's list", || {
-        (!list(&follower).contains("first of May")).then_some(())
-    });
-    let gone = follower.run(1, &["catalog", "pull", "upstream", "appliance", "--name", "again"]).ends_with(5);
+    publisher
+        .run(1, &["catalog", "withdraw", "appliance"])
+        .ends_with(0);
+    eventually(
+        "the withdrawn image to disappear from the follower's list",
+        || (!list(&follower).contains("first of May")).then_some(()),
+    );
+    let gone = follower
+        .run(
+            1,
+            &[
+                "catalog",
+                "pull",
+                "upstream",
+                "appliance",
+                "--name",
+                "again",
+            ],
+        )
+        .ends_with(5);
     assert!(gone.stderr.contains("appliance"), "{}", gone.stderr);
-    follower.run(1, &["catalog", "unfollow", "upstream"]).ends_with(0);
+    follower
+        .run(1, &["catalog", "unfollow", "upstream"])
+        .ends_with(0);
     assert!(!list(&follower).contains("upstream"), "{}", list(&follower));
     follower.run(1, &["image", "show", "mine"]).ends_with(0);
 }

@@ -16,9 +16,21 @@ impl Clock {
     /// Replaces the C library's wall clock by that of `libfaketime`. The monotonic clock is unchanged.
     pub(crate) fn set(cluster: &Cluster, ahead: &str) -> Self {
         let output = Command::new("faketime").args(["-f", "+0s", "env"]).output();
-        let output = String::from_utf8(output.expect("faketime is installed by `cargo xtask setup`").stdout).unwrap();
-        let library = output.lines().find_map(|line| line.strip_prefix("LD_PRELOAD=")).unwrap().to_owned();
-        Self { library, file: cluster.env.write("clock", ahead) }
+        let output = String::from_utf8(
+            output
+                .expect("faketime is installed by `cargo xtask setup`")
+                .stdout,
+        )
+        .unwrap();
+        let library = output
+            .lines()
+            .find_map(|line| line.strip_prefix("LD_PRELOAD="))
+            .unwrap()
+            .to_owned();
+        Self {
+            library,
+            file: cluster.env.write("clock", ahead),
+        }
     }
 
     pub(crate) fn environment(&self) -> [(&str, &str); 4] {
@@ -41,17 +53,33 @@ fn node_with_a_wrong_clock_is_reported_and_cannot_write_documents() {
         cluster.wait_ready(id);
     }
     cluster.wait_complete();
-    let (severity, text) = finding_about(&cluster.run(1, &["doctor", "-o", "json"]).ends_with(2), "clock");
-    assert!(severity == "failure" && text.starts_with("the clock of node 3 is 3"), "{text}");
+    let (severity, text) = finding_about(
+        &cluster.run(1, &["doctor", "-o", "json"]).ends_with(2),
+        "clock",
+    );
+    assert!(
+        severity == "failure" && text.starts_with("the clock of node 3 is 3"),
+        "{text}"
+    );
     assert!(text.contains(" s ahead of this one"), "{text}");
-    let (severity, text) = finding_about(&cluster.run(3, &["doctor", "-o", "json"]).ends_with(2), "clock");
-    assert!(severity == "failure" && text.contains(" s ahead of most others"), "{text}");
+    let (severity, text) = finding_about(
+        &cluster.run(3, &["doctor", "-o", "json"]).ends_with(2),
+        "clock",
+    );
+    assert!(
+        severity == "failure" && text.contains(" s ahead of most others"),
+        "{text}"
+    );
 
     let value = cluster.env.write("value", "early");
     let set = |id: usize, key: &str| cluster.run(id, &["doc", "set", "config", key, &value]);
     eventually("the node to notice its wrong clock", || {
         let refused = set(3, "early");
-        (refused.code == 6 && refused.stderr.contains("s ahead of those of the other nodes")).then_some(())
+        (refused.code == 6
+            && refused
+                .stderr
+                .contains("s ahead of those of the other nodes"))
+        .then_some(())
     });
     set(1, "timely").ends_with(0);
     cluster.env.write("clock", "+0s\n");
@@ -76,11 +104,15 @@ fn entries_written_with_a_fast_clock_can_be_replaced() {
     cluster.spawn(2);
     cluster.wait_ready(2);
     let get = |id: usize, key: &str| cluster.run(id, &["doc", "get", "config", key]).stdout;
-    eventually("the entry at the other node", || (get(2, "kept") == "of tomorrow").then_some(()));
+    eventually("the entry at the other node", || {
+        (get(2, "kept") == "of tomorrow").then_some(())
+    });
     eventually("a write of the same key by the other node", || {
         (write(&cluster, 2, "replaced", "of today").code == 0).then_some(())
     });
-    eventually("the later value", || (get(1, "replaced") == "of today").then_some(()));
+    eventually("the later value", || {
+        (get(1, "replaced") == "of today").then_some(())
+    });
     write(&cluster, 1, "replaced", "once more").ends_with(0);
 }
 
@@ -88,10 +120,16 @@ fn entries_written_with_a_fast_clock_can_be_replaced() {
 fn node_with_a_slow_clock_keeps_the_entries_of_others() {
     let mut cluster = Cluster::start(Plan::fake(2));
     let value = cluster.env.write("value", "of another");
-    cluster.run(2, &["doc", "set", "config", "key", &value]).ends_with(0);
+    cluster
+        .run(2, &["doc", "set", "config", "key", &value])
+        .ends_with(0);
     let get = |cluster: &Cluster| cluster.run(1, &["doc", "get", "config", "key"]).stdout;
-    eventually("the value at the first node", || (get(&cluster) == "of another").then_some(()));
-    cluster.run(1, &["cluster", "remove", "2", "--force"]).ends_with(0);
+    eventually("the value at the first node", || {
+        (get(&cluster) == "of another").then_some(())
+    });
+    cluster
+        .run(1, &["cluster", "remove", "2", "--force"])
+        .ends_with(0);
     cluster.kill(&[1]);
     let clock = Clock::set(&cluster, "-300000000s\n");
     cluster.spawn_with(1, &[], &clock.environment());
@@ -99,6 +137,8 @@ fn node_with_a_slow_clock_keeps_the_entries_of_others() {
     // Creating a document makes the node check all of its documents.
     cluster.run(1, &["doc", "create", "another"]).ends_with(0);
     cluster.env.write("clock", "+0s\n");
-    cluster.run(1, &["doc", "set", "another", "key", &value]).ends_with(0);
+    cluster
+        .run(1, &["doc", "set", "another", "key", &value])
+        .ends_with(0);
     assert_eq!(get(&cluster), "of another");
 }

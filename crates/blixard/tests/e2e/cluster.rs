@@ -17,7 +17,9 @@ use serde_json::Value;
 use crate::guests;
 use crate::http_client::{self, HttpResponse};
 use crate::node_log;
-use crate::program::{CommandResult, PROGRAM, TIMEOUT, TestEnv, as_text, eventually, free_port, rest_after, signal};
+use crate::program::{
+    CommandResult, PROGRAM, TIMEOUT, TestEnv, as_text, eventually, free_port, rest_after, signal,
+};
 
 /// Configuration of a test cluster.
 #[derive(Clone, Copy)]
@@ -35,12 +37,20 @@ pub(crate) struct Plan {
 impl Plan {
     /// Nodes with the fake driver, without real guests.
     pub(crate) fn fake(nodes: usize) -> Self {
-        Self { nodes, hypervisor: "fake", host: "127.0.0.1", environment: &[] }
+        Self {
+            nodes,
+            hypervisor: "fake",
+            host: "127.0.0.1",
+            environment: &[],
+        }
     }
 
     /// Nodes that run guests under QEMU.
     pub(crate) fn qemu(nodes: usize) -> Self {
-        Self { hypervisor: "qemu", ..Self::fake(nodes) }
+        Self {
+            hypervisor: "qemu",
+            ..Self::fake(nodes)
+        }
     }
 }
 
@@ -54,9 +64,18 @@ struct Member {
 
 impl Member {
     fn on(lab: &Lab, host: Host) -> Self {
-        let address = lab.ipv4(host).map(IpAddr::from).or_else(|_| lab.ipv6(host).map(IpAddr::from)).unwrap();
+        let address = lab
+            .ipv4(host)
+            .map(IpAddr::from)
+            .or_else(|_| lab.ipv6(host).map(IpAddr::from))
+            .unwrap();
         let at = |port: u16| SocketAddr::new(address, port).to_string();
-        Self { address: at(LAB_PORT), http: at(LAB_PORT + 1000), host: Some(host), child: None }
+        Self {
+            address: at(LAB_PORT),
+            http: at(LAB_PORT + 1000),
+            host: Some(host),
+            child: None,
+        }
     }
 }
 
@@ -77,23 +96,40 @@ impl Cluster {
         let member = |_| {
             let port = free_port(plan.host);
             let at = |port: u16| SocketAddr::new(plan.host.parse().unwrap(), port).to_string();
-            Member { address: at(port), http: at(port + 1000), host: None, child: None }
+            Member {
+                address: at(port),
+                http: at(port + 1000),
+                host: None,
+                child: None,
+            }
         };
-        Self { env: TestEnv::new(), plan, members: (0..plan.nodes).map(member).collect(), lab: None }
+        Self {
+            env: TestEnv::new(),
+            plan,
+            members: (0..plan.nodes).map(member).collect(),
+            lab: None,
+        }
     }
 
     /// Starts a complete cluster. Each node has a host of its own, which tests can disconnect.
     pub(crate) fn in_lab(plan: Plan) -> Self {
         let mut lab = Lab::new().unwrap();
         let lan = lab.segment(Family::V4).unwrap();
-        let hosts: Vec<Host> = (0..plan.nodes).map(|_| lab.host(lan, Link::default()).unwrap()).collect();
+        let hosts: Vec<Host> = (0..plan.nodes)
+            .map(|_| lab.host(lan, Link::default()).unwrap())
+            .collect();
         Self::on_hosts(plan, lab, &hosts).started()
     }
 
     /// Prepares nodes on these hosts of a lab, in this order, and starts none.
     pub(crate) fn on_hosts(plan: Plan, lab: Lab, hosts: &[Host]) -> Self {
         let members = hosts.iter().map(|host| Member::on(&lab, *host)).collect();
-        Self { env: TestEnv::new(), plan, members, lab: Some(lab) }
+        Self {
+            env: TestEnv::new(),
+            plan,
+            members,
+            lab: Some(lab),
+        }
     }
 
     /// Runs `act` on the host of a node.
@@ -146,14 +182,24 @@ impl Cluster {
     /// Gives the host of a node new addresses, as if it moved to another network.
     pub(crate) fn renumber(&mut self, id: usize) {
         let member = &mut self.members[id - 1];
-        let (lab, host) = self.lab.as_mut().zip(member.host).expect("only a cluster in a lab has hosts of its own");
+        let (lab, host) = self
+            .lab
+            .as_mut()
+            .zip(member.host)
+            .expect("only a cluster in a lab has hosts of its own");
         lab.renumber(host).unwrap();
-        *member = Member { child: member.child.take(), ..Member::on(lab, host) };
+        *member = Member {
+            child: member.child.take(),
+            ..Member::on(lab, host)
+        };
     }
 
     /// Lets a node that does not run start on a new host the next time.
     pub(crate) fn change_host(&mut self, id: usize, segment: Segment) {
-        let lab = self.lab.as_mut().expect("only a cluster in a lab has hosts of its own");
+        let lab = self
+            .lab
+            .as_mut()
+            .expect("only a cluster in a lab has hosts of its own");
         let host = lab.host(segment, Link::default()).unwrap();
         self.members[id - 1] = Member::on(lab, host);
     }
@@ -192,12 +238,16 @@ impl Cluster {
         let mut disk = vec![0; 1 << 20];
         disk[510..512].copy_from_slice(&[0x55, 0xaa]);
         let disk = self.env.write("disk.raw", disk);
-        self.run(1, &["image", "import", "--name", "disk", &disk]).ends_with(0);
+        self.run(1, &["image", "import", "--name", "disk", &disk])
+            .ends_with(0);
     }
 
     /// Prepares one more node, and returns its number. The node counts as part of the cluster, but does not run yet.
     pub(crate) fn add_node(&mut self) -> usize {
-        let mut more = Self::planned(Plan { nodes: 1, ..self.plan });
+        let mut more = Self::planned(Plan {
+            nodes: 1,
+            ..self.plan
+        });
         self.members.append(&mut more.members);
         self.plan.nodes += 1;
         self.plan.nodes
@@ -206,7 +256,12 @@ impl Cluster {
     /// Forgets the last node, which must have ended and been removed from the cluster.
     pub(crate) fn remove_last(&mut self) {
         let id = self.plan.nodes;
-        assert!(self.members.pop().is_some_and(|member| member.child.is_none()), "node {id} runs");
+        assert!(
+            self.members
+                .pop()
+                .is_some_and(|member| member.child.is_none()),
+            "node {id} runs"
+        );
         std::fs::remove_dir_all(self.data_dir(id)).unwrap();
         self.plan.nodes -= 1;
     }
@@ -243,14 +298,29 @@ impl Cluster {
     }
 
     /// Starts a node with additional arguments and environment variables.
-    pub(crate) fn spawn_with(&mut self, id: usize, arguments: &[&str], environment: &[(&str, &str)]) {
+    pub(crate) fn spawn_with(
+        &mut self,
+        id: usize,
+        arguments: &[&str],
+        environment: &[(&str, &str)],
+    ) {
         self.spawn_program(PROGRAM, id, arguments, environment);
     }
 
     /// Starts a node with any build of the program.
-    pub(crate) fn spawn_program(&mut self, program: &str, id: usize, arguments: &[&str], environment: &[(&str, &str)]) {
+    pub(crate) fn spawn_program(
+        &mut self,
+        program: &str,
+        id: usize,
+        arguments: &[&str],
+        environment: &[(&str, &str)],
+    ) {
         let (number, data_dir) = (id.to_string(), self.data_dir(id));
-        let log = File::options().create(true).append(true).open(self.log_path(id)).unwrap();
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.log_path(id))
+            .unwrap();
         let mut command = self.env.command_of(program, &["node"]);
         let defaults = [
             ("--id", number.as_str()),
@@ -258,7 +328,10 @@ impl Cluster {
             ("--data-dir", as_text(&data_dir)),
             ("--hypervisor", self.plan.hypervisor),
         ];
-        for (name, value) in defaults.into_iter().filter(|(name, _)| !arguments.contains(name)) {
+        for (name, value) in defaults
+            .into_iter()
+            .filter(|(name, _)| !arguments.contains(name))
+        {
             command.args([name, value]);
         }
         if id > 1 && !arguments.contains(&"--join") && !arguments.contains(&"--peers") {
@@ -267,7 +340,10 @@ impl Cluster {
         // Only the tests for port mapping turn it on.
         command.env("BLIXARD_ENABLE_PORT_MAPPING", "false");
         command.env("BLIXARD_ROUTER_ALLOW", crate::observer::OBSERVER);
-        command.args(arguments).envs(self.plan.environment.iter().copied()).envs(environment.iter().copied());
+        command
+            .args(arguments)
+            .envs(self.plan.environment.iter().copied())
+            .envs(environment.iter().copied());
         command.stdout(Stdio::null()).stderr(log);
         let child = self.on_host(id, || command.spawn().unwrap());
         self.members[id - 1].child = Some(child);
@@ -275,9 +351,17 @@ impl Cluster {
 
     /// Starts a relay on the host of a node, instead of the node.
     pub(crate) fn spawn_relay(&mut self, id: usize, arguments: &[&str]) {
-        let log = File::options().create(true).append(true).open(self.log_path(id)).unwrap();
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.log_path(id))
+            .unwrap();
         let mut command = self.env.command(&["relay"]);
-        command.args(arguments).envs(self.plan.environment.iter().copied()).stdout(Stdio::null()).stderr(log);
+        command
+            .args(arguments)
+            .envs(self.plan.environment.iter().copied())
+            .stdout(Stdio::null())
+            .stderr(log);
         let child = self.on_host(id, || command.spawn().unwrap());
         self.members[id - 1].child = Some(child);
     }
@@ -298,9 +382,18 @@ impl Cluster {
     /// Waits until a node reports that it is ready.
     #[track_caller]
     pub(crate) fn wait_ready(&mut self, id: usize) {
-        let ready = || self.http(id, "/readyz").filter(|answer| answer.status == 200).map(drop);
+        let ready = || {
+            self.http(id, "/readyz")
+                .filter(|answer| answer.status == 200)
+                .map(drop)
+        };
         eventually(&format!("readiness of node {id}"), ready);
-        let ended = self.members[id - 1].child.as_mut().unwrap().try_wait().unwrap();
+        let ended = self.members[id - 1]
+            .child
+            .as_mut()
+            .unwrap()
+            .try_wait()
+            .unwrap();
         assert_eq!(ended, None, "node {id} has ended");
     }
 
@@ -316,7 +409,10 @@ impl Cluster {
             let status = self.status(1)?;
             let nodes = status["nodes"].as_array()?;
             let ready = nodes.iter().filter(|node| node["state"] == "ready").count();
-            let voters = nodes.iter().filter(|node| node["role"] == "voter" || node["role"] == "leader").count();
+            let voters = nodes
+                .iter()
+                .filter(|node| node["role"] == "voter" || node["role"] == "leader")
+                .count();
             let settled = status["voters_changing"] == false;
             (ready == self.plan.nodes && voters == expected_voters && settled).then_some(())
         });
@@ -325,7 +421,9 @@ impl Cluster {
     /// Runs a command that contacts this node.
     pub(crate) fn run(&self, id: usize, arguments: &[&str]) -> CommandResult {
         let (env, registry) = (&self.env, self.registry(id));
-        self.on_host(id, || env.run(&[arguments, &["--addr", &registry]].concat()))
+        self.on_host(id, || {
+            env.run(&[arguments, &["--addr", &registry]].concat())
+        })
     }
 
     /// Runs a command that contacts no node, on the host of this node.
@@ -357,14 +455,23 @@ impl Cluster {
 
     /// Waits until a vm meets a condition.
     #[track_caller]
-    pub(crate) fn wait_for_vm(&self, id: usize, name: &str, what: &str, is: impl Fn(&Value) -> bool) -> Value {
+    pub(crate) fn wait_for_vm(
+        &self,
+        id: usize,
+        name: &str,
+        what: &str,
+        is: impl Fn(&Value) -> bool,
+    ) -> Value {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let check_started = Instant::now();
             let view = self.vm(id, name);
             match view {
                 Some(view) if is(&view) => return view,
-                view => assert!(Instant::now() < deadline, "vm {name} did not become {what}: {view:?}"),
+                view => assert!(
+                    Instant::now() < deadline,
+                    "vm {name} did not become {what}: {view:?}"
+                ),
             }
             rest_after(check_started);
         }
@@ -373,9 +480,15 @@ impl Cluster {
     /// Returns a client that stays connected to this node, and its runtime.
     pub(crate) fn client(&self, id: usize) -> (tokio::runtime::Runtime, Client) {
         let key = UserState::at(self.env.path("state")).client_key().unwrap();
-        let peer = Registry::read(self.registry(id).as_ref()).unwrap().address();
+        let peer = Registry::read(self.registry(id).as_ref())
+            .unwrap()
+            .address();
         self.on_host(id, || {
-            let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+            let runtime = tokio::runtime::Builder::new_multi_thread()
+                .worker_threads(1)
+                .enable_all()
+                .build()
+                .unwrap();
             let client = runtime.block_on(Client::open(key, vec![peer])).unwrap();
             (runtime, client)
         })
@@ -406,7 +519,9 @@ impl Cluster {
     #[track_caller]
     pub(crate) fn ends(&mut self, id: usize) -> Option<i32> {
         let child = self.members[id - 1].child.as_mut().unwrap();
-        let status = eventually(&format!("the end of node {id}"), || child.try_wait().unwrap());
+        let status = eventually(&format!("the end of node {id}"), || {
+            child.try_wait().unwrap()
+        });
         self.members[id - 1].child = None;
         status.code()
     }
@@ -426,10 +541,15 @@ impl Cluster {
             let seen = seen?;
             for (applied, digest) in &seen {
                 for (other_applied, other) in &seen {
-                    assert!(applied != other_applied || digest == other, "the replicas differ: {seen:?}");
+                    assert!(
+                        applied != other_applied || digest == other,
+                        "the replicas differ: {seen:?}"
+                    );
                 }
             }
-            seen.iter().all(|one| *one == seen[0]).then(|| seen[0].1.clone())
+            seen.iter()
+                .all(|one| *one == seen[0])
+                .then(|| seen[0].1.clone())
         })
     }
 }
@@ -446,7 +566,8 @@ impl Drop for Cluster {
         for id in 1..=self.members.len() {
             guests::kill_guests(&self.data_dir(id));
             // Only a node with protected VMs has this file, which is outside of its data directory.
-            let _ = PermitFile::of(&self.data_dir(id)).and_then(|file| std::fs::remove_file(file.path()));
+            let _ = PermitFile::of(&self.data_dir(id))
+                .and_then(|file| std::fs::remove_file(file.path()));
         }
         if std::thread::panicking() {
             let logs: Vec<String> = (1..=self.members.len()).map(|id| self.log(id)).collect();

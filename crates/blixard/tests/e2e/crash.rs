@@ -37,19 +37,35 @@ fn acknowledged_writes_survive_leader_crashes() {
         let killed = Instant::now();
         cluster.kill(&[leader]);
         let election = eventually("a new leader", || {
-            let leads =
-                |id| Some(cluster.http(id, "/metrics")?.body.contains("blixard_raft_role{role=\"leader\"} 1\n"));
-            [through, other].into_iter().any(|id| leads(id) == Some(true)).then(|| killed.elapsed())
+            let leads = |id| {
+                Some(
+                    cluster
+                        .http(id, "/metrics")?
+                        .body
+                        .contains("blixard_raft_role{role=\"leader\"} 1\n"),
+                )
+            };
+            [through, other]
+                .into_iter()
+                .any(|id| leads(id) == Some(true))
+                .then(|| killed.elapsed())
         });
         writer.wait_for_writes(30);
         let writes = writer.stop();
-        let first_write_after =
-            writes.answers.iter().filter(|(began, _)| *began > killed).map(|(_, answered)| *answered).min();
+        let first_write_after = writes
+            .answers
+            .iter()
+            .filter(|(began, _)| *began > killed)
+            .map(|(_, answered)| *answered)
+            .min();
         let first_write_after = first_write_after.unwrap() - killed;
         println!(
             "killed the leader, node {leader}: new leader after {election:?}, next write after {first_write_after:?}"
         );
-        assert!(first_write_after < FAILOVER_MAX, "no write for {first_write_after:?}");
+        assert!(
+            first_write_after < FAILOVER_MAX,
+            "no write for {first_write_after:?}"
+        );
         acked.add(writes);
         acked.assert_kept_by(&cluster, through);
         acked.assert_kept_by(&cluster, other);
@@ -79,14 +95,18 @@ fn nodes_die_at_random() {
         if let Some(joining) = joining {
             cluster.spawn(joining);
         }
-        let mut victims: Vec<usize> = (1..=cluster.size()).filter(|_| random.below(2) == 0).collect();
+        let mut victims: Vec<usize> = (1..=cluster.size())
+            .filter(|_| random.below(2) == 0)
+            .collect();
         if victims.is_empty() {
             victims.push(1 + random.below(3) as usize);
         }
         let is_paused = random.below(3) == 0;
         if is_paused {
             // A paused host, which later continues as if no time had passed.
-            victims.iter().for_each(|victim| cluster.signal(*victim, Signal::SIGSTOP));
+            victims
+                .iter()
+                .for_each(|victim| cluster.signal(*victim, Signal::SIGSTOP));
         } else {
             cluster.kill(&victims);
         }
@@ -94,7 +114,9 @@ fn nodes_die_at_random() {
             writer.wait_for_writes(1 + random.below(15) as usize);
         }
         if is_paused {
-            victims.iter().for_each(|victim| cluster.signal(*victim, Signal::SIGCONT));
+            victims
+                .iter()
+                .for_each(|victim| cluster.signal(*victim, Signal::SIGCONT));
             if random.below(2) == 0 {
                 victims.clear();
             } else {
@@ -157,13 +179,17 @@ fn uptime(cluster: &Cluster, name: &str, marker: &str) -> f64 {
     let text = run_in_guest(&mut console, marker, "cut -d' ' -f1 /proc/uptime");
     console.press(b"\x1d");
     console.ends_with(0);
-    text.parse().unwrap_or_else(|_| panic!("{text:?} is not an uptime"))
+    text.parse()
+        .unwrap_or_else(|_| panic!("{text:?} is not an uptime"))
 }
 
 fn endpoints(cluster: &Cluster) -> Vec<String> {
     let status = eventually("the cluster's status", || cluster.status(2));
     let nodes = status["nodes"].as_array().unwrap();
-    nodes.iter().map(|node| format!("{} {}", node["id"], node["endpoint_id"])).collect()
+    nodes
+        .iter()
+        .map(|node| format!("{} {}", node["id"], node["endpoint_id"]))
+        .collect()
 }
 
 #[test]
@@ -173,52 +199,108 @@ fn guests_survive_a_crash_of_all_nodes() {
     cluster.import_tiny(1);
     let vms = [("one", 1), ("three", 3)];
     for (name, node) in vms {
-        let create = ["vm", "create", name, "--image", "tiny", "--memory", "128M", "--node", &node.to_string()];
+        let create = [
+            "vm",
+            "create",
+            name,
+            "--image",
+            "tiny",
+            "--memory",
+            "128M",
+            "--node",
+            &node.to_string(),
+        ];
         cluster.run(2, &create).ends_with(0);
     }
     for (name, _) in vms {
         cluster.wait_for_boots(2, name, 1);
     }
-    let before: Vec<_> = vms.iter().map(|(name, _)| cluster.vm(2, name).unwrap()).collect();
-    let processes: Vec<_> = vms.iter().zip(&before).map(|((_, node), vm)| cluster.processes(*node, vm)).collect();
-    let uptimes: Vec<_> = vms.iter().map(|(name, _)| uptime(&cluster, name, "before")).collect();
+    let before: Vec<_> = vms
+        .iter()
+        .map(|(name, _)| cluster.vm(2, name).unwrap())
+        .collect();
+    let processes: Vec<_> = vms
+        .iter()
+        .zip(&before)
+        .map(|((_, node), vm)| cluster.processes(*node, vm))
+        .collect();
+    let uptimes: Vec<_> = vms
+        .iter()
+        .map(|(name, _)| uptime(&cluster, name, "before"))
+        .collect();
     let identities = endpoints(&cluster);
     let digest = cluster.agreed_digest();
 
     cluster.kill(&[1, 2, 3]);
     for one in &processes {
-        assert!(guests::is_alive(one.guard) && guests::is_alive(one.hypervisor), "a guest died with its node");
+        assert!(
+            guests::is_alive(one.guard) && guests::is_alive(one.hypervisor),
+            "a guest died with its node"
+        );
     }
     let started = Instant::now();
     for id in 1..=3 {
         cluster.spawn(id);
     }
     cluster.wait_complete();
-    println!("the cluster was complete {:?} after a restart of all three nodes", started.elapsed());
+    println!(
+        "the cluster was complete {:?} after a restart of all three nodes",
+        started.elapsed()
+    );
     assert_eq!(endpoints(&cluster), identities);
     for ((name, node), before) in vms.iter().zip(&before) {
-        let after = cluster.wait_for_vm(2, name, "adopted", |vm| vm["live"]["pid"] == before["live"]["pid"]);
-        for key in ["phase", "observed_run", "restarts", "since", "epoch", "node"] {
+        let after = cluster.wait_for_vm(2, name, "adopted", |vm| {
+            vm["live"]["pid"] == before["live"]["pid"]
+        });
+        for key in [
+            "phase",
+            "observed_run",
+            "restarts",
+            "since",
+            "epoch",
+            "node",
+        ] {
             assert_eq!(after[key], before[key], "{key} of {name}");
         }
         assert_eq!(after["node"], *node);
     }
-    let processes_after: Vec<_> = vms.iter().zip(&before).map(|((_, node), vm)| cluster.processes(*node, vm)).collect();
+    let processes_after: Vec<_> = vms
+        .iter()
+        .zip(&before)
+        .map(|((_, node), vm)| cluster.processes(*node, vm))
+        .collect();
     assert_eq!(processes_after, processes);
-    assert_eq!(cluster.agreed_digest(), digest, "the restart changed the state");
+    assert_eq!(
+        cluster.agreed_digest(),
+        digest,
+        "the restart changed the state"
+    );
     for ((name, _), before) in vms.iter().zip(uptimes) {
         let after = uptime(&cluster, name, "after");
-        assert!(after > before, "the uptime of {name} fell from {before} s to {after} s");
+        assert!(
+            after > before,
+            "the uptime of {name} fell from {before} s to {after} s"
+        );
     }
 
     // An orderly stop also leaves the guests running.
     cluster.signal(3, Signal::SIGTERM);
     assert_eq!(cluster.ends(3), Some(0));
-    assert!(guests::is_alive(processes[1].hypervisor), "the guest stopped with its node");
+    assert!(
+        guests::is_alive(processes[1].hypervisor),
+        "the guest stopped with its node"
+    );
     cluster.spawn(3);
     cluster.wait_complete();
     assert_eq!(cluster.processes(3, &before[1]), processes[1]);
-    assert_eq!(cluster.agreed_digest(), digest, "the restart changed the state");
-    let stopped = cluster.run(1, &["vm", "stop", "three", "-o", "json"]).ends_with(0).json();
+    assert_eq!(
+        cluster.agreed_digest(),
+        digest,
+        "the restart changed the state"
+    );
+    let stopped = cluster
+        .run(1, &["vm", "stop", "three", "-o", "json"])
+        .ends_with(0)
+        .json();
     assert_eq!(stopped["reason"], "stopped on request");
 }

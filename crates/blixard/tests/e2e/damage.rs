@@ -37,7 +37,13 @@ enum Damage {
     FirstBytes,
 }
 
-const ALL_DAMAGES: &[Damage] = &[Damage::Missing, Damage::Empty, Damage::Truncated, Damage::Zeroed, Damage::FirstBytes];
+const ALL_DAMAGES: &[Damage] = &[
+    Damage::Missing,
+    Damage::Empty,
+    Damage::Truncated,
+    Damage::Zeroed,
+    Damage::FirstBytes,
+];
 
 fn apply_damage(path: &Path, damage: Damage) {
     let content = fs::read(path).unwrap();
@@ -46,7 +52,11 @@ fn apply_damage(path: &Path, damage: Damage) {
         Damage::Empty => Vec::new(),
         Damage::Truncated => content[..content.len() / 2].to_vec(),
         Damage::Zeroed => vec![0; content.len()],
-        Damage::FirstBytes => content.iter().enumerate().map(|(at, byte)| if at < 4 { !byte } else { *byte }).collect(),
+        Damage::FirstBytes => content
+            .iter()
+            .enumerate()
+            .map(|(at, byte)| if at < 4 { !byte } else { *byte })
+            .collect(),
     };
     fs::write(path, damaged).unwrap();
 }
@@ -55,13 +65,23 @@ fn copy(from: &Path, to: &Path) {
     if to.exists() {
         fs::remove_dir_all(to).unwrap();
     }
-    assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .arg(from)
+            .arg(to)
+            .status()
+            .unwrap()
+            .success()
+    );
 }
 
 /// Returns the files in a folder of a data directory.
 fn files(data_dir: &Path, below: &str) -> Vec<PathBuf> {
-    let mut found: Vec<PathBuf> =
-        fs::read_dir(data_dir.join(below)).unwrap().map(|file| file.unwrap().path()).collect();
+    let mut found: Vec<PathBuf> = fs::read_dir(data_dir.join(below))
+        .unwrap()
+        .map(|file| file.unwrap().path())
+        .collect();
     found.sort();
     found
 }
@@ -73,12 +93,18 @@ fn reports_damage(cluster: &mut Cluster, id: usize, file: &str, at: usize) -> bo
     let before = cluster.log(id).len();
     cluster.spawn(id);
     let ended = eventually("the node to end or to be ready", || {
-        let ready = cluster.http(id, "/readyz").filter(|answer| answer.status == 200).map(|_| None);
+        let ready = cluster
+            .http(id, "/readyz")
+            .filter(|answer| answer.status == 200)
+            .map(|_| None);
         cluster.has_ended(id).map(Some).or(ready)
     });
     let Some(code) = ended else { return false };
     let log = &cluster.log(id)[before..];
-    assert!(code == Some(DAMAGED) && log.contains(file), "byte {at} of {file}: {log}");
+    assert!(
+        code == Some(DAMAGED) && log.contains(file),
+        "byte {at} of {file}: {log}"
+    );
     cluster.ends(id);
     true
 }
@@ -93,7 +119,9 @@ struct StoppedNode {
 impl StoppedNode {
     fn new() -> Self {
         let mut cluster = Cluster::with_disk(Plan::fake(3));
-        cluster.run(1, &["vm", "create", VM, "--image", "disk", "--node", "3"]).ends_with(0);
+        cluster
+            .run(1, &["vm", "create", VM, "--image", "disk", "--node", "3"])
+            .ends_with(0);
         cluster.agreed_digest();
         cluster.signal(3, Signal::SIGTERM);
         assert_eq!(cluster.ends(3), Some(0));
@@ -135,23 +163,39 @@ impl StoppedNode {
 fn damaged_files_are_reported_with_a_remedy() {
     let mut node = StoppedNode::new();
     let mut cases: Vec<(PathBuf, Damage, &str)> = Vec::new();
-    let of =
-        |path: PathBuf, advice: &'static str| ALL_DAMAGES.iter().map(move |damage| (path.clone(), *damage, advice));
+    let of = |path: PathBuf, advice: &'static str| {
+        ALL_DAMAGES
+            .iter()
+            .map(move |damage| (path.clone(), *damage, advice))
+    };
     for file in files(&node.data_dir(), "raft") {
         cases.extend(of(file, "cluster remove"));
     }
     cases.extend(of(node.data_dir().join("node.key"), "restore the key"));
     // A missing `node.json` is restored by the node. Another test covers that.
-    cases.extend(of(node.data_dir().join("node.json"), "remove it").filter(|case| !matches!(case.1, Damage::Missing)));
-    cases.extend(of(node.data_dir().join("images/names.json"), "move the folder"));
+    cases.extend(
+        of(node.data_dir().join("node.json"), "remove it")
+            .filter(|case| !matches!(case.1, Damage::Missing)),
+    );
+    cases.extend(of(
+        node.data_dir().join("images/names.json"),
+        "move the folder",
+    ));
     for (path, damage, advice) in &cases {
         apply_damage(path, *damage);
         let log = node.fails_to_start(&[], DAMAGED);
         let name = path.file_name().unwrap().to_str().unwrap();
-        let error = log.lines().find(|line| line.starts_with("error: ")).unwrap_or_default();
-        assert!(error.contains(name) && (error.contains("damaged") || error.contains("missing")), "{damage:?}: {log}");
+        let error = log
+            .lines()
+            .find(|line| line.starts_with("error: "))
+            .unwrap_or_default();
         assert!(
-            log.lines().any(|line| line.starts_with("next: ") && line.contains(advice)),
+            error.contains(name) && (error.contains("damaged") || error.contains("missing")),
+            "{damage:?}: {log}"
+        );
+        assert!(
+            log.lines()
+                .any(|line| line.starts_with("next: ") && line.contains(advice)),
             "{name} {damage:?}: {log}"
         );
         // The second start reports the same, so the first did not replace the file.
@@ -159,7 +203,9 @@ fn damaged_files_are_reported_with_a_remedy() {
         node.restore();
     }
     println!("{} cases of damage were reported", cases.len());
-    node.cluster.run(1, &["cluster", "token", "create"]).ends_with(0);
+    node.cluster
+        .run(1, &["cluster", "token", "create"])
+        .ends_with(0);
     node.restarts();
 }
 
@@ -171,7 +217,9 @@ fn flipped_bits_in_log_and_state_are_reported_or_harmless() {
     for file in files(&node.data_dir(), "raft") {
         let content = fs::read(&file).unwrap();
         let written: Vec<usize> = (0..content.len()).filter(|at| content[*at] != 0).collect();
-        let anywhere: Vec<usize> = (0..FLIPS).map(|_| written[random.below(written.len() as u64) as usize]).collect();
+        let anywhere: Vec<usize> = (0..FLIPS)
+            .map(|_| written[random.below(written.len() as u64) as usize])
+            .collect();
         // The vm's name occurs in the log entry, and perhaps in free pages with older data.
         let named = (0..content.len()).filter(|at| content[*at..].starts_with(VM.as_bytes()));
         for at in named.chain(anywhere) {
@@ -188,17 +236,28 @@ fn flipped_bits_in_log_and_state_are_reported_or_harmless() {
             node.restore();
         }
     }
-    assert!(reported > 0, "no flipped bit was reported, not even one in a log entry");
+    assert!(
+        reported > 0,
+        "no flipped bit was reported, not even one in a log entry"
+    );
     println!("{reported} flipped bits were reported, the others were in unused data");
 }
 
 #[test]
 fn flipped_bits_in_the_last_write_are_reported() {
-    let plan = Plan { environment: &[("BLIXARD_RAFT_SNAPSHOT_ENTRIES", "10")], ..Plan::fake(1) };
+    let plan = Plan {
+        environment: &[("BLIXARD_RAFT_SNAPSHOT_ENTRIES", "10")],
+        ..Plan::fake(1)
+    };
     let mut cluster = Cluster::start(plan);
     let grant = |cluster: &Cluster, name: &str| {
         let key = SecretKey::generate().id().to_string();
-        cluster.run(1, &["cluster", "grant", &key, "--role", "viewer", "--name", name]).ends_with(0);
+        cluster
+            .run(
+                1,
+                &["cluster", "grant", &key, "--role", "viewer", "--name", name],
+            )
+            .ends_with(0);
     };
     let snapshots = |cluster: &Cluster| cluster.log(1).matches("snapshot written").count();
     grant(&cluster, FIRST);
@@ -208,14 +267,20 @@ fn flipped_bits_in_the_last_write_are_reported() {
         // The next snapshot may have been begun before the client was added.
         (snapshots(&cluster) >= before + 2).then_some(())
     });
-    eventually("the journal", || fs::metadata(cluster.data_dir(1).join("raft/log.journal")).ok());
+    eventually("the journal", || {
+        fs::metadata(cluster.data_dir(1).join("raft/log.journal")).ok()
+    });
     grant(&cluster, LAST);
     cluster.kill(&[1]);
     let (data_dir, good) = (cluster.data_dir(1), cluster.env.path("good"));
     copy(&data_dir, &good);
     // The first command has the version of the node, and is always written before the journal exists.
     let version = env!("CARGO_PKG_VERSION");
-    for (file, name) in [("raft/log.journal", LAST), ("raft/log.redb", version), ("raft/state.redb", FIRST)] {
+    for (file, name) in [
+        ("raft/log.journal", LAST),
+        ("raft/log.redb", version),
+        ("raft/state.redb", FIRST),
+    ] {
         let content = fs::read(data_dir.join(file)).unwrap();
         let mut named = (0..content.len()).filter(|at| content[*at..].starts_with(name.as_bytes()));
         let is_reported = named.any(|at| {
@@ -226,7 +291,10 @@ fn flipped_bits_in_the_last_write_are_reported() {
             if !is_reported {
                 // The bit was in a free page with older data, so nothing is lost.
                 let clients = cluster.run(1, &["cluster", "clients"]).ends_with(0).stdout;
-                assert!(clients.contains(FIRST) && clients.contains(LAST), "byte {at} of {file}: {clients}");
+                assert!(
+                    clients.contains(FIRST) && clients.contains(LAST),
+                    "byte {at} of {file}: {clients}"
+                );
                 cluster.kill(&[1]);
             }
             copy(&good, &data_dir);
@@ -245,7 +313,8 @@ fn lost_files_are_restored_from_the_cluster() {
     fs::write(data_dir.join("bootstrap.json"), "damaged").unwrap();
     let unreadable = node.cluster.run(3, &["cluster", "status"]).ends_with(3);
     assert!(
-        unreadable.stderr.contains("node-3-registry.json") && unreadable.stderr.contains("restart the node"),
+        unreadable.stderr.contains("node-3-registry.json")
+            && unreadable.stderr.contains("restart the node"),
         "{unreadable:?}"
     );
     node.restarts();
@@ -265,12 +334,18 @@ fn lost_files_are_restored_from_the_cluster() {
     };
     node.cluster.spawn(3);
     node.cluster.wait_complete();
-    node.cluster.run(1, &["cluster", "set", "--copies", "1"]).ends_with(0);
+    node.cluster
+        .run(1, &["cluster", "set", "--copies", "1"])
+        .ends_with(0);
     let mut unused = vec![1; 1 << 20];
     unused[510..512].copy_from_slice(&[0x55, 0xaa]);
     let unused = node.cluster.env.write("unused.raw", unused);
-    node.cluster.run(1, &["image", "import", "--name", "unused", &unused]).ends_with(0);
-    node.cluster.run(1, &["image", "fetch", "unused", "--node", "3"]).ends_with(0);
+    node.cluster
+        .run(1, &["image", "import", "--name", "unused", &unused])
+        .ends_with(0);
+    node.cluster
+        .run(1, &["image", "fetch", "unused", "--node", "3"])
+        .ends_with(0);
     held_by(&node.cluster, json!([1, 3]));
     node.cluster.agreed_digest();
     node.cluster.kill(&[3]);
@@ -279,9 +354,15 @@ fn lost_files_are_restored_from_the_cluster() {
     node.cluster.spawn(3);
     node.cluster.wait_complete();
     let names = files(&moved, "data");
-    let contents: Vec<&PathBuf> =
-        names.iter().filter(|path| path.extension().is_some_and(|kind| kind == "data")).collect();
-    assert_eq!(contents.len(), 4, "a disk and its index of chunks for each image: {names:?}");
+    let contents: Vec<&PathBuf> = names
+        .iter()
+        .filter(|path| path.extension().is_some_and(|kind| kind == "data"))
+        .collect();
+    assert_eq!(
+        contents.len(),
+        4,
+        "a disk and its index of chunks for each image: {names:?}"
+    );
     held_by(&node.cluster, json!([1]));
     eventually("the vm's image to be fetched again", || {
         let is_back = |path: &&&PathBuf| {
@@ -289,9 +370,12 @@ fn lost_files_are_restored_from_the_cluster() {
             now.is_ok_and(|now| now == fs::read(path).unwrap())
         };
         let image = node.cluster.ask(1, &["image", "show", "disk"])?;
-        (contents.iter().filter(is_back).count() == 2 && image["holders"] == json!([1, 2, 3])).then_some(())
+        (contents.iter().filter(is_back).count() == 2 && image["holders"] == json!([1, 2, 3]))
+            .then_some(())
     });
-    node.cluster.run(1, &["vm", "restart", VM, "--force"]).ends_with(0);
+    node.cluster
+        .run(1, &["vm", "restart", VM, "--force"])
+        .ends_with(0);
     node.cluster.agreed_digest();
     node.cluster.kill(&[3]);
 
@@ -301,8 +385,15 @@ fn lost_files_are_restored_from_the_cluster() {
     apply_damage(&spec, Damage::Truncated);
     node.cluster.spawn(3);
     node.cluster.wait_complete();
-    let failed = node.cluster.wait_for_vm(1, VM, "failed", |vm| vm["phase"] == "failed");
-    assert!(failed["reason"].as_str().is_some_and(|reason| reason.contains("spec.json")), "{failed}");
+    let failed = node
+        .cluster
+        .wait_for_vm(1, VM, "failed", |vm| vm["phase"] == "failed");
+    assert!(
+        failed["reason"]
+            .as_str()
+            .is_some_and(|reason| reason.contains("spec.json")),
+        "{failed}"
+    );
     node.cluster.kill(&[3]);
 
     // A voter without its log. It must not return as if it had never voted, no matter which other files are lost.
@@ -310,10 +401,15 @@ fn lost_files_are_restored_from_the_cluster() {
     node.fails_to_start(&[], DAMAGED);
     fs::remove_file(data_dir.join("node.json")).unwrap();
     let log = node.fails_to_start(&[], 10);
-    assert!(log.contains("without its log") && log.contains("cluster remove"), "{log}");
+    assert!(
+        log.contains("without its log") && log.contains("cluster remove"),
+        "{log}"
+    );
 
     // The advice in the error works.
-    node.cluster.run(1, &["cluster", "remove", "3", "--force"]).ends_with(0);
+    node.cluster
+        .run(1, &["cluster", "remove", "3", "--force"])
+        .ends_with(0);
     fs::remove_dir_all(&data_dir).unwrap();
     eventually("a new node 3", || {
         node.cluster.spawn(3);
@@ -328,7 +424,10 @@ fn lost_files_are_restored_from_the_cluster() {
 fn damaged_only_copy_is_reported_until_it_is_imported_again() {
     let mut cluster = Cluster::with_disk(Plan::fake(1));
     let assert_reported = |cluster: &Cluster| {
-        for arguments in [&["image", "verify", "disk"][..], &["image", "verify", "disk", "--node", "1"]] {
+        for arguments in [
+            &["image", "verify", "disk"][..],
+            &["image", "verify", "disk", "--node", "1"],
+        ] {
             let ran = cluster.run(1, arguments).ends_with(DAMAGED);
             assert!(ran.stderr.contains("import the same file again"), "{ran:?}");
         }
@@ -343,7 +442,9 @@ fn damaged_only_copy_is_reported_until_it_is_imported_again() {
         cluster.wait_complete();
         assert_reported(&cluster);
         cluster.import_disk();
-        eventually("an intact copy", || (cluster.run(1, &["image", "verify", "disk"]).code == 0).then_some(()));
+        eventually("an intact copy", || {
+            (cluster.run(1, &["image", "verify", "disk"]).code == 0).then_some(())
+        });
     }
 }
 
@@ -354,19 +455,26 @@ fn node_with_a_reverted_disk_does_not_stop_the_cluster() {
     node.cluster.wait_complete();
     let leader = node.cluster.status(1).unwrap()["leader"].clone();
     for _ in 0..20 {
-        node.cluster.run(3, &["cluster", "token", "create"]).ends_with(0);
+        node.cluster
+            .run(3, &["cluster", "token", "create"])
+            .ends_with(0);
     }
     node.cluster.agreed_digest();
     node.cluster.kill(&[3]);
     node.restore();
     node.cluster.spawn(3);
     node.cluster.wait_complete();
-    node.cluster.run(1, &["cluster", "token", "create"]).ends_with(0);
+    node.cluster
+        .run(1, &["cluster", "token", "create"])
+        .ends_with(0);
     node.cluster.agreed_digest();
     let status = node.cluster.status(1).unwrap();
     if status["leader"] == leader && leader != 3 {
         let log = node.cluster.log(leader.as_u64().unwrap() as usize);
-        assert!(log.contains("follower log is reverted"), "the leader did not report the reverted log: {log}");
+        assert!(
+            log.contains("follower log is reverted"),
+            "the leader did not report the reverted log: {log}"
+        );
     }
 }
 
@@ -378,19 +486,30 @@ fn damaged_user_files_are_reported() {
     fs::write(&tickets[0], "damaged").unwrap();
     cluster.kill(&[2]);
     fs::remove_dir_all(cluster.data_dir(2)).unwrap();
-    cluster.run(1, &["cluster", "remove", "2", "--force"]).ends_with(0);
+    cluster
+        .run(1, &["cluster", "remove", "2", "--force"])
+        .ends_with(0);
     cluster.spawn(2);
     assert_eq!(cluster.ends(2), Some(10));
     let log = cluster.log(2);
-    assert!(log.contains(".ticket") && log.contains("cannot be read") && log.contains("needs a ticket"), "{log}");
+    assert!(
+        log.contains(".ticket") && log.contains("cannot be read") && log.contains("needs a ticket"),
+        "{log}"
+    );
 
     let key = cluster.env.path("state/client.key");
     let whole = fs::read(&key).unwrap();
-    for damage in [Damage::Empty, Damage::Truncated, Damage::Zeroed, Damage::FirstBytes] {
+    for damage in [
+        Damage::Empty,
+        Damage::Truncated,
+        Damage::Zeroed,
+        Damage::FirstBytes,
+    ] {
         apply_damage(&key, damage);
         let ran = cluster.run(1, &["cluster", "status"]).ends_with(DAMAGED);
         assert!(
-            ran.stderr.contains("client.key is damaged") && ran.stderr.contains("next:  restore the key"),
+            ran.stderr.contains("client.key is damaged")
+                && ran.stderr.contains("next:  restore the key"),
             "{ran:?}"
         );
         fs::write(&key, &whole).unwrap();

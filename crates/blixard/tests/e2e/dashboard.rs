@@ -17,8 +17,15 @@ fn publish(content: Vec<u8>) -> String {
     let url = format!("http://{}/tiny.qcow2", server.local_addr().unwrap());
     std::thread::spawn(move || {
         let (mut client, _) = server.accept().unwrap();
-        BufReader::new(&client).lines().find(|line| line.as_ref().unwrap().is_empty());
-        write!(client, "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", content.len()).unwrap();
+        BufReader::new(&client)
+            .lines()
+            .find(|line| line.as_ref().unwrap().is_empty());
+        write!(
+            client,
+            "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n",
+            content.len()
+        )
+        .unwrap();
         client.write_all(&content).unwrap();
     });
     url
@@ -52,7 +59,8 @@ impl Browser {
     #[track_caller]
     fn is_told(&self, text: &str) {
         self.sees("#notices", text);
-        self.evaluate("document.getElementById('notices').replaceChildren()").unwrap();
+        self.evaluate("document.getElementById('notices').replaceChildren()")
+            .unwrap();
     }
 }
 
@@ -64,16 +72,26 @@ fn from_an_empty_cluster_to_a_shell_a_snapshot_a_move_and_a_restore() {
     std::fs::create_dir_all(cluster.env.path("config")).unwrap();
     cluster.env.write(
         "config/images.toml",
-        format!("[images.tiny]\ndescription = 'test'\nurl = '{url}'\nmemory = '192M'\ndisk = '64M'"),
+        format!(
+            "[images.tiny]\ndescription = 'test'\nurl = '{url}'\nmemory = '192M'\ndisk = '64M'"
+        ),
     );
-    let dashboard = Dashboard::start(&mut cluster.env.command(&["ui", "--no-open", "--addr", cluster.address(1)]));
+    let dashboard = Dashboard::start(&mut cluster.env.command(&[
+        "ui",
+        "--no-open",
+        "--addr",
+        cluster.address(1),
+    ]));
     let browser = Browser::open(&dashboard.link);
 
     browser.sees("main", "Start here");
     browser.click("Create VM");
     browser.fill("name", "web");
     browser.click("tiny (download: test)");
-    browser.sees("dialog code", "vm create web --image tiny --vcpus 1 --memory 192M --disk 64M");
+    browser.sees(
+        "dialog code",
+        "vm create web --image tiny --vcpus 1 --memory 192M --disk 64M",
+    );
     browser.click("Create");
     browser.sees(".terminal", "web:~#");
     browser.is_told("VM web is created");
@@ -106,11 +124,16 @@ fn from_an_empty_cluster_to_a_shell_a_snapshot_a_move_and_a_restore() {
 }
 
 fn the_terminal_has_its_size_and_all_keys(browser: &Browser) {
-    let rows = browser.evaluate("document.querySelector('.lines').children.length").unwrap();
+    let rows = browser
+        .evaluate("document.querySelector('.lines').children.length")
+        .unwrap();
     assert!(rows.as_u64() > Some(30), "{rows} rows");
     browser.shell_prints("echo rows=$(stty size)", &format!("rows={rows} "));
     browser.shell_prints(r"printf '\033(0lqk\033(B\346\227\245\n'", "┌─┐日");
-    browser.shell_prints("stty raw; echo ready$?; head -c 8 | xxd -p; stty sane", "ready0");
+    browser.shell_prints(
+        "stty raw; echo ready$?; head -c 8 | xxd -p; stty sane",
+        "ready0",
+    );
     browser.type_into(".terminal textarea", F11_AND_BACK_TAB);
     browser.sees(".terminal", "1b5b32337e1b5b5a");
 }
@@ -133,5 +156,11 @@ fn an_encrypted_backup_becomes_a_new_vm(cluster: &Cluster, browser: &Browser) {
     browser.fill("name", "copy");
     browser.submit();
     browser.is_told("VM copy has the disks of the backup");
-    assert_eq!(cluster.line("backup target list -o json").ends_with(0).json()[0]["is_encrypted"], true);
+    assert_eq!(
+        cluster
+            .line("backup target list -o json")
+            .ends_with(0)
+            .json()[0]["is_encrypted"],
+        true
+    );
 }

@@ -23,21 +23,43 @@ pub(crate) struct Guest {
 }
 
 fn convert(from: &Path, to: &Path, format: &str) {
-    assert!(Command::new("qemu-img").args(["convert", "-O", format]).args([from, to]).status().unwrap().success());
+    assert!(
+        Command::new("qemu-img")
+            .args(["convert", "-O", format])
+            .args([from, to])
+            .status()
+            .unwrap()
+            .success()
+    );
 }
 
 #[track_caller]
 pub(crate) fn check_file(qcow2: &Path, expected: &[u8]) {
     let raw = qcow2.with_extension("raw");
     convert(qcow2, &raw, "raw");
-    assert!(fs::read(&raw).unwrap() == expected, "{} differs from the model", qcow2.display());
+    assert!(
+        fs::read(&raw).unwrap() == expected,
+        "{} differs from the model",
+        qcow2.display()
+    );
     fs::remove_file(raw).unwrap();
 }
 
 /// Returns the files below a folder.
 pub(crate) fn files(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path());
-    entries.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
+    let entries = fs::read_dir(folder)
+        .into_iter()
+        .flatten()
+        .map(|entry| entry.unwrap().path());
+    entries
+        .flat_map(|path| {
+            if path.is_dir() {
+                files(&path)
+            } else {
+                vec![path]
+            }
+        })
+        .collect()
 }
 
 impl Guest {
@@ -49,10 +71,26 @@ impl Guest {
         convert(&raw, &root, "qcow2");
         model.resize(DISK_MIB * MIB, 0);
 
-        let guest = Self { cluster, model, boots: 1 };
+        let guest = Self {
+            cluster,
+            model,
+            boots: 1,
+        };
         let (kernel, initrd) = (guest_file("vmlinuz"), guest_file("initrd.gz"));
-        let import = format!("image import --name tiny --kernel {kernel} --initrd {initrd} --root {}", as_text(&root));
-        guest.cluster.run(1, &import.split(' ').chain(["--cmdline", QUICK_BOOT]).collect::<Vec<_>>()).ends_with(0);
+        let import = format!(
+            "image import --name tiny --kernel {kernel} --initrd {initrd} --root {}",
+            as_text(&root)
+        );
+        guest
+            .cluster
+            .run(
+                1,
+                &import
+                    .split(' ')
+                    .chain(["--cmdline", QUICK_BOOT])
+                    .collect::<Vec<_>>(),
+            )
+            .ends_with(0);
         let create = format!(
             "vm create db --image tiny --memory 128M --disk {DISK_MIB}M --node {nodes} --label blixard.project=a"
         );
@@ -90,13 +128,17 @@ impl Guest {
     pub(crate) fn write(&mut self, mib: usize, text: &str) {
         self.model[mib * MIB..][..text.len()].copy_from_slice(text.as_bytes());
         assert_eq!(
-            self.output(&format!("printf {text} | dd of=/dev/vda bs=1M seek={mib} conv=fsync 2>/dev/null; echo $?")),
+            self.output(&format!(
+                "printf {text} | dd of=/dev/vda bs=1M seek={mib} conv=fsync 2>/dev/null; echo $?"
+            )),
             "0"
         );
     }
 
     pub(crate) fn read(&self, mib: usize) -> String {
-        self.output(&format!("dd if=/dev/vda bs=1M skip={mib} count=1 2>/dev/null | head -c 4 | tr '\\0' ."))
+        self.output(&format!(
+            "dd if=/dev/vda bs=1M skip={mib} count=1 2>/dev/null | head -c 4 | tr '\\0' ."
+        ))
     }
 
     pub(crate) fn boot(&mut self) {
@@ -108,20 +150,32 @@ impl Guest {
     #[track_caller]
     pub(crate) fn check_export(&self, vm_and_flags: &str, expected: &[u8]) {
         let file = self.cluster.env.path("export.qcow2");
-        self.run(&format!("vm export-disk {vm_and_flags} {}", as_text(&file))).ends_with(0);
+        self.run(&format!("vm export-disk {vm_and_flags} {}", as_text(&file)))
+            .ends_with(0);
         check_file(&file, expected);
         fs::remove_file(file).unwrap();
     }
 
     pub(crate) fn folder(&self) -> PathBuf {
-        self.cluster.vm_dir(self.cluster.size(), &self.json("vm status db"))
+        self.cluster
+            .vm_dir(self.cluster.size(), &self.json("vm status db"))
     }
 
     /// Returns the bytes that the VM's node has read for its last point.
     pub(crate) fn read_bytes(&self) -> u64 {
         let log = self.cluster.log(self.cluster.size());
-        let line = log.lines().rfind(|line| line.contains("made a point")).unwrap();
-        let digits = line.split("read_bytes").nth(1).unwrap().split(|c: char| !c.is_ascii_digit());
-        digits.filter_map(|digits| digits.parse().ok()).next().unwrap()
+        let line = log
+            .lines()
+            .rfind(|line| line.contains("made a point"))
+            .unwrap();
+        let digits = line
+            .split("read_bytes")
+            .nth(1)
+            .unwrap()
+            .split(|c: char| !c.is_ascii_digit());
+        digits
+            .filter_map(|digits| digits.parse().ok())
+            .next()
+            .unwrap()
     }
 }

@@ -28,14 +28,24 @@ impl NameServer {
         ];
         let child = Command::new("dnsmasq")
             .args(options)
-            .args(["--listen-address=127.0.0.1", "--bind-interfaces", &format!("--port={port}")])
-            .args(values.iter().map(|value| format!("--txt-record={name},{value}")))
+            .args([
+                "--listen-address=127.0.0.1",
+                "--bind-interfaces",
+                &format!("--port={port}"),
+            ])
+            .args(
+                values
+                    .iter()
+                    .map(|value| format!("--txt-record={name},{value}")),
+            )
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
             .expect("dnsmasq is installed by `cargo xtask setup`");
         let address = format!("127.0.0.1:{port}");
-        eventually("a name server", || UdpSocket::bind(&address).is_err().then_some(()));
+        eventually("a name server", || {
+            UdpSocket::bind(&address).is_err().then_some(())
+        });
         Self { address, child }
     }
 }
@@ -52,28 +62,66 @@ fn cluster_is_found_by_its_dns_name() {
     let mut cluster = Cluster::planned(Plan::fake(2));
     cluster.spawn(1);
     cluster.wait_ready(1);
-    let records = cluster.ask(1, &["cluster", "dns-record", "cluster.test"]).unwrap();
+    let records = cluster
+        .ask(1, &["cluster", "dns-record", "cluster.test"])
+        .unwrap();
     assert_eq!(records[0]["name"], "_blixard.cluster.test.");
-    let value = cluster.run(1, &["cluster", "dns-record", "cluster.test", "-o", "name"]).ends_with(0).stdout;
+    let value = cluster
+        .run(1, &["cluster", "dns-record", "cluster.test", "-o", "name"])
+        .ends_with(0)
+        .stdout;
     assert_eq!(records[0]["value"], json!(value.trim()));
-    let zone = cluster.run(1, &["cluster", "dns-record", "cluster.test"]).ends_with(0).stdout;
-    assert_eq!(zone, format!("_blixard.cluster.test. 300 IN TXT \"{}\" ; node 1\n", value.trim()));
+    let zone = cluster
+        .run(1, &["cluster", "dns-record", "cluster.test"])
+        .ends_with(0)
+        .stdout;
+    assert_eq!(
+        zone,
+        format!(
+            "_blixard.cluster.test. 300 IN TXT \"{}\" ; node 1\n",
+            value.trim()
+        )
+    );
 
     // Unrelated records under the same name do no harm.
     let server = NameServer::start("_blixard.cluster.test", &["v=spf1 -all", value.trim()]);
     let name = format!("dns:cluster.test@{}", server.address);
-    let status = cluster.run_without_node(1, &["cluster", "status", "--addr", &name, "-o", "json"]).ends_with(0).json();
+    let status = cluster
+        .run_without_node(1, &["cluster", "status", "--addr", &name, "-o", "json"])
+        .ends_with(0)
+        .json();
     assert_eq!(status["nodes"][0]["id"], 1);
 
     let data_dir = cluster.data_dir(2);
-    let here = ["--id", "2", "--bind", cluster.address(2), "--data-dir", data_dir.to_str().unwrap()];
-    let explain = [&["cluster", "join", "--explain", "--peers", &name][..], &here].concat();
+    let here = [
+        "--id",
+        "2",
+        "--bind",
+        cluster.address(2),
+        "--data-dir",
+        data_dir.to_str().unwrap(),
+    ];
+    let explain = [
+        &["cluster", "join", "--explain", "--peers", &name][..],
+        &here,
+    ]
+    .concat();
     let output = cluster.run_without_node(2, &explain).ends_with(0).stdout;
-    assert!(output.contains(&name) && output.contains("would let this node in"), "{output}");
+    assert!(
+        output.contains(&name) && output.contains("would let this node in"),
+        "{output}"
+    );
     let unknown = format!("dns:unknown.test@{}", server.address);
-    let explain = [&["cluster", "join", "--explain", "--peers", &unknown][..], &here].concat();
+    let explain = [
+        &["cluster", "join", "--explain", "--peers", &unknown][..],
+        &here,
+    ]
+    .concat();
     let output = cluster.run_without_node(2, &explain).ends_with(3);
-    assert!(output.stdout.contains("_blixard.unknown.test."), "{output:?}");
+    assert!(
+        output.stdout.contains("_blixard.unknown.test."),
+        "{output:?}"
+    );
 
     cluster.spawn_with(2, &["--peers", &name], &[]);
     cluster.wait_complete();

@@ -21,8 +21,10 @@ use crate::program::{CommandResult, as_text, eventually, eventually_within};
 use crate::random::{Random, number_in};
 
 /// Gives leases of 8.5 s, in which a node restarts even while other tests take the processors.
-const LONG_LEASES: &[(&str, &str)] =
-    &[("BLIXARD_RAFT_ELECTION_MIN_MS", "500"), ("BLIXARD_RAFT_ELECTION_MAX_MS", "1500")];
+const LONG_LEASES: &[(&str, &str)] = &[
+    ("BLIXARD_RAFT_ELECTION_MIN_MS", "500"),
+    ("BLIXARD_RAFT_ELECTION_MAX_MS", "1500"),
+];
 /// Gap between two reports that only a pause explains.
 const PAUSE: Duration = Duration::from_secs(3);
 
@@ -34,15 +36,25 @@ struct Watched {
 
 impl Watched {
     fn start(cluster: Cluster, flags: &str) -> Self {
-        let watched = Self { observer: Observer::start(&cluster), cluster };
+        let watched = Self {
+            observer: Observer::start(&cluster),
+            cluster,
+        };
         watched.run(1, "volume create data --size 4M");
-        watched.run(1, &format!("vm create db --image beat --memory 128M --disk 4M --volume data --rpo 1s {flags}"));
+        watched.run(
+            1,
+            &format!(
+                "vm create db --image beat --memory 128M --disk 4M --volume data --rpo 1s {flags}"
+            ),
+        );
         watched
     }
 
     #[track_caller]
     fn run(&self, node: usize, line: &str) -> CommandResult {
-        self.cluster.run(node, &line.split_whitespace().collect::<Vec<_>>()).ends_with(0)
+        self.cluster
+            .run(node, &line.split_whitespace().collect::<Vec<_>>())
+            .ends_with(0)
     }
 
     /// Waits until `db` executes and is protected.
@@ -50,10 +62,15 @@ impl Watched {
     fn protected(&self) -> (Boot, Value) {
         // After the loss of the majority, a fence waits for a minute.
         eventually_within(Duration::from_secs(150), "the protection of db", || {
-            let (view, boot) = (self.cluster.vm(1, "db")?, self.observer.boots_of("db").pop()?);
-            let is_protected = view["options"]["protection"]["is_protected"] == true && view["phase"] == "running";
+            let (view, boot) = (
+                self.cluster.vm(1, "db")?,
+                self.observer.boots_of("db").pop()?,
+            );
+            let is_protected =
+                view["options"]["protection"]["is_protected"] == true && view["phase"] == "running";
             let is_known = view["node"] == boot.host && view["live"]["accelerator"].is_string();
-            (is_protected && is_known && boot.last_at.elapsed() < Duration::from_millis(300)).then_some((boot, view))
+            (is_protected && is_known && boot.last_at.elapsed() < Duration::from_millis(300))
+                .then_some((boot, view))
         })
     }
 
@@ -63,8 +80,18 @@ impl Watched {
         let written_at = self.observer.running("db").last_at;
         eventually("a point with a write", || {
             let (write_age, view) = (written_at.elapsed(), self.cluster.vm(1, "db")?);
-            let is_newer = |it: &Value| it["age_ms"].as_u64().is_some_and(|age| Duration::from_millis(age) < write_age);
-            (view["replica_status"].as_array()?.iter().filter(|it| is_newer(it)).count() == 2).then_some(())
+            let is_newer = |it: &Value| {
+                it["age_ms"]
+                    .as_u64()
+                    .is_some_and(|age| Duration::from_millis(age) < write_age)
+            };
+            (view["replica_status"]
+                .as_array()?
+                .iter()
+                .filter(|it| is_newer(it))
+                .count()
+                == 2)
+                .then_some(())
         });
     }
 
@@ -89,7 +116,12 @@ impl Watched {
     }
 
     fn boot_after(&self, before: &Boot) -> Boot {
-        eventually("the next boot", || self.observer.boots_of("db").pop().filter(|it| it.first_at > before.first_at))
+        eventually("the next boot", || {
+            self.observer
+                .boots_of("db")
+                .pop()
+                .filter(|it| it.first_at > before.first_at)
+        })
     }
 
     fn restart(&mut self, host: usize) {
@@ -119,46 +151,100 @@ fn other_than(host: usize) -> usize {
 fn a_vm_comes_back_with_its_data_and_its_old_host_keeps_the_rest() {
     let _permits = GuestPermits::acquire(1);
     let programs = tempfile::tempdir().unwrap();
-    let path = format!("{}:{}", as_text(programs.path()), std::env::var("PATH").unwrap());
-    let plan = Plan { environment: vec![("PATH", &*path.leak())].leak(), ..Plan::qemu(3) };
+    let path = format!(
+        "{}:{}",
+        as_text(programs.path()),
+        std::env::var("PATH").unwrap()
+    );
+    let plan = Plan {
+        environment: vec![("PATH", &*path.leak())].leak(),
+        ..Plan::qemu(3)
+    };
     let mut watched = Watched::start(Cluster::in_lab(plan), "");
     let first = watched.observer.running("db");
-    eventually("some writes", || (watched.observer.running("db").count > 3).then_some(()));
-    assert!(watched.run(1, &format!("cluster what-if --lose {}", first.host)).stdout.contains("it has no --ha"));
+    eventually("some writes", || {
+        (watched.observer.running("db").count > 3).then_some(())
+    });
+    assert!(
+        watched
+            .run(1, &format!("cluster what-if --lose {}", first.host))
+            .stdout
+            .contains("it has no --ha")
+    );
     assert!(!watched.run(1, "vm list").stdout.contains(" HA "));
 
     // The running guest gets its protection. The replica then stays behind.
-    assert!(watched.run(1, "vm set db --ha --rpo 2m").stdout.contains("not protected: "));
+    assert!(
+        watched
+            .run(1, "vm set db --ha --rpo 2m")
+            .stdout
+            .contains("not protected: ")
+    );
     let (boot, view) = watched.protected();
     let (host, spare) = (boot.host, view["options"]["replicas"][0]["node"].clone());
     assert_eq!(boot.first_at, first.first_at);
     assert!(watched.run(1, "vm list").stdout.contains(" protected "));
-    assert!(watched.cluster.run(host, &["doctor"]).stdout.contains("survive the loss of this host: 1"));
-    let plan = watched.run(1, &format!("cluster what-if --lose {host} -o json")).json();
-    assert!(plan["vms"][0]["to"] == spare && plan["vms"][0]["loss_ms"].is_u64(), "{plan}");
+    assert!(
+        watched
+            .cluster
+            .run(host, &["doctor"])
+            .stdout
+            .contains("survive the loss of this host: 1")
+    );
+    let plan = watched
+        .run(1, &format!("cluster what-if --lose {host} -o json"))
+        .json();
+    assert!(
+        plan["vms"][0]["to"] == spare && plan["vms"][0]["loss_ms"].is_u64(),
+        "{plan}"
+    );
 
     let (via, lost) = (other_than(host), watched.observer.running("db"));
     watched.kill_host(host);
     let second = watched.boot_after(&first);
-    assert!(spare == second.host && (1..=lost.count).contains(&second.found[0]), "{second:?} after {lost:?}");
-    assert!(watched.run(via, "events").stdout.contains(&format!("VM db restarts on node {spare} from its point of")));
+    assert!(
+        spare == second.host && (1..=lost.count).contains(&second.found[0]),
+        "{second:?} after {lost:?}"
+    );
+    assert!(
+        watched
+            .run(via, "events")
+            .stdout
+            .contains(&format!("VM db restarts on node {spare} from its point of"))
+    );
     let status = || watched.run(via, "vm status db").stdout;
     eventually("a new replica", || {
-        status().contains("not protected: the loss of its node would end the majority").then_some(())
+        status()
+            .contains("not protected: the loss of its node would end the majority")
+            .then_some(())
     });
 
     watched.restart(host);
     let name = "before-failover-1";
-    eventually("the snapshot", || watched.run(via, "vm snapshot list db").stdout.contains(name).then_some(()));
+    eventually("the snapshot", || {
+        watched
+            .run(via, "vm snapshot list db")
+            .stdout
+            .contains(name)
+            .then_some(())
+    });
     assert_eq!(watched.observer.boots_of("db").len(), 2);
     eventually("the end of the old files", || {
-        (!watched.cluster.run(host, &["doctor"]).stdout.contains("belongs to no VM")).then_some(())
+        (!watched
+            .cluster
+            .run(host, &["doctor"])
+            .stdout
+            .contains("belongs to no VM"))
+        .then_some(())
     });
     watched.run(via, "vm stop db");
     watched.run(via, &format!("vm snapshot restore db {name} --yes"));
     watched.run(via, "vm start db");
     let restored = watched.boot_after(&second);
-    assert!(restored.found[1] >= lost.count, "{restored:?} lacks the last writes of {lost:?}");
+    assert!(
+        restored.found[1] >= lost.count,
+        "{restored:?} lacks the last writes of {lost:?}"
+    );
 
     a_host_that_shuts_down_hands_over_all_writes(&mut watched, programs.path());
 }
@@ -166,22 +252,47 @@ fn a_vm_comes_back_with_its_data_and_its_old_host_keeps_the_rest() {
 /// `programs` is the first folder in the `PATH` of the nodes.
 fn a_host_that_shuts_down_hands_over_all_writes(watched: &mut Watched, programs: &Path) {
     let (before, _) = watched.protected();
-    fs::write(programs.join("systemctl"), "#!/bin/sh\necho stopping; exit 1\n").unwrap();
-    fs::set_permissions(programs.join("systemctl"), fs::Permissions::from_mode(0o755)).unwrap();
+    fs::write(
+        programs.join("systemctl"),
+        "#!/bin/sh\necho stopping; exit 1\n",
+    )
+    .unwrap();
+    fs::set_permissions(
+        programs.join("systemctl"),
+        fs::Permissions::from_mode(0o755),
+    )
+    .unwrap();
     watched.cluster.signal(before.host, Signal::SIGTERM);
     assert_eq!(watched.cluster.ends(before.host), Some(0));
 
-    let (after, raw) = (watched.boot_after(&before), watched.cluster.env.path("left.raw"));
+    let (after, raw) = (
+        watched.boot_after(&before),
+        watched.cluster.env.path("left.raw"),
+    );
     let counter_in = |file: PathBuf| {
         assert!(
-            Command::new("qemu-img").args(["convert", "-O", "raw"]).args([&file, &raw]).status().unwrap().success()
+            Command::new("qemu-img")
+                .args(["convert", "-O", "raw"])
+                .args([&file, &raw])
+                .status()
+                .unwrap()
+                .success()
         );
-        String::from_utf8_lossy(&fs::read(&raw).unwrap()[..16]).trim().parse::<u64>().unwrap()
+        String::from_utf8_lossy(&fs::read(&raw).unwrap()[..16])
+            .trim()
+            .parse::<u64>()
+            .unwrap()
     };
     let left = files(&watched.cluster.data_dir(before.host).join("vms")).into_iter();
-    let mut left: Vec<u64> = left.filter(|file| file.ends_with("disk.qcow2")).map(counter_in).collect();
+    let mut left: Vec<u64> = left
+        .filter(|file| file.ends_with("disk.qcow2"))
+        .map(counter_in)
+        .collect();
     left.sort_by(|a, b| b.cmp(a));
-    assert!(after.host != before.host && after.found == left, "{after:?} after {left:?}");
+    assert!(
+        after.host != before.host && after.found == left,
+        "{after:?} after {left:?}"
+    );
 }
 
 #[test]
@@ -190,17 +301,24 @@ fn a_vm_never_runs_twice_under_random_faults() {
     let (mut lab, lan) = new_lab(Family::V4);
     let hosts = [(); 3].map(|()| lab.host(lan, Link::default()).unwrap());
     let cluster = Cluster::on_hosts(Plan::qemu(3), lab, &hosts).started();
-    let (mut watched, mut random) = (Watched::start(cluster, "--ha --replicas 2"), Random::seeded());
+    let (mut watched, mut random) = (
+        Watched::start(cluster, "--ha --replicas 2"),
+        Random::seeded(),
+    );
     let rounds = number_in("BLIXARD_E2E_ROUNDS").map_or(3, |rounds| 2 * rounds);
     watched.wait_for_replicated_write();
     for round in 0..rounds {
         let ((boot, view), fault) = (watched.protected(), random.below(8));
-        let (host, time) = (boot.host, Duration::from_millis(2_500 + random.below(5_000)));
+        let (host, time) = (
+            boot.host,
+            Duration::from_millis(2_500 + random.below(5_000)),
+        );
         let processes = watched.cluster.processes(host, &view);
         println!("round {round}: fault {fault} on host {host} for {time:?}");
         match fault {
             0..=3 => {
-                let way = [Cut::BothWays, Cut::Outgoing, Cut::Incoming, Cut::BothWays][fault as usize];
+                let way =
+                    [Cut::BothWays, Cut::Outgoing, Cut::Incoming, Cut::BothWays][fault as usize];
                 watched.cluster.cut(host, way);
                 if fault == 3 {
                     // Only the kernel's timer can end this guest.
@@ -230,24 +348,46 @@ fn a_vm_never_runs_twice_under_random_faults() {
     }
     watched.protected();
     let boots = watched.observer.boots_of("db");
-    assert!(boots[1..].iter().all(|boot| boot.found[0] > 0), "the disks are empty: {boots:?}");
+    assert!(
+        boots[1..].iter().all(|boot| boot.found[0] > 0),
+        "the disks are empty: {boots:?}"
+    );
     println!("{rounds} faults, {} boots", boots.len());
 }
 
 /// Starts a node on another host with a copy of its data directory, while the guest of the original runs on.
 fn run_a_copy(watched: &mut Watched, boot: &Boot, hypervisor: Pid, lan: Segment) {
-    let (data, original) = (watched.cluster.data_dir(boot.host), watched.cluster.env.path("original"));
+    let (data, original) = (
+        watched.cluster.data_dir(boot.host),
+        watched.cluster.env.path("original"),
+    );
     let permit = PermitFile::of(&data).unwrap();
     watched.cluster.kill(&[boot.host]);
     fs::rename(&data, &original).unwrap();
     // `cp` would otherwise copy the disks at different instants. After a slow copy, the timer has killed the guest.
     kill(hypervisor, Signal::SIGSTOP).unwrap();
-    assert!(Command::new("cp").arg("-a").args([&original, &data]).status().unwrap().success());
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .args([&original, &data])
+            .status()
+            .unwrap()
+            .success()
+    );
     let _ = kill(hypervisor, Signal::SIGCONT);
     // Another host has another boot id, and so does not find the processes of the original.
     let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
-    for record in files(&data.join("vms")).into_iter().filter(|file| file.ends_with("guard.json")) {
-        fs::write(&record, fs::read_to_string(&record).unwrap().replace(boot_id.trim(), "another")).unwrap();
+    for record in files(&data.join("vms"))
+        .into_iter()
+        .filter(|file| file.ends_with("guard.json"))
+    {
+        fs::write(
+            &record,
+            fs::read_to_string(&record)
+                .unwrap()
+                .replace(boot_id.trim(), "another"),
+        )
+        .unwrap();
     }
     watched.cluster.change_host(boot.host, lan);
     watched.observer.listen(&watched.cluster, boot.host);
@@ -256,7 +396,9 @@ fn run_a_copy(watched: &mut Watched, boot: &Boot, hypervisor: Pid, lan: Segment)
     watched.observer.running("db");
 
     kill_guests(&original);
-    fs::remove_file(permit.path()).and_then(|()| fs::remove_dir_all(original)).unwrap();
+    fs::remove_file(permit.path())
+        .and_then(|()| fs::remove_dir_all(original))
+        .unwrap();
 }
 
 #[test]
@@ -264,9 +406,16 @@ fn only_the_loss_of_the_majority_pauses_a_guest_and_only_one_with_ha() {
     let _permits = GuestPermits::acquire(2);
     let rounds = number_in("BLIXARD_E2E_ROUNDS").map(|rounds| rounds / 2);
     let (mut lab, lan) = new_lab(Family::V4);
-    let link = Link { rate_mbit: Some(100), queue: Some(Duration::from_millis(200)), ..Link::default() };
+    let link = Link {
+        rate_mbit: Some(100),
+        queue: Some(Duration::from_millis(200)),
+        ..Link::default()
+    };
     let hosts = [(); 3].map(|()| lab.host(lan, link).unwrap());
-    let plan = Plan { environment: if rounds.is_some() { &[] } else { LONG_LEASES }, ..Plan::qemu(3) };
+    let plan = Plan {
+        environment: if rounds.is_some() { &[] } else { LONG_LEASES },
+        ..Plan::qemu(3)
+    };
     let mut watched = Watched::start(Cluster::on_hosts(plan, lab, &hosts).started(), "--ha");
     watched.run(1, "vm create plain --image beat --memory 128M --disk 4M");
     watched.observer.running("plain");
@@ -275,7 +424,10 @@ fn only_the_loss_of_the_majority_pauses_a_guest_and_only_one_with_ha() {
     let check = |what: &str| {
         let gap = observer.take_gap("db");
         println!("longest gap after {what}: {gap:?}");
-        assert!(gap < PAUSE && observer.boots_of("db").len() == 1, "{what} has paused the guest for {gap:?}");
+        assert!(
+            gap < PAUSE && observer.boots_of("db").len() == 1,
+            "{what} has paused the guest for {gap:?}"
+        );
     };
     check("the start");
 
@@ -295,20 +447,45 @@ fn only_the_loss_of_the_majority_pauses_a_guest_and_only_one_with_ha() {
     blake3::Hasher::new().finalize_xof().fill(&mut image);
     image[510..512].copy_from_slice(&[0x55, 0xaa]);
     watched.run(host, "cluster set --copies 3");
-    watched.run(host, &format!("image import --name large {}", watched.cluster.env.write("large.raw", image)));
+    watched.run(
+        host,
+        &format!(
+            "image import --name large {}",
+            watched.cluster.env.write("large.raw", image)
+        ),
+    );
     eventually("the copies", || {
-        watched.cluster.ask(1, &["image", "show", "large"]).filter(|it| it["holders"][2].is_u64())
+        watched
+            .cluster
+            .ask(1, &["image", "show", "large"])
+            .filter(|it| it["holders"][2].is_u64())
     });
     check("a new leader and a full link");
 
     (1..=3).for_each(|host| watched.cluster.cut(host, Cut::BothWays));
-    eventually("the pause", || observer.boots_of("db").pop().filter(|it| it.last_at.elapsed() > PAUSE * 2));
-    assert!(watched.run(host, "vm status db").stdout.contains("a protected guest pauses while"));
+    eventually("the pause", || {
+        observer
+            .boots_of("db")
+            .pop()
+            .filter(|it| it.last_at.elapsed() > PAUSE * 2)
+    });
+    assert!(
+        watched
+            .run(host, "vm status db")
+            .stdout
+            .contains("a protected guest pauses while")
+    );
     // The guest's own host is back last, long after the others have a leader.
     let (outage, apart) = if rounds.is_some() { (120, 20) } else { (0, 12) };
     watched.watch_for(Duration::from_secs(outage));
-    (1..=3).filter(|other| *other != host).for_each(|other| watched.cluster.heal(other));
-    eventually("a leader", || watched.cluster.ask(other_than(host), &["cluster", "token", "create"]));
+    (1..=3)
+        .filter(|other| *other != host)
+        .for_each(|other| watched.cluster.heal(other));
+    eventually("a leader", || {
+        watched
+            .cluster
+            .ask(other_than(host), &["cluster", "token", "create"])
+    });
     watched.watch_for(Duration::from_secs(apart));
     watched.cluster.heal(host);
     assert!(observer.take_gap("db") > PAUSE && observer.boots_of("db").len() == 1);

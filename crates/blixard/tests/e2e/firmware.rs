@@ -14,7 +14,11 @@ const CD_SECTOR: usize = 2048;
 fn boot_code(text: &str) -> Vec<u8> {
     // cli; mov dx, 0x3f8; for each letter: mov al, letter; out dx, al; then: hlt; jmp back.
     let letters = text.bytes().flat_map(|letter| [0xb0, letter, 0xee]);
-    [0xfa, 0xba, 0xf8, 0x03].into_iter().chain(letters).chain([0xf4, 0xeb, 0xfd]).collect()
+    [0xfa, 0xba, 0xf8, 0x03]
+        .into_iter()
+        .chain(letters)
+        .chain([0xf4, 0xeb, 0xfd])
+        .collect()
 }
 
 /// Returns a disk whose boot code writes `HD!`.
@@ -41,7 +45,9 @@ pub(crate) fn installer() -> Vec<u8> {
         (18 * CD_SECTOR, &catalog),
         (19 * CD_SECTOR, &code),
     ];
-    parts.into_iter().for_each(|(at, bytes)| cd[at..at + bytes.len()].copy_from_slice(bytes));
+    parts
+        .into_iter()
+        .for_each(|(at, bytes)| cd[at..at + bytes.len()].copy_from_slice(bytes));
     cd
 }
 
@@ -51,12 +57,28 @@ fn uefi_disk() -> Vec<u8> {
     fatfs::format_volume(&mut partition, fatfs::FormatVolumeOptions::new()).unwrap();
     {
         let volume = fatfs::FileSystem::new(&mut partition, fatfs::FsOptions::new()).unwrap();
-        let folder = volume.root_dir().create_dir("EFI").unwrap().create_dir("BOOT").unwrap();
-        folder.create_file("BOOTX64.EFI").unwrap().write_all(&std::fs::read(guest_file("vmlinuz")).unwrap()).unwrap();
+        let folder = volume
+            .root_dir()
+            .create_dir("EFI")
+            .unwrap()
+            .create_dir("BOOT")
+            .unwrap();
+        folder
+            .create_file("BOOTX64.EFI")
+            .unwrap()
+            .write_all(&std::fs::read(guest_file("vmlinuz")).unwrap())
+            .unwrap();
     }
     let mut disk = vec![0; 1 << 20];
-    disk[446..462]
-        .copy_from_slice(&[[0; 4], [0xef, 0, 0, 0], 2048_u32.to_le_bytes(), (40_u32 << 11).to_le_bytes()].concat());
+    disk[446..462].copy_from_slice(
+        &[
+            [0; 4],
+            [0xef, 0, 0, 0],
+            2048_u32.to_le_bytes(),
+            (40_u32 << 11).to_le_bytes(),
+        ]
+        .concat(),
+    );
     disk[510..512].copy_from_slice(&[0x55, 0xaa]);
     [disk, partition.into_inner()].concat()
 }
@@ -66,12 +88,31 @@ fn a_cd_and_a_disk_for_uefi_boot() {
     let _permits = GuestPermits::acquire(1);
     let cluster = Cluster::start(Plan::qemu(3));
     let run = |line: &str| cluster.run(1, &line.split(' ').collect::<Vec<_>>());
-    let prints = |vm, text: &str| eventually(text, || cluster.vm_log(1, vm).contains(text).then_some(()));
+    let prints =
+        |vm, text: &str| eventually(text, || cluster.vm_log(1, vm).contains(text).then_some(()));
 
     cluster.env.write("Installer 1.iso", installer());
-    cluster.run(1, &["vm", "create", "desktop", "--cdrom", "Installer 1.iso", "--disk", "64M"]).ends_with(0);
+    cluster
+        .run(
+            1,
+            &[
+                "vm",
+                "create",
+                "desktop",
+                "--cdrom",
+                "Installer 1.iso",
+                "--disk",
+                "64M",
+            ],
+        )
+        .ends_with(0);
     prints("desktop", "CD!");
-    assert!(run("vm create other --image installer-1").ends_with(6).stderr.contains("--disk"));
+    assert!(
+        run("vm create other --image installer-1")
+            .ends_with(6)
+            .stderr
+            .contains("--disk")
+    );
     let port = free_tcp_port();
     let _screen = Listening::start(&cluster, &format!("vm screen desktop --port {port}"));
     let mut viewer = TcpStream::connect(("127.0.0.1", port)).unwrap();
@@ -83,16 +124,24 @@ fn a_cd_and_a_disk_for_uefi_boot() {
 
     cluster.env.write("uefi.raw", uefi_disk());
     run("image import uefi.raw").ends_with(0);
-    let vm = run("vm create modern --image uefi --node 3 -o json").ends_with(0).json();
+    let vm = run("vm create modern --image uefi --node 3 -o json")
+        .ends_with(0)
+        .json();
     prints("modern", "BdsDxe: starting Boot");
     assert!(cluster.vm_log(1, "modern").contains("UEFI Misc Device"));
     let variables = std::fs::read(cluster.vm_dir(3, &vm).join("uefi-vars.fd")).unwrap();
-    let name: Vec<u8> = "BootOrder".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let name: Vec<u8> = "BootOrder"
+        .encode_utf16()
+        .flat_map(u16::to_le_bytes)
+        .collect();
     assert!(
         variables.windows(name.len()).any(|bytes| bytes == name),
         "the firmware keeps its variables in the vm's folder"
     );
-    assert_eq!(vm["options"]["screen"], true, "a VM that boots from a disk has a screen");
+    assert_eq!(
+        vm["options"]["screen"], true,
+        "a VM that boots from a disk has a screen"
+    );
 
     // Microsoft has not signed this kernel.
     run("vm create secure --image uefi --secure-boot").ends_with(0);
@@ -102,7 +151,12 @@ fn a_cd_and_a_disk_for_uefi_boot() {
     cluster.import_tiny(1);
     run("vm create kernel --image tiny --no-wait").ends_with(0);
     cluster.wait_for_vm(1, "kernel", "running", |vm| vm["phase"] == "running");
-    assert!(run("vm screen kernel").ends_with(6).stderr.contains("vm set kernel --screen"));
+    assert!(
+        run("vm screen kernel")
+            .ends_with(6)
+            .stderr
+            .contains("vm set kernel --screen")
+    );
     run("vm stop kernel --force").ends_with(0);
     run("vm set modern --ha --unset node").ends_with(0);
     moves_there_and_back(&cluster, &name);
@@ -111,25 +165,55 @@ fn a_cd_and_a_disk_for_uefi_boot() {
 
 fn moves_there_and_back(cluster: &Cluster, variable: &[u8]) {
     for to in [2, 3] {
-        let vm =
-            cluster.wait_for_vm(1, "modern", "protected", |vm| vm["options"]["protection"]["is_protected"] == true);
-        assert_eq!(cluster.line(&format!("vm migrate modern --to {to} -o json")).ends_with(0).json()["mode"], "live");
+        let vm = cluster.wait_for_vm(1, "modern", "protected", |vm| {
+            vm["options"]["protection"]["is_protected"] == true
+        });
+        assert_eq!(
+            cluster
+                .line(&format!("vm migrate modern --to {to} -o json"))
+                .ends_with(0)
+                .json()["mode"],
+            "live"
+        );
         let variables = std::fs::read(cluster.vm_dir(to, &vm).join("uefi-vars.fd")).unwrap();
-        assert!(variables.windows(variable.len()).any(|bytes| bytes == variable));
-        assert!(!cluster.vm_log(1, "modern").contains("BdsDxe"), "the firmware has started again");
+        assert!(
+            variables
+                .windows(variable.len())
+                .any(|bytes| bytes == variable)
+        );
+        assert!(
+            !cluster.vm_log(1, "modern").contains("BdsDxe"),
+            "the firmware has started again"
+        );
     }
     eventually("one replica", || {
-        (cluster.vm(1, "modern")?["options"]["replicas"].as_array()?.len() == 1).then_some(())
+        (cluster.vm(1, "modern")?["options"]["replicas"]
+            .as_array()?
+            .len()
+            == 1)
+            .then_some(())
     });
 }
 
 fn boots_after_a_failover(mut cluster: Cluster) {
-    let vm = cluster.wait_for_vm(1, "modern", "protected", |vm| vm["options"]["protection"]["is_protected"] == true);
+    let vm = cluster.wait_for_vm(1, "modern", "protected", |vm| {
+        vm["options"]["protection"]["is_protected"] == true
+    });
     let spare = vm["options"]["replicas"][0]["node"].as_u64().unwrap() as usize;
-    let replica = cluster.data_dir(spare).join("vms/replicas").join(vm["id"].as_str().unwrap());
+    let replica = cluster
+        .data_dir(spare)
+        .join("vms/replicas")
+        .join(vm["id"].as_str().unwrap());
     assert!(replica.join("uefi-vars.fd").exists());
     cluster.kill(&[3]);
     kill_guests(&cluster.data_dir(3));
-    cluster.wait_for_vm(1, "modern", "running elsewhere", |vm| vm["node"] == spare && vm["phase"] == "running");
-    eventually("the boot", || cluster.vm_log(1, "modern").contains("BdsDxe: starting Boot").then_some(()));
+    cluster.wait_for_vm(1, "modern", "running elsewhere", |vm| {
+        vm["node"] == spare && vm["phase"] == "running"
+    });
+    eventually("the boot", || {
+        cluster
+            .vm_log(1, "modern")
+            .contains("BdsDxe: starting Boot")
+            .then_some(())
+    });
 }

@@ -34,14 +34,25 @@ fn packets_take_another_forwarder_when_the_first_one_dies() {
     let list = cluster.run(2, &["peer", "list"]).ends_with(0).stdout;
     assert!(list.contains(&format!("via node {first}")), "{list}");
     let paths = cluster.run(2, &["peer", "path", "3"]).ends_with(0).stdout;
-    assert!(paths.contains(&format!("node {first}")) && !paths.contains("other nodes"), "{paths}");
+    assert!(
+        paths.contains(&format!("node {first}")) && !paths.contains("other nodes"),
+        "{paths}"
+    );
     let traced = cluster.run(2, &["peer", "trace", "3"]).ends_with(0).stdout;
-    assert!(traced.contains("node 1") || traced.contains("node 4"), "{traced}");
+    assert!(
+        traced.contains("node 1") || traced.contains("node 4"),
+        "{traced}"
+    );
 
     cluster.kill(&[first]);
     let died = Instant::now();
     eventually("the log through another forwarder", || log(&cluster));
-    println!("the log arrived {:?} after forwarder {first} was killed", died.elapsed());
-    let second = eventually("the other forwarder", || forwarder(&cluster, 2, 3).filter(|node| *node != first));
+    println!(
+        "the log arrived {:?} after forwarder {first} was killed",
+        died.elapsed()
+    );
+    let second = eventually("the other forwarder", || {
+        forwarder(&cluster, 2, 3).filter(|node| *node != first)
+    });
     assert_eq!(second, 5 - first);
 }

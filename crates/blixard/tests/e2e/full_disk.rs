@@ -21,8 +21,14 @@ impl SmallDisk {
     pub(crate) fn mount(at: &Path) -> Self {
         fs::create_dir_all(at).unwrap();
         let size = format!("size={DISK_MIB}m,mode=700");
-        mount(Some("blixard-test"), at, Some("tmpfs"), MsFlags::empty(), Some(size.as_str()))
-            .expect("file systems are mounted by root");
+        mount(
+            Some("blixard-test"),
+            at,
+            Some("tmpfs"),
+            MsFlags::empty(),
+            Some(size.as_str()),
+        )
+        .expect("file systems are mounted by root");
         Self(at.to_owned())
     }
 
@@ -30,7 +36,11 @@ impl SmallDisk {
     pub(crate) fn fill(&self, free_bytes: u64) {
         let free = nix::sys::statvfs::statvfs(&self.0).unwrap();
         let mut left = (free.blocks_available() * free.fragment_size()).saturating_sub(free_bytes);
-        let mut file = File::options().create(true).append(true).open(self.0.join("filler")).unwrap();
+        let mut file = File::options()
+            .create(true)
+            .append(true)
+            .open(self.0.join("filler"))
+            .unwrap();
         let chunk = vec![7; 1 << 20];
         while left > 0 {
             let bytes = left.min(chunk.len() as u64) as usize;
@@ -57,9 +67,14 @@ impl Drop for SmallDisk {
 #[test]
 fn full_disk_stops_only_its_own_node_with_a_clear_error() {
     // The journal of the log has its space already, so a node needs more only for a snapshot.
-    let mut cluster =
-        Cluster::planned(Plan { environment: &[("BLIXARD_RAFT_SNAPSHOT_ENTRIES", "50")], ..Plan::fake(3) });
-    let disks: Vec<SmallDisk> = [1, 3].into_iter().map(|id| SmallDisk::mount(&cluster.data_dir(id))).collect();
+    let mut cluster = Cluster::planned(Plan {
+        environment: &[("BLIXARD_RAFT_SNAPSHOT_ENTRIES", "50")],
+        ..Plan::fake(3)
+    });
+    let disks: Vec<SmallDisk> = [1, 3]
+        .into_iter()
+        .map(|id| SmallDisk::mount(&cluster.data_dir(id)))
+        .collect();
     cluster.spawn(1);
     cluster.wait_ready(1);
     cluster.spawn(2);
@@ -74,15 +89,49 @@ fn full_disk_stops_only_its_own_node_with_a_clear_error() {
     let mut content = vec![0; 64 << 20];
     // Zeros and known content would take no space.
     for (at, number) in content.chunks_exact_mut(8).enumerate() {
-        number.copy_from_slice(&(at as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes());
+        number.copy_from_slice(
+            &(at as u64)
+                .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+                .to_le_bytes(),
+        );
     }
     content[510..512].copy_from_slice(&[0x55, 0xaa]);
     fs::write(&large, content).unwrap();
-    let refused = cluster.run(3, &["image", "import", "--name", "large", large.to_str().unwrap()]);
+    let refused = cluster.run(
+        3,
+        &[
+            "image",
+            "import",
+            "--name",
+            "large",
+            large.to_str().unwrap(),
+        ],
+    );
     assert_ne!(refused.code, 0);
     assert!(refused.stderr.contains("no room for"), "{refused:?}");
-    cluster.run(2, &["image", "import", "--name", "large", large.to_str().unwrap()]).ends_with(0);
-    let create = ["vm", "create", "there", "--image", "large", "--node", "3", "--timeout", "3s"];
+    cluster
+        .run(
+            2,
+            &[
+                "image",
+                "import",
+                "--name",
+                "large",
+                large.to_str().unwrap(),
+            ],
+        )
+        .ends_with(0);
+    let create = [
+        "vm",
+        "create",
+        "there",
+        "--image",
+        "large",
+        "--node",
+        "3",
+        "--timeout",
+        "3s",
+    ];
     let waited = cluster.run(1, &create).ends_with(8);
     assert!(waited.stderr.contains("no room for"), "{waited:?}");
     cluster.run(1, &["vm", "delete", "there"]).ends_with(0);
@@ -99,7 +148,10 @@ fn full_disk_stops_only_its_own_node_with_a_clear_error() {
             writer.assert_running();
             cluster.has_ended(id)
         });
-        println!("node {id} ended {:?} after its disk became full", filled.elapsed());
+        println!(
+            "node {id} ended {:?} after its disk became full",
+            filled.elapsed()
+        );
         assert_eq!(ended, Some(1));
         cluster.ends(id);
         let log = cluster.log(id);
@@ -111,12 +163,18 @@ fn full_disk_stops_only_its_own_node_with_a_clear_error() {
         let before = cluster.log(id).len();
         cluster.spawn(id);
         let outcome = eventually("the node to end or to be ready", || {
-            let ready = cluster.http(id, "/readyz").filter(|answer| answer.status == 200).map(|_| None);
+            let ready = cluster
+                .http(id, "/readyz")
+                .filter(|answer| answer.status == 200)
+                .map(|_| None);
             cluster.has_ended(id).map(Some).or(ready)
         });
         match outcome {
             Some(code) => {
-                assert!(code == Some(1) && cluster.log(id)[before..].contains("No space left on device"));
+                assert!(
+                    code == Some(1)
+                        && cluster.log(id)[before..].contains("No space left on device")
+                );
                 cluster.ends(id);
             }
             None => cluster.kill(&[id]),

@@ -36,9 +36,13 @@ impl GuestPermits {
     pub(crate) fn acquire(count: usize) -> Self {
         assert!(count <= 2, "a test may run at most two guests");
         // A failed test poisons the lock, but has released its permits.
-        let running = GUESTS_RUNNING.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let running = GUESTS_RUNNING
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner);
         let is_full = |running: &mut usize| *running + count > *GUESTS_MAX;
-        let mut running = GUEST_ENDED.wait_while(running, is_full).unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut running = GUEST_ENDED
+            .wait_while(running, is_full)
+            .unwrap_or_else(std::sync::PoisonError::into_inner);
         *running += count;
         Self(count)
     }
@@ -46,7 +50,9 @@ impl GuestPermits {
 
 impl Drop for GuestPermits {
     fn drop(&mut self) {
-        *GUESTS_RUNNING.lock().unwrap_or_else(std::sync::PoisonError::into_inner) -= self.0;
+        *GUESTS_RUNNING
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner) -= self.0;
         GUEST_ENDED.notify_all();
     }
 }
@@ -54,8 +60,14 @@ impl Drop for GuestPermits {
 /// Returns the path of one of the test guest's files.
 pub(crate) fn guest_file(name: &str) -> String {
     let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/guest");
-    let path = std::env::var_os("BLIXARD_GUEST_DIR").map_or_else(default, PathBuf::from).join(name);
-    assert!(path.is_file(), "{} is missing: run `cargo xtask guest` first", path.display());
+    let path = std::env::var_os("BLIXARD_GUEST_DIR")
+        .map_or_else(default, PathBuf::from)
+        .join(name);
+    assert!(
+        path.is_file(),
+        "{} is missing: run `cargo xtask guest` first",
+        path.display()
+    );
     as_text(&path.canonicalize().unwrap()).to_owned()
 }
 
@@ -63,8 +75,25 @@ pub(crate) fn guest_file(name: &str) -> String {
 fn archive(files: &[(&str, &[u8])]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (path, content) in files.iter().copied().chain([("TRAILER!!!", &[][..])]) {
-        let fields = [1, 0o100_755, 0, 0, 1, 0, content.len(), 0, 0, 0, 0, path.len() + 1, 0];
-        let header = format!("070701{}{path}\0", fields.map(|field| format!("{field:08x}")).concat());
+        let fields = [
+            1,
+            0o100_755,
+            0,
+            0,
+            1,
+            0,
+            content.len(),
+            0,
+            0,
+            0,
+            0,
+            path.len() + 1,
+            0,
+        ];
+        let header = format!(
+            "070701{}{path}\0",
+            fields.map(|field| format!("{field:08x}")).concat()
+        );
         for part in [header.as_bytes(), content] {
             bytes.extend(part);
             bytes.resize(bytes.len().next_multiple_of(4), 0);
@@ -82,8 +111,11 @@ impl Cluster {
     /// Imports the test guest as image `tiny`, with one of its initial ramdisks.
     pub(crate) fn import_guest(&self, id: usize, initrd: &str) {
         let (kernel, initrd) = (guest_file("vmlinuz"), guest_file(initrd));
-        let import = ["image", "import", "--name", "tiny", "--kernel", &kernel, "--initrd", &initrd];
-        self.run(id, &[&import[..], &["--cmdline", QUICK_BOOT]].concat()).ends_with(0);
+        let import = [
+            "image", "import", "--name", "tiny", "--kernel", &kernel, "--initrd", &initrd,
+        ];
+        self.run(id, &[&import[..], &["--cmdline", QUICK_BOOT]].concat())
+            .ends_with(0);
     }
 
     /// Imports the test guest with further files.
@@ -92,9 +124,22 @@ impl Cluster {
         let mut whole = std::fs::read(guest_file("initrd.gz")).unwrap();
         whole.resize(whole.len().next_multiple_of(4), 0);
         whole.extend(archive(files));
-        let (kernel, initrd) = (guest_file("vmlinuz"), self.env.write(&format!("{name}.initrd"), whole));
-        let import =
-            ["image", "import", "--name", name, "--kernel", &kernel, "--initrd", &initrd, "--cmdline", cmdline];
+        let (kernel, initrd) = (
+            guest_file("vmlinuz"),
+            self.env.write(&format!("{name}.initrd"), whole),
+        );
+        let import = [
+            "image",
+            "import",
+            "--name",
+            name,
+            "--kernel",
+            &kernel,
+            "--initrd",
+            &initrd,
+            "--cmdline",
+            cmdline,
+        ];
         self.run(1, &import).ends_with(0);
     }
 
@@ -113,7 +158,10 @@ impl Cluster {
             if log.matches(READY).count() >= times {
                 return;
             }
-            assert!(Instant::now() < deadline, "{name} has not booted {times} times: {log}");
+            assert!(
+                Instant::now() < deadline,
+                "{name} has not booted {times} times: {log}"
+            );
             rest_after(check_started);
         }
     }
@@ -129,18 +177,23 @@ impl Cluster {
     /// Starts a command that contacts this node, in a terminal.
     pub(crate) fn session(&self, id: usize, arguments: &[&str]) -> Session {
         let (env, registry) = (&self.env, self.registry(id));
-        self.on_host(id, || Session::start(env, &[arguments, &["--addr", &registry]].concat()))
+        self.on_host(id, || {
+            Session::start(env, &[arguments, &["--addr", &registry]].concat())
+        })
     }
 
     /// Returns the processes of a vm on its node, from the guard's record.
     pub(crate) fn processes(&self, id: usize, vm: &Value) -> Processes {
         let record = self.vm_dir(id, vm).join("guard.json");
-        Processes::read(&record).unwrap_or_else(|| panic!("{} is not a record of a guard", record.display()))
+        Processes::read(&record)
+            .unwrap_or_else(|| panic!("{} is not a record of a guard", record.display()))
     }
 
     /// Returns the folder of a vm on its node.
     pub(crate) fn vm_dir(&self, id: usize, vm: &Value) -> PathBuf {
-        self.data_dir(id).join("vms").join(vm["id"].as_str().unwrap())
+        self.data_dir(id)
+            .join("vms")
+            .join(vm["id"].as_str().unwrap())
     }
 }
 
@@ -155,14 +208,19 @@ impl Processes {
     pub(crate) fn read(record: &Path) -> Option<Self> {
         let record: Value = serde_json::from_slice(&std::fs::read(record).ok()?).ok()?;
         let pid = |key: &str| Some(Pid::from_raw(record[key]["pid"].as_i64()? as i32));
-        Some(Self { guard: pid("guard")?, hypervisor: pid("hypervisor")? })
+        Some(Self {
+            guard: pid("guard")?,
+            hypervisor: pid("hypervisor")?,
+        })
     }
 }
 
 /// Waits until a process has ended. A zombie counts as ended.
 #[track_caller]
 pub(crate) fn wait_for_process_end(pid: Pid) {
-    eventually(&format!("the end of process {pid}"), || (!is_alive(pid)).then_some(()));
+    eventually(&format!("the end of process {pid}"), || {
+        (!is_alive(pid)).then_some(())
+    });
 }
 
 pub(crate) fn is_alive(pid: Pid) -> bool {
@@ -171,9 +229,13 @@ pub(crate) fn is_alive(pid: Pid) -> bool {
 
 /// Kills all guests that run in a data directory.
 pub(crate) fn kill_guests(data_dir: &Path) {
-    let folders = ["vms", "vms/replicas"].into_iter().flat_map(|folder| std::fs::read_dir(data_dir.join(folder)));
+    let folders = ["vms", "vms/replicas"]
+        .into_iter()
+        .flat_map(|folder| std::fs::read_dir(data_dir.join(folder)));
     for vm in folders.flatten().flatten() {
-        let Some(processes) = Processes::read(&vm.path().join("guard.json")) else { continue };
+        let Some(processes) = Processes::read(&vm.path().join("guard.json")) else {
+            continue;
+        };
         // Kills only the guard of this folder. Its process id may belong to another process meanwhile.
         let folder = std::fs::read_link(format!("/proc/{}/cwd", processes.guard));
         if folder.is_ok_and(|folder| folder == vm.path()) {

@@ -24,7 +24,11 @@ impl Guest {
         let whole = format!("8002{:08x}{command}", command.len() / 2 + 6);
         let exchange = "(dd if=/tmp/c >&3; dd bs=4k count=1 <&3) 3<>/dev/tpm0 2>/dev/null | xxd -p";
         let answer = self.output(&format!("echo {whole} | xxd -r -p >/tmp/c; {exchange}"));
-        assert_eq!(answer.get(12..20), Some("00000000"), "the TPM answers {answer}");
+        assert_eq!(
+            answer.get(12..20),
+            Some("00000000"),
+            "the TPM answers {answer}"
+        );
         answer[20..].to_owned()
     }
 
@@ -55,28 +59,51 @@ fn the_state_of_a_tpm_follows_its_vm() {
     let _permits = GuestPermits::acquire(2);
     let mut guest = Guest::start(3);
     guest.restart_with("--tpm --unset node");
-    guest.ask_tpm(&format!("0000012a{OWNER}{PASSWORD}0000000e{INDEX}000b0002000200000004"));
+    guest.ask_tpm(&format!(
+        "0000012a{OWNER}{PASSWORD}0000000e{INDEX}000b0002000200000004"
+    ));
     guest.keep_secret("11111111");
     guest.run("vm snapshot create db first").ends_with(0);
     guest.keep_secret("22222222");
     let (folder, disk) = (guest.folder(), guest.folder().join("disk.qcow2"));
     let qemu = format!("/proc/{}", guest.json("vm status db")["live"]["pid"]);
-    assert_eq!(folder.join("tpm").metadata().unwrap().uid(), fs::metadata(qemu).unwrap().uid());
-    assert_eq!(folder.join("tpm-state").metadata().unwrap().uid(), disk.metadata().unwrap().uid());
+    assert_eq!(
+        folder.join("tpm").metadata().unwrap().uid(),
+        fs::metadata(qemu).unwrap().uid()
+    );
+    assert_eq!(
+        folder.join("tpm-state").metadata().unwrap().uid(),
+        disk.metadata().unwrap().uid()
+    );
 
     assert_eq!(guest.json("vm migrate db --to 2")["mode"], "live");
     assert_eq!(guest.secret(), "22222222");
 
     // Only the TPM changes after the first copy.
     guest.run("vm set db --replicas 1 --rpo 1s").ends_with(0);
-    let vm = guest.cluster.wait_for_vm(1, "db", "a replica", |vm| vm["options"]["replicas"][0]["state"] == "whole");
+    let vm = guest.cluster.wait_for_vm(1, "db", "a replica", |vm| {
+        vm["options"]["replicas"][0]["state"] == "whole"
+    });
     let spare = vm["options"]["replicas"][0]["node"].as_u64().unwrap() as usize;
     guest.keep_secret("33333333");
-    let copy = guest.cluster.data_dir(spare).join("vms/replicas").join(vm["id"].as_str().unwrap()).join("tpm-state");
-    eventually("the copy", || fs::read(&copy).ok()?.windows(4).any(|bytes| bytes == [0x33; 4]).then_some(()));
+    let copy = guest
+        .cluster
+        .data_dir(spare)
+        .join("vms/replicas")
+        .join(vm["id"].as_str().unwrap())
+        .join("tpm-state");
+    eventually("the copy", || {
+        fs::read(&copy)
+            .ok()?
+            .windows(4)
+            .any(|bytes| bytes == [0x33; 4])
+            .then_some(())
+    });
     guest.cluster.kill(&[2]);
     kill_guests(&guest.cluster.data_dir(2));
-    eventually("the failover", || guest.cluster.ask(1, &["vm", "failover", "db", "--yes"]));
+    eventually("the failover", || {
+        guest.cluster.ask(1, &["vm", "failover", "db", "--yes"])
+    });
     guest.cluster.wait_for_boots(1, "db", 1);
     assert_eq!(guest.secret(), "33333333");
 
@@ -92,35 +119,68 @@ fn a_guest_returns_what_it_frees_and_keeps_its_limits() {
     let _permits = GuestPermits::acquire(1);
     let mut guest = Guest::start(1);
     let uuid = "8f4e1c52-7a3b-4d09-9c61-2b5e0d7a4f13";
-    guest.restart_with(&format!("--memory 512M --screen --uuid {uuid} --mac 00:50:56:01:02:03"));
+    guest.restart_with(&format!(
+        "--memory 512M --screen --uuid {uuid} --mac 00:50:56:01:02:03"
+    ));
     assert_eq!(guest.output("cat /sys/class/dmi/id/product_uuid"), uuid);
-    assert_eq!(guest.output("cat /sys/class/net/eth0/address"), "00:50:56:01:02:03");
+    assert_eq!(
+        guest.output("cat /sys/class/net/eth0/address"),
+        "00:50:56:01:02:03"
+    );
     assert!(guest.output("ip -o -4 addr show eth0").contains("inet "));
 
-    let (status, mib) = (format!("/proc/{}/status", guest.json("vm status db")["live"]["pid"]), MIB as u64);
+    let (status, mib) = (
+        format!("/proc/{}/status", guest.json("vm status db")["live"]["pid"]),
+        MIB as u64,
+    );
     let resident = || {
         let status = fs::read_to_string(&status).unwrap();
-        status.split("VmRSS:").nth(1).unwrap().split_whitespace().next().unwrap().parse::<u64>().unwrap() << 10
+        status
+            .split("VmRSS:")
+            .nth(1)
+            .unwrap()
+            .split_whitespace()
+            .next()
+            .unwrap()
+            .parse::<u64>()
+            .unwrap()
+            << 10
     };
     let before = resident();
     guest.output("dd if=/dev/zero of=/tmp/used bs=1M count=200");
     assert!(resident() > before + 150 * mib);
     guest.output("rm /tmp/used");
-    eventually("the return of the memory", || (resident() < before + 80 * mib).then_some(()));
-    eventually("its report", || (guest.usage("memory_bytes").abs_diff(resident()) < 40 * mib).then_some(()));
+    eventually("the return of the memory", || {
+        (resident() < before + 80 * mib).then_some(())
+    });
+    eventually("its report", || {
+        (guest.usage("memory_bytes").abs_diff(resident()) < 40 * mib).then_some(())
+    });
 
     let disk = guest.folder().join("disk.qcow2");
-    for free in ["blkdiscard /dev/vda", "dd if=/dev/zero of=/dev/vda bs=1M count=16 oflag=direct"] {
+    for free in [
+        "blkdiscard /dev/vda",
+        "dd if=/dev/zero of=/dev/vda bs=1M count=16 oflag=direct",
+    ] {
         guest.output("dd if=/dev/urandom of=/dev/vda bs=1M count=16 conv=fsync");
         assert!(guest.usage("disk_bytes") >= 16 * mib);
-        guest.output(&format!("{free}; dd if=/dev/zero of=/dev/vda count=1 conv=fsync"));
+        guest.output(&format!(
+            "{free}; dd if=/dev/zero of=/dev/vda count=1 conv=fsync"
+        ));
         assert!(disk.metadata().unwrap().blocks() * 512 < 2 * mib, "{free}");
     }
-    assert!(guest.run("vm list").ends_with(0).stdout.contains("MEMORY   MEM-USE"));
+    assert!(
+        guest
+            .run("vm list")
+            .ends_with(0)
+            .stdout
+            .contains("MEMORY   MEM-USE")
+    );
 
-    for (limit, reads) in
-        [("--disk-iops 10", "bs=4k count=40"), ("--unset disk-iops --disk-bandwidth 1M", "bs=64k count=64")]
-    {
+    for (limit, reads) in [
+        ("--disk-iops 10", "bs=4k count=40"),
+        ("--unset disk-iops --disk-bandwidth 1M", "bs=64k count=64"),
+    ] {
         guest.run(&format!("vm set db {limit}")).ends_with(0);
         let started = Instant::now();
         guest.output(&format!("dd if=/dev/vda of=/dev/null {reads} iflag=direct"));
@@ -129,14 +189,27 @@ fn a_guest_returns_what_it_frees_and_keeps_its_limits() {
 
     // The same disk on another bus, with a volume that begins as a copy of a file.
     guest.write(3, "kept");
-    guest.cluster.env.write("old.raw", [installed_disk(), b"copy".repeat(MIB / 4)].concat());
+    guest.cluster.env.write(
+        "old.raw",
+        [installed_disk(), b"copy".repeat(MIB / 4)].concat(),
+    );
     guest.run("image import old.raw --data").ends_with(0);
     guest.run("volume create data --image old").ends_with(0);
-    assert!(guest.refusal("image delete old", 6).contains("not yet copied"));
+    assert!(
+        guest
+            .refusal("image delete old", 6)
+            .contains("not yet copied")
+    );
     guest.restart_with("--unset disk-bandwidth --disk-bus nvme --volume data");
     for (serial, mib, text) in [("DISK0", 3, "kept"), ("data", 1, "copy")] {
-        let device = format!("/dev/$(grep -l {serial} /sys/block/nvme?n1/device/serial | cut -d/ -f4)");
-        assert_eq!(guest.output(&format!("dd if={device} bs=1M skip={mib} count=1 2>/dev/null | head -c 4")), text);
+        let device =
+            format!("/dev/$(grep -l {serial} /sys/block/nvme?n1/device/serial | cut -d/ -f4)");
+        assert_eq!(
+            guest.output(&format!(
+                "dd if={device} bs=1M skip={mib} count=1 2>/dev/null | head -c 4"
+            )),
+            text
+        );
     }
     guest.run("image delete old").ends_with(0);
     assert!(guest.refusal("vm suspend db", 6).contains("NVMe"));
@@ -158,38 +231,97 @@ fn imported_vms_boot_from_each_bus_and_from_their_cds() {
                          net0: vmxnet3=00:50:56:01:02:03\nnet1: vmxnet3=00:50:56:01:02:04\n";
     cluster.env.write("100.conf", configuration);
 
-    let plan = cluster.run_without_node(1, &["vm", "import", "100.conf", "--dry-run"]).ends_with(0).stdout;
-    assert!(plan.contains("not kept: network card 2 (00:50:56:01:02:04)"), "{plan}");
+    let plan = cluster
+        .run_without_node(1, &["vm", "import", "100.conf", "--dry-run"])
+        .ends_with(0)
+        .stdout;
+    assert!(
+        plan.contains("not kept: network card 2 (00:50:56:01:02:04)"),
+        "{plan}"
+    );
     assert_eq!(cluster.line("image list -o name").ends_with(0).stdout, "");
-    cluster.line("vm import 100.conf --require no=such --node 7").ends_with(5);
-    assert_eq!(cluster.line("volume list -o name").ends_with(0).stdout, "", "a failed import leaves no volume");
+    cluster
+        .line("vm import 100.conf --require no=such --node 7")
+        .ends_with(5);
+    assert_eq!(
+        cluster.line("volume list -o name").ends_with(0).stdout,
+        "",
+        "a failed import leaves no volume"
+    );
 
-    let imported = cluster.line("vm import 100.conf --start -o json").ends_with(0).json();
-    assert_eq!(imported["definition"]["network_cards"], json!([{ "mac": "00:50:56:01:02:03", "model": "e1000e" }]));
+    let imported = cluster
+        .line("vm import 100.conf --start -o json")
+        .ends_with(0)
+        .json();
+    assert_eq!(
+        imported["definition"]["network_cards"],
+        json!([{ "mac": "00:50:56:01:02:03", "model": "e1000e" }])
+    );
     assert_eq!(last_boot("old-shop", 1), "HD!");
-    assert_eq!(cluster.line("image list -o name").ends_with(0).stdout, "old-shop\n");
-    cluster.line("vm export-disk old-shop data.qcow2 --volume old-shop-disk1").ends_with(0);
+    assert_eq!(
+        cluster.line("image list -o name").ends_with(0).stdout,
+        "old-shop\n"
+    );
+    cluster
+        .line("vm export-disk old-shop data.qcow2 --volume old-shop-disk1")
+        .ends_with(0);
     crate::disk_model::check_file(&cluster.env.path("data.qcow2"), &vec![7; MIB]);
-    assert!(cluster.line("vm import 100.conf").ends_with(6).stderr.contains("--name"));
+    assert!(
+        cluster
+            .line("vm import 100.conf")
+            .ends_with(6)
+            .stderr
+            .contains("--name")
+    );
 
-    assert!(cluster.line("vm cd eject old-shop").ends_with(2).stderr.contains("no CD drive 1"));
-    assert!(cluster.line("vm cd insert old-shop tools.iso").ends_with(0).stdout.contains("at its next start"));
-    let changes = [("--disk-bus nvme", "HD!"), ("--disk-bus scsi", "HD!"), ("--boot cd", "CD!")];
+    assert!(
+        cluster
+            .line("vm cd eject old-shop")
+            .ends_with(2)
+            .stderr
+            .contains("no CD drive 1")
+    );
+    assert!(
+        cluster
+            .line("vm cd insert old-shop tools.iso")
+            .ends_with(0)
+            .stdout
+            .contains("at its next start")
+    );
+    let changes = [
+        ("--disk-bus nvme", "HD!"),
+        ("--disk-bus scsi", "HD!"),
+        ("--boot cd", "CD!"),
+    ];
     for (times, (flags, expected)) in (2..).zip(changes) {
-        cluster.line(&format!("vm set old-shop {flags}")).ends_with(0);
+        cluster
+            .line(&format!("vm set old-shop {flags}"))
+            .ends_with(0);
         cluster.line("vm restart old-shop --force").ends_with(0);
         assert_eq!(last_boot("old-shop", times), expected, "{flags}");
     }
-    assert_eq!(cluster.line("vm cd eject old-shop").ends_with(0).stdout, "vm old-shop: CD drive 1 is empty\n");
+    assert_eq!(
+        cluster.line("vm cd eject old-shop").ends_with(0).stdout,
+        "vm old-shop: CD drive 1 is empty\n"
+    );
     cluster.line("vm restart old-shop --force").ends_with(0);
     assert_eq!(last_boot("old-shop", 5), "HD!");
 
     cluster
         .line("vm create office --os windows --cdrom tools.iso --cd none --memory 256M --disk 1G --restart never")
         .ends_with(0);
-    eventually("the firmware", || cluster.vm_log(1, "office").contains("BdsDxe").then_some(()));
+    eventually("the firmware", || {
+        cluster.vm_log(1, "office").contains("BdsDxe").then_some(())
+    });
     let exported = cluster.line("export office").ends_with(0).stdout;
-    for line in ["vcpus: 2", "disk_bus: sata", "tpm: true", "secure_boot: true", "model: e1000e", "- image: tools"] {
+    for line in [
+        "vcpus: 2",
+        "disk_bus: sata",
+        "tpm: true",
+        "secure_boot: true",
+        "model: e1000e",
+        "- image: tools",
+    ] {
         assert!(exported.contains(line), "{line}: {exported}");
     }
 }

@@ -24,5 +24,9 @@ pub(crate) fn get(address: &str, path: &str) -> Option<HttpResponse> {
     stream.read_to_string(&mut text).ok()?;
     let (head, body) = text.split_once("\r\n\r\n")?;
     let status = head.split(' ').nth(1)?.parse().ok()?;
-    Some(HttpResponse { status, head: head.to_owned(), body: body.to_owned() })
+    Some(HttpResponse {
+        status,
+        head: head.to_owned(),
+        body: body.to_owned(),
+    })
 }

@@ -35,10 +35,17 @@ impl HttpServer {
         Self::with_rules(|_, _| ("200 OK", String::new()))
     }
 
-    pub(crate) fn with_rules(rules: impl Fn(&Request, usize) -> ScriptedResponse + Send + Sync + 'static) -> Self {
+    pub(crate) fn with_rules(
+        rules: impl Fn(&Request, usize) -> ScriptedResponse + Send + Sync + 'static,
+    ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let server = Self { url, requests: Arc::default(), is_failing: Arc::default(), rules: Arc::new(rules) };
+        let server = Self {
+            url,
+            requests: Arc::default(),
+            is_failing: Arc::default(),
+            rules: Arc::new(rules),
+        };
         let serving = server.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
@@ -56,15 +63,28 @@ impl HttpServer {
 
     /// Returns the recorded POST requests for a path, oldest first.
     pub(crate) fn posts(&self, path: &str) -> Vec<Request> {
-        self.requests.lock().unwrap().iter().filter(|request| request.path == path).cloned().collect()
+        self.requests
+            .lock()
+            .unwrap()
+            .iter()
+            .filter(|request| request.path == path)
+            .cloned()
+            .collect()
     }
 
     /// Returns `None` for an incomplete request, which a killed process may leave.
     fn answer(&self, mut stream: &TcpStream) -> Option<()> {
         let mut reader = BufReader::new(stream);
         let mut lines = (&mut reader).lines().map_while(Result::ok);
-        let path = lines.next()?.strip_prefix("POST ")?.strip_suffix(" HTTP/1.1")?.to_owned();
-        let header = |line: String| line.split_once(": ").map(|(name, value)| (name.to_lowercase(), value.to_owned()));
+        let path = lines
+            .next()?
+            .strip_prefix("POST ")?
+            .strip_suffix(" HTTP/1.1")?
+            .to_owned();
+        let header = |line: String| {
+            line.split_once(": ")
+                .map(|(name, value)| (name.to_lowercase(), value.to_owned()))
+        };
         let headers: BTreeMap<String, String> = lines.map_while(header).collect();
         let mut body = vec![0; headers.get("content-length")?.parse().ok()?];
         reader.read_exact(&mut body).ok()?;
@@ -72,10 +92,23 @@ impl HttpServer {
         let (status, body) = if self.is_failing.load(Ordering::Relaxed) {
             ("503 Service Unavailable", String::new())
         } else {
-            let (earlier, request) = (self.posts(&path).len(), Request { path, headers, body, at: Instant::now() });
+            let (earlier, request) = (
+                self.posts(&path).len(),
+                Request {
+                    path,
+                    headers,
+                    body,
+                    at: Instant::now(),
+                },
+            );
             self.requests.lock().unwrap().push(request.clone());
             (self.rules)(&request, earlier)
         };
-        write!(stream, "HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len()).ok()
+        write!(
+            stream,
+            "HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
+            body.len()
+        )
+        .ok()
     }
 }

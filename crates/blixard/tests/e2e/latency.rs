@@ -21,7 +21,12 @@ fn latency_and_packet_loss_cause_no_election() {
     let mut lab = Lab::new().unwrap();
     let internet = lab.segment(Family::V4).unwrap();
     // 5 % of the packets from host to host are lost.
-    let link = Link { delay: ROUND_TRIP / 4, loss_per_mille: 25, rate_mbit: None, queue: None };
+    let link = Link {
+        delay: ROUND_TRIP / 4,
+        loss_per_mille: 25,
+        rate_mbit: None,
+        queue: None,
+    };
     let hosts = [(); 3].map(|()| lab.host(internet, link).unwrap());
     let mut cluster = Cluster::on_hosts(Plan::fake(3), lab, &hosts).started();
     cluster.import_disk();
@@ -36,11 +41,20 @@ fn latency_and_packet_loss_cause_no_election() {
     }
     let mut acked = AckedWrites::default();
     acked.add(writer.stop());
-    let mut times: Vec<Duration> = acked.answers.iter().map(|(began, answered)| *answered - *began).collect();
+    let mut times: Vec<Duration> = acked
+        .answers
+        .iter()
+        .map(|(began, answered)| *answered - *began)
+        .collect();
     times.sort_unstable();
-    let [p50, p99, max] = [50, 99, 100].map(|percent| times[(times.len() * percent).div_ceil(100) - 1]);
+    let [p50, p99, max] =
+        [50, 99, 100].map(|percent| times[(times.len() * percent).div_ceil(100) - 1]);
     let unknown = acked.unknown.len();
-    println!("{} writes in {:?}: p50 {p50:?}, p99 {p99:?}, max {max:?}", times.len(), begun.elapsed());
+    println!(
+        "{} writes in {:?}: p50 {p50:?}, p99 {p99:?}, max {max:?}",
+        times.len(),
+        begun.elapsed()
+    );
     let elections = term(&cluster, through) - before;
     assert_eq!(
         (elections, unknown),
@@ -49,7 +63,11 @@ fn latency_and_packet_loss_cause_no_election() {
     );
     cluster.kill(&[old]);
     let killed = Instant::now();
-    eventually("a new leader", || cluster.leader_seen_by(through).filter(|leader| *leader != old));
+    eventually("a new leader", || {
+        cluster
+            .leader_seen_by(through)
+            .filter(|leader| *leader != old)
+    });
     println!("a new leader after {:?}", killed.elapsed());
     let writer = Writer::start(&cluster, through, "after");
     writer.wait_for_writes(1);

@@ -15,11 +15,16 @@ const DISK_BYTES: usize = 96 << 20;
 fn extended_disk(cluster: &Cluster) -> String {
     let path = cluster.env.path("long.raw");
     let mut convert = Command::new("qemu-img");
-    let status = convert.args(["convert", "-O", "raw", &guest_file("disk.qcow2")]).arg(&path).status().unwrap();
+    let status = convert
+        .args(["convert", "-O", "raw", &guest_file("disk.qcow2")])
+        .arg(&path)
+        .status()
+        .unwrap();
     assert!(status.success(), "qemu-img: {status}");
     let mut content = std::fs::read(&path).unwrap();
     let mut rest = vec![0; DISK_BYTES - content.len()];
-    std::io::Read::read_exact(&mut std::fs::File::open("/dev/urandom").unwrap(), &mut rest).unwrap();
+    std::io::Read::read_exact(&mut std::fs::File::open("/dev/urandom").unwrap(), &mut rest)
+        .unwrap();
     content.extend(rest);
     std::fs::write(&path, content).unwrap();
     as_text(&path).to_owned()
@@ -33,16 +38,37 @@ fn is_lazy(vm: &Value) -> bool {
 fn lazy_guest_survives_crashes_of_its_source_and_its_node() {
     let _permits = GuestPermits::acquire(1);
     let mut cluster = Cluster::start(Plan::qemu(2));
-    cluster.run(1, &["cluster", "set", "--copies", "1"]).ends_with(0);
+    cluster
+        .run(1, &["cluster", "set", "--copies", "1"])
+        .ends_with(0);
     let disk = extended_disk(&cluster);
-    cluster.run(1, &["image", "import", "--name", "long", &disk]).ends_with(0);
-    cluster.run(1, &["transfer", "limit", "--node", "2", "--down", "2MiB/s"]).ends_with(0);
-    let create = ["vm", "create", "web", "--image", "long", "--memory", "128M", "--node", "2", "--lazy", "--no-wait"];
+    cluster
+        .run(1, &["image", "import", "--name", "long", &disk])
+        .ends_with(0);
+    cluster
+        .run(1, &["transfer", "limit", "--node", "2", "--down", "2MiB/s"])
+        .ends_with(0);
+    let create = [
+        "vm",
+        "create",
+        "web",
+        "--image",
+        "long",
+        "--memory",
+        "128M",
+        "--node",
+        "2",
+        "--lazy",
+        "--no-wait",
+    ];
     cluster.run(1, &create).ends_with(0);
     let booting = cluster.wait_for_vm(1, "web", "running while its image is fetched", is_lazy);
     let pid = &booting["live"]["pid"];
     let done = booting["live"]["transfer"]["bytes_done"].as_u64().unwrap();
-    assert!(done < DISK_BYTES as u64 / 2, "{done} bytes were fetched before the guest started");
+    assert!(
+        done < DISK_BYTES as u64 / 2,
+        "{done} bytes were fetched before the guest started"
+    );
 
     // The only source dies while the guest reads its kernel, and restarts.
     cluster.kill(&[1]);
@@ -54,9 +80,15 @@ fn lazy_guest_survives_crashes_of_its_source_and_its_node() {
     cluster.wait_complete();
     cluster.wait_for_boots(1, "web", 1);
     let up = cluster.wait_for_vm(1, "web", "up", |vm| vm["phase"] == "running");
-    assert_eq!((&up["live"]["pid"], &up["since"]), (pid, &booting["since"]), "the guest was restarted");
+    assert_eq!(
+        (&up["live"]["pid"], &up["since"]),
+        (pid, &booting["since"]),
+        "the guest was restarted"
+    );
 
-    cluster.run(1, &["transfer", "limit", "--node", "2", "--down", "none"]).ends_with(0);
+    cluster
+        .run(1, &["transfer", "limit", "--node", "2", "--down", "none"])
+        .ends_with(0);
     let settled = cluster.wait_for_vm(1, "web", "settled", |vm| vm["live"]["lazy"] == false);
     assert_eq!(
         (&settled["live"]["pid"], &settled["since"]),

@@ -12,7 +12,9 @@ const ANY_ADDRESS: &str = "0.0.0.0:7000";
 fn cluster_on(family: Family, nodes: usize) -> Cluster {
     let mut lab = Lab::new().unwrap();
     let lan = lab.segment(family).unwrap();
-    let hosts: Vec<_> = (0..nodes).map(|_| lab.host(lan, Link::default()).unwrap()).collect();
+    let hosts: Vec<_> = (0..nodes)
+        .map(|_| lab.host(lan, Link::default()).unwrap())
+        .collect();
     Cluster::on_hosts(Plan::fake(nodes), lab, &hosts)
 }
 
@@ -21,16 +23,30 @@ fn ticket_works_after_address_change(family: Family) {
     let mut cluster = cluster_on(family, 2);
     cluster.spawn_with(1, &["--bind", ANY_ADDRESS], &[]);
     cluster.wait_ready(1);
-    let ticket = cluster.run(1, &["cluster", "token", "create"]).ends_with(0).stdout;
+    let ticket = cluster
+        .run(1, &["cluster", "token", "create"])
+        .ends_with(0)
+        .stdout;
     let before = cluster.address(1).to_owned();
     cluster.renumber(1);
     let seen: Value = eventually("node 1 at its new address", || {
-        let found = cluster.run_without_node(2, &["cluster", "discover", "-o", "json"]).ends_with(0).json();
+        let found = cluster
+            .run_without_node(2, &["cluster", "discover", "-o", "json"])
+            .ends_with(0)
+            .json();
         let addresses = found[0]["addresses"].as_array()?;
-        (addresses.contains(&json!(cluster.address(1))) && !addresses.contains(&json!(before))).then_some(found)
+        (addresses.contains(&json!(cluster.address(1))) && !addresses.contains(&json!(before)))
+            .then_some(found)
     });
-    assert_eq!((seen.as_array().unwrap().len(), &seen[0]["node_id"]), (1, &json!(1)), "{seen}");
-    assert_eq!(seen[0]["cluster_id"], cluster.status(1).unwrap()["cluster_id"]);
+    assert_eq!(
+        (seen.as_array().unwrap().len(), &seen[0]["node_id"]),
+        (1, &json!(1)),
+        "{seen}"
+    );
+    assert_eq!(
+        seen[0]["cluster_id"],
+        cluster.status(1).unwrap()["cluster_id"]
+    );
     cluster.spawn_with(2, &["--bind", ANY_ADDRESS, "--join", ticket.trim()], &[]);
     cluster.wait_complete();
 }

@@ -25,7 +25,9 @@ impl Guest {
         let mut command = self.0.env.command(arguments);
         command.env("BLIXARD_NODE_ADDR", self.0.registry(1));
         // Otherwise ssh would ask for passwords on the terminal of the test.
-        command.env("SSH_ASKPASS", "false").env("SSH_ASKPASS_REQUIRE", "force");
+        command
+            .env("SSH_ASKPASS", "false")
+            .env("SSH_ASKPASS_REQUIRE", "force");
         command
     }
 
@@ -36,19 +38,25 @@ impl Guest {
     /// Returns the output of a command line in the guest.
     #[track_caller]
     fn output(&self, line: &str) -> String {
-        self.run(&["vm", "exec", "web", "--", "sh", "-c", line]).ends_with(0).stdout
+        self.run(&["vm", "exec", "web", "--", "sh", "-c", line])
+            .ends_with(0)
+            .stdout
     }
 
     /// Returns a script for this host, in which `$BLIXARD` is the program.
     fn script(&self, script: &str) -> Command {
         let mut shell = self.0.env.command_of("sh", &["-ec", script]);
-        shell.env("BLIXARD", PROGRAM).env("BLIXARD_NODE_ADDR", self.0.registry(1));
+        shell
+            .env("BLIXARD", PROGRAM)
+            .env("BLIXARD_NODE_ADDR", self.0.registry(1));
         shell
     }
 
     #[track_caller]
     fn on_host(&self, script: &str) -> String {
-        CommandResult::of(self.script(script).output().unwrap()).ends_with(0).stdout
+        CommandResult::of(self.script(script).output().unwrap())
+            .ends_with(0)
+            .stdout
     }
 }
 
@@ -57,7 +65,18 @@ fn commands_and_copies_behave_as_their_users_expect() {
     let _permits = GuestPermits::acquire(1);
     let guest = Guest(Cluster::start(Plan::qemu(2)));
     guest.0.import_guest(2, "initrd-login.gz");
-    let run = ["run", "tiny", "--name", "web", "--memory", "256M", "--node", "2", "--", "echo a | tr a b"];
+    let run = [
+        "run",
+        "tiny",
+        "--name",
+        "web",
+        "--memory",
+        "256M",
+        "--node",
+        "2",
+        "--",
+        "echo a | tr a b",
+    ];
     assert_eq!(guest.run(&run).ends_with(0).stdout, "b\n");
 
     commands_take_the_usual_forms(&guest);
@@ -71,38 +90,93 @@ fn commands_and_copies_behave_as_their_users_expect() {
 
 fn a_rotation_ends_logins_with_the_earlier_secret(guest: &Guest) {
     guest.output("echo '# own line' >>.ssh/authorized_keys");
-    guest.on_host("cp state/ssh/*/key earlier; cp state/ssh/*/web.blixard-cert.pub earlier-cert.pub");
+    guest.on_host(
+        "cp state/ssh/*/key earlier; cp state/ssh/*/web.blixard-cert.pub earlier-cert.pub",
+    );
     let with_earlier = || guest.run(&["vm", "exec", "--identity", "earlier", "web", "true"]);
     with_earlier().ends_with(0);
 
     // A guest that cannot be changed keeps its logins, and is named until the rotation is finished.
     guest.output("mkdir -p .ssh/authorized_keys.new");
     let partial = guest.run(&["cluster", "rotate-logins"]).ends_with(1);
-    assert!(partial.stdout.contains("authorized_keys.new") && partial.stderr.contains("--finish"), "{partial:?}");
-    let is_named = || guest.run(&["doctor", "--node", "2"]).stdout.contains("VM web may still accept logins");
+    assert!(
+        partial.stdout.contains("authorized_keys.new") && partial.stderr.contains("--finish"),
+        "{partial:?}"
+    );
+    let is_named = || {
+        guest
+            .run(&["doctor", "--node", "2"])
+            .stdout
+            .contains("VM web may still accept logins")
+    };
     eventually("the warning of the doctor", || is_named().then_some(()));
     guest.output("rm -r .ssh/authorized_keys.new");
 
-    assert_eq!(guest.run(&["cluster", "rotate-logins", "--finish", "-o", "name"]).ends_with(0).stdout, "web\n");
-    assert!(with_earlier().ends_with(255).stderr.contains("refused the login"));
+    assert_eq!(
+        guest
+            .run(&["cluster", "rotate-logins", "--finish", "-o", "name"])
+            .ends_with(0)
+            .stdout,
+        "web\n"
+    );
+    assert!(
+        with_earlier()
+            .ends_with(255)
+            .stderr
+            .contains("refused the login")
+    );
     let keys = guest.output("sed 's/ ecdsa[^ ]* [^ ]*//' .ssh/authorized_keys");
-    assert_eq!(keys, "# own line\ncert-authority,from=\"10.0.2.2\" blixard-login-2\n");
+    assert_eq!(
+        keys,
+        "# own line\ncert-authority,from=\"10.0.2.2\" blixard-login-2\n"
+    );
     eventually("the end of the warning", || (!is_named()).then_some(()));
 }
 
 fn commands_take_the_usual_forms(guest: &Guest) {
-    let output = |arguments: &[&str]| guest.run(&[&["vm"], arguments].concat()).ends_with(0).stdout;
+    let output = |arguments: &[&str]| {
+        guest
+            .run(&[&["vm"], arguments].concat())
+            .ends_with(0)
+            .stdout
+    };
     assert_eq!(output(&["ssh", "web", "--", "echo a b | wc -w"]), "2\n");
-    assert_eq!(output(&["ssh", "web", "uname", "-n", "&&", "echo", "$HOME"]), "web\n/root\n");
-    assert_eq!(output(&["ssh", "web", "--", "printf", "[%s]", "a b", "$HOME"]), "[a b][$HOME]");
-    assert_eq!(output(&["exec", "-it", "web", "test -t 0 && echo yes"]), "yes\r\n");
-    let as_other = ["exec", "-u", "sshd", "-w", "/tmp", "-e", "A=it's $1", "web", r#"echo "$(id -un) $PWD $A""#];
+    assert_eq!(
+        output(&["ssh", "web", "uname", "-n", "&&", "echo", "$HOME"]),
+        "web\n/root\n"
+    );
+    assert_eq!(
+        output(&["ssh", "web", "--", "printf", "[%s]", "a b", "$HOME"]),
+        "[a b][$HOME]"
+    );
+    assert_eq!(
+        output(&["exec", "-it", "web", "test -t 0 && echo yes"]),
+        "yes\r\n"
+    );
+    let as_other = [
+        "exec",
+        "-u",
+        "sshd",
+        "-w",
+        "/tmp",
+        "-e",
+        "A=it's $1",
+        "web",
+        r#"echo "$(id -un) $PWD $A""#,
+    ];
     assert_eq!(output(&as_other), "sshd /tmp it's $1\n");
     let loop_with_input = r#"echo kept | { "$BLIXARD" vm exec -n web cat; tr k K; }"#;
     assert_eq!(guest.on_host(loop_with_input), "Kept\n");
 
     for (line, code) in [("kill -KILL $$", 137), ("exit 255", 255)] {
-        assert_eq!(guest.run(&["vm", "exec", "web", line]).ends_with(code).stderr.replace(WAITING, ""), "");
+        assert_eq!(
+            guest
+                .run(&["vm", "exec", "web", line])
+                .ends_with(code)
+                .stderr
+                .replace(WAITING, ""),
+            ""
+        );
     }
 
     let mut shell = Session::start_command(guest.command(&["vm", "ssh", "web"]));
@@ -113,7 +187,8 @@ fn commands_take_the_usual_forms(guest: &Guest) {
 }
 
 /// Note of a command that has to wait on a busy host.
-const WAITING: &str = "waiting for the ssh server of VM web; `blixard vm logs -f web` shows its boot\n";
+const WAITING: &str =
+    "waiting for the ssh server of VM web; `blixard vm logs -f web` shows its boot\n";
 
 fn signals_reach_the_command(guest: &Guest) {
     let start = |line: &str| {
@@ -128,14 +203,17 @@ fn signals_reach_the_command(guest: &Guest) {
     cleaning.sees("cleaned");
     cleaning.ends_with(7);
 
-    let mut stubborn = start("trap 'echo ignored' INT; (trap '' INT; echo started; sleep 777) & wait; wait");
+    let mut stubborn =
+        start("trap 'echo ignored' INT; (trap '' INT; echo started; sleep 777) & wait; wait");
     signal(&stubborn.child, Signal::SIGINT);
     stubborn.sees("ignored");
     eventually("the end after a second Ctrl-C", || {
         signal(&stubborn.child, Signal::SIGINT);
         stubborn.child.try_wait().unwrap()
     });
-    eventually("the end of all commands", || (!guest.output("ps").contains("777")).then_some(()));
+    eventually("the end of all commands", || {
+        (!guest.output("ps").contains("777")).then_some(())
+    });
 }
 
 fn trees_are_copied_exactly(guest: &Guest) {
@@ -154,44 +232,100 @@ fn trees_are_copied_exactly(guest: &Guest) {
 
     // The second copy replaces everything.
     for _ in 0..2 {
-        guest.run(&["vm", "cp", "-r", "site", "web:/tmp"]).ends_with(0);
+        guest
+            .run(&["vm", "cp", "-r", "site", "web:/tmp"])
+            .ends_with(0);
     }
     assert_eq!(guest.output(&format!("cd /tmp/site; {DESCRIBE}")), original);
-    guest.run(&["vm", "cp", "web:/tmp/site", "web:/tmp/twin"]).ends_with(0);
-    guest.run(&["vm", "cp", "web:/tmp/twin", "back"]).ends_with(0);
+    guest
+        .run(&["vm", "cp", "web:/tmp/site", "web:/tmp/twin"])
+        .ends_with(0);
+    guest
+        .run(&["vm", "cp", "web:/tmp/twin", "back"])
+        .ends_with(0);
     assert_eq!(guest.on_host(&format!("cd back; {DESCRIBE}")), original);
 
     // Links in the target lead nowhere, special files are named, and the other files arrive.
     guest.output(
         "mkdir -p /tmp/new/current; cd /tmp/new; echo x | tee out current/planted tool; chmod 4755 tool; mkfifo pipe",
     );
-    let errors = guest.run(&["vm", "cp", "web:/tmp/new/.", "back"]).ends_with(1).stderr;
-    assert!(errors.contains("current: it is a link") && errors.contains("skipped web:/tmp/new/./pipe"), "{errors}");
+    let errors = guest
+        .run(&["vm", "cp", "web:/tmp/new/.", "back"])
+        .ends_with(1)
+        .stderr;
+    assert!(
+        errors.contains("current: it is a link") && errors.contains("skipped web:/tmp/new/./pipe"),
+        "{errors}"
+    );
     let after = guest.on_host("cat outside back/out; ls back/v1; stat -c %a back/tool");
     assert_eq!(after, "secret\nx\neven\nlarge\nnone\n755\n");
 }
 
 fn targets_are_found_as_cp_finds_them(guest: &Guest) {
     guest.0.env.write("backup-12:30.tar", "archive\n");
-    guest.run(&["vm", "cp", "backup-12:30.tar", "site/out", "web:"]).ends_with(0);
-    guest.run(&["vm", "cp", "web:~/back*.t[a-z]r", "found"]).ends_with(0);
+    guest
+        .run(&["vm", "cp", "backup-12:30.tar", "site/out", "web:"])
+        .ends_with(0);
+    guest
+        .run(&["vm", "cp", "web:~/back*.t[a-z]r", "found"])
+        .ends_with(0);
     assert_eq!(guest.on_host("cat found"), "archive\n");
-    assert_eq!(guest.run(&["vm", "cp", "web:/proc/sys/kernel/hostname", "/dev/stdout"]).ends_with(0).stdout, "web\n");
-    assert!(guest.run(&["vm", "cp", "backup-13:30.tar", "web:"]).ends_with(5).stderr.contains("./PATH"));
-    assert!(guest.run(&["vm", "cp", "found", "web:/none/"]).ends_with(1).stderr.contains("is no folder"));
+    assert_eq!(
+        guest
+            .run(&["vm", "cp", "web:/proc/sys/kernel/hostname", "/dev/stdout"])
+            .ends_with(0)
+            .stdout,
+        "web\n"
+    );
+    assert!(
+        guest
+            .run(&["vm", "cp", "backup-13:30.tar", "web:"])
+            .ends_with(5)
+            .stderr
+            .contains("./PATH")
+    );
+    assert!(
+        guest
+            .run(&["vm", "cp", "found", "web:/none/"])
+            .ends_with(1)
+            .stderr
+            .contains("is no folder")
+    );
 
     // A full disk leaves the earlier file, and nothing else.
-    guest.output("mkdir /small; mount -t tmpfs -o size=64k tmpfs /small; echo earlier >/small/large");
-    assert!(guest.run(&["vm", "cp", "site/v1/large", "web:/small"]).ends_with(1).stderr.contains("may be full"));
-    assert_eq!(guest.output("cat /root/out /small/large; ls -A /small"), "secret\nearlier\nlarge\n");
+    guest.output(
+        "mkdir /small; mount -t tmpfs -o size=64k tmpfs /small; echo earlier >/small/large",
+    );
+    assert!(
+        guest
+            .run(&["vm", "cp", "site/v1/large", "web:/small"])
+            .ends_with(1)
+            .stderr
+            .contains("may be full")
+    );
+    assert_eq!(
+        guest.output("cat /root/out /small/large; ls -A /small"),
+        "secret\nearlier\nlarge\n"
+    );
 }
 
 fn the_configuration_of_ssh_changes_nothing(guest: &Guest) {
     // ssh finds the home folder without the environment, so the settings take the place of those of the system.
-    guest.0.env.write("harmful", format!("{SSH_CONFIG}  RemoteCommand false\n  RequestTTY force\n"));
-    let own = guest.script(r#""$BLIXARD" vm exec web id -un; "$BLIXARD" vm cp web:/root/out copy; cat copy"#);
-    let mut own = with_own_mounts(r#"mount --bind harmful /etc/ssh/ssh_config && exec "$@""#, &own);
-    let own = own.current_dir(guest.0.env.path("")).stdin(Stdio::null()).output().unwrap();
+    guest.0.env.write(
+        "harmful",
+        format!("{SSH_CONFIG}  RemoteCommand false\n  RequestTTY force\n"),
+    );
+    let own = guest
+        .script(r#""$BLIXARD" vm exec web id -un; "$BLIXARD" vm cp web:/root/out copy; cat copy"#);
+    let mut own = with_own_mounts(
+        r#"mount --bind harmful /etc/ssh/ssh_config && exec "$@""#,
+        &own,
+    );
+    let own = own
+        .current_dir(guest.0.env.path(""))
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
     assert_eq!(CommandResult::of(own).ends_with(0).stdout, "root\nsecret\n");
 
     // The program moves after the configuration was printed, as in an upgrade.
@@ -206,14 +340,30 @@ fn the_configuration_of_ssh_changes_nothing(guest: &Guest) {
 
 fn failures_name_their_reason(guest: &Guest) {
     guest.on_host("ssh-keygen -q -t ecdsa -N '' -f own");
-    let refused = guest.run(&["vm", "ssh", "-i", "own", "ada@web", "true"]).ends_with(255).stderr;
-    assert!(refused.contains("refused the login as ada") && refused.contains("--identity"), "{refused}");
+    let refused = guest
+        .run(&["vm", "ssh", "-i", "own", "ada@web", "true"])
+        .ends_with(255)
+        .stderr;
+    assert!(
+        refused.contains("refused the login as ada") && refused.contains("--identity"),
+        "{refused}"
+    );
 
-    let mut running =
-        Session::start_command(guest.command(&["vm", "exec", "web", "rm -r .ssh; echo started; sleep 777"]));
+    let mut running = Session::start_command(guest.command(&[
+        "vm",
+        "exec",
+        "web",
+        "rm -r .ssh; echo started; sleep 777",
+    ]));
     running.sees("started");
-    let refused = guest.run(&["vm", "cp", "found", "web:"]).ends_with(255).stderr;
-    assert!(refused.contains("refused the login as root") && refused.contains("vm console web"), "{refused}");
+    let refused = guest
+        .run(&["vm", "cp", "found", "web:"])
+        .ends_with(255)
+        .stderr;
+    assert!(
+        refused.contains("refused the login as root") && refused.contains("vm console web"),
+        "{refused}"
+    );
 
     guest.run(&["vm", "stop", "web", "--force"]).ends_with(0);
     running.sees("lost the connection to VM web");
@@ -236,15 +386,29 @@ fn a_wait_for_a_silent_guest_shows_its_last_lines_and_ends_with_the_vm() {
     guest.0.env.write("halting.raw", halting_disk());
     guest.run(&["image", "import", "halting.raw"]).ends_with(0);
     let mut waiting = Session::start_command(guest.command(&["run", "halting", "--memory", "64M"]));
-    eventually("the guest's line", || guest.0.vm_log(1, "halting").contains("loading").then_some(()));
+    eventually("the guest's line", || {
+        guest
+            .0
+            .vm_log(1, "halting")
+            .contains("loading")
+            .then_some(())
+    });
 
-    let late = guest.run(&["vm", "ssh", "halting", "--timeout", "5s"]).ends_with(255).stderr;
-    assert!(late.contains("| loading") && late.contains("blixard vm screen halting"), "{late}");
+    let late = guest
+        .run(&["vm", "ssh", "halting", "--timeout", "5s"])
+        .ends_with(255)
+        .stderr;
+    assert!(
+        late.contains("| loading") && late.contains("blixard vm screen halting"),
+        "{late}"
+    );
     waiting.sees("waiting for the ssh server");
     waiting.sees("| loading");
     waiting.sees("blixard vm screen halting");
 
-    guest.run(&["vm", "stop", "halting", "--force"]).ends_with(0);
+    guest
+        .run(&["vm", "stop", "halting", "--force"])
+        .ends_with(0);
     waiting.sees("VM halting no longer runs: it is stop");
     waiting.ends_with(255);
 }

@@ -15,11 +15,18 @@ use crate::reconnect::{FollowedLog, write_to_console};
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn json_lines(text: &str) -> Vec<Value> {
-    text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    text.lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect()
 }
 
 fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis().try_into().unwrap()
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap()
+        .as_millis()
+        .try_into()
+        .unwrap()
 }
 
 #[test]
@@ -37,51 +44,136 @@ fn logs_of_all_nodes_are_merged_in_order_despite_a_wrong_clock() {
         let lines = json_lines(&ran.stdout);
         (lines.len() == 3).then_some((ran, lines))
     });
-    assert!(ran.stderr.contains("the clock of node 2 is 7") && ran.stderr.contains(" s behind"), "{ran:?}");
-    assert!(lines.iter().all(|line| line["message"] == "ready" && line["level"] == "info"), "{lines:?}");
-    assert!(lines.is_sorted_by_key(|line| line["at"].as_u64()), "{lines:?}");
+    assert!(
+        ran.stderr.contains("the clock of node 2 is 7") && ran.stderr.contains(" s behind"),
+        "{ran:?}"
+    );
+    assert!(
+        lines
+            .iter()
+            .all(|line| line["message"] == "ready" && line["level"] == "info"),
+        "{lines:?}"
+    );
+    assert!(
+        lines.is_sorted_by_key(|line| line["at"].as_u64()),
+        "{lines:?}"
+    );
     // A correction is exact to half the time of a request, which is long on a busy host.
     let times = began - 10_000..now_ms() + 10_000;
-    assert!(lines.iter().all(|line| times.contains(&line["at"].as_u64().unwrap())), "{lines:?}");
+    assert!(
+        lines
+            .iter()
+            .all(|line| times.contains(&line["at"].as_u64().unwrap())),
+        "{lines:?}"
+    );
 
     let of_third = cluster.run(1, &["logs", "--node", "3"]).ends_with(0).stdout;
-    assert!(of_third.contains("  node 3  info   ready ") && !of_third.contains("Z  node 1  "), "{of_third}");
-    assert!(!cluster.run(1, &["logs", "--level", "WARNING"]).ends_with(0).stdout.contains("  info  "));
-    assert!(cluster.run(1, &["logs", "--node", "9"]).ends_with(5).stderr.contains("there is no node 9"));
+    assert!(
+        of_third.contains("  node 3  info   ready ") && !of_third.contains("Z  node 1  "),
+        "{of_third}"
+    );
+    assert!(
+        !cluster
+            .run(1, &["logs", "--level", "WARNING"])
+            .ends_with(0)
+            .stdout
+            .contains("  info  ")
+    );
+    assert!(
+        cluster
+            .run(1, &["logs", "--node", "9"])
+            .ends_with(5)
+            .stderr
+            .contains("there is no node 9")
+    );
 
-    cluster.run(1, &["logs", "export", "saved", "--node", "3", "--grep", "registry="]).ends_with(0);
+    cluster
+        .run(
+            1,
+            &[
+                "logs",
+                "export",
+                "saved",
+                "--node",
+                "3",
+                "--grep",
+                "registry=",
+            ],
+        )
+        .ends_with(0);
     let saved = |name: &str| std::fs::read_to_string(cluster.env.path("saved").join(name)).unwrap();
     assert_eq!(json_lines(&saved("all.jsonl"))[0]["fields"]["node"], "3");
-    assert!(cluster.run(1, &["logs", "export", "saved"]).ends_with(6).stderr.contains("all.log exists"));
-    assert!(saved("all.log").contains("  node 3  info   ready ") && saved("all.log").lines().count() == 1);
+    assert!(
+        cluster
+            .run(1, &["logs", "export", "saved"])
+            .ends_with(6)
+            .stderr
+            .contains("all.log exists")
+    );
+    assert!(
+        saved("all.log").contains("  node 3  info   ready ")
+            && saved("all.log").lines().count() == 1
+    );
 }
 
 #[test]
 fn logs_and_figures_need_no_leader_and_survive_a_crash() {
     let mut cluster = Cluster::with_disk(Plan::fake(3));
-    cluster.run(1, &["vm", "create", "web", "--image", "disk", "--node", "3"]).ends_with(0);
+    cluster
+        .run(
+            1,
+            &["vm", "create", "web", "--image", "disk", "--node", "3"],
+        )
+        .ends_with(0);
     let followed = FollowedLog::start_command(&cluster, 1, &["logs", "-f"]);
     write_to_console(&cluster, 1, "written by the guest\n");
     followed.wait_for("  node 3  vm web | written by the guest\n");
     let about_web = cluster.run(1, &["logs", "--vm", "web"]).ends_with(0).stdout;
-    assert!(about_web.contains("launching a vm") && about_web.contains("by the guest"), "{about_web}");
+    assert!(
+        about_web.contains("launching a vm") && about_web.contains("by the guest"),
+        "{about_web}"
+    );
     assert!(!about_web.contains("registry="), "{about_web}");
     let (runtime, client) = cluster.client(1);
     let figures = || runtime.block_on(client.node_history(NodeId(3), HOUR)).ok();
     let before = eventually("a sample", || figures()?.samples.pop());
-    assert!(before.memory_bytes > 1 << 20 && before.disk_bytes > 0 && before.sent_bytes_per_s.is_some(), "{before:?}");
+    assert!(
+        before.memory_bytes > 1 << 20 && before.disk_bytes > 0 && before.sent_bytes_per_s.is_some(),
+        "{before:?}"
+    );
 
     cluster.kill(&[2, 3]);
     let alone = cluster.run(1, &["logs"]).ends_with(0);
-    assert!(alone.stdout.contains("  node 1  info   ready "), "{alone:?}");
-    assert!((2..=3).all(|id| alone.stderr.contains(&format!("lines of node {id} are missing"))), "{alone:?}");
+    assert!(
+        alone.stdout.contains("  node 1  info   ready "),
+        "{alone:?}"
+    );
+    assert!(
+        (2..=3).all(|id| alone
+            .stderr
+            .contains(&format!("lines of node {id} are missing"))),
+        "{alone:?}"
+    );
     followed.wait_for_error("lines of node 3 are missing");
 
     cluster.spawn(3);
     followed.wait_for_error("node 3 answers");
-    let starts = || followed.content().matches("  node 3  info   ready ").count();
-    eventually("the lines of the second start", || (starts() == 2).then_some(()));
-    assert_eq!(followed.content().matches("  node 1  info   ready ").count(), 1);
+    let starts = || {
+        followed
+            .content()
+            .matches("  node 3  info   ready ")
+            .count()
+    };
+    eventually("the lines of the second start", || {
+        (starts() == 2).then_some(())
+    });
+    assert_eq!(
+        followed
+            .content()
+            .matches("  node 1  info   ready ")
+            .count(),
+        1
+    );
     assert!(eventually("the figures", figures).samples.contains(&before));
     runtime.block_on(client.close());
 }
@@ -89,25 +181,49 @@ fn logs_and_figures_need_no_leader_and_survive_a_crash() {
 #[test]
 fn a_guest_cannot_flood_the_log() {
     let cluster = Cluster::with_disk(Plan::fake(1));
-    cluster.run(1, &["vm", "create", "web", "--image", "disk"]).ends_with(0);
+    cluster
+        .run(1, &["vm", "create", "web", "--image", "disk"])
+        .ends_with(0);
     write_to_console(&cluster, 1, &"x\n".repeat(12_000));
     let lines = eventually("a line after the skipped ones", || {
         write_to_console(&cluster, 1, "later\n");
-        let lines = json_lines(&cluster.run(1, &["logs", "--vm", "web", "-o", "json"]).ends_with(0).stdout);
-        lines.iter().any(|line| line["message"] == "later").then_some(lines)
+        let lines = json_lines(
+            &cluster
+                .run(1, &["logs", "--vm", "web", "-o", "json"])
+                .ends_with(0)
+                .stdout,
+        );
+        lines
+            .iter()
+            .any(|line| line["message"] == "later")
+            .then_some(lines)
     });
     let stored = lines.iter().filter(|line| line["message"] == "x").count();
     assert!((2900..9000).contains(&stored), "{stored} lines");
-    assert!(lines.iter().any(|line| line["fields"]["skipped_bytes"].is_string()));
+    assert!(
+        lines
+            .iter()
+            .any(|line| line["fields"]["skipped_bytes"].is_string())
+    );
 }
 
 #[test]
 fn collectors_get_the_lines_from_the_time_when_they_were_away() {
     let (mut cluster, loki) = (Cluster::planned(Plan::fake(3)), HttpServer::start());
-    let (syslog, token) = (TcpListener::bind("127.0.0.1:0").unwrap(), cluster.env.write("token", "Bearer abc\r\n"));
+    let (syslog, token) = (
+        TcpListener::bind("127.0.0.1:0").unwrap(),
+        cluster.env.write("token", "Bearer abc\r\n"),
+    );
     loki.set_failing(true);
     let to_loki = format!("loki+{}", loki.url);
-    cluster.spawn_with(1, &[], &[("BLIXARD_LOGS_FORWARD", &to_loki), ("BLIXARD_LOGS_AUTHORIZATION_FILE", &token)]);
+    cluster.spawn_with(
+        1,
+        &[],
+        &[
+            ("BLIXARD_LOGS_FORWARD", &to_loki),
+            ("BLIXARD_LOGS_AUTHORIZATION_FILE", &token),
+        ],
+    );
     cluster.wait_ready(1);
     let to_syslog = format!("syslog+tcp://{}", syslog.local_addr().unwrap());
     cluster.spawn_with(2, &[], &[("BLIXARD_LOGS_FORWARD", &to_syslog)]);
@@ -118,22 +234,43 @@ fn collectors_get_the_lines_from_the_time_when_they_were_away() {
     });
     let datagrams = UdpSocket::bind("127.0.0.1:0").unwrap();
     datagrams.set_nonblocking(true).unwrap();
-    cluster.spawn_with(3, &[], &[("BLIXARD_LOGS_FORWARD", &format!("syslog://{}", datagrams.local_addr().unwrap()))]);
+    cluster.spawn_with(
+        3,
+        &[],
+        &[(
+            "BLIXARD_LOGS_FORWARD",
+            &format!("syslog://{}", datagrams.local_addr().unwrap()),
+        )],
+    );
     let next_message = || {
         let mut message = [0; 4096];
         let length = datagrams.recv(&mut message).ok()?;
         Some(String::from_utf8(message[..length].to_vec()).unwrap())
     };
     let is_ready = |message: &String| message.contains("Z node-3 blixard - - - ready ");
-    let message = eventually("the line of node 3", || std::iter::from_fn(next_message).find(is_ready));
-    assert!(message.starts_with("<30>1 ") && !message.contains('\n'), "{message}");
+    let message = eventually("the line of node 3", || {
+        std::iter::from_fn(next_message).find(is_ready)
+    });
+    assert!(
+        message.starts_with("<30>1 ") && !message.contains('\n'),
+        "{message}"
+    );
 
-    eventually("a failure", || cluster.log(1).contains("failed to forward the log").then_some(()));
+    eventually("a failure", || {
+        cluster
+            .log(1)
+            .contains("failed to forward the log")
+            .then_some(())
+    });
     loki.set_failing(false);
     let pushed = eventually("the line of node 1", || {
         let mut posts = loki.posts("/loki/api/v1/push").into_iter();
-        posts.find(|request| String::from_utf8_lossy(&request.body).contains(r#"","ready cluster="#))
+        posts
+            .find(|request| String::from_utf8_lossy(&request.body).contains(r#"","ready cluster="#))
     });
     assert_eq!(pushed.headers["authorization"], "Bearer abc");
-    assert_eq!(cluster.log(1).matches("failed to forward the log").count(), 1);
+    assert_eq!(
+        cluster.log(1).matches("failed to forward the log").count(),
+        1
+    );
 }

@@ -17,10 +17,18 @@ pub(crate) struct MailServer {
 }
 
 impl MailServer {
-    pub(crate) fn start(host: &str, rules: impl Fn(&str) -> Option<&'static str> + Send + Sync + 'static) -> Self {
+    pub(crate) fn start(
+        host: &str,
+        rules: impl Fn(&str) -> Option<&'static str> + Send + Sync + 'static,
+    ) -> Self {
         let listener = TcpListener::bind((host, 0)).unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let server = Self { address, commands: Arc::default(), messages: Arc::default(), rules: Arc::new(rules) };
+        let server = Self {
+            address,
+            commands: Arc::default(),
+            messages: Arc::default(),
+            rules: Arc::new(rules),
+        };
 
         let serving = server.clone();
         std::thread::spawn(move || {
@@ -34,17 +42,32 @@ impl MailServer {
 
     /// Returns the commands that begin with a text, oldest first.
     pub(crate) fn commands(&self, start: &str) -> Vec<String> {
-        self.commands.lock().unwrap().iter().filter(|command| command.starts_with(start)).cloned().collect()
+        self.commands
+            .lock()
+            .unwrap()
+            .iter()
+            .filter(|command| command.starts_with(start))
+            .cloned()
+            .collect()
     }
 
     /// Returns the messages for an address, oldest first.
     pub(crate) fn inbox(&self, address: &str) -> Vec<String> {
-        self.messages.lock().unwrap().iter().filter(|(to, _)| to == address).map(|(_, text)| text.clone()).collect()
+        self.messages
+            .lock()
+            .unwrap()
+            .iter()
+            .filter(|(to, _)| to == address)
+            .map(|(_, text)| text.clone())
+            .collect()
     }
 
     fn converse(&self, mut stream: &TcpStream) -> io::Result<()> {
         stream.write_all(b"220 test\r\n")?;
-        let (mut lines, mut to) = (BufReader::new(stream).lines().map_while(Result::ok), Vec::new());
+        let (mut lines, mut to) = (
+            BufReader::new(stream).lines().map_while(Result::ok),
+            Vec::new(),
+        );
 
         while let Some(command) = lines.next() {
             self.commands.lock().unwrap().push(command.clone());
@@ -53,13 +76,23 @@ impl MailServer {
                 (None, "EHLO") => "250-test\r\n250 AUTH PLAIN",
                 (None, "AUTH") => "235 ok",
                 (None, "RCPT") => {
-                    to.push(command["RCPT TO:".len()..].trim_matches(['<', '>']).to_owned());
+                    to.push(
+                        command["RCPT TO:".len()..]
+                            .trim_matches(['<', '>'])
+                            .to_owned(),
+                    );
                     "250 ok"
                 }
                 (None, "DATA") => {
                     stream.write_all(b"354 continue\r\n")?;
-                    let text: String = (&mut lines).take_while(|line| line != ".").map(|line| line + "\n").collect();
-                    self.messages.lock().unwrap().extend(to.drain(..).map(|to| (to, text.clone())));
+                    let text: String = (&mut lines)
+                        .take_while(|line| line != ".")
+                        .map(|line| line + "\n")
+                        .collect();
+                    self.messages
+                        .lock()
+                        .unwrap()
+                        .extend(to.drain(..).map(|to| (to, text.clone())));
                     (self.rules)(".").unwrap_or("250 ok")
                 }
                 (None, _) => "250 ok",

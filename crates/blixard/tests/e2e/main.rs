@@ -5,7 +5,11 @@
 //! the number of rounds of the random kills, `BLIXARD_E2E_SEED` repeats a failed series, and `BLIXARD_E2E_SECONDS` sets
 //! the duration of writes between distant hosts.
 
-#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test fails by panicking, and prints its measurements")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::print_stdout,
+    reason = "a test fails by panicking, and prints its measurements"
+)]
 
 mod access;
 mod apply;

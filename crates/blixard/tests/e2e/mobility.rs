@@ -34,7 +34,8 @@ fn change_address(cluster: &mut Cluster, id: usize, during: &mut dyn FnMut()) {
     during();
     eventually("the new address in place of the old one", || {
         let known = addresses(cluster, id)?;
-        (known.contains(&json!(cluster.address(id))) && !known.contains(&json!(before))).then_some(())
+        (known.contains(&json!(cluster.address(id))) && !known.contains(&json!(before)))
+            .then_some(())
     });
 }
 
@@ -55,11 +56,17 @@ fn suspend(cluster: &mut Cluster, id: usize, during: &mut dyn FnMut()) {
 #[test]
 fn transfers_continue_after_address_changes_disconnections_and_sleep() {
     let (mut lab, internet) = new_lab(Family::V4);
-    let slow = Link { rate_mbit: Some(LINK_MBIT), ..Link::default() };
-    let hosts = [Link::default(), slow, Link::default()].map(|link| lab.host(internet, link).unwrap());
+    let slow = Link {
+        rate_mbit: Some(LINK_MBIT),
+        ..Link::default()
+    };
+    let hosts =
+        [Link::default(), slow, Link::default()].map(|link| lab.host(internet, link).unwrap());
     let mut cluster = start_cluster(Plan::fake(3), ANY_ADDRESS, lab, &hosts);
     cluster.import_disk();
-    cluster.run(1, &["cluster", "set", "--copies", "1"]).ends_with(0);
+    cluster
+        .run(1, &["cluster", "set", "--copies", "1"])
+        .ends_with(0);
     let writer = Writer::start(&cluster, 1, "meanwhile");
     let events: [(&str, usize, Event); 4] = [
         ("an address change of the receiver", 2, change_address),
@@ -72,21 +79,48 @@ fn transfers_continue_after_address_changes_disconnections_and_sleep() {
         // The size identifies the file of an image.
         let (name, bytes) = (format!("big-{number}"), DISK_BYTES + number * 4096);
         let disk = random_disk(&cluster, bytes);
-        cluster.run(3, &["image", "import", "--name", &name, &disk]).ends_with(0);
+        cluster
+            .run(3, &["image", "import", "--name", &name, &disk])
+            .ends_with(0);
         let before = cluster.received_bytes(2);
         cluster
-            .run(1, &["vm", "create", &name, "--image", &name, "--node", "2", "--no-lazy", "--no-wait"])
+            .run(
+                1,
+                &[
+                    "vm",
+                    "create",
+                    &name,
+                    "--image",
+                    &name,
+                    "--node",
+                    "2",
+                    "--no-lazy",
+                    "--no-wait",
+                ],
+            )
             .ends_with(0);
         let received = |cluster: &Cluster| cluster.received_bytes(2) - before;
-        let at_event = eventually("half of the image", || Some(received(&cluster)).filter(|done| *done > bytes / 2));
+        let at_event = eventually("half of the image", || {
+            Some(received(&cluster)).filter(|done| *done > bytes / 2)
+        });
         assert!(at_event < bytes, "the transfer ended before {event}");
         run_event(&mut cluster, id, &mut || {});
         cluster.wait_for_vm(1, &name, "running", |vm| vm["phase"] == "running");
         let total = received(&cluster);
-        println!("{} KiB were received before {event}, and {} KiB in total", at_event >> 10, total >> 10);
-        assert!(total < bytes + at_event, "the transfer started from the beginning after {event}");
+        println!(
+            "{} KiB were received before {event}, and {} KiB in total",
+            at_event >> 10,
+            total >> 10
+        );
+        assert!(
+            total < bytes + at_event,
+            "the transfer started from the beginning after {event}"
+        );
         let copy = data_file(&cluster, 2, bytes).unwrap();
-        assert!(std::fs::read(copy).unwrap() == std::fs::read(disk).unwrap(), "the image differs after {event}");
+        assert!(
+            std::fs::read(copy).unwrap() == std::fs::read(disk).unwrap(),
+            "the image differs after {event}"
+        );
         cluster.run(1, &["vm", "delete", &name]).ends_with(0);
     }
     writer.wait_for_writes(3);
@@ -105,7 +139,14 @@ fn consoles_continue_after_address_changes_disconnections_and_sleep() {
     let hosts = [(); 3].map(|()| lab.host(internet, Link::default()).unwrap());
     let mut cluster = start_cluster(Plan::qemu(3), ANY_ADDRESS, lab, &hosts);
     cluster.import_tiny(1);
-    cluster.run(1, &["vm", "create", "web", "--image", "tiny", "--memory", "128M", "--node", "2"]).ends_with(0);
+    cluster
+        .run(
+            1,
+            &[
+                "vm", "create", "web", "--image", "tiny", "--memory", "128M", "--node", "2",
+            ],
+        )
+        .ends_with(0);
     cluster.wait_for_boots(1, "web", 1);
     let mut console = cluster.console(3, "web");
     assert_eq!(run_in_guest(&mut console, "name", "hostname"), "web");

@@ -30,22 +30,36 @@ pub(crate) fn new_lab(family: Family) -> (Lab, Segment) {
 
 /// Imports an image at one node, which keeps the only copy, and boots a vm of the same name from it on another node.
 pub(crate) fn transfer_image(cluster: &Cluster, name: &str, from: usize, to: usize) {
-    cluster.run(from, &["cluster", "set", "--copies", "1"]).ends_with(0);
+    cluster
+        .run(from, &["cluster", "set", "--copies", "1"])
+        .ends_with(0);
     let mut disk = vec![7; 1 << 20];
     disk[510..512].copy_from_slice(&[0x55, 0xaa]);
     // The name makes the content of each image different.
     disk[..name.len()].copy_from_slice(name.as_bytes());
     let disk = cluster.env.write("disk.raw", disk);
-    cluster.run(from, &["image", "import", "--name", name, &disk]).ends_with(0);
+    cluster
+        .run(from, &["image", "import", "--name", name, &disk])
+        .ends_with(0);
     let begun = Instant::now();
     let to = to.to_string();
-    cluster.run(from, &["vm", "create", name, "--image", name, "--node", &to]).ends_with(0);
-    println!("node {to} fetched the image from node {from} and started a vm within {:?}", begun.elapsed());
+    cluster
+        .run(
+            from,
+            &["vm", "create", name, "--image", name, "--node", &to],
+        )
+        .ends_with(0);
+    println!(
+        "node {to} fetched the image from node {from} and started a vm within {:?}",
+        begun.elapsed()
+    );
 }
 
 /// Returns the addresses of a node that the cluster knows.
 pub(crate) fn addresses(cluster: &Cluster, id: usize) -> Option<Vec<Value>> {
-    cluster.status(1)?["nodes"][id - 1]["addresses"].as_array().cloned()
+    cluster.status(1)?["nodes"][id - 1]["addresses"]
+        .as_array()
+        .cloned()
 }
 
 #[test]
@@ -61,12 +75,19 @@ fn nodes_behind_nats_connect_directly() {
     let cluster = start_cluster(Plan::fake(3), ANY_ADDRESS, lab, &hosts);
     for (id, public_address) in [(2, &public_addresses[0]), (3, &public_addresses[1])] {
         eventually("the public address of a node behind a NAT", || {
-            addresses(&cluster, id)?.contains(public_address).then_some(())
+            addresses(&cluster, id)?
+                .contains(public_address)
+                .then_some(())
         });
     }
     transfer_image(&cluster, "web", 2, 3);
     let peers = cluster.ask(3, &["peer", "list"]).unwrap();
-    let other = peers.as_array().unwrap().iter().find(|peer| peer["node"] == 2).unwrap();
+    let other = peers
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|peer| peer["node"] == 2)
+        .unwrap();
     assert_eq!(other["path"], "direct_v4", "{peers}");
     // Node 2 requests the log from the vm's node.
     let log = cluster.run(2, &["vm", "logs", "web"]).ends_with(0).stdout;

@@ -13,9 +13,18 @@ pub(crate) fn report(logs: &[String]) -> String {
     let (mut panics, mut last_lines) = (String::new(), String::new());
     for (id, log) in (1..).zip(logs) {
         let lines: Vec<&str> = log.lines().filter(|line| !is_backtrace(line)).collect();
-        for at in (0..lines.len()).filter(|at| is_panic(lines[*at])).take(PANICS_MAX) {
-            let panic = lines[at..].iter().take(PANIC_LINES_MAX).take_while(|line| !line.is_empty());
-            panics += &format!("node {id} panicked: {}\n", panic.copied().collect::<Vec<_>>().join(" "));
+        for at in (0..lines.len())
+            .filter(|at| is_panic(lines[*at]))
+            .take(PANICS_MAX)
+        {
+            let panic = lines[at..]
+                .iter()
+                .take(PANIC_LINES_MAX)
+                .take_while(|line| !line.is_empty());
+            panics += &format!(
+                "node {id} panicked: {}\n",
+                panic.copied().collect::<Vec<_>>().join(" ")
+            );
         }
         let last = lines[lines.len().saturating_sub(LAST_LINES)..].join("\n");
         last_lines += &format!("last log lines of node {id}:\n{last}\n");
@@ -29,17 +38,28 @@ fn is_panic(line: &str) -> bool {
 
 fn is_backtrace(line: &str) -> bool {
     let text = line.trim_start();
-    let is_frame = text.split_once(": ").is_some_and(|(number, _)| number.parse::<u32>().is_ok());
+    let is_frame = text
+        .split_once(": ")
+        .is_some_and(|(number, _)| number.parse::<u32>().is_ok());
     line == "stack backtrace:" || (line.starts_with(' ') && (is_frame || text.starts_with("at ")))
 }
 
 #[test]
 fn a_panic_comes_first_and_last_and_its_backtrace_hides_no_log_lines() {
-    let frames = "  17:     0x5576d25adeb4 - poll\n             at ./src/task.rs:1:1\n".repeat(LAST_LINES);
-    let log = format!("INFO ready\n\nthread 'w' (7) panicked at a.rs:1:2:\nno path\nstack backtrace:\n{frames}");
+    let frames =
+        "  17:     0x5576d25adeb4 - poll\n             at ./src/task.rs:1:1\n".repeat(LAST_LINES);
+    let log = format!(
+        "INFO ready\n\nthread 'w' (7) panicked at a.rs:1:2:\nno path\nstack backtrace:\n{frames}"
+    );
     let report = report(&["INFO stopped".to_owned(), log]);
 
     let panic = "node 2 panicked: thread 'w' (7) panicked at a.rs:1:2: no path\n";
-    assert!(report.starts_with(panic) && report.ends_with(panic), "{report}");
-    assert!(report.contains("node 2:\nINFO ready") && !report.contains("poll"), "{report}");
+    assert!(
+        report.starts_with(panic) && report.ends_with(panic),
+        "{report}"
+    );
+    assert!(
+        report.contains("node 2:\nINFO ready") && !report.contains("poll"),
+        "{report}"
+    );
 }

@@ -60,12 +60,16 @@ impl Observer {
 
     /// Listens on the present host of a node.
     pub(crate) fn listen(&self, cluster: &Cluster, host: usize) {
-        let (listener, observer) =
-            (cluster.on_host(host, || TcpListener::bind("127.0.0.1:7777").unwrap()), self.clone());
+        let (listener, observer) = (
+            cluster.on_host(host, || TcpListener::bind("127.0.0.1:7777").unwrap()),
+            self.clone(),
+        );
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let observer = observer.clone();
-                std::thread::spawn(move || observer.follow(host, BufReader::new(stream).lines().map_while(Result::ok)));
+                std::thread::spawn(move || {
+                    observer.follow(host, BufReader::new(stream).lines().map_while(Result::ok))
+                });
             }
         });
     }
@@ -75,12 +79,25 @@ impl Observer {
     }
 
     fn follow(&self, host: usize, mut lines: impl Iterator<Item = String>) {
-        let (Some(first), now) = (lines.next(), Instant::now()) else { return };
+        let (Some(first), now) = (lines.next(), Instant::now()) else {
+            return;
+        };
         let mut words = first.split(' ');
-        let (vm, found) = (words.next().unwrap().to_owned(), words.map(|word| word.parse().unwrap()).collect());
+        let (vm, found) = (
+            words.next().unwrap().to_owned(),
+            words.map(|word| word.parse().unwrap()).collect(),
+        );
         let position = {
             let mut boots = self.boots();
-            boots.push(Boot { vm, host, found, count: 0, first_at: now, last_at: now, gap_max: Duration::ZERO });
+            boots.push(Boot {
+                vm,
+                host,
+                found,
+                count: 0,
+                first_at: now,
+                last_at: now,
+                gap_max: Duration::ZERO,
+            });
             boots.len() - 1
         };
         for line in lines {
@@ -93,13 +110,28 @@ impl Observer {
     /// Returns the boots of a VM. Fails if one has executed after the next had begun, or has found disks of two instants.
     #[track_caller]
     pub(crate) fn boots_of(&self, vm: &str) -> Vec<Boot> {
-        let boots: Vec<Boot> = self.boots().iter().filter(|boot| boot.vm == vm).cloned().collect();
+        let boots: Vec<Boot> = self
+            .boots()
+            .iter()
+            .filter(|boot| boot.vm == vm)
+            .cloned()
+            .collect();
         for pair in boots.windows(2) {
-            assert!(pair[0].last_at < pair[1].first_at, "{vm} has run twice: {pair:?}");
+            assert!(
+                pair[0].last_at < pair[1].first_at,
+                "{vm} has run twice: {pair:?}"
+            );
         }
         // A crash between the two writes leaves the second disk behind, and the next boot may crash there again.
-        let is_whole = |boot: &Boot| boot.found.last().is_some_and(|last| (*last..last + 3).contains(&boot.found[0]));
-        assert!(boots.iter().all(is_whole), "the disks of {vm} are from different instants: {boots:?}");
+        let is_whole = |boot: &Boot| {
+            boot.found
+                .last()
+                .is_some_and(|last| (*last..last + 3).contains(&boot.found[0]))
+        };
+        assert!(
+            boots.iter().all(is_whole),
+            "the disks of {vm} are from different instants: {boots:?}"
+        );
         boots
     }
 
@@ -108,13 +140,22 @@ impl Observer {
     pub(crate) fn running(&self, vm: &str) -> Boot {
         let now = Instant::now();
         eventually(&format!("a report of {vm}"), || {
-            self.boots_of(vm).pop().filter(|it| it.last_at > now && it.count > 0)
+            self.boots_of(vm)
+                .pop()
+                .filter(|it| it.last_at > now && it.count > 0)
         })
     }
 
     /// Returns the longest time between two reports of a VM since the last call.
     pub(crate) fn take_gap(&self, vm: &str) -> Duration {
         self.running(vm);
-        std::mem::take(&mut self.boots().iter_mut().rfind(|boot| boot.vm == vm).unwrap().gap_max)
+        std::mem::take(
+            &mut self
+                .boots()
+                .iter_mut()
+                .rfind(|boot| boot.vm == vm)
+                .unwrap()
+                .gap_max,
+        )
     }
 }

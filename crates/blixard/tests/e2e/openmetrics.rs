@@ -19,7 +19,9 @@ pub(crate) struct Family {
 
 fn is_name(text: &str) -> bool {
     let mut chars = text.chars();
-    chars.next().is_some_and(|first| first.is_ascii_alphabetic() || first == '_')
+    chars
+        .next()
+        .is_some_and(|first| first.is_ascii_alphabetic() || first == '_')
         && chars.all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
@@ -30,7 +32,10 @@ fn labels(text: &str) -> Result<Labels, String> {
         return Ok(labels);
     }
     let wrong = || format!("{text:?} is not a list of labels");
-    let mut rest = text.strip_prefix('{').and_then(|text| text.strip_suffix('}')).ok_or_else(wrong)?;
+    let mut rest = text
+        .strip_prefix('{')
+        .and_then(|text| text.strip_suffix('}'))
+        .ok_or_else(wrong)?;
     while !rest.is_empty() {
         let (name, quoted) = rest.split_once("=\"").ok_or_else(wrong)?;
         let mut value = String::new();
@@ -51,7 +56,10 @@ fn labels(text: &str) -> Result<Labels, String> {
         }
         rest = &quoted[end + 1..];
         if !rest.is_empty() {
-            rest = rest.strip_prefix(',').filter(|rest| !rest.is_empty()).ok_or_else(wrong)?;
+            rest = rest
+                .strip_prefix(',')
+                .filter(|rest| !rest.is_empty())
+                .ok_or_else(wrong)?;
         }
     }
     Ok(labels)
@@ -59,18 +67,25 @@ fn labels(text: &str) -> Result<Labels, String> {
 
 /// Parses an exposition. Returns the first fault as an error.
 pub(crate) fn parse(text: &str) -> Result<BTreeMap<String, Family>, String> {
-    let body = text.strip_suffix("# EOF\n").ok_or("it does not end with `# EOF` and a line feed")?;
+    let body = text
+        .strip_suffix("# EOF\n")
+        .ok_or("it does not end with `# EOF` and a line feed")?;
     let mut families: BTreeMap<String, Family> = BTreeMap::new();
     let mut current = String::new();
     for line in body.lines() {
         let wrong = |why: &str| format!("{why}: {line:?}");
         if let Some(rest) = line.strip_prefix("# ") {
             let mut words = rest.splitn(3, ' ');
-            let (Some(what), Some(name), Some(text)) = (words.next(), words.next(), words.next()) else {
+            let (Some(what), Some(name), Some(text)) = (words.next(), words.next(), words.next())
+            else {
                 return Err(wrong("a comment without a text"));
             };
             if name != current {
-                if !is_name(name) || families.insert(name.to_owned(), Family::default()).is_some() {
+                if !is_name(name)
+                    || families
+                        .insert(name.to_owned(), Family::default())
+                        .is_some()
+                {
                     return Err(wrong("an invalid or repeated name of a family"));
                 }
                 current = name.to_owned();
@@ -80,10 +95,16 @@ pub(crate) fn parse(text: &str) -> Result<BTreeMap<String, Family>, String> {
                 return Err(wrong("a description that follows samples"));
             }
             let field = match what {
-                "TYPE" if ["counter", "gauge", "histogram", "info"].contains(&text) => &mut family.kind,
+                "TYPE" if ["counter", "gauge", "histogram", "info"].contains(&text) => {
+                    &mut family.kind
+                }
                 "HELP" if text.ends_with('.') => &mut family.help,
                 "UNIT" if name.ends_with(&format!("_{text}")) => family.unit.insert(String::new()),
-                _ => return Err(wrong("an unknown description, or a unit that the name does not end in")),
+                _ => {
+                    return Err(wrong(
+                        "an unknown description, or a unit that the name does not end in",
+                    ));
+                }
             };
             if !field.is_empty() {
                 return Err(wrong("a repeated description"));
@@ -91,10 +112,16 @@ pub(crate) fn parse(text: &str) -> Result<BTreeMap<String, Family>, String> {
             *field = text.to_owned();
             continue;
         }
-        let (series, value) = line.rsplit_once(' ').ok_or_else(|| wrong("a sample without a value"))?;
-        let value: f64 = value.parse().map_err(|_| wrong("a value that is not a number"))?;
+        let (series, value) = line
+            .rsplit_once(' ')
+            .ok_or_else(|| wrong("a sample without a value"))?;
+        let value: f64 = value
+            .parse()
+            .map_err(|_| wrong("a value that is not a number"))?;
         let (name, of) = series.split_at(series.find('{').unwrap_or(series.len()));
-        let family = families.get_mut(&current).ok_or_else(|| wrong("a sample before its family"))?;
+        let family = families
+            .get_mut(&current)
+            .ok_or_else(|| wrong("a sample before its family"))?;
         let suffixes: &[&str] = match family.kind.as_str() {
             "counter" => &["_total"],
             "gauge" => &[""],
@@ -102,13 +129,20 @@ pub(crate) fn parse(text: &str) -> Result<BTreeMap<String, Family>, String> {
             "info" => &["_info"],
             _ => return Err(wrong("a sample of an unknown type")),
         };
-        if !suffixes.iter().any(|suffix| name == format!("{current}{suffix}")) {
+        if !suffixes
+            .iter()
+            .any(|suffix| name == format!("{current}{suffix}"))
+        {
             return Err(wrong("a sample of another family"));
         }
         if (family.kind == "counter" && value < 0.0) || (family.kind == "info" && value != 1.0) {
             return Err(wrong("an invalid value for this type"));
         }
-        if family.samples.insert((name.to_owned(), labels(of)?), value).is_some() {
+        if family
+            .samples
+            .insert((name.to_owned(), labels(of)?), value)
+            .is_some()
+        {
             return Err(wrong("a repeated sample"));
         }
     }
@@ -129,17 +163,29 @@ fn check_histogram(name: &str, family: &Family) -> Result<(), String> {
     for ((sample, labels), value) in &family.samples {
         let mut of = labels.clone();
         if sample.ends_with("_bucket") {
-            let le = of.remove("le").and_then(|le| le.parse().ok()).ok_or_else(|| format!("{name} has no `le`"))?;
+            let le = of
+                .remove("le")
+                .and_then(|le| le.parse().ok())
+                .ok_or_else(|| format!("{name} has no `le`"))?;
             series.entry(of).or_default().push((le, *value));
         }
     }
     for (of, mut buckets) in series {
         buckets.sort_by(|a, b| a.0.total_cmp(&b.0));
         let count = family.samples.get(&(format!("{name}_count"), of.clone()));
-        let last = buckets.last().filter(|(le, _)| le.is_infinite()).map(|(_, value)| value);
+        let last = buckets
+            .last()
+            .filter(|(le, _)| le.is_infinite())
+            .map(|(_, value)| value);
         let rises = buckets.windows(2).all(|pair| pair[0].1 <= pair[1].1);
-        if !rises || last.is_none() || last != count || !family.samples.contains_key(&(format!("{name}_sum"), of)) {
-            return Err(format!("the buckets of {name} are inconsistent: {buckets:?}, count {count:?}"));
+        if !rises
+            || last.is_none()
+            || last != count
+            || !family.samples.contains_key(&(format!("{name}_sum"), of))
+        {
+            return Err(format!(
+                "the buckets of {name} are inconsistent: {buckets:?}, count {count:?}"
+            ));
         }
     }
     Ok(())
@@ -148,7 +194,10 @@ fn check_histogram(name: &str, family: &Family) -> Result<(), String> {
 impl Family {
     /// Returns the value of the sample with these labels, if there is one.
     pub(crate) fn value(&self, of: &[(&str, &str)]) -> Option<f64> {
-        let of: Labels = of.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+        let of: Labels = of
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+            .collect();
         self.samples
             .iter()
             .find(|((name, labels), _)| *labels == of && !name.ends_with("_sum"))
@@ -157,7 +206,10 @@ impl Family {
 
     /// Returns the names of the family's labels.
     pub(crate) fn label_names(&self) -> BTreeSet<String> {
-        let names = self.samples.keys().flat_map(|(_, labels)| labels.keys().cloned());
+        let names = self
+            .samples
+            .keys()
+            .flat_map(|(_, labels)| labels.keys().cloned());
         names.filter(|name| name != "le").collect()
     }
 }
@@ -189,6 +241,9 @@ fn invalid_expositions_are_rejected() {
         ("i_info{version=\"1\"} 1", "i{version=\"1\"} 1"),
     ] {
         assert!(good.contains(from));
-        assert!(parse(&good.replacen(from, to, 1)).is_err(), "{from} as {to}");
+        assert!(
+            parse(&good.replacen(from, to, 1)).is_err(),
+            "{from} as {to}"
+        );
     }
 }

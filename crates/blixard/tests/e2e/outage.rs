@@ -13,7 +13,12 @@ use crate::http_client;
 use crate::program::{TestEnv, eventually};
 
 fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis().try_into().unwrap()
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap()
+        .as_millis()
+        .try_into()
+        .unwrap()
 }
 
 fn words(line: &str) -> Vec<&str> {
@@ -35,32 +40,62 @@ fn wait_for_unknown(cluster: &Cluster, asked: usize, unknown: &[&str]) {
     let listed = || {
         let list = cluster.run(asked, &["vm", "list"]).stdout;
         let in_state = |state| {
-            let rows = list.lines().map(|row| row.split_whitespace().collect::<Vec<_>>());
-            rows.filter(|cells| cells[1] == state).map(|cells| cells[0]).collect::<Vec<_>>()
+            let rows = list
+                .lines()
+                .map(|row| row.split_whitespace().collect::<Vec<_>>());
+            rows.filter(|cells| cells[1] == state)
+                .map(|cells| cells[0])
+                .collect::<Vec<_>>()
         };
-        (in_state("unknown") == unknown && in_state("running").len() == 4 - unknown.len()).then_some(())
+        (in_state("unknown") == unknown && in_state("running").len() == 4 - unknown.len())
+            .then_some(())
     };
-    eventually(&format!("{unknown:?} to be unknown in the list of node {asked}"), listed);
+    eventually(
+        &format!("{unknown:?} to be unknown in the list of node {asked}"),
+        listed,
+    );
 
-    eventually("the count in the status", || cluster.status(asked).filter(|it| it["vms_unknown"] == unknown.len()));
+    eventually("the count in the status", || {
+        cluster
+            .status(asked)
+            .filter(|it| it["vms_unknown"] == unknown.len())
+    });
 
     let samples = [("unknown", unknown.len()), ("running", 4 - unknown.len())]
         .map(|(phase, count)| format!("blixard_vms{{phase=\"{phase}\"}} {count}\n"));
     let has_samples = |text: &str| samples.iter().all(|sample| text.contains(sample));
-    eventually("the counts in the metrics", || cluster.http(asked, "/metrics").filter(|it| has_samples(&it.body)));
+    eventually("the counts in the metrics", || {
+        cluster
+            .http(asked, "/metrics")
+            .filter(|it| has_samples(&it.body))
+    });
 }
 
 /// Waits until a node has logged the loss of another, and lists it as a peer that does not answer.
 #[track_caller]
 fn wait_for_warning(cluster: &Cluster, asked: usize, lost: usize) {
-    let is_warning = |line: &str| line.contains("WARN") && line.contains(&format!("node {lost} does not answer"));
-    eventually("a warning", || cluster.log(asked).lines().any(is_warning).then_some(()));
+    let is_warning = |line: &str| {
+        line.contains("WARN") && line.contains(&format!("node {lost} does not answer"))
+    };
+    eventually("a warning", || {
+        cluster.log(asked).lines().any(is_warning).then_some(())
+    });
 
     let peer = eventually("the end of the connection", || {
         let peers = cluster.ask(asked, &["peer", "list"])?;
-        peers.as_array()?.iter().find(|peer| peer["node"] == lost && peer["path"] == "none").cloned()
+        peers
+            .as_array()?
+            .iter()
+            .find(|peer| peer["node"] == lost && peer["path"] == "none")
+            .cloned()
     });
-    assert!(peer["path_reason"].as_str().unwrap().starts_with("it is lost: "), "{peer}");
+    assert!(
+        peer["path_reason"]
+            .as_str()
+            .unwrap()
+            .starts_with("it is lost: "),
+        "{peer}"
+    );
 }
 
 #[test]
@@ -69,7 +104,12 @@ fn vms_of_dead_nodes_are_unknown_with_and_without_a_majority() {
     cluster.import_disk();
     let begin_ms = now_ms();
     for node in 1..=4 {
-        cluster.run(1, &words(&format!("vm create on-{node} --image disk --node {node}"))).ends_with(0);
+        cluster
+            .run(
+                1,
+                &words(&format!("vm create on-{node} --image disk --node {node}")),
+            )
+            .ends_with(0);
     }
 
     cluster.kill(&[4]);
@@ -77,9 +117,15 @@ fn vms_of_dead_nodes_are_unknown_with_and_without_a_majority() {
     wait_for_warning(&cluster, 2, 4);
     let vm = cluster.vm(2, "on-4").unwrap();
     assert_eq!(vm["phase"], "running");
-    assert!((begin_ms..now_ms()).contains(&vm["unknown_since"].as_u64().unwrap()), "{vm}");
+    assert!(
+        (begin_ms..now_ms()).contains(&vm["unknown_since"].as_u64().unwrap()),
+        "{vm}"
+    );
     let status = cluster.run(2, &["vm", "status", "on-4"]).ends_with(0);
-    assert!(status.stdout.contains("unknown on node 4: running ") && status.stderr.is_empty(), "{status:?}");
+    assert!(
+        status.stdout.contains("unknown on node 4: running ") && status.stderr.is_empty(),
+        "{status:?}"
+    );
 
     // A voter and the learner remain. They still reach each other.
     cluster.spawn(4);
@@ -90,22 +136,51 @@ fn vms_of_dead_nodes_are_unknown_with_and_without_a_majority() {
         wait_for_warning(&cluster, asked, 3);
     }
     let list = cluster.run(2, &["vm", "list", "-o", "json"]).ends_with(0);
-    assert_eq!(list.stderr, "node 2 reaches no leader: using its last known state and roles\n");
-    assert_eq!((&list.json()[0]["phase"], &list.json()[1]["unknown_since"]), (&"running".into(), &Value::Null));
+    assert_eq!(
+        list.stderr,
+        "node 2 reaches no leader: using its last known state and roles\n"
+    );
+    assert_eq!(
+        (&list.json()[0]["phase"], &list.json()[1]["unknown_since"]),
+        (&"running".into(), &Value::Null)
+    );
     let status = cluster.run(2, &["cluster", "status"]).ends_with(0).stdout;
-    assert!(status.contains("4 vms (2 unknown)") && status.contains("2 unreachable (node 1, 3)"), "{status}");
-    assert!(cluster.run(2, &["vm", "status", "newer"]).ends_with(7).stderr.contains("last known state has no VM"));
+    assert!(
+        status.contains("4 vms (2 unknown)") && status.contains("2 unreachable (node 1, 3)"),
+        "{status}"
+    );
+    assert!(
+        cluster
+            .run(2, &["vm", "status", "newer"])
+            .ends_with(7)
+            .stderr
+            .contains("last known state has no VM")
+    );
 
     // A program that has not asked for stale data gets none.
     let (runtime, client) = cluster.client(2);
     let strict = runtime.block_on(client.vms(false));
-    assert!(matches!(&strict, Err(ClientError::Fault(fault)) if fault.kind == FaultKind::NoLeader), "{strict:?}");
+    assert!(
+        matches!(&strict, Err(ClientError::Fault(fault)) if fault.kind == FaultKind::NoLeader),
+        "{strict:?}"
+    );
     runtime.block_on(client.close());
 
     cluster.spawn(1);
     wait_for_unknown(&cluster, 2, &["on-3"]);
-    eventually("a current list", || cluster.run(2, &["vm", "list"]).stderr.is_empty().then_some(()));
-    eventually("a line about the return", || cluster.log(2).contains("node 1 answers again").then_some(()));
+    eventually("a current list", || {
+        cluster
+            .run(2, &["vm", "list"])
+            .stderr
+            .is_empty()
+            .then_some(())
+    });
+    eventually("a line about the return", || {
+        cluster
+            .log(2)
+            .contains("node 1 answers again")
+            .then_some(())
+    });
     let log = cluster.log(1) + &cluster.log(2);
     assert!(!log.contains("NodeId(") && !log.contains("Some("), "{log}");
 }
@@ -115,35 +190,67 @@ fn a_guest_is_reached_without_a_majority_also_after_a_restart() {
     let _permits = GuestPermits::acquire(1);
     let mut cluster = with_learner(Plan::qemu(3));
     cluster.import_tiny(4);
-    cluster.run(1, &words("vm create web --image tiny --memory 128M --node 4 --restart never")).ends_with(0);
+    cluster
+        .run(
+            1,
+            &words("vm create web --image tiny --memory 128M --node 4 --restart never"),
+        )
+        .ends_with(0);
     cluster.wait_for_boots(1, "web", 1);
     let processes = cluster.processes(4, &cluster.vm(1, "web").unwrap());
 
     // The last write before the outage lowers a role.
     let friend = TestEnv::new();
-    let key = friend.run(&["client", "id", "-o", "name"]).ends_with(0).stdout;
+    let key = friend
+        .run(&["client", "id", "-o", "name"])
+        .ends_with(0)
+        .stdout;
     for role in ["operator", "viewer"] {
-        cluster.run(4, &["cluster", "grant", key.trim(), "--role", role]).ends_with(0);
+        cluster
+            .run(4, &["cluster", "grant", key.trim(), "--role", role])
+            .ends_with(0);
     }
 
     // Node 1 founded the cluster, so it usually leads, and continues to send heartbeats to node 4.
     cluster.kill(&[2, 3]);
     let reaches_guest = |cluster: &Cluster, asked: usize, marker: &str| {
-        let note = format!("node {asked} reaches no leader: using its last known state and roles\n");
-        let logs = || Some(cluster.run(asked, &["vm", "logs", "web"])).filter(|logs| logs.stdout.contains(READY));
+        let note =
+            format!("node {asked} reaches no leader: using its last known state and roles\n");
+        let logs = || {
+            Some(cluster.run(asked, &["vm", "logs", "web"]))
+                .filter(|logs| logs.stdout.contains(READY))
+        };
         assert_eq!(eventually("the log", logs).stderr, note);
-        assert_eq!(run_in_guest(&mut cluster.console(asked, "web"), marker, "hostname"), "web");
-        assert_eq!(cluster.run(asked, &["vm", "ssh-login", "web"]).ends_with(0).stderr, note);
+        assert_eq!(
+            run_in_guest(&mut cluster.console(asked, "web"), marker, "hostname"),
+            "web"
+        );
+        assert_eq!(
+            cluster
+                .run(asked, &["vm", "ssh-login", "web"])
+                .ends_with(0)
+                .stderr,
+            note
+        );
 
         let as_viewer = |verb| friend.run(&["vm", verb, "web", "--addr", &cluster.registry(asked)]);
-        assert!(as_viewer("console").stderr.contains("needs the role operator"));
+        assert!(
+            as_viewer("console")
+                .stderr
+                .contains("needs the role operator")
+        );
         as_viewer("logs").ends_with(0);
     };
     reaches_guest(&cluster, 4, "own");
     reaches_guest(&cluster, 1, "other");
     let port = free_tcp_port();
     let forward = Listening::start(&cluster, &format!("vm forward web {port}:80"));
-    assert_eq!(http_client::get(&format!("127.0.0.1:{port}"), "/").unwrap().body, "hello from web\n");
+    assert_eq!(
+        http_client::get(&format!("127.0.0.1:{port}"), "/")
+            .unwrap()
+            .body,
+        "hello from web\n"
+    );
     drop(forward);
 
     cluster.kill(&[1, 4]);
@@ -153,5 +260,9 @@ fn a_guest_is_reached_without_a_majority_also_after_a_restart() {
     // The state cannot record the end of the guest.
     kill(processes.hypervisor, Signal::SIGKILL).unwrap();
     cluster.wait_for_vm(4, "web", "stopped", |vm| vm["phase"] == "stopped");
-    eventually("the end in the list", || cluster.ask(4, &["vm", "list"]).filter(|vms| vms[0]["phase"] == "stopped"));
+    eventually("the end in the list", || {
+        cluster
+            .ask(4, &["vm", "list"])
+            .filter(|vms| vms[0]["phase"] == "stopped")
+    });
 }

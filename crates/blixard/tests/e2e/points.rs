@@ -15,18 +15,31 @@ fn snapshots_bring_back_a_disk_and_survive_a_killed_node() {
     guest.write(2, "over-the-image");
     guest.write(20, "good");
     let good = guest.model.clone();
-    assert_eq!(guest.json("vm snapshot create db good")["result"]["point"]["data_bytes"], 2 * MIB);
-    assert!(guest.refusal("vm snapshot create db good", 6).contains("choose another name"));
+    assert_eq!(
+        guest.json("vm snapshot create db good")["result"]["point"]["data_bytes"],
+        2 * MIB
+    );
+    assert!(
+        guest
+            .refusal("vm snapshot create db good", 6)
+            .contains("choose another name")
+    );
 
     guest.write(20, "evil");
     guest.run("vm snapshot create db evil").ends_with(0);
-    assert_eq!(guest.read_bytes(), MIB as u64, "the second snapshot reads only what has changed");
+    assert_eq!(
+        guest.read_bytes(),
+        MIB as u64,
+        "the second snapshot reads only what has changed"
+    );
     guest.write(47, "last");
     guest.check_export("db", &guest.model);
     guest.check_export("db --snapshot good", &good);
 
     guest.run("vm clone db copy").ends_with(0);
-    guest.run("vm clone db earlier --snapshot good").ends_with(0);
+    guest
+        .run("vm clone db earlier --snapshot good")
+        .ends_with(0);
     guest.check_export("copy", &guest.model);
     guest.check_export("earlier", &good);
     let copy = guest.json("vm status copy");
@@ -36,20 +49,36 @@ fn snapshots_bring_back_a_disk_and_survive_a_killed_node() {
     );
     guest.run("image import --from-vm earlier").ends_with(0);
     let root = guest.cluster.env.path("earlier.qcow2");
-    guest.run(&format!("image export earlier --part root -o {}", as_text(&root))).ends_with(0);
+    guest
+        .run(&format!(
+            "image export earlier --part root -o {}",
+            as_text(&root)
+        ))
+        .ends_with(0);
     check_file(&root, &good);
 
     // The job is accepted while its node is down. That node must carry it out once, and never again.
-    assert!(guest.refusal("vm snapshot restore db good", 6).contains("blixard vm stop db"));
+    assert!(
+        guest
+            .refusal("vm snapshot restore db good", 6)
+            .contains("blixard vm stop db")
+    );
     guest.run("vm stop db").ends_with(0);
     guest.cluster.kill(&[2]);
-    guest.run("vm snapshot restore db good --no-wait").ends_with(0);
+    guest
+        .run("vm snapshot restore db good --no-wait")
+        .ends_with(0);
     assert!(guest.refusal("vm start db", 6).contains("being restored"));
     guest.cluster.spawn(2);
-    guest.cluster.wait_for_vm(1, "db", "restored", |vm| vm["options"]["jobs"] == serde_json::json!([]));
+    guest.cluster.wait_for_vm(1, "db", "restored", |vm| {
+        vm["options"]["jobs"] == serde_json::json!([])
+    });
     guest.model = good;
     guest.boot();
-    assert_eq!((guest.read(20), guest.read(47)), ("good".into(), "....".into()));
+    assert_eq!(
+        (guest.read(20), guest.read(47)),
+        ("good".into(), "....".into())
+    );
     guest.write(30, "after");
 
     // A restore of damaged content changes nothing.
@@ -59,7 +88,11 @@ fn snapshots_bring_back_a_disk_and_survive_a_killed_node() {
     assert_eq!(chunks.len(), 2);
     fs::write(&chunks[0], "damaged").unwrap();
     guest.run("vm stop db").ends_with(0);
-    assert!(guest.refusal("vm snapshot restore db good", 8).contains("is damaged"));
+    assert!(
+        guest
+            .refusal("vm snapshot restore db good", 8)
+            .contains("is damaged")
+    );
     guest.check_export("db", &guest.model);
 
     guest.run("vm snapshot delete db good").ends_with(0);
@@ -75,87 +108,188 @@ fn backups_restore_in_this_cluster_in_another_and_without_any() {
     let (folder, key) = (nas.path().join("backups"), nas.path().join("nas.key"));
     let access = format!("{} --key-file {}", as_text(&folder), as_text(&key));
     assert!(
-        guest.refusal(&format!("backup target add nas {access}"), 6).contains("create or mount it") && !key.exists()
+        guest
+            .refusal(&format!("backup target add nas {access}"), 6)
+            .contains("create or mount it")
+            && !key.exists()
     );
     fs::create_dir(&folder).unwrap();
-    assert!(guest.run(&format!("backup target add nas {access}")).ends_with(0).stdout.contains("safe place"));
-    assert!(guest.run("doctor").stdout.contains("only this node has the data of VM db"));
+    assert!(
+        guest
+            .run(&format!("backup target add nas {access}"))
+            .ends_with(0)
+            .stdout
+            .contains("safe place")
+    );
+    assert!(
+        guest
+            .run("doctor")
+            .stdout
+            .contains("only this node has the data of VM db")
+    );
 
     guest.write(20, "a-secret-of-the-guest");
-    let (first, first_disk) = (guest.json("backup create db")["job"].as_str().unwrap().to_owned(), guest.model.clone());
+    let (first, first_disk) = (
+        guest.json("backup create db")["job"]
+            .as_str()
+            .unwrap()
+            .to_owned(),
+        guest.model.clone(),
+    );
     guest.write(21, "more");
     guest.run("backup create db").ends_with(0);
-    assert_eq!(guest.read_bytes(), MIB as u64, "the second backup reads only what has changed");
-    assert!(
-        files(&folder.join("chunks"))
-            .iter()
-            .all(|chunk| fs::read(chunk).unwrap().starts_with(b"age-encryption.org/v1"))
+    assert_eq!(
+        guest.read_bytes(),
+        MIB as u64,
+        "the second backup reads only what has changed"
     );
+    assert!(files(&folder.join("chunks")).iter().all(|chunk| {
+        fs::read(chunk)
+            .unwrap()
+            .starts_with(b"age-encryption.org/v1")
+    }));
 
     damage_is_found_and_repaired(&guest, &folder);
     a_schedule_prunes_and_reports_a_missing_target(&guest, &folder);
-    let outputs = ["backup target list -o json", "backup list -o json", "events", "cluster log", "export"]
-        .map(|line| guest.run(line).stdout);
+    let outputs = [
+        "backup target list -o json",
+        "backup list -o json",
+        "events",
+        "cluster log",
+        "export",
+    ]
+    .map(|line| guest.run(line).stdout);
     assert!(!(outputs.concat() + &guest.cluster.log(1)).contains("AGE-SECRET-KEY"));
 
     let extracted = nas.path().join("extracted");
-    let extract = format!("backup extract {first} {} --from {access}", as_text(&extracted));
-    guest.cluster.env.run(&extract.split(' ').collect::<Vec<_>>()).ends_with(0);
+    let extract = format!(
+        "backup extract {first} {} --from {access}",
+        as_text(&extracted)
+    );
+    guest
+        .cluster
+        .env
+        .run(&extract.split(' ').collect::<Vec<_>>())
+        .ends_with(0);
     check_file(&extracted.join("disk0.qcow2"), &first_disk);
-    assert!(fs::read(extracted.join("kernel")).unwrap() == fs::read(guest_file("vmlinuz")).unwrap());
+    assert!(
+        fs::read(extracted.join("kernel")).unwrap() == fs::read(guest_file("vmlinuz")).unwrap()
+    );
 
-    let (id, authority) =
-        (guest.json("vm status db")["id"].clone(), "grep -o 'nistp256 [A-Za-z0-9+/=]*' /seed/vendor-data | md5sum");
+    let (id, authority) = (
+        guest.json("vm status db")["id"].clone(),
+        "grep -o 'nistp256 [A-Za-z0-9+/=]*' /seed/vendor-data | md5sum",
+    );
     let trusted = guest.output(authority);
-    guest.run(&format!("backup restore {first} --name copy")).ends_with(0);
+    guest
+        .run(&format!("backup restore {first} --name copy"))
+        .ends_with(0);
     guest.check_export("copy", &first_disk);
     guest.run("vm stop db").ends_with(0);
     guest.run(&format!("backup restore {first}")).ends_with(0);
     guest.check_export("db", &first_disk);
 
     // The new cluster has another image of the same name, and signs logins with the key that the guest trusts.
-    guest = Guest { cluster: Cluster::start(Plan::qemu(1)), boots: 0, ..guest };
+    guest = Guest {
+        cluster: Cluster::start(Plan::qemu(1)),
+        boots: 0,
+        ..guest
+    };
     guest.cluster.import_tiny(1);
     let without_key = format!("backup target add old {} --no-encryption", as_text(&folder));
     assert!(guest.refusal(&without_key, 6).contains("give its key"));
-    guest.run(&format!("backup target add old {access}")).ends_with(0);
+    guest
+        .run(&format!("backup target add old {access}"))
+        .ends_with(0);
     assert_eq!(guest.json("backup restore db")["vm_id"], id);
     guest.check_export("db", &guest.model);
     guest.boot();
-    assert_eq!((guest.read(21), guest.output(authority)), ("more".into(), trusted));
-    assert!(guest.refusal(&format!("backup delete {first}"), 6).contains("--force"));
-    guest.run(&format!("backup delete {first} --force")).ends_with(0);
+    assert_eq!(
+        (guest.read(21), guest.output(authority)),
+        ("more".into(), trusted)
+    );
+    assert!(
+        guest
+            .refusal(&format!("backup delete {first}"), 6)
+            .contains("--force")
+    );
+    guest
+        .run(&format!("backup delete {first} --force"))
+        .ends_with(0);
     guest.run("backup verify").ends_with(0);
 }
 
 fn damage_is_found_and_repaired(guest: &Guest, folder: &Path) {
     fs::write(&files(&folder.join("chunks"))[0], "damaged").unwrap();
-    assert!(guest.run("backup verify").ends_with(13).stdout.contains("damaged or missing: 1 of"));
+    assert!(
+        guest
+            .run("backup verify")
+            .ends_with(13)
+            .stdout
+            .contains("damaged or missing: 1 of")
+    );
     let repair = guest.json("backup create db");
-    guest.run(&format!("backup delete {}", repair["job"].as_str().unwrap())).ends_with(0);
+    guest
+        .run(&format!(
+            "backup delete {}",
+            repair["job"].as_str().unwrap()
+        ))
+        .ends_with(0);
     assert_eq!(guest.json("backup verify db").as_array().unwrap().len(), 2);
 }
 
 fn a_schedule_prunes_and_reports_a_missing_target(guest: &Guest, folder: &Path) {
-    assert!(guest.refusal("vm set db --keep 1", 2).contains("--backup TARGET"));
-    guest.run("vm set db --backup nas --every 10s --keep 1").ends_with(0);
+    assert!(
+        guest
+            .refusal("vm set db --keep 1", 2)
+            .contains("--backup TARGET")
+    );
+    guest
+        .run("vm set db --backup nas --every 10s --keep 1")
+        .ends_with(0);
     let last = || guest.json("vm status db")["options"]["last_backup"]["point"]["id"].clone();
-    let first = eventually("a scheduled backup", || Some(last()).filter(|id| !id.is_null()));
-    eventually("another scheduled backup", || Some(last()).filter(|id| *id != first));
+    let first = eventually("a scheduled backup", || {
+        Some(last()).filter(|id| !id.is_null())
+    });
+    eventually("another scheduled backup", || {
+        Some(last()).filter(|id| *id != first)
+    });
     guest.run("vm set db --unset backup").ends_with(0);
-    guest.cluster.wait_for_vm(1, "db", "without jobs", |vm| vm["options"]["jobs"] == serde_json::json!([]));
-    let kinds: Vec<_> =
-        guest.json("backup list").as_array().unwrap().iter().map(|backup| backup["is_scheduled"].clone()).collect();
+    guest.cluster.wait_for_vm(1, "db", "without jobs", |vm| {
+        vm["options"]["jobs"] == serde_json::json!([])
+    });
+    let kinds: Vec<_> = guest
+        .json("backup list")
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|backup| backup["is_scheduled"].clone())
+        .collect();
     assert_eq!(kinds, [false, false, true]);
 
     // This is how a mount point looks without its file system.
     let away = folder.with_extension("away");
-    fs::rename(folder, &away).and_then(|()| fs::create_dir(folder)).unwrap();
-    assert!(guest.refusal("backup create db", 8).contains("that it is mounted"));
+    fs::rename(folder, &away)
+        .and_then(|()| fs::create_dir(folder))
+        .unwrap();
+    assert!(
+        guest
+            .refusal("backup create db", 8)
+            .contains("that it is mounted")
+    );
     assert!(
         guest.run("vm status db").stdout.contains("backup failed")
             && guest.run("doctor").stdout.contains("last backup of VM db")
     );
-    assert!(guest.cluster.http(1, "/metrics").unwrap().body.contains("blixard_vm_backup_failing{vm=\"db\"} 1"));
-    fs::remove_dir(folder).and_then(|()| fs::rename(away, folder)).unwrap();
+    assert!(
+        guest
+            .cluster
+            .http(1, "/metrics")
+            .unwrap()
+            .body
+            .contains("blixard_vm_backup_failing{vm=\"db\"} 1")
+    );
+    fs::remove_dir(folder)
+        .and_then(|()| fs::rename(away, folder))
+        .unwrap();
 }

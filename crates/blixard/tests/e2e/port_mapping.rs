@@ -19,7 +19,9 @@ fn path(cluster: &Cluster, from: usize, to: usize) -> Option<String> {
 fn mapping(cluster: &Cluster, id: usize) -> Option<String> {
     let checked = cluster.run(id, &["net", "check", "-o", "json"]).json();
     let findings = checked[0]["findings"].as_array()?.clone();
-    let finding = findings.into_iter().find(|finding: &Value| finding["about"] == "port mapping")?;
+    let finding = findings
+        .into_iter()
+        .find(|finding: &Value| finding["about"] == "port mapping")?;
     Some(finding["says"].as_str()?.to_owned())
 }
 
@@ -32,7 +34,11 @@ fn port_mapping_gives_a_direct_path_through_symmetric_nats() {
     let outside = lab.enable_port_mapping(homes[0]).unwrap().to_string();
     let mut cluster = Cluster::on_hosts(Plan::fake(3), lab, &[public, two, three]);
     for (id, is_enabled) in [(1, "true"), (2, "false"), (3, "false")] {
-        cluster.spawn_with(id, &["--bind", ANY_ADDRESS], &[("BLIXARD_ENABLE_PORT_MAPPING", is_enabled)]);
+        cluster.spawn_with(
+            id,
+            &["--bind", ANY_ADDRESS],
+            &[("BLIXARD_ENABLE_PORT_MAPPING", is_enabled)],
+        );
         cluster.wait_ready(id);
     }
     cluster.wait_complete();
@@ -42,27 +48,47 @@ fn port_mapping_gives_a_direct_path_through_symmetric_nats() {
         Some("peer_relay"),
         "a direct path through both NATs exists without port mapping"
     );
-    assert!(mapping(&cluster, 2).unwrap().contains("enable_port_mapping is off"));
+    assert!(
+        mapping(&cluster, 2)
+            .unwrap()
+            .contains("enable_port_mapping is off")
+    );
 
     cluster.signal(2, Signal::SIGTERM);
     assert_eq!(cluster.ends(2), Some(0));
-    cluster.spawn_with(2, &["--bind", ANY_ADDRESS], &[("BLIXARD_ENABLE_PORT_MAPPING", "true")]);
+    cluster.spawn_with(
+        2,
+        &["--bind", ANY_ADDRESS],
+        &[("BLIXARD_ENABLE_PORT_MAPPING", "true")],
+    );
     cluster.wait_complete();
-    eventually("the address of the open port in the cluster's state", || {
-        let status = cluster.status(3)?;
-        let addresses = status["nodes"][1]["addresses"].as_array()?;
-        addresses.iter().any(|address| address.as_str().is_some_and(|at| at.starts_with(&outside))).then_some(())
-    });
+    eventually(
+        "the address of the open port in the cluster's state",
+        || {
+            let status = cluster.status(3)?;
+            let addresses = status["nodes"][1]["addresses"].as_array()?;
+            addresses
+                .iter()
+                .any(|address| address.as_str().is_some_and(|at| at.starts_with(&outside)))
+                .then_some(())
+        },
+    );
     let mut attempt = 0;
     eventually("a direct path", || {
         // Nodes without traffic between them have no path, so each attempt writes a document.
         attempt += 1;
         let value = cluster.env.write("attempt", attempt.to_string());
-        cluster.run(3, &["doc", "set", "config", "attempt", &value]).ends_with(0);
+        cluster
+            .run(3, &["doc", "set", "config", "attempt", &value])
+            .ends_with(0);
         (path(&cluster, 3, 2)? == "direct_v4").then_some(())
     });
     transfer_image(&cluster, "after", 2, 3);
     let finding = mapping(&cluster, 2).unwrap();
-    assert!(finding.contains(&format!("the router has opened {outside}:")) && finding.ends_with("by PCP"), "{finding}");
+    assert!(
+        finding.contains(&format!("the router has opened {outside}:"))
+            && finding.ends_with("by PCP"),
+        "{finding}"
+    );
     assert!(mapping(&cluster, 1).unwrap().contains("behind no router"));
 }

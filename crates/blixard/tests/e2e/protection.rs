@@ -19,7 +19,14 @@ fn run(cluster: &Cluster, node: usize, line: &str) -> CommandResult {
 /// Waits until each VM meets a condition.
 #[track_caller]
 fn await_vms(cluster: &Cluster, node: usize, what: &str, is: impl Fn(&Value) -> bool) {
-    eventually(what, || cluster.ask(node, &["vm", "list"])?.as_array()?.iter().all(&is).then_some(()));
+    eventually(what, || {
+        cluster
+            .ask(node, &["vm", "list"])?
+            .as_array()?
+            .iter()
+            .all(&is)
+            .then_some(())
+    });
 }
 
 #[test]
@@ -28,53 +35,114 @@ fn two_hosts_and_a_witness_restart_by_priority_what_fits() {
     cluster.spawn_with(
         1,
         &["--label", "zone=a"],
-        &[("BLIXARD_CAPACITY_MEMORY_MIB", "1280"), ("BLIXARD_CAPACITY_VCPUS", "8")],
+        &[
+            ("BLIXARD_CAPACITY_MEMORY_MIB", "1280"),
+            ("BLIXARD_CAPACITY_VCPUS", "8"),
+        ],
     );
     cluster.wait_ready(1);
     cluster.import_disk();
     for priority in 1..=10 {
-        let create = format!("vm create vm{priority} --image disk --memory 128M --disk 2M --ha --priority {priority}");
+        let create = format!(
+            "vm create vm{priority} --image disk --memory 128M --disk 2M --ha --priority {priority}"
+        );
         let said = run(&cluster, 1, &create).ends_with(0).stdout;
-        assert!(said.contains("not protected: the cluster has fewer than 3 voters; add hosts"), "{said}");
+        assert!(
+            said.contains("not protected: the cluster has fewer than 3 voters; add hosts"),
+            "{said}"
+        );
     }
-    cluster.spawn_with(2, &[], &[("BLIXARD_CAPACITY_MEMORY_MIB", "1024"), ("BLIXARD_CAPACITY_VCPUS", "8")]);
+    cluster.spawn_with(
+        2,
+        &[],
+        &[
+            ("BLIXARD_CAPACITY_MEMORY_MIB", "1024"),
+            ("BLIXARD_CAPACITY_VCPUS", "8"),
+        ],
+    );
     cluster.spawn_with(3, &["--witness"], &[]);
     cluster.wait_complete();
 
     let fits = |vm: &Value| vm["name"] != "vm1" && vm["name"] != "vm2";
-    await_vms(&cluster, 2, "the protection", |vm| match vm["options"]["protection"]["gap"]["reason"].as_str() {
-        Some(reason) => !fits(vm) && reason.contains("no other node could take it (node 2: "),
-        None => fits(vm),
-    });
-    assert!(run(&cluster, 1, "doctor").stdout.contains("VM vm2 is not protected"));
-    assert_eq!(run(&cluster, 2, "cluster what-if --lose a -o name").ends_with(0).stdout, "vm2\nvm1\n");
-    assert_eq!(run(&cluster, 2, "cluster what-if --lose a --lose 3 -o json").json()["has_majority"], json!(false));
-    assert!(run(&cluster, 2, "cluster what-if --lose b").ends_with(5).stderr.contains("no node or zone \"b\""));
+    await_vms(
+        &cluster,
+        2,
+        "the protection",
+        |vm| match vm["options"]["protection"]["gap"]["reason"].as_str() {
+            Some(reason) => !fits(vm) && reason.contains("no other node could take it (node 2: "),
+            None => fits(vm),
+        },
+    );
+    assert!(
+        run(&cluster, 1, "doctor")
+            .stdout
+            .contains("VM vm2 is not protected")
+    );
+    assert_eq!(
+        run(&cluster, 2, "cluster what-if --lose a -o name")
+            .ends_with(0)
+            .stdout,
+        "vm2\nvm1\n"
+    );
+    assert_eq!(
+        run(&cluster, 2, "cluster what-if --lose a --lose 3 -o json").json()["has_majority"],
+        json!(false)
+    );
+    assert!(
+        run(&cluster, 2, "cluster what-if --lose b")
+            .ends_with(5)
+            .stderr
+            .contains("no node or zone \"b\"")
+    );
 
     cluster.kill(&[1]);
     await_vms(&cluster, 2, "the failover", |vm| match fits(vm) {
         true => vm["node"] == 2 && vm["phase"] == "running",
-        false => vm["node"] == 1 && vm["reason"].as_str().is_some_and(|it| it.contains("no failover: node 2: ")),
+        false => {
+            vm["node"] == 1
+                && vm["reason"]
+                    .as_str()
+                    .is_some_and(|it| it.contains("no failover: node 2: "))
+        }
     });
-    assert!(run(&cluster, 2, "vm explain vm1").stdout.contains("cannot fail over: node 2: "));
+    assert!(
+        run(&cluster, 2, "vm explain vm1")
+            .stdout
+            .contains("cannot fail over: node 2: ")
+    );
 
     cluster.spawn(1);
     await_vms(&cluster, 2, "the return", |vm| {
-        vm["node"] == if fits(vm) { 2 } else { 1 } && vm["phase"] == "running" && vm["reason"].is_null()
+        vm["node"] == if fits(vm) { 2 } else { 1 }
+            && vm["phase"] == "running"
+            && vm["reason"].is_null()
     });
 }
 
 #[test]
 fn a_forced_removal_waits_for_the_failover() {
     let mut cluster = Cluster::with_disk(Plan::fake(3));
-    run(&cluster, 1, "vm create db --image disk --disk 2M --node 3 --ha").ends_with(0);
-    assert!(run(&cluster, 1, "vm status db").stdout.contains("it is pinned to node 3"));
+    run(
+        &cluster,
+        1,
+        "vm create db --image disk --disk 2M --node 3 --ha",
+    )
+    .ends_with(0);
+    assert!(
+        run(&cluster, 1, "vm status db")
+            .stdout
+            .contains("it is pinned to node 3")
+    );
     run(&cluster, 1, "vm set db --unset node").ends_with(0);
-    await_vms(&cluster, 1, "the protection", |vm| vm["options"]["protection"]["is_protected"] == true);
+    await_vms(&cluster, 1, "the protection", |vm| {
+        vm["options"]["protection"]["is_protected"] == true
+    });
 
     cluster.kill(&[3]);
     run(&cluster, 1, "cluster remove 3 --force").ends_with(0);
-    cluster.wait_for_vm(1, "db", "running elsewhere", |vm| vm["phase"] == "running" && vm["epoch"] == 2);
+    cluster.wait_for_vm(1, "db", "running elsewhere", |vm| {
+        vm["phase"] == "running" && vm["epoch"] == 2
+    });
 }
 
 #[test]
@@ -82,7 +150,12 @@ fn the_watchdog_is_fed_only_while_guests_may_execute() {
     let mut cluster = Cluster::with_disk(Plan::fake(3));
     let path = cluster.env.path("watchdog");
     nix::unistd::mkfifo(&path, Mode::S_IRWXU).unwrap();
-    let mut pipe = File::options().read(true).write(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(&path).unwrap();
+    let mut pipe = File::options()
+        .read(true)
+        .write(true)
+        .custom_flags(OFlag::O_NONBLOCK.bits())
+        .open(&path)
+        .unwrap();
     let mut read = || {
         let mut text = Vec::new();
         // The error says that the pipe is empty.
@@ -92,23 +165,41 @@ fn the_watchdog_is_fed_only_while_guests_may_execute() {
     cluster.kill(&[3]);
     cluster.spawn_with(3, &[], &[("BLIXARD_WATCHDOG", as_text(&path))]);
     cluster.wait_complete();
-    run(&cluster, 1, "vm create db --image disk --disk 2M --node 3 --ha").ends_with(0);
+    run(
+        &cluster,
+        1,
+        "vm create db --image disk --disk 2M --node 3 --ha",
+    )
+    .ends_with(0);
     assert_eq!(read(), "", "a host without protected VMs needs no watchdog");
     run(&cluster, 1, "vm set db --unset node").ends_with(0);
-    await_vms(&cluster, 1, "the protection", |vm| vm["options"]["protection"]["is_protected"] == true);
+    await_vms(&cluster, 1, "the protection", |vm| {
+        vm["options"]["protection"]["is_protected"] == true
+    });
     eventually("a feed", || read().contains('.').then_some(()));
 
     // A fake guest never pauses.
-    [1, 2].into_iter().for_each(|node| cluster.signal(node, Signal::SIGSTOP));
+    [1, 2]
+        .into_iter()
+        .for_each(|node| cluster.signal(node, Signal::SIGSTOP));
     let mut fed_at = std::time::Instant::now();
     eventually("the end of the feeds", || {
-        fed_at = if read().is_empty() { fed_at } else { std::time::Instant::now() };
+        fed_at = if read().is_empty() {
+            fed_at
+        } else {
+            std::time::Instant::now()
+        };
         (fed_at.elapsed().as_secs() >= 3).then_some(())
     });
-    [1, 2].into_iter().for_each(|node| cluster.signal(node, Signal::SIGCONT));
+    [1, 2]
+        .into_iter()
+        .for_each(|node| cluster.signal(node, Signal::SIGCONT));
     eventually("a feed", || read().contains('.').then_some(()));
 
     cluster.signal(3, Signal::SIGTERM);
     assert_eq!(cluster.ends(3), Some(0));
-    assert!(read().ends_with('V'), "a node that stops must stop its watchdog");
+    assert!(
+        read().ends_with('V'),
+        "a node that stops must stop its watchdog"
+    );
 }

@@ -28,7 +28,11 @@ pub(crate) struct FollowedLog {
 impl FollowedLog {
     /// Starts `vm logs -f web`.
     pub(crate) fn start(cluster: &Cluster, through: usize, more: &[&str]) -> Self {
-        Self::start_command(cluster, through, &[&["vm", "logs", "-f", "web"], more].concat())
+        Self::start_command(
+            cluster,
+            through,
+            &[&["vm", "logs", "-f", "web"], more].concat(),
+        )
     }
 
     pub(crate) fn start_command(cluster: &Cluster, through: usize, arguments: &[&str]) -> Self {
@@ -36,8 +40,14 @@ impl FollowedLog {
         let (output, errors) = (cluster.env.path("followed"), cluster.env.path("errors"));
         let verb = [arguments, &["--addr", &registry]].concat();
         let mut command = cluster.env.command(&verb);
-        command.stdout(File::create(&output).unwrap()).stderr(File::create(&errors).unwrap());
-        Self { child: command.spawn().unwrap(), output, errors }
+        command
+            .stdout(File::create(&output).unwrap())
+            .stderr(File::create(&errors).unwrap());
+        Self {
+            child: command.spawn().unwrap(),
+            output,
+            errors,
+        }
     }
 
     pub(crate) fn content(&self) -> String {
@@ -46,7 +56,9 @@ impl FollowedLog {
 
     #[track_caller]
     pub(crate) fn wait_for(&self, text: &str) {
-        eventually(&format!("{text:?} in the log"), || self.content().contains(text).then_some(()));
+        eventually(&format!("{text:?} in the log"), || {
+            self.content().contains(text).then_some(())
+        });
     }
 
     #[track_caller]
@@ -57,15 +69,24 @@ impl FollowedLog {
     #[track_caller]
     pub(crate) fn wait_for_error(&self, text: &str) {
         let errors = || fs::read_to_string(&self.errors).unwrap();
-        eventually_within(GIVE_UP_TIMEOUT, &format!("{text:?} on standard error"), || {
-            errors().contains(text).then_some(())
-        });
+        eventually_within(
+            GIVE_UP_TIMEOUT,
+            &format!("{text:?} on standard error"),
+            || errors().contains(text).then_some(()),
+        );
     }
 
     #[track_caller]
     fn ends_with(&mut self, code: i32) {
-        let ended = eventually_within(GIVE_UP_TIMEOUT, "the end of a followed log", || self.child.try_wait().unwrap());
-        assert_eq!(ended.code(), Some(code), "{}", fs::read_to_string(&self.errors).unwrap());
+        let ended = eventually_within(GIVE_UP_TIMEOUT, "the end of a followed log", || {
+            self.child.try_wait().unwrap()
+        });
+        assert_eq!(
+            ended.code(),
+            Some(code),
+            "{}",
+            fs::read_to_string(&self.errors).unwrap()
+        );
     }
 }
 
@@ -75,7 +96,10 @@ impl Drop for FollowedLog {
         let _ = self.child.kill();
         let _ = self.child.wait();
         if std::thread::panicking() {
-            println!("errors of the followed log: {}", fs::read_to_string(&self.errors).unwrap_or_default());
+            println!(
+                "errors of the followed log: {}",
+                fs::read_to_string(&self.errors).unwrap_or_default()
+            );
         }
     }
 }
@@ -93,7 +117,11 @@ pub(crate) fn write_to_console(cluster: &Cluster, through: usize, text: &str) {
         })
     });
     eventually("the text in the log", || {
-        cluster.run(through, &["vm", "logs", "web"]).stdout.contains(text).then_some(())
+        cluster
+            .run(through, &["vm", "logs", "web"])
+            .stdout
+            .contains(text)
+            .then_some(())
     });
     drop(console);
     runtime.block_on(client.close());
@@ -102,7 +130,12 @@ pub(crate) fn write_to_console(cluster: &Cluster, through: usize, text: &str) {
 #[test]
 fn followed_log_resumes_through_another_node_without_loss_or_repetition() {
     let mut cluster = Cluster::with_disk(Plan::fake(3));
-    cluster.run(1, &["vm", "create", "web", "--image", "disk", "--node", "3"]).ends_with(0);
+    cluster
+        .run(
+            1,
+            &["vm", "create", "web", "--image", "disk", "--node", "3"],
+        )
+        .ends_with(0);
     write_to_console(&cluster, 1, "half a li");
     let mut followed = FollowedLog::start(&cluster, 2, &[]);
     followed.wait_for("half a li");
@@ -129,7 +162,10 @@ fn followed_log_resumes_through_another_node_without_loss_or_repetition() {
     cluster.wait_complete();
     write_to_console(&cluster, 1, "written after the leader was dead\n");
     followed.wait_for("after the leader was dead");
-    assert_eq!(followed.content(), cluster.run(1, &["vm", "logs", "web"]).stdout);
+    assert_eq!(
+        followed.content(),
+        cluster.run(1, &["vm", "logs", "web"]).stdout
+    );
 
     cluster.run(1, &["vm", "delete", "web"]).ends_with(0);
     followed.ends_with(NOT_FOUND);
@@ -139,20 +175,30 @@ fn followed_log_resumes_through_another_node_without_loss_or_repetition() {
 #[test]
 fn followed_logs_and_consoles_wait_for_an_unreachable_node() {
     let mut cluster = Cluster::with_disk(Plan::fake(2));
-    cluster.run(1, &["vm", "create", "web", "--image", "disk", "--node", "2"]).ends_with(0);
+    cluster
+        .run(
+            1,
+            &["vm", "create", "web", "--image", "disk", "--node", "2"],
+        )
+        .ends_with(0);
     cluster.kill(&[2]);
     let registry = cluster.registry(1);
     let followed = FollowedLog::start(&cluster, 1, &["--tail", "1"]);
     let mut console = Session::start(&cluster.env, &["vm", "console", "web", "--addr", &registry]);
-    followed.wait_for_error("waiting for the log of vm web: node 2, which has vm web, is unreachable");
+    followed
+        .wait_for_error("waiting for the log of vm web: node 2, which has vm web, is unreachable");
     console.sees("waiting for the console of vm web");
     cluster.spawn(2);
     followed.wait_for("ready");
     console.sees("fake guest web");
     // Without -f the program does not wait. With -f it does not wait for a vm that does not exist.
     cluster.kill(&[2]);
-    cluster.run(1, &["vm", "logs", "web"]).ends_with(UNREACHABLE);
-    cluster.run(1, &["vm", "logs", "-f", "other"]).ends_with(NOT_FOUND);
+    cluster
+        .run(1, &["vm", "logs", "web"])
+        .ends_with(UNREACHABLE);
+    cluster
+        .run(1, &["vm", "logs", "-f", "other"])
+        .ends_with(NOT_FOUND);
 }
 
 #[test]
@@ -162,12 +208,23 @@ fn consoles_survive_other_nodes_and_report_the_loss_of_their_own() {
     let others: Vec<usize> = (1..=3).filter(|id| *id != leader).collect();
     let (proxy, host) = (others[0], others[1]);
     let host_text = host.to_string();
-    cluster.run(proxy, &["vm", "create", "web", "--image", "disk", "--node", &host_text]).ends_with(0);
+    cluster
+        .run(
+            proxy,
+            &[
+                "vm", "create", "web", "--image", "disk", "--node", &host_text,
+            ],
+        )
+        .ends_with(0);
     let registry = cluster.registry(proxy);
     let mut console = Session::start(&cluster.env, &["vm", "console", "web", "--addr", &registry]);
     console.sees("ready");
     cluster.kill(&[leader]);
-    eventually("another leader", || cluster.leader_seen_by(proxy).filter(|other| *other != leader));
+    eventually("another leader", || {
+        cluster
+            .leader_seen_by(proxy)
+            .filter(|other| *other != leader)
+    });
     console.press(b"still here\r");
     console.sees("still here");
     cluster.spawn(leader);
@@ -181,7 +238,10 @@ fn consoles_survive_other_nodes_and_report_the_loss_of_their_own() {
 
     let mut followed = FollowedLog::start(&cluster, proxy, &["--tail", "1"]);
     followed.wait_for("here");
-    assert!(!followed.content().contains("ready"), "the log has more than its last line");
+    assert!(
+        !followed.content().contains("ready"),
+        "the log has more than its last line"
+    );
     cluster.kill(&[host]);
     // The program retries for 30 seconds before it gives up, so this wait is longer than others.
     followed.ends_with(UNREACHABLE);
@@ -195,5 +255,11 @@ fn consoles_survive_other_nodes_and_report_the_loss_of_their_own() {
     // The vm is unchanged when its node is back.
     cluster.spawn(host);
     cluster.wait_complete();
-    eventually("the vm's log", || cluster.run(proxy, &["vm", "logs", "web"]).stdout.contains("ready").then_some(()));
+    eventually("the vm's log", || {
+        cluster
+            .run(proxy, &["vm", "logs", "web"])
+            .stdout
+            .contains("ready")
+            .then_some(())
+    });
 }

@@ -17,7 +17,9 @@ impl Guest {
     /// Has the guest write a text at the start of a MiB of its volume.
     fn write_volume(&self, model: &mut [u8], mib: usize, text: &str) {
         model[mib * MIB..][..text.len()].copy_from_slice(text.as_bytes());
-        let write = format!("printf {text} | dd of=/dev/sda bs=1M seek={mib} conv=fsync 2>/dev/null; echo $?");
+        let write = format!(
+            "printf {text} | dd of=/dev/sda bs=1M seek={mib} conv=fsync 2>/dev/null; echo $?"
+        );
         assert_eq!(self.output(&write), "0");
     }
 
@@ -31,15 +33,23 @@ impl Guest {
     /// Waits until the replicas lack these numbers of bytes.
     fn await_at_risk(&self, bytes: &[u64]) {
         eventually("the replicas", || {
-            let replicas = self.json("vm status db")["replica_status"].as_array()?.clone();
-            let at_risk = |replica: &Value| replica["bytes_at_risk"].as_u64().filter(|_| replica["state"] != "copying");
+            let replicas = self.json("vm status db")["replica_status"]
+                .as_array()?
+                .clone();
+            let at_risk = |replica: &Value| {
+                replica["bytes_at_risk"]
+                    .as_u64()
+                    .filter(|_| replica["state"] != "copying")
+            };
             (replicas.iter().map(at_risk).collect::<Option<Vec<_>>>()? == bytes).then_some(())
         });
     }
 
     fn has_snapshot(&self, node: usize) -> bool {
         let copied = files(&self.cluster.data_dir(node).join("vms/replicas"));
-        copied.iter().any(|file| file.extension().is_some_and(|it| it == "json") && !file.ends_with("replica.json"))
+        copied.iter().any(|file| {
+            file.extension().is_some_and(|it| it == "json") && !file.ends_with("replica.json")
+        })
     }
 
     fn stored_files(&self, node: usize, kind: &str) -> usize {
@@ -57,53 +67,95 @@ fn a_vm_and_its_volume_outlive_their_host() {
     guest.run("vm snapshot create db saved").ends_with(0);
 
     // A part of a chunk of the image, and a replica that is away.
-    assert!(guest.refusal("vm failover db --yes", 6).contains("has no replica"));
+    assert!(
+        guest
+            .refusal("vm failover db --yes", 6)
+            .contains("has no replica")
+    );
     guest.run("vm set db --replicas 2 --rpo 2s").ends_with(0);
     guest.await_at_risk(&[0, 0]);
-    eventually("the copy of the snapshot", || guest.has_snapshot(1).then_some(()));
+    eventually("the copy of the snapshot", || {
+        guest.has_snapshot(1).then_some(())
+    });
     the_partial_copy_of_a_deleted_snapshot_is_freed(&guest);
-    assert!(guest.refusal("vm failover db --yes", 6).contains("node 3 answers"));
+    assert!(
+        guest
+            .refusal("vm failover db --yes", 6)
+            .contains("node 3 answers")
+    );
     guest.cluster.kill(&[2]);
     guest.write(1, "new");
     guest.write_volume(&mut volume, 3, "newer");
     guest.await_at_risk(&[0, 2 * 4096]);
-    eventually("an event", || guest.run("events").stdout.contains("on node 2 has fallen behind").then_some(()));
+    eventually("an event", || {
+        guest
+            .run("events")
+            .stdout
+            .contains("on node 2 has fallen behind")
+            .then_some(())
+    });
 
     // The host dies. The replica that was away is older, and must not be chosen.
     guest.cluster.kill(&[3]);
     kill_guests(&guest.cluster.data_dir(3));
     guest.cluster.spawn(2);
     guest.cluster.wait_ready(2);
-    assert!(guest.refusal("vm failover db", 2).contains("VM db runs twice"));
+    assert!(
+        guest
+            .refusal("vm failover db", 2)
+            .contains("VM db runs twice")
+    );
     assert_eq!(guest.json("vm failover db --yes")["node"], 1);
     guest.cluster.wait_for_boots(1, "db", 1);
     guest.check_export("db", &guest.model);
     guest.check_export("db --volume data", &volume);
     guest.output("load-volumes");
     guest.await_volume(12);
-    assert_eq!(guest.output("dd if=/dev/sda bs=1M skip=3 count=1 2>/dev/null | head -c 5"), "newer");
+    assert_eq!(
+        guest.output("dd if=/dev/sda bs=1M skip=3 count=1 2>/dev/null | head -c 5"),
+        "newer"
+    );
 
     // The old host's files become a snapshot. The other replica has no bitmap on the new host, so it is compared.
     guest.cluster.spawn(3);
     guest.cluster.wait_ready(3);
     guest.write(30, "later");
     guest.await_at_risk(&[0, 0]);
-    eventually("the snapshot", || guest.run("vm snapshot list db").stdout.contains("before-failover-1").then_some(()));
+    eventually("the snapshot", || {
+        guest
+            .run("vm snapshot list db")
+            .stdout
+            .contains("before-failover-1")
+            .then_some(())
+    });
     let findings = guest.cluster.run(3, &["doctor"]).stdout;
-    assert!(!findings.contains("belongs to no VM of this node"), "{findings}");
-    guest.run("vm snapshot delete db before-failover-1 --yes").ends_with(0);
+    assert!(
+        !findings.contains("belongs to no VM of this node"),
+        "{findings}"
+    );
+    guest
+        .run("vm snapshot delete db before-failover-1 --yes")
+        .ends_with(0);
     guest.run("vm stop db").ends_with(0);
     eventually("the last point", || {
-        guest.run("vm status db").stdout.contains("node 2: whole, has all data").then_some(())
+        guest
+            .run("vm status db")
+            .stdout
+            .contains("node 2: whole, has all data")
+            .then_some(())
     });
-    eventually("the copy of the snapshot", || guest.has_snapshot(2).then_some(()));
+    eventually("the copy of the snapshot", || {
+        guest.has_snapshot(2).then_some(())
+    });
     guest.run("vm failover db --to 2 --yes").ends_with(0);
     guest.check_export("db", &guest.model);
     guest.check_export("db --volume data", &volume);
 
     guest.run("vm set db --replicas 0").ends_with(0);
     eventually("the deletion of the replicas", || {
-        (1..=3).all(|node| guest.stored_files(node, "replicas") == 0).then_some(())
+        (1..=3)
+            .all(|node| guest.stored_files(node, "replicas") == 0)
+            .then_some(())
     });
     volumes_are_cloned_and_move_between_nodes(&guest, &volume, &saved);
 }
@@ -111,20 +163,44 @@ fn a_vm_and_its_volume_outlive_their_host() {
 fn a_running_guest_gets_a_volume_that_grows(guest: &Guest) -> Vec<u8> {
     guest.output("load-volumes");
     guest.run("volume create data --size 8M").ends_with(0);
-    assert!(guest.refusal("volume create data --size 9M", 6).contains("exists already"));
+    assert!(
+        guest
+            .refusal("volume create data --size 9M", 6)
+            .contains("exists already")
+    );
     assert_eq!(guest.json("volume attach data db")["node"], 3);
     guest.await_volume(8);
-    assert_eq!(guest.output("tail -c 4 /sys/block/sda/device/vpd_pg80"), "data");
+    assert_eq!(
+        guest.output("tail -c 4 /sys/block/sda/device/vpd_pg80"),
+        "data"
+    );
 
     let mut volume = vec![0; 12 * MIB];
     guest.write_volume(&mut volume, 1, "first");
-    assert!(guest.refusal("volume detach data", 6).contains("no guest agent answers"));
-    assert!(guest.refusal("volume delete data", 6).contains("blixard volume detach data"));
+    assert!(
+        guest
+            .refusal("volume detach data", 6)
+            .contains("no guest agent answers")
+    );
+    assert!(
+        guest
+            .refusal("volume delete data", 6)
+            .contains("blixard volume detach data")
+    );
     guest.run("volume detach data --force").ends_with(0);
-    eventually("the removal from the guest", || guest.output("ls /sys/block | grep -c sd").eq("0").then_some(()));
+    eventually("the removal from the guest", || {
+        guest
+            .output("ls /sys/block | grep -c sd")
+            .eq("0")
+            .then_some(())
+    });
 
     guest.run("volume attach data db").ends_with(0);
-    assert!(guest.refusal("volume grow data --size 4M", 6).contains("cannot shrink"));
+    assert!(
+        guest
+            .refusal("volume grow data --size 4M", 6)
+            .contains("cannot shrink")
+    );
     guest.run("volume grow data --size 12M").ends_with(0);
     guest.await_volume(12);
     guest.write_volume(&mut volume, 11, "at-the-end");
@@ -134,27 +210,58 @@ fn a_running_guest_gets_a_volume_that_grows(guest: &Guest) -> Vec<u8> {
 fn volumes_are_cloned_and_move_between_nodes(guest: &Guest, volume: &[u8], saved: &[u8]) {
     let file = "volumes: [{name: data, size: 12M}, {name: logs, size: 2M}]\n\
                 vms: [{name: other, image: tiny, memory: 128M, placement: {node: 3}, volumes: [logs]}]\n";
-    let apply = format!("apply --no-start -f {}", guest.cluster.env.write("cluster.yaml", file));
-    assert!(guest.run(&apply).ends_with(0).stdout.contains("volume logs: created"));
+    let apply = format!(
+        "apply --no-start -f {}",
+        guest.cluster.env.write("cluster.yaml", file)
+    );
+    assert!(
+        guest
+            .run(&apply)
+            .ends_with(0)
+            .stdout
+            .contains("volume logs: created")
+    );
     assert_eq!(guest.json(&apply)["volumes"], json!([]));
 
     // A file of the volume that the cluster does not know must be neither used nor lost.
-    let unknown =
-        guest.cluster.data_dir(3).join("vms/volumes").join(guest.json("volume status data")["id"].as_str().unwrap());
-    fs::create_dir_all(&unknown).and_then(|()| fs::write(unknown.join("disk.qcow2"), "unknown")).unwrap();
-    assert!(guest.refusal("volume attach data other", 6).contains("VM db has volume data"));
+    let unknown = guest
+        .cluster
+        .data_dir(3)
+        .join("vms/volumes")
+        .join(guest.json("volume status data")["id"].as_str().unwrap());
+    fs::create_dir_all(&unknown)
+        .and_then(|()| fs::write(unknown.join("disk.qcow2"), "unknown"))
+        .unwrap();
+    assert!(
+        guest
+            .refusal("volume attach data other", 6)
+            .contains("VM db has volume data")
+    );
     guest.run("volume detach data").ends_with(0);
-    assert!(guest.refusal("vm snapshot restore db saved", 6).contains("had volume data then"));
+    assert!(
+        guest
+            .refusal("vm snapshot restore db saved", 6)
+            .contains("had volume data then")
+    );
     assert_eq!(guest.json("volume attach data other")["node"], 3);
     guest.check_export("other --volume data", volume);
-    assert_eq!(fs::read_dir(guest.cluster.data_dir(3).join("vms/set-aside")).unwrap().count(), 1);
-    eventually("the deletion of the moved file", || (guest.stored_files(2, "volumes") == 0).then_some(()));
+    assert_eq!(
+        fs::read_dir(guest.cluster.data_dir(3).join("vms/set-aside"))
+            .unwrap()
+            .count(),
+        1
+    );
+    eventually("the deletion of the moved file", || {
+        (guest.stored_files(2, "volumes") == 0).then_some(())
+    });
 
     guest.run("vm delete other").ends_with(0);
     assert_eq!(guest.json("volume status data")["state"], "detached");
     guest.run("volume delete data").ends_with(0);
     guest.run("volume delete logs").ends_with(0);
-    eventually("the deletion of the volumes", || (guest.stored_files(3, "volumes") == 0).then_some(()));
+    eventually("the deletion of the volumes", || {
+        (guest.stored_files(3, "volumes") == 0).then_some(())
+    });
 
     // The snapshot has been through two failovers.
     guest.run("vm clone db copy --snapshot saved").ends_with(0);
@@ -167,26 +274,55 @@ fn a_volume_moves_between_nats_over_a_slow_link_with_losses() {
     let mut hosts = vec![lab.host(internet, Link::default()).unwrap()];
     for delay in [Duration::ZERO, Duration::from_millis(25)] {
         let home = lab.home(internet, Nat::PortDependent).unwrap();
-        let link = Link { delay, loss_per_mille: if delay.is_zero() { 0 } else { 10 }, ..Link::default() };
+        let link = Link {
+            delay,
+            loss_per_mille: if delay.is_zero() { 0 } else { 10 },
+            ..Link::default()
+        };
         hosts.push(lab.host(home.inside, link).unwrap());
     }
     let cluster = start_cluster(Plan::qemu(3), ANY_ADDRESS, lab, &hosts);
-    let run = |line: &str| cluster.run(1, &line.split(' ').collect::<Vec<_>>()).ends_with(0);
+    let run = |line: &str| {
+        cluster
+            .run(1, &line.split(' ').collect::<Vec<_>>())
+            .ends_with(0)
+    };
     cluster.import_disk();
     run("volume create data --size 4M");
     run("vm create two --image disk --node 2 --no-start");
     run("vm create three --image disk --node 3 --no-start");
-    let id = run("volume attach data two -o json").json()["id"].as_str().unwrap().to_owned();
+    let id = run("volume attach data two -o json").json()["id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     run("volume detach data");
 
     // Content that cannot be compressed needs several grants of the protocol.
     let mut content = vec![0; 4 * MIB];
-    blake3::Hasher::new().finalize_xof().fill(&mut content[..3 * MIB]);
-    let file = |node| cluster.data_dir(node).join(format!("vms/volumes/{id}/disk.qcow2"));
+    blake3::Hasher::new()
+        .finalize_xof()
+        .fill(&mut content[..3 * MIB]);
+    let file = |node| {
+        cluster
+            .data_dir(node)
+            .join(format!("vms/volumes/{id}/disk.qcow2"))
+    };
     let raw = cluster.env.write("content.raw", content.clone());
     let mut fill = Command::new("qemu-img");
     assert!(
-        fill.args(["convert", "-n", "-f", "raw", "-O", "qcow2", &raw, as_text(&file(2))]).status().unwrap().success()
+        fill.args([
+            "convert",
+            "-n",
+            "-f",
+            "raw",
+            "-O",
+            "qcow2",
+            &raw,
+            as_text(&file(2))
+        ])
+        .status()
+        .unwrap()
+        .success()
     );
 
     run("volume attach data three");
@@ -196,11 +332,22 @@ fn a_volume_moves_between_nats_over_a_slow_link_with_losses() {
 fn the_partial_copy_of_a_deleted_snapshot_is_freed(guest: &Guest) {
     let copied = files(&guest.cluster.data_dir(1).join("vms/replicas"));
     let beside = |folder: &str, name: &str| {
-        copied.iter().find(|file| file.to_string_lossy().contains(folder)).unwrap().with_file_name(name)
+        copied
+            .iter()
+            .find(|file| file.to_string_lossy().contains(folder))
+            .unwrap()
+            .with_file_name(name)
     };
-    let partial = [beside("snapshots/chunks", &"ab".repeat(32)), beside("snapshots/points", "0101010101010101.list")];
-    partial.iter().for_each(|file| std::fs::write(file, "partial").unwrap());
+    let partial = [
+        beside("snapshots/chunks", &"ab".repeat(32)),
+        beside("snapshots/points", "0101010101010101.list"),
+    ];
+    partial
+        .iter()
+        .for_each(|file| std::fs::write(file, "partial").unwrap());
 
-    eventually("the end of the partial copy", || partial.iter().all(|file| !file.exists()).then_some(()));
+    eventually("the end of the partial copy", || {
+        partial.iter().all(|file| !file.exists()).then_some(())
+    });
     assert!(guest.has_snapshot(1));
 }

@@ -28,7 +28,11 @@ fn summary(cluster: &Cluster) -> Value {
     let status = eventually("the cluster's status", || cluster.status(1));
     let nodes = status["nodes"].as_array().unwrap().iter();
     let vms = cluster.ask(1, &["vm", "list"]).unwrap();
-    let vms = vms.as_array().unwrap().iter().map(|vm| json!([vm["name"], vm["node"], vm["epoch"]]));
+    let vms = vms
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|vm| json!([vm["name"], vm["node"], vm["epoch"]]));
     json!({
         "cluster": status["cluster_id"],
         "nodes": nodes.map(|node| json!([node["id"], node["endpoint_id"]])).collect::<Vec<_>>(),
@@ -39,10 +43,21 @@ fn summary(cluster: &Cluster) -> Value {
 #[test]
 fn changed_arguments_are_applied_or_rejected() {
     let mut cluster = Cluster::with_disk(Plan::fake(3));
-    cluster.run(1, &["vm", "create", "web", "--image", "disk", "--node", "3"]).ends_with(0);
+    cluster
+        .run(
+            1,
+            &["vm", "create", "web", "--image", "disk", "--node", "3"],
+        )
+        .ends_with(0);
     let other = Cluster::start(Plan::fake(1));
-    let foreign_ticket = other.run(1, &["cluster", "token", "create"]).ends_with(0).stdout;
-    let own_ticket = cluster.run(1, &["cluster", "token", "create"]).ends_with(0).stdout;
+    let foreign_ticket = other
+        .run(1, &["cluster", "token", "create"])
+        .ends_with(0)
+        .stdout;
+    let own_ticket = cluster
+        .run(1, &["cluster", "token", "create"])
+        .ends_with(0)
+        .stdout;
     let before = summary(&cluster);
 
     // While a node runs, no second process can use its data directory.
@@ -51,9 +66,15 @@ fn changed_arguments_are_applied_or_rejected() {
 
     cluster.kill(&[3]);
     let log = fails_to_start(&mut cluster, 3, &["--id", "4"], 11);
-    assert!(log.contains("belongs to node 3") && log.contains("--id 3"), "{log}");
+    assert!(
+        log.contains("belongs to node 3") && log.contains("--id 3"),
+        "{log}"
+    );
     let log = fails_to_start(&mut cluster, 3, &["--join", foreign_ticket.trim()], 11);
-    assert!(log.contains("another --data-dir") || log.contains("empty --data-dir"), "{log}");
+    assert!(
+        log.contains("another --data-dir") || log.contains("empty --data-dir"),
+        "{log}"
+    );
     let log = fails_to_start(&mut cluster, 3, &["--peers", other.address(1)], 11);
     assert!(log.contains("is configured to join cluster"), "{log}");
     let other_dir = cluster.env.path("elsewhere");
@@ -64,8 +85,12 @@ fn changed_arguments_are_applied_or_rejected() {
     // address, and no sharing of images.
     let new_address = free_address();
     let peers = format!("127.0.0.1:9,{}", cluster.address(2));
-    let arguments: [&[&str]; 4] =
-        [&["--join", own_ticket.trim()], &["--peers", &peers], &["--bind", &new_address], &[]];
+    let arguments: [&[&str]; 4] = [
+        &["--join", own_ticket.trim()],
+        &["--peers", &peers],
+        &["--bind", &new_address],
+        &[],
+    ];
     let no_sharing = [("BLIXARD_P2P_ENABLED", "false")];
     for (number, arguments) in arguments.into_iter().enumerate() {
         let environment: &[(&str, &str)] = if number == 3 { &no_sharing } else { &[] };
@@ -73,7 +98,11 @@ fn changed_arguments_are_applied_or_rejected() {
         eventually("node 3 to be ready", || {
             let status = cluster.status(1)?;
             let node = &status["nodes"][2];
-            let at = if arguments.contains(&"--bind") { &new_address } else { cluster.address(3) };
+            let at = if arguments.contains(&"--bind") {
+                &new_address
+            } else {
+                cluster.address(3)
+            };
             (node["state"] == "ready" && node["addresses"] == json!([at])).then_some(())
         });
         assert_eq!(summary(&cluster), before, "{arguments:?}");
@@ -96,22 +125,56 @@ fn changed_arguments_are_applied_or_rejected() {
 fn fails_beside_running_node(cluster: &Cluster, id: usize) -> String {
     let address = free_address();
     let (number, data_dir) = (id.to_string(), cluster.data_dir(id));
-    let arguments = ["node", "--id", &number, "--bind", &address, "--data-dir", as_text(&data_dir)];
+    let arguments = [
+        "node",
+        "--id",
+        &number,
+        "--bind",
+        &address,
+        "--data-dir",
+        as_text(&data_dir),
+    ];
     cluster.env.run(&arguments).ends_with(1).stderr
 }
 
 #[test]
 fn copied_data_directory_works_only_after_its_node_has_ended() {
     let mut cluster = Cluster::with_disk(Plan::fake(3));
-    cluster.run(1, &["vm", "create", "web", "--image", "disk", "--node", "3"]).ends_with(0);
+    cluster
+        .run(
+            1,
+            &["vm", "create", "web", "--image", "disk", "--node", "3"],
+        )
+        .ends_with(0);
     let copy = cluster.env.path("copy");
-    let copied = Command::new("cp").arg("--archive").arg(cluster.data_dir(3)).arg(&copy).status().unwrap();
+    let copied = Command::new("cp")
+        .arg("--archive")
+        .arg(cluster.data_dir(3))
+        .arg(&copy)
+        .status()
+        .unwrap();
     assert!(copied.success());
     let address = free_address();
-    let arguments = ["node", "--id", "3", "--bind", &address, "--data-dir", as_text(&copy), "--hypervisor", "fake"];
+    let arguments = [
+        "node",
+        "--id",
+        "3",
+        "--bind",
+        &address,
+        "--data-dir",
+        as_text(&copy),
+        "--hypervisor",
+        "fake",
+    ];
     let log = cluster.env.run(&arguments).ends_with(1).stderr;
-    assert!(log.contains("another process with this node's key"), "{log}");
-    assert!(!log.contains("managing vms"), "the copy began to manage vms: {log}");
+    assert!(
+        log.contains("another process with this node's key"),
+        "{log}"
+    );
+    assert!(
+        !log.contains("managing vms"),
+        "the copy began to manage vms: {log}"
+    );
     cluster.wait_complete();
 
     cluster.kill(&[3]);
@@ -124,31 +187,57 @@ fn copied_data_directory_works_only_after_its_node_has_ended() {
 fn partitioned_node_ends_with_its_guests_when_a_copy_has_replaced_it() {
     let _permits = GuestPermits::acquire(2);
     let (mut lab, lan) = new_lab(Family::V4);
-    let hosts: Vec<_> = (0..4).map(|_| lab.host(lan, Link::default()).unwrap()).collect();
+    let hosts: Vec<_> = (0..4)
+        .map(|_| lab.host(lan, Link::default()).unwrap())
+        .collect();
     // The fourth host is for the copy.
     let mut cluster = Cluster::on_hosts(Plan::qemu(3), lab, &hosts).started();
     cluster.import_tiny(1);
-    cluster.run(1, &["vm", "create", "web", "--image", "tiny", "--memory", "128M", "--node", "3"]).ends_with(0);
+    cluster
+        .run(
+            1,
+            &[
+                "vm", "create", "web", "--image", "tiny", "--memory", "128M", "--node", "3",
+            ],
+        )
+        .ends_with(0);
     let vm = cluster.vm(1, "web").unwrap();
     let first = cluster.processes(3, &vm);
     let copy = cluster.env.path("copy");
-    let copied = Command::new("cp").arg("--archive").arg(cluster.data_dir(3)).arg(&copy).status().unwrap();
+    let copied = Command::new("cp")
+        .arg("--archive")
+        .arg(cluster.data_dir(3))
+        .arg(&copy)
+        .status()
+        .unwrap();
     assert!(copied.success());
 
-    let record = copy.join("vms").join(vm["id"].as_str().unwrap()).join("guard.json");
+    let record = copy
+        .join("vms")
+        .join(vm["id"].as_str().unwrap())
+        .join("guard.json");
     // Another boot id makes the record look like one from another host, where these processes never ran.
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
-    let copied = fs::read_to_string(&record).unwrap().replace(boot.trim(), "00000000-0000-0000-0000-000000000000");
+    let copied = fs::read_to_string(&record)
+        .unwrap()
+        .replace(boot.trim(), "00000000-0000-0000-0000-000000000000");
     fs::write(&record, copied).unwrap();
 
     cluster.cut(3, Cut::BothWays);
     cluster.spawn_with(4, &["--id", "3", "--data-dir", as_text(&copy)], &[]);
     let second = eventually("a second process of the same guest", || {
-        Processes::read(&record).filter(|second| second.hypervisor != first.hypervisor && is_alive(second.hypervisor))
+        Processes::read(&record)
+            .filter(|second| second.hypervisor != first.hypervisor && is_alive(second.hypervisor))
     });
     cluster.heal(3);
     assert_eq!(cluster.ends(3), Some(1));
-    assert!(cluster.log(3).contains("another process with this node's key"), "{}", cluster.log(3));
+    assert!(
+        cluster
+            .log(3)
+            .contains("another process with this node's key"),
+        "{}",
+        cluster.log(3)
+    );
     assert!(!is_alive(first.hypervisor), "both guests still run");
     assert!(is_alive(second.hypervisor), "neither guest runs");
 }
@@ -158,7 +247,12 @@ fn removed_node_is_rejected_and_causes_no_election() {
     let mut cluster = Cluster::with_disk(Plan::fake(4));
     // A voter other than the leader. It is down when it is removed, so it does not know of the removal.
     let status = cluster.status(1).unwrap();
-    let voter = status["nodes"].as_array().unwrap().iter().find(|node| node["role"] == "voter").unwrap();
+    let voter = status["nodes"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|node| node["role"] == "voter")
+        .unwrap();
     let removed = voter["id"].as_u64().unwrap() as usize;
     let others: Vec<usize> = (1..=4).filter(|id| *id != removed).collect();
     let at = others[0];
@@ -166,7 +260,9 @@ fn removed_node_is_rejected_and_causes_no_election() {
     let good = cluster.env.path("good");
     fs::rename(cluster.data_dir(removed), &good).unwrap();
     let removed_text = removed.to_string();
-    cluster.run(at, &["cluster", "remove", &removed_text, "--force"]).ends_with(0);
+    cluster
+        .run(at, &["cluster", "remove", &removed_text, "--force"])
+        .ends_with(0);
     eventually("three voters without it", || {
         let status = cluster.status(at)?;
         let nodes = status["nodes"].as_array()?;
@@ -178,7 +274,10 @@ fn removed_node_is_rejected_and_causes_no_election() {
     let peer = cluster.address(at).to_owned();
     for round in 0..4 {
         let log = fails_to_start(&mut cluster, removed, &["--peers", &peer], REMOVED);
-        assert!(log.contains("removed from its cluster") || log.contains("no longer part"), "{log}");
+        assert!(
+            log.contains("removed from its cluster") || log.contains("no longer part"),
+            "{log}"
+        );
         assert!(log.contains("empty data directory"), "{log}");
         let mark = cluster.data_dir(removed).join("node.json");
         let recorded = fs::read_to_string(&mark).unwrap();
@@ -196,11 +295,17 @@ fn removed_node_is_rejected_and_causes_no_election() {
             // The mark stays.
             _ => {}
         }
-        cluster.run(at, &["cluster", "token", "create"]).ends_with(0);
+        cluster
+            .run(at, &["cluster", "token", "create"])
+            .ends_with(0);
     }
     // None of this caused an election.
     let status = cluster.status(at).unwrap();
-    assert_eq!((&status["term"], status["nodes"].as_array().unwrap().len()), (&term, 3), "{status}");
+    assert_eq!(
+        (&status["term"], status["nodes"].as_array().unwrap().len()),
+        (&term, 3),
+        "{status}"
+    );
 }
 
 #[test]
@@ -218,24 +323,42 @@ fn nodes_join_and_leave_while_another_is_down() {
             holds(status["nodes"].as_array()?).then_some(())
         });
     };
-    let votes =
-        |nodes: &[Value]| nodes.iter().filter(|node| node["role"] == "voter" || node["role"] == "leader").count();
-    status(&cluster, "three voters", &|nodes| votes(nodes) == 3 && nodes.iter().all(|node| node["state"] == "ready"));
+    let votes = |nodes: &[Value]| {
+        nodes
+            .iter()
+            .filter(|node| node["role"] == "voter" || node["role"] == "leader")
+            .count()
+    };
+    status(&cluster, "three voters", &|nodes| {
+        votes(nodes) == 3 && nodes.iter().all(|node| node["state"] == "ready")
+    });
     // A voter other than the leader is down while one node joins and another leaves.
     cluster.kill(&[2]);
     for expected in ["", "joined the cluster"] {
         // The new node dies while it joins, and continues after a restart.
         cluster.spawn(5);
-        eventually("the new node to start joining", || cluster.log(5).contains(expected).then_some(()));
+        eventually("the new node to start joining", || {
+            cluster.log(5).contains(expected).then_some(())
+        });
         cluster.kill(&[5]);
     }
     cluster.spawn(5);
     cluster.wait_ready(5);
     // A ticket names several nodes. The command needs exactly one, so it fails.
-    let ticket = cluster.run(1, &["cluster", "token", "create", "-o", "json"]).ends_with(0).json();
+    let ticket = cluster
+        .run(1, &["cluster", "token", "create", "-o", "json"])
+        .ends_with(0)
+        .json();
     let ticket = ticket["ticket"].as_str().unwrap();
-    let ambiguous = cluster.env.run(&["cluster", "leave", "--addr", ticket]).ends_with(2);
-    assert!(ambiguous.stderr.contains("--addr HOST:PORT"), "{}", ambiguous.stderr);
+    let ambiguous = cluster
+        .env
+        .run(&["cluster", "leave", "--addr", ticket])
+        .ends_with(2);
+    assert!(
+        ambiguous.stderr.contains("--addr HOST:PORT"),
+        "{}",
+        ambiguous.stderr
+    );
     cluster.run(3, &["cluster", "leave"]).ends_with(0);
     assert_eq!(cluster.ends(3), Some(REMOVED));
     status(&cluster, "three voters without node 3", &|nodes| {
@@ -244,7 +367,11 @@ fn nodes_join_and_leave_while_another_is_down() {
     cluster.run(5, &["cluster", "token", "create"]).ends_with(0);
     // Node 2 returns after the members of the cluster have changed.
     cluster.spawn(2);
-    status(&cluster, "node 2", &|nodes| nodes.iter().any(|node| node["id"] == 2 && node["state"] == "ready"));
+    status(&cluster, "node 2", &|nodes| {
+        nodes
+            .iter()
+            .any(|node| node["id"] == 2 && node["state"] == "ready")
+    });
     cluster.run(2, &["cluster", "token", "create"]).ends_with(0);
     let digests = || {
         let of = |id: usize| {
@@ -253,5 +380,10 @@ fn nodes_join_and_leave_while_another_is_down() {
         };
         [1, 2, 4, 5].into_iter().map(of).collect::<Option<Vec<_>>>()
     };
-    eventually("the same state on all", || digests()?.windows(2).all(|pair| pair[0] == pair[1]).then_some(()));
+    eventually("the same state on all", || {
+        digests()?
+            .windows(2)
+            .all(|pair| pair[0] == pair[1])
+            .then_some(())
+    });
 }

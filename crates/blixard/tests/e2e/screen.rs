@@ -41,8 +41,12 @@ fn screen_width(port: u16, password: &str) -> Option<u16> {
     viewer.write_all(&[2]).unwrap();
 
     let mut challenge: [u8; 16] = read(&mut viewer);
-    let cipher = des::Des::new_from_slice(&password.bytes().map(u8::reverse_bits).collect::<Vec<_>>()).unwrap();
-    challenge.chunks_mut(8).for_each(|block| cipher.encrypt_block(block.into()));
+    let cipher =
+        des::Des::new_from_slice(&password.bytes().map(u8::reverse_bits).collect::<Vec<_>>())
+            .unwrap();
+    challenge
+        .chunks_mut(8)
+        .for_each(|block| cipher.encrypt_block(block.into()));
     viewer.write_all(&challenge).unwrap();
     (read(&mut viewer) == [0; 4]).then(|| {
         viewer.write_all(&[1]).unwrap();
@@ -55,11 +59,27 @@ fn the_dashboard_shows_the_screen_and_passes_keys() {
     let _permits = GuestPermits::acquire(1);
     let cluster = Cluster::start(Plan::qemu(1));
     cluster.env.write("painter.raw", painter());
-    cluster.run(1, &["image", "import", "painter.raw"]).ends_with(0);
-    cluster.run(1, &["vm", "create", "desktop", "--image", "painter", "--memory", "64M", "--screen"]).ends_with(0);
-    let dashboard = Dashboard::start(&mut cluster.env.command(&["ui", "--no-open", "--addr", cluster.address(1)]));
+    cluster
+        .run(1, &["image", "import", "painter.raw"])
+        .ends_with(0);
+    cluster
+        .run(
+            1,
+            &[
+                "vm", "create", "desktop", "--image", "painter", "--memory", "64M", "--screen",
+            ],
+        )
+        .ends_with(0);
+    let dashboard = Dashboard::start(&mut cluster.env.command(&[
+        "ui",
+        "--no-open",
+        "--addr",
+        cluster.address(1),
+    ]));
     let browser = Browser::open(&dashboard.link);
-    browser.evaluate("location.hash = '#/vms/desktop/screen'").unwrap();
+    browser
+        .evaluate("location.hash = '#/vms/desktop/screen'")
+        .unwrap();
     let shows = |colour: &str, channels: [bool; 3]| {
         browser.until(colour, || {
             let pixel = "document.querySelector('canvas').getContext('2d').getImageData(601, 377, 1, 1).data";
@@ -72,14 +92,27 @@ fn the_dashboard_shows_the_screen_and_passes_keys() {
     shows("green", [false, true, false]);
     let paste = "const data = new DataTransfer(); data.setData('text', '1'); \
                  document.activeElement.dispatchEvent(new ClipboardEvent('paste', { clipboardData: data }))";
-    browser.evaluate(&format!("(() => {{ {paste} }})()")).unwrap();
+    browser
+        .evaluate(&format!("(() => {{ {paste} }})()"))
+        .unwrap();
     shows("blue", [false, false, true]);
     assert_eq!(browser.errors(), [""; 0]);
 
     let port = free_tcp_port();
     let screen = Listening::start(&cluster, &format!("vm screen desktop --port {port}"));
     let notes = screen.notes();
-    let password = notes.split_once("password ").and_then(|(_, rest)| rest.get(..8)).unwrap();
-    assert_eq!((screen_width(port, "11111111"), screen_width(port, password)), (None, Some(640)));
-    eventually("a line about the guess", || screen.notes().contains("the password is wrong").then_some(()));
+    let password = notes
+        .split_once("password ")
+        .and_then(|(_, rest)| rest.get(..8))
+        .unwrap();
+    assert_eq!(
+        (screen_width(port, "11111111"), screen_width(port, password)),
+        (None, Some(640))
+    );
+    eventually("a line about the guess", || {
+        screen
+            .notes()
+            .contains("the password is wrong")
+            .then_some(())
+    });
 }

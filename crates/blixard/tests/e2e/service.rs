@@ -12,7 +12,9 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, Plan};
 use crate::openmetrics;
-use crate::program::{CommandResult, PROGRAM, TIMEOUT, TestEnv, as_text, eventually, with_own_mounts};
+use crate::program::{
+    CommandResult, PROGRAM, TIMEOUT, TestEnv, as_text, eventually, with_own_mounts,
+};
 
 /// Hides /etc behind a folder that has only the configuration file of the Debian package, and runs the program as the
 /// user with the number in `$TEST_USER`. The program itself may lie in a folder that this user cannot open.
@@ -30,7 +32,9 @@ const WITH_PACKAGED_SETTINGS: &str = "
 /// Returns the next message from a node to systemd.
 fn next_notification(socket: &UnixDatagram) -> String {
     let mut message = [0; 4096];
-    let length = socket.recv(&mut message).expect("a notification for systemd");
+    let length = socket
+        .recv(&mut message)
+        .expect("a notification for systemd");
     String::from_utf8_lossy(&message[..length]).into_owned()
 }
 
@@ -40,44 +44,92 @@ fn node_reports_readiness_and_the_steps_of_its_shutdown() {
     let path = cluster.env.path("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
     socket.set_nonblocking(true).unwrap();
-    let environment = [("NOTIFY_SOCKET", as_text(&path)), ("BLIXARD_LOG", "info,blixard_node=debug")];
+    let environment = [
+        ("NOTIFY_SOCKET", as_text(&path)),
+        ("BLIXARD_LOG", "info,blixard_node=debug"),
+    ];
     cluster.spawn_with(2, &["--log-format", "json"], &environment);
 
     // The cluster that node 2 wants to join does not run.
-    eventually("the HTTP endpoint", || cluster.http(2, "/healthz").filter(|answer| answer.status == 200).map(drop));
+    eventually("the HTTP endpoint", || {
+        cluster
+            .http(2, "/healthz")
+            .filter(|answer| answer.status == 200)
+            .map(drop)
+    });
     let not_ready = eventually("the reason for waiting", || {
-        cluster.http(2, "/readyz").filter(|answer| answer.body.contains("waiting to join the cluster"))
+        cluster
+            .http(2, "/readyz")
+            .filter(|answer| answer.body.contains("waiting to join the cluster"))
     });
     assert_eq!(not_ready.status, 503);
     let bootstrap = cluster.http(2, "/bootstrap").unwrap();
-    assert_eq!((bootstrap.status, bootstrap.body.is_empty()), (503, false), "{bootstrap:?}");
+    assert_eq!(
+        (bootstrap.status, bootstrap.body.is_empty()),
+        (503, false),
+        "{bootstrap:?}"
+    );
     let early = socket.recv(&mut [0; 1]);
-    assert_eq!(early.unwrap_err().kind(), std::io::ErrorKind::WouldBlock, "the node reported readiness too early");
+    assert_eq!(
+        early.unwrap_err().kind(),
+        std::io::ErrorKind::WouldBlock,
+        "the node reported readiness too early"
+    );
 
     cluster.spawn(1);
     socket.set_nonblocking(false).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     assert!(next_notification(&socket).contains("READY=1"));
-    assert_eq!(cluster.http(2, "/readyz").unwrap().status, 200, "the node reported readiness too early");
+    assert_eq!(
+        cluster.http(2, "/readyz").unwrap().status,
+        200,
+        "the node reported readiness too early"
+    );
     let facts: Value = serde_json::from_str(&cluster.http(2, "/bootstrap").unwrap().body).unwrap();
     assert_eq!(facts["node_id"], 2);
-    assert_eq!(facts["p2p_addresses"], serde_json::json!([cluster.address(2)]));
-    assert_eq!((facts["p2p_node_id"].as_str().unwrap().len(), &facts["p2p_relay_url"]), (64, &Value::Null));
+    assert_eq!(
+        facts["p2p_addresses"],
+        serde_json::json!([cluster.address(2)])
+    );
+    assert_eq!(
+        (
+            facts["p2p_node_id"].as_str().unwrap().len(),
+            &facts["p2p_relay_url"]
+        ),
+        (64, &Value::Null)
+    );
     cluster.wait_complete();
     let status = cluster.status(1).unwrap();
     assert_eq!(facts["cluster_id"], status["cluster_id"]);
 
     let answer = cluster.http(2, "/metrics").unwrap();
-    assert!(answer.head.contains("application/openmetrics-text; version=1.0.0"), "{}", answer.head);
+    assert!(
+        answer
+            .head
+            .contains("application/openmetrics-text; version=1.0.0"),
+        "{}",
+        answer.head
+    );
     let families = openmetrics::parse(&answer.body).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(families["blixard_nodes"].value(&[]), Some(2.0));
-    assert_eq!(cluster.http(2, "/v1/vms").unwrap().status, 404, "the control API is not public");
+    assert_eq!(
+        cluster.http(2, "/v1/vms").unwrap().status,
+        404,
+        "the control API is not public"
+    );
 
     cluster.signal(2, Signal::SIGTERM);
     assert!(next_notification(&socket).contains("STOPPING=1"));
     assert_eq!(cluster.ends(2), Some(0));
-    let lines: Vec<Value> = cluster.log(2).lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
-    let messages: Vec<&str> = lines.iter().filter_map(|line| line["fields"]["message"].as_str()).collect();
+    let lines: Vec<Value> = cluster
+        .log(2)
+        .lines()
+        .map(|line| serde_json::from_str(line).expect("JSON"))
+        .collect();
+    let messages: Vec<&str> = lines
+        .iter()
+        .filter_map(|line| line["fields"]["message"].as_str())
+        .collect();
     let stop = [
         "SIGTERM received",
         "stopping",
@@ -88,9 +140,17 @@ fn node_reports_readiness_and_the_steps_of_its_shutdown() {
         "the blob store is closed",
         "stopped",
     ];
-    let order: Vec<_> = stop.iter().map(|text| messages.iter().position(|line| line == text)).collect();
-    assert!(order.iter().all(Option::is_some) && order.is_sorted(), "{order:?} in {messages:#?}");
-    let are_complete = lines.iter().all(|line| line["timestamp"].is_string() && line["level"].is_string());
+    let order: Vec<_> = stop
+        .iter()
+        .map(|text| messages.iter().position(|line| line == text))
+        .collect();
+    assert!(
+        order.iter().all(Option::is_some) && order.is_sorted(),
+        "{order:?} in {messages:#?}"
+    );
+    let are_complete = lines
+        .iter()
+        .all(|line| line["timestamp"].is_string() && line["level"].is_string());
     assert!(are_complete, "a log line lacks the time or the level");
 }
 
@@ -102,16 +162,33 @@ fn spawn_as_service(cluster: &mut Cluster) {
         // A file that this process has open for writing cannot be executed, and other tests fork meanwhile.
         let text = "#!/bin/sh\nSYSTEMD_EXEC_PID=$$ exec \"$TEST_PROGRAM\" \"$@\"\n";
         let mut write = std::process::Command::new("sh");
-        assert!(write.args(["-c", "printf %s \"$1\" >\"$0\"", as_text(&script), text]).status().unwrap().success());
+        assert!(
+            write
+                .args(["-c", "printf %s \"$1\" >\"$0\"", as_text(&script), text])
+                .status()
+                .unwrap()
+                .success()
+        );
         fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
     }
-    let environment = [("RUNTIME_DIRECTORY", as_text(&folder)), ("TEST_PROGRAM", PROGRAM)];
+    let environment = [
+        ("RUNTIME_DIRECTORY", as_text(&folder)),
+        ("TEST_PROGRAM", PROGRAM),
+    ];
     cluster.spawn_program(as_text(&script), 1, &[], &environment);
 }
 
 /// Returns the waits that node 1 has announced in its log.
 fn announced_waits(cluster: &Cluster) -> Vec<String> {
-    let wait = |line: &str| Some(line.split_once("start failed; trying again in ")?.1.split(' ').next()?.to_owned());
+    let wait = |line: &str| {
+        Some(
+            line.split_once("start failed; trying again in ")?
+                .1
+                .split(' ')
+                .next()?
+                .to_owned(),
+        )
+    };
     cluster.log(1).lines().filter_map(wait).collect()
 }
 
@@ -132,7 +209,9 @@ fn failed_starts_of_a_service_wait_longer_until_it_runs_or_is_stopped() {
     fs::write(&count, u32::MAX.to_string()).unwrap();
     drop(occupied);
     spawn_as_service(&mut cluster);
-    eventually("the longest wait", || (announced_waits(&cluster).last()? == "15s").then_some(()));
+    eventually("the longest wait", || {
+        (announced_waits(&cluster).last()? == "15s").then_some(())
+    });
     cluster.signal(1, Signal::SIGTERM);
     assert_eq!(cluster.ends(1), Some(0));
     spawn_as_service(&mut cluster);
@@ -150,14 +229,22 @@ fn failed_starts_of_a_service_wait_longer_until_it_runs_or_is_stopped() {
 fn node_without_a_quorum_is_not_ready() {
     let mut cluster = Cluster::start(Plan::fake(3));
     cluster.kill(&[1, 2]);
-    let answer =
-        eventually("the loss of the leader", || cluster.http(3, "/readyz").filter(|answer| answer.status == 503));
+    let answer = eventually("the loss of the leader", || {
+        cluster
+            .http(3, "/readyz")
+            .filter(|answer| answer.status == 503)
+    });
     assert!(answer.body.contains("majority"), "{answer:?}");
-    let stale = cluster.ask(3, &["cluster", "status", "--stale"]).expect("a stale status needs no leader");
+    let stale = cluster
+        .ask(3, &["cluster", "status", "--stale"])
+        .expect("a stale status needs no leader");
     assert_eq!(stale["leader"], Value::Null);
     let begun = Instant::now();
     let write = cluster.run(3, &["cluster", "token", "create"]).ends_with(7);
-    assert!(begun.elapsed() < Duration::from_secs(30) && write.stderr.contains("leader"), "{write:?}");
+    assert!(
+        begun.elapsed() < Duration::from_secs(30) && write.stderr.contains("leader"),
+        "{write:?}"
+    );
     cluster.spawn(2);
     cluster.wait_ready(3);
     cluster.run(3, &["cluster", "token", "create"]).ends_with(0);
@@ -169,8 +256,14 @@ fn concurrent_commands_beyond_the_connection_limit_all_succeed() {
     // A client may have 128 connections at the same time.
     let commands: Vec<Child> = (0..150)
         .map(|_| {
-            let mut command = cluster.env.command(&["vm", "list", "--addr", cluster.address(1)]);
-            command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
+            let mut command = cluster
+                .env
+                .command(&["vm", "list", "--addr", cluster.address(1)]);
+            command
+                .stdout(Stdio::null())
+                .stderr(Stdio::piped())
+                .spawn()
+                .unwrap()
         })
         .collect();
     for command in commands {
@@ -185,8 +278,15 @@ fn a_hundred_commands_wait_for_their_vms_at_the_same_time() {
     cluster.kill(&[2]);
     let create = |number| {
         let name = format!("vm-{number}");
-        let mut command = cluster.env.command(&["vm", "create", &name, "--image", "disk", "--node", "2"]);
-        command.args(["--addr", cluster.address(1)]).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
+        let mut command = cluster
+            .env
+            .command(&["vm", "create", &name, "--image", "disk", "--node", "2"]);
+        command
+            .args(["--addr", cluster.address(1)])
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap()
     };
     let mut commands: Vec<Child> = Vec::new();
     let has_ended = |command: &mut Child| command.try_wait().unwrap().is_some();
@@ -212,12 +312,24 @@ fn a_hundred_commands_wait_for_their_vms_at_the_same_time() {
 fn unreadable_packaged_settings_are_skipped() {
     let env = TestEnv::new();
     let show = |user: &str| {
-        let mut command = with_own_mounts(WITH_PACKAGED_SETTINGS, &env.command(&["config", "show"]));
+        let mut command =
+            with_own_mounts(WITH_PACKAGED_SETTINGS, &env.command(&["config", "show"]));
         CommandResult::of(command.env("TEST_USER", user).output().unwrap()).ends_with(0)
     };
     let by_root = show("0");
-    assert!(by_root.stdout.contains("file /etc/blixard/blixard.toml"), "{by_root:?}");
+    assert!(
+        by_root.stdout.contains("file /etc/blixard/blixard.toml"),
+        "{by_root:?}"
+    );
     let by_user = show("65534");
-    assert!(!by_user.stdout.contains("/etc/blixard/blixard.toml"), "{by_user:?}");
-    assert!(by_user.stderr.contains("/etc/blixard/blixard.toml is skipped"), "{by_user:?}");
+    assert!(
+        !by_user.stdout.contains("/etc/blixard/blixard.toml"),
+        "{by_user:?}"
+    );
+    assert!(
+        by_user
+            .stderr
+            .contains("/etc/blixard/blixard.toml is skipped"),
+        "{by_user:?}"
+    );
 }

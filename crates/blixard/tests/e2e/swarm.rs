@@ -15,15 +15,25 @@ const DISK_BYTES: usize = 64 << 20;
 
 fn holders(cluster: &Cluster, through: usize) -> Option<Vec<usize>> {
     let image = cluster.ask(through, &["image", "show", "big"])?;
-    Some(image["holders"].as_array()?.iter().filter_map(Value::as_u64).map(|id| id as usize).collect())
+    Some(
+        image["holders"]
+            .as_array()?
+            .iter()
+            .filter_map(Value::as_u64)
+            .map(|id| id as usize)
+            .collect(),
+    )
 }
 
 /// Returns a node's file with a disk of this size. All other files in the folder are far smaller.
 pub(crate) fn data_file(cluster: &Cluster, id: usize, disk_bytes: u64) -> Option<PathBuf> {
-    let files = std::fs::read_dir(cluster.data_dir(id).join("images/data")).ok()?.flatten();
+    let files = std::fs::read_dir(cluster.data_dir(id).join("images/data"))
+        .ok()?
+        .flatten();
     let sized = files.filter_map(|file| Some((file.metadata().ok()?.len(), file.path())));
-    let whole =
-        sized.filter(|(bytes, path)| *bytes == disk_bytes && path.extension().is_some_and(|kind| kind == "data"));
+    let whole = sized.filter(|(bytes, path)| {
+        *bytes == disk_bytes && path.extension().is_some_and(|kind| kind == "data")
+    });
     whole.map(|(_, path)| path).next()
 }
 
@@ -31,7 +41,10 @@ pub(crate) fn data_file(cluster: &Cluster, id: usize, disk_bytes: u64) -> Option
 fn damage(path: &Path) {
     std::fs::set_permissions(path, Permissions::from_mode(0o644)).unwrap();
     let file = File::options().read(true).write(true).open(path).unwrap();
-    for at in (0..DISK_BYTES as u64).step_by(1 << 20).map(|mib| mib + 4321) {
+    for at in (0..DISK_BYTES as u64)
+        .step_by(1 << 20)
+        .map(|mib| mib + 4321)
+    {
         let mut byte = [0];
         file.read_exact_at(&mut byte, at).unwrap();
         file.write_all_at(&[byte[0] ^ 0x10], at).unwrap();
@@ -49,22 +62,40 @@ fn bytes_done(cluster: &Cluster, through: usize, id: usize) -> Option<u64> {
 #[test]
 fn image_reaches_eight_nodes_despite_dead_and_damaged_sources() {
     let mut cluster = Cluster::start(Plan::fake(NODES));
-    cluster.run(1, &["cluster", "set", "--copies", "3"]).ends_with(0);
+    cluster
+        .run(1, &["cluster", "set", "--copies", "3"])
+        .ends_with(0);
     let path = cluster.env.path("random.raw");
     let mut content = vec![0; DISK_BYTES];
     std::io::Read::read_exact(&mut File::open("/dev/urandom").unwrap(), &mut content).unwrap();
     // Signature of a boot sector.
     content[510..512].copy_from_slice(&[0x55, 0xaa]);
     std::fs::write(&path, &content).unwrap();
-    cluster.run(1, &["image", "import", "--name", "big", as_text(&path)]).ends_with(0);
+    cluster
+        .run(1, &["image", "import", "--name", "big", as_text(&path)])
+        .ends_with(0);
     std::fs::remove_file(&path).unwrap();
-    let first = eventually("three holders", || holders(&cluster, 1).filter(|holders| holders.len() == 3));
+    let first = eventually("three holders", || {
+        holders(&cluster, 1).filter(|holders| holders.len() == 3)
+    });
     let others: Vec<usize> = first.iter().copied().filter(|id| *id != 1).collect();
     let (damaged_source, killed_source) = (others[0], others[1]);
     let receivers: Vec<usize> = (1..=NODES).filter(|id| !first.contains(id)).collect();
     let through = receivers[0];
     for holder in &first {
-        cluster.run(1, &["transfer", "limit", "--up", "8MiB/s", "--node", &holder.to_string()]).ends_with(0);
+        cluster
+            .run(
+                1,
+                &[
+                    "transfer",
+                    "limit",
+                    "--up",
+                    "8MiB/s",
+                    "--node",
+                    &holder.to_string(),
+                ],
+            )
+            .ends_with(0);
     }
     damage(&data_file(&cluster, damaged_source, DISK_BYTES as u64).unwrap());
 
@@ -73,12 +104,18 @@ fn image_reaches_eight_nodes_despite_dead_and_damaged_sources() {
     let killed_receiver = receivers[1];
     let progress = || bytes_done(&cluster, through, killed_receiver).filter(|done| *done > 0);
     let done = eventually("a transfer in progress", progress);
-    assert!(done < DISK_BYTES as u64, "the transfer was too fast for this test");
+    assert!(
+        done < DISK_BYTES as u64,
+        "the transfer was too fast for this test"
+    );
     cluster.kill(&[killed_source, killed_receiver]);
     cluster.spawn(killed_receiver);
     eventually("all receivers to have the image", || {
         let holders = holders(&cluster, through)?;
-        receivers.iter().all(|id| holders.contains(id)).then_some(())
+        receivers
+            .iter()
+            .all(|id| holders.contains(id))
+            .then_some(())
     });
     cluster.spawn(killed_source);
     cluster.wait_ready(killed_source);
@@ -87,7 +124,16 @@ fn image_reaches_eight_nodes_despite_dead_and_damaged_sources() {
         assert!(found == content, "the image on node {id} differs");
     }
     // The node with the damaged copy finds the damage by a verification, and fetches the content again.
-    let verified = cluster.run(through, &["image", "verify", "big", "--node", &damaged_source.to_string()]);
+    let verified = cluster.run(
+        through,
+        &[
+            "image",
+            "verify",
+            "big",
+            "--node",
+            &damaged_source.to_string(),
+        ],
+    );
     assert!(verified.stdout.contains("damaged"), "{verified:?}");
     eventually("an intact copy in place of the damaged one", || {
         let path = data_file(&cluster, damaged_source, DISK_BYTES as u64)?;

@@ -23,24 +23,51 @@ struct Span {
 
 /// Returns the spans of the trace that contains a span of this name.
 fn trace_with(collector: &HttpServer, name: &str) -> Vec<Span> {
-    let spans: Vec<Span> = collector.posts("/v1/traces").iter().flat_map(|request| spans_in(&request.body)).collect();
-    let trace = spans.iter().find(|span| span.name == name).map(|span| span.trace.clone());
-    spans.into_iter().filter(|span| Some(&span.trace) == trace.as_ref()).collect()
+    let spans: Vec<Span> = collector
+        .posts("/v1/traces")
+        .iter()
+        .flat_map(|request| spans_in(&request.body))
+        .collect();
+    let trace = spans
+        .iter()
+        .find(|span| span.name == name)
+        .map(|span| span.trace.clone());
+    spans
+        .into_iter()
+        .filter(|span| Some(&span.trace) == trace.as_ref())
+        .collect()
 }
 
 fn spans_in(body: &[u8]) -> Vec<Span> {
     let request = ExportTraceServiceRequest::decode(body).expect("a request to export spans");
     let mut spans = vec![];
     for resource in request.resource_spans {
-        let attributes = resource.resource.as_ref().map(|resource| resource.attributes.as_slice()).unwrap_or_default();
-        let instance = attributes.iter().find(|attribute| attribute.key == "service.instance.id");
+        let attributes = resource
+            .resource
+            .as_ref()
+            .map(|resource| resource.attributes.as_slice())
+            .unwrap_or_default();
+        let instance = attributes
+            .iter()
+            .find(|attribute| attribute.key == "service.instance.id");
         let process = match instance.and_then(|attribute| attribute.value.clone()?.value) {
             Some(Value::StringValue(process)) => process,
             other => panic!("a process without an instance id: {other:?}"),
         };
-        for span in resource.scope_spans.into_iter().flat_map(|scope| scope.spans) {
-            let (name, trace, id, parent) = (span.name, span.trace_id, span.span_id, span.parent_span_id);
-            spans.push(Span { process: process.clone(), name, trace, id, parent });
+        for span in resource
+            .scope_spans
+            .into_iter()
+            .flat_map(|scope| scope.spans)
+        {
+            let (name, trace, id, parent) =
+                (span.name, span.trace_id, span.span_id, span.parent_span_id);
+            spans.push(Span {
+                process: process.clone(),
+                name,
+                trace,
+                id,
+                parent,
+            });
         }
     }
     spans
@@ -60,13 +87,19 @@ fn one_trace_covers_a_command_up_to_the_launch() {
     let mut disk = vec![7; 1 << 20];
     disk[510..512].copy_from_slice(&[0x55, 0xaa]);
     let disk = cluster.env.write("disk.raw", disk);
-    cluster.run(1, &["image", "import", "--name", "base", &disk]).ends_with(0);
+    cluster
+        .run(1, &["image", "import", "--name", "base", &disk])
+        .ends_with(0);
     let leader = eventually("a leader", || cluster.leader_seen_by(1));
     // The command contacts one follower, and the guest runs on the other. So all three nodes take part.
     let (asked, placed) = (1 + leader % 3, 1 + (leader + 1) % 3);
     let node = placed.to_string();
-    let create = ["vm", "create", "web", "--image", "base", "--memory", "64M", "--node", &node, "--addr"];
-    let mut command = cluster.env.command(&[&create[..], &[&cluster.registry(asked)]].concat());
+    let create = [
+        "vm", "create", "web", "--image", "base", "--memory", "64M", "--node", &node, "--addr",
+    ];
+    let mut command = cluster
+        .env
+        .command(&[&create[..], &[&cluster.registry(asked)]].concat());
     command.env("BLIXARD_TRACING_OTLP_ENDPOINT", &collector.url);
     CommandResult::of(command.output().unwrap()).ends_with(0);
 
@@ -77,7 +110,9 @@ fn one_trace_covers_a_command_up_to_the_launch() {
         // Every node applies both commands.
         of("driver") == 1
             && of("apply") >= 6
-            && spans.iter().all(|span| span.parent.is_empty() || ids.contains(&&span.parent))
+            && spans
+                .iter()
+                .all(|span| span.parent.is_empty() || ids.contains(&&span.parent))
     };
     let mut spans = vec![];
     eventually("the whole trace", || {
@@ -88,14 +123,28 @@ fn one_trace_covers_a_command_up_to_the_launch() {
     for span in &spans {
         by_name.entry(&span.name).or_default().push(&span.process);
     }
-    let (leader, asked, placed) = (format!("node {leader}"), format!("node {asked}"), format!("node {placed}"));
+    let (leader, asked, placed) = (
+        format!("node {leader}"),
+        format!("node {asked}"),
+        format!("node {placed}"),
+    );
     let of = |name: &str| by_name.get(name).cloned().unwrap_or_default();
     assert_eq!(of("blixard vm create"), ["command"], "{by_name:#?}");
     assert_eq!(of("PUT /v1/definitions/{name}"), [&asked], "{by_name:#?}");
-    assert!(of("propose").contains(&asked.as_str()) && of("propose").contains(&leader.as_str()), "{by_name:#?}");
-    assert!(of("write").len() >= 2 && of("write").iter().all(|process| *process == leader), "{by_name:#?}");
+    assert!(
+        of("propose").contains(&asked.as_str()) && of("propose").contains(&leader.as_str()),
+        "{by_name:#?}"
+    );
+    assert!(
+        of("write").len() >= 2 && of("write").iter().all(|process| *process == leader),
+        "{by_name:#?}"
+    );
     assert_eq!(of("place"), [&leader], "{by_name:#?}");
-    assert_eq!((of("launch"), of("driver")), (vec![placed.as_str()], vec![placed.as_str()]), "{by_name:#?}");
+    assert_eq!(
+        (of("launch"), of("driver")),
+        (vec![placed.as_str()], vec![placed.as_str()]),
+        "{by_name:#?}"
+    );
     for node in [&leader, &asked, &placed] {
         assert!(of("apply").contains(&node.as_str()), "{by_name:#?}");
     }
@@ -123,8 +172,13 @@ fn one_trace_covers_a_command_up_to_the_launch() {
     cluster.run(1, &["vm", "stop", "web"]).ends_with(0);
     // A collector that accepts connections and never answers must not delay a command for long.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut command = cluster.env.command(&["vm", "start", "web", "--addr", &cluster.registry(1)]);
-    command.env("BLIXARD_TRACING_OTLP_ENDPOINT", format!("http://{}", silent.local_addr().unwrap()));
+    let mut command = cluster
+        .env
+        .command(&["vm", "start", "web", "--addr", &cluster.registry(1)]);
+    command.env(
+        "BLIXARD_TRACING_OTLP_ENDPOINT",
+        format!("http://{}", silent.local_addr().unwrap()),
+    );
     CommandResult::of(command.output().unwrap()).ends_with(0);
     assert!(trace_with(&collector, "POST /v1/vms/{name}/stop").is_empty());
 }

@@ -44,16 +44,36 @@ fn bytes_done(vm: &Value) -> Option<u64> {
 fn transfer_resumes_after_its_receiver_is_killed() {
     let _permits = GuestPermits::acquire(1);
     let mut cluster = Cluster::start(Plan::qemu(3));
-    cluster.run(1, &["cluster", "set", "--copies", "1"]).ends_with(0);
+    cluster
+        .run(1, &["cluster", "set", "--copies", "1"])
+        .ends_with(0);
     let disk = random_disk(&cluster, DISK_BYTES);
-    cluster.run(1, &["image", "import", "--name", "big", &disk]).ends_with(0);
+    cluster
+        .run(1, &["image", "import", "--name", "big", &disk])
+        .ends_with(0);
     std::fs::remove_file(disk).unwrap();
     let status = status_reader(&cluster, 3);
-    let create = ["vm", "create", "web", "--image", "big", "--memory", "128M", "--node", "2", "--no-lazy", "--no-wait"];
+    let create = [
+        "vm",
+        "create",
+        "web",
+        "--image",
+        "big",
+        "--memory",
+        "128M",
+        "--node",
+        "2",
+        "--no-lazy",
+        "--no-wait",
+    ];
     cluster.run(1, &create).ends_with(0);
-    let before =
-        eventually("a transfer in progress", || bytes_done(&status()?).filter(|done| *done >= 2 * PIECE_BYTES));
-    assert!(before < DISK_BYTES, "the transfer was too fast for this test");
+    let before = eventually("a transfer in progress", || {
+        bytes_done(&status()?).filter(|done| *done >= 2 * PIECE_BYTES)
+    });
+    assert!(
+        before < DISK_BYTES,
+        "the transfer was too fast for this test"
+    );
     cluster.kill(&[2]);
     // The only source is stopped, so the target has only what it had before the kill.
     cluster.signal(1, Signal::SIGSTOP);
@@ -63,7 +83,11 @@ fn transfer_resumes_after_its_receiver_is_killed() {
         let done = bytes_done(&status()?)?;
         (done + PIECE_BYTES >= before).then_some(done)
     });
-    println!("{} MiB were fetched before the kill, and {} MiB were left after the restart", before >> 20, after >> 20);
+    println!(
+        "{} MiB were fetched before the kill, and {} MiB were left after the restart",
+        before >> 20,
+        after >> 20
+    );
     assert!(after < DISK_BYTES, "the transfer had ended before the kill");
     cluster.signal(1, Signal::SIGCONT);
     let running = cluster.wait_for_vm(3, "web", "running", |vm| vm["phase"] == "running");
@@ -81,11 +105,28 @@ fn node_roles(cluster: &Cluster) -> (usize, usize, usize) {
 }
 
 /// Creates a vm that waits for the image, waits until at least one piece has arrived, and returns the number of bytes.
-fn start_fetch(cluster: &Cluster, target: usize, through: usize, status: impl Fn() -> Option<Value>) -> u64 {
+fn start_fetch(
+    cluster: &Cluster,
+    target: usize,
+    through: usize,
+    status: impl Fn() -> Option<Value>,
+) -> u64 {
     let node = target.to_string();
-    let create = ["vm", "create", "web", "--image", "big", "--node", &node, "--no-lazy", "--no-wait"];
+    let create = [
+        "vm",
+        "create",
+        "web",
+        "--image",
+        "big",
+        "--node",
+        &node,
+        "--no-lazy",
+        "--no-wait",
+    ];
     cluster.run(through, &create).ends_with(0);
-    let done = eventually("a transfer in progress", || bytes_done(&status()?).filter(|done| *done >= PIECE_BYTES));
+    let done = eventually("a transfer in progress", || {
+        bytes_done(&status()?).filter(|done| *done >= PIECE_BYTES)
+    });
     assert!(done < DISK_BYTES, "the transfer was too fast for this test");
     done
 }
@@ -94,21 +135,40 @@ fn start_fetch(cluster: &Cluster, target: usize, through: usize, status: impl Fn
 fn transfer_waits_for_its_only_source_and_resumes() {
     let mut cluster = Cluster::start(Plan::fake(3));
     let (source, target, third) = node_roles(&cluster);
-    cluster.run(source, &["cluster", "set", "--copies", "1"]).ends_with(0);
+    cluster
+        .run(source, &["cluster", "set", "--copies", "1"])
+        .ends_with(0);
     let disk = random_disk(&cluster, DISK_BYTES);
-    cluster.run(source, &["image", "import", "--name", "big", &disk]).ends_with(0);
+    cluster
+        .run(source, &["image", "import", "--name", "big", &disk])
+        .ends_with(0);
     let status = status_reader(&cluster, third);
     let before = start_fetch(&cluster, target, third, &status);
     cluster.kill(&[source]);
     let waiting = eventually("the reason for the failed transfer", || {
         let reason = "image big could not be fetched: no source delivers the image: ";
-        status().filter(|vm| vm["reason"].as_str().is_some_and(|found| found.starts_with(reason)))
+        status().filter(|vm| {
+            vm["reason"]
+                .as_str()
+                .is_some_and(|found| found.starts_with(reason))
+        })
     });
-    assert_eq!((&waiting["phase"], &waiting["retrying"]), (&"failed".into(), &true.into()), "{waiting}");
+    assert_eq!(
+        (&waiting["phase"], &waiting["retrying"]),
+        (&"failed".into(), &true.into()),
+        "{waiting}"
+    );
     assert_eq!(waiting["node"].as_u64(), Some(target as u64), "{waiting}");
     let kept = bytes_done(&waiting).unwrap();
-    println!("{} MiB were fetched when the source died, and {} MiB were left afterwards", before >> 20, kept >> 20);
-    assert!(kept + PIECE_BYTES >= before && kept < DISK_BYTES, "{waiting}");
+    println!(
+        "{} MiB were fetched when the source died, and {} MiB were left afterwards",
+        before >> 20,
+        kept >> 20
+    );
+    assert!(
+        kept + PIECE_BYTES >= before && kept < DISK_BYTES,
+        "{waiting}"
+    );
     let image = eventually("the only holder to be reported as unreachable", || {
         let image = cluster.ask(third, &["image", "show", "big"])?;
         (image["unreachable"] == serde_json::json!([source])).then_some(image)
@@ -129,11 +189,15 @@ fn transfer_waits_for_its_only_source_and_resumes() {
 fn transfer_continues_from_another_source_when_one_dies() {
     let mut cluster = Cluster::start(Plan::fake(3));
     let (leader, target, third) = node_roles(&cluster);
-    cluster.run(leader, &["cluster", "set", "--copies", "1"]).ends_with(0);
+    cluster
+        .run(leader, &["cluster", "set", "--copies", "1"])
+        .ends_with(0);
     let disk = random_disk(&cluster, DISK_BYTES);
     // The image is imported at both nodes, so the third has no reason to fetch it yet.
     for holder in [leader, third] {
-        cluster.run(holder, &["image", "import", "--name", "big", &disk]).ends_with(0);
+        cluster
+            .run(holder, &["image", "import", "--name", "big", &disk])
+            .ends_with(0);
     }
     let status = status_reader(&cluster, third);
     eventually("two holders", || {
@@ -145,7 +209,15 @@ fn transfer_continues_from_another_source_when_one_dies() {
     // The rest arrives without the dead node.
     let running = cluster.wait_for_vm(third, "web", "running", |vm| vm["phase"] == "running");
     assert_eq!(running["node"].as_u64(), Some(target as u64));
-    println!("the killed source had sent {} of {} MiB", before >> 20, DISK_BYTES >> 20);
-    let other = eventually("another leader", || cluster.leader_seen_by(third).filter(|other| *other != leader));
+    println!(
+        "the killed source had sent {} of {} MiB",
+        before >> 20,
+        DISK_BYTES >> 20
+    );
+    let other = eventually("another leader", || {
+        cluster
+            .leader_seen_by(third)
+            .filter(|other| *other != leader)
+    });
     println!("leaders: node {leader}, then node {other}");
 }

@@ -30,7 +30,14 @@ fn forwarded_connections_are_served_or_reset_with_a_reason() {
     let _permits = GuestPermits::acquire(1);
     let mut cluster = Cluster::start(Plan::qemu(3));
     cluster.import_tiny(2);
-    cluster.run(1, &["vm", "create", "web", "--image", "tiny", "--memory", "256M", "--node", "2"]).ends_with(0);
+    cluster
+        .run(
+            1,
+            &[
+                "vm", "create", "web", "--image", "tiny", "--memory", "256M", "--node", "2",
+            ],
+        )
+        .ends_with(0);
     cluster.wait_for_boots(1, "web", 1);
     // A server that closes a connection with unread bytes resets it.
     let servers = "truncate -s 1G /www/large; nc -ll -p 82 -e sh -c 'read a; echo bye; read a' >/dev/null 2>&1 & \
@@ -38,13 +45,32 @@ fn forwarded_connections_are_served_or_reset_with_a_reason() {
     run_in_guest(&mut cluster.console(1, "web"), "servers", servers);
 
     let [web, closed, rude] = [(); 3].map(|()| free_tcp_port());
-    let forward = Listening::start(&cluster, &format!("vm forward web {web}:80 {closed}:81 {rude}:82"));
-    assert!(forward.notes().contains("open to every user and guest of this host"), "{}", forward.notes());
+    let forward = Listening::start(
+        &cluster,
+        &format!("vm forward web {web}:80 {closed}:81 {rude}:82"),
+    );
+    assert!(
+        forward
+            .notes()
+            .contains("open to every user and guest of this host"),
+        "{}",
+        forward.notes()
+    );
     let is_reset = |mut stream: TcpStream, reason: &str| {
         let ended = std::io::copy(&mut stream, &mut std::io::sink());
-        assert_eq!(ended.map_err(|error| error.kind()), Err(ErrorKind::ConnectionReset), "{reason}");
+        assert_eq!(
+            ended.map_err(|error| error.kind()),
+            Err(ErrorKind::ConnectionReset),
+            "{reason}"
+        );
         let from = format!("from {} ", stream.local_addr().unwrap());
-        let line = eventually(reason, || forward.notes().lines().find(|line| line.contains(&from)).map(str::to_owned));
+        let line = eventually(reason, || {
+            forward
+                .notes()
+                .lines()
+                .find(|line| line.contains(&from))
+                .map(str::to_owned)
+        });
         assert!(line.contains(reason), "{line}");
     };
 
@@ -55,7 +81,9 @@ fn forwarded_connections_are_served_or_reset_with_a_reason() {
         stream
     };
     // Each of these keeps its tunnel, because this side stays open.
-    let open: Vec<TcpStream> = (0..MANY).map(|_| read_page(connect(web, "GET / HTTP/1.0\r\n\r\n"))).collect();
+    let open: Vec<TcpStream> = (0..MANY)
+        .map(|_| read_page(connect(web, "GET / HTTP/1.0\r\n\r\n")))
+        .collect();
     drop(open);
     let half_closed = connect(web, "GET / HTTP/1.0\r\n\r\n");
     half_closed.shutdown(Shutdown::Write).unwrap();
@@ -75,7 +103,9 @@ fn forwarded_connections_are_served_or_reset_with_a_reason() {
     cluster.wait_complete();
 
     let stream = download();
-    cluster.run(1, &["vm", "stop", "web", "--force"]).ends_with(0);
+    cluster
+        .run(1, &["vm", "stop", "web", "--force"])
+        .ends_with(0);
     is_reset(stream, "the VM has stopped");
     is_reset(connect(web, ""), "does not run");
 }

@@ -12,7 +12,10 @@ use crate::program::{CommandResult, PROGRAM, eventually};
 use crate::writer::{AckedWrites, Writer};
 
 /// Short logs, so that a node that was down needs a snapshot of the leader.
-const SHORT_LOGS: &[(&str, &str)] = &[("BLIXARD_RAFT_SNAPSHOT_ENTRIES", "25"), ("BLIXARD_RAFT_KEEP_ENTRIES", "5")];
+const SHORT_LOGS: &[(&str, &str)] = &[
+    ("BLIXARD_RAFT_SNAPSHOT_ENTRIES", "25"),
+    ("BLIXARD_RAFT_KEEP_ENTRIES", "5"),
+];
 /// Number of writes after which such a log no longer has the earlier entries.
 const WRITES_PER_SNAPSHOT: usize = 40;
 
@@ -23,7 +26,10 @@ struct Version<'a> {
     arguments: &'a [&'a str],
 }
 
-const NEW: Version<'_> = Version { program: PROGRAM, arguments: &[] };
+const NEW: Version<'_> = Version {
+    program: PROGRAM,
+    arguments: &[],
+};
 
 impl Version<'_> {
     fn spawn(self, cluster: &mut Cluster, id: usize) {
@@ -32,8 +38,15 @@ impl Version<'_> {
 
     /// Runs a command of this version through a node.
     fn run(self, cluster: &Cluster, id: usize, line: &str) -> CommandResult {
-        let mut command = cluster.env.command_of(self.program, &line.split(' ').collect::<Vec<_>>());
-        CommandResult::of(command.args(["--addr", &cluster.registry(id)]).output().unwrap())
+        let mut command = cluster
+            .env
+            .command_of(self.program, &line.split(' ').collect::<Vec<_>>());
+        CommandResult::of(
+            command
+                .args(["--addr", &cluster.registry(id)])
+                .output()
+                .unwrap(),
+        )
     }
 }
 
@@ -52,21 +65,43 @@ fn replace(cluster: &mut Cluster, id: usize, version: Version<'_>, step: &str) -
     cluster.wait_ready(id);
     writer.wait_for_writes(5);
     let writes = writer.stop();
-    assert!(writes.unknown.is_empty(), "{step}: the requests for {:?} failed", writes.unknown);
-    let slowest = writes.answers.iter().map(|(sent, answered)| *answered - *sent).max();
-    println!("{step}: the slowest of {} writes took {:.2?}", writes.answers.len(), slowest.unwrap());
+    assert!(
+        writes.unknown.is_empty(),
+        "{step}: the requests for {:?} failed",
+        writes.unknown
+    );
+    let slowest = writes
+        .answers
+        .iter()
+        .map(|(sent, answered)| *answered - *sent)
+        .max();
+    println!(
+        "{step}: the slowest of {} writes took {:.2?}",
+        writes.answers.len(),
+        slowest.unwrap()
+    );
     cluster.agreed_digest();
     writes
 }
 
 #[track_caller]
 fn wait_for_level(cluster: &Cluster, level: u64, held_back_by: &[u64]) {
-    eventually(&format!("level {level}, held back by {held_back_by:?}"), || {
-        let status = &cluster.status(1)?["feature_level"];
-        let nodes: Vec<_> = status["held_back_by"].as_array()?.iter().map(|hold| hold["node"].clone()).collect();
-        assert!(status["level"].as_u64()? <= level, "the level rose too early");
-        (status["level"] == level && nodes == held_back_by).then_some(())
-    });
+    eventually(
+        &format!("level {level}, held back by {held_back_by:?}"),
+        || {
+            let status = &cluster.status(1)?["feature_level"];
+            let nodes: Vec<_> = status["held_back_by"]
+                .as_array()?
+                .iter()
+                .map(|hold| hold["node"].clone())
+                .collect();
+            assert!(
+                status["level"].as_u64()? <= level,
+                "the level rose too early"
+            );
+            (status["level"] == level && nodes == held_back_by).then_some(())
+        },
+    );
 }
 
 /// Sends an image, a document and the order for a vm from one node to another, with the commands of one version.
@@ -79,15 +114,24 @@ fn exchange(cluster: &Cluster, client: Version<'_>, from: usize, to: usize) {
     disk[510..512].copy_from_slice(&[0x55, 0xaa]);
     cluster.env.write("sent.raw", &disk);
     run(from, format!("image import --name {name} sent.raw"));
-    run(from, format!("vm create {name} --image {name} --memory 64M --node {to}"));
+    run(
+        from,
+        format!("vm create {name} --image {name} --memory 64M --node {to}"),
+    );
     run(to, format!("image export {name} -o {name}.raw"));
     assert!(std::fs::read(cluster.env.path(&format!("{name}.raw"))).unwrap() == disk);
     run(from, format!("vm logs {name}"));
 
     cluster.env.write("value", &name);
     run(from, format!("doc set config {name} value"));
-    let read = || client.run(cluster, to, &format!("doc get config {name}")).stdout;
-    eventually("the value on the other node", || (read() == name).then_some(()));
+    let read = || {
+        client
+            .run(cluster, to, &format!("doc get config {name}"))
+            .stdout
+    };
+    eventually("the value on the other node", || {
+        (read() == name).then_some(())
+    });
 }
 
 /// Returns the processes, start times and restarts of the vms that run.
@@ -103,13 +147,27 @@ fn guests(cluster: &Cluster) -> [Value; 3] {
 fn three_nodes_are_upgraded_under_load_and_one_steps_back() {
     let release = std::env::var("BLIXARD_E2E_RELEASE").ok();
     let old = match &release {
-        Some(program) => Version { program, arguments: &[] },
-        None => Version { program: PROGRAM, arguments: &["--label", "feature-level=1"] },
+        Some(program) => Version {
+            program,
+            arguments: &[],
+        },
+        None => Version {
+            program: PROGRAM,
+            arguments: &["--label", "feature-level=1"],
+        },
     };
     let _permits = GuestPermits::acquire(1);
     let mut cluster = Cluster::planned(Plan::qemu(3));
-    let version = cluster.env.command_of(old.program, &["--version"]).output().unwrap();
-    let old_level = if CommandResult::of(version).stdout.contains(" 0.2.") { 2 } else { 1 };
+    let version = cluster
+        .env
+        .command_of(old.program, &["--version"])
+        .output()
+        .unwrap();
+    let old_level = if CommandResult::of(version).stdout.contains(" 0.2.") {
+        2
+    } else {
+        1
+    };
     for id in 1..=3 {
         old.spawn(&mut cluster, id);
         cluster.wait_ready(id);
@@ -118,13 +176,25 @@ fn three_nodes_are_upgraded_under_load_and_one_steps_back() {
     old.run(&cluster, 1, "cluster set --copies 1").ends_with(0);
     cluster.import_disk();
     cluster.import_tiny(2);
-    old.run(&cluster, 1, "vm create web --image tiny --memory 128M --node 2").ends_with(0);
+    old.run(
+        &cluster,
+        1,
+        "vm create web --image tiny --memory 128M --node 2",
+    )
+    .ends_with(0);
     cluster.wait_for_boots(1, "web", 1);
-    run_in_guest(&mut cluster.console(1, "web"), "before", "echo remembered > /tmp/note");
+    run_in_guest(
+        &mut cluster.console(1, "web"),
+        "before",
+        "echo remembered > /tmp/note",
+    );
     wait_for_level(&cluster, old_level, &[1, 2, 3]);
     let plan = NEW.run(&cluster, 1, "cluster upgrade").ends_with(0).stdout;
     println!("{plan}");
-    assert!(plan.contains(&format!("level {} waits for node 1, 2, 3", old_level + 1)), "{plan}");
+    assert!(
+        plan.contains(&format!("level {} waits for node 1, 2, 3", old_level + 1)),
+        "{plan}"
+    );
     assert_eq!(plan.contains("3 to upgrade"), release.is_some(), "{plan}");
 
     let mut writes = replace(&mut cluster, 2, NEW, "first");
@@ -134,37 +204,67 @@ fn three_nodes_are_upgraded_under_load_and_one_steps_back() {
     if old_level == 2 {
         // One node lacks the route for definitions, and the other the feature level.
         for id in [1, 2] {
-            NEW.run(&cluster, id, &format!("vm create labelled-{id} --image from-1 --label a=b --no-start"))
-                .ends_with(0);
+            NEW.run(
+                &cluster,
+                id,
+                &format!("vm create labelled-{id} --image from-1 --label a=b --no-start"),
+            )
+            .ends_with(0);
         }
-        assert_eq!(NEW.run(&cluster, 1, "vm list --label a=b -o name").stdout, "labelled-1\nlabelled-2\n");
+        assert_eq!(
+            NEW.run(&cluster, 1, "vm list --label a=b -o name").stdout,
+            "labelled-1\nlabelled-2\n"
+        );
     }
     NEW.run(&cluster, 1, "vm status web").ends_with(0);
     let before = guests(&cluster);
     writes.add(replace(&mut cluster, 3, NEW, "second"));
     // The old version gets a snapshot from a new leader, and a vm under a new guard.
-    eventually("node 3 to lead", || cluster.ask(1, &["cluster", "transfer-leader", "3"]));
+    eventually("node 3 to lead", || {
+        cluster.ask(1, &["cluster", "transfer-leader", "3"])
+    });
     writes.add(replace(&mut cluster, 2, old, "back"));
     wait_for_level(&cluster, old_level, &[1, 2]);
     assert_eq!(guests(&cluster), before);
     writes.add(replace(&mut cluster, 2, NEW, "again"));
-    eventually("node 1 to lead", || cluster.ask(1, &["cluster", "transfer-leader", "1"]));
+    eventually("node 1 to lead", || {
+        cluster.ask(1, &["cluster", "transfer-leader", "1"])
+    });
     writes.add(replace(&mut cluster, 1, NEW, "leader"));
     wait_for_level(&cluster, 3, &[]);
     writes.add(replace(&mut cluster, 3, NEW, "risen"));
 
     writes.assert_kept_by(&cluster, 2);
     assert_eq!(guests(&cluster), before);
-    assert_eq!(run_in_guest(&mut cluster.console(3, "web"), "after", "cat /tmp/note"), "remembered");
+    assert_eq!(
+        run_in_guest(&mut cluster.console(3, "web"), "after", "cat /tmp/note"),
+        "remembered"
+    );
     NEW.run(&cluster, 1, "vm set web --protect").ends_with(0);
     old.run(&cluster, 2, "vm delete web").ends_with(6);
-    assert_eq!(NEW.run(&cluster, 1, "cluster upgrade -o name").ends_with(0).stdout, "");
-    assert_eq!(old.run(&cluster, 3, "doc get config from-2").stdout, "from-2");
+    assert_eq!(
+        NEW.run(&cluster, 1, "cluster upgrade -o name")
+            .ends_with(0)
+            .stdout,
+        ""
+    );
+    assert_eq!(
+        old.run(&cluster, 3, "doc get config from-2").stdout,
+        "from-2"
+    );
     let processes = cluster.processes(2, &cluster.vm(1, "web").unwrap());
-    for line in ["cluster status", "events -n 1000", "cluster log", "vm stop web"] {
+    for line in [
+        "cluster status",
+        "events -n 1000",
+        "cluster log",
+        "vm stop web",
+    ] {
         old.run(&cluster, 1, line).ends_with(0);
     }
-    assert!(!is_alive(processes.hypervisor), "the old guard ignores the order of a new node");
+    assert!(
+        !is_alive(processes.hypervisor),
+        "the old guard ignores the order of a new node"
+    );
     if release.is_some() {
         release_is_refused(&mut cluster, old);
     }
@@ -175,7 +275,11 @@ fn release_is_refused(cluster: &mut Cluster, old: Version<'_>) {
     stop(cluster, 3);
     old.spawn(cluster, 3);
     assert_eq!(cluster.ends(3), Some(1));
-    assert!(cluster.log(3).contains("newer version"), "{}", cluster.log(3));
+    assert!(
+        cluster.log(3).contains("newer version"),
+        "{}",
+        cluster.log(3)
+    );
     NEW.spawn(cluster, 3);
     cluster.wait_complete();
     cluster.agreed_digest();
@@ -183,5 +287,9 @@ fn release_is_refused(cluster: &mut Cluster, old: Version<'_>) {
     let joining = cluster.add_node();
     old.spawn(cluster, joining);
     assert_eq!(cluster.ends(joining), Some(10));
-    assert!(cluster.log(joining).contains("install Blixard 0.3.0 or newer"));
+    assert!(
+        cluster
+            .log(joining)
+            .contains("install Blixard 0.3.0 or newer")
+    );
 }

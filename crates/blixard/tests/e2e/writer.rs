@@ -61,15 +61,31 @@ impl AckedWrites {
         // A node that still catches up answers from its last known state, and says so in a note.
         let list: serde_json::Value = eventually("a current list of VMs", || {
             let list = cluster.run(id, &["vm", "list", "-o", "json"]).ends_with(0);
-            list.stderr.is_empty().then(|| serde_json::from_str(&list.stdout).unwrap())
+            list.stderr
+                .is_empty()
+                .then(|| serde_json::from_str(&list.stdout).unwrap())
         });
-        let names: BTreeSet<String> =
-            list.as_array().unwrap().iter().map(|vm| vm["name"].as_str().unwrap().to_owned()).collect();
-        let missing: Vec<_> = self.created.difference(&names).filter(|name| !self.unknown.contains(*name)).collect();
+        let names: BTreeSet<String> = list
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|vm| vm["name"].as_str().unwrap().to_owned())
+            .collect();
+        let missing: Vec<_> = self
+            .created
+            .difference(&names)
+            .filter(|name| !self.unknown.contains(*name))
+            .collect();
         assert!(missing.is_empty(), "node {id} has lost {missing:?}");
         let reappeared: Vec<_> = self.deleted.intersection(&names).collect();
-        assert!(reappeared.is_empty(), "deleted vms are back on node {id}: {reappeared:?}");
-        println!("node {id} has all {} acknowledged writes", self.created.len() + 2 * self.deleted.len());
+        assert!(
+            reappeared.is_empty(),
+            "deleted vms are back on node {id}: {reappeared:?}"
+        );
+        println!(
+            "node {id} has all {} acknowledged writes",
+            self.created.len() + 2 * self.deleted.len()
+        );
     }
 }
 
@@ -95,14 +111,21 @@ impl Writer {
     }
 
     fn with_client(runtime: tokio::runtime::Runtime, client: Client, prefix: &str) -> Self {
-        let (stop, count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let (stop, count) = (
+            Arc::new(AtomicBool::new(false)),
+            Arc::new(AtomicUsize::new(0)),
+        );
         let (stopped, counted, prefix) = (stop.clone(), count.clone(), prefix.to_owned());
         let thread = std::thread::spawn(move || {
             let acked = runtime.block_on(write(&client, &prefix, &stopped, &counted));
             runtime.block_on(client.close());
             acked
         });
-        Self { stop, count, thread }
+        Self {
+            stop,
+            count,
+            thread,
+        }
     }
 
     /// Waits until this many more writes were acknowledged.
@@ -128,7 +151,12 @@ impl Writer {
     }
 }
 
-async fn write(client: &Client, prefix: &str, stop: &AtomicBool, count: &AtomicUsize) -> AckedWrites {
+async fn write(
+    client: &Client,
+    prefix: &str,
+    stop: &AtomicBool,
+    count: &AtomicUsize,
+) -> AckedWrites {
     let mut acked = AckedWrites::default();
     for number in 0.. {
         if stop.load(Ordering::Relaxed) {

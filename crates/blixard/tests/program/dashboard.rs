@@ -27,9 +27,18 @@ pub(crate) struct Dashboard {
 impl Dashboard {
     /// Runs a command `blixard ui`, and reads its link.
     pub(crate) fn start(command: &mut Command) -> Self {
-        let mut dashboard = Self { child: command.stdout(Stdio::piped()).spawn().unwrap(), link: String::new() };
-        BufReader::new(dashboard.child.stdout.take().unwrap()).read_line(&mut dashboard.link).unwrap();
-        assert_eq!(dashboard.link.pop(), Some('\n'), "the command printed no link");
+        let mut dashboard = Self {
+            child: command.stdout(Stdio::piped()).spawn().unwrap(),
+            link: String::new(),
+        };
+        BufReader::new(dashboard.child.stdout.take().unwrap())
+            .read_line(&mut dashboard.link)
+            .unwrap();
+        assert_eq!(
+            dashboard.link.pop(),
+            Some('\n'),
+            "the command printed no link"
+        );
         dashboard
     }
 
@@ -60,12 +69,16 @@ impl Browser {
 
     /// Sends a command of the session. Returns its value, or the message of its error.
     fn send(&self, method: &str, path: &str, body: &Value) -> Result<Value, String> {
-        self.0.send(method, path, body).map_err(|error| format!("{error:#}"))
+        self.0
+            .send(method, path, body)
+            .map_err(|error| format!("{error:#}"))
     }
 
     /// Returns the value of a JavaScript expression.
     pub(crate) fn evaluate(&self, expression: &str) -> Result<Value, String> {
-        self.0.evaluate(expression).map_err(|error| format!("{error:#}"))
+        self.0
+            .evaluate(expression)
+            .map_err(|error| format!("{error:#}"))
     }
 
     /// Repeats an attempt until it succeeds. A failure shows the page and its errors.
@@ -76,7 +89,12 @@ impl Browser {
             let started = Instant::now();
             let Err(error) = attempt() else { return };
             let page = || self.evaluate("document.body.innerText");
-            assert!(Instant::now() < deadline, "timeout: {what}: {error}\n{:?}\n{:#?}", page(), self.errors());
+            assert!(
+                Instant::now() < deadline,
+                "timeout: {what}: {error}\n{:?}\n{:#?}",
+                page(),
+                self.errors()
+            );
             rest_after(started);
         }
     }
@@ -85,9 +103,25 @@ impl Browser {
     #[track_caller]
     pub(crate) fn type_into(&self, selector: &str, text: &str) {
         self.until(selector, || {
-            let found = self.send("POST", "/element", &json!({ "using": "css selector", "value": selector }))?;
-            let id = found.as_object().unwrap().values().next().unwrap().as_str().unwrap();
-            self.send("POST", &format!("/element/{id}/value"), &json!({ "text": text })).map(drop)
+            let found = self.send(
+                "POST",
+                "/element",
+                &json!({ "using": "css selector", "value": selector }),
+            )?;
+            let id = found
+                .as_object()
+                .unwrap()
+                .values()
+                .next()
+                .unwrap()
+                .as_str()
+                .unwrap();
+            self.send(
+                "POST",
+                &format!("/element/{id}/value"),
+                &json!({ "text": text }),
+            )
+            .map(drop)
         });
     }
 
@@ -105,9 +139,21 @@ impl Browser {
             json!(text)
         );
         self.until(text, || {
-            let found = self.send("POST", "/element", &json!({ "using": "xpath", "value": path }))?;
-            let id = found.as_object().unwrap().values().next().unwrap().as_str().unwrap();
-            self.send("POST", &format!("/element/{id}/click"), &json!({})).map(drop)
+            let found = self.send(
+                "POST",
+                "/element",
+                &json!({ "using": "xpath", "value": path }),
+            )?;
+            let id = found
+                .as_object()
+                .unwrap()
+                .values()
+                .next()
+                .unwrap()
+                .as_str()
+                .unwrap();
+            self.send("POST", &format!("/element/{id}/click"), &json!({}))
+                .map(drop)
         });
     }
 
@@ -115,26 +161,46 @@ impl Browser {
     #[track_caller]
     pub(crate) fn fill(&self, name: &str, text: &str) {
         // Ctrl-A, and the release of Ctrl.
-        self.type_into(&format!("dialog [name={name}]"), &format!("\u{e009}a\u{e000}{text}"));
+        self.type_into(
+            &format!("dialog [name={name}]"),
+            &format!("\u{e009}a\u{e000}{text}"),
+        );
     }
 
     /// Waits until no element matches.
     #[track_caller]
     pub(crate) fn lacks(&self, selector: &str) {
-        let found = format!("document.querySelector({})?.outerHTML ?? null", json!(selector));
-        self.until(selector, || self.evaluate(&found)?.as_str().map_or(Ok(()), |html| Err(html.to_owned())));
+        let found = format!(
+            "document.querySelector({})?.outerHTML ?? null",
+            json!(selector)
+        );
+        self.until(selector, || {
+            self.evaluate(&found)?
+                .as_str()
+                .map_or(Ok(()), |html| Err(html.to_owned()))
+        });
     }
 
     /// Returns the text of all elements that match.
     pub(crate) fn text(&self, selector: &str) -> String {
         let all = format!("[...document.querySelectorAll({})]", json!(selector));
-        self.evaluate(&format!("{all}.map((found) => found.innerText).join('')")).unwrap().as_str().unwrap().to_owned()
+        self.evaluate(&format!("{all}.map((found) => found.innerText).join('')"))
+            .unwrap()
+            .as_str()
+            .unwrap()
+            .to_owned()
     }
 
     /// Waits until the elements that match contain a text.
     #[track_caller]
     pub(crate) fn sees(&self, selector: &str, text: &str) {
-        let check = || if self.text(selector).contains(text) { Ok(()) } else { Err(format!("no {text:?}")) };
+        let check = || {
+            if self.text(selector).contains(text) {
+                Ok(())
+            } else {
+                Err(format!("no {text:?}"))
+            }
+        };
         self.until(selector, check);
     }
 
@@ -158,13 +224,22 @@ impl Browser {
 
     /// Returns uncaught exceptions and violations of the content security policy since the last call.
     pub(crate) fn errors(&self) -> Vec<Value> {
-        let log = self.send("POST", "/se/log", &json!({ "type": "browser" })).unwrap();
-        log.as_array().unwrap().iter().filter(|entry| entry["source"] != "network").cloned().collect()
+        let log = self
+            .send("POST", "/se/log", &json!({ "type": "browser" }))
+            .unwrap();
+        log.as_array()
+            .unwrap()
+            .iter()
+            .filter(|entry| entry["source"] != "network")
+            .cloned()
+            .collect()
     }
 
     /// Returns a screenshot as PNG.
     pub(crate) fn screenshot(&self) -> Vec<u8> {
         let text = self.send("GET", "/screenshot", &Value::Null).unwrap();
-        data_encoding::BASE64.decode(text.as_str().unwrap().as_bytes()).unwrap()
+        data_encoding::BASE64
+            .decode(text.as_str().unwrap().as_bytes())
+            .unwrap()
     }
 }

@@ -36,7 +36,10 @@ fn command_of(program: &str, arguments: &[&str]) -> Command {
 /// Returns a command that runs a shell script in a mount namespace of its own. The script gets `command` as arguments.
 pub(crate) fn with_own_mounts(script: &str, command: &Command) -> Command {
     let mut wrapped = Command::new("unshare");
-    wrapped.args(["--mount", "sh", "-c", script, "sh"]).arg(command.get_program()).args(command.get_args());
+    wrapped
+        .args(["--mount", "sh", "-c", script, "sh"])
+        .arg(command.get_program())
+        .args(command.get_args());
     for (name, value) in command.get_envs() {
         match value {
             Some(value) => wrapped.env(name, value),
@@ -89,7 +92,10 @@ impl TestEnv {
 
     /// Creates an environment whose commands and nodes are those of another build of the program.
     pub(crate) fn with_program(program: &str) -> Self {
-        Self { dir: tempfile::tempdir().unwrap(), program: program.to_owned() }
+        Self {
+            dir: tempfile::tempdir().unwrap(),
+            program: program.to_owned(),
+        }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
@@ -109,8 +115,12 @@ impl TestEnv {
     /// Creates a command of another build of the program.
     pub(crate) fn command_of(&self, program: &str, arguments: &[&str]) -> Command {
         let mut command = command_of(program, arguments);
-        command.env("BLIXARD_STATE_DIR", self.path("state")).env("BLIXARD_CONFIG_DIR", self.path("config"));
-        command.env("XDG_CACHE_HOME", self.path("cache")).current_dir(self.dir.path());
+        command
+            .env("BLIXARD_STATE_DIR", self.path("state"))
+            .env("BLIXARD_CONFIG_DIR", self.path("config"));
+        command
+            .env("XDG_CACHE_HOME", self.path("cache"))
+            .current_dir(self.dir.path());
         command
     }
 
@@ -140,14 +150,21 @@ pub(crate) fn eventually<T>(what: &str, check: impl FnMut() -> Option<T>) -> T {
 
 /// Waits for a condition, for at most `timeout`.
 #[track_caller]
-pub(crate) fn eventually_within<T>(timeout: Duration, what: &str, mut check: impl FnMut() -> Option<T>) -> T {
+pub(crate) fn eventually_within<T>(
+    timeout: Duration,
+    what: &str,
+    mut check: impl FnMut() -> Option<T>,
+) -> T {
     let deadline = Instant::now() + timeout;
     loop {
         let check_started = Instant::now();
         if let Some(found) = check() {
             return found;
         }
-        assert!(Instant::now() < deadline, "timeout while waiting for {what}");
+        assert!(
+            Instant::now() < deadline,
+            "timeout while waiting for {what}"
+        );
         rest_after(check_started);
     }
 }
@@ -155,7 +172,11 @@ pub(crate) fn eventually_within<T>(timeout: Duration, what: &str, mut check: imp
 /// Sleeps for as long as the last check took. Most checks start a process, which takes CPU time from the program under
 /// test.
 pub(crate) fn rest_after(check_started: Instant) {
-    std::thread::sleep(check_started.elapsed().clamp(Duration::from_millis(20), Duration::from_millis(500)));
+    std::thread::sleep(
+        check_started
+            .elapsed()
+            .clamp(Duration::from_millis(20), Duration::from_millis(500)),
+    );
 }
 
 /// Ports for the nodes of tests. They are below the system's ephemeral ports, so no client takes one between the check
@@ -170,7 +191,8 @@ pub(crate) fn free_port(host: &str) -> u16 {
     let ranges = PORTS.len() as u16 / PORTS_PER_PROCESS;
     let first = (std::process::id() % u32::from(ranges)) as u16 * PORTS_PER_PROCESS;
     for _ in PORTS {
-        let port = PORTS.start + (first + NEXT.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u16;
+        let port =
+            PORTS.start + (first + NEXT.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u16;
         if UdpSocket::bind((host, port)).is_ok() && TcpListener::bind((host, port + 1000)).is_ok() {
             return port;
         }

@@ -31,7 +31,12 @@ impl Session {
     pub(crate) fn start_command(mut command: Command) -> Self {
         let pty = openpty(None, None).unwrap();
         let stdio = || Stdio::from(pty.slave.try_clone().unwrap());
-        let child = command.stdin(stdio()).stdout(stdio()).stderr(stdio()).spawn().unwrap();
+        let child = command
+            .stdin(stdio())
+            .stdout(stdio())
+            .stderr(stdio())
+            .spawn()
+            .unwrap();
         let mut reader = File::from(pty.master.try_clone().unwrap());
         let (send, output) = mpsc::channel();
         std::thread::spawn(move || {
@@ -43,7 +48,14 @@ impl Session {
             }
         });
         let emulator = vt100::Parser::new(24.try_into().unwrap(), 80.try_into().unwrap(), 0);
-        Self { child, keyboard: File::from(pty.master), terminal: pty.slave, output, seen: String::new(), emulator }
+        Self {
+            child,
+            keyboard: File::from(pty.master),
+            terminal: pty.slave,
+            output,
+            seen: String::new(),
+            emulator,
+        }
     }
 
     pub(crate) fn press(&mut self, keys: &[u8]) {
@@ -64,20 +76,31 @@ impl Session {
     /// Waits until the emulated screen meets a condition.
     #[track_caller]
     pub(crate) fn screen_has(&mut self, what: &str, check: impl Fn(&vt100::Screen) -> bool) {
-        self.reads_until(what, |session| check(session.emulator.screen()).then_some(()));
+        self.reads_until(what, |session| {
+            check(session.emulator.screen()).then_some(())
+        });
     }
 
     /// Waits until the emulated screen shows all texts at once.
     #[track_caller]
     pub(crate) fn shows(&mut self, texts: &[&str]) {
-        self.screen_has(&texts.join(" | "), |screen| texts.iter().all(|text| screen.contents().contains(text)));
+        self.screen_has(&texts.join(" | "), |screen| {
+            texts.iter().all(|text| screen.contents().contains(text))
+        });
     }
 
     /// Changes the size of the terminal, and tells the command.
     pub(crate) fn resize(&mut self, columns: u16, rows: u16) {
-        let size = rustix::termios::Winsize { ws_col: columns, ws_row: rows, ws_xpixel: 0, ws_ypixel: 0 };
+        let size = rustix::termios::Winsize {
+            ws_col: columns,
+            ws_row: rows,
+            ws_xpixel: 0,
+            ws_ypixel: 0,
+        };
         rustix::termios::tcsetwinsize(&self.terminal, size).unwrap();
-        self.emulator.screen_mut().set_size(rows.try_into().unwrap(), columns.try_into().unwrap());
+        self.emulator
+            .screen_mut()
+            .set_size(rows.try_into().unwrap(), columns.try_into().unwrap());
         // The system sends this signal only to processes that the terminal controls.
         super::signal(&self.child, nix::sys::signal::Signal::SIGWINCH);
     }
@@ -89,21 +112,30 @@ impl Session {
             if let Some(found) = search(self) {
                 return found;
             }
-            match self.output.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+            match self
+                .output
+                .recv_timeout(deadline.saturating_duration_since(Instant::now()))
+            {
                 Ok(chunk) => {
                     self.seen.push_str(&String::from_utf8_lossy(&chunk));
                     self.emulator.process(&chunk);
                 }
                 Err(error) => {
                     let screen = self.emulator.screen().contents();
-                    panic!("no {what:?} in the output ({error}): {:?}\nThe screen:\n{screen}", self.seen)
+                    panic!(
+                        "no {what:?} in the output ({error}): {:?}\nThe screen:\n{screen}",
+                        self.seen
+                    )
                 }
             }
         }
     }
 
     pub(crate) fn is_raw(&self) -> bool {
-        !tcgetattr(self.terminal.as_fd()).unwrap().local_flags.contains(LocalFlags::ICANON)
+        !tcgetattr(self.terminal.as_fd())
+            .unwrap()
+            .local_flags
+            .contains(LocalFlags::ICANON)
     }
 
     pub(crate) fn becomes_raw(&self) {

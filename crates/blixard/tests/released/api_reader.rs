@@ -25,8 +25,11 @@ fn items(value: &Value) -> &[Value] {
 
 impl<'a> ApiReader<'a> {
     pub(crate) fn read(document: &'a Value) -> BTreeMap<String, Promises> {
-        let mut reader =
-            ApiReader { schemas: &document["components"]["schemas"], is_answer: false, found: BTreeMap::new() };
+        let mut reader = ApiReader {
+            schemas: &document["components"]["schemas"],
+            is_answer: false,
+            found: BTreeMap::new(),
+        };
         for (path, methods) in document["paths"].as_object().unwrap() {
             for (method, operation) in methods.as_object().unwrap() {
                 reader.add_route(&format!("{} {path}", method.to_uppercase()), operation);
@@ -36,13 +39,20 @@ impl<'a> ApiReader<'a> {
     }
 
     fn add(&mut self, subject: &str, promise: String) {
-        self.found.entry(subject.to_owned()).or_default().insert(promise);
+        self.found
+            .entry(subject.to_owned())
+            .or_default()
+            .insert(promise);
     }
 
     fn add_route(&mut self, route: &str, operation: &'a Value) {
         self.is_answer = false;
         for parameter in items(&operation["parameters"]) {
-            let name = format!("{} {}", parameter["in"].as_str().unwrap(), parameter["name"].as_str().unwrap());
+            let name = format!(
+                "{} {}",
+                parameter["in"].as_str().unwrap(),
+                parameter["name"].as_str().unwrap()
+            );
             self.add_value(route, &name, &parameter["schema"], true);
             if parameter["required"] == true {
                 self.add(route, format!("{REQUIRED}{name}"));
@@ -57,7 +67,11 @@ impl<'a> ApiReader<'a> {
         self.is_answer = true;
         for (status, answer) in operation["responses"].as_object().unwrap() {
             // Errors have the same form on every route.
-            let subject = if status.as_str() < "400" { route } else { "every route" };
+            let subject = if status.as_str() < "400" {
+                route
+            } else {
+                "every route"
+            };
             self.add_body(subject, &format!("answer {status}"), answer);
         }
     }
@@ -74,7 +88,9 @@ impl<'a> ApiReader<'a> {
     /// forms: callers may choose another, so its fields are not required.
     fn add_value(&mut self, subject: &str, name: &str, schema: &'a Value, is_only_form: bool) {
         let schemas = self.schemas;
-        let reference = schema["$ref"].as_str().and_then(|path| path.rsplit('/').next());
+        let reference = schema["$ref"]
+            .as_str()
+            .and_then(|path| path.rsplit('/').next());
         let schema = reference.map_or(schema, |name| &schemas[name]);
         for kind in items(&schema["type"]) {
             self.add(subject, format!("{name} {}", kind.as_str().unwrap()));
@@ -85,8 +101,10 @@ impl<'a> ApiReader<'a> {
         let inner = format!("{subject} {name}");
         for (field, field_schema) in schema["properties"].as_object().into_iter().flatten() {
             self.add_value(&inner, field, field_schema, true);
-            let is_required =
-                is_only_form && items(&schema["required"]).iter().any(|name| name.as_str() == Some(field.as_str()));
+            let is_required = is_only_form
+                && items(&schema["required"])
+                    .iter()
+                    .any(|name| name.as_str() == Some(field.as_str()));
             let promises = self.found.entry(inner.clone()).or_default();
             // An answer that could be null may stop being so.
             let is_nullable = self.is_answer && promises.remove(&format!("{field} null"));
@@ -99,11 +117,18 @@ impl<'a> ApiReader<'a> {
         if let Some(item) = schema.get("items") {
             self.add_value(subject, &format!("{name}[]"), item, true);
         }
-        if let Some(value) = schema.get("additionalProperties").filter(|value| value.is_object()) {
+        if let Some(value) = schema
+            .get("additionalProperties")
+            .filter(|value| value.is_object())
+        {
             self.add_value(&inner, "*", value, true);
         }
-        let forms: Vec<&Value> = items(&schema["oneOf"]).iter().chain(items(&schema["anyOf"])).collect();
-        let is_only_form = is_only_form && forms.iter().filter(|form| form["type"] != "null").count() == 1;
+        let forms: Vec<&Value> = items(&schema["oneOf"])
+            .iter()
+            .chain(items(&schema["anyOf"]))
+            .collect();
+        let is_only_form =
+            is_only_form && forms.iter().filter(|form| form["type"] != "null").count() == 1;
         for form in forms {
             self.add_value(subject, name, form, is_only_form);
         }

@@ -32,25 +32,56 @@ impl Site {
         let mut namespace = || lab.host(unused, Link::default());
         let spare = [namespace()?, namespace()?, namespace()?, namespace()?];
 
-        let (lab, mut cluster) = (Arc::new(lab), Cluster::new(request.binary, request.interrupt)?);
+        let (lab, mut cluster) = (
+            Arc::new(lab),
+            Cluster::new(request.binary, request.interrupt)?,
+        );
         cluster.set("BLIXARD_CAPACITY_VCPUS", "100");
         cluster.set("BLIXARD_CAPACITY_MEMORY_MIB", "20000");
         for (node, host) in (1..=nodes).zip(hosts) {
             cluster.assign_host(node, &lab, host, NODE_PORT)?;
-            cluster.start(node, &if node == 1 { JoinMode::NewCluster } else { JoinMode::Peer(1) })?;
-            cluster.wait_for("a node", |cluster| cluster.ask(node, &["cluster", "status"]))?;
+            cluster.start(
+                node,
+                &if node == 1 {
+                    JoinMode::NewCluster
+                } else {
+                    JoinMode::Peer(1)
+                },
+            )?;
+            cluster.wait_for("a node", |cluster| {
+                cluster.ask(node, &["cluster", "status"])
+            })?;
         }
         let disk = cluster.dir().join("halt.raw");
         std::fs::write(&disk, service::boot_sector_disk())?;
-        cluster.ask(1, &["image", "import", "--name", "halt", &disk.display().to_string()])?;
+        cluster.ask(
+            1,
+            &[
+                "image",
+                "import",
+                "--name",
+                "halt",
+                &disk.display().to_string(),
+            ],
+        )?;
 
-        let site = Self { cluster, lab, hosts, spare };
-        spare.into_iter().try_for_each(|namespace| site.shell(namespace, "ip link delete eth0").map(drop))?;
+        let site = Self {
+            cluster,
+            lab,
+            hosts,
+            spare,
+        };
+        spare
+            .into_iter()
+            .try_for_each(|namespace| site.shell(namespace, "ip link delete eth0").map(drop))?;
         Ok(site)
     }
 
     pub(super) fn host(&self, index: usize) -> Result<End> {
-        Ok(End { host: self.hosts[index], address: self.lab.ipv4(self.hosts[index])? })
+        Ok(End {
+            host: self.hosts[index],
+            address: self.lab.ipv4(self.hosts[index])?,
+        })
     }
 
     pub(super) fn shell(&self, host: Host, script: &str) -> Result<String> {
@@ -65,7 +96,20 @@ impl Site {
     /// Starts a VM whose guest does nothing.
     pub(super) fn halted_guest(&self, node: u64, name: &str) -> Result<()> {
         self.cluster
-            .ask(1, &["vm", "create", name, "--image", "halt", "--memory", "64M", "--node", &node.to_string()])
+            .ask(
+                1,
+                &[
+                    "vm",
+                    "create",
+                    name,
+                    "--image",
+                    "halt",
+                    "--memory",
+                    "64M",
+                    "--node",
+                    &node.to_string(),
+                ],
+            )
             .map(drop)
     }
 
@@ -86,8 +130,12 @@ impl Site {
             ),
         )?;
         // The router looks for the device of each guest when its configuration changes.
-        self.cluster.ask(1, &["vm", "rename", &name, &format!("namespace{node}")])?;
-        let is_up = format!("ip netns exec {} ip link show eth0 | grep -q LOWER_UP", self.namespace(host)?);
+        self.cluster
+            .ask(1, &["vm", "rename", &name, &format!("namespace{node}")])?;
+        let is_up = format!(
+            "ip netns exec {} ip link show eth0 | grep -q LOWER_UP",
+            self.namespace(host)?
+        );
         self.cluster.wait_for("the router's device", |_| {
             process::output(std::process::Command::new("sh").args(["-c", &is_up]))
         })?;
@@ -96,18 +144,28 @@ impl Site {
 
     /// Returns the process id of a node's router.
     pub(super) fn router(&self, node: u64) -> Result<u32> {
-        let socket =
-            UnixStream::connect(self.cluster.data_dir(node).join("router/guests.sock")).context("find the router")?;
+        let socket = UnixStream::connect(self.cluster.data_dir(node).join("router/guests.sock"))
+            .context("find the router")?;
         Ok(getsockopt(&socket, PeerCredentials)?.pid().try_into()?)
     }
 
     /// Returns how often a stream of guests' packets has failed on a node.
     pub(super) fn broken_streams(&self, node: u64) -> Result<f64> {
         let address = self.cluster.http_address(node)?.to_string();
-        let get = || browser::request(browser::connect(&address)?, "GET /metrics", &[&format!("Host: {address}")], "");
+        let get = || {
+            browser::request(
+                browser::connect(&address)?,
+                "GET /metrics",
+                &[&format!("Host: {address}")],
+                "",
+            )
+        };
         let metrics = self.lab.on(self.hosts[node as usize - 1], get)??.body;
         let name = "blixard_guest_packets_dropped_total{reason=\"unreachable\"}";
-        metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).context("read the metrics")
+        metrics
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
+            .context("read the metrics")
     }
 
     pub(super) fn shut_down(&mut self) -> Result<()> {

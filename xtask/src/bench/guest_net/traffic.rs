@@ -51,13 +51,21 @@ pub(super) fn send_to_the_end(mut stream: TcpStream, time: Duration) -> io::Resu
 
 /// Measures one TCP connection with a congestion control, in Mbit/s. The time includes its slow start.
 pub(super) fn tcp(lab: &Lab, from: End, to: End, algorithm: &str, time: Duration) -> Result<f64> {
-    let listener = lab.on(to.host, || TcpListener::bind((to.address, PORT)))?.context("listen")?;
-    let sender =
-        lab.on(from.host, || TcpStream::connect_timeout(&(to.address, PORT).into(), TIMEOUT))?.context("connect")?;
-    setsockopt(&sender, TcpCongestion, &OsString::from(algorithm)).with_context(|| format!("use {algorithm}"))?;
+    let listener = lab
+        .on(to.host, || TcpListener::bind((to.address, PORT)))?
+        .context("listen")?;
+    let sender = lab
+        .on(from.host, || {
+            TcpStream::connect_timeout(&(to.address, PORT).into(), TIMEOUT)
+        })?
+        .context("connect")?;
+    setsockopt(&sender, TcpCongestion, &OsString::from(algorithm))
+        .with_context(|| format!("use {algorithm}"))?;
     thread::scope(|scope| {
         scope.spawn(|| while (&sender).write_all(&[7; 1 << 18]).is_ok() {});
-        let rate = listener.accept().and_then(|(stream, _)| receive(stream, time));
+        let rate = listener
+            .accept()
+            .and_then(|(stream, _)| receive(stream, time));
         // The receiver's reset may be lost, or may have come already.
         let _ = sender.shutdown(Shutdown::Both);
         rate.context("receive")
@@ -84,13 +92,23 @@ pub(super) fn busy_round_trip(lab: &Lab, ends: [End; 2], time: Duration) -> Resu
         let mut times = Vec::new();
         while !transfer.is_finished() {
             let begun = Instant::now();
-            let pass = |from: &UdpSocket, to: &UdpSocket| from.send(&[0]).and_then(|_| to.recv(&mut [0]));
-            times.extend(pass(&client, &server).and_then(|_| pass(&server, &client)).ok().map(|_| begun.elapsed()));
+            let pass =
+                |from: &UdpSocket, to: &UdpSocket| from.send(&[0]).and_then(|_| to.recv(&mut [0]));
+            times.extend(
+                pass(&client, &server)
+                    .and_then(|_| pass(&server, &client))
+                    .ok()
+                    .map(|_| begun.elapsed()),
+            );
             thread::sleep(PING_INTERVAL);
         }
         transfer.join().expect("the transfer does not panic")?;
         times.sort();
-        Ok(times.get(times.len() / 2).context("no datagram has returned")?.as_secs_f64() * 1000.0)
+        Ok(times
+            .get(times.len() / 2)
+            .context("no datagram has returned")?
+            .as_secs_f64()
+            * 1000.0)
     })
 }
 

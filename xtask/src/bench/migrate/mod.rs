@@ -35,11 +35,30 @@ struct Path {
 type Figures = (Duration, Option<u64>);
 
 pub(super) fn run(request: &Request) -> Result<Results> {
-    let lan = Path { name: "LAN", link: Link { rate_mbit: Some(1000), ..Link::default() }, disk_mib: 1024 };
+    let lan = Path {
+        name: "LAN",
+        link: Link {
+            rate_mbit: Some(1000),
+            ..Link::default()
+        },
+        disk_mib: 1024,
+    };
     // Each of the four links on the way there and back adds a quarter of the round trip.
-    let link = Link { delay: Duration::from_millis(50) / 4, loss_per_mille: 5, rate_mbit: Some(200), queue: None };
+    let link = Link {
+        delay: Duration::from_millis(50) / 4,
+        loss_per_mille: 5,
+        rate_mbit: Some(200),
+        queue: None,
+    };
     let mut results = Results::default();
-    for path in [lan, Path { name: "50 ms, 1 % loss", link, disk_mib: 128 }] {
+    for path in [
+        lan,
+        Path {
+            name: "50 ms, 1 % loss",
+            link,
+            disk_mib: 128,
+        },
+    ] {
         measure(request, &path, &mut results)?;
     }
     Ok(results)
@@ -49,11 +68,23 @@ fn measure(request: &Request, path: &Path, results: &mut Results) -> Result<()> 
     let mut lab = Lab::new()?;
     let segment = lab.segment(Family::V4)?;
     let hosts = [lab.host(segment, path.link)?, lab.host(segment, path.link)?];
-    let (lab, mut cluster) = (Arc::new(lab), Cluster::new(request.binary, request.interrupt)?);
+    let (lab, mut cluster) = (
+        Arc::new(lab),
+        Cluster::new(request.binary, request.interrupt)?,
+    );
     for (node, host) in (1..).zip(hosts) {
         cluster.assign_host(node, &lab, host, 7001)?;
-        cluster.start(node, &if node == 1 { JoinMode::NewCluster } else { JoinMode::Peer(1) })?;
-        cluster.wait_for("a node", |cluster| cluster.ask(node, &["cluster", "status"]))?;
+        cluster.start(
+            node,
+            &if node == 1 {
+                JoinMode::NewCluster
+            } else {
+                JoinMode::Peer(1)
+            },
+        )?;
+        cluster.wait_for("a node", |cluster| {
+            cluster.ask(node, &["cluster", "status"])
+        })?;
     }
     cluster.import_guest(1, "tiny", guest::LOGIN_INITRD)?;
     let (memory, disk) = (format!("{MEMORY_MIB}M"), format!("{}M", path.disk_mib));
@@ -62,21 +93,45 @@ fn measure(request: &Request, path: &Path, results: &mut Results) -> Result<()> 
         path.disk_mib / PIECE_MIB - 1
     );
     let fill = format!("{FILL_MEMORY}; {fill_disk} 2>/dev/null; sync");
-    cluster.ask(1, &["run", "tiny", "--name", VM, "--memory", &memory, "--disk", &disk, "--", &fill])?;
+    cluster.ask(
+        1,
+        &[
+            "run", "tiny", "--name", VM, "--memory", &memory, "--disk", &disk, "--", &fill,
+        ],
+    )?;
     let status = cluster.ask_json(1, &["vm", "status", VM])?;
-    let plain =
-        plain::Hosts::new(&lab, hosts, cluster.dir(), path.disk_mib, cluster::text(&status, "/live/accelerator")?)?;
+    let plain = plain::Hosts::new(
+        &lab,
+        hosts,
+        cluster.dir(),
+        path.disk_mib,
+        cluster::text(&status, "/live/accelerator")?,
+    )?;
 
     let (is_lan, name) = (path.link.delay.is_zero(), path.name);
-    for (guest, script, replicas) in [("idle", REST, 0), ("writing", WRITE, 0), ("with a replica", REST, 1)] {
+    for (guest, script, replicas) in [
+        ("idle", REST, 0),
+        ("writing", WRITE, 0),
+        ("with a replica", REST, 1),
+    ] {
         let of = |what: &str, unit| Samples::of(&format!("{name}, {guest}: {what}"), unit);
-        let mut all = [of("total", "s"), of("pause", "ms"), of("total of QEMU", "s"), of("pause of QEMU", "ms")];
+        let mut all = [
+            of("total", "s"),
+            of("pause", "ms"),
+            of("total of QEMU", "s"),
+            of("pause of QEMU", "ms"),
+        ];
         for number in (1..=request.runs).filter(|_| is_lan || replicas == 0) {
             request.interrupt.check()?;
-            let sides = [migrate(&mut cluster, script, replicas)?, plain.migrate(script)?];
+            let sides = [
+                migrate(&mut cluster, script, replicas)?,
+                plain.migrate(script)?,
+            ];
             for ((total, pause_ms), samples) in sides.into_iter().zip(all.chunks_mut(2)) {
                 samples[0].add(total.as_secs_f64());
-                pause_ms.into_iter().for_each(|ms| samples[1].add(ms as f64));
+                pause_ms
+                    .into_iter()
+                    .for_each(|ms| samples[1].add(ms as f64));
             }
             println!("bench: run {number}: {name}, {guest}: {sides:?}");
         }
@@ -97,7 +152,9 @@ fn measure(request: &Request, path: &Path, results: &mut Results) -> Result<()> 
             all[1].median().filter(|_| is_lan),
             300.0,
         ));
-        results.all.extend(all.into_iter().filter(|samples| samples.median().is_some()));
+        results
+            .all
+            .extend(all.into_iter().filter(|samples| samples.median().is_some()));
     }
     cluster.ask(1, &["vm", "delete", VM])?;
     cluster.shut_down()
@@ -106,13 +163,22 @@ fn measure(request: &Request, path: &Path, results: &mut Results) -> Result<()> 
 fn migrate(cluster: &mut Cluster, script: &str, replicas: usize) -> Result<Figures> {
     cluster.ask(1, &["vm", "set", VM, "--replicas", &replicas.to_string()])?;
     cluster.wait_for("the replicas", |cluster| {
-        let all = cluster.ask_json(1, &["vm", "status", VM])?["replica_status"].as_array().cloned().unwrap_or_default();
-        ensure!(all.len() == replicas && all.iter().all(|it| it["bytes_at_risk"] == 0), "the replicas are {all:?}");
+        let all = cluster.ask_json(1, &["vm", "status", VM])?["replica_status"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default();
+        ensure!(
+            all.len() == replicas && all.iter().all(|it| it["bytes_at_risk"] == 0),
+            "the replicas are {all:?}"
+        );
         Ok(())
     })?;
     rustix::fs::sync();
     cluster.ask(1, &["vm", "exec", VM, script])?;
     let moved = cluster.ask_json(1, &["vm", "migrate", VM])?;
     cluster.ask(1, &["vm", "exec", VM, REST])?;
-    Ok((Duration::from_millis(cluster::unsigned(&moved, "/duration_ms")?), moved["pause_ms"].as_u64()))
+    Ok((
+        Duration::from_millis(cluster::unsigned(&moved, "/duration_ms")?),
+        moved["pause_ms"].as_u64(),
+    ))
 }

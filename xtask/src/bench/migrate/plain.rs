@@ -45,18 +45,48 @@ impl<'a> Hosts<'a> {
         disk_mib: u32,
         accelerator: &'a str,
     ) -> Result<Self> {
-        let (raw, disks) = (folder.join("random.raw"), ["old.qcow2", "new.qcow2"].map(|name| folder.join(name)));
-        std::io::copy(&mut File::open("/dev/urandom")?.take(u64::from(disk_mib) << 20), &mut File::create(&raw)?)?;
-        process::output(Command::new("qemu-img").args(["convert", "-O", "qcow2"]).args([&raw, &disks[0]]))?;
+        let (raw, disks) = (
+            folder.join("random.raw"),
+            ["old.qcow2", "new.qcow2"].map(|name| folder.join(name)),
+        );
+        std::io::copy(
+            &mut File::open("/dev/urandom")?.take(u64::from(disk_mib) << 20),
+            &mut File::create(&raw)?,
+        )?;
+        process::output(
+            Command::new("qemu-img")
+                .args(["convert", "-O", "qcow2"])
+                .args([&raw, &disks[0]]),
+        )?;
         std::fs::remove_file(raw)?;
-        Ok(Self { lab, hosts, disks, disk_mib, accelerator })
+        Ok(Self {
+            lab,
+            hosts,
+            disks,
+            disk_mib,
+            accelerator,
+        })
     }
 
     fn start(&self, side: usize) -> Result<(KillOnDrop, Qmp)> {
-        let (disk, socket) = (self.disks[side].display(), self.disks[side].with_extension("qmp"));
-        let mut qemu = self.lab.command(self.hosts[side], "qemu-system-x86_64".as_ref());
+        let (disk, socket) = (
+            self.disks[side].display(),
+            self.disks[side].with_extension("qmp"),
+        );
+        let mut qemu = self
+            .lab
+            .command(self.hosts[side], "qemu-system-x86_64".as_ref());
         qemu.args("-M q35 -nodefaults -no-reboot -display none -serial stdio".split(' '));
-        qemu.args(["-accel", self.accelerator, "-cpu", if self.accelerator == "kvm" { "host" } else { "EPYC" }]);
+        qemu.args([
+            "-accel",
+            self.accelerator,
+            "-cpu",
+            if self.accelerator == "kvm" {
+                "host"
+            } else {
+                "EPYC"
+            },
+        ]);
         qemu.args([
             "-m",
             &MEMORY_MIB.to_string(),
@@ -69,10 +99,26 @@ impl<'a> Hosts<'a> {
             .arg(guest::folder().join(guest::KERNEL))
             .arg("-initrd")
             .arg(guest::folder().join(guest::LOGIN_INITRD));
-        qemu.args(["-blockdev", &format!("qcow2,node-name=disk,file.driver=file,file.filename={disk}")]);
-        qemu.args(["-qmp", &format!("unix:{},server=on,wait=off", socket.display())]);
-        qemu.args((side == 1).then_some(["-incoming", "defer"]).into_iter().flatten());
-        let child = KillOnDrop(qemu.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?);
+        qemu.args([
+            "-blockdev",
+            &format!("qcow2,node-name=disk,file.driver=file,file.filename={disk}"),
+        ]);
+        qemu.args([
+            "-qmp",
+            &format!("unix:{},server=on,wait=off", socket.display()),
+        ]);
+        qemu.args(
+            (side == 1)
+                .then_some(["-incoming", "defer"])
+                .into_iter()
+                .flatten(),
+        );
+        let child = KillOnDrop(
+            qemu.stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .stderr(Stdio::null())
+                .spawn()?,
+        );
         let mut monitor = None;
         until(Instant::now(), || {
             monitor = Qmp::connect(&socket).ok();
@@ -84,43 +130,78 @@ impl<'a> Hosts<'a> {
     /// Boots a guest, lets it run a script, and migrates it.
     pub(super) fn migrate(&self, script: &str) -> Result<Figures> {
         let (mut source, mut old) = self.start(0)?;
-        let mut lines = BufReader::new(source.0.stdout.take().context("open the console")?).split(b'\n');
-        let mut sees =
-            |text: &str| lines.any(|line| line.is_ok_and(|line| String::from_utf8_lossy(&line).contains(text)));
+        let mut lines =
+            BufReader::new(source.0.stdout.take().context("open the console")?).split(b'\n');
+        let mut sees = |text: &str| {
+            lines.any(|line| line.is_ok_and(|line| String::from_utf8_lossy(&line).contains(text)))
+        };
         ensure!(sees(guest::READY), "the guest of plain QEMU has not booted");
-        writeln!(source.0.stdin.as_ref().context("open the console")?, "{FILL_MEMORY}\n{script}\necho fil''led")?;
+        writeln!(
+            source.0.stdin.as_ref().context("open the console")?,
+            "{FILL_MEMORY}\n{script}\necho fil''led"
+        )?;
         ensure!(sees("filled"), "the guest of plain QEMU has ended");
         let size = format!("{}M", self.disk_mib);
-        process::output(Command::new("qemu-img").args(["create", "-f", "qcow2"]).arg(&self.disks[1]).arg(size))?;
+        process::output(
+            Command::new("qemu-img")
+                .args(["create", "-f", "qcow2"])
+                .arg(&self.disks[1])
+                .arg(size),
+        )?;
         rustix::fs::sync();
 
         let (begun, host) = (Instant::now(), self.lab.ipv4(self.hosts[1])?.to_string());
         let (_target, mut new) = self.start(1)?;
-        let (uri, server) =
-            (json!({ "uri": format!("tcp:{host}:4444") }), json!({ "type": "inet", "host": host, "port": "10809" }));
-        new.call("nbd-server-start", json!({ "addr": { "type": "inet", "data": { "host": host, "port": "10809" } } }))?;
-        new.call("block-export-add", json!({ "type": "nbd", "id": "disk", "node-name": "disk", "writable": true }))?;
+        let (uri, server) = (
+            json!({ "uri": format!("tcp:{host}:4444") }),
+            json!({ "type": "inet", "host": host, "port": "10809" }),
+        );
+        new.call(
+            "nbd-server-start",
+            json!({ "addr": { "type": "inet", "data": { "host": host, "port": "10809" } } }),
+        )?;
+        new.call(
+            "block-export-add",
+            json!({ "type": "nbd", "id": "disk", "node-name": "disk", "writable": true }),
+        )?;
         new.call("migrate-incoming", uri.clone())?;
-        old.call("blockdev-add", json!({ "driver": "nbd", "node-name": "new", "server": server, "export": "disk" }))?;
-        old.call("blockdev-mirror", json!({ "job-id": "mirror", "device": "disk", "target": "new", "sync": "full" }))?;
-        if !until(begun, || Ok(old.execute("query-block-jobs")?[0]["ready"] == true))? {
+        old.call(
+            "blockdev-add",
+            json!({ "driver": "nbd", "node-name": "new", "server": server, "export": "disk" }),
+        )?;
+        old.call(
+            "blockdev-mirror",
+            json!({ "job-id": "mirror", "device": "disk", "target": "new", "sync": "full" }),
+        )?;
+        if !until(begun, || {
+            Ok(old.execute("query-block-jobs")?[0]["ready"] == true)
+        })? {
             return Ok((LIMIT, None));
         }
         old.call(
             "migrate-set-capabilities",
             json!({ "capabilities": [{ "capability": "pause-before-switchover", "state": true }] }),
         )?;
-        old.call("migrate-set-parameters", json!({ "max-bandwidth": 1_u64 << 40 }))?;
+        old.call(
+            "migrate-set-parameters",
+            json!({ "max-bandwidth": 1_u64 << 40 }),
+        )?;
         old.call("migrate", uri)?;
-        if !until(begun, || Ok(old.execute("query-migrate")?["status"] == "pre-switchover"))? {
+        if !until(begun, || {
+            Ok(old.execute("query-migrate")?["status"] == "pre-switchover")
+        })? {
             return Ok((LIMIT, None));
         }
         let paused = Instant::now();
         old.call("block-job-cancel", json!({ "device": "mirror" }))?;
-        until(paused, || Ok(old.execute("query-block-jobs")? == Value::Array(Vec::new())))?;
+        until(paused, || {
+            Ok(old.execute("query-block-jobs")? == Value::Array(Vec::new()))
+        })?;
         old.call("migrate-continue", json!({ "state": "pre-switchover" }))?;
         ensure!(
-            until(paused, || Ok(new.execute("query-status")?["running"] == true))?,
+            until(paused, || Ok(
+                new.execute("query-status")?["running"] == true
+            ))?,
             "plain QEMU has not resumed its guest"
         );
         Ok((begun.elapsed(), Some(paused.elapsed().as_millis() as u64)))

@@ -14,13 +14,15 @@ fn phase() -> impl Strategy<Value = Phase> {
 }
 
 fn observed() -> impl Strategy<Value = Observed> {
-    (0_u64..4, 0_u64..4, phase(), 0_u64..1000, 0_u32..3).prop_map(|(epoch, run, phase, since, restarts)| Observed {
-        epoch,
-        run,
-        phase,
-        since: UnixMs(since),
-        restarts,
-    })
+    (0_u64..4, 0_u64..4, phase(), 0_u64..1000, 0_u32..3).prop_map(
+        |(epoch, run, phase, since, restarts)| Observed {
+            epoch,
+            run,
+            phase,
+            since: UnixMs(since),
+            restarts,
+        },
+    )
 }
 
 fn note() -> impl Strategy<Value = Note> {
@@ -40,32 +42,39 @@ fn note() -> impl Strategy<Value = Note> {
 }
 
 fn prefetch_reason() -> impl Strategy<Value = PrefetchReason> {
-    let site = prop_oneof![9 => Just("a".to_owned()), 1 => Just(String::new())].prop_map(PrefetchReason::Site);
+    let site = prop_oneof![9 => Just("a".to_owned()), 1 => Just(String::new())]
+        .prop_map(PrefetchReason::Site);
     prop_oneof![node_id().prop_map(PrefetchReason::Failing), site]
 }
 
 fn recorded_operation() -> impl Strategy<Value = Change> {
     use AuditOperation::{DeleteVm, LimitTransfers, PinImage};
-    let operation = prop_oneof![6 => Just(LimitTransfers), 2 => Just(PinImage), 1 => Just(DeleteVm)];
-    let object =
-        prop_oneof![8 => Just("big on node 2".to_owned()), 1 => Just(String::new()), 1 => Just("x".repeat(161))];
-    (node_id(), 198_u8..202, operation, object).prop_map(|(node, key, operation, object)| Change::RecordDeed {
-        node,
-        client: endpoint(key),
-        deed: operation,
-        object,
+    let operation =
+        prop_oneof![6 => Just(LimitTransfers), 2 => Just(PinImage), 1 => Just(DeleteVm)];
+    let object = prop_oneof![8 => Just("big on node 2".to_owned()), 1 => Just(String::new()), 1 => Just("x".repeat(161))];
+    (node_id(), 198_u8..202, operation, object).prop_map(|(node, key, operation, object)| {
+        Change::RecordDeed {
+            node,
+            client: endpoint(key),
+            deed: operation,
+            object,
+        }
     })
 }
 
 /// Disks of the pool have about a thousand bytes, so some of these ranges end beyond them. Some ranges overlap.
 fn boot() -> impl Strategy<Value = BootRecord> {
-    let range = (0_u64..1100, 0_u64..200).prop_map(|(start, bytes)| ByteRange { start, end: start + bytes });
+    let range = (0_u64..1100, 0_u64..200).prop_map(|(start, bytes)| ByteRange {
+        start,
+        end: start + bytes,
+    });
     (vec(range, 0..4), any::<bool>()).prop_map(|(ranges, is_whole)| BootRecord { ranges, is_whole })
 }
 
 pub(super) fn change() -> impl Strategy<Value = Change> {
     let shown = option::weighted(0.9, (1_u8..4, secret()));
-    let shown = shown.prop_map(|shown| shown.map(|(id, secret)| (TokenId([id; 8]), SecretHash([secret; 32]))));
+    let shown = shown
+        .prop_map(|shown| shown.map(|(id, secret)| (TokenId([id; 8]), SecretHash([secret; 32]))));
     let timeout = prop_oneof![9 => 0_u64..60_000, 1 => any::<u64>()];
     prop_oneof![
         1 => Just(init().change),

@@ -1,8 +1,8 @@
 //! Commands of feature levels above 1.
 
 use blixard_core::{
-    BackupPolicy, BootMode, DefineVm, FeatureLevel, Firmware, LoginSecret, Mebibytes, Revision, Topic, VmChange,
-    VmDefinition,
+    BackupPolicy, BootMode, DefineVm, FeatureLevel, Firmware, LoginSecret, Mebibytes, Revision,
+    Topic, VmChange, VmDefinition,
 };
 
 use super::*;
@@ -53,21 +53,35 @@ pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
         }
         Change::ChangeVm { id, .. } => *id = nearest(&state.vms, *id),
         Change::ReportGuest { id, node, run, .. } => {
-            *id = state.vms.values().find(|vm| vm.phase() == blixard_core::VmPhase::Running).map_or(*id, |vm| vm.id);
+            *id = state
+                .vms
+                .values()
+                .find(|vm| vm.phase() == blixard_core::VmPhase::Running)
+                .map_or(*id, |vm| vm.id);
             let vm = state.vms.get(id);
-            *node = vm.and_then(|vm| vm.placement).map_or(first, |placed| placed.node);
-            *run = vm.and_then(|vm| vm.observed.as_ref()).map_or(*run, |observed| observed.run);
+            *node = vm
+                .and_then(|vm| vm.placement)
+                .map_or(first, |placed| placed.node);
+            *run = vm
+                .and_then(|vm| vm.observed.as_ref())
+                .map_or(*run, |observed| observed.run);
             *by = Actor::Node(*node);
         }
         Change::ReportDelivery { .. } => *by = Actor::Node(first),
-        Change::ReportDisk { node, .. } | Change::ReportHostName { node, .. } | Change::ReportNetworks { node, .. } => {
+        Change::ReportDisk { node, .. }
+        | Change::ReportHostName { node, .. }
+        | Change::ReportNetworks { node, .. } => {
             *node = nearest(&state.nodes, *node);
             *by = Actor::Node(*node);
         }
-        Change::ReportVmDisk { disk, node, epoch, .. } => *by = crate::disks::adapt_report(disk, node, epoch, state),
+        Change::ReportVmDisk {
+            disk, node, epoch, ..
+        } => *by = crate::disks::adapt_report(disk, node, epoch, state),
         Change::ReportLogin { id, generation, .. } => {
             *id = nearest(&state.vms, *id);
-            *generation = state.current_login().map_or(*generation, |current| current.number);
+            *generation = state
+                .current_login()
+                .map_or(*generation, |current| current.number);
         }
         Change::DefineVm(command) if !command.is_new => {
             command.id = nearest(&state.vms, command.id);
@@ -77,7 +91,10 @@ pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
         }
         Change::DeleteVmAt { id, revision } => {
             *id = nearest(&state.vms, *id);
-            *revision = state.vms.get(id).map_or(*revision, |vm| state.definition(vm).revision());
+            *revision = state
+                .vms
+                .get(id)
+                .map_or(*revision, |vm| state.definition(vm).revision());
         }
         Change::SetReplicas { .. } | Change::FailOver(_) | Change::ReportStorage { .. } => {
             storage::adapt(change, by, state);
@@ -104,41 +121,92 @@ fn vm_change() -> impl Strategy<Value = VmChange> {
     let label = prop_oneof![9 => Just("a".to_owned()), 1 => Just("a=b".to_owned())];
     let labels = btree_map(label, option::of(Just("b".to_owned())), 0..2);
     let description = prop_oneof![4 => Just("sells".to_owned()), 1 => Just("\n".to_owned())];
-    let devices = (rarely(firmware()), rarely(any::<bool>()), rarely(any::<bool>()), rarely(any::<bool>()));
+    let devices = (
+        rarely(firmware()),
+        rarely(any::<bool>()),
+        rarely(any::<bool>()),
+        rarely(any::<bool>()),
+    );
     let takes = proptest::array::uniform5(proptest::bool::weighted(0.3));
-    (any_spec(), takes, rarely(1_u8..8), rarely(80_u16..83), labels, rarely(description), devices).prop_map(
-        |(spec, [vcpus, memory, disk, ports, restart], name, unpublish, labels, description, devices)| {
-            let mut change = VmChange::default();
-            change.name = name.map(|number| format!("vm-{number}").parse().unwrap());
-            (change.vcpus, change.memory_mib) = (vcpus.then_some(spec.vcpus), memory.then_some(spec.memory_mib));
-            (change.disk_mib, change.restart) = (disk.then_some(spec.disk_mib), restart.then_some(spec.restart));
-            change.publish = if ports { spec.publish } else { Vec::new() };
-            (change.unpublish, change.labels, change.description) =
-                (unpublish.into_iter().collect(), labels, description);
-            (change.firmware, change.cdrom, change.screen, change.login) = devices;
-            change
-        },
+    (
+        any_spec(),
+        takes,
+        rarely(1_u8..8),
+        rarely(80_u16..83),
+        labels,
+        rarely(description),
+        devices,
     )
+        .prop_map(
+            |(
+                spec,
+                [vcpus, memory, disk, ports, restart],
+                name,
+                unpublish,
+                labels,
+                description,
+                devices,
+            )| {
+                let mut change = VmChange::default();
+                change.name = name.map(|number| format!("vm-{number}").parse().unwrap());
+                (change.vcpus, change.memory_mib) = (
+                    vcpus.then_some(spec.vcpus),
+                    memory.then_some(spec.memory_mib),
+                );
+                (change.disk_mib, change.restart) = (
+                    disk.then_some(spec.disk_mib),
+                    restart.then_some(spec.restart),
+                );
+                change.publish = if ports { spec.publish } else { Vec::new() };
+                (change.unpublish, change.labels, change.description) =
+                    (unpublish.into_iter().collect(), labels, description);
+                (change.firmware, change.cdrom, change.screen, change.login) = devices;
+                change
+            },
+        )
 }
 
 fn define() -> impl Strategy<Value = DefineVm> {
     let flags = proptest::array::uniform3(any::<bool>());
     let revision = option::weighted(0.1, Just(Revision([0; 16])));
-    (any_vm(), 1_u8..8, 0_u8..4, any_spec(), vm_change(), flags, revision).prop_map(
-        |(id, name, image, spec, change, [is_new, start, protect], revision)| {
-            let (name, image) = (format!("vm-{name}").parse().unwrap(), format!("image-{image}").parse().unwrap());
-            let mut definition = VmDefinition::new(name, image);
-            definition.memory = Mebibytes(spec.memory_mib);
-            (definition.protect, definition.ha) = (protect && start, !protect);
-            definition.backup = (protect && !is_new).then(|| BackupPolicy::new(crate::points::nas()));
-            (definition.placement.node, definition.placement.require) = (spec.node, spec.require);
-            (definition.placement.anti_affinity, definition.placement.strategy) = (spec.anti_affinity, spec.strategy);
-            definition.volumes.extend((protect && !start).then(|| crate::storage::name(1)));
-            let _ = change.edit(&mut definition);
-
-            let mut command = if is_new { DefineVm::create(id, definition) } else { DefineVm::change(id, definition) };
-            (command.start, command.revision) = (start, revision);
-            command
-        },
+    (
+        any_vm(),
+        1_u8..8,
+        0_u8..4,
+        any_spec(),
+        vm_change(),
+        flags,
+        revision,
     )
+        .prop_map(
+            |(id, name, image, spec, change, [is_new, start, protect], revision)| {
+                let (name, image) = (
+                    format!("vm-{name}").parse().unwrap(),
+                    format!("image-{image}").parse().unwrap(),
+                );
+                let mut definition = VmDefinition::new(name, image);
+                definition.memory = Mebibytes(spec.memory_mib);
+                (definition.protect, definition.ha) = (protect && start, !protect);
+                definition.backup =
+                    (protect && !is_new).then(|| BackupPolicy::new(crate::points::nas()));
+                (definition.placement.node, definition.placement.require) =
+                    (spec.node, spec.require);
+                (
+                    definition.placement.anti_affinity,
+                    definition.placement.strategy,
+                ) = (spec.anti_affinity, spec.strategy);
+                definition
+                    .volumes
+                    .extend((protect && !start).then(|| crate::storage::name(1)));
+                let _ = change.edit(&mut definition);
+
+                let mut command = if is_new {
+                    DefineVm::create(id, definition)
+                } else {
+                    DefineVm::change(id, definition)
+                };
+                (command.start, command.revision) = (start, revision);
+                command
+            },
+        )
 }

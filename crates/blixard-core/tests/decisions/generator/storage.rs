@@ -7,7 +7,8 @@ use crate::storage::{define, disk};
 
 pub(super) fn change() -> impl Strategy<Value = Change> {
     let volume = || (1_u8..3).prop_map(disk);
-    let promotion = (0_u8..12, node_id()).prop_map(|(id, node)| Promotion::new(crate::points::id(id), node));
+    let promotion =
+        (0_u8..12, node_id()).prop_map(|(id, node)| Promotion::new(crate::points::id(id), node));
     prop_oneof![
         2 => (1_u8..3, amount(), 0_u8..2).prop_map(|(number, mib, replicas)| define(number, mib, replicas)),
         1 => volume().prop_map(Change::DeleteVolume),
@@ -20,25 +21,42 @@ pub(super) fn change() -> impl Strategy<Value = Change> {
 
 /// Adapts a change to the disks and replicas of the state.
 pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
-    let disks = state.vms.keys().map(|vm| DiskId::of_vm(*vm)).chain(state.storage.volumes.keys().copied());
+    let disks = state
+        .vms
+        .keys()
+        .map(|vm| DiskId::of_vm(*vm))
+        .chain(state.storage.volumes.keys().copied());
     let mut groups = disks.filter_map(|disk| state.disk_group(disk));
     match change {
         Change::SetReplicas { group, nodes } => {
             let Some(found) = groups.next() else { return };
             let members = nodes.iter().map(|node| nearest(&state.nodes, *node));
-            (*group, *nodes) = (found.id, members.filter(|node| Some(*node) != found.node).collect());
+            (*group, *nodes) = (
+                found.id,
+                members.filter(|node| Some(*node) != found.node).collect(),
+            );
             *by = Actor::Node(nearest(&state.nodes, NodeId(1)));
         }
         Change::FailOver(failover) => {
             for group in groups {
-                if let Some((node, _)) = state.replicas_of(&group).into_iter().find(|(_, it)| it.is_whole()) {
-                    (failover.group, failover.from, failover.to.node) = (group.id, group.node, node);
+                if let Some((node, _)) = state
+                    .replicas_of(&group)
+                    .into_iter()
+                    .find(|(_, it)| it.is_whole())
+                {
+                    (failover.group, failover.from, failover.to.node) =
+                        (group.id, group.node, node);
                 }
             }
         }
         Change::ReportStorage { node, report } => {
-            let duties = state.nodes.keys().flat_map(|node| state.disk_duties(*node).into_iter().map(|it| (*node, it)));
-            let reports: Vec<_> = duties.filter_map(|(node, duty)| Some((node, result(duty, node, state)?))).collect();
+            let duties = state
+                .nodes
+                .keys()
+                .flat_map(|node| state.disk_duties(*node).into_iter().map(|it| (*node, it)));
+            let reports: Vec<_> = duties
+                .filter_map(|(node, duty)| Some((node, result(duty, node, state)?)))
+                .collect();
             if !reports.is_empty() {
                 (*node, *report) = reports[node.0 as usize % reports.len()].clone();
             }
@@ -55,14 +73,28 @@ fn result(duty: DiskDuty, node: NodeId, state: &State) -> Option<StorageReport> 
         DiskDuty::Release(volume, vm) => StorageReport::VolumeReleased(volume, vm),
         DiskDuty::Delete(disk) => StorageReport::Deleted(disk, state.replica(disk, node)?),
         DiskDuty::Replicate(group) => {
-            let disks = state.disk_group(group)?.disks.iter().map(|disk| disk.id).collect();
-            StorageReport::Copied { disks, is_whole: true }
+            let disks = state
+                .disk_group(group)?
+                .disks
+                .iter()
+                .map(|disk| disk.id)
+                .collect();
+            StorageReport::Copied {
+                disks,
+                is_whole: true,
+            }
         }
         DiskDuty::Promote(group) => {
             let id = state.promotion_of(&state.disk_group(group)?)?.id;
-            StorageReport::Promoted { id, snapshots: Vec::new(), login: None }
+            StorageReport::Promoted {
+                id,
+                snapshots: Vec::new(),
+                login: None,
+            }
         }
-        DiskDuty::Salvage(id) => StorageReport::Salvaged(id, Some(Point::new(id, UnixMs(2), Consistency::Crash))),
+        DiskDuty::Salvage(id) => {
+            StorageReport::Salvaged(id, Some(Point::new(id, UnixMs(2), Consistency::Crash)))
+        }
         DiskDuty::Collect(id) => StorageReport::Collected(id),
         _ => return None,
     })

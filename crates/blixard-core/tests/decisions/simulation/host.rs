@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use blixard_core::{
-    Action, Change, Command, ImageId, LocalImage, LocalView, LocalVm, LocalVmState, NodeId, Order, State, UnixMs, VmId,
-    reconcile,
+    Action, Change, Command, ImageId, LocalImage, LocalView, LocalVm, LocalVmState, NodeId, Order,
+    State, UnixMs, VmId, reconcile,
 };
 
 use super::rng::Rng;
@@ -41,7 +41,13 @@ impl Guest {
     fn exit(&mut self, clean: bool, requested: bool, now: u64) {
         let ran_ms = now - self.started_at;
         let reason = if clean { "shut down" } else { "crashed" }.to_owned();
-        self.local.state = LocalVmState::Exited { clean, requested, reason, at: UnixMs(now), ran_ms };
+        self.local.state = LocalVmState::Exited {
+            clean,
+            requested,
+            reason,
+            at: UnixMs(now),
+            ran_ms,
+        };
         self.shuts_down_at = None;
     }
 }
@@ -92,7 +98,12 @@ impl Host {
         self.has_changed |= to > self.applied;
         self.applied = self.applied.max(to);
         let applied = self.applied;
-        let done: Vec<ImageId> = self.imports.iter().filter(|(_, at)| **at <= applied).map(|(id, _)| *id).collect();
+        let done: Vec<ImageId> = self
+            .imports
+            .iter()
+            .filter(|(_, at)| **at <= applied)
+            .map(|(id, _)| *id)
+            .collect();
         for image in done {
             self.imports.remove(&image);
             self.images.insert(image, LocalImage::Complete);
@@ -108,8 +119,11 @@ impl Host {
 
     /// Returns the time of the next event on this host that happens by itself.
     pub(crate) fn next_event(&self) -> Option<u64> {
-        let orders =
-            self.guests.values().flat_map(|guest| [guest.order.map(|(_, at)| at), guest.shuts_down_at]).flatten();
+        let orders = self
+            .guests
+            .values()
+            .flat_map(|guest| [guest.order.map(|(_, at)| at), guest.shuts_down_at])
+            .flatten();
         let mut events: Vec<u64> = orders.chain(self.fetches.values().copied()).collect();
         if self.is_up {
             events.extend(self.look_again_at);
@@ -122,25 +136,39 @@ impl Host {
     pub(crate) fn advance(&mut self, now: u64, has_faults: bool, rng: &mut Rng) {
         let ids: Vec<VmId> = self.guests.keys().copied().collect();
         for id in ids {
-            let Some(guest) = self.guests.get_mut(&id) else { continue };
+            let Some(guest) = self.guests.get_mut(&id) else {
+                continue;
+            };
             let is_due = |at: Option<u64>| at.is_some_and(|at| at <= now);
-            self.has_changed |= has_faults || is_due(guest.shuts_down_at) || is_due(guest.order.map(|(_, at)| at));
+            self.has_changed |=
+                has_faults || is_due(guest.shuts_down_at) || is_due(guest.order.map(|(_, at)| at));
             if is_due(guest.shuts_down_at) {
                 guest.exit(true, true, now);
             }
             match guest.order {
-                Some((what, at)) if at <= now => self.finish(id, what, now, has_faults && rng.one_in(6)),
+                Some((what, at)) if at <= now => {
+                    self.finish(id, what, now, has_faults && rng.one_in(6))
+                }
                 Some(_) => {}
-                None if has_faults && guest.is_alive() && rng.one_in(25) => guest.exit(rng.one_in(2), false, now),
+                None if has_faults && guest.is_alive() && rng.one_in(25) => {
+                    guest.exit(rng.one_in(2), false, now)
+                }
                 None => {}
             }
         }
-        let due: Vec<ImageId> = self.fetches.iter().filter(|(_, at)| **at <= now).map(|(id, _)| *id).collect();
+        let due: Vec<ImageId> = self
+            .fetches
+            .iter()
+            .filter(|(_, at)| **at <= now)
+            .map(|(id, _)| *id)
+            .collect();
         for id in due {
             self.has_changed = true;
             if has_faults && rng.one_in(4) {
                 self.fetches.insert(id, now + 90_000);
-                let Some(LocalImage::Fetching { failure, .. }) = self.images.get_mut(&id) else { continue };
+                let Some(LocalImage::Fetching { failure, .. }) = self.images.get_mut(&id) else {
+                    continue;
+                };
                 *failure = Some("simulated failure".to_owned());
                 continue;
             }
@@ -150,17 +178,25 @@ impl Host {
     }
 
     fn finish(&mut self, id: VmId, what: Order, now: u64, fails: bool) {
-        let Some(guest) = self.guests.get_mut(&id) else { return };
+        let Some(guest) = self.guests.get_mut(&id) else {
+            return;
+        };
         guest.order = None;
         guest.before = None;
         match what {
             Order::Settle => unreachable!("no vm here is lazy"),
             Order::Launch if fails => {
-                guest.local.state = LocalVmState::LaunchFailed { reason: "simulated failure".into(), at: UnixMs(now) };
+                guest.local.state = LocalVmState::LaunchFailed {
+                    reason: "simulated failure".into(),
+                    at: UnixMs(now),
+                };
             }
             Order::Launch => {
                 guest.started_at = now;
-                guest.local.state = LocalVmState::Running { stopping: false, since: UnixMs(now) };
+                guest.local.state = LocalVmState::Running {
+                    stopping: false,
+                    since: UnixMs(now),
+                };
             }
             Order::Kill => guest.exit(false, true, now),
             Order::Remove => {
@@ -177,7 +213,9 @@ impl Host {
         self.in_flight.clear();
         let ids: Vec<VmId> = self.guests.keys().copied().collect();
         for id in ids {
-            let Some(guest) = self.guests.get_mut(&id) else { continue };
+            let Some(guest) = self.guests.get_mut(&id) else {
+                continue;
+            };
             match guest.order {
                 Some((what, _)) if rng.one_in(2) => self.finish(id, what, now, false),
                 Some(_) => match guest.before.take() {
@@ -186,7 +224,11 @@ impl Host {
                 },
                 None => {}
             }
-            if let Some(guest) = self.guests.get_mut(&id).filter(|guest| !power && guest.is_alive()) {
+            if let Some(guest) = self
+                .guests
+                .get_mut(&id)
+                .filter(|guest| !power && guest.is_alive())
+            {
                 guest.exit(false, false, now);
             }
         }
@@ -197,11 +239,25 @@ impl Host {
 
     fn view(&self, now: u64) -> LocalView {
         let seen = |guest: &Guest| match guest.order {
-            Some((what, _)) => LocalVm { state: LocalVmState::Busy { what }, ..guest.local.clone() },
-            None => LocalVm { for_ms: now - guest.since(), ..guest.local.clone() },
+            Some((what, _)) => LocalVm {
+                state: LocalVmState::Busy { what },
+                ..guest.local.clone()
+            },
+            None => LocalVm {
+                for_ms: now - guest.since(),
+                ..guest.local.clone()
+            },
         };
-        let vms = self.guests.iter().map(|(id, guest)| (*id, seen(guest))).collect();
-        LocalView { vms, images: self.images.clone(), ..LocalView::default() }
+        let vms = self
+            .guests
+            .iter()
+            .map(|(id, guest)| (*id, seen(guest)))
+            .collect();
+        LocalView {
+            vms,
+            images: self.images.clone(),
+            ..LocalView::default()
+        }
     }
 
     /// Reconciles, carries out the orders, and returns the proposals.
@@ -210,7 +266,11 @@ impl Host {
         let plan = reconcile(self.id, &self.replica, &self.view(now), UnixMs(now));
         self.look_again_at = plan.look_again_at.map(|at| at.0);
         let due = self.look_again_at;
-        assert!(due.is_none_or(|at| at > now), "{:?}: the next plan is due at {due:?}, but now is {now}", self.id);
+        assert!(
+            due.is_none_or(|at| at > now),
+            "{:?}: the next plan is due at {due:?}, but now is {now}",
+            self.id
+        );
         let mut proposals = Vec::new();
         for action in plan.actions {
             match action {
@@ -234,11 +294,19 @@ impl Host {
         match action {
             Action::FetchImage { image, need } => {
                 let known = self.images.get(&image);
-                let is_other =
-                    matches!(known, Some(LocalImage::Fetching { need: known_need, .. }) if *known_need != Some(need));
+                let is_other = matches!(known, Some(LocalImage::Fetching { need: known_need, .. }) if *known_need != Some(need));
                 let is_ahead = known == Some(&LocalImage::Prefetching);
-                assert!(is_other || is_ahead || known.is_none(), "fetched although it was {known:?}: {need:?}");
-                self.images.insert(image, LocalImage::Fetching { need: Some(need), failure: None });
+                assert!(
+                    is_other || is_ahead || known.is_none(),
+                    "fetched although it was {known:?}: {need:?}"
+                );
+                self.images.insert(
+                    image,
+                    LocalImage::Fetching {
+                        need: Some(need),
+                        failure: None,
+                    },
+                );
                 // A fetch that becomes more urgent is retried at once.
                 let due = self.fetches.entry(image).or_insert(done_at);
                 *due = done_at.min(*due);
@@ -252,13 +320,21 @@ impl Host {
                 self.fetches.remove(&image);
             }
             Action::Prefetch { image } => {
-                assert_eq!(self.images.get(&image), None, "prefetched although the host has it");
+                assert_eq!(
+                    self.images.get(&image),
+                    None,
+                    "prefetched although the host has it"
+                );
                 self.images.insert(image, LocalImage::Prefetching);
                 self.fetches.insert(image, done_at);
             }
             Action::CancelPrefetch { image } => {
                 let known = self.images.remove(&image);
-                assert_eq!(known, Some(LocalImage::Prefetching), "only a prefetch can be cancelled this way");
+                assert_eq!(
+                    known,
+                    Some(LocalImage::Prefetching),
+                    "only a prefetch can be cancelled this way"
+                );
                 self.fetches.remove(&image);
             }
             Action::DropImage { image } => {
@@ -266,23 +342,40 @@ impl Host {
                 self.images.remove(&image);
                 self.fetches.remove(&image);
             }
-            Action::Launch { vm, epoch, run, restarts } => self.launch(
+            Action::Launch {
+                vm,
+                epoch,
+                run,
+                restarts,
+            } => self.launch(
                 vm,
                 LocalVm {
                     epoch,
                     run,
                     restarts,
-                    state: LocalVmState::LaunchFailed { reason: "not yet".into(), at: UnixMs(now) },
+                    state: LocalVmState::LaunchFailed {
+                        reason: "not yet".into(),
+                        at: UnixMs(now),
+                    },
                     for_ms: 0,
                 },
                 done_at,
             ),
             Action::Stop { vm, .. } => {
                 let guest = self.idle_guest(vm);
-                let stopping = LocalVmState::Running { stopping: true, since: UnixMs(now) };
+                let stopping = LocalVmState::Running {
+                    stopping: true,
+                    since: UnixMs(now),
+                };
                 let before = std::mem::replace(&mut guest.local.state, stopping);
                 assert!(
-                    matches!(before, LocalVmState::Running { stopping: false, .. }),
+                    matches!(
+                        before,
+                        LocalVmState::Running {
+                            stopping: false,
+                            ..
+                        }
+                    ),
                     "stopped although it was {before:?}"
                 );
                 guest.shuts_down_at = (!rng.one_in(3)).then_some(now + rng.up_to(40_000) + 1);
@@ -297,11 +390,19 @@ impl Host {
             Action::Remove { vm } => {
                 // The check uses the true state of the cluster, because the plan comes from a replica that may lag.
                 let belongs = truth.vms.get(&vm).is_some_and(|known| {
-                    !known.desired.deleting && known.placement.is_some_and(|placed| placed.node == self.id)
+                    !known.desired.deleting
+                        && known.placement.is_some_and(|placed| placed.node == self.id)
                 });
                 let guest = self.idle_guest(vm);
-                assert!(!guest.is_alive(), "the files of a running guest were removed: {:?}", guest.local);
-                assert!(!belongs, "the disk of a vm that belongs on this host was removed");
+                assert!(
+                    !guest.is_alive(),
+                    "the files of a running guest were removed: {:?}",
+                    guest.local
+                );
+                assert!(
+                    !belongs,
+                    "the disk of a vm that belongs on this host was removed"
+                );
                 guest.before = Some(Box::new(guest.clone()));
                 guest.order = Some((Order::Remove, done_at));
             }
@@ -312,22 +413,47 @@ impl Host {
 
     fn launch(&mut self, vm: VmId, local: LocalVm, done_at: u64) {
         let image = self.replica.vms[&vm].spec.image;
-        assert_eq!(self.images.get(&image), Some(&LocalImage::Complete), "launched without its image");
+        assert_eq!(
+            self.images.get(&image),
+            Some(&LocalImage::Complete),
+            "launched without its image"
+        );
         let before = self.guests.get(&vm).cloned().map(Box::new);
         if let Some(before) = &before {
-            assert!(!before.is_alive() && before.order.is_none(), "launched although it was {:?}", before.local);
+            assert!(
+                !before.is_alive() && before.order.is_none(),
+                "launched although it was {:?}",
+                before.local
+            );
             let is_new = local.run > before.local.run;
-            assert!(is_new || local.run == before.local.run && local.restarts >= before.local.restarts.min(1));
+            assert!(
+                is_new
+                    || local.run == before.local.run
+                        && local.restarts >= before.local.restarts.min(1)
+            );
         }
         self.guests.insert(
             vm,
-            Guest { local, order: Some((Order::Launch, done_at)), shuts_down_at: None, started_at: 0, before },
+            Guest {
+                local,
+                order: Some((Order::Launch, done_at)),
+                shuts_down_at: None,
+                started_at: 0,
+                before,
+            },
         );
     }
 
     fn idle_guest(&mut self, vm: VmId) -> &mut Guest {
-        let guest = self.guests.get_mut(&vm).expect("the host has the vm of each order");
-        assert!(guest.order.is_none(), "ordered while {:?} is in progress", guest.order);
+        let guest = self
+            .guests
+            .get_mut(&vm)
+            .expect("the host has the vm of each order");
+        assert!(
+            guest.order.is_none(),
+            "ordered while {:?} is in progress",
+            guest.order
+        );
         guest
     }
 }

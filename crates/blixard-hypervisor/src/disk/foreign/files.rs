@@ -32,25 +32,37 @@ impl ForeignVm {
 
 fn open(path: &Path, folder: Option<&Path>) -> Result<(ForeignVm, ForeignFiles), Flaw> {
     if !path.metadata()?.is_file() {
-        return Err(Flaw::Refused("it is no regular file; name the .ova, .ovf, .vmx, .xml or .conf".to_owned()));
+        return Err(Flaw::Refused(
+            "it is no regular file; name the .ova, .ovf, .vmx, .xml or .conf".to_owned(),
+        ));
     }
     let mut file = File::open(path)?;
     let (text, description, mut files) = match Kind::of(&unpack::head_of(&mut file)?) {
         Some(Kind::Tar) => in_archive(Archive::tar(file)?, path)?,
         Some(Kind::Zip) => in_archive(Archive::zip(file)?, path)?,
-        Some(kind @ Kind::Compressed(_)) => return Err(Flaw::Refused(format!("it is {kind}; unpack it first"))),
+        Some(kind @ Kind::Compressed(_)) => {
+            return Err(Flaw::Refused(format!("it is {kind}; unpack it first")));
+        }
         Some(Kind::WebPage) | None => beside(&file, path, folder)?,
-        Some(kind) => return Err(Flaw::Refused(format!("it is {kind}; `blixard image import` takes a single disk"))),
+        Some(kind) => {
+            return Err(Flaw::Refused(format!(
+                "it is {kind}; `blixard image import` takes a single disk"
+            )));
+        }
     };
 
     let mut vm = ForeignVm::parse(&text).map_err(Flaw::Refused)?;
     let mut found = Vec::new();
     for disk in &mut vm.disks {
-        let Some(given) = disk.file.take() else { continue };
+        let Some(given) = disk.file.take() else {
+            continue;
+        };
         let name = files.locate(&given, description.as_ref())?;
         if found.contains(&name) {
             let advice = "give their files different names, also in the description";
-            return Err(Flaw::Refused(format!("two of its disks would be read from {name:?}; {advice}")));
+            return Err(Flaw::Refused(format!(
+                "two of its disks would be read from {name:?}; {advice}"
+            )));
         }
         // A copy of a block device has a name of its own, and any format.
         disk.is_raw &= given.ends_with(&name) || !name.ends_with(".qcow2");
@@ -65,8 +77,20 @@ fn open(path: &Path, folder: Option<&Path>) -> Result<(ForeignVm, ForeignFiles),
 type Opened = (String, Option<Entry>, ForeignFiles);
 
 fn in_archive(mut archive: Archive, path: &Path) -> Result<Opened, Flaw> {
-    let with = |ending| Vec::from_iter(archive.entries().iter().filter(|it| it.has_ending(ending)).cloned());
-    let descriptions = ["ovf", "vmx"].into_iter().map(with).find(|found| !found.is_empty()).unwrap_or_default();
+    let with = |ending| {
+        Vec::from_iter(
+            archive
+                .entries()
+                .iter()
+                .filter(|it| it.has_ending(ending))
+                .cloned(),
+        )
+    };
+    let descriptions = ["ovf", "vmx"]
+        .into_iter()
+        .map(with)
+        .find(|found| !found.is_empty())
+        .unwrap_or_default();
     let [description] = &descriptions[..] else {
         let count = descriptions.len();
         return Err(Flaw::Refused(format!(
@@ -74,7 +98,14 @@ fn in_archive(mut archive: Archive, path: &Path) -> Result<Opened, Flaw> {
         )));
     };
     check_size(description.bytes)?;
-    Ok((archive.text(description)?, Some(description.clone()), ForeignFiles { archive, path: path.to_owned() }))
+    Ok((
+        archive.text(description)?,
+        Some(description.clone()),
+        ForeignFiles {
+            archive,
+            path: path.to_owned(),
+        },
+    ))
 }
 
 fn beside(file: &File, path: &Path, folder: Option<&Path>) -> Result<Opened, Flaw> {
@@ -82,19 +113,39 @@ fn beside(file: &File, path: &Path, folder: Option<&Path>) -> Result<Opened, Fla
     let mut text = Vec::new();
     file.take(TEXT_BYTES_MAX).read_to_end(&mut text)?;
 
-    let folder = folder.or(path.parent().filter(|parent| *parent != Path::new(""))).unwrap_or(Path::new("."));
-    let mut archive =
-        Archive::folder(folder).map_err(|error| Flaw::Refused(format!("open {}: {error}", folder.display())))?;
+    let folder = folder
+        .or(path.parent().filter(|parent| *parent != Path::new("")))
+        .unwrap_or(Path::new("."));
+    let mut archive = Archive::folder(folder)
+        .map_err(|error| Flaw::Refused(format!("open {}: {error}", folder.display())))?;
     let manifest = path.with_extension("mf");
-    if let Some(manifest) = archive.find(&manifest.file_name().unwrap_or_default().to_string_lossy())? {
+    if let Some(manifest) =
+        archive.find(&manifest.file_name().unwrap_or_default().to_string_lossy())?
+    {
         archive.verify_by(&manifest)?;
     }
-    Ok((archive::decode(&text), None, ForeignFiles { archive, path: folder.to_owned() }))
+    Ok((
+        archive::decode(&text),
+        None,
+        ForeignFiles {
+            archive,
+            path: folder.to_owned(),
+        },
+    ))
 }
 
 fn check_size(bytes: u64) -> Result<(), Flaw> {
-    let refusal = || Flaw::Refused(format!("the description of a VM has at most {} MiB", TEXT_BYTES_MAX >> 20));
-    if bytes > TEXT_BYTES_MAX { Err(refusal()) } else { Ok(()) }
+    let refusal = || {
+        Flaw::Refused(format!(
+            "the description of a VM has at most {} MiB",
+            TEXT_BYTES_MAX >> 20
+        ))
+    };
+    if bytes > TEXT_BYTES_MAX {
+        Err(refusal())
+    } else {
+        Ok(())
+    }
 }
 
 fn chunk_name(name: &str, index: usize) -> String {
@@ -106,14 +157,18 @@ impl ForeignFiles {
     fn locate(&mut self, given: &str, description: Option<&Entry>) -> Result<String, Flaw> {
         let last = given.rsplit('/').next().unwrap_or(given);
         let is_below = !given.starts_with('/') && given.split('/').all(|part| part != "..");
-        let names = [given.to_owned(), unescaped(given, '%')].into_iter().filter(|_| is_below);
+        let names = [given.to_owned(), unescaped(given, '%')]
+            .into_iter()
+            .filter(|_| is_below);
         let copies = ["", ".raw", ".img", ".qcow2"].map(|ending| format!("{last}{ending}"));
         for name in names.chain(copies) {
-            let name = description.map_or_else(|| name.clone(), |description| description.sibling(&name));
+            let name =
+                description.map_or_else(|| name.clone(), |description| description.sibling(&name));
             if let Some(entry) = self.archive.find(&name)? {
                 // A dry run reports missing extents, too.
                 if entry.role == Role::Descriptor {
-                    extents::list(&mut self.archive, &entry).map_err(|flaw| of_disk(&name, flaw))?;
+                    extents::list(&mut self.archive, &entry)
+                        .map_err(|flaw| of_disk(&name, flaw))?;
                 }
                 return Ok(name);
             }
@@ -151,15 +206,26 @@ impl ForeignFiles {
             }
             Some(entry) => match self.archive.in_place(&entry)? {
                 Some(file) => (file, disk.is_raw),
-                None => (self.archive.read(&entry, |content| scratch.copy(UNPACKING, content))?, disk.is_raw),
+                None => (
+                    self.archive
+                        .read(&entry, |content| scratch.copy(UNPACKING, content))?,
+                    disk.is_raw,
+                ),
             },
-            None => (self.join_chunks(name, disk.chunked_bytes, scratch)?, disk.is_raw),
+            None => (
+                self.join_chunks(name, disk.chunked_bytes, scratch)?,
+                disk.is_raw,
+            ),
         };
 
         // Only a raw disk may have any content, such as that of LVM or none at all.
         let converted = if is_raw {
             file.rewind()?;
-            Some(convert::to_qcow2(file.try_clone()?, json!({ "driver": "raw" }), scratch)?)
+            Some(convert::to_qcow2(
+                file.try_clone()?,
+                json!({ "driver": "raw" }),
+                scratch,
+            )?)
         } else {
             unpack::prepare(file.try_clone()?, scratch)?
         };
@@ -168,10 +234,17 @@ impl ForeignFiles {
         Ok(file)
     }
 
-    fn join_chunks(&mut self, name: &str, bytes: Option<u64>, scratch: &Scratch) -> Result<File, Flaw> {
+    fn join_chunks(
+        &mut self,
+        name: &str,
+        bytes: Option<u64>,
+        scratch: &Scratch,
+    ) -> Result<File, Flaw> {
         let (file, mut end, mut index) = (scratch.file()?, 0, 0);
         while let Some(chunk) = self.archive.find(&chunk_name(name, index))? {
-            end = self.archive.read(&chunk, |content| scratch.write(UNPACKING, &file, end, content))?;
+            end = self.archive.read(&chunk, |content| {
+                scratch.write(UNPACKING, &file, end, content)
+            })?;
             index += 1;
         }
         if bytes.is_some_and(|bytes| end < bytes) {

@@ -75,7 +75,11 @@ impl ForeignVm {
             match root.name.as_str() {
                 "Envelope" => ovf::read(&root)?,
                 "domain" => libvirt::read(&root)?,
-                "VirtualBox" => return Err("it is a .vbox file; export the VM from VirtualBox as an OVA".to_owned()),
+                "VirtualBox" => {
+                    return Err(
+                        "it is a .vbox file; export the VM from VirtualBox as an OVA".to_owned(),
+                    );
+                }
                 other => {
                     return Err(format!(
                         "its XML has the root {:?}, and is no OVF and no libvirt domain",
@@ -88,23 +92,34 @@ impl ForeignVm {
         } else if proxmox::is_one(text) {
             proxmox::read(text)?
         } else {
-            return Err("it is no OVA, OVF, .vmx, libvirt domain or configuration of a Proxmox VM; \
+            return Err(
+                "it is no OVA, OVF, .vmx, libvirt domain or configuration of a Proxmox VM; \
                         `blixard image import` takes a single disk"
-                .to_owned());
+                    .to_owned(),
+            );
         };
 
         let Some(first) = vm.disks.first().filter(|disk| disk.file.is_some()) else {
-            return Err("it has no disk to boot from; `blixard vm create --cdrom` installs a system".to_owned());
+            return Err(
+                "it has no disk to boot from; `blixard vm create --cdrom` installs a system"
+                    .to_owned(),
+            );
         };
         if vm.disks.len() > VOLUMES_PER_VM_MAX + 1 {
-            return Err(format!("it has {} disks, and a VM can have {}", vm.disks.len(), VOLUMES_PER_VM_MAX + 1));
+            return Err(format!(
+                "it has {} disks, and a VM can have {}",
+                vm.disks.len(),
+                VOLUMES_PER_VM_MAX + 1
+            ));
         }
         vm.hardware.disk_bus = first.bus;
         if vm.hardware.tpm {
             vm.lose("the secrets in the TPM: suspend BitLocker before the move, or have its recovery key at hand");
         }
         if vm.firmware == Some(Firmware::Uefi) {
-            vm.lose("the UEFI variables: boot entries, and keys that were enrolled for Secure Boot");
+            vm.lose(
+                "the UEFI variables: boot entries, and keys that were enrolled for Secure Boot",
+            );
         } else {
             vm.hardware.secure_boot = None;
         }
@@ -127,14 +142,27 @@ impl ForeignVm {
         let address = address.filter(|address| !address.is_empty());
         let mac = address.and_then(|text| {
             let digits = text.replace([':', '-'], "");
-            let pairs: Vec<_> = digits.as_bytes().chunks(2).map(String::from_utf8_lossy).collect();
+            let pairs: Vec<_> = digits
+                .as_bytes()
+                .chunks(2)
+                .map(String::from_utf8_lossy)
+                .collect();
             pairs.join(":").parse().ok()
         });
         if let (Some(address), None) = (address, mac) {
-            self.lose(format!("the MAC address {address:?}, which is not valid for one card"));
+            self.lose(format!(
+                "the MAC address {address:?}, which is not valid for one card"
+            ));
         }
         let is_virtio = model.to_lowercase().starts_with("virtio");
-        self.cards.push(ForeignCard { mac, model: if is_virtio { CardModel::Virtio } else { CardModel::E1000e } });
+        self.cards.push(ForeignCard {
+            mac,
+            model: if is_virtio {
+                CardModel::Virtio
+            } else {
+                CardModel::E1000e
+            },
+        });
     }
 
     fn set_uuid(&mut self, text: &str) {
@@ -145,18 +173,31 @@ impl ForeignVm {
     }
 
     fn set_uefi(&mut self, is_uefi: bool) {
-        self.firmware = Some(if is_uefi { Firmware::Uefi } else { Firmware::Bios });
+        self.firmware = Some(if is_uefi {
+            Firmware::Uefi
+        } else {
+            Firmware::Bios
+        });
     }
 
     /// Sets what Windows expects of a machine that does not say it.
     fn expect_windows(&mut self) {
-        (self.hardware.local_time, self.hardware.hyperv, self.hardware.balloon) = (true, true, Some(false));
+        (
+            self.hardware.local_time,
+            self.hardware.hyperv,
+            self.hardware.balloon,
+        ) = (true, true, Some(false));
     }
 }
 
 /// Parses the number of a property.
 fn number<T: std::str::FromStr>(what: &str, text: &str) -> Result<T, String> {
-    text.trim().parse().map_err(|_| format!("its {what} is {:?}, which is no number that fits", shortened(text)))
+    text.trim().parse().map_err(|_| {
+        format!(
+            "its {what} is {:?}, which is no number that fits",
+            shortened(text)
+        )
+    })
 }
 
 fn shortened(text: &str) -> String {
@@ -165,7 +206,9 @@ fn shortened(text: &str) -> String {
 
 /// Returns an amount in bytes.
 fn scaled(what: &str, amount: &str, unit_bytes: u64) -> Result<u64, String> {
-    number::<u64>(what, amount)?.checked_mul(unit_bytes).ok_or_else(|| format!("its {what} is too large"))
+    number::<u64>(what, amount)?
+        .checked_mul(unit_bytes)
+        .ok_or_else(|| format!("its {what} is too large"))
 }
 
 /// Decodes escapes of two hexadecimal digits after a mark, such as `%20`.
@@ -173,7 +216,9 @@ fn unescaped(text: &str, mark: char) -> String {
     let mut parts = text.split(mark);
     let mut bytes = Vec::from(parts.next().unwrap_or_default());
     for part in parts {
-        let escape = part.split_at_checked(2).and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest)));
+        let escape = part
+            .split_at_checked(2)
+            .and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest)));
         let (byte, rest) = escape.unwrap_or((mark as u8, part));
         bytes.push(byte);
         bytes.extend(rest.bytes());

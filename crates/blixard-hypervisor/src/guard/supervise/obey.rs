@@ -14,13 +14,27 @@ const HOST_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Supervisor<'_> {
     pub(super) fn read_orders(&mut self, index: usize) {
-        let Supervisor { control, orders, record, folder, monitor, lease, has_pause_monitor, migration, .. } = self;
+        let Supervisor {
+            control,
+            orders,
+            record,
+            folder,
+            monitor,
+            lease,
+            has_pause_monitor,
+            migration,
+            ..
+        } = self;
         control.serve(index, |order| {
             match order {
-                Order::Stop { timeout_ms } => apply_stop(orders, record, folder, Duration::from_millis(timeout_ms)),
+                Order::Stop { timeout_ms } => {
+                    apply_stop(orders, record, folder, Duration::from_millis(timeout_ms))
+                }
                 Order::Kill => orders.kill(),
                 Order::Enforce { .. } if !*has_pause_monitor => {
-                    return GuardResponse::Refused("an earlier release has started the guest".to_owned());
+                    return GuardResponse::Refused(
+                        "an earlier release has started the guest".to_owned(),
+                    );
                 }
                 Order::Enforce { epoch, terms } => {
                     if epoch != record.epoch || !lease.enforce(terms) {
@@ -30,14 +44,20 @@ impl Supervisor<'_> {
                 Order::Release { number } => lease.release(number),
                 Order::Hold { is_held } => {
                     if !migration.hold(is_held, lease) {
-                        return GuardResponse::Refused("the guest is being suspended or resumed".to_owned());
+                        return GuardResponse::Refused(
+                            "the guest is being suspended or resumed".to_owned(),
+                        );
                     }
                 }
                 Order::Suspend => {
                     if record.unsuspended.take().is_some() {
                         let _ = folder.write_guard(record);
                     }
-                    if let Err(detail) = migration.save(Parts { folder, monitor, lease }) {
+                    if let Err(detail) = migration.save(Parts {
+                        folder,
+                        monitor,
+                        lease,
+                    }) {
                         return GuardResponse::Refused(detail);
                     }
                 }
@@ -57,10 +77,19 @@ impl Supervisor<'_> {
 
     pub(super) fn end_with_host(&mut self) {
         self.is_host_ending = true;
-        let parts = Parts { folder: self.folder, monitor: &mut self.monitor, lease: &self.lease };
+        let parts = Parts {
+            folder: self.folder,
+            monitor: &mut self.monitor,
+            lease: &self.lease,
+        };
         let may_suspend = self.suspends_with_host && self.record.ready && !self.record.stopping;
         if !may_suspend || self.migration.save(parts).is_err() {
-            apply_stop(&mut self.orders, &mut self.record, self.folder, HOST_SHUTDOWN_TIMEOUT);
+            apply_stop(
+                &mut self.orders,
+                &mut self.record,
+                self.folder,
+                HOST_SHUTDOWN_TIMEOUT,
+            );
         }
     }
 
@@ -73,7 +102,12 @@ impl Supervisor<'_> {
         // Without the record, the driver waits for its time limit.
         let _ = self.folder.write_guard(&self.record);
         if self.is_host_ending {
-            apply_stop(&mut self.orders, &mut self.record, self.folder, HOST_SHUTDOWN_TIMEOUT);
+            apply_stop(
+                &mut self.orders,
+                &mut self.record,
+                self.folder,
+                HOST_SHUTDOWN_TIMEOUT,
+            );
         }
     }
 }

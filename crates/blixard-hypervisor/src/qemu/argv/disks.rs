@@ -18,26 +18,56 @@ impl Builder<'_> {
     }
 
     fn has_io_thread(&self) -> bool {
-        let is_possible = !self.machine.is_microvm() || self.machine.accelerator == crate::Accelerator::Kvm;
+        let is_possible =
+            !self.machine.is_microvm() || self.machine.accelerator == crate::Accelerator::Kvm;
         is_possible && self.machine.disk_bus.is_virtio()
     }
 
     /// Returns the properties for the thread and the queues of a virtio device, which has its own name for the latter.
     fn parallel(&self, queues: &str) -> String {
-        let queues = self.machine.disk_queues.map(|count| format!(",{queues}={count}")).unwrap_or_default();
-        format!("{}{queues}", if self.has_io_thread() { ",iothread=io0" } else { "" })
+        let queues = self
+            .machine
+            .disk_queues
+            .map(|count| format!(",{queues}={count}"))
+            .unwrap_or_default();
+        format!(
+            "{}{queues}",
+            if self.has_io_thread() {
+                ",iothread=io0"
+            } else {
+                ""
+            }
+        )
     }
 
     pub(super) fn own_disk(&mut self, index: usize, is_boot_disk: bool) {
         let (name, disk) = (disk_node(index), self.backends.launch.disks.get(index));
-        for node in self.drives.disk(&name, disk.and_then(|disk| disk.base.as_ref()), self.backends.has_open_timeout) {
+        for node in self.drives.disk(
+            &name,
+            disk.and_then(|disk| disk.base.as_ref()),
+            self.backends.has_open_timeout,
+        ) {
             self.blockdev(&node);
         }
-        let position = if self.machine.boots_cd_first { CDS_MAX + 1 } else { 0 };
-        let boot = if is_boot_disk { format!(",bootindex={position}") } else { String::new() };
+        let position = if self.machine.boots_cd_first {
+            CDS_MAX + 1
+        } else {
+            0
+        };
+        let boot = if is_boot_disk {
+            format!(",bootindex={position}")
+        } else {
+            String::new()
+        };
         match self.machine.disk_bus {
-            DiskBus::Virtio => self.virtio("blk", &format!(",drive={name}{boot}{}", self.parallel("num-queues"))),
-            DiskBus::Scsi => self.option("device", format!("scsi-hd,drive={name},scsi-id=0,lun=0{boot}")),
+            DiskBus::Virtio => self.virtio(
+                "blk",
+                &format!(",drive={name}{boot}{}", self.parallel("num-queues")),
+            ),
+            DiskBus::Scsi => self.option(
+                "device",
+                format!("scsi-hd,drive={name},scsi-id=0,lun=0{boot}"),
+            ),
             // No volume can have this serial number.
             _ => self.emulated_disk(&name, "DISK0", &boot),
         }
@@ -54,7 +84,10 @@ impl Builder<'_> {
             self.option("device", format!("ich9-ahci,id=sata{controller}"));
         }
         // Guests discard unused blocks only on a disk that does not rotate.
-        self.option("device", format!("ide-hd,bus=sata{controller}.{port},rotation_rate=1,{properties}"));
+        self.option(
+            "device",
+            format!("ide-hd,bus=sata{controller}.{port},rotation_rate=1,{properties}"),
+        );
         self.sata_disks += 1;
     }
 
@@ -65,7 +98,9 @@ impl Builder<'_> {
 
     pub(super) fn volumes(&mut self) {
         for volume in &self.machine.volumes {
-            let node = self.drives.volume(&volume.node(), &self.backends.volumes.join(&volume.id));
+            let node = self
+                .drives
+                .volume(&volume.node(), &self.backends.volumes.join(&volume.id));
             self.blockdev(&node);
             if self.machine.disk_bus.is_virtio() {
                 self.option("device", serde_json::json!(volume.device()).to_string());
@@ -76,9 +111,20 @@ impl Builder<'_> {
     }
 
     pub(super) fn cd_drive(&mut self, index: usize) {
-        let image = self.backends.launch.cd_drives().into_iter().nth(index).flatten();
-        self.cd_files.push(image.is_some().then_some(self.drives.files.len() as u32));
-        let mut device = format!("ide-cd,id={},bus=ide.{index},bootindex={}", cd_device(index), index + 1);
+        let image = self
+            .backends
+            .launch
+            .cd_drives()
+            .into_iter()
+            .nth(index)
+            .flatten();
+        self.cd_files
+            .push(image.is_some().then_some(self.drives.files.len() as u32));
+        let mut device = format!(
+            "ide-cd,id={},bus=ide.{index},bootindex={}",
+            cd_device(index),
+            index + 1
+        );
         if let Some(image) = image {
             let name = cd_node(index, &image.path);
             let node = self.drives.image(&image).named(&name);

@@ -55,41 +55,96 @@ impl PausedQemu {
 
         let files = line.files.iter().map(|file| {
             let is_written = file.handing == FileAccess::ReadWrite;
-            OwnedFd::from(File::options().read(true).write(is_written).open(folder.path().join(&file.path)).unwrap())
+            OwnedFd::from(
+                File::options()
+                    .read(true)
+                    .write(is_written)
+                    .open(folder.path().join(&file.path))
+                    .unwrap(),
+            )
         });
-        let sockets =
-            ["monitor", "agent", "pause"].map(|name| UnixListener::bind(folder.path().join(name)).unwrap().into());
-        let fds: Vec<_> = files.chain(sockets).map(|fd| fcntl_dupfd_cloexec(fd, SPARE_FD).unwrap()).collect();
+        let sockets = ["monitor", "agent", "pause"]
+            .map(|name| UnixListener::bind(folder.path().join(name)).unwrap().into());
+        let fds: Vec<_> = files
+            .chain(sockets)
+            .map(|fd| fcntl_dupfd_cloexec(fd, SPARE_FD).unwrap())
+            .collect();
 
         // Other tests may use the descriptors that QEMU expects, so a shell renumbers them.
-        let moves: String = (FIRST_FILE_FD..).zip(&fds).map(|(to, fd)| format!(" {to}<&{}", fd.as_raw_fd())).collect();
-        let shell = ["-c".to_owned(), format!("exec \"$0\" -S \"$@\"{moves} 2>&1"), program.display().to_string()];
+        let moves: String = (FIRST_FILE_FD..)
+            .zip(&fds)
+            .map(|(to, fd)| format!(" {to}<&{}", fd.as_raw_fd()))
+            .collect();
+        let shell = [
+            "-c".to_owned(),
+            format!("exec \"$0\" -S \"$@\"{moves} 2>&1"),
+            program.display().to_string(),
+        ];
         let argv = [&shell[..], &line.argv].concat();
         let ((monitor, their_monitor), (serial, their_serial)) =
             (UnixStream::pair().unwrap(), UnixStream::pair().unwrap());
-        let rights = Rights { account: None, keeps_bind: false };
+        let rights = Rights {
+            account: None,
+            keeps_bind: false,
+        };
         let bash = Path::new("/bin/bash");
-        let child = process::spawn_hypervisor(bash, &argv, their_monitor.into(), their_serial.into(), fds, &rights);
+        let child = process::spawn_hypervisor(
+            bash,
+            &argv,
+            their_monitor.into(),
+            their_serial.into(),
+            fds,
+            &rights,
+        );
 
         let child = child.unwrap();
         let monitor = Session::monitor(monitor, TIMEOUT).unwrap_or_else(|error| {
             serial.set_read_timeout(Some(TIMEOUT)).unwrap();
-            panic!("QEMU did not start: {error}: {:?}", io::read_to_string(&serial))
+            panic!(
+                "QEMU did not start: {error}: {:?}",
+                io::read_to_string(&serial)
+            )
         });
-        Self { child, monitor, _serial: serial, _folder: folder }
+        Self {
+            child,
+            monitor,
+            _serial: serial,
+            _folder: folder,
+        }
     }
 
     fn grow(&mut self, vcpus: u32, memory_mib: u64) {
         let has = Hardware::read(&mut self.monitor).unwrap();
-        Missing::of(&has, vcpus, memory_mib).unwrap().plug(&mut self.monitor).unwrap();
+        Missing::of(&has, vcpus, memory_mib)
+            .unwrap()
+            .plug(&mut self.monitor)
+            .unwrap();
     }
 
     /// Returns QEMU's own description of its devices, without the lines that say how each was added.
     fn devices(&mut self) -> Vec<String> {
-        let commands = ["info pci", "info memory-devices", "info hotpluggable-cpus", "info usb", "info network"];
+        let commands = [
+            "info pci",
+            "info memory-devices",
+            "info hotpluggable-cpus",
+            "info usb",
+            "info network",
+        ];
         let texts = commands.map(|command| self.monitor.execute_text(command).unwrap());
-        let lines = texts.iter().flat_map(|text| text.lines()).filter(|line| !line.contains("hotplugged:"));
-        lines.map(|line| if line.contains("qom_path") { "has a CPU" } else { line.trim() }.to_owned()).collect()
+        let lines = texts
+            .iter()
+            .flat_map(|text| text.lines())
+            .filter(|line| !line.contains("hotplugged:"));
+        lines
+            .map(|line| {
+                if line.contains("qom_path") {
+                    "has a CPU"
+                } else {
+                    line.trim()
+                }
+                .to_owned()
+            })
+            .collect()
     }
 }
 
@@ -103,53 +158,104 @@ impl Drop for PausedQemu {
 
 #[test]
 fn the_stored_record_of_a_grown_machine_gives_the_same_devices() {
-    let program = find_qemu(&QemuOptions::default().qemu, search_path).expect("run `cargo xtask setup`");
+    let program =
+        find_qemu(&QemuOptions::default().qemu, search_path).expect("run `cargo xtask setup`");
     let features = Features::of(&program, None).unwrap();
-    assert!(features.pc_type.starts_with("pc-q35-"), "{} has no version", features.pc_type);
+    assert!(
+        features.pc_type.starts_with("pc-q35-"),
+        "{} has no version",
+        features.pc_type
+    );
 
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("cd"), [0; 4096]).unwrap();
-    let (disks, cdrom) = (vec![Disk::new(None, Some(1 << 20))], Some(image(dir.path().join("cd"))));
-    let launch = Launch { vcpus: 1, memory_mib: 1024, kernel: None, disks, cdrom, screen: true, ..sample() };
-    let host = Host { pc_type: features.pc_type, has_vnc: features.has_vnc, ..host(Accelerator::Tcg) };
+    let (disks, cdrom) = (
+        vec![Disk::new(None, Some(1 << 20))],
+        Some(image(dir.path().join("cd"))),
+    );
+    let launch = Launch {
+        vcpus: 1,
+        memory_mib: 1024,
+        kernel: None,
+        disks,
+        cdrom,
+        screen: true,
+        ..sample()
+    };
+    let host = Host {
+        pc_type: features.pc_type,
+        has_vnc: features.has_vnc,
+        ..host(Accelerator::Tcg)
+    };
     // The driver gives room for CPUs only with KVM, but QEMU's translator plugs them in the same way.
-    let machine = Machine { vcpus_max: Some(4), ..Machine::new(&launch, &host) };
+    let machine = Machine {
+        vcpus_max: Some(4),
+        ..Machine::new(&launch, &host)
+    };
 
     let mut first = PausedQemu::start(&program, &machine, &launch);
     let at_start = first.devices();
     first.grow(2, 1280);
     // This DIMM is not in the next slot and not at the next address, where QEMU would put it by itself.
-    first.monitor.execute_text("object_add memory-backend-ram,id=apart,size=128M").unwrap();
-    first.monitor.execute_text("device_add pc-dimm,memdev=apart,slot=5,addr=0x200000000").unwrap();
+    first
+        .monitor
+        .execute_text("object_add memory-backend-ram,id=apart,size=128M")
+        .unwrap();
+    first
+        .monitor
+        .execute_text("device_add pc-dimm,memdev=apart,slot=5,addr=0x200000000")
+        .unwrap();
     first.grow(3, 1536);
     assert_ne!(first.devices(), at_start);
 
     let path = dir.path().join("machine.json");
-    write_record(&path, &with_plugged_hardware(machine, &mut first.monitor).unwrap()).unwrap();
+    write_record(
+        &path,
+        &with_plugged_hardware(machine, &mut first.monitor).unwrap(),
+    )
+    .unwrap();
     let stored: Machine = read_record(&path).unwrap().unwrap();
     assert_eq!((stored.plugged_cpus.len(), stored.dimms.len()), (2, 3));
 
     let mut second = PausedQemu::start(&program, &stored, &launch);
     assert_eq!(second.devices(), first.devices());
-    assert_eq!(with_plugged_hardware(stored.clone(), &mut second.monitor).unwrap(), stored);
+    assert_eq!(
+        with_plugged_hardware(stored.clone(), &mut second.monitor).unwrap(),
+        stored
+    );
 }
 
 #[test]
 fn names_with_options_are_not_recorded() {
     let record = |memdev: &str| {
         let (ours, mut theirs) = UnixStream::pair().unwrap();
-        let dimm = format!(r#"{{"data": {{"memdev": "{memdev}", "slot": 0, "addr": 0, "size": 1}}}}"#);
-        writeln!(theirs, "{{\"QMP\": {{}}}}\n{{\"return\": {{}}}}\n{{\"return\": [{dimm}]}}").unwrap();
+        let dimm =
+            format!(r#"{{"data": {{"memdev": "{memdev}", "slot": 0, "addr": 0, "size": 1}}}}"#);
+        writeln!(
+            theirs,
+            "{{\"QMP\": {{}}}}\n{{\"return\": {{}}}}\n{{\"return\": [{dimm}]}}"
+        )
+        .unwrap();
         let machine = Machine::new(&sample(), &host(Accelerator::Tcg));
         with_plugged_hardware(machine, &mut Session::monitor(ours, TIMEOUT).unwrap())
     };
-    assert_eq!(record("/objects/memory2048").unwrap().dimms[0].backend, "memory2048");
-    assert_eq!(record("/objects/a,share=on").unwrap_err().kind(), io::ErrorKind::InvalidData);
+    assert_eq!(
+        record("/objects/memory2048").unwrap().dimms[0].backend,
+        "memory2048"
+    );
+    assert_eq!(
+        record("/objects/a,share=on").unwrap_err().kind(),
+        io::ErrorKind::InvalidData
+    );
 }
 
 #[test]
 fn a_guest_grows_only_if_all_of_the_change_is_possible() {
-    let slot = |driver: &str| CpuSlot { driver: driver.into(), address: CpuAddress::default(), qom_path: None };
+    let slot = |driver: &str| CpuSlot {
+        driver: driver.into(),
+        address: CpuAddress::default(),
+        qom_path: None,
+    };
     let has = Hardware {
         vcpus: 2,
         free_cpu_slots: vec![slot("third"), slot("fourth")],
@@ -157,8 +263,13 @@ fn a_guest_grows_only_if_all_of_the_change_is_possible() {
         memory_mib_max: 4096,
         has_free_memory_slot: true,
     };
-    let full = Hardware { has_free_memory_slot: false, ..has.clone() };
-    let missing = |has, vcpus, mib| Missing::of(has, vcpus, mib).map(|missing| (missing.cpus, missing.memory_mib));
+    let full = Hardware {
+        has_free_memory_slot: false,
+        ..has.clone()
+    };
+    let missing = |has, vcpus, mib| {
+        Missing::of(has, vcpus, mib).map(|missing| (missing.cpus, missing.memory_mib))
+    };
 
     assert_eq!(missing(&has, 3, 4096), Ok((vec![slot("third")], 3072)));
     assert_eq!(missing(&full, 2, 1024), Ok((vec![], 0)));
@@ -170,6 +281,9 @@ fn a_guest_grows_only_if_all_of_the_change_is_possible() {
         (&full, 3, 2048, "room"),
         (&has, 3, 1100, "steps"),
     ] {
-        assert!(missing(has, vcpus, memory_mib).is_err_and(|text| text.contains(reason)), "{vcpus} {memory_mib}");
+        assert!(
+            missing(has, vcpus, memory_mib).is_err_and(|text| text.contains(reason)),
+            "{vcpus} {memory_mib}"
+        );
     }
 }

@@ -26,8 +26,17 @@ const WRITE_BACK_BYTES: usize = 8 << 20;
 pub(super) fn start_server(monitor: &mut Session, folder: &Folder) -> io::Result<()> {
     // QEMU holds the socket afterwards. With this copy, a connection would wait for a QEMU that has ended.
     let listener = folder.listen(POINT_SOCKET)?;
-    monitor.execute_with_fd(&Getfd { fdname: POINT_SOCKET }, listener.as_fd())?;
-    monitor.execute(&NbdServerStart { addr: ServerAddress::Fd { str: POINT_SOCKET } }).map(drop)
+    monitor.execute_with_fd(
+        &Getfd {
+            fdname: POINT_SOCKET,
+        },
+        listener.as_fd(),
+    )?;
+    monitor
+        .execute(&NbdServerStart {
+            addr: ServerAddress::Fd { str: POINT_SOCKET },
+        })
+        .map(drop)
 }
 
 pub(super) fn id_of(node: &str) -> String {
@@ -42,8 +51,19 @@ pub(super) fn connect(
     bitmap: Option<&str>,
     writable: bool,
 ) -> io::Result<Export> {
-    let (id, node_name, bitmaps) = (id_of(node), node.to_owned(), bitmap.into_iter().map(str::to_owned).collect());
-    monitor.execute(&BlockExportAdd { protocol: "nbd", id, node_name, writable, allocation_depth: true, bitmaps })?;
+    let (id, node_name, bitmaps) = (
+        id_of(node),
+        node.to_owned(),
+        bitmap.into_iter().map(str::to_owned).collect(),
+    );
+    monitor.execute(&BlockExportAdd {
+        protocol: "nbd",
+        id,
+        node_name,
+        writable,
+        allocation_depth: true,
+        bitmaps,
+    })?;
     Export::open(folder.connect(POINT_SOCKET)?, node, bitmap)
 }
 
@@ -64,13 +84,17 @@ pub(super) fn read_disk(
 ) -> io::Result<()> {
     let (bytes, is_incremental) = (export.bytes, export.has_bitmap());
     if bytes > DISK_BYTES_MAX {
-        return Err(io::Error::other(format!("QEMU reports a disk of {bytes} bytes")));
+        return Err(io::Error::other(format!(
+            "QEMU reports a disk of {bytes} bytes"
+        )));
     }
     let extra = tracking.and_then(|tracking| tracking.extra_chunks.get(&source.volume));
     let wanted = |export: &mut Export, window: &Range<u64>| match is_incremental {
         true => marked_ranges(export, window),
         false => {
-            let is_own = matching(export, Context::Depth, window, |depth| (1..=own_layers).contains(&depth))?;
+            let is_own = matching(export, Context::Depth, window, |depth| {
+                (1..=own_layers).contains(&depth)
+            })?;
             let chunks = window
                 .clone()
                 .zip(is_own)
@@ -81,23 +105,44 @@ pub(super) fn read_disk(
 
     // The ranges are found twice, so that only those of one window are in memory.
     let (all, mut windows, mut wanted_bytes) = (bytes.div_ceil(CHUNK_BYTES), Vec::new(), 0);
-    for window in (0..all).step_by(WINDOW_CHUNKS as usize).map(|first| first..all.min(first + WINDOW_CHUNKS)) {
+    for window in (0..all)
+        .step_by(WINDOW_CHUNKS as usize)
+        .map(|first| first..all.min(first + WINDOW_CHUNKS))
+    {
         let ranges = wanted(export, &window)?;
-        wanted_bytes += ranges.iter().map(|range| range.end - range.start).sum::<u64>();
+        wanted_bytes += ranges
+            .iter()
+            .map(|range| range.end - range.start)
+            .sum::<u64>();
         windows.extend((!ranges.is_empty()).then_some(window));
     }
     let (volume, chunks) = (source.volume.clone(), wanted_bytes.div_ceil(CHUNK_BYTES));
-    sink(Piece::Disk { volume, bytes, chunks, is_incremental })?;
+    sink(Piece::Disk {
+        volume,
+        bytes,
+        chunks,
+        is_incremental,
+    })?;
 
     for window in windows {
-        let has_data = matching(export, Context::Allocation, &window, |flags| flags & READS_AS_ZEROS == 0)?;
+        let has_data = matching(export, Context::Allocation, &window, |flags| {
+            flags & READS_AS_ZEROS == 0
+        })?;
         for range in wanted(export, &window)? {
             let chunk = range.start / CHUNK_BYTES;
             sink(if range != range_of(chunk, bytes) {
                 Piece::Part(range.start, export.read(range)?)
             } else {
-                let content = if has_data[(chunk - window.start) as usize] { export.read(range)? } else { Vec::new() };
-                if is_zeros(&content) { Piece::Zeros(chunk) } else { Piece::Data(chunk, content) }
+                let content = if has_data[(chunk - window.start) as usize] {
+                    export.read(range)?
+                } else {
+                    Vec::new()
+                };
+                if is_zeros(&content) {
+                    Piece::Zeros(chunk)
+                } else {
+                    Piece::Data(chunk, content)
+                }
             })?;
         }
     }
@@ -110,9 +155,13 @@ fn marked_ranges(export: &mut Export, chunks: &Range<u64>) -> io::Result<Vec<Ran
     let bytes = chunks.start * CHUNK_BYTES..export.bytes.min(chunks.end * CHUNK_BYTES);
     export.status(Context::Dirty, bytes, |mut range, is_marked| {
         while is_marked == 1 && !range.is_empty() {
-            let end = range.end.min((range.start + 1).next_multiple_of(CHUNK_BYTES));
+            let end = range
+                .end
+                .min((range.start + 1).next_multiple_of(CHUNK_BYTES));
             match ranges.last_mut() {
-                Some(last) if last.end == range.start && !last.end.is_multiple_of(CHUNK_BYTES) => last.end = end,
+                Some(last) if last.end == range.start && !last.end.is_multiple_of(CHUNK_BYTES) => {
+                    last.end = end
+                }
                 _ => ranges.push(range.start..end),
             }
             range.start = end;
@@ -133,8 +182,14 @@ pub(super) fn write_content(
         // Linux starts to write the file's dirty pages, and drops the others. So the disk works between the flushes, and
         // the guests of this host keep their cached pages. The call blocks while the disk is busy, and is only advice.
         let (write_back, requests) = mpsc::sync_channel(1);
-        let advise = move || requests.iter().for_each(|()| _ = rustix::fs::fadvise(file, 0, None, Advice::DontNeed));
-        std::thread::Builder::new().name("write-back".into()).spawn_scoped(scope, advise)?;
+        let advise = move || {
+            requests
+                .iter()
+                .for_each(|()| _ = rustix::fs::fadvise(file, 0, None, Advice::DontNeed))
+        };
+        std::thread::Builder::new()
+            .name("write-back".into())
+            .spawn_scoped(scope, advise)?;
         write_pieces(export, pieces, flush_every, &write_back)
     })
 }
@@ -147,7 +202,11 @@ fn write_pieces(
 ) -> io::Result<Option<Piece>> {
     let outside = || io::Error::new(io::ErrorKind::InvalidData, "a piece is outside its disk");
     let bytes = export.bytes;
-    let range = |chunk| Some(range_of(chunk, bytes)).filter(|range| !range.is_empty()).ok_or_else(outside);
+    let range = |chunk| {
+        Some(range_of(chunk, bytes))
+            .filter(|range| !range.is_empty())
+            .ok_or_else(outside)
+    };
     let (mut flushed_at, mut cached_bytes) = (Instant::now(), 0);
     loop {
         if flushed_at.elapsed() >= flush_every {

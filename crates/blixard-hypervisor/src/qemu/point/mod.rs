@@ -62,7 +62,9 @@ impl Slots {
 
     fn take(&self, vm: &str) -> io::Result<usize> {
         let free = (0..POINT_SLOTS).find(|slot| self.taken().insert((vm.to_owned(), *slot)));
-        free.ok_or_else(|| io::Error::other(format!("{POINT_SLOTS} points of the VM are being read")))
+        free.ok_or_else(|| {
+            io::Error::other(format!("{POINT_SLOTS} points of the VM are being read"))
+        })
     }
 }
 
@@ -75,8 +77,12 @@ fn lock<'a>(lock: &'a Mutex<()>, tracking: Option<&Tracking>) -> io::Result<Mute
         match lock.try_lock() {
             Ok(locked) => return Ok(locked),
             Err(TryLockError::Poisoned(poisoned)) => return Ok(poisoned.into_inner()),
-            Err(TryLockError::WouldBlock) if Instant::now() < deadline => std::thread::sleep(LOCK_POLL),
-            Err(TryLockError::WouldBlock) => return Err(io::Error::other("other work has the disk")),
+            Err(TryLockError::WouldBlock) if Instant::now() < deadline => {
+                std::thread::sleep(LOCK_POLL)
+            }
+            Err(TryLockError::WouldBlock) => {
+                return Err(io::Error::other("other work has the disk"));
+            }
         }
     }
 }
@@ -90,18 +96,27 @@ impl QemuDriver {
     ) -> Result<GuestActivity, GuestError> {
         let vm_lock = self.root.vm_lock(&launch.vm);
         let locked = lock(&vm_lock, tracking)?;
-        let folder = self.root.folder(&launch.vm).ok_or_else(|| io::Error::other("the VM's id is invalid"))?;
+        let folder = self
+            .root
+            .folder(&launch.vm)
+            .ok_or_else(|| io::Error::other("the VM's id is invalid"))?;
         if !launch.disks.is_empty() && !folder.path().join(DISK_FILE).exists() {
             return Err(io::Error::other("the VM's disk is missing").into());
         }
         if !folder.exists() || folder.lock()?.is_some() {
-            return Ok(self.read_stopped(&folder, launch, tracking, sink).map(|()| GuestActivity::Stopped)?);
+            return Ok(self
+                .read_stopped(&folder, launch, tracking, sink)
+                .map(|()| GuestActivity::Stopped)?);
         }
 
         let folder = self.running(&launch.vm)?;
-        let plugged = Machine::read(&folder)?.map(|machine| machine.volumes).unwrap_or_default();
-        let plugged: Vec<_> =
-            plugged.into_iter().filter(|it| launch.volumes.iter().any(|own| own.id == it.id)).collect();
+        let plugged = Machine::read(&folder)?
+            .map(|machine| machine.volumes)
+            .unwrap_or_default();
+        let plugged: Vec<_> = plugged
+            .into_iter()
+            .filter(|it| launch.volumes.iter().any(|own| own.id == it.id))
+            .collect();
         if self.point_slots.is_idle(&launch.vm) {
             running::end_all(&folder)?;
         }
@@ -113,17 +128,35 @@ impl QemuDriver {
         let read = taken.and_then(|point| point.read(&folder, tracking, sink));
         let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
         self.point_slots.taken().remove(&(launch.vm.clone(), slot));
-        let ended =
-            if self.point_slots.is_idle(&launch.vm) { running::end_all(&folder) } else { running::end(&folder, slot) };
+        let ended = if self.point_slots.is_idle(&launch.vm) {
+            running::end_all(&folder)
+        } else {
+            running::end(&folder, slot)
+        };
         // The point is valid even if its guest has ended since.
-        let activity =
-            read.and_then(|activity| if folder.lock()?.is_some() { Ok(activity) } else { ended.map(|()| activity) })?;
+        let activity = read.and_then(|activity| {
+            if folder.lock()?.is_some() {
+                Ok(activity)
+            } else {
+                ended.map(|()| activity)
+            }
+        })?;
 
         // The guest could not write to a volume that it does not have. It must not have got one meanwhile.
-        let has_got = Machine::read(&folder)?.map(|machine| machine.volumes).unwrap_or_default();
-        for volume in launch.volumes.iter().filter(|volume| plugged.iter().all(|it| it.id != volume.id)) {
+        let has_got = Machine::read(&folder)?
+            .map(|machine| machine.volumes)
+            .unwrap_or_default();
+        for volume in launch
+            .volumes
+            .iter()
+            .filter(|volume| plugged.iter().all(|it| it.id != volume.id))
+        {
             if has_got.iter().any(|it| it.id == volume.id) {
-                return Err(io::Error::other(format!("volume {} was attached meanwhile", volume.serial)).into());
+                return Err(io::Error::other(format!(
+                    "volume {} was attached meanwhile",
+                    volume.serial
+                ))
+                .into());
             }
             self.read_stored_disk(&stored(volume), tracking, sink)?;
         }
@@ -139,11 +172,23 @@ impl QemuDriver {
     ) -> io::Result<()> {
         if let Some(disk) = launch.disks.first() {
             for file in FirmwareFile::ALL {
-                firmware_in_file(folder, *file)?.map(&mut *sink).transpose()?;
+                firmware_in_file(folder, *file)?
+                    .map(&mut *sink)
+                    .transpose()?;
             }
-            stopped::read(self, folder, None, (base_of(launch)?, disk.bytes.unwrap_or(0)), tracking, sink)?;
+            stopped::read(
+                self,
+                folder,
+                None,
+                (base_of(launch)?, disk.bytes.unwrap_or(0)),
+                tracking,
+                sink,
+            )?;
         }
-        launch.volumes.iter().try_for_each(|volume| self.read_stored_disk(&stored(volume), tracking, sink))
+        launch
+            .volumes
+            .iter()
+            .try_for_each(|volume| self.read_stored_disk(&stored(volume), tracking, sink))
     }
 
     pub(super) fn read_stored_disk(
@@ -152,27 +197,46 @@ impl QemuDriver {
         tracking: Option<&Tracking>,
         sink: Sink<'_>,
     ) -> io::Result<()> {
-        let (folder, disk_lock) =
-            (self.root.stored(disk.place, &disk.id)?, self.root.vm_lock(&format!("disk {}", disk.id)));
+        let (folder, disk_lock) = (
+            self.root.stored(disk.place, &disk.id)?,
+            self.root.vm_lock(&format!("disk {}", disk.id)),
+        );
         let _locked = lock(&disk_lock, tracking)?;
-        stopped::read(self, &folder, disk.volume.clone(), (disk.base.as_ref(), disk.bytes), tracking, sink)
+        stopped::read(
+            self,
+            &folder,
+            disk.volume.clone(),
+            (disk.base.as_ref(), disk.bytes),
+            tracking,
+            sink,
+        )
     }
 
     pub(super) fn end_earlier_points(&self, vm: &str) -> Result<(), GuestError> {
         let vm_lock = self.root.vm_lock(vm);
         let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let folder = self.running(vm).ok().filter(|_| self.point_slots.is_idle(vm));
+        let folder = self
+            .running(vm)
+            .ok()
+            .filter(|_| self.point_slots.is_idle(vm));
         folder.map_or(Ok(()), |folder| running::end_all(&folder))
     }
 }
 
 fn stored(volume: &Volume) -> StoredDisk {
-    StoredDisk::new(Place::Volumes, volume.id.clone(), Some(volume.serial.clone()), volume.bytes)
+    StoredDisk::new(
+        Place::Volumes,
+        volume.id.clone(),
+        Some(volume.serial.clone()),
+        volume.bytes,
+    )
 }
 
 fn base_of(launch: &Launch) -> io::Result<Option<&BaseDisk>> {
     if launch.lazy_image().is_some() {
-        return Err(io::Error::other("the VM's image is not complete on this host"));
+        return Err(io::Error::other(
+            "the VM's image is not complete on this host",
+        ));
     }
     Ok(launch.disks.first().and_then(|disk| disk.base.as_ref()))
 }
@@ -190,7 +254,10 @@ fn firmware_in_file(folder: &Folder, file: FirmwareFile) -> io::Result<Option<Pi
 
 fn firmware_piece(file: FirmwareFile, content: Vec<u8>) -> io::Result<Piece> {
     if content.len() as u64 > CHUNK_BYTES {
-        return Err(io::Error::other(format!("{} has more than {CHUNK_BYTES} bytes", file.name())));
+        return Err(io::Error::other(format!(
+            "{} has more than {CHUNK_BYTES} bytes",
+            file.name()
+        )));
     }
     Ok(Piece::Firmware(file, content))
 }

@@ -22,14 +22,24 @@ const RESTORED_FILE: &str = "restored.qcow2";
 const REPLICA_FLUSH_EVERY: Duration = Duration::from_secs(1);
 
 fn misplaced() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "the pieces do not describe a disk")
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        "the pieces do not describe a disk",
+    )
 }
 
 impl QemuDriver {
-    pub(in crate::qemu) fn restore_stopped(&self, launch: &Launch, pieces: Pieces<'_>) -> io::Result<()> {
+    pub(in crate::qemu) fn restore_stopped(
+        &self,
+        launch: &Launch,
+        pieces: Pieces<'_>,
+    ) -> io::Result<()> {
         let vm_lock = self.root.vm_lock(&launch.vm);
         let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let folder = self.root.folder(&launch.vm).ok_or_else(|| io::Error::other("the VM's id is invalid"))?;
+        let folder = self
+            .root
+            .folder(&launch.vm)
+            .ok_or_else(|| io::Error::other("the VM's id is invalid"))?;
         folder.create()?;
         if folder.lock()?.is_none() {
             return Err(io::Error::other("its guest still runs"));
@@ -38,21 +48,29 @@ impl QemuDriver {
         SavedGuest::discard(&folder)?;
 
         let mut built = Vec::new();
-        let replaced = self.build_disks(&folder, launch, pieces, &mut built).and_then(|firmware| {
-            for file in FirmwareFile::ALL {
-                let path = folder.path().join(file.name());
-                firmware
-                    .get(file)
-                    .map_or_else(|| remove_file(&path).map(drop), |content| replace_file(&path, content))?;
-            }
-            built
-                .iter()
-                .try_for_each(|folder| rename(&folder.path().join(RESTORED_FILE), &folder.path().join(DISK_FILE)))?;
-            folder.mark_disk()
-        });
+        let replaced = self
+            .build_disks(&folder, launch, pieces, &mut built)
+            .and_then(|firmware| {
+                for file in FirmwareFile::ALL {
+                    let path = folder.path().join(file.name());
+                    firmware.get(file).map_or_else(
+                        || remove_file(&path).map(drop),
+                        |content| replace_file(&path, content),
+                    )?;
+                }
+                built.iter().try_for_each(|folder| {
+                    rename(
+                        &folder.path().join(RESTORED_FILE),
+                        &folder.path().join(DISK_FILE),
+                    )
+                })?;
+                folder.mark_disk()
+            });
         if replaced.is_err() {
             // The next restore replaces a file that remains.
-            built.iter().for_each(|folder| drop(fs::remove_file(folder.path().join(RESTORED_FILE))));
+            built
+                .iter()
+                .for_each(|folder| drop(fs::remove_file(folder.path().join(RESTORED_FILE))));
         }
         replaced
     }
@@ -68,20 +86,40 @@ impl QemuDriver {
     ) -> io::Result<FirmwareFiles> {
         let (firmware, mut next) = FirmwareFile::take_all(&mut || pieces.next().transpose())?;
         while let Some(piece) = next {
-            let Piece::Disk { volume, bytes, is_incremental: false, .. } = piece else { return Err(misplaced()) };
+            let Piece::Disk {
+                volume,
+                bytes,
+                is_incremental: false,
+                ..
+            } = piece
+            else {
+                return Err(misplaced());
+            };
             let (folder, base, size) = match (&volume, built.is_empty()) {
-                (None, true) => {
-                    (own.clone(), base_of(launch)?, launch.disks.first().map(|it| it.bytes.unwrap_or(bytes)))
-                }
-                (Some(serial), false) => match launch.volumes.iter().find(|volume| volume.serial == *serial) {
-                    Some(volume) => (self.root.stored(Place::Volumes, &volume.id)?, None, Some(volume.bytes)),
+                (None, true) => (
+                    own.clone(),
+                    base_of(launch)?,
+                    launch.disks.first().map(|it| it.bytes.unwrap_or(bytes)),
+                ),
+                (Some(serial), false) => match launch
+                    .volumes
+                    .iter()
+                    .find(|volume| volume.serial == *serial)
+                {
+                    Some(volume) => (
+                        self.root.stored(Place::Volumes, &volume.id)?,
+                        None,
+                        Some(volume.bytes),
+                    ),
                     None => (own.clone(), None, None),
                 },
                 _ => return Err(misplaced()),
             };
             let Some(size) = size.filter(|size| *size >= bytes) else {
-                let (what, mib) =
-                    (volume.map_or("disk".to_owned(), |it| format!("volume {it}")), bytes.div_ceil(1 << 20));
+                let (what, mib) = (
+                    volume.map_or("disk".to_owned(), |it| format!("volume {it}")),
+                    bytes.div_ceil(1 << 20),
+                );
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidInput,
                     format!("the VM needs a {what} of at least {mib} MiB"),
@@ -92,19 +130,32 @@ impl QemuDriver {
             built.push(folder.clone());
             overlay::create(&folder.path().join(RESTORED_FILE), size, base)?;
             // An interrupted restore begins again, so it needs only the last flush.
-            next = OpenDisk::start(self, &folder, RESTORED_FILE, base)?.write(pieces, Duration::MAX)?;
+            next = OpenDisk::start(self, &folder, RESTORED_FILE, base)?
+                .write(pieces, Duration::MAX)?;
         }
-        if built.is_empty() { Err(misplaced()) } else { Ok(firmware) }
+        if built.is_empty() {
+            Err(misplaced())
+        } else {
+            Ok(firmware)
+        }
     }
 
-    pub(in crate::qemu) fn write_stored_disk(&self, disk: &StoredDisk, content: Pieces<'_>) -> io::Result<()> {
+    pub(in crate::qemu) fn write_stored_disk(
+        &self,
+        disk: &StoredDisk,
+        content: Pieces<'_>,
+    ) -> io::Result<()> {
         let folder = self.root.stored(disk.place, &disk.id)?;
         create_if_missing(&folder, disk.bytes, disk.base.as_ref())?;
         if grow_to(&folder, disk.bytes)? > disk.bytes {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the replica is larger than its disk"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the replica is larger than its disk",
+            ));
         }
         let open = OpenDisk::start(self, &folder, DISK_FILE, disk.base.as_ref())?;
-        open.write(content, REPLICA_FLUSH_EVERY)?.map_or(Ok(()), |_| Err(misplaced()))
+        open.write(content, REPLICA_FLUSH_EVERY)?
+            .map_or(Ok(()), |_| Err(misplaced()))
     }
 
     pub(in crate::qemu) fn promote_replica(&self, id: &str, vm: Option<&Launch>) -> io::Result<()> {

@@ -21,10 +21,12 @@ use crate::nbd::Export;
 use crate::point::{CHUNK_BYTES, FirmwareFile, GuestActivity, Piece, Tracking};
 use crate::qmp::Session;
 use crate::qmp::agent::{GuestFsfreezeFreeze, GuestFsfreezeThaw};
-use crate::qmp::block::{Backing, BlockNode, Cache, Discard, POINT_NODES, POINT_SLOTS, Storage, point_name};
+use crate::qmp::block::{
+    Backing, BlockNode, Cache, Discard, POINT_NODES, POINT_SLOTS, Storage, point_name,
+};
 use crate::qmp::commands::{
-    Action, AddFd, BlockExportDel, BlockdevAdd, BlockdevDel, NbdServerStop, QueryFdsets, QueryNamedBlockNodes,
-    QueryStatus, RemoveFd, Transaction,
+    Action, AddFd, BlockExportDel, BlockdevAdd, BlockdevDel, NbdServerStop, QueryFdsets,
+    QueryNamedBlockNodes, QueryStatus, RemoveFd, Transaction,
 };
 use crate::spec::DiskFormat;
 
@@ -75,27 +77,46 @@ pub(super) fn end(folder: &Folder, slot: usize) -> Result<(), GuestError> {
 fn end_slots(folder: &Folder, slots: &[usize]) -> Result<(), GuestError> {
     let mut monitor = monitor(folder)?;
     let sets = monitor.execute(&QueryFdsets {})?;
-    let parts = slots.iter().flat_map(|slot| (0..POINT_NODES).map(|index| (*slot, index)));
+    let parts = slots
+        .iter()
+        .flat_map(|slot| (0..POINT_NODES).map(|index| (*slot, index)));
     // Each part gets its set first, and loses it last.
-    for (slot, index) in parts.filter(|(slot, index)| sets.iter().any(|set| set.fdset_id == set_of(*slot, *index))) {
+    for (slot, index) in
+        parts.filter(|(slot, index)| sets.iter().any(|set| set.fdset_id == set_of(*slot, *index)))
+    {
         let name = point_name(slot, index);
         // QEMU refuses to remove what does not exist. An export that stays keeps its node, which is an error.
-        let _ = monitor.execute(&BlockExportDel { id: export::id_of(&name), mode: "hard" });
+        let _ = monitor.execute(&BlockExportDel {
+            id: export::id_of(&name),
+            mode: "hard",
+        });
         monitor.end_job(&name)?;
         delete_node(&mut monitor, &name)?;
-        let _ = monitor.execute(&RemoveFd { fdset_id: set_of(slot, index) });
+        let _ = monitor.execute(&RemoveFd {
+            fdset_id: set_of(slot, index),
+        });
     }
-    Ok(bitmaps::remove(&mut monitor, |name| slots.iter().any(|slot| name == changes_of(*slot)))?)
+    Ok(bitmaps::remove(&mut monitor, |name| {
+        slots.iter().any(|slot| name == changes_of(*slot))
+    })?)
 }
 
 /// Removes a block node, if it exists. Fails at the end of the session's time if its user keeps it.
 pub(in crate::qemu) fn delete_node(monitor: &mut Session, name: &str) -> io::Result<()> {
-    if !monitor.execute(&QueryNamedBlockNodes { flat: true })?.iter().any(|node| node.node_name == name) {
+    if !monitor
+        .execute(&QueryNamedBlockNodes { flat: true })?
+        .iter()
+        .any(|node| node.node_name == name)
+    {
         return Ok(());
     }
     loop {
-        match monitor.execute(&BlockdevDel { node_name: name.to_owned() }) {
-            Err(error) if error.kind() == io::ErrorKind::Other && !monitor.is_late() => std::thread::sleep(DELETE_POLL),
+        match monitor.execute(&BlockdevDel {
+            node_name: name.to_owned(),
+        }) {
+            Err(error) if error.kind() == io::ErrorKind::Other && !monitor.is_late() => {
+                std::thread::sleep(DELETE_POLL)
+            }
             deleted => return deleted.map(drop),
         }
     }
@@ -109,31 +130,71 @@ pub(super) fn take(
     volumes: &[PluggedVolume],
     tracking: Option<&Tracking>,
 ) -> Result<TakenPoint, GuestError> {
-    if folder.guard().map_err(io::Error::other)?.is_some_and(|guard| guard.lazy) {
+    if folder
+        .guard()
+        .map_err(io::Error::other)?
+        .is_some_and(|guard| guard.lazy)
+    {
         return Err(io::Error::other("the guest still reads its image from other nodes").into());
     }
     // QEMU has closed the disks of such a guest.
-    if monitor(folder)?.execute(&QueryStatus {})?.status == "postmigrate" || folder.path().join(MEMORY_FILE).exists() {
+    if monitor(folder)?.execute(&QueryStatus {})?.status == "postmigrate"
+        || folder.path().join(MEMORY_FILE).exists()
+    {
         return Err(io::Error::other("the guest is being moved or resumed").into());
     }
     let nodes = monitor(folder)?.execute(&QueryNamedBlockNodes { flat: true })?;
-    let size_of = |name: &str| nodes.iter().find(|node| node.node_name == name).map(|node| node.image.virtual_size);
+    let size_of = |name: &str| {
+        nodes
+            .iter()
+            .find(|node| node.node_name == name)
+            .map(|node| node.image.virtual_size)
+    };
     let source = |(volume, node): (Option<String>, String)| {
-        let bytes = size_of(&node).ok_or(GuestError::NeedsRestart("the guest was started without one of its disks"))?;
-        Ok(Source { volume, node, bytes, changes: None })
+        let bytes = size_of(&node).ok_or(GuestError::NeedsRestart(
+            "the guest was started without one of its disks",
+        ))?;
+        Ok(Source {
+            volume,
+            node,
+            bytes,
+            changes: None,
+        })
     };
     let own = has_disk.then(|| (None, disk_node(0)));
-    let all = own.into_iter().chain(volumes.iter().map(|volume| (Some(volume.serial.clone()), volume.node())));
+    let all = own.into_iter().chain(
+        volumes
+            .iter()
+            .map(|volume| (Some(volume.serial.clone()), volume.node())),
+    );
     let mut sources = all.map(source).collect::<Result<Vec<_>, GuestError>>()?;
 
     File::create(folder.path().join(POINT_FILE))?;
-    let mut actions = bitmaps::plan(&mut monitor(folder)?, &mut sources, tracking, &changes_of(slot))?;
-    let variables = size_of(VARIABLES_NODE).filter(|_| has_disk).map(|bytes| (VARIABLES_NODE, bytes));
-    for (index, (device, bytes)) in sources.iter().map(|it| (&it.node[..], it.bytes)).chain(variables).enumerate() {
-        let (name, fdset_id, file) = (point_name(slot, index), set_of(slot, index), scratch_file(folder, bytes)?);
+    let mut actions = bitmaps::plan(
+        &mut monitor(folder)?,
+        &mut sources,
+        tracking,
+        &changes_of(slot),
+    )?;
+    let variables = size_of(VARIABLES_NODE)
+        .filter(|_| has_disk)
+        .map(|bytes| (VARIABLES_NODE, bytes));
+    for (index, (device, bytes)) in sources
+        .iter()
+        .map(|it| (&it.node[..], it.bytes))
+        .chain(variables)
+        .enumerate()
+    {
+        let (name, fdset_id, file) = (
+            point_name(slot, index),
+            set_of(slot, index),
+            scratch_file(folder, bytes)?,
+        );
         let mut monitor = monitor(folder)?;
         monitor.execute_with_fd(&AddFd { fdset_id }, file.as_fd())?;
-        monitor.execute(&BlockdevAdd { node: scratch_node(&name, fdset_id, device) })?;
+        monitor.execute(&BlockdevAdd {
+            node: scratch_node(&name, fdset_id, device),
+        })?;
         actions.push(Action::BlockdevBackup {
             job_id: name.clone(),
             device: device.to_owned(),
@@ -142,10 +203,19 @@ pub(super) fn take(
         });
     }
 
-    let freeze = if tracking.is_some_and(|tracking| tracking.is_replica) { None } else { Freeze::begin(folder) };
-    let taken = monitor(folder).and_then(|mut monitor| Ok(monitor.execute(&Transaction { actions })?));
+    let freeze = if tracking.is_some_and(|tracking| tracking.is_replica) {
+        None
+    } else {
+        Freeze::begin(folder)
+    };
+    let taken =
+        monitor(folder).and_then(|mut monitor| Ok(monitor.execute(&Transaction { actions })?));
     // The TPM is at least as new as the disks, so it has each key that they need.
-    let tpm = if has_disk { firmware_in_file(folder, FirmwareFile::Tpm) } else { Ok(None) };
+    let tpm = if has_disk {
+        firmware_in_file(folder, FirmwareFile::Tpm)
+    } else {
+        Ok(None)
+    };
     let was_frozen = freeze.is_some_and(|freeze| freeze.end(folder));
     taken?;
 
@@ -153,14 +223,29 @@ pub(super) fn take(
     if !folder.path().join(POINT_SOCKET).exists() {
         export::start_server(&mut monitor, folder)?;
     }
-    let mut connect =
-        |index, changes: Option<&str>| export::connect(&mut monitor, folder, &point_name(slot, index), changes, false);
-    let variables = variables.map(|_| connect(sources.len(), None)).transpose()?;
+    let mut connect = |index, changes: Option<&str>| {
+        export::connect(
+            &mut monitor,
+            folder,
+            &point_name(slot, index),
+            changes,
+            false,
+        )
+    };
+    let variables = variables
+        .map(|_| connect(sources.len(), None))
+        .transpose()?;
     let disks = sources
         .into_iter()
         .enumerate()
         .map(|(index, it)| connect(index, it.changes.as_deref()).map(|export| (it, export)));
-    Ok(TakenPoint { slot, disks: disks.collect::<io::Result<_>>()?, variables, tpm: tpm?, was_frozen })
+    Ok(TakenPoint {
+        slot,
+        disks: disks.collect::<io::Result<_>>()?,
+        variables,
+        tpm: tpm?,
+        was_frozen,
+    })
 }
 
 impl TakenPoint {
@@ -171,15 +256,19 @@ impl TakenPoint {
         sink: Sink<'_>,
     ) -> Result<GuestActivity, GuestError> {
         let variables = match &mut self.variables {
-            Some(variables) => {
-                Some(firmware_piece(FirmwareFile::Variables, variables.read(0..variables.bytes.min(CHUNK_BYTES + 1))?)?)
-            }
+            Some(variables) => Some(firmware_piece(
+                FirmwareFile::Variables,
+                variables.read(0..variables.bytes.min(CHUNK_BYTES + 1))?,
+            )?),
             None if self.disks.iter().any(|(source, _)| source.volume.is_none()) => {
                 firmware_in_file(folder, FirmwareFile::Variables)?
             }
             None => None,
         };
-        variables.into_iter().chain(self.tpm).try_for_each(&mut *sink)?;
+        variables
+            .into_iter()
+            .chain(self.tpm)
+            .try_for_each(&mut *sink)?;
         for (source, export) in &mut self.disks {
             export::read_disk(export, source, 2, tracking, sink)?;
         }
@@ -187,13 +276,20 @@ impl TakenPoint {
         // Without its job, a scratch node shows newer content, and reports no error.
         let mut monitor = monitor(folder)?;
         for index in 0..self.disks.len() + usize::from(self.variables.is_some()) {
-            if monitor.job_status(&point_name(self.slot, index))?.as_deref() != Some("running") {
-                let reason =
-                    "QEMU has stopped keeping the old content of the disk, as it does when the host's disk is full";
+            if monitor
+                .job_status(&point_name(self.slot, index))?
+                .as_deref()
+                != Some("running")
+            {
+                let reason = "QEMU has stopped keeping the old content of the disk, as it does when the host's disk is full";
                 return Err(io::Error::other(reason).into());
             }
         }
-        Ok(if self.was_frozen { GuestActivity::Frozen } else { GuestActivity::Running })
+        Ok(if self.was_frozen {
+            GuestActivity::Frozen
+        } else {
+            GuestActivity::Running
+        })
     }
 }
 
@@ -210,7 +306,12 @@ fn scratch_node(name: &str, fdset_id: u32, source: &str) -> BlockNode {
         discard: Some(Discard::Unmap),
         cache: Some(Cache { no_flush: true }),
         backing: Some(Backing::Named(source.to_owned())),
-        ..BlockNode::new(DiskFormat::Qcow2, Storage::file(format!("/dev/fdset/{fdset_id}")), false).named(name)
+        ..BlockNode::new(
+            DiskFormat::Qcow2,
+            Storage::file(format!("/dev/fdset/{fdset_id}")),
+            false,
+        )
+        .named(name)
     }
 }
 
@@ -228,7 +329,10 @@ impl Freeze {
         let mut agent = agent(folder).ok()??;
         File::create(folder.path().join(FROZEN_FILE)).ok()?;
         let is_confirmed = agent.execute(&GuestFsfreezeFreeze {}).is_ok();
-        Some(Self { agent, is_confirmed })
+        Some(Self {
+            agent,
+            is_confirmed,
+        })
     }
 
     /// Thaws the file systems. Returns true if they were frozen until now.

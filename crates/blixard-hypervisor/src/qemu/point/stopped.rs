@@ -37,8 +37,16 @@ pub(super) struct OpenDisk {
 
 impl OpenDisk {
     /// Opens a qcow2 file in a folder, on top of its base.
-    pub(super) fn start(driver: &QemuDriver, folder: &Folder, file: &str, base: Option<&BaseDisk>) -> io::Result<Self> {
-        let program = driver.options.program().ok_or_else(|| io::Error::other("QEMU is not installed on this host"))?;
+    pub(super) fn start(
+        driver: &QemuDriver,
+        folder: &Folder,
+        file: &str,
+        base: Option<&BaseDisk>,
+    ) -> io::Result<Self> {
+        let program = driver
+            .options
+            .program()
+            .ok_or_else(|| io::Error::other("QEMU is not installed on this host"))?;
         let (ours, theirs) = UnixStream::pair()?;
         let arguments = [
             ["-machine", "none"],
@@ -48,34 +56,67 @@ impl OpenDisk {
             ["-chardev", "socket,id=monitor0,fd=0"],
             ["-mon", "chardev=monitor0,mode=control"],
         ];
-        let (input, output) = (File::from(OwnedFd::from(theirs)), OpenOptions::new().write(true).open("/dev/null")?);
-        let qemu = Converter::start(&program.to_string_lossy(), arguments.as_flattened(), input, output.into())?;
+        let (input, output) = (
+            File::from(OwnedFd::from(theirs)),
+            OpenOptions::new().write(true).open("/dev/null")?,
+        );
+        let qemu = Converter::start(
+            &program.to_string_lossy(),
+            arguments.as_flattened(),
+            input,
+            output.into(),
+        )?;
 
         let mut monitor = Session::monitor(ours, OPEN_TIMEOUT)?;
         let mut drives = Drives::default();
         let nodes = drives.disk(&disk_node(0), base, false);
         for (fdset_id, inherited) in (FIRST_FILE_FD as u32..).zip(&drives.files) {
             let is_own = inherited.handing == FileAccess::ReadWrite;
-            let path = if is_own { folder.path().join(file) } else { inherited.path.clone() };
+            let path = if is_own {
+                folder.path().join(file)
+            } else {
+                inherited.path.clone()
+            };
             let opened = OpenOptions::new().read(true).write(is_own).open(&path);
-            let opened = opened.map_err(|error| io::Error::other(format!("open {}: {error}", path.display())))?;
+            let opened = opened
+                .map_err(|error| io::Error::other(format!("open {}: {error}", path.display())))?;
             monitor.execute_with_fd(&AddFd { fdset_id }, opened.as_fd())?;
         }
         for node in nodes {
             monitor.execute(&BlockdevAdd { node })?;
         }
 
-        Ok(Self { folder: folder.clone(), file: File::open(folder.path().join(file))?, monitor, qemu })
+        Ok(Self {
+            folder: folder.clone(),
+            file: File::open(folder.path().join(file))?,
+            monitor,
+            qemu,
+        })
     }
 
     /// Writes pieces of content, and flushes them at the end and at an interval. Returns the first piece of another kind.
-    pub(super) fn write(mut self, pieces: Pieces<'_>, flush_every: Duration) -> io::Result<Option<Piece>> {
-        export::write_content(&mut self.export(None, true)?, &self.file, pieces, flush_every)
+    pub(super) fn write(
+        mut self,
+        pieces: Pieces<'_>,
+        flush_every: Duration,
+    ) -> io::Result<Option<Piece>> {
+        export::write_content(
+            &mut self.export(None, true)?,
+            &self.file,
+            pieces,
+            flush_every,
+        )
     }
 
     fn export(&mut self, bitmap: Option<&str>, is_writable: bool) -> io::Result<Export> {
         export::start_server(&mut self.monitor, &self.folder)?;
-        let export = export::connect(&mut self.monitor, &self.folder, &disk_node(0), bitmap, is_writable);
+        let export = export::connect(
+            &mut self.monitor,
+            &self.folder,
+            &disk_node(0),
+            bitmap,
+            is_writable,
+        );
         std::fs::remove_file(self.folder.path().join(POINT_SOCKET)).and(export)
     }
 }
@@ -89,17 +130,32 @@ pub(super) fn read(
     tracking: Option<&Tracking>,
     sink: Sink<'_>,
 ) -> io::Result<()> {
-    let mut sources = [Source { volume, node: disk_node(0), bytes: grow_to(folder, bytes)?, changes: None }];
+    let mut sources = [Source {
+        volume,
+        node: disk_node(0),
+        bytes: grow_to(folder, bytes)?,
+        changes: None,
+    }];
     let mut disk = OpenDisk::start(driver, folder, DISK_FILE, base)?;
     let actions = bitmaps::plan(&mut disk.monitor, &mut sources, tracking, "changes")?;
     disk.monitor.execute(&Transaction { actions })?;
 
     let [source] = &sources;
-    export::read_disk(&mut disk.export(source.changes.as_deref(), false)?, source, 1, tracking, sink)
+    export::read_disk(
+        &mut disk.export(source.changes.as_deref(), false)?,
+        source,
+        1,
+        tracking,
+        sink,
+    )
 }
 
 /// Creates a folder with an empty disk, unless it has one.
-pub(in crate::qemu) fn create_if_missing(folder: &Folder, bytes: u64, base: Option<&BaseDisk>) -> io::Result<()> {
+pub(in crate::qemu) fn create_if_missing(
+    folder: &Folder,
+    bytes: u64,
+    base: Option<&BaseDisk>,
+) -> io::Result<()> {
     let path = folder.path().join(DISK_FILE);
     if path.try_exists()? {
         return Ok(());
@@ -107,15 +163,23 @@ pub(in crate::qemu) fn create_if_missing(folder: &Folder, bytes: u64, base: Opti
     folder.create()?;
     overlay::create(&path, bytes, base)?;
     // A power loss must not take the names of the new folders away.
-    folder.path().ancestors().skip(1).take(2).try_for_each(|parent| File::open(parent)?.sync_all())
+    folder
+        .path()
+        .ancestors()
+        .skip(1)
+        .take(2)
+        .try_for_each(|parent| File::open(parent)?.sync_all())
 }
 
 /// Grows the disk in a folder if it is smaller. Returns its size.
 pub(in crate::qemu) fn grow_to(folder: &Folder, bytes: u64) -> io::Result<u64> {
     let path = folder.path().join(DISK_FILE);
-    let mut file =
-        File::open(&path).map_err(|error| io::Error::new(error.kind(), format!("open {}: {error}", path.display())))?;
-    let size = Header::read(&mut file).map_err(io::Error::other)?.virtual_bytes;
+    let mut file = File::open(&path).map_err(|error| {
+        io::Error::new(error.kind(), format!("open {}: {error}", path.display()))
+    })?;
+    let size = Header::read(&mut file)
+        .map_err(io::Error::other)?
+        .virtual_bytes;
     if size < bytes {
         overlay::grow(&path, bytes)?;
     }

@@ -43,7 +43,10 @@ fn view(entry: &AuditEntry) -> AuditView {
 }
 
 fn after(server: &Server, number: u64, max: usize) -> Vec<AuditView> {
-    server.inner.raft.read(|state| state.audit.after(number, max).map(view).collect())
+    server
+        .inner
+        .raft
+        .read(|state| state.audit.after(number, max).map(view).collect())
 }
 
 pub(super) async fn list(
@@ -56,7 +59,10 @@ pub(super) async fn list(
 }
 
 /// Streams one JSON line per entry: the latest ones, and then new ones until the reader disconnects.
-pub(super) async fn watch(State(server): State<Server>, Query(query): Query<AuditQuery>) -> Result<Response, Fault> {
+pub(super) async fn watch(
+    State(server): State<Server>,
+    Query(query): Query<AuditQuery>,
+) -> Result<Response, Fault> {
     server.read_barrier(Freshness::default()).await?;
     let (send, lines) = mpsc::channel::<std::io::Result<Bytes>>(CHUNKS_WAITING_MAX);
     tokio::spawn(async move {
@@ -67,7 +73,9 @@ pub(super) async fn watch(State(server): State<Server>, Query(query): Query<Audi
         loop {
             for entry in fresh {
                 seen = seen.max(entry.number);
-                let Ok(mut line) = serde_json::to_vec(&entry) else { return };
+                let Ok(mut line) = serde_json::to_vec(&entry) else {
+                    return;
+                };
                 line.push(b'\n');
                 if send.send(Ok(line.into())).await.is_err() {
                     return;

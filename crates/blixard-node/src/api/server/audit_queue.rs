@@ -5,7 +5,8 @@
 //! the node dies before that, the audit trail lacks the waiting entries. The node's own log output still has them.
 
 use blixard_core::{
-    Actor, AuditOperation, Change, Command, ConsensusError, ContentHash, EndpointId, NodeId, RequestId, RequestKey,
+    Actor, AuditOperation, Change, Command, ConsensusError, ContentHash, EndpointId, NodeId,
+    RequestId, RequestKey,
 };
 use tokio::sync::mpsc;
 
@@ -27,14 +28,33 @@ impl AuditQueue {
     }
 
     /// Queues the record that `node` did something for a client.
-    pub(super) fn push(&self, node: NodeId, client: EndpointId, operation: AuditOperation, object: String) {
+    pub(super) fn push(
+        &self,
+        node: NodeId,
+        client: EndpointId,
+        operation: AuditOperation,
+        object: String,
+    ) {
         let mut id = RequestId([0; 16]);
         // The id ensures that there is one entry, however often the command is proposed. Without random bytes there may
         // be two.
-        let request = getrandom::fill(&mut id.0).is_ok().then_some(RequestKey { id, content: ContentHash([0; 16]) });
+        let request = getrandom::fill(&mut id.0).is_ok().then_some(RequestKey {
+            id,
+            content: ContentHash([0; 16]),
+        });
         tracing::info!(client = %client.short(), %operation, object, "carried out a request of a client");
-        let change = Change::RecordDeed { node, client, deed: operation, object };
-        let command = Command { request, at: clock::now(), by: Actor::Node(node), change };
+        let change = Change::RecordDeed {
+            node,
+            client,
+            deed: operation,
+            object,
+        };
+        let command = Command {
+            request,
+            at: clock::now(),
+            by: Actor::Node(node),
+            change,
+        };
         if self.0.try_send(command).is_err() {
             tracing::warn!(%operation, "too many actions wait for the audit trail: this one is not recorded");
         }

@@ -16,7 +16,14 @@ pub(super) async fn targets(State(server): State<Server>) -> Result<Json<Vec<Tar
     server.read_barrier(Freshness::default()).await?;
     Ok(Json(server.inner.raft.read(|state| {
         let view = |(name, target): (&TargetName, _)| {
-            TargetView::new(name.clone(), target, state.vms_backed_up_to(name).map(|vm| vm.name.clone()).collect())
+            TargetView::new(
+                name.clone(),
+                target,
+                state
+                    .vms_backed_up_to(name)
+                    .map(|vm| vm.name.clone())
+                    .collect(),
+            )
         };
         state.points.targets.iter().map(view).collect()
     })))
@@ -28,10 +35,19 @@ pub(super) async fn add_target(
     Body(context, target): Body<BackupTarget>,
 ) -> Result<Json<()>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    let change = Change::AddTarget { name: name.clone(), target: target.clone() };
+    let change = Change::AddTarget {
+        name: name.clone(),
+        target: target.clone(),
+    };
     // A target that the cluster would reject must not get a repository.
-    server.inner.raft.read(|state| state.check_level(&change).and(state.check_new_target(&name, &target)))?;
-    server.call_target(&name, move || Repository::create(&target)).await?;
+    server.inner.raft.read(|state| {
+        state
+            .check_level(&change)
+            .and(state.check_new_target(&name, &target))
+    })?;
+    server
+        .call_target(&name, move || Repository::create(&target))
+        .await?;
     server.change(context, change).await?;
     Ok(Json(()))
 }
@@ -52,14 +68,30 @@ pub(super) async fn create(
 ) -> Result<Json<JobView>, Fault> {
     let task = |state: &blixard_core::State, vm: &Vm| {
         let targets = &state.points.targets;
-        let of_policy = || state.definition(vm).backup.as_ref().map(|policy| policy.target.clone());
-        let only = || targets.keys().next().filter(|_| targets.len() == 1).cloned();
+        let of_policy = || {
+            state
+                .definition(vm)
+                .backup
+                .as_ref()
+                .map(|policy| policy.target.clone())
+        };
+        let only = || {
+            targets
+                .keys()
+                .next()
+                .filter(|_| targets.len() == 1)
+                .cloned()
+        };
         let problem = match targets.is_empty() {
-            true => "the cluster has no target for backups: add one with `blixard backup target add`",
+            true => {
+                "the cluster has no target for backups: add one with `blixard backup target add`"
+            }
             false => "the cluster has several targets: choose one with --target",
         };
         let target = request.target.or_else(of_policy).or_else(only);
-        target.map(JobTask::Backup).ok_or_else(|| Rejection::Impossible(problem.to_owned()))
+        target
+            .map(JobTask::Backup)
+            .ok_or_else(|| Rejection::Impossible(problem.to_owned()))
     };
     server.add_job_by_name(context, &name, task).await.map(Json)
 }
@@ -80,16 +112,29 @@ pub(super) async fn verify(
     survey(server, name, filter, true).await
 }
 
-async fn survey(server: Server, name: TargetName, filter: BackupFilter, reads_chunks: bool) -> Result<Response, Fault> {
+async fn survey(
+    server: Server,
+    name: TargetName,
+    filter: BackupFilter,
+    reads_chunks: bool,
+) -> Result<Response, Fault> {
     let target = server.current_target(&name).await?;
-    let repository = server.call_target(&name, move || Repository::open(&target)).await?;
+    let repository = server
+        .call_target(&name, move || Repository::open(&target))
+        .await?;
     let mut selection = Selection::default();
-    selection.vm_id = server.inner.raft.read(|state| Some(state.vm_named(filter.vm.as_ref()?)?.id));
+    selection.vm_id = server
+        .inner
+        .raft
+        .read(|state| Some(state.vm_named(filter.vm.as_ref()?)?.id));
     (selection.vm, selection.backup) = (filter.vm, filter.backup);
 
     Ok(respond_with(|lines, progress| async move {
-        let work =
-            move || repository.survey(&selection, reads_chunks, &progress, &mut |backup| lines.send_backup(backup));
+        let work = move || {
+            repository.survey(&selection, reads_chunks, &progress, &mut |backup| {
+                lines.send_backup(backup)
+            })
+        };
         server.on_target(&name, work).await
     }))
 }
@@ -108,25 +153,38 @@ pub(super) async fn delete(
     Query(query): Query<DeleteQuery>,
 ) -> Result<Json<Option<JobView>>, Fault> {
     let entry = server.find_backup(&name, id).await?;
-    let (is_own, has_vm) = server
-        .inner
-        .raft
-        .read(|state| (state.cluster.is_some_and(|cluster| entry.is_from(cluster)), state.vms.contains_key(&entry.vm)));
+    let (is_own, has_vm) = server.inner.raft.read(|state| {
+        (
+            state.cluster.is_some_and(|cluster| entry.is_from(cluster)),
+            state.vms.contains_key(&entry.vm),
+        )
+    });
     if is_own && has_vm {
         // Only the VM's node knows that no backup needs the chunks at this moment.
-        return server.add_job(context, entry.vm, JobTask::DeleteBackup(name, id)).await.map(|job| Json(Some(job)));
+        return server
+            .add_job(context, entry.vm, JobTask::DeleteBackup(name, id))
+            .await
+            .map(|job| Json(Some(job)));
     }
     if !is_own && !query.force {
-        let text =
-            format!("another cluster has made backup {id}: delete it there, or add --force if that cluster is gone");
+        let text = format!(
+            "another cluster has made backup {id}: delete it there, or add --force if that cluster is gone"
+        );
         return Err(Fault::new(FaultKind::Conflict, text));
     }
 
     let store = entry.store.clone();
-    server.call_target(&name, move || store.delete(&[id])).await?;
+    server
+        .call_target(&name, move || store.delete(&[id]))
+        .await?;
     tracing::info!(client = %context.caller.0.short(), target = %name, backup = %id, "deleted a backup");
     tokio::spawn(async move {
-        if let Err(fault) = server.on_target(&name, move || entry.store.free_space(&Progress::new(|| Ok(())))).await {
+        if let Err(fault) = server
+            .on_target(&name, move || {
+                entry.store.free_space(&Progress::new(|| Ok(())))
+            })
+            .await
+        {
             tracing::warn!(%fault, "cannot free the space of a deleted backup");
         }
     });

@@ -22,7 +22,9 @@ pub(super) fn body_limit() -> axum::extract::DefaultBodyLimit {
 pub(super) async fn read_whole(request: Request) -> Result<(Parts, Bytes), Fault> {
     let (parts, body) = request.into_parts();
     let bytes = Bytes::from_request(Request::from_parts(parts.clone(), body), &()).await;
-    let bytes = bytes.map_err(|error| Fault::bad_request(format!("{error}; the limit is {BODY_BYTES_MAX} bytes")))?;
+    let bytes = bytes.map_err(|error| {
+        Fault::bad_request(format!("{error}; the limit is {BODY_BYTES_MAX} bytes"))
+    })?;
     Ok((parts, bytes))
 }
 
@@ -37,14 +39,19 @@ impl<S: Send + Sync, T: DeserializeOwned + Serialize> FromRequest<S> for Body<T>
         // Invalid JSON is reported below.
         let mut sent: Value = serde_json::from_slice(&bytes).unwrap_or_default();
         let bytes = match normalize_integers(&mut sent) {
-            true => serde_json::to_vec(&sent).map_err(anyhow::Error::from)?.into(),
+            true => serde_json::to_vec(&sent)
+                .map_err(anyhow::Error::from)?
+                .into(),
             false => bytes,
         };
-        let read = axum::Json::<T>::from_request(Request::from_parts(parts, bytes.into()), state).await;
+        let read =
+            axum::Json::<T>::from_request(Request::from_parts(parts, bytes.into()), state).await;
         let axum::Json(value) = read.map_err(|error| Fault::bad_request(error.body_text()))?;
         let decoded = serde_json::to_value(&value).map_err(anyhow::Error::from)?;
         if is_list_of_fields(&sent, &decoded) {
-            return Err(Fault::bad_request("expected an object with named fields, not a list"));
+            return Err(Fault::bad_request(
+                "expected an object with named fields, not a list",
+            ));
         }
         Ok(Self(context, value))
     }
@@ -55,15 +62,35 @@ impl<S: Send + Sync, T: DeserializeOwned + Serialize> FromRequest<S> for Body<T>
 fn normalize_integers(value: &mut Value) -> bool {
     match value {
         Value::Number(number) if number.is_f64() => {
-            let text = number.as_f64().filter(|float| float.fract() == 0.0).map(|float| format!("{float:.0}"));
+            let text = number
+                .as_f64()
+                .filter(|float| float.fract() == 0.0)
+                .map(|float| format!("{float:.0}"));
             let whole = text.and_then(|text| {
-                text.parse::<u64>().map(Number::from).or_else(|_| text.parse::<i64>().map(Number::from)).ok()
+                text.parse::<u64>()
+                    .map(Number::from)
+                    .or_else(|_| text.parse::<i64>().map(Number::from))
+                    .ok()
             });
             whole.map(|whole| *number = whole).is_some()
         }
         // Counts instead of using `any`, because all items must be converted.
-        Value::Array(items) => items.iter_mut().map(normalize_integers).filter(|found| *found).count() > 0,
-        Value::Object(fields) => fields.values_mut().map(normalize_integers).filter(|found| *found).count() > 0,
+        Value::Array(items) => {
+            items
+                .iter_mut()
+                .map(normalize_integers)
+                .filter(|found| *found)
+                .count()
+                > 0
+        }
+        Value::Object(fields) => {
+            fields
+                .values_mut()
+                .map(normalize_integers)
+                .filter(|found| *found)
+                .count()
+                > 0
+        }
         _ => false,
     }
 }
@@ -73,12 +100,14 @@ fn normalize_integers(value: &mut Value) -> bool {
 fn is_list_of_fields(sent: &Value, read: &Value) -> bool {
     match (sent, read) {
         (Value::Array(_), Value::Object(_)) => true,
-        (Value::Array(sent), Value::Array(read)) => {
-            sent.iter().zip(read).any(|(sent, read)| is_list_of_fields(sent, read))
-        }
-        (Value::Object(sent), Value::Object(read)) => {
-            sent.iter().any(|(name, sent)| read.get(name).is_some_and(|read| is_list_of_fields(sent, read)))
-        }
+        (Value::Array(sent), Value::Array(read)) => sent
+            .iter()
+            .zip(read)
+            .any(|(sent, read)| is_list_of_fields(sent, read)),
+        (Value::Object(sent), Value::Object(read)) => sent.iter().any(|(name, sent)| {
+            read.get(name)
+                .is_some_and(|read| is_list_of_fields(sent, read))
+        }),
         _ => false,
     }
 }
@@ -104,29 +133,75 @@ mod tests {
 
     #[tokio::test]
     async fn integers_may_be_written_as_decimals() {
-        for text in [r#"{"timeout_ms":1500}"#, r#"{"timeout_ms":1500.0}"#, r#"{"timeout_ms":1.5e3}"#] {
-            assert_eq!(read::<StopVm>(text).await.unwrap(), json!({ "timeout_ms": 1500 }), "{text}");
+        for text in [
+            r#"{"timeout_ms":1500}"#,
+            r#"{"timeout_ms":1500.0}"#,
+            r#"{"timeout_ms":1.5e3}"#,
+        ] {
+            assert_eq!(
+                read::<StopVm>(text).await.unwrap(),
+                json!({ "timeout_ms": 1500 }),
+                "{text}"
+            );
         }
-        assert_eq!(read::<StopVm>(r#"{"timeout_ms":-0.0}"#).await.unwrap(), json!({ "timeout_ms": 0 }));
-        for text in [r#"{"timeout_ms":1.5}"#, r#"{"timeout_ms":-1.0}"#, r#"{"timeout_ms":1e300}"#, "1.0", "", "{"] {
+        assert_eq!(
+            read::<StopVm>(r#"{"timeout_ms":-0.0}"#).await.unwrap(),
+            json!({ "timeout_ms": 0 })
+        );
+        for text in [
+            r#"{"timeout_ms":1.5}"#,
+            r#"{"timeout_ms":-1.0}"#,
+            r#"{"timeout_ms":1e300}"#,
+            "1.0",
+            "",
+            "{",
+        ] {
             let fault = read::<StopVm>(text).await.unwrap_err();
-            assert_eq!(fault.kind.status(), StatusCode::BAD_REQUEST, "{text}: {fault}");
+            assert_eq!(
+                fault.kind.status(),
+                StatusCode::BAD_REQUEST,
+                "{text}: {fault}"
+            );
         }
     }
 
     #[tokio::test]
     async fn a_list_in_place_of_an_object_is_rejected() {
-        assert!(read::<CreateToken>("[null,null]").await.unwrap_err().message.contains("named fields"));
+        assert!(
+            read::<CreateToken>("[null,null]")
+                .await
+                .unwrap_err()
+                .message
+                .contains("named fields")
+        );
         let vm = |seed: Value, restart: Value| {
             let vm = json!({ "name": "web", "image": "tiny", "vcpus": 1.0, "memory_mib": 64, "seed": seed,
                              "publish": [{ "host_port": 80, "guest_port": 80, "protocol": "tcp" }], "restart": restart });
             vm.to_string()
         };
-        let (seed, restart) = (json!({ "user_data": null, "ssh_keys": [] }), json!({ "on-failure": { "limit": 2 } }));
-        let read_back = read::<CreateVm>(&vm(seed.clone(), restart.clone())).await.unwrap();
-        assert_eq!((&read_back["vcpus"], &read_back["restart"]), (&json!(1), &restart));
-        for text in [vm(json!([null, []]), restart), vm(seed, json!({ "on-failure": [2] }))] {
-            assert!(read::<CreateVm>(&text).await.unwrap_err().message.contains("named fields"), "{text}");
+        let (seed, restart) = (
+            json!({ "user_data": null, "ssh_keys": [] }),
+            json!({ "on-failure": { "limit": 2 } }),
+        );
+        let read_back = read::<CreateVm>(&vm(seed.clone(), restart.clone()))
+            .await
+            .unwrap();
+        assert_eq!(
+            (&read_back["vcpus"], &read_back["restart"]),
+            (&json!(1), &restart)
+        );
+        for text in [
+            vm(json!([null, []]), restart),
+            vm(seed, json!({ "on-failure": [2] })),
+        ] {
+            assert!(
+                read::<CreateVm>(&text)
+                    .await
+                    .unwrap_err()
+                    .message
+                    .contains("named fields"),
+                "{text}"
+            );
         }
     }
 }

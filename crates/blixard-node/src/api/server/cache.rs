@@ -9,11 +9,21 @@ use super::request::RequestContext;
 use super::response::Json;
 use super::state::Server;
 use crate::agent::{CachedImage, VerifyState};
-use blixard_api::{CachedView, CollectedView, Fault, FaultKind, NodeCacheView, VerificationView, VerifiedState};
+use blixard_api::{
+    CachedView, CollectedView, Fault, FaultKind, NodeCacheView, VerificationView, VerifiedState,
+};
 
-pub(super) async fn list(State(server): State<Server>, context: RequestContext) -> Json<Vec<NodeCacheView>> {
-    let silent =
-        |node, why| NodeCacheView { node, silent: Some(why), used_bytes: 0, max_bytes: None, images: Vec::new() };
+pub(super) async fn list(
+    State(server): State<Server>,
+    context: RequestContext,
+) -> Json<Vec<NodeCacheView>> {
+    let silent = |node, why| NodeCacheView {
+        node,
+        silent: Some(why),
+        used_bytes: 0,
+        max_bytes: None,
+        images: Vec::new(),
+    };
     let mut views = peer_client::query_others(&server, context.caller.0, "/cache", silent).await;
     views.push(local_view(&server).await);
     views.sort_by_key(|view| view.node);
@@ -41,7 +51,13 @@ pub(super) async fn local_view(server: &Server) -> NodeCacheView {
         cached.into_iter().filter_map(known).collect()
     });
     let (used_bytes, max_bytes) = (usage.used_bytes, usage.max_bytes);
-    NodeCacheView { node: server.inner.me, silent: None, used_bytes, max_bytes, images }
+    NodeCacheView {
+        node: server.inner.me,
+        silent: None,
+        used_bytes,
+        max_bytes,
+        images,
+    }
 }
 
 /// Removes the image data on this node that nothing references.
@@ -49,7 +65,11 @@ pub(super) async fn collect(State(server): State<Server>) -> Json<CollectedView>
     let before = server.inner.agent.cache_usage().await.used_bytes;
     server.inner.images.collect().await;
     let used_bytes = server.inner.agent.cache_usage().await.used_bytes;
-    Json(CollectedView { node: server.inner.me, freed_bytes: before.saturating_sub(used_bytes), used_bytes })
+    Json(CollectedView {
+        node: server.inner.me,
+        freed_bytes: before.saturating_sub(used_bytes),
+        used_bytes,
+    })
 }
 
 pub(super) async fn pin(
@@ -78,17 +98,28 @@ async fn set_pin(
     let me = server.inner.me;
     if is_pinned {
         let (shares, holds) = server.inner.raft.read(|state| {
-            let holds = state.images.get(&image).is_some_and(|image| image.holders.contains(&me));
-            (state.nodes.get(&me).is_some_and(|node| node.shares_images), holds)
+            let holds = state
+                .images
+                .get(&image)
+                .is_some_and(|image| image.holders.contains(&me));
+            (
+                state.nodes.get(&me).is_some_and(|node| node.shares_images),
+                holds,
+            )
         });
         if !shares && !holds {
-            let text =
-                format!("node {me} does not hold the image and shares none (p2p_enabled is false): import it there");
+            let text = format!(
+                "node {me} does not hold the image and shares none (p2p_enabled is false): import it there"
+            );
             return Err(Fault::new(FaultKind::Conflict, text));
         }
     }
     server.inner.agent.pin(image, is_pinned).await?;
-    let operation = if is_pinned { AuditOperation::PinImage } else { AuditOperation::UnpinImage };
+    let operation = if is_pinned {
+        AuditOperation::PinImage
+    } else {
+        AuditOperation::UnpinImage
+    };
     server.record(context.caller.0, operation, server.image_here(image));
     Ok(Json(me))
 }
@@ -98,7 +129,11 @@ pub(super) async fn verify(
     State(server): State<Server>,
     ById(image): ById<ImageId>,
 ) -> Result<Json<VerificationView>, Fault> {
-    if !server.inner.raft.read(|state| state.images.contains_key(&image)) {
+    if !server
+        .inner
+        .raft
+        .read(|state| state.images.contains_key(&image))
+    {
         return Err(Rejection::UnknownImage.into());
     }
     server.inner.agent.verify(image);
@@ -111,11 +146,17 @@ pub(super) async fn verification(
     ById(image): ById<ImageId>,
 ) -> Result<Json<VerificationView>, Fault> {
     let me = server.inner.me;
-    let name = server.inner.raft.read(|state| state.images.get(&image).map(|image| image.name.clone()));
+    let name = server
+        .inner
+        .raft
+        .read(|state| state.images.get(&image).map(|image| image.name.clone()));
     let name = name.ok_or(Rejection::UnknownImage)?;
     let known = server.inner.agent.verification(image);
-    let known =
-        known.ok_or_else(|| Fault::not_found(format!("node {me} has not verified the image since it started")))?;
+    let known = known.ok_or_else(|| {
+        Fault::not_found(format!(
+            "node {me} has not verified the image since it started"
+        ))
+    })?;
     let mut view = VerificationView {
         image: name,
         node: me,
@@ -129,8 +170,12 @@ pub(super) async fn verification(
     match known.state {
         VerifyState::Running => {}
         VerifyState::Sound => view.state = VerifiedState::Sound,
-        VerifyState::Damaged { parts, is_refetched } => {
-            (view.state, view.damaged, view.refetched) = (VerifiedState::Damaged, parts, is_refetched);
+        VerifyState::Damaged {
+            parts,
+            is_refetched,
+        } => {
+            (view.state, view.damaged, view.refetched) =
+                (VerifiedState::Damaged, parts, is_refetched);
         }
         VerifyState::Failed(why) => (view.state, view.failure) = (VerifiedState::Failed, Some(why)),
     }

@@ -8,11 +8,18 @@ use super::request::{Freshness, Path, RequestContext};
 use super::response::Json;
 use super::state::Server;
 use crate::catalogs::{Catalog, NOTE_CHARS_MAX, PublishedImage, PullState};
-use blixard_api::{CatalogView, Fault, OriginView, PublishImage, PublishedView, PullImage, PullView};
+use blixard_api::{
+    CatalogView, Fault, OriginView, PublishImage, PublishedView, PullImage, PullView,
+};
 
 pub(super) async fn list(State(server): State<Server>) -> Result<Json<Vec<CatalogView>>, Fault> {
     let catalogs = server.inner.catalogs.list().await?;
-    Ok(Json(catalogs.into_iter().map(|catalog| view(&server, catalog)).collect()))
+    Ok(Json(
+        catalogs
+            .into_iter()
+            .map(|catalog| view(&server, catalog))
+            .collect(),
+    ))
 }
 
 fn view(server: &Server, catalog: Catalog) -> CatalogView {
@@ -34,9 +41,16 @@ fn view(server: &Server, catalog: Catalog) -> CatalogView {
         };
         catalog.images.into_iter().map(published).collect()
     });
-    let origin =
-        catalog.contact.map(|contact| OriginView { write: false, met_at: contact.met_at, failure: contact.failure });
-    CatalogView { name: catalog.document, origin, images }
+    let origin = catalog.contact.map(|contact| OriginView {
+        write: false,
+        met_at: contact.met_at,
+        failure: contact.failure,
+    });
+    CatalogView {
+        name: catalog.document,
+        origin,
+        images,
+    }
 }
 
 pub(super) async fn publish(
@@ -45,14 +59,38 @@ pub(super) async fn publish(
     Body(context, request): Body<PublishImage>,
 ) -> Result<Json<()>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    if request.note.as_ref().is_some_and(|note| note.chars().count() > NOTE_CHARS_MAX) {
-        return Err(Fault::bad_request(format!("a note has at most {NOTE_CHARS_MAX} characters")));
+    if request
+        .note
+        .as_ref()
+        .is_some_and(|note| note.chars().count() > NOTE_CHARS_MAX)
+    {
+        return Err(Fault::bad_request(format!(
+            "a note has at most {NOTE_CHARS_MAX} characters"
+        )));
     }
-    let manifest = server.inner.raft.read(|state| state.image_named(&name).map(|image| image.manifest.clone()));
-    let manifest = manifest.ok_or_else(|| Fault::not_found(format!("there is no image named {name}")))?;
-    server.inner.catalogs.publish(&name, &PublishedImage { manifest, note: request.note }).await?;
+    let manifest = server
+        .inner
+        .raft
+        .read(|state| state.image_named(&name).map(|image| image.manifest.clone()));
+    let manifest =
+        manifest.ok_or_else(|| Fault::not_found(format!("there is no image named {name}")))?;
+    server
+        .inner
+        .catalogs
+        .publish(
+            &name,
+            &PublishedImage {
+                manifest,
+                note: request.note,
+            },
+        )
+        .await?;
     tracing::info!(client = %context.caller.0.short(), image = %name, "image published");
-    server.record(context.caller.0, AuditOperation::PublishImage, name.to_string());
+    server.record(
+        context.caller.0,
+        AuditOperation::PublishImage,
+        name.to_string(),
+    );
     Ok(Json(()))
 }
 
@@ -63,7 +101,11 @@ pub(super) async fn withdraw(
 ) -> Result<Json<()>, Fault> {
     server.inner.catalogs.withdraw(&name).await?;
     tracing::info!(client = %context.caller.0.short(), image = %name, "published image withdrawn");
-    server.record(context.caller.0, AuditOperation::WithdrawImage, name.to_string());
+    server.record(
+        context.caller.0,
+        AuditOperation::WithdrawImage,
+        name.to_string(),
+    );
     Ok(Json(()))
 }
 
@@ -73,9 +115,20 @@ pub(super) async fn pull(
     Body(context, request): Body<PullImage>,
 ) -> Result<Json<PullView>, Fault> {
     let PullImage { name, again } = request;
-    let pulled = server.inner.catalogs.pull(&catalog, &published, name.as_ref(), context.caller.0, again).await;
+    let pulled = server
+        .inner
+        .catalogs
+        .pull(&catalog, &published, name.as_ref(), context.caller.0, again)
+        .await;
     let (image, state) = pulled?;
-    let view = PullView { image, here: false, bytes_done: 0, bytes_total: 0, sources: 0, failure: None };
+    let view = PullView {
+        image,
+        here: false,
+        bytes_done: 0,
+        bytes_total: 0,
+        sources: 0,
+        failure: None,
+    };
     Ok(Json(match state {
         PullState::Added => PullView { here: true, ..view },
         PullState::Running(None) => view,

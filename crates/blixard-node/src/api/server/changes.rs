@@ -49,19 +49,34 @@ pub(super) async fn watch(
     context: RequestContext,
     Query(query): Query<ChangeQuery>,
 ) -> Result<Response, Fault> {
-    query.node.map(|node| endpoint_of(&server, node)).transpose()?;
+    query
+        .node
+        .map(|node| endpoint_of(&server, node))
+        .transpose()?;
     Ok(notices(server, query, Some(context.caller.0)))
 }
 
-pub(super) async fn watch_here(State(server): State<Server>, Query(query): Query<ChangeQuery>) -> Response {
-    notices(server, ChangeQuery { node: None, ..query }, None)
+pub(super) async fn watch_here(
+    State(server): State<Server>,
+    Query(query): Query<ChangeQuery>,
+) -> Response {
+    notices(
+        server,
+        ChangeQuery {
+            node: None,
+            ..query
+        },
+        None,
+    )
 }
 
 /// Streams notices until the reader disconnects. With a client, they include the changes of other nodes.
 fn notices(server: Server, query: ChangeQuery, client: Option<EndpointId>) -> Response {
     let (send, lines) = mpsc::channel(1);
     tokio::spawn(async move {
-        let Ok(line) = serde_json::to_string(&ChangeView { of: query.of }) else { return };
+        let Ok(line) = serde_json::to_string(&ChangeView { of: query.of }) else {
+            return;
+        };
         let changed = Notify::new();
         let is_shared = matches!(query.of, Followed::Cluster | Followed::Documents);
         let here = async {
@@ -99,10 +114,19 @@ async fn follow_here(server: &Server, of: Followed, changed: &Notify) {
         Followed::Paths => compare(COMPARE_PATHS_EVERY, || paths(server), changed).await,
         Followed::Transfers => {
             let progress = || {
-                let running = inner.transfers.list().into_iter().filter(|(_, it)| it.state == TransferState::Running);
-                running.map(|(_, it)| (it.progress.bytes_done, it.bytes_per_s)).collect::<Vec<_>>()
+                let running = inner
+                    .transfers
+                    .list()
+                    .into_iter()
+                    .filter(|(_, it)| it.state == TransferState::Running);
+                running
+                    .map(|(_, it)| (it.progress.bytes_done, it.bytes_per_s))
+                    .collect::<Vec<_>>()
             };
-            tokio::join!(follow_watch(inner.transfers.changed(), changed), compare(COMPARE_EVERY, progress, changed));
+            tokio::join!(
+                follow_watch(inner.transfers.changed(), changed),
+                compare(COMPARE_EVERY, progress, changed)
+            );
         }
         _ => {
             let applied = async {
@@ -115,9 +139,21 @@ async fn follow_here(server: &Server, of: Followed, changed: &Notify) {
             // A cluster that loses its majority applies nothing more.
             let contact = || {
                 let group = inner.raft.view();
-                let lost = group.silent_ms.iter().filter(|(_, ms)| ms.is_none_or(|ms| ms > HEALTHY_WITHIN_MS));
-                let (lost, times): (Vec<NodeId>, Vec<Option<u64>>) = lost.map(|(node, ms)| (*node, *ms)).unzip();
-                (group.leader, lost, times.into_iter().max().flatten().map(|ms| ms / SILENCE_STEP_MS))
+                let lost = group
+                    .silent_ms
+                    .iter()
+                    .filter(|(_, ms)| ms.is_none_or(|ms| ms > HEALTHY_WITHIN_MS));
+                let (lost, times): (Vec<NodeId>, Vec<Option<u64>>) =
+                    lost.map(|(node, ms)| (*node, *ms)).unzip();
+                (
+                    group.leader,
+                    lost,
+                    times
+                        .into_iter()
+                        .max()
+                        .flatten()
+                        .map(|ms| ms / SILENCE_STEP_MS),
+                )
             };
             tokio::join!(applied, compare(COMPARE_EVERY, contact, changed));
         }
@@ -144,10 +180,25 @@ async fn compare<T: PartialEq>(every: Duration, read: impl Fn() -> T, changed: &
 /// Returns this node's paths with rounded figures, so that noise is no change.
 fn paths(server: &Server) -> Vec<impl PartialEq + use<>> {
     // Keeps the two highest bits.
-    let rounded = |figure: u64| figure.checked_ilog2().map(|bits| (bits, figure >> bits.saturating_sub(1)));
+    let rounded = |figure: u64| {
+        figure
+            .checked_ilog2()
+            .map(|bits| (bits, figure >> bits.saturating_sub(1)))
+    };
     let summary = |peer: PeerView| {
-        let figures = [peer.round_trip_us.unwrap_or(0), peer.sent_bytes_per_s, peer.received_bytes_per_s];
-        (peer.node, peer.path, peer.via, peer.path_reason, peer.lost_permille, figures.map(rounded))
+        let figures = [
+            peer.round_trip_us.unwrap_or(0),
+            peer.sent_bytes_per_s,
+            peer.received_bytes_per_s,
+        ];
+        (
+            peer.node,
+            peer.path,
+            peer.via,
+            peer.path_reason,
+            peer.lost_permille,
+            figures.map(rounded),
+        )
     };
     peers::views(server).into_iter().map(summary).collect()
 }
@@ -163,8 +214,13 @@ async fn follow_others(server: &Server, query: ChangeQuery, client: EndpointId, 
             _ => query.node.is_none_or(|only| only == node),
         };
         raft.read(|state| {
-            let others = state.nodes.values().filter(|node| node.id != server.inner.me && has_data(node.id));
-            others.map(|node| (node.id, node.endpoint)).collect::<BTreeMap<_, _>>()
+            let others = state
+                .nodes
+                .values()
+                .filter(|node| node.id != server.inner.me && has_data(node.id));
+            others
+                .map(|node| (node.id, node.endpoint))
+                .collect::<BTreeMap<_, _>>()
         })
     };
     loop {
@@ -175,7 +231,12 @@ async fn follow_others(server: &Server, query: ChangeQuery, client: EndpointId, 
             }
         };
         let following = async {
-            join_all(followed.values().map(|peer| follow_member(server, *peer, client, query.of, changed))).await;
+            join_all(
+                followed
+                    .values()
+                    .map(|peer| follow_member(server, *peer, client, query.of, changed)),
+            )
+            .await;
             std::future::pending().await
         };
         tokio::select! {
@@ -186,7 +247,13 @@ async fn follow_others(server: &Server, query: ChangeQuery, client: EndpointId, 
 }
 
 /// Signals each notice of a member, and each loss of the connection to it. Never returns.
-async fn follow_member(server: &Server, peer: EndpointId, client: EndpointId, of: Followed, changed: &Notify) {
+async fn follow_member(
+    server: &Server,
+    peer: EndpointId,
+    client: EndpointId,
+    of: Followed,
+    changed: &Notify,
+) {
     let mut failures = 0;
     loop {
         if let Ok(answer) = peer_client::changes(server, peer, client, of).await {

@@ -11,7 +11,9 @@ use super::request::{Freshness, Path, Query, RequestContext};
 use super::response::{EncodedJson, Json};
 use super::state::Server;
 use super::view::{GroupStatus, margin};
-use blixard_api::{ClusterView, Fault, FaultKind, LevelView, NodeState, NodeView, RemoveNode, ZoneView};
+use blixard_api::{
+    ClusterView, Fault, FaultKind, LevelView, NodeState, NodeView, RemoveNode, ZoneView,
+};
 use blixard_runtime::clock;
 
 /// Time for which a node waits for the leader's answer to its own removal, before it also asks the other members.
@@ -47,14 +49,18 @@ pub(super) async fn level(
     Query(freshness): Query<Freshness>,
 ) -> Result<Json<LevelView>, Fault> {
     catch_up(&server, freshness).await;
-    Ok(Json(LevelView { level: server.inner.raft.read(|state| state.level.number()) }))
+    Ok(Json(LevelView {
+        level: server.inner.raft.read(|state| state.level.number()),
+    }))
 }
 
 pub(super) async fn change_settings(
     State(server): State<Server>,
     Body(context, settings): Body<Settings>,
 ) -> Result<EncodedJson, Fault> {
-    server.change(context, Change::ChangeSettings(settings)).await?;
+    server
+        .change(context, Change::ChangeSettings(settings))
+        .await?;
     view(&server, true).await
 }
 
@@ -76,21 +82,37 @@ pub(super) async fn remove(
         // After that time, apply says what prevents the removal.
         let _ = tokio::time::timeout(FAILOVER_WAIT_MAX, await_failover(&server, node)).await;
     }
-    remove_node(&server, context, node, request.force).await.map(Json)
+    remove_node(&server, context, node, request.force)
+        .await
+        .map(Json)
 }
 
 /// Waits until the protected VMs of another node have moved, or cannot move.
 async fn await_failover(server: &Server, node: NodeId) {
     let is_due = |state: &blixard_core::State| {
-        let is_stranded = |vm| state.availability.protections.get(vm).is_some_and(|it| it.obstacle.is_some());
-        state.movable_vms(&[node].into()).iter().any(|vm| !is_stranded(&vm.id))
+        let is_stranded = |vm| {
+            state
+                .availability
+                .protections
+                .get(vm)
+                .is_some_and(|it| it.obstacle.is_some())
+        };
+        state
+            .movable_vms(&[node].into())
+            .iter()
+            .any(|vm| !is_stranded(&vm.id))
     };
     while server.inner.raft.read(is_due) && server.inner.me != node {
         tokio::time::sleep(FAILOVER_POLL).await;
     }
 }
 
-async fn remove_node(server: &Server, context: RequestContext, node: NodeId, force: bool) -> Result<(), Fault> {
+async fn remove_node(
+    server: &Server,
+    context: RequestContext,
+    node: NodeId,
+    force: bool,
+) -> Result<(), Fault> {
     let own_departure = async {
         tokio::time::sleep(ASK_MEMBERS_AFTER).await;
         server.inner.departure.confirmed().await;
@@ -109,9 +131,12 @@ async fn view(server: &Server, has_digest: bool) -> Result<EncodedJson, Fault> {
     let seen = server.group_status().await;
     let look = move |state: &blixard_core::State, applied| {
         let group = &seen.group;
-        let cluster_id = state
-            .cluster
-            .ok_or_else(|| Fault::new(FaultKind::Unavailable, "this node is not part of a cluster yet"))?;
+        let cluster_id = state.cluster.ok_or_else(|| {
+            Fault::new(
+                FaultKind::Unavailable,
+                "this node is not part of a cluster yet",
+            )
+        })?;
         let nodes = state.nodes.values().map(|node| NodeView {
             id: node.id,
             endpoint_id: node.endpoint,
@@ -125,16 +150,25 @@ async fn view(server: &Server, has_digest: bool) -> Result<EncodedJson, Fault> {
             vms: state.count_vms_on(node.id),
             labels: node.labels.clone(),
             version: node.version.clone(),
-            name: node.labels.get("name").or(state.host_names.get(&node.id)).cloned(),
+            name: node
+                .labels
+                .get("name")
+                .or(state.host_names.get(&node.id))
+                .cloned(),
         });
         let nodes: Vec<NodeView> = nodes.collect();
-        let reachable = seen.by_leader.then(|| group.voters.intersection(&seen.reachable).count());
-        let zones = state.zones(&group.voters, &seen.reachable).into_iter().map(|zone| ZoneView {
-            name: zone.name.map(str::to_owned),
-            nodes: zone.nodes.len(),
-            voters: zone.voters.len(),
-            is_spare: seen.by_leader.then_some(zone.is_spare),
-        });
+        let reachable = seen
+            .by_leader
+            .then(|| group.voters.intersection(&seen.reachable).count());
+        let zones = state
+            .zones(&group.voters, &seen.reachable)
+            .into_iter()
+            .map(|zone| ZoneView {
+                name: zone.name.map(str::to_owned),
+                nodes: zone.nodes.len(),
+                voters: zone.voters.len(),
+                is_spare: seen.by_leader.then_some(zone.is_spare),
+            });
         Ok(ClusterView {
             cluster_id,
             seen_by: group.node,
@@ -148,9 +182,13 @@ async fn view(server: &Server, has_digest: bool) -> Result<EncodedJson, Fault> {
             nodes,
             zones: zones.collect(),
             vms: state.vms.len(),
-            vms_unknown: (seen.contacts.silent.keys().flat_map(|node| state.vms_on(*node)))
-                .filter(|vm| seen.contacts.unknown_since(vm).is_some())
-                .count(),
+            vms_unknown: (seen
+                .contacts
+                .silent
+                .keys()
+                .flat_map(|node| state.vms_on(*node)))
+            .filter(|vm| seen.contacts.unknown_since(vm).is_some())
+            .count(),
             images: state.images.len(),
             state_digest: BlobHash(if has_digest { state.digest() } else { [0; 32] }),
             applied,
@@ -167,8 +205,18 @@ fn last_contact_ms(seen: &GroupStatus, node: NodeId) -> Option<u64> {
     if node == seen.group.node || seen.contacts.answering.contains_key(&node) {
         return Some(0);
     }
-    let by_leader = seen.group.silent_ms.get(&node).copied().flatten().filter(|_| seen.by_leader);
-    let last_report = seen.contacts.silent.get(&node).filter(|_| node_state(seen, node) == NodeState::Unreachable);
+    let by_leader = seen
+        .group
+        .silent_ms
+        .get(&node)
+        .copied()
+        .flatten()
+        .filter(|_| seen.by_leader);
+    let last_report = seen
+        .contacts
+        .silent
+        .get(&node)
+        .filter(|_| node_state(seen, node) == NodeState::Unreachable);
     by_leader.or_else(|| last_report.map(|at| clock::now().since_ms(*at)))
 }
 

@@ -30,23 +30,38 @@ pub(super) async fn compare(
         Some(base) => vec![index_of(&server, context.caller.0, base).await?],
         None => Vec::new(),
     };
-    let compared = tokio::task::spawn_blocking(move || index.compare(&others)).await.map_err(anyhow::Error::from)?;
+    let compared = tokio::task::spawn_blocking(move || index.compare(&others))
+        .await
+        .map_err(anyhow::Error::from)?;
     Ok(Json(ComparedView::new(base, compared)))
 }
 
 /// Returns the chunk index of an image's disk, from this node or from another holder of the image.
-async fn index_of(server: &Server, client: EndpointId, name: &ImageName) -> Result<ChunkIndex, Fault> {
+async fn index_of(
+    server: &Server,
+    client: EndpointId,
+    name: &ImageName,
+) -> Result<ChunkIndex, Fault> {
     let found = server.inner.raft.read(|state| {
         let image = state.image_named(name)?;
-        let holders = image.holders.iter().filter_map(|node| state.nodes.get(node)).map(|node| node.endpoint);
+        let holders = image
+            .holders
+            .iter()
+            .filter_map(|node| state.nodes.get(node))
+            .map(|node| node.endpoint);
         Some((image.manifest.disk(), holders.collect::<Vec<_>>()))
     });
-    let (disk, holders) = found.ok_or_else(|| Fault::not_found(format!("there is no image named {name}")))?;
+    let (disk, holders) =
+        found.ok_or_else(|| Fault::not_found(format!("there is no image named {name}")))?;
     let Some(disk) = disk else {
-        return Err(Fault::new(FaultKind::Conflict, format!("image {name} has no disk that could be compared")));
+        return Err(Fault::new(
+            FaultKind::Conflict,
+            format!("image {name} has no disk that could be compared"),
+        ));
     };
     let Some(part) = disk.chunks else {
-        let text = format!("the disk of image {name} has no index of its chunks: it is too large for one");
+        let text =
+            format!("the disk of image {name} has no index of its chunks: it is too large for one");
         return Err(Fault::new(FaultKind::Conflict, text));
     };
     let index = match server.inner.images.index_of(part, disk.part).await {
@@ -59,11 +74,23 @@ async fn index_of(server: &Server, client: EndpointId, name: &ImageName) -> Resu
     })
 }
 
-async fn from_holders(server: &Server, client: EndpointId, holders: &[EndpointId], part: Part) -> Option<ChunkIndex> {
-    for holder in holders.iter().filter(|holder| **holder != server.inner.transport.id()) {
-        let Ok(answer) = super::peer_client::blob(server, *holder, client, part).await else { continue };
+async fn from_holders(
+    server: &Server,
+    client: EndpointId,
+    holders: &[EndpointId],
+    part: Part,
+) -> Option<ChunkIndex> {
+    for holder in holders
+        .iter()
+        .filter(|holder| **holder != server.inner.transport.id())
+    {
+        let Ok(answer) = super::peer_client::blob(server, *holder, client, part).await else {
+            continue;
+        };
         let bytes_max = usize::try_from(INDEX_BYTES_MAX).unwrap_or(usize::MAX);
-        let Ok(body) = Limited::new(answer.into_body(), bytes_max).collect().await else { continue };
+        let Ok(body) = Limited::new(answer.into_body(), bytes_max).collect().await else {
+            continue;
+        };
         let bytes = body.to_bytes();
         if *blake3::hash(&bytes).as_bytes() == part.hash.0
             && let Ok(index) = ChunkIndex::decode(&bytes)

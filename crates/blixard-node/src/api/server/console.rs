@@ -43,11 +43,18 @@ pub(super) async fn show(
             guest.set_nonblocking(true)?;
             UnixStream::from_std(guest)
         };
-        consoles.keep_open(key, open().map_err(|error| Fault::new(FaultKind::Internal, error))?);
+        consoles.keep_open(
+            key,
+            open().map_err(|error| Fault::new(FaultKind::Internal, error))?,
+        );
     }
     let stream_sender = consoles.attach(key, query.shown.unwrap_or(0)).await;
-    let (position, stream_sender) =
-        stream_sender.ok_or_else(|| Fault::new(FaultKind::Conflict, "the console has ended: open another one"))?;
+    let (position, stream_sender) = stream_sender.ok_or_else(|| {
+        Fault::new(
+            FaultKind::Conflict,
+            "the console has ended: open another one",
+        )
+    })?;
     Ok(upgrade(request, position, async move |client| {
         // Fails if another connection has replaced this one in the meantime.
         let _ = stream_sender.send(client);
@@ -55,8 +62,15 @@ pub(super) async fn show(
 }
 
 fn check_upgrade(request: &AxumRequest) -> Result<(), Fault> {
-    let is_upgrade = request.headers().get(header::UPGRADE).is_some_and(|value| value == CONSOLE_UPGRADE);
-    let fault = || Fault::bad_request(format!("a request for a console needs the header `Upgrade: {CONSOLE_UPGRADE}`"));
+    let is_upgrade = request
+        .headers()
+        .get(header::UPGRADE)
+        .is_some_and(|value| value == CONSOLE_UPGRADE);
+    let fault = || {
+        Fault::bad_request(format!(
+            "a request for a console needs the header `Upgrade: {CONSOLE_UPGRADE}`"
+        ))
+    };
     is_upgrade.then_some(()).ok_or_else(fault)
 }
 
@@ -72,6 +86,9 @@ fn upgrade<F: Future<Output = ()> + Send>(
             Err(error) => tracing::debug!(%error, "opening a console failed"),
         }
     });
-    let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, CONSOLE_UPGRADE)];
+    let headers = [
+        (header::CONNECTION, "upgrade"),
+        (header::UPGRADE, CONSOLE_UPGRADE),
+    ];
     (StatusCode::SWITCHING_PROTOCOLS, headers, position.headers()).into_response()
 }

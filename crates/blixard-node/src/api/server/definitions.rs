@@ -9,7 +9,10 @@ use super::request::{Freshness, Path, Query, RequestContext};
 use super::response::{EncodedJson, Json};
 use super::state::Server;
 use super::vm_lookup::{Labels, Page, VmFreshness, deleted, look_up, no_such};
-use blixard_api::{DefinedView, DefinitionView, DeleteDefinition, Effect, Fault, FaultKind, PutDefinition, first_boot};
+use blixard_api::{
+    DefinedView, DefinitionView, DeleteDefinition, Effect, Fault, FaultKind, PutDefinition,
+    first_boot,
+};
 
 pub(super) async fn list(
     State(server): State<Server>,
@@ -20,7 +23,11 @@ pub(super) async fn list(
 ) -> Result<(Source, EncodedJson), Fault> {
     let source = freshness.wait(&server).await?;
     let views = server.long_response(move |state, _| {
-        Ok(Vec::from_iter(page.of(state, &labels).into_iter().map(|vm| view(state, vm, context))))
+        Ok(Vec::from_iter(
+            page.of(state, &labels)
+                .into_iter()
+                .map(|vm| view(state, vm, context)),
+        ))
     });
     Ok((source, views.await?))
 }
@@ -33,7 +40,10 @@ pub(super) async fn show(
 ) -> Result<(Source, Json<DefinitionView>), Fault> {
     let source = freshness.wait(&server).await?;
     let id = look_up(&server, &name, source)?.id;
-    let found = server.inner.raft.read(|state| Some(view(state, state.vms.get(&id)?, context)));
+    let found = server
+        .inner
+        .raft
+        .read(|state| Some(view(state, state.vms.get(&id)?, context)));
     Ok((source, Json(found.ok_or_else(deleted)?)))
 }
 
@@ -41,7 +51,10 @@ pub(super) async fn show(
 fn view(state: &blixard_core::State, vm: &Vm, context: RequestContext) -> DefinitionView {
     let mut view = DefinitionView::new(vm.id, state.definition(vm).into_owned());
     view.deleting = vm.desired.deleting;
-    if state.client_may(context.caller.0, ClientRole::Operator).is_err() {
+    if state
+        .client_may(context.caller.0, ClientRole::Operator)
+        .is_err()
+    {
         view.definition.first_boot.user_data = None;
     }
     view
@@ -58,18 +71,29 @@ pub(super) async fn put(
     }
 
     let present = server.inner.raft.read(|state| {
-        state.vm_named(&name).map(|vm| (vm.id, state.definition(vm).first_boot.clone())).filter(|_| !request.only_new)
+        state
+            .vm_named(&name)
+            .map(|vm| (vm.id, state.definition(vm).first_boot.clone()))
+            .filter(|_| !request.only_new)
     });
     check_conditions(&name, &request, present.as_ref().map(|(id, _)| *id))?;
     let (id, old) = present.map_or((None, FirstBoot::default()), |(id, old)| (Some(id), old));
-    let warning = first_boot::check(&request.definition.first_boot, &old, !request.unchecked_user_data);
+    let warning = first_boot::check(
+        &request.definition.first_boot,
+        &old,
+        !request.unchecked_user_data,
+    );
     let warning = warning.map_err(Fault::bad_request)?;
 
     let mut command = server.define_command(id, request.definition, &old).await?;
     (command.revision, command.start) = (request.revision, request.start && id.is_none());
-    let planned = server
-        .check_definition(&command)?
-        .map(|plan| DefinedView::new(command.is_new, plan.differences().to_vec(), plan.definition().clone()));
+    let planned = server.check_definition(&command)?.map(|plan| {
+        DefinedView::new(
+            command.is_new,
+            plan.differences().to_vec(),
+            plan.definition().clone(),
+        )
+    });
     let id = command.id;
     let change = server.inner.raft.read(|state| state.change_for(command))?;
 
@@ -90,10 +114,16 @@ pub(super) async fn put(
 }
 
 /// Checks that a request fits the VM that has the name of its path, if there is one.
-fn check_conditions(name: &VmName, request: &PutDefinition, present: Option<VmId>) -> Result<(), Fault> {
+fn check_conditions(
+    name: &VmName,
+    request: &PutDefinition,
+    present: Option<VmId>,
+) -> Result<(), Fault> {
     let expects_vm = request.id.is_some() || request.revision.is_some();
     match present {
-        _ if expects_vm && request.only_new => Err(Fault::bad_request("`only_new` excludes `id` and `revision`")),
+        _ if expects_vm && request.only_new => Err(Fault::bad_request(
+            "`only_new` excludes `id` and `revision`",
+        )),
         Some(id) => check_id(name, id, request.id),
         None if expects_vm => Err(no_such(name)),
         None if request.definition.name != *name => Err(Fault::bad_request(format!(
@@ -108,7 +138,10 @@ fn check_id(name: &VmName, id: VmId, expected: Option<VmId>) -> Result<(), Fault
     if expected.is_none_or(|expected| expected == id) {
         return Ok(());
     }
-    Err(Fault::new(FaultKind::Conflict, format!("another VM has the name {name} now, with the id {id}: read it again")))
+    Err(Fault::new(
+        FaultKind::Conflict,
+        format!("another VM has the name {name} now, with the id {id}: read it again"),
+    ))
 }
 
 /// Returns the result of a command that was applied.
@@ -118,7 +151,10 @@ fn written(server: &Server, answer: Answer) -> Result<DefinedView, Fault> {
         Answer::Redefined { id, differences } => (id, false, differences),
         _ => return Err(Fault::wrong_answer()),
     };
-    let definition = server.inner.raft.read(|state| Some(state.definition(state.vms.get(&id)?).into_owned()));
+    let definition = server
+        .inner
+        .raft
+        .read(|state| Some(state.definition(state.vms.get(&id)?).into_owned()));
     let mut view = DefinedView::new(is_new, differences, definition.ok_or_else(deleted)?);
     view.vm = Some(server.written_vm(id).ok_or_else(deleted)?);
     Ok(view)
@@ -131,18 +167,27 @@ pub(super) async fn delete(
     Query(conditions): Query<DeleteDefinition>,
 ) -> Result<Json<()>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    if let Some(answer) = server.earlier_answer(context).filter(|_| !conditions.dry_run) {
+    if let Some(answer) = server
+        .earlier_answer(context)
+        .filter(|_| !conditions.dry_run)
+    {
         return answer.map(|_| Json(()));
     }
 
     let id = look_up(&server, &name, Source::AsRequested)?.id;
     check_id(&name, id, conditions.id)?;
-    let change = conditions.revision.map_or(Change::DeleteVm(id), |revision| Change::DeleteVmAt { id, revision });
+    let change = conditions
+        .revision
+        .map_or(Change::DeleteVm(id), |revision| Change::DeleteVmAt {
+            id,
+            revision,
+        });
     if conditions.dry_run {
-        server
-            .inner
-            .raft
-            .read(|state| state.check_level(&change).and(state.check_deletion(id, conditions.revision)))?;
+        server.inner.raft.read(|state| {
+            state
+                .check_level(&change)
+                .and(state.check_deletion(id, conditions.revision))
+        })?;
     } else {
         server.change(context, change).await?;
     }

@@ -25,7 +25,11 @@ impl Departure {
     /// Waits until the cluster has removed this node.
     pub(crate) async fn confirmed(&self) {
         // Cannot fail, because `self` keeps the channel open.
-        let _ = self.is_confirmed.subscribe().wait_for(|is_confirmed| *is_confirmed).await;
+        let _ = self
+            .is_confirmed
+            .subscribe()
+            .wait_for(|is_confirmed| *is_confirmed)
+            .await;
     }
 
     /// Returns true while a request waits for the confirmation.

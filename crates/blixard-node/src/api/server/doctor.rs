@@ -11,7 +11,9 @@ use super::state::{HostChecks, Server};
 use super::view::margin;
 use super::{queue, reach};
 use crate::api::join::last_key_conflict;
-use crate::doctor::{self, Checkup, Disks, Facts, Group, Host, Lan, Net, Peer, Protection, Router, Transfer};
+use crate::doctor::{
+    self, Checkup, Disks, Facts, Group, Host, Lan, Net, Peer, Protection, Router, Transfer,
+};
 use blixard_api::{Fault, PingView, QueuedState, bootstrap};
 use blixard_runtime::clock;
 use blixard_runtime::tasks;
@@ -26,25 +28,43 @@ const HOUR_MS: u64 = 3_600_000;
 
 /// Runs all health checks of this node.
 pub(super) async fn doctor(State(server): State<Server>) -> Result<Json<Checkup>, Fault> {
-    let HostChecks { data_dir, guard, qemu } = server.inner.host_checks.clone();
+    let HostChecks {
+        data_dir,
+        guard,
+        qemu,
+    } = server.inner.host_checks.clone();
     let host = tasks::blocking(move || {
-        let missing_qemu = qemu.filter(|options| options.program().is_none()).map(|options| options.qemu);
-        Host { missing_qemu, ..Host::probe(&data_dir, guard.as_deref(), true) }
+        let missing_qemu = qemu
+            .filter(|options| options.program().is_none())
+            .map(|options| options.qemu);
+        Host {
+            missing_qemu,
+            ..Host::probe(&data_dir, guard.as_deref(), true)
+        }
     });
     let (host, net, group) = tokio::join!(host, probe_network(&server), group(&server));
-    let stuck = queue::local_view(&server).transfers.into_iter().filter_map(|queued| {
-        let failure = match queued.state {
-            QueuedState::Failed => Some(queued.failure.unwrap_or_else(|| "it failed".to_owned())),
-            QueuedState::Paused => None,
-            QueuedState::Queued | QueuedState::Running => return None,
-        };
-        Some(Transfer { image: queued.image.to_string(), failure })
-    });
+    let stuck = queue::local_view(&server)
+        .transfers
+        .into_iter()
+        .filter_map(|queued| {
+            let failure = match queued.state {
+                QueuedState::Failed => {
+                    Some(queued.failure.unwrap_or_else(|| "it failed".to_owned()))
+                }
+                QueuedState::Paused => None,
+                QueuedState::Queued | QueuedState::Running => return None,
+            };
+            Some(Transfer {
+                image: queued.image.to_string(),
+                failure,
+            })
+        });
     let key_conflict = last_key_conflict(server.inner.transport.id());
     let host = host.map_err(anyhow::Error::from)?;
     let earlier_logins = server.inner.raft.read(|state| {
-        let here =
-            state.vms_with_earlier_login().filter(|vm| vm.placement.is_some_and(|at| at.node == server.inner.me));
+        let here = state
+            .vms_with_earlier_login()
+            .filter(|vm| vm.placement.is_some_and(|at| at.node == server.inner.me));
         here.map(|vm| vm.name.clone()).collect()
     });
     let facts = Facts {
@@ -58,22 +78,33 @@ pub(super) async fn doctor(State(server): State<Server>) -> Result<Json<Checkup>
         key_conflict,
         transfers: stuck.collect(),
     };
-    Ok(Json(Checkup { node: Some(server.inner.me), findings: doctor::evaluate(&facts) }))
+    Ok(Json(Checkup {
+        node: Some(server.inner.me),
+        findings: doctor::evaluate(&facts),
+    }))
 }
 
 fn protection(server: &Server) -> Protection {
     let vms = server.inner.raft.read(|state| {
         let is_here = |at: blixard_core::Placement| at.node == server.inner.me;
         let gaps = state.protection_gaps(|vm| vm.should_run() && vm.placement.is_some_and(is_here));
-        gaps.into_iter().filter_map(|(vm, gap)| Some((state.vms.get(&vm)?.name.clone(), gap))).collect()
+        gaps.into_iter()
+            .filter_map(|(vm, gap)| Some((state.vms.get(&vm)?.name.clone(), gap)))
+            .collect()
     });
-    Protection { vms, failures: server.inner.availability.failures() }
+    Protection {
+        vms,
+        failures: server.inner.availability.failures(),
+    }
 }
 
 async fn router(server: &Server) -> Router {
     let user_mode = server.inner.raft.read(|state| {
         let running = state.vms_on(server.inner.me).filter(|vm| vm.should_run());
-        running.filter(|vm| !state.definition(vm).card().is_private()).map(|vm| vm.name.clone()).collect()
+        running
+            .filter(|vm| !state.definition(vm).card().is_private())
+            .map(|vm| vm.name.clone())
+            .collect()
     });
     let status = server.inner.network.status();
     let ports = status.ports.into_iter().map(|(_, reason)| reason).collect();
@@ -81,33 +112,79 @@ async fn router(server: &Server) -> Router {
     let mut lans = Vec::new();
     for status in server.inner.network.lans().await.unwrap_or_default() {
         let (me, name) = (server.inner.me, status.lan.name.clone());
-        lans.push(server.inner.raft.read(|state| Lan {
-            is_used_here: state.vms_in_lan(&name).any(|vm| vm.placement.is_some_and(|at| at.node == me)),
-            is_offered: state.nodes.keys().any(|node| state.lans.is_offered(*node, &Network::Lan(name.clone()))),
-            is_present: status.is_present,
-            usable: status.usable,
-            definition: status.lan,
+        lans.push(server.inner.raft.read(|state| {
+            Lan {
+                is_used_here: state
+                    .vms_in_lan(&name)
+                    .any(|vm| vm.placement.is_some_and(|at| at.node == me)),
+                is_offered: state
+                    .nodes
+                    .keys()
+                    .any(|node| state.lans.is_offered(*node, &Network::Lan(name.clone()))),
+                is_present: status.is_present,
+                usable: status.usable,
+                definition: status.lan,
+            }
         }));
     }
-    Router { lans, fallbacks, failure: status.failure, ports, guests: status.guests, user_mode }
+    Router {
+        lans,
+        fallbacks,
+        failure: status.failure,
+        ports,
+        guests: status.guests,
+        user_mode,
+    }
 }
 
 async fn disks(server: &Server) -> Disks {
-    let (me, mut strays, leftovers) =
-        (server.inner.me, server.inner.agent.stray_vms(), server.inner.replicas.leftovers().await);
-    strays.retain(|vm| server.inner.raft.read(|state| state.uncollected_snapshots(*vm, me).is_empty()));
-    let strays = strays.iter().map(|id| id.to_string().into()).chain(leftovers).collect();
-    let failed_duties = server.inner.replicas.failures().into_iter().map(|(_, reason)| reason).collect();
+    let (me, mut strays, leftovers) = (
+        server.inner.me,
+        server.inner.agent.stray_vms(),
+        server.inner.replicas.leftovers().await,
+    );
+    strays.retain(|vm| {
+        server
+            .inner
+            .raft
+            .read(|state| state.uncollected_snapshots(*vm, me).is_empty())
+    });
+    let strays = strays
+        .iter()
+        .map(|id| id.to_string().into())
+        .chain(leftovers)
+        .collect();
+    let failed_duties = server
+        .inner
+        .replicas
+        .failures()
+        .into_iter()
+        .map(|(_, reason)| reason)
+        .collect();
     server.inner.raft.read(|state| {
-        let missing = state.vms_with_missing_disk(me).map(|vm| (vm.name.clone(), vm.id)).collect();
-        let failed = state
-            .vms_on(me)
-            .filter_map(|vm| Some((vm.name.clone(), state.points_of(vm.id).backup_failure.clone()?.reason)));
-        let mut disks = Disks { missing, strays, failed_duties, failed_backups: failed.collect(), ..Disks::default() };
+        let missing = state
+            .vms_with_missing_disk(me)
+            .map(|vm| (vm.name.clone(), vm.id))
+            .collect();
+        let failed = state.vms_on(me).filter_map(|vm| {
+            Some((
+                vm.name.clone(),
+                state.points_of(vm.id).backup_failure.clone()?.reason,
+            ))
+        });
+        let mut disks = Disks {
+            missing,
+            strays,
+            failed_duties,
+            failed_backups: failed.collect(),
+            ..Disks::default()
+        };
 
         for group in state.groups_on(me) {
             let replicas = state.replicas_of(&group);
-            let has_backup = group.vm().is_some_and(|vm| state.points_of(vm).last_backup.is_some());
+            let has_backup = group
+                .vm()
+                .is_some_and(|vm| state.points_of(vm).last_backup.is_some());
             if !has_backup && !replicas.values().any(|replica| replica.is_whole()) {
                 disks.single_copies.push(group.name.clone());
             }
@@ -115,7 +192,10 @@ async fn disks(server: &Server) -> Disks {
                 disks.few_replicas.push(group.name.clone());
             }
             disks.behind.extend(
-                replicas.into_iter().filter(|(_, it)| it.is_behind()).map(|(node, _)| (group.name.clone(), node)),
+                replicas
+                    .into_iter()
+                    .filter(|(_, it)| it.is_behind())
+                    .map(|(node, _)| (group.name.clone(), node)),
             );
         }
         disks
@@ -124,7 +204,10 @@ async fn disks(server: &Server) -> Disks {
 
 /// Checks the network of this host.
 pub(super) async fn net(State(server): State<Server>) -> Json<Checkup> {
-    Json(Checkup { node: Some(server.inner.me), findings: probe_network(&server).await.findings() })
+    Json(Checkup {
+        node: Some(server.inner.me),
+        findings: probe_network(&server).await.findings(),
+    })
 }
 
 /// Result of probing another node.
@@ -135,63 +218,115 @@ struct Probe {
     answers_tcp: bool,
 }
 
-async fn probe_node(server: &Server, node: NodeId, endpoint: EndpointId, addresses: Vec<SocketAddr>) -> Probe {
+async fn probe_node(
+    server: &Server,
+    node: NodeId,
+    endpoint: EndpointId,
+    addresses: Vec<SocketAddr>,
+) -> Probe {
     let ping = reach::ping_node(server, node).await;
-    let tcp_addresses = addresses.into_iter().take(if ping.is_ok() { 0 } else { TCP_PROBES_MAX });
-    let answers = futures::future::join_all(tcp_addresses.map(|address| answers_tcp(address, endpoint))).await;
-    Probe { node, endpoint, ping, answers_tcp: answers.contains(&true) }
+    let tcp_addresses = addresses
+        .into_iter()
+        .take(if ping.is_ok() { 0 } else { TCP_PROBES_MAX });
+    let answers =
+        futures::future::join_all(tcp_addresses.map(|address| answers_tcp(address, endpoint)))
+            .await;
+    Probe {
+        node,
+        endpoint,
+        ping,
+        answers_tcp: answers.contains(&true),
+    }
 }
 
 /// Returns whether a node responds over TCP. If it does, the node runs, and it is UDP that does not reach it.
 async fn answers_tcp(address: SocketAddr, endpoint: EndpointId) -> bool {
-    bootstrap::fetch(&address.to_string()).await.is_ok_and(|facts| facts.p2p_node_id == endpoint)
+    bootstrap::fetch(&address.to_string())
+        .await
+        .is_ok_and(|facts| facts.p2p_node_id == endpoint)
 }
 
 async fn probe_network(server: &Server) -> Net {
     let others = server.inner.raft.read(|state| {
-        let others = state.nodes.values().filter(|node| node.id != server.inner.me);
-        others.map(|node| (node.id, node.endpoint, node.addresses.clone())).collect::<Vec<_>>()
+        let others = state
+            .nodes
+            .values()
+            .filter(|node| node.id != server.inner.me);
+        others
+            .map(|node| (node.id, node.endpoint, node.addresses.clone()))
+            .collect::<Vec<_>>()
     });
     let probes = futures::stream::iter(others);
-    let probes = probes.map(|(node, endpoint, addresses)| probe_node(server, node, endpoint, addresses));
-    let probes: Vec<Probe> = probes.buffer_unordered(CONCURRENT_PROBES_MAX).collect().await;
+    let probes =
+        probes.map(|(node, endpoint, addresses)| probe_node(server, node, endpoint, addresses));
+    let probes: Vec<Probe> = probes
+        .buffer_unordered(CONCURRENT_PROBES_MAX)
+        .collect()
+        .await;
     let (transport, view) = (&server.inner.transport, server.inner.raft.view());
     let traffic = transport.traffic();
     let (mut peers, mut mtus) = (Vec::new(), Vec::new());
-    for Probe { node, endpoint, ping, answers_tcp } in probes {
+    for Probe {
+        node,
+        endpoint,
+        ping,
+        answers_tcp,
+    } in probes
+    {
         let with = traffic.peers.get(&endpoint);
         let path = with.map_or(PathKind::None, |with| with.path);
         let reason = transport.why_no_better(endpoint, path);
         if ping.is_ok()
             && let Ok(connection) = transport.connect(endpoint, Protocol::Peer).await
         {
-            let used = transport.candidates(&connection).await.into_iter().find(|path| path.is_used);
+            let used = transport
+                .candidates(&connection)
+                .await
+                .into_iter()
+                .find(|path| path.is_used);
             mtus.extend(used.and_then(|used| used.found_mtu()));
         }
         peers.push(Peer {
             node,
             votes: matches!(view.role(node), Some(Role::Leader | Role::Voter)),
             path,
-            silent: ping.as_ref().err().map(|fault| reason.clone().unwrap_or_else(|| fault.message.clone())),
+            silent: ping
+                .as_ref()
+                .err()
+                .map(|fault| reason.clone().unwrap_or_else(|| fault.message.clone())),
             reason,
             round_trip: with.and_then(|with| with.round_trip),
             lost_permille: with.and_then(|with| with.recent.lost_permille),
             answers_tcp,
-            clock_ahead_ms: ping.ok().map(|ping| (ping.clock_ahead_ms, ping.round_trip_us / 2000 + 1)),
+            clock_ahead_ms: ping
+                .ok()
+                .map(|ping| (ping.clock_ahead_ms, ping.round_trip_us / 2000 + 1)),
         });
     }
     peers.sort_by_key(|peer| peer.node);
-    Net { survey: transport.survey(), mtus, peers }
+    Net {
+        survey: transport.survey(),
+        mtus,
+        peers,
+    }
 }
 
 async fn group(server: &Server) -> Group {
     let seen = server.group_status().await;
     let group = &seen.group;
-    let reachable = seen.by_leader.then(|| group.voters.intersection(&seen.reachable).count());
+    let reachable = seen
+        .by_leader
+        .then(|| group.voters.intersection(&seen.reachable).count());
     let since = clock::now().0.saturating_sub(HOUR_MS);
     let elections = server.inner.raft.read(|state| {
-        let late = state.history.events.iter().rev().take_while(|event| event.at.0 >= since);
-        late.filter(|event| matches!(event.what, EventKind::LeaderChanged { .. })).count()
+        let late = state
+            .history
+            .events
+            .iter()
+            .rev()
+            .take_while(|event| event.at.0 >= since);
+        late.filter(|event| matches!(event.what, EventKind::LeaderChanged { .. }))
+            .count()
     });
     let lag = |(node, matched): (&NodeId, &u64)| (*node, group.last_log.saturating_sub(*matched));
     Group {
@@ -199,6 +334,11 @@ async fn group(server: &Server) -> Group {
         voters: group.voters.len(),
         reachable,
         elections,
-        lag: group.matched.iter().filter(|(node, _)| **node != group.node).map(lag).collect(),
+        lag: group
+            .matched
+            .iter()
+            .filter(|(node, _)| **node != group.node)
+            .map(lag)
+            .collect(),
     }
 }

@@ -18,10 +18,12 @@ use super::body::Body;
 use super::request::{Path, Query, RequestContext, new_id};
 use super::response::{BYTES, CHUNKS_WAITING_MAX, Json, streamed};
 use super::state::Server;
-use crate::documents::{DocumentError, DocumentShare, DocumentTicket, Entry, Found, Listed, TICKET_NODES_MAX};
+use crate::documents::{
+    DocumentError, DocumentShare, DocumentTicket, Entry, Found, Listed, TICKET_NODES_MAX,
+};
 use blixard_api::{
-    CreateDocumentShare, CreatedDocumentShare, DocumentShareView, DocumentView, EntryView, Fault, FaultKind,
-    JoinDocument, OriginView,
+    CreateDocumentShare, CreatedDocumentShare, DocumentShareView, DocumentView, EntryView, Fault,
+    FaultKind, JoinDocument, OriginView,
 };
 use blixard_runtime::clock;
 
@@ -59,7 +61,10 @@ impl Server {
             hash: entry.hash,
             written_at: entry.written_at(),
             written_by: entry.author,
-            node: self.inner.raft.read(|state| state.node_of(&entry.author).map(|node| node.id)),
+            node: self
+                .inner
+                .raft
+                .read(|state| state.node_of(&entry.author).map(|node| node.id)),
             deleted: entry.is_deleted(),
             latest,
             here,
@@ -68,19 +73,47 @@ impl Server {
 }
 
 pub(super) async fn list(State(server): State<Server>) -> Result<Json<Vec<DocumentView>>, Fault> {
-    Ok(Json(server.inner.documents.list().await?.into_iter().map(document_view).collect()))
+    Ok(Json(
+        server
+            .inner
+            .documents
+            .list()
+            .await?
+            .into_iter()
+            .map(document_view)
+            .collect(),
+    ))
 }
 
 fn document_view(listed: Listed) -> DocumentView {
-    let origin =
-        listed.origin.map(|(write, contact)| OriginView { write, met_at: contact.met_at, failure: contact.failure });
-    DocumentView { name: listed.name, keys: listed.keys, bytes: listed.bytes, origin }
+    let origin = listed.origin.map(|(write, contact)| OriginView {
+        write,
+        met_at: contact.met_at,
+        failure: contact.failure,
+    });
+    DocumentView {
+        name: listed.name,
+        keys: listed.keys,
+        bytes: listed.bytes,
+        origin,
+    }
 }
 
 fn share_view((id, share): (ShareId, DocumentShare)) -> DocumentShareView {
     let expired = share.is_expired(clock::now());
-    let DocumentShare { write, created_at, expires_at, .. } = share;
-    DocumentShareView { id, write, expired, created_at, expires_at }
+    let DocumentShare {
+        write,
+        created_at,
+        expires_at,
+        ..
+    } = share;
+    DocumentShareView {
+        id,
+        write,
+        expired,
+        created_at,
+        expires_at,
+    }
 }
 
 pub(super) async fn share(
@@ -89,12 +122,18 @@ pub(super) async fn share(
     Body(context, request): Body<CreateDocumentShare>,
 ) -> Result<Json<CreatedDocumentShare>, Fault> {
     if request.ttl_ms == Some(0) {
-        return Err(Fault::bad_request("the lifetime of a ticket must be longer than 0"));
+        return Err(Fault::bad_request(
+            "the lifetime of a ticket must be longer than 0",
+        ));
     }
     let id = ShareId(new_id(context)?);
     let expires_at = request.ttl_ms.map(|ttl_ms| clock::now().plus_ms(ttl_ms));
     let nodes = server.addresses(TICKET_NODES_MAX);
-    let shared = server.inner.documents.share(id, &document, request.write, expires_at, nodes).await;
+    let shared = server
+        .inner
+        .documents
+        .share(id, &document, request.write, expires_at, nodes)
+        .await;
     let (ticket, share) = shared.map_err(|error| match error {
         // This is a retry. The first try created the ticket, which was lost with the response.
         DocumentError::ShareExists(id) => {
@@ -105,15 +144,29 @@ pub(super) async fn share(
     })?;
     tracing::info!(client = %context.caller.0.short(), share = %id, %document, write = request.write, "document ticket created");
     let right = if request.write { "write" } else { "read" };
-    server.record(context.caller.0, AuditOperation::ShareDocument, format!("{document} {right} {id}"));
-    Ok(Json(CreatedDocumentShare { ticket: ticket.to_string(), share: share_view((id, share)) }))
+    server.record(
+        context.caller.0,
+        AuditOperation::ShareDocument,
+        format!("{document} {right} {id}"),
+    );
+    Ok(Json(CreatedDocumentShare {
+        ticket: ticket.to_string(),
+        share: share_view((id, share)),
+    }))
 }
 
 pub(super) async fn shares(
     State(server): State<Server>,
     Path(document): Path<DocumentName>,
 ) -> Result<Json<Vec<DocumentShareView>>, Fault> {
-    let mut shares: Vec<_> = server.inner.documents.shares(&document).await?.into_iter().map(share_view).collect();
+    let mut shares: Vec<_> = server
+        .inner
+        .documents
+        .shares(&document)
+        .await?
+        .into_iter()
+        .map(share_view)
+        .collect();
     shares.sort_by_key(|share| share.created_at);
     Ok(Json(shares))
 }
@@ -124,10 +177,16 @@ pub(super) async fn stop_share(
     Path((document, share)): Path<(DocumentName, ShareId)>,
 ) -> Result<Json<()>, Fault> {
     if !server.inner.documents.stop_share(&document, share).await? {
-        return Err(Fault::not_found(format!("document {document} has no ticket {share}")));
+        return Err(Fault::not_found(format!(
+            "document {document} has no ticket {share}"
+        )));
     }
     tracing::info!(client = %context.caller.0.short(), %share, %document, "document ticket revoked");
-    server.record(context.caller.0, AuditOperation::UnshareDocument, format!("{document} {share}"));
+    server.record(
+        context.caller.0,
+        AuditOperation::UnshareDocument,
+        format!("{document} {share}"),
+    );
     Ok(Json(()))
 }
 
@@ -141,7 +200,11 @@ pub(super) async fn join(
     let ticket = ticket.map_err(|error| Fault::new(FaultKind::Conflict, error))?;
     server.inner.documents.join(&document, &ticket).await?;
     tracing::info!(client = %context.caller.0.short(), %document, "joined a document of another cluster");
-    server.record(context.caller.0, AuditOperation::JoinDocument, document.to_string());
+    server.record(
+        context.caller.0,
+        AuditOperation::JoinDocument,
+        document.to_string(),
+    );
     Ok(Json(()))
 }
 
@@ -152,7 +215,11 @@ pub(super) async fn leave(
 ) -> Result<Json<()>, Fault> {
     server.inner.documents.leave(&document).await?;
     tracing::info!(client = %context.caller.0.short(), %document, "left a document of another cluster");
-    server.record(context.caller.0, AuditOperation::LeaveDocument, document.to_string());
+    server.record(
+        context.caller.0,
+        AuditOperation::LeaveDocument,
+        document.to_string(),
+    );
     Ok(Json(()))
 }
 
@@ -170,8 +237,17 @@ pub(super) async fn entries(
     Query(keys): Query<PrefixQuery>,
     Query(which): Query<AllQuery>,
 ) -> Result<Json<Vec<EntryView>>, Fault> {
-    let found = server.inner.documents.entries(&document, &keys.prefix, which.all).await?;
-    Ok(Json(found.iter().map(|found| server.entry_view(&found.entry, found.is_current, found.has_value)).collect()))
+    let found = server
+        .inner
+        .documents
+        .entries(&document, &keys.prefix, which.all)
+        .await?;
+    Ok(Json(
+        found
+            .iter()
+            .map(|found| server.entry_view(&found.entry, found.is_current, found.has_value))
+            .collect(),
+    ))
 }
 
 pub(super) async fn get(
@@ -190,12 +266,20 @@ pub(super) async fn set(
     body: RawBody,
 ) -> Result<Json<EntryView>, Fault> {
     let bytes_max = usize::try_from(DOCUMENT_VALUE_BYTES_MAX).unwrap_or(usize::MAX);
-    let value =
-        Limited::new(body, bytes_max).collect().await.map_err(|error| match error.is::<LengthLimitError>() {
+    let value = Limited::new(body, bytes_max)
+        .collect()
+        .await
+        .map_err(|error| match error.is::<LengthLimitError>() {
             true => DocumentError::TooLarge.into(),
-            false => Fault::bad_request(format!("the upload of the value was interrupted: {error}")),
+            false => {
+                Fault::bad_request(format!("the upload of the value was interrupted: {error}"))
+            }
         })?;
-    let entry = server.inner.documents.set(&document, &key, value.to_bytes().to_vec()).await?;
+    let entry = server
+        .inner
+        .documents
+        .set(&document, &key, value.to_bytes().to_vec())
+        .await?;
     Ok(Json(server.entry_view(&entry, true, true)))
 }
 
@@ -224,13 +308,19 @@ pub(super) async fn watch(
         let mut sent: BTreeMap<DocumentKey, Entry> = BTreeMap::new();
         let mut is_first = true;
         loop {
-            for Found { entry, .. } in found.into_iter().filter(|found| found.is_current && found.has_value) {
+            for Found { entry, .. } in found
+                .into_iter()
+                .filter(|found| found.is_current && found.has_value)
+            {
                 if sent.get(&entry.key) == Some(&entry) {
                     continue;
                 }
                 // Skips keys that were deleted before the stream began.
                 if !(is_first && entry.is_deleted()) {
-                    let Ok(mut line) = serde_json::to_vec(&server.entry_view(&entry, true, true)) else { return };
+                    let Ok(mut line) = serde_json::to_vec(&server.entry_view(&entry, true, true))
+                    else {
+                        return;
+                    };
                     line.push(b'\n');
                     if send.send(Ok(line.into())).await.is_err() {
                         return;

@@ -35,7 +35,10 @@ pub(super) struct EventQuery {
 impl EventQuery {
     fn selects(&self, event: &Event) -> bool {
         event.number > self.after
-            && self.vm.as_ref().is_none_or(|vm| event.what.vm() == Some(vm))
+            && self
+                .vm
+                .as_ref()
+                .is_none_or(|vm| event.what.vm() == Some(vm))
             && self.node.is_none_or(|node| event.what.node() == Some(node))
     }
 
@@ -50,7 +53,10 @@ impl EventQuery {
 fn view(state: &ClusterState, event: &Event) -> EventView {
     let by = match event.by {
         Actor::Node(node) => format!("node {node}"),
-        Actor::Client(key) => state.clients.get(&key).map_or_else(|| key.short(), |client| client.name.clone()),
+        Actor::Client(key) => state
+            .clients
+            .get(&key)
+            .map_or_else(|| key.short(), |client| client.name.clone()),
     };
     EventView {
         number: event.number,
@@ -66,7 +72,11 @@ fn view(state: &ClusterState, event: &Event) -> EventView {
 
 /// Returns the selected events, oldest first.
 fn find(state: &ClusterState, query: &EventQuery) -> Vec<EventView> {
-    let found = state.history.events.iter().filter(|event| query.selects(event));
+    let found = state
+        .history
+        .events
+        .iter()
+        .filter(|event| query.selects(event));
     let mut found: Vec<&Event> = found.rev().take(query.last.unwrap_or(usize::MAX)).collect();
     found.reverse();
     found.into_iter().map(|event| view(state, event)).collect()
@@ -76,7 +86,9 @@ pub(super) async fn list(
     State(server): State<Server>,
     Query(query): Query<EventQuery>,
 ) -> Result<Json<Vec<EventView>>, Fault> {
-    server.read_barrier(Freshness { stale: query.stale }).await?;
+    server
+        .read_barrier(Freshness { stale: query.stale })
+        .await?;
     Ok(Json(server.inner.raft.read(|state| find(state, &query))))
 }
 
@@ -84,7 +96,11 @@ pub(super) async fn list(
 fn missed(state: &ClusterState, after: u64) -> Option<EventView> {
     let oldest = state.history.events.front()?;
     // The caller may send any number, including the largest.
-    let missed = oldest.number.saturating_sub(1).checked_sub(after).filter(|missed| *missed > 0)?;
+    let missed = oldest
+        .number
+        .saturating_sub(1)
+        .checked_sub(after)
+        .filter(|missed| *missed > 0)?;
     Some(EventView {
         number: oldest.number - 1,
         at: oldest.at,
@@ -98,8 +114,13 @@ fn missed(state: &ClusterState, after: u64) -> Option<EventView> {
 }
 
 /// Streams one JSON line per selected event after `after`, including new ones, until the reader disconnects.
-pub(super) async fn watch(State(server): State<Server>, Query(query): Query<EventQuery>) -> Result<Response, Fault> {
-    server.read_barrier(Freshness { stale: query.stale }).await?;
+pub(super) async fn watch(
+    State(server): State<Server>,
+    Query(query): Query<EventQuery>,
+) -> Result<Response, Fault> {
+    server
+        .read_barrier(Freshness { stale: query.stale })
+        .await?;
     let (send, lines) = mpsc::channel::<std::io::Result<Bytes>>(LINES_WAITING_MAX);
     tokio::spawn(async move {
         let mut query = query;
@@ -112,7 +133,9 @@ pub(super) async fn watch(State(server): State<Server>, Query(query): Query<Even
             });
             query.continue_after(count);
             for event in missed.into_iter().chain(found) {
-                let Ok(mut line) = serde_json::to_vec(&event) else { return };
+                let Ok(mut line) = serde_json::to_vec(&event) else {
+                    return;
+                };
                 line.push(b'\n');
                 if send.send(Ok(line.into())).await.is_err() {
                     return;
@@ -141,9 +164,17 @@ mod tests {
             let node = NodeId(number % 3);
             let what = match number % 2 {
                 0 => EventKind::NodeLost { node },
-                _ => EventKind::VmPlaced { vm: format!("vm-{}", number % 4).parse().unwrap(), node },
+                _ => EventKind::VmPlaced {
+                    vm: format!("vm-{}", number % 4).parse().unwrap(),
+                    node,
+                },
             };
-            Event { number, at: UnixMs(number), by: Actor::Node(NodeId(1)), what }
+            Event {
+                number,
+                at: UnixMs(number),
+                by: Actor::Node(NodeId(1)),
+                what,
+            }
         };
         let mut state = ClusterState::default();
         state.history.events = (101..=200).map(event).collect::<VecDeque<_>>();
@@ -152,23 +183,61 @@ mod tests {
     }
 
     fn numbers(query: &EventQuery) -> Vec<u64> {
-        find(&state_with_events(), query).iter().map(|event| event.number).collect()
+        find(&state_with_events(), query)
+            .iter()
+            .map(|event| event.number)
+            .collect()
     }
 
     #[test]
     fn a_query_selects_events() {
-        let all = EventQuery { after: 0, last: None, vm: None, node: None, stale: false };
+        let all = EventQuery {
+            after: 0,
+            last: None,
+            vm: None,
+            node: None,
+            stale: false,
+        };
         assert_eq!(numbers(&all).len(), 100);
-        assert_eq!(numbers(&EventQuery { last: Some(3), ..all.clone() }), [198, 199, 200]);
-        assert_eq!(numbers(&EventQuery { after: 198, ..all.clone() }), [199, 200]);
-        let vm = EventQuery { vm: Some("vm-3".parse().unwrap()), after: 190, ..all.clone() };
+        assert_eq!(
+            numbers(&EventQuery {
+                last: Some(3),
+                ..all.clone()
+            }),
+            [198, 199, 200]
+        );
+        assert_eq!(
+            numbers(&EventQuery {
+                after: 198,
+                ..all.clone()
+            }),
+            [199, 200]
+        );
+        let vm = EventQuery {
+            vm: Some("vm-3".parse().unwrap()),
+            after: 190,
+            ..all.clone()
+        };
         assert_eq!(numbers(&vm), [191, 195, 199]);
-        assert_eq!(numbers(&EventQuery { node: Some(NodeId(2)), last: Some(2), ..all }), [197, 200]);
+        assert_eq!(
+            numbers(&EventQuery {
+                node: Some(NodeId(2)),
+                last: Some(2),
+                ..all
+            }),
+            [197, 200]
+        );
     }
 
     #[test]
     fn a_stream_that_begins_with_the_last_event_has_all_later_ones() {
-        let mut query = EventQuery { after: 0, last: Some(1), vm: None, node: None, stale: false };
+        let mut query = EventQuery {
+            after: 0,
+            last: Some(1),
+            vm: None,
+            node: None,
+            stale: false,
+        };
         assert_eq!(numbers(&query), [200]);
         query.continue_after(197);
         assert_eq!(numbers(&query), [198, 199, 200]);
@@ -177,7 +246,12 @@ mod tests {
     #[test]
     fn events_that_are_no_longer_stored_are_reported() {
         let state = state_with_events();
-        assert!(missed(&state, 50).unwrap().text.starts_with("50 earlier events"));
+        assert!(
+            missed(&state, 50)
+                .unwrap()
+                .text
+                .starts_with("50 earlier events")
+        );
         assert_eq!(missed(&state, 50).unwrap().number, 100);
         assert_eq!(missed(&state, 100), None);
         assert_eq!(missed(&state, 500), None);

@@ -17,7 +17,10 @@ use blixard_api::headers::REQUEST_HEADER;
 
 /// Returns a route that parses all inputs of a handler and does nothing with them.
 pub(super) fn reader<T: Inputs + 'static>(method: MethodFilter) -> MethodRouter {
-    on(method, BoxedHandler::new(async |request: Request| T::read(request).await))
+    on(
+        method,
+        BoxedHandler::new(async |request: Request| T::read(request).await),
+    )
 }
 
 /// Description of the inputs of a request.
@@ -37,7 +40,9 @@ pub(super) trait Input {
     fn read(request: Request) -> impl Future<Output = Result<Request, Fault>> + Send;
 }
 
-async fn read_from_head<T: FromRequestParts<(), Rejection = Fault>>(request: Request) -> Result<Request, Fault> {
+async fn read_from_head<T: FromRequestParts<(), Rejection = Fault>>(
+    request: Request,
+) -> Result<Request, Fault> {
     let (mut parts, body) = request.into_parts();
     T::from_request_parts(&mut parts, &()).await?;
     Ok(Request::from_parts(parts, body))
@@ -62,7 +67,11 @@ impl Input for Request {
 impl Input for RequestContext {
     fn describe(operation: &mut Operation, _: &mut SchemaGenerator) {
         // A layer in front of the handler may have described it.
-        if operation.parameters.iter().any(|known| known["name"] == REQUEST_HEADER) {
+        if operation
+            .parameters
+            .iter()
+            .any(|known| known["name"] == REQUEST_HEADER)
+        {
             return;
         }
         operation.parameters.push(json!({
@@ -82,7 +91,10 @@ impl<T: JsonSchema + DeserializeOwned + Send> Input for Path<T> {
         let whole = schemas.subschema_for::<T>();
         let parts = whole.get("prefixItems").and_then(Value::as_array).cloned();
         operation.path_parts = match parts {
-            Some(parts) => parts.into_iter().filter_map(|part| part.try_into().ok()).collect(),
+            Some(parts) => parts
+                .into_iter()
+                .filter_map(|part| part.try_into().ok())
+                .collect(),
             None => vec![whole],
         };
     }
@@ -96,7 +108,12 @@ impl<T: JsonSchema + DeserializeOwned> Input for Query<T> {
     fn describe(operation: &mut Operation, schemas: &mut SchemaGenerator) {
         let schema = T::json_schema(schemas);
         let required = schema.get("required").and_then(Value::as_array);
-        for (name, schema) in schema.get("properties").and_then(Value::as_object).into_iter().flatten() {
+        for (name, schema) in schema
+            .get("properties")
+            .and_then(Value::as_object)
+            .into_iter()
+            .flatten()
+        {
             let mut parameter = json!({ "name": name, "in": "query", "schema": schema });
             if required.is_some_and(|required| required.iter().any(|field| field == name)) {
                 parameter["required"] = true.into();
@@ -114,7 +131,9 @@ impl<T: JsonSchema + DeserializeOwned + Serialize> Input for Body<T> {
     fn describe(operation: &mut Operation, schemas: &mut SchemaGenerator) {
         RequestContext::describe(operation, schemas);
         let schema = schemas.subschema_for::<T>();
-        operation.body = Some(json!({ "required": true, "content": { "application/json": { "schema": schema } } }));
+        operation.body = Some(
+            json!({ "required": true, "content": { "application/json": { "schema": schema } } }),
+        );
     }
 
     async fn read(request: Request) -> Result<Request, Fault> {
@@ -127,7 +146,8 @@ impl<T: JsonSchema + DeserializeOwned + Serialize> Input for Body<T> {
 impl Input for axum::body::Body {
     fn describe(operation: &mut Operation, _: &mut SchemaGenerator) {
         let schema = json!({ "type": "string", "format": "binary", "minLength": 1 });
-        operation.body = Some(json!({ "required": true, "content": { BYTES: { "schema": schema } } }));
+        operation.body =
+            Some(json!({ "required": true, "content": { BYTES: { "schema": schema } } }));
     }
 
     async fn read(request: Request) -> Result<Request, Fault> {

@@ -8,13 +8,17 @@ impl From<DocumentError> for Fault {
     fn from(error: DocumentError) -> Self {
         let kind = match &error {
             DocumentError::NoDocument(_) | DocumentError::NoKey(..) => FaultKind::NotFound,
-            DocumentError::NotOpen | DocumentError::NotHere(..) | DocumentError::Unreached(_) => FaultKind::Unavailable,
+            DocumentError::NotOpen | DocumentError::NotHere(..) | DocumentError::Unreached(_) => {
+                FaultKind::Unavailable
+            }
             DocumentError::Empty | DocumentError::TooLarge => FaultKind::BadRequest,
             DocumentError::Full(_)
             | DocumentError::TooMany
             | DocumentError::ClockBehind
             | DocumentError::ClockApart(_) => FaultKind::Conflict,
-            DocumentError::ReadOnly(_) | DocumentError::NameTaken(_) | DocumentError::Here(_) => FaultKind::Conflict,
+            DocumentError::ReadOnly(_) | DocumentError::NameTaken(_) | DocumentError::Here(_) => {
+                FaultKind::Conflict
+            }
             DocumentError::NotJoined(_) | DocumentError::Catalog => FaultKind::Conflict,
             DocumentError::Refused | DocumentError::TooManyShares => FaultKind::Conflict,
             DocumentError::ShareExists(_) => FaultKind::Unknown,
@@ -30,7 +34,9 @@ impl From<PullError> for Fault {
             PullError::Catalog(error) => return error.into(),
             PullError::Internal(error) => return error.into(),
             PullError::NotFollowed(_) | PullError::NotPublished(..) => FaultKind::NotFound,
-            PullError::NameTaken(_) | PullError::KnownAs(_) | PullError::TooMany => FaultKind::Conflict,
+            PullError::NameTaken(_) | PullError::KnownAs(_) | PullError::TooMany => {
+                FaultKind::Conflict
+            }
             PullError::Failed(_) | PullError::NotSharing => FaultKind::Conflict,
         };
         Self::new(kind, error)

@@ -48,7 +48,9 @@ pub(super) struct NodeQuery {
 impl NodeQuery {
     /// Returns the selected node, or `None` if it is this one.
     fn remote_node(self, server: &Server) -> Result<Option<(NodeId, EndpointId)>, Fault> {
-        let Some(node) = self.node.filter(|node| *node != server.inner.me) else { return Ok(None) };
+        let Some(node) = self.node.filter(|node| *node != server.inner.me) else {
+            return Ok(None);
+        };
         Ok(Some((node, endpoint_of(server, node)?)))
     }
 }
@@ -58,7 +60,9 @@ impl Subject {
     pub(super) fn describe(self, operation: &mut Operation, schemas: &mut SchemaGenerator) {
         RequestContext::describe(operation, schemas);
         match self {
-            Self::Node | Self::Image | Self::Transfer => Query::<NodeQuery>::describe(operation, schemas),
+            Self::Node | Self::Image | Self::Transfer => {
+                Query::<NodeQuery>::describe(operation, schemas)
+            }
             Self::Vm | Self::Leader => {}
         }
     }
@@ -66,10 +70,24 @@ impl Subject {
     /// Returns the id of the image that a path names, even if the image was just added through another node.
     async fn image_id(self, server: &Server, name: &ImageName) -> Result<ImageId, Fault> {
         let find = || {
-            let known = server.inner.raft.read(|state| state.image_named(name).map(|image| image.id));
+            let known = server
+                .inner
+                .raft
+                .read(|state| state.image_named(name).map(|image| image.id));
             // Only the node that pulls an image from another cluster knows of it.
-            let pulled = || server.inner.catalogs.names().into_iter().find(|(_, pulled)| pulled == name);
-            if self == Self::Transfer { known.or_else(|| pulled().map(|(id, _)| id)) } else { known }
+            let pulled = || {
+                server
+                    .inner
+                    .catalogs
+                    .names()
+                    .into_iter()
+                    .find(|(_, pulled)| pulled == name)
+            };
+            if self == Self::Transfer {
+                known.or_else(|| pulled().map(|(id, _)| id))
+            } else {
+                known
+            }
         };
         if find().is_none() {
             // A known image is found without a leader.
@@ -100,7 +118,9 @@ impl<S: Send + Sync, T: Named> FromRequestParts<S> for ById<T> {
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Fault> {
         match parts.extensions.get::<T>().copied() {
             Some(id) => Ok(Self(id)),
-            None => Path::<T>::from_request_parts(parts, state).await.map(|Path(id)| Self(id)),
+            None => Path::<T>::from_request_parts(parts, state)
+                .await
+                .map(|Path(id)| Self(id)),
         }
     }
 }
@@ -112,7 +132,10 @@ impl<T: Named> Input for ById<T> {
 
     async fn read(request: Request) -> Result<Request, Fault> {
         let (mut parts, content) = request.into_parts();
-        if Path::<T>::from_request_parts(&mut parts, &()).await.is_err() {
+        if Path::<T>::from_request_parts(&mut parts, &())
+            .await
+            .is_err()
+        {
             Path::<T::Name>::from_request_parts(&mut parts, &()).await?;
         }
         Ok(Request::from_parts(parts, content))
@@ -120,7 +143,12 @@ impl<T: Named> Input for ById<T> {
 }
 
 /// Parses the inputs that the layer reads, and does nothing with them.
-pub(super) async fn read(_: RequestContext, _: Query<NodeQuery>, request: Request, next: Next) -> Response {
+pub(super) async fn read(
+    _: RequestContext,
+    _: Query<NodeQuery>,
+    request: Request,
+    next: Next,
+) -> Response {
     next.run(request).await
 }
 
@@ -137,7 +165,11 @@ pub(super) struct Forwarding {
 
 impl Forwarding {
     /// Adds the layer that forwards requests to a handler.
-    pub(super) fn layer(self, server: &Server, handler: MethodRouter<Server>) -> MethodRouter<Server> {
+    pub(super) fn layer(
+        self,
+        server: &Server,
+        handler: MethodRouter<Server>,
+    ) -> MethodRouter<Server> {
         let state = (server.clone(), self);
         match self.subject {
             Subject::Vm => handler.route_layer(from_fn_with_state(state, forward_to_vm_host)),
@@ -146,7 +178,12 @@ impl Forwarding {
     }
 
     /// Converts a client's request to the one that members send to each other.
-    async fn member_request(self, request: Request, id: &str, context: RequestContext) -> Result<Request, Fault> {
+    async fn member_request(
+        self,
+        request: Request,
+        id: &str,
+        context: RequestContext,
+    ) -> Result<Request, Fault> {
         let (mut parts, content) = body::read_whole(request).await?;
         parts.uri = self.member_uri(&parts.uri, id)?;
         if parts.method == Method::HEAD {
@@ -158,13 +195,18 @@ impl Forwarding {
 
     /// Returns the URI at which a member gets a request, with the parameters and the query of the client's.
     fn member_uri(self, uri: &Uri, id: &str) -> Result<Uri, Fault> {
-        let parameters = self.path.split('/').zip(uri.path().split('/')).filter(|(name, _)| name.starts_with('{'));
+        let parameters = self
+            .path
+            .split('/')
+            .zip(uri.path().split('/'))
+            .filter(|(name, _)| name.starts_with('{'));
         let path = self.member_path.replace("{id}", id);
         let mut text = parameters.fold(path, |path, (name, value)| path.replace(name, value));
         if let Some(query) = uri.query() {
             text = format!("{text}?{query}");
         }
-        text.parse::<Uri>().map_err(|error| Fault::bad_request(format!("{text}: {error}")))
+        text.parse::<Uri>()
+            .map_err(|error| Fault::bad_request(format!("{text}: {error}")))
     }
 }
 
@@ -191,7 +233,9 @@ async fn forward_to_node(
         id = image.to_string();
     }
     let request = Request::from_parts(parts, content);
-    let Some(node) = node else { return Ok(next.run(request).await) };
+    let Some(node) = node else {
+        return Ok(next.run(request).await);
+    };
     let request = forwarding.member_request(request, &id, context).await?;
     let answer = peer_client::send_to_node(&server.inner.transport, node, request).await?;
     Ok(([(CONTENT_TYPE, "application/json")], answer).into_response())
@@ -208,16 +252,23 @@ async fn forward_to_vm_host(
 ) -> Result<(Source, Response), Fault> {
     let (source, vm) = vm_lookup::find(&server, &name).await?;
     request.extensions_mut().insert(vm.id);
-    let Some((node, endpoint)) = host(&server, &vm)? else { return Ok((source, next.run(request).await)) };
+    let Some((node, endpoint)) = host(&server, &vm)? else {
+        return Ok((source, next.run(request).await));
+    };
 
-    let request = forwarding.member_request(request, &vm.id.to_string(), context).await?;
-    let answer = peer_client::forward(&server, endpoint, request).await.map_err(|fault| match fault.kind {
-        // Names the node, because the client did reach this one.
-        FaultKind::Unavailable => {
-            Fault::new(fault.kind, format!("node {node}, which has vm {name}, is unreachable: {fault}"))
-        }
-        _ => fault,
-    })?;
+    let request = forwarding
+        .member_request(request, &vm.id.to_string(), context)
+        .await?;
+    let answer = peer_client::forward(&server, endpoint, request)
+        .await
+        .map_err(|fault| match fault.kind {
+            // Names the node, because the client did reach this one.
+            FaultKind::Unavailable => Fault::new(
+                fault.kind,
+                format!("node {node}, which has vm {name}, is unreachable: {fault}"),
+            ),
+            _ => fault,
+        })?;
     Ok((source, answer))
 }
 
@@ -227,12 +278,18 @@ fn remote_leader(server: &Server) -> Result<Option<(NodeId, EndpointId)>, Fault>
     if leader == server.inner.me {
         return Ok(None);
     }
-    let endpoint = server.inner.raft.read(|state| state.nodes.get(&leader).map(|node| node.endpoint));
+    let endpoint = server
+        .inner
+        .raft
+        .read(|state| state.nodes.get(&leader).map(|node| node.endpoint));
     Ok(Some((leader, endpoint.ok_or_else(no_leader)?)))
 }
 
 fn no_leader() -> Fault {
-    Fault::new(FaultKind::Unavailable, "there is no leader: see `blixard cluster status --stale`")
+    Fault::new(
+        FaultKind::Unavailable,
+        "there is no leader: see `blixard cluster status --stale`",
+    )
 }
 
 /// Returns the node that a vm is placed on, or `None` if it is this one.
@@ -240,15 +297,23 @@ fn host(server: &Server, vm: &Vm) -> Result<Option<(NodeId, EndpointId)>, Fault>
     let placement = vm.placement.ok_or_else(|| {
         Fault::new(
             FaultKind::Conflict,
-            format!("vm {} is not placed on a node yet: see `blixard vm explain {}`", vm.name, vm.name),
+            format!(
+                "vm {} is not placed on a node yet: see `blixard vm explain {}`",
+                vm.name, vm.name
+            ),
         )
     })?;
     if placement.node == server.inner.me {
         return Ok(None);
     }
-    let endpoint = server.inner.raft.read(|state| state.nodes.get(&placement.node).map(|node| node.endpoint));
+    let endpoint = server
+        .inner
+        .raft
+        .read(|state| state.nodes.get(&placement.node).map(|node| node.endpoint));
     let remote = endpoint.map(|endpoint| (placement.node, endpoint));
-    remote.map(Some).ok_or_else(|| Fault::not_found(format!("node {} was removed", placement.node)))
+    remote
+        .map(Some)
+        .ok_or_else(|| Fault::not_found(format!("node {} was removed", placement.node)))
 }
 
 #[cfg(test)]
@@ -259,13 +324,40 @@ mod tests {
     #[test]
     fn a_member_gets_the_parameters_and_the_query_as_the_client_sent_them() {
         let check = |path, member_path, uri: &str, expected: &str| {
-            let forwarding = Forwarding { subject: Subject::Node, path, member_path };
-            assert_eq!(forwarding.member_uri(&uri.parse().unwrap(), "0a").unwrap(), expected);
+            let forwarding = Forwarding {
+                subject: Subject::Node,
+                path,
+                member_path,
+            };
+            assert_eq!(
+                forwarding.member_uri(&uri.parse().unwrap(), "0a").unwrap(),
+                expected
+            );
         };
         let ping = "/v1/peers/{peer}/ping";
-        check(ping, "/peers/{peer}/ping", "/v1/peers/3/ping?node=2", "/peers/3/ping?node=2");
-        check(ping, "/peers/{peer}/ping", "http://blixard/v1/peers/%33/ping", "/peers/%33/ping");
-        check("/v1/cluster/leader", "/leader", "/v1/cluster/leader", "/leader");
-        check("/v1/vms/{name}/logs", "/vms/{id}/logs", "/v1/vms/web/logs?follow=true", "/vms/0a/logs?follow=true");
+        check(
+            ping,
+            "/peers/{peer}/ping",
+            "/v1/peers/3/ping?node=2",
+            "/peers/3/ping?node=2",
+        );
+        check(
+            ping,
+            "/peers/{peer}/ping",
+            "http://blixard/v1/peers/%33/ping",
+            "/peers/%33/ping",
+        );
+        check(
+            "/v1/cluster/leader",
+            "/leader",
+            "/v1/cluster/leader",
+            "/leader",
+        );
+        check(
+            "/v1/vms/{name}/logs",
+            "/vms/{id}/logs",
+            "/v1/vms/web/logs?follow=true",
+            "/vms/0a/logs?follow=true",
+        );
     }
 }

@@ -24,7 +24,15 @@ pub fn rules() -> Vec<Rule> {
 /// Returns the OpenAPI document of the whole table.
 pub fn openapi() -> serde_json::Value {
     let mut document = Document::new();
-    for Route { rule, summary, describe, answer, forwarding, .. } in table() {
+    for Route {
+        rule,
+        summary,
+        describe,
+        answer,
+        forwarding,
+        ..
+    } in table()
+    {
         let least = rule.least.to_string();
         let describe = |operation: &mut Operation, schemas: &mut SchemaGenerator| {
             if let Some(forwarding) = forwarding {
@@ -32,33 +40,62 @@ pub fn openapi() -> serde_json::Value {
             }
             describe(operation, schemas);
         };
-        document.add((rule.method.as_str(), rule.path, &least), summary, describe, answer);
+        document.add(
+            (rule.method.as_str(), rule.path, &least),
+            summary,
+            describe,
+            answer,
+        );
     }
     document.finish()
 }
 
 /// Returns for each request a route that parses its inputs and does nothing with them.
 pub(super) fn readers() -> impl Iterator<Item = (&'static str, MethodRouter)> {
-    table().into_iter().map(|route| (route.rule.path, route.reader))
+    table()
+        .into_iter()
+        .map(|route| (route.rule.path, route.reader))
 }
 
 /// Returns the requests that members forward to each other.
 pub(super) fn forwarded() -> impl Iterator<Item = MemberRoute> {
-    table().into_iter().filter_map(|Route { rule, handler, reader, forwarding, .. }| {
-        Some(MemberRoute { path: forwarding?.member_path, least: Some(rule.least), handler, reader })
-    })
+    table().into_iter().filter_map(
+        |Route {
+             rule,
+             handler,
+             reader,
+             forwarding,
+             ..
+         }| {
+            Some(MemberRoute {
+                path: forwarding?.member_path,
+                least: Some(rule.least),
+                handler,
+                reader,
+            })
+        },
+    )
 }
 
 /// Returns the router of the whole table.
 pub(super) fn all(server: &Server) -> Router<Server> {
-    table().into_iter().fold(Router::new(), |router, Route { rule, handler, forwarding, .. }| {
-        let handler = match forwarding {
-            Some(forwarding) => forwarding.layer(server, handler),
-            None => handler,
-        };
-        let authorize = from_fn_with_state((server.clone(), rule.least), authorize);
-        router.route(rule.path, handler.route_layer(authorize))
-    })
+    table().into_iter().fold(
+        Router::new(),
+        |router,
+         Route {
+             rule,
+             handler,
+             forwarding,
+             ..
+         }| {
+            let handler = match forwarding {
+                Some(forwarding) => forwarding.layer(server, handler),
+                None => handler,
+            };
+            let authorize = from_fn_with_state((server.clone(), rule.least), authorize);
+            router.route(rule.path, handler.route_layer(authorize))
+        },
+    )
 }
 
 /// Calls the handler if the caller has the required role.

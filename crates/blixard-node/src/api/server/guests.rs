@@ -45,10 +45,20 @@ pub(super) async fn screen(
     tunnel(&server, vm, TunnelEnd::Screen, request).await
 }
 
-async fn tunnel(server: &Server, vm: VmId, end: TunnelEnd, request: Request) -> Result<Response, Fault> {
+async fn tunnel(
+    server: &Server,
+    vm: VmId,
+    end: TunnelEnd,
+    request: Request,
+) -> Result<Response, Fault> {
     require_tunnel(&request)?;
     let (slot, agent) = (server.inner.tunnels.slot()?, server.inner.agent.clone());
-    let guest = server.inner.tunnels.connect(&agent, vm, end).await.map_err(|error| fault(server, vm, error))?;
+    let guest = server
+        .inner
+        .tunnels
+        .connect(&agent, vm, end)
+        .await
+        .map_err(|error| fault(server, vm, error))?;
     let client = hyper::upgrade::on(request);
     tokio::spawn(async move {
         if let Err(error) = slot.serve(client, guest, agent, vm).await {
@@ -58,17 +68,39 @@ async fn tunnel(server: &Server, vm: VmId, end: TunnelEnd, request: Request) -> 
     Ok(accepted())
 }
 
-pub(super) async fn adjust(State(server): State<Server>, ById(vm): ById<VmId>) -> Result<Json<AdjustedView>, Fault> {
+pub(super) async fn adjust(
+    State(server): State<Server>,
+    ById(vm): ById<VmId>,
+) -> Result<Json<AdjustedView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    server.inner.agent.adjust(vm).await.map_err(|error| fault(&server, vm, error))?;
-    Ok(Json(AdjustedView { not_resized: server.inner.agent.grow(vm).await.err().map(|error| error.to_string()) }))
+    server
+        .inner
+        .agent
+        .adjust(vm)
+        .await
+        .map_err(|error| fault(&server, vm, error))?;
+    Ok(Json(AdjustedView {
+        not_resized: server
+            .inner
+            .agent
+            .grow(vm)
+            .await
+            .err()
+            .map(|error| error.to_string()),
+    }))
 }
 
 pub(super) fn fault(server: &Server, vm: VmId, error: GuestError) -> Fault {
-    let name =
-        server.inner.raft.read(|state| state.vms.get(&vm).map_or_else(|| vm.to_string(), |vm| vm.name.to_string()));
+    let name = server.inner.raft.read(|state| {
+        state
+            .vms
+            .get(&vm)
+            .map_or_else(|| vm.to_string(), |vm| vm.name.to_string())
+    });
     let text = match error {
-        GuestError::NotRunning => format!("vm {name} does not run: `blixard vm start {name}` starts it"),
+        GuestError::NotRunning => {
+            format!("vm {name} does not run: `blixard vm start {name}` starts it")
+        }
         GuestError::NeedsRestart(reason) => format!("{reason}: run `blixard vm restart {name}`"),
         error => format!("vm {name}: {error}"),
     };
@@ -80,7 +112,10 @@ pub(super) async fn log_in(
     Path(name): Path<VmName>,
     Body(context, request): Body<LogIn>,
 ) -> Result<(Source, Json<LoginView>), Fault> {
-    let key = request.key.parse().map_err(|error| Fault::bad_request(format!("key: {error}")))?;
+    let key = request
+        .key
+        .parse()
+        .map_err(|error| Fault::bad_request(format!("key: {error}")))?;
     let ((source, vm), client) = (vm_lookup::find(&server, &name).await?, context.caller.0);
     let login = server.inner.raft.read(|state| login_authority::trusted(state, &vm)).ok_or_else(|| {
         let text = format!("vm {name} was created with --no-login: log in with a key of your own, as USER@{name}");
@@ -89,7 +124,10 @@ pub(super) async fn log_in(
     let mut nonce = [0; 32];
     getrandom::fill(&mut nonce).map_err(|error| Fault::new(FaultKind::Internal, error))?;
     tracing::info!(client = %client.short(), vm = %name, "signed a login to a guest");
-    let (holder, end) = (format!("blixard client {client}"), clock::now().plus_ms(CERTIFICATE_MS));
+    let (holder, end) = (
+        format!("blixard client {client}"),
+        clock::now().plus_ms(CERTIFICATE_MS),
+    );
     let certificate = login_authority::key(login, vm.id).certificate(key, &holder, end, nonce);
     Ok((source, Json(LoginView { certificate })))
 }

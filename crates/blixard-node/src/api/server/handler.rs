@@ -23,7 +23,9 @@ impl<S> Clone for BoxedHandler<S> {
 
 impl<S: 'static> BoxedHandler<S> {
     pub(super) fn new<T: 'static>(handler: impl Handler<T, S>) -> Self {
-        Self(Arc::new(move |request, state| Box::pin(handler.clone().call(request, state))))
+        Self(Arc::new(move |request, state| {
+            Box::pin(handler.clone().call(request, state))
+        }))
     }
 }
 

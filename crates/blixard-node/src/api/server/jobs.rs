@@ -2,8 +2,8 @@
 
 use blixard_api::{Fault, JobView};
 use blixard_core::{
-    Answer, Change, ConfigFile, DefineVm, Job, JobTask, PointId, PointVolume, Rejection, RestoreSource, State, Vm,
-    VmDefinition, VmId, VmName,
+    Answer, Change, ConfigFile, DefineVm, Job, JobTask, PointId, PointVolume, Rejection,
+    RestoreSource, State, Vm, VmDefinition, VmId, VmName,
 };
 
 use super::request::{Freshness, RequestContext, new_id};
@@ -19,7 +19,10 @@ impl Server {
         task: impl FnOnce(&State, &Vm) -> Result<JobTask, Rejection>,
     ) -> Result<JobView, Fault> {
         self.read_barrier(Freshness::default()).await?;
-        let found = self.inner.raft.read(|state| state.vm_named(name).map(|vm| (vm.id, task(state, vm))));
+        let found = self
+            .inner
+            .raft
+            .read(|state| state.vm_named(name).map(|vm| (vm.id, task(state, vm))));
         let (id, task) = found.ok_or_else(|| no_such(name))?;
         // The first try of a deletion has already removed the snapshot.
         if let Some(answer) = self.earlier_answer(context) {
@@ -28,15 +31,29 @@ impl Server {
         self.add_job(context, id, task?).await
     }
 
-    pub(super) async fn add_job(&self, context: RequestContext, id: VmId, task: JobTask) -> Result<JobView, Fault> {
+    pub(super) async fn add_job(
+        &self,
+        context: RequestContext,
+        id: VmId,
+        task: JobTask,
+    ) -> Result<JobView, Fault> {
         let job = PointId(new_id(context)?);
-        self.change(context, Change::AddJob { id, job: Job::new(job, task) }).await?;
+        self.change(
+            context,
+            Change::AddJob {
+                id,
+                job: Job::new(job, task),
+            },
+        )
+        .await?;
         self.job_view(job, id)
     }
 
     /// Returns the job of the first try, if this request has already created a VM.
     pub(super) fn earlier_new_vm(&self, context: RequestContext) -> Result<Option<JobView>, Fault> {
-        let Some(Ok(Answer::Vm { id, .. })) = self.earlier_answer(context) else { return Ok(None) };
+        let Some(Ok(Answer::Vm { id, .. })) = self.earlier_answer(context) else {
+            return Ok(None);
+        };
         self.job_view(PointId(new_id(context)?), id).map(Some)
     }
 
@@ -57,7 +74,18 @@ impl Server {
         let _ = self.check_definition(&command)?;
 
         let job = PointId(new_id(context)?);
-        match self.change(context, Change::DefineVmFrom { vm: Box::new(command), job, source, volumes }).await? {
+        match self
+            .change(
+                context,
+                Change::DefineVmFrom {
+                    vm: Box::new(command),
+                    job,
+                    source,
+                    volumes,
+                },
+            )
+            .await?
+        {
             Answer::Vm { id, .. } => self.job_view(job, id),
             _ => Err(Fault::wrong_answer()),
         }
@@ -66,7 +94,12 @@ impl Server {
     fn job_view(&self, job: PointId, id: VmId) -> Result<JobView, Fault> {
         self.inner
             .raft
-            .read(|state| state.vms.get(&id).map(|vm| JobView::new(job, vm.name.clone(), id)))
+            .read(|state| {
+                state
+                    .vms
+                    .get(&id)
+                    .map(|vm| JobView::new(job, vm.name.clone(), id))
+            })
             .ok_or_else(deleted)
     }
 }

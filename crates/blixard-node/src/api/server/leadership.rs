@@ -26,7 +26,10 @@ pub(super) async fn transfer(
     let raft = &server.inner.raft;
     let before = raft.view();
     if !before.is_leader() {
-        return Err(Fault::new(FaultKind::Unavailable, "the leader has just changed: try again"));
+        return Err(Fault::new(
+            FaultKind::Unavailable,
+            "the leader has just changed: try again",
+        ));
     }
     let to = successor(&before, request.to).map_err(|why| Fault::new(FaultKind::Conflict, why))?;
     if to == before.node {
@@ -41,14 +44,25 @@ pub(super) async fn transfer(
             }
         }
     };
-    let leader = tokio::time::timeout(ELECTION_TIMEOUT, elected).await.map_err(|_| {
-        let seconds = ELECTION_TIMEOUT.as_secs();
-        let text = format!("no other node was elected within {seconds} s: see `blixard cluster status`");
-        Fault::new(FaultKind::Unavailable, text)
-    })?;
-    server.record(context.caller.0, AuditOperation::TransferLeader, format!("from={} to={leader}", before.node));
+    let leader = tokio::time::timeout(ELECTION_TIMEOUT, elected)
+        .await
+        .map_err(|_| {
+            let seconds = ELECTION_TIMEOUT.as_secs();
+            let text = format!(
+                "no other node was elected within {seconds} s: see `blixard cluster status`"
+            );
+            Fault::new(FaultKind::Unavailable, text)
+        })?;
+    server.record(
+        context.caller.0,
+        AuditOperation::TransferLeader,
+        format!("from={} to={leader}", before.node),
+    );
     if leader != to {
-        return Err(Fault::new(FaultKind::Unavailable, format!("node {leader} was elected in place of node {to}")));
+        return Err(Fault::new(
+            FaultKind::Unavailable,
+            format!("node {leader} was elected in place of node {to}"),
+        ));
     }
     Ok(Json(leader))
 }
@@ -57,10 +71,12 @@ pub(super) async fn transfer(
 fn successor(group: &GroupView, wanted: Option<NodeId>) -> Result<NodeId, String> {
     let answering: BTreeSet<NodeId> = group.heard_from(&group.voters, u64::MAX, HEALTHY_WITHIN_MS);
     match wanted {
-        Some(node) if !group.voters.contains(&node) => {
-            Err(format!("node {node} is not a voter, and cannot lead: see `blixard cluster status`"))
+        Some(node) if !group.voters.contains(&node) => Err(format!(
+            "node {node} is not a voter, and cannot lead: see `blixard cluster status`"
+        )),
+        Some(node) if !answering.contains(&node) => {
+            Err(format!("node {node} does not answer the leader"))
         }
-        Some(node) if !answering.contains(&node) => Err(format!("node {node} does not answer the leader")),
         Some(node) => Ok(node),
         None => {
             let others = answering.into_iter().filter(|node| *node != group.node);
@@ -76,7 +92,12 @@ mod tests {
 
     /// View of leader 1 with the voters 1, 2, 3 and 5, of which 3 does not respond, and the learner 4.
     fn group() -> GroupView {
-        let silent = [(2, Some(10)), (3, Some(HEALTHY_WITHIN_MS + 1)), (4, Some(10)), (5, Some(20))];
+        let silent = [
+            (2, Some(10)),
+            (3, Some(HEALTHY_WITHIN_MS + 1)),
+            (4, Some(10)),
+            (5, Some(20)),
+        ];
         let matched = [(2, 7), (3, 9), (4, 9), (5, 8)];
         GroupView {
             node: NodeId(1),
@@ -103,7 +124,10 @@ mod tests {
         assert!(to(3).is_err_and(|why| why.contains("does not answer")));
         assert!(to(4).is_err_and(|why| why.contains("not a voter")));
         assert_eq!(successor(&group(), None), Ok(NodeId(5)));
-        let alone = GroupView { voters: [NodeId(1)].into(), ..group() };
+        let alone = GroupView {
+            voters: [NodeId(1)].into(),
+            ..group()
+        };
         assert!(successor(&alone, None).is_err());
     }
 }

@@ -126,7 +126,10 @@ impl Tracker {
     }
 
     fn probes_all(&self, state: &State, now: Instant) -> bool {
-        state.nodes.len() <= ALL_PROBED_MEMBERS_MAX || self.demanded_at.is_some_and(|at| now - at < DEMAND_LIFETIME)
+        state.nodes.len() <= ALL_PROBED_MEMBERS_MAX
+            || self
+                .demanded_at
+                .is_some_and(|at| now - at < DEMAND_LIFETIME)
     }
 
     /// Returns the nodes to probe in this round. Without a leader, they include `me`.
@@ -152,7 +155,12 @@ impl Tracker {
     }
 
     /// Returns the VMs of a node's last answer, unless it is older than `age_max`.
-    pub(super) fn answer(&self, node: NodeId, now: Instant, age_max: Duration) -> Option<RunningVms> {
+    pub(super) fn answer(
+        &self,
+        node: NodeId,
+        now: Instant,
+        age_max: Duration,
+    ) -> Option<RunningVms> {
         let (at, running) = self.answers.get(&node)?;
         (now.saturating_duration_since(at.instant) < age_max).then(|| running.clone())
     }
@@ -167,7 +175,9 @@ impl Tracker {
             (_, true) => Contact::Leader { since: now },
             (Contact::Outage, false) => Contact::Outage,
             (Contact::Election { since }, false) => election_or_outage(since, now),
-            (Contact::Starting | Contact::Leader { .. }, false) => election_or_outage(round.begin, now),
+            (Contact::Starting | Contact::Leader { .. }, false) => {
+                election_or_outage(round.begin, now)
+            }
         };
 
         let mut transitions = match (was_outage, self.is_outage()) {
@@ -176,14 +186,18 @@ impl Tracker {
             _ => Vec::new(),
         };
 
-        let is_recorded = matches!(self.contact, Contact::Leader { since } if now - since >= RECORDED_AFTER);
-        self.answers.retain(|node, _| state.nodes.contains_key(node));
+        let is_recorded =
+            matches!(self.contact, Contact::Leader { since } if now - since >= RECORDED_AFTER);
+        self.answers
+            .retain(|node, _| state.nodes.contains_key(node));
         self.lost.retain(|node, _| state.nodes.contains_key(node));
         for node in state.nodes.keys().copied().filter(|node| *node != me) {
             let was_lost = self.lost.contains_key(&node);
             let is_missed = match self.contact {
                 Contact::Outage => was_lost || round.targets.contains(&node),
-                Contact::Leader { .. } => state.history.lost.contains(&node) || (was_lost && !is_recorded),
+                Contact::Leader { .. } => {
+                    state.history.lost.contains(&node) || (was_lost && !is_recorded)
+                }
                 Contact::Starting | Contact::Election { .. } => was_lost,
             };
             let is_lost = is_missed && self.answer(node, round.begin, ANSWER_LIFETIME).is_none();
@@ -210,13 +224,23 @@ impl Tracker {
         }
 
         let answered = self.answers.get(&node).map(|(at, _)| at.unix);
-        let event = state.history.events.iter().rev().find(|event| event.by == Actor::Node(node));
+        let event = state
+            .history
+            .events
+            .iter()
+            .rev()
+            .find(|event| event.by == Actor::Node(node));
         let joined = state.nodes.get(&node).map(|node| node.joined_at);
-        [answered, self.all_answered_at, event.map(|event| event.at), joined]
-            .into_iter()
-            .flatten()
-            .max()
-            .unwrap_or(UnixMs(0))
+        [
+            answered,
+            self.all_answered_at,
+            event.map(|event| event.at),
+            joined,
+        ]
+        .into_iter()
+        .flatten()
+        .max()
+        .unwrap_or(UnixMs(0))
     }
 
     pub(super) fn is_lost(&self, node: NodeId) -> bool {
@@ -225,7 +249,10 @@ impl Tracker {
 
     fn nodes(&self, state: &State, me: NodeId) -> NodeContacts {
         let Some(round_at) = self.round_at.filter(|_| self.is_outage()) else {
-            return NodeContacts { silent: self.lost.clone(), answering: BTreeMap::new() };
+            return NodeContacts {
+                silent: self.lost.clone(),
+                answering: BTreeMap::new(),
+            };
         };
 
         let mut nodes = NodeContacts::default();
@@ -241,7 +268,11 @@ impl Tracker {
 }
 
 fn election_or_outage(since: Instant, now: Instant) -> Contact {
-    if now - since >= OUTAGE_AFTER { Contact::Outage } else { Contact::Election { since } }
+    if now - since >= OUTAGE_AFTER {
+        Contact::Outage
+    } else {
+        Contact::Election { since }
+    }
 }
 
 /// Result of one round of probes.
@@ -266,15 +297,23 @@ impl NodeContacts {
     /// Returns the time of the last report about a VM, if its node does not answer.
     pub(crate) fn unknown_since(&self, vm: &Vm) -> Option<UnixMs> {
         let of_node = self.silent.get(&vm.placement?.node).copied()?;
-        Some(vm.observed.as_ref().map_or(of_node, |observed| observed.since.max(of_node)))
+        Some(
+            vm.observed
+                .as_ref()
+                .map_or(of_node, |observed| observed.since.max(of_node)),
+        )
     }
 
     /// Returns the phase of a VM. During an outage, the state cannot record that a guest has ended or started.
     pub(crate) fn phase(&self, vm: &Vm) -> VmPhase {
-        let running = vm.placement.and_then(|placement| self.answering.get(&placement.node)?.as_ref());
+        let running = vm
+            .placement
+            .and_then(|placement| self.answering.get(&placement.node)?.as_ref());
         match (vm.phase(), running.map(|running| running.contains(&vm.id))) {
             (VmPhase::Running | VmPhase::Stopping, Some(false)) => VmPhase::Stopped,
-            (VmPhase::Preparing | VmPhase::Stopped | VmPhase::Failed, Some(true)) => VmPhase::Running,
+            (VmPhase::Preparing | VmPhase::Stopped | VmPhase::Failed, Some(true)) => {
+                VmPhase::Running
+            }
             (phase, _) => phase,
         }
     }
@@ -301,17 +340,36 @@ mod tests {
     impl Bench {
         fn new(nodes: u64) -> Self {
             let mut state = State::default();
-            let node = |id| (NodeId(id), testing::node(NodeId(id), EndpointId([1; 32]), "0.2.0"));
+            let node = |id| {
+                (
+                    NodeId(id),
+                    testing::node(NodeId(id), EndpointId([1; 32]), "0.2.0"),
+                )
+            };
             state.nodes.extend((1..=nodes).map(node));
-            Self { tracker: Tracker::default(), state, start: Instant::now(), second: 0 }
+            Self {
+                tracker: Tracker::default(),
+                state,
+                start: Instant::now(),
+                second: 0,
+            }
         }
 
         fn now(&self) -> Moment {
-            Moment { instant: self.start + Duration::from_secs(self.second), unix: UnixMs(self.second * 1000) }
+            Moment {
+                instant: self.start + Duration::from_secs(self.second),
+                unix: UnixMs(self.second * 1000),
+            }
         }
 
         fn targets(&self, has_leader: bool) -> BTreeSet<NodeId> {
-            self.tracker.targets(&self.state, ME, &[1, 2, 3].map(NodeId).into(), has_leader, self.now().instant)
+            self.tracker.targets(
+                &self.state,
+                ME,
+                &[1, 2, 3].map(NodeId).into(),
+                has_leader,
+                self.now().instant,
+            )
         }
 
         /// Runs one round each second, in which the `dead` nodes do not answer.
@@ -323,7 +381,12 @@ mod tests {
                 for node in targets.iter().filter(|node| !dead.contains(&node.0)) {
                     self.tracker.record_answer(*node, None, end);
                 }
-                let round = Round { begin: end.instant, end, targets, has_leader };
+                let round = Round {
+                    begin: end.instant,
+                    end,
+                    targets,
+                    has_leader,
+                };
                 transitions.extend(self.tracker.update(&self.state, ME, &round));
             }
             transitions
@@ -331,7 +394,12 @@ mod tests {
 
         /// Returns the silent nodes, with the second of their last report.
         fn silent(&self) -> Vec<(u64, u64)> {
-            self.tracker.nodes(&self.state, ME).silent.iter().map(|(node, at)| (node.0, at.0 / 1000)).collect()
+            self.tracker
+                .nodes(&self.state, ME)
+                .silent
+                .iter()
+                .map(|(node, at)| (node.0, at.0 / 1000))
+                .collect()
         }
     }
 
@@ -339,7 +407,10 @@ mod tests {
     fn an_election_is_no_outage() {
         let mut bench = Bench::new(3);
         bench.run(100, true, &[]);
-        assert_eq!([bench.run(2, false, &[2]), bench.run(4, true, &[2])], [[], []]);
+        assert_eq!(
+            [bench.run(2, false, &[2]), bench.run(4, true, &[2])],
+            [[], []]
+        );
 
         bench.state.history.lost.insert(NodeId(2));
         assert_eq!(bench.run(60, true, &[2]), [NodeLost(NodeId(2))]);
@@ -353,26 +424,42 @@ mod tests {
     fn a_node_that_is_lost_in_an_outage_keeps_the_time_of_its_last_report() {
         let mut bench = Bench::new(4);
         bench.run(100, true, &[]);
-        assert_eq!(bench.run(100, false, &[2, 3]), [OutageBegan, NodeLost(NodeId(2)), NodeLost(NodeId(3))]);
+        assert_eq!(
+            bench.run(100, false, &[2, 3]),
+            [OutageBegan, NodeLost(NodeId(2)), NodeLost(NodeId(3))]
+        );
         assert_eq!(bench.run(100, false, &[2, 3, 4]), [NodeLost(NodeId(4))]);
         assert_eq!(bench.silent(), [(2, 95), (3, 95), (4, 200)]);
 
         // The new leader needs five seconds to record the nodes that are still missing.
-        assert_eq!(bench.run(6, true, &[3, 4]), [OutageEnded, NodeBack(NodeId(2))]);
+        assert_eq!(
+            bench.run(6, true, &[3, 4]),
+            [OutageEnded, NodeBack(NodeId(2))]
+        );
         bench.state.history.lost.extend([3, 4].map(NodeId));
         assert_eq!(bench.run(60, true, &[3, 4]), []);
         assert_eq!(bench.silent(), [(3, 95), (4, 200)]);
-        assert_eq!(bench.targets(true), BTreeSet::new(), "a node with a leader sends probes");
+        assert_eq!(
+            bench.targets(true),
+            BTreeSet::new(),
+            "a node with a leader sends probes"
+        );
     }
 
     #[test]
     fn all_nodes_of_a_large_cluster_are_probed_only_for_a_client() {
         let mut bench = Bench::new(100);
-        assert_eq!(bench.run(10, false, &[2, 3]).len(), 3, "a node that was not probed is logged as lost");
+        assert_eq!(
+            bench.run(10, false, &[2, 3]).len(),
+            3,
+            "a node that was not probed is logged as lost"
+        );
         assert_eq!((bench.targets(false).len(), bench.silent().len()), (3, 99));
 
         let now = bench.now().instant;
-        assert!(bench.tracker.demand(&bench.state, now) && !bench.tracker.demand(&bench.state, now));
+        assert!(
+            bench.tracker.demand(&bench.state, now) && !bench.tracker.demand(&bench.state, now)
+        );
         bench.run(1, false, &[2, 3]);
         assert_eq!(bench.silent().len(), 2);
 

@@ -62,18 +62,33 @@ pub(super) async fn show(
     let span = match server.inner.agent.log_span(vm).await {
         Ok(span) => span,
         // A client may follow the log before the vm's first start. The response begins when there is a log.
-        Err(LogError::Unknown { .. }) if query.follow => LogSpan { oldest: LogPosition(0), end: LogPosition(0) },
+        Err(LogError::Unknown { .. }) if query.follow => LogSpan {
+            oldest: LogPosition(0),
+            end: LogPosition(0),
+        },
         Err(error) => return Err(unknown(error)),
     };
-    let requested = query.from.unwrap_or_else(|| span.end.0.saturating_sub(query.tail_bytes));
+    let requested = query
+        .from
+        .unwrap_or_else(|| span.end.0.saturating_sub(query.tail_bytes));
     let begin = LogPosition(requested.clamp(span.oldest.0, span.end.0));
     let (send, pieces) = mpsc::channel(CHUNKS_WAITING_MAX);
     let end = (!query.follow).then_some(span.end);
-    tokio::spawn(send_log(server.inner.agent.clone(), server.inner.raft.clone(), vm, begin, end, send));
+    tokio::spawn(send_log(
+        server.inner.agent.clone(),
+        server.inner.raft.clone(),
+        vm,
+        begin,
+        end,
+        send,
+    ));
     let mut answer = streamed(pieces, BYTES);
     let headers = answer.headers_mut();
     headers.insert(LOG_POSITION_HEADER, HeaderValue::from(begin.0));
-    headers.insert(VM_HEADER, HeaderValue::try_from(vm.to_string()).map_err(anyhow::Error::from)?);
+    headers.insert(
+        VM_HEADER,
+        HeaderValue::try_from(vm.to_string()).map_err(anyhow::Error::from)?,
+    );
     Ok(answer)
 }
 
@@ -92,13 +107,18 @@ async fn send_log(
     };
     loop {
         // Stops at the given end even if there is more: a guest may print as fast as its log is read.
-        let left = end.map_or(PIECE_BYTES, |end| usize::try_from(end.0.saturating_sub(at.0)).unwrap_or(PIECE_BYTES));
+        let left = end.map_or(PIECE_BYTES, |end| {
+            usize::try_from(end.0.saturating_sub(at.0)).unwrap_or(PIECE_BYTES)
+        });
         if left == 0 {
             return;
         }
         match agent.read_log(vm, at, left.min(PIECE_BYTES)).await {
             Ok(chunk) if chunk.start > at => {
-                return cut_off(std::io::Error::other("the next part of the log is no longer stored")).await;
+                return cut_off(std::io::Error::other(
+                    "the next part of the log is no longer stored",
+                ))
+                .await;
             }
             Ok(chunk) if chunk.bytes.is_empty() => {
                 if end.is_some() {
@@ -142,7 +162,11 @@ mod tests {
         let folder = node.dir.join("vms").join(vm.to_string());
         std::fs::create_dir(&folder).unwrap();
         // The guest has printed the second word since the request.
-        std::fs::write(folder.join("console-00000000000000000000.log"), "before after").unwrap();
+        std::fs::write(
+            folder.join("console-00000000000000000000.log"),
+            "before after",
+        )
+        .unwrap();
         let (send, mut pieces) = mpsc::channel(CHUNKS_WAITING_MAX);
         send_log(agent, raft, vm, LogPosition(0), Some(LogPosition(6)), send).await;
         let mut content = Vec::new();

@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::extract::State;
-use blixard_api::{CordonView, DrainView, Fault, FaultKind, Migrate, MoveActivity, MovePlan, MoveView, PutCordon};
+use blixard_api::{
+    CordonView, DrainView, Fault, FaultKind, Migrate, MoveActivity, MovePlan, MoveView, PutCordon,
+};
 use blixard_core::{
-    Change, DiskId, Migration, MoveChange, MoveMode, MoveStep, Network, NodeId, Obstacle, PlannedMove, PointId,
-    Rejection, RunHardware, Vm, VmDefinition, VmName,
+    Change, DiskId, Migration, MoveChange, MoveMode, MoveStep, Network, NodeId, Obstacle,
+    PlannedMove, PointId, Rejection, RunHardware, Vm, VmDefinition, VmName,
 };
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -44,32 +46,66 @@ pub(super) async fn begin(
     Path(name): Path<VmName>,
     Body(context, request): Body<Migrate>,
 ) -> Result<Json<MovePlan>, Fault> {
-    let (vm, id, raft) = (current(&server, &name).await?, PointId(new_id(context)?), &server.inner.raft);
+    let (vm, id, raft) = (
+        current(&server, &name).await?,
+        PointId(new_id(context)?),
+        &server.inner.raft,
+    );
     if let Some(answer) = server.earlier_answer(context) {
         return answer
-            .and_then(|_| raft.read(|state| earlier_plan(state, &vm, id)).ok_or_else(Fault::wrong_answer))
+            .and_then(|_| {
+                raft.read(|state| earlier_plan(state, &vm, id))
+                    .ok_or_else(Fault::wrong_answer)
+            })
             .map(Json);
     }
 
     let open = server.group_status().await.reachable;
-    let refusal = |reason: String| Fault::new(FaultKind::Conflict, format!("VM {name} cannot move: {reason}"));
-    let at = vm.placement.ok_or_else(|| refusal("it has no node".to_owned()))?;
+    let refusal = |reason: String| {
+        Fault::new(
+            FaultKind::Conflict,
+            format!("VM {name} cannot move: {reason}"),
+        )
+    };
+    let at = vm
+        .placement
+        .ok_or_else(|| refusal("it has no node".to_owned()))?;
     let is_live = !request.is_cold && vm.should_run() && open.contains(&at.node);
-    let asked = if is_live { Some(server.inner.replicas.hardware_at(at.node, vm.id).await) } else { None };
-    let hardware = asked.as_ref().and_then(|asked| Some(&asked.as_ref().ok()?.0));
-    let (to, mode) = target(&server, &vm, request, &open, hardware).await.map_err(|it| refusal(it.reason))?;
+    let asked = if is_live {
+        Some(server.inner.replicas.hardware_at(at.node, vm.id).await)
+    } else {
+        None
+    };
+    let hardware = asked
+        .as_ref()
+        .and_then(|asked| Some(&asked.as_ref().ok()?.0));
+    let (to, mode) = target(&server, &vm, request, &open, hardware)
+        .await
+        .map_err(|it| refusal(it.reason))?;
 
     let mut plan = MovePlan::new(at.node, to, mode);
     if let Some(asked) = asked.filter(|_| mode == MoveMode::Live) {
-        let (_, round_trips) = asked.map_err(|error| refusal(format!("{error}; --cold moves it with a reboot")))?;
-        let round_trip =
-            round_trips.into_iter().find(|(node, _)| *node == to).map(|(_, time)| time).unwrap_or_default();
-        plan.expected_pause_ms = Some(PAUSE_MS_MIN + PAUSE_ROUND_TRIPS * round_trip.as_millis() as u64);
+        let (_, round_trips) =
+            asked.map_err(|error| refusal(format!("{error}; --cold moves it with a reboot")))?;
+        let round_trip = round_trips
+            .into_iter()
+            .find(|(node, _)| *node == to)
+            .map(|(_, time)| time)
+            .unwrap_or_default();
+        plan.expected_pause_ms =
+            Some(PAUSE_MS_MIN + PAUSE_ROUND_TRIPS * round_trip.as_millis() as u64);
     }
-    (plan.disk_mib, plan.notes) = raft.read(|state| (state.mib_to_copy(&vm, to), notes(&state.definition(&vm), &plan)));
+    (plan.disk_mib, plan.notes) = raft.read(|state| {
+        (
+            state.mib_to_copy(&vm, to),
+            notes(&state.definition(&vm), &plan),
+        )
+    });
     if !request.dry_run {
         let migration = Migration::new(id, at, to, mode == MoveMode::Live);
-        server.change(context, Change::Move(MoveChange::Begin(vm.id, migration))).await?;
+        server
+            .change(context, Change::Move(MoveChange::Begin(vm.id, migration)))
+            .await?;
         plan.id = Some(id);
     }
     Ok(Json(plan))
@@ -85,14 +121,20 @@ async fn target(
 ) -> Result<(NodeId, MoveMode), Obstacle> {
     let (raft, deadline) = (&server.inner.raft, Instant::now() + ROUTER_TIMEOUT);
     let lacks_router = |state: &blixard_core::State| {
-        let mut targets = open.iter().filter(|node| request.to.is_none_or(|to| to == **node));
+        let mut targets = open
+            .iter()
+            .filter(|node| request.to.is_none_or(|to| to == **node));
         state.definition(vm).card().needs_router()
             && targets.any(|node| !state.lans.is_offered(*node, &Network::Private))
     };
     let mut applied = raft.watch();
     loop {
-        let (planned, lacks_router) =
-            raft.read(|state| (state.plan_move(vm, request.to, request.is_cold, open, hardware), lacks_router(state)));
+        let (planned, lacks_router) = raft.read(|state| {
+            (
+                state.plan_move(vm, request.to, request.is_cold, open, hardware),
+                lacks_router(state),
+            )
+        });
         if planned.is_ok() || !lacks_router || Instant::now() >= deadline {
             return planned;
         }
@@ -103,10 +145,21 @@ async fn target(
 
 /// Describes the move that the first try of a request has begun.
 fn earlier_plan(state: &blixard_core::State, vm: &Vm, id: PointId) -> Option<MovePlan> {
-    let ended =
-        state.moves.ended.get(&vm.id).filter(|ended| ended.id == id).map(|it| (it.from, it.to, it.pause_ms.is_some()));
-    let (from, to, is_live) = state.migration(vm.id, id).map(|it| (it.from.node, it.to, it.is_live)).or(ended)?;
-    let cold = if vm.should_run() { MoveMode::Cold } else { MoveMode::Stopped };
+    let ended = state
+        .moves
+        .ended
+        .get(&vm.id)
+        .filter(|ended| ended.id == id)
+        .map(|it| (it.from, it.to, it.pause_ms.is_some()));
+    let (from, to, is_live) = state
+        .migration(vm.id, id)
+        .map(|it| (it.from.node, it.to, it.is_live))
+        .or(ended)?;
+    let cold = if vm.should_run() {
+        MoveMode::Cold
+    } else {
+        MoveMode::Stopped
+    };
     let mut plan = MovePlan::new(from, to, if is_live { MoveMode::Live } else { cold });
     plan.id = Some(id);
     Some(plan)
@@ -115,30 +168,56 @@ fn earlier_plan(state: &blixard_core::State, vm: &Vm, id: PointId) -> Option<Mov
 fn notes(definition: &VmDefinition, plan: &MovePlan) -> Vec<String> {
     let ports: Vec<String> = definition.ports().map(ToString::to_string).collect();
     let ports = (!ports.is_empty()).then(|| {
-        format!("the ports {} move from the host of node {} to that of node {}", ports.join(", "), plan.from, plan.to)
+        format!(
+            "the ports {} move from the host of node {} to that of node {}",
+            ports.join(", "),
+            plan.from,
+            plan.to
+        )
     });
     let connections = match plan.mode {
-        MoveMode::Live if definition.card().is_private() => {
-            Some("its connections to the outside, and to ports of its own host, end, and the others continue")
-        }
+        MoveMode::Live if definition.card().is_private() => Some(
+            "its connections to the outside, and to ports of its own host, end, and the others continue",
+        ),
         MoveMode::Live => Some("its connections in the user-mode network end"),
         _ => None,
     };
-    connections.map(str::to_owned).into_iter().chain(ports).collect()
+    connections
+        .map(str::to_owned)
+        .into_iter()
+        .chain(ports)
+        .collect()
 }
 
-pub(super) async fn show(State(server): State<Server>, Path(name): Path<VmName>) -> Result<Json<MoveView>, Fault> {
+pub(super) async fn show(
+    State(server): State<Server>,
+    Path(name): Path<VmName>,
+) -> Result<Json<MoveView>, Fault> {
     let (vm, mut view) = (current(&server, &name).await?.id, MoveView::default());
     let active = server.inner.raft.read(|state| {
         view.ended = state.moves.ended.get(&vm).cloned();
-        view.is_vacating = view.ended.as_ref().is_some_and(|ended| state.moves.departures.contains_key(&ended.id));
+        view.is_vacating = view
+            .ended
+            .as_ref()
+            .is_some_and(|ended| state.moves.departures.contains_key(&ended.id));
         state.moves.active.get(&vm).copied()
     });
-    let Some(migration) = active else { return Ok(Json(view)) };
+    let Some(migration) = active else {
+        return Ok(Json(view));
+    };
 
     view.active = Some(migration.id);
-    view.progress = server.inner.replicas.move_progress(vm, migration.to, PROGRESS_TIMEOUT).await.ok();
-    if let Some(progress) = view.progress.as_mut().filter(|progress| progress.activity == MoveActivity::Disks) {
+    view.progress = server
+        .inner
+        .replicas
+        .move_progress(vm, migration.to, PROGRESS_TIMEOUT)
+        .await
+        .ok();
+    if let Some(progress) = view
+        .progress
+        .as_mut()
+        .filter(|progress| progress.activity == MoveActivity::Disks)
+    {
         let copies = replicas::replicas(&server, DiskId::of_vm(vm)).await;
         if let Some(copy) = copies.iter().find(|copy| copy.node == migration.to) {
             (progress.bytes_done, progress.bytes_total) = (copy.bytes_done, copy.bytes_total);
@@ -156,18 +235,38 @@ pub(super) async fn cancel(
     if let Some(answer) = server.earlier_answer(context) {
         return answer.map(|_| Json(()));
     }
-    let migration =
-        server.inner.raft.read(|state| state.moves.active.get(&vm).copied()).filter(|it| !it.is_committed());
-    let migration = migration
-        .ok_or_else(|| Fault::new(FaultKind::Conflict, format!("VM {name} has no move that can be cancelled")))?;
+    let migration = server
+        .inner
+        .raft
+        .read(|state| state.moves.active.get(&vm).copied())
+        .filter(|it| !it.is_committed());
+    let migration = migration.ok_or_else(|| {
+        Fault::new(
+            FaultKind::Conflict,
+            format!("VM {name} has no move that can be cancelled"),
+        )
+    })?;
     let step = MoveStep::Cancel("a user has cancelled it".to_owned());
-    server.change(context, Change::Move(MoveChange::Step(vm, migration.id, step))).await.map(|_| Json(()))
+    server
+        .change(
+            context,
+            Change::Move(MoveChange::Step(vm, migration.id, step)),
+        )
+        .await
+        .map(|_| Json(()))
 }
 
 /// Answers from this node's state, so that the status of a cluster without a leader has it too.
 pub(super) async fn cordons(State(server): State<Server>) -> Json<Vec<CordonView>> {
-    let view = |(node, cordon): (&NodeId, &blixard_core::Cordon)| CordonView::new(*node, cordon.drain.is_some());
-    Json(server.inner.raft.read(|state| state.moves.cordons.iter().map(view).collect()))
+    let view = |(node, cordon): (&NodeId, &blixard_core::Cordon)| {
+        CordonView::new(*node, cordon.drain.is_some())
+    };
+    Json(
+        server
+            .inner
+            .raft
+            .read(|state| state.moves.cordons.iter().map(view).collect()),
+    )
 }
 
 pub(super) async fn cordon(
@@ -175,8 +274,15 @@ pub(super) async fn cordon(
     Path(node): Path<NodeId>,
     Body(context, request): Body<PutCordon>,
 ) -> Result<Json<()>, Fault> {
-    let change = if request.drains { MoveChange::Drain(node, request.allows_cold) } else { MoveChange::Cordon(node) };
-    server.change(context, Change::Move(change)).await.map(|_| Json(()))
+    let change = if request.drains {
+        MoveChange::Drain(node, request.allows_cold)
+    } else {
+        MoveChange::Cordon(node)
+    };
+    server
+        .change(context, Change::Move(change))
+        .await
+        .map(|_| Json(()))
 }
 
 pub(super) async fn uncordon(
@@ -184,7 +290,10 @@ pub(super) async fn uncordon(
     context: RequestContext,
     Path(node): Path<NodeId>,
 ) -> Result<Json<()>, Fault> {
-    server.change(context, Change::Move(MoveChange::Uncordon(node))).await.map(|_| Json(()))
+    server
+        .change(context, Change::Move(MoveChange::Uncordon(node)))
+        .await
+        .map(|_| Json(()))
 }
 
 pub(super) async fn drain_plan(
@@ -196,14 +305,23 @@ pub(super) async fn drain_plan(
     let (open, mut view) = (server.group_status().await.reachable, DrainView::default());
     server.inner.raft.read(|state| {
         state.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
-        (view.is_draining, view.moves) =
-            (state.moves.drain_of(node).is_some(), state.plan_drain(node, query.allows_cold, &open));
+        (view.is_draining, view.moves) = (
+            state.moves.drain_of(node).is_some(),
+            state.plan_drain(node, query.allows_cold, &open),
+        );
         Ok(Json(view))
     })
 }
 
-pub(super) async fn rebalancing(State(server): State<Server>) -> Result<Json<Vec<PlannedMove>>, Fault> {
+pub(super) async fn rebalancing(
+    State(server): State<Server>,
+) -> Result<Json<Vec<PlannedMove>>, Fault> {
     server.read_barrier(Freshness::default()).await?;
     let open = server.group_status().await.reachable;
-    Ok(Json(server.inner.raft.read(|state| state.plan_rebalancing(&open))))
+    Ok(Json(
+        server
+            .inner
+            .raft
+            .read(|state| state.plan_rebalancing(&open)),
+    ))
 }

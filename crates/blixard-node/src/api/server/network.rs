@@ -29,7 +29,10 @@ pub(super) async fn reach(
     Path(from): Path<VmName>,
     Query(Destination { to, ports }): Query<Destination>,
 ) -> Result<Json<Reachability>, Fault> {
-    let ports = ports.map(|ports| ports.parse()).transpose().map_err(|error: String| Fault::bad_request(error))?;
+    let ports = ports
+        .map(|ports| ports.parse())
+        .transpose()
+        .map_err(|error: String| Fault::bad_request(error))?;
     server.read_barrier(Freshness::default()).await?;
     server.inner.raft.read(|state| {
         let find = |name| state.vm_named(name).ok_or_else(|| no_such(name));
@@ -39,32 +42,65 @@ pub(super) async fn reach(
 
 pub(super) async fn router(State(server): State<Server>) -> Result<Json<RouterView>, Fault> {
     let (status, mut view) = (server.inner.network.status(), RouterView::default());
-    view.failure = status.failure.map(|(StartError::Unsupported(reason) | StartError::Failed(reason))| reason);
+    view.failure = status
+        .failure
+        .map(|(StartError::Unsupported(reason) | StartError::Failed(reason))| reason);
     view.fallbacks = server.inner.network.fallbacks().await;
     view.guests = status.guests;
-    for status in server.inner.network.lans().await.map_err(|error| Fault::new(FaultKind::Internal, error))? {
-        view.unusable_lans.extend(status.usable.err().map(|problem| (status.lan.name, problem.to_string())));
+    for status in server
+        .inner
+        .network
+        .lans()
+        .await
+        .map_err(|error| Fault::new(FaultKind::Internal, error))?
+    {
+        view.unusable_lans.extend(
+            status
+                .usable
+                .err()
+                .map(|problem| (status.lan.name, problem.to_string())),
+        );
     }
     Ok(Json(view))
 }
 
 pub(super) async fn restart(State(server): State<Server>) -> Result<Json<NodeId>, Fault> {
     let restarted = server.inner.network.restart().await;
-    restarted.map_err(|error| Fault::new(FaultKind::Conflict, format!("the router does not run: {error:#}")))?;
+    restarted.map_err(|error| {
+        Fault::new(
+            FaultKind::Conflict,
+            format!("the router does not run: {error:#}"),
+        )
+    })?;
     Ok(Json(server.inner.me))
 }
 
 fn lan_view(state: &blixard_core::State, lan: &LanDefinition) -> LanView {
     let (mut view, network) = (LanView::new(lan), Network::Lan(lan.name.clone()));
-    view.nodes = state.nodes.keys().copied().filter(|node| state.lans.is_offered(*node, &network)).collect();
-    view.vms = state.vms_in_lan(&lan.name).map(|vm| vm.name.clone()).collect();
+    view.nodes = state
+        .nodes
+        .keys()
+        .copied()
+        .filter(|node| state.lans.is_offered(*node, &network))
+        .collect();
+    view.vms = state
+        .vms_in_lan(&lan.name)
+        .map(|vm| vm.name.clone())
+        .collect();
     view.vms.sort();
     view
 }
 
 pub(super) async fn list_lans(State(server): State<Server>) -> Result<Json<Vec<LanView>>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    Ok(Json(server.inner.raft.read(|state| state.lans.defined.values().map(|lan| lan_view(state, lan)).collect())))
+    Ok(Json(server.inner.raft.read(|state| {
+        state
+            .lans
+            .defined
+            .values()
+            .map(|lan| lan_view(state, lan))
+            .collect()
+    })))
 }
 
 pub(super) async fn put_lan(
@@ -76,7 +112,10 @@ pub(super) async fn put_lan(
     let change = Change::DefineLan(lan.clone());
     if request.dry_run {
         server.read_barrier(Freshness::default()).await?;
-        server.inner.raft.read(|state| state.check_level(&change).and(state.check_lan(&lan)))?;
+        server
+            .inner
+            .raft
+            .read(|state| state.check_level(&change).and(state.check_lan(&lan)))?;
     } else {
         server.change(context, change).await?;
     }
@@ -93,16 +132,32 @@ pub(super) async fn delete_lan(
         let found = server.inner.raft.read(|state| state.lan(&name).map(drop));
         found.map_err(|unknown| Fault::new(FaultKind::NotFound, unknown))?;
     }
-    server.change(context, Change::DeleteLan(name)).await.map(|_| Json(()))
+    server
+        .change(context, Change::DeleteLan(name))
+        .await
+        .map(|_| Json(()))
 }
 
 pub(super) async fn join(
     State(server): State<Server>,
-    Body(context, JoinNetwork { session, resume, .. }): Body<JoinNetwork>,
+    Body(
+        context,
+        JoinNetwork {
+            session, resume, ..
+        },
+    ): Body<JoinNetwork>,
 ) -> Result<Json<JoinedNetworkView>, Fault> {
     let (node, raft) = (server.inner.me, &server.inner.raft);
-    let place =
-        || raft.read(|state| state.network.clients().get(&context.caller.0).copied().zip(state.network.subnet()));
+    let place = || {
+        raft.read(|state| {
+            state
+                .network
+                .clients()
+                .get(&context.caller.0)
+                .copied()
+                .zip(state.network.subnet())
+        })
+    };
     // A session that stays on its node continues without a quorum.
     if place().is_none_or(|(place, _)| (place.node, place.session) != (node, session)) {
         server.read_barrier(Freshness::default()).await?;
@@ -112,10 +167,19 @@ pub(super) async fn join(
                 "this client has connected elsewhere, which ends this session",
             ));
         }
-        server.change(context.on_node(node), Change::ConnectClient { node, session }).await?;
+        server
+            .change(
+                context.on_node(node),
+                Change::ConnectClient { node, session },
+            )
+            .await?;
     }
     let (place, subnet) = place().ok_or_else(Fault::wrong_answer)?;
-    Ok(Json(JoinedNetworkView::new(place.address, subnet.gateway(), node)))
+    Ok(Json(JoinedNetworkView::new(
+        place.address,
+        subnet.gateway(),
+        node,
+    )))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -132,10 +196,27 @@ pub(super) async fn tunnel(
 ) -> Result<Response, Fault> {
     require_tunnel(&request)?;
     let (key, node) = (context.caller.0, server.inner.me);
-    let place = server.inner.raft.read(|state| state.network.clients().get(&key).copied());
+    let place = server
+        .inner
+        .raft
+        .read(|state| state.network.clients().get(&key).copied());
     let place = place.filter(|place| (place.node, place.session) == (node, session));
-    let place = place.ok_or_else(|| Fault::new(FaultKind::Conflict, "the session has not joined through this node"))?;
-    let served = server.inner.network.serve_client(key, place, hyper::upgrade::on(request)).await;
-    served.map_err(|error| Fault::new(FaultKind::Conflict, format!("node {node} has no router: {error:#}")))?;
+    let place = place.ok_or_else(|| {
+        Fault::new(
+            FaultKind::Conflict,
+            "the session has not joined through this node",
+        )
+    })?;
+    let served = server
+        .inner
+        .network
+        .serve_client(key, place, hyper::upgrade::on(request))
+        .await;
+    served.map_err(|error| {
+        Fault::new(
+            FaultKind::Conflict,
+            format!("node {node} has no router: {error:#}"),
+        )
+    })?;
     Ok(accepted())
 }

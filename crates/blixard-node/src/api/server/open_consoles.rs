@@ -66,14 +66,21 @@ impl Consoles {
         {
             let mut open = self.open();
             let of_vm = open.iter().filter(|((vm, ..), _)| *vm == key.0);
-            let mut detached: Vec<(Instant, Key)> =
-                of_vm.filter_map(|(key, open)| Some((open.detached_at?, *key))).collect();
+            let mut detached: Vec<(Instant, Key)> = of_vm
+                .filter_map(|(key, open)| Some((open.detached_at?, *key)))
+                .collect();
             detached.sort_unstable();
             if detached.len() >= DETACHED_CONSOLES_MAX {
                 // The task of that console ends when its channel is closed.
                 open.remove(&detached[0].1);
             }
-            open.insert(key, Open { attach_requests: send, detached_at: None });
+            open.insert(
+                key,
+                Open {
+                    attach_requests: send,
+                    detached_at: None,
+                },
+            );
         }
         let consoles = self.clone();
         tokio::spawn(async move {
@@ -83,7 +90,9 @@ impl Consoles {
                 }
             };
             run_console(guest, attach_requests, set_detached_at).await;
-            consoles.open().retain(|_, open| !open.attach_requests.is_closed());
+            consoles
+                .open()
+                .retain(|_, open| !open.attach_requests.is_closed());
         });
     }
 
@@ -95,7 +104,13 @@ impl Consoles {
     ) -> Option<(ConsolePosition, oneshot::Sender<ClientStream>)> {
         let attach_requests = self.open().get(&key)?.attach_requests.clone();
         let (answer, answered) = oneshot::channel();
-        attach_requests.send(AttachRequest { output_position, answer }).await.ok()?;
+        attach_requests
+            .send(AttachRequest {
+                output_position,
+                answer,
+            })
+            .await
+            .ok()?;
         answered.await.ok()
     }
 }
@@ -239,14 +254,26 @@ mod tests {
         let running = tokio::spawn(run_console(line, attaching, |_| {}));
         let attach = async |output_position| {
             let (answer, answered) = oneshot::channel();
-            attach_requests.send(AttachRequest { output_position, answer }).await.ok()?;
+            attach_requests
+                .send(AttachRequest {
+                    output_position,
+                    answer,
+                })
+                .await
+                .ok()?;
             let (position, stream_sender) = answered.await.ok()?;
             let (client, far) = duplex(64);
             stream_sender.send(far).ok()?;
             Some((position, client))
         };
         let (position, mut first) = attach(0).await.unwrap();
-        assert_eq!(position, ConsolePosition { output: 0, input: 0 });
+        assert_eq!(
+            position,
+            ConsolePosition {
+                output: 0,
+                input: 0
+            }
+        );
         first.write_all(b"ls").await.unwrap();
         let mut typed = [0; 2];
         guest.read_exact(&mut typed).await.unwrap();
@@ -257,12 +284,21 @@ mod tests {
 
         // The rest of the output was in flight when the connection was lost. The node has not noticed the loss yet.
         let (position, mut second) = attach(3).await.unwrap();
-        assert_eq!(position, ConsolePosition { output: 3, input: 2 });
+        assert_eq!(
+            position,
+            ConsolePosition {
+                output: 3,
+                input: 2
+            }
+        );
         drop(guest);
         let mut rest = String::new();
         second.read_to_string(&mut rest).await.unwrap();
         assert_eq!(rest, " two");
-        assert!(attach(7).await.is_none(), "the client has all output of a console that has ended");
+        assert!(
+            attach(7).await.is_none(),
+            "the client has all output of a console that has ended"
+        );
         running.await.unwrap();
     }
 }

@@ -19,14 +19,20 @@ pub(super) type DescribeResponse = fn(&mut SchemaGenerator) -> (u16, Value);
 
 /// Response with one JSON value.
 pub(super) fn json<T: JsonSchema>(schemas: &mut SchemaGenerator) -> (u16, Value) {
-    (200, json!({ "application/json": { "schema": schemas.subschema_for::<T>() } }))
+    (
+        200,
+        json!({ "application/json": { "schema": schemas.subschema_for::<T>() } }),
+    )
 }
 
 /// Response with a stream of JSON values, one per line.
 pub(super) fn lines<T: JsonSchema>(schemas: &mut SchemaGenerator) -> (u16, Value) {
     // A schema can describe a line, but not the stream. `x-line` names the schema for readers of the document.
     let line = schemas.subschema_for::<T>();
-    (200, json!({ "application/x-ndjson": { "schema": { "type": "string" }, "x-line": line } }))
+    (
+        200,
+        json!({ "application/x-ndjson": { "schema": { "type": "string" }, "x-line": line } }),
+    )
 }
 
 /// Response with raw bytes.
@@ -47,8 +53,12 @@ pub(super) struct Document {
 
 impl Document {
     pub(super) fn new() -> Self {
-        let settings = SchemaSettings::draft2020_12().with(|settings| settings.definitions_path = DEFINITIONS.into());
-        Self { schemas: settings.into_generator(), paths: Map::new() }
+        let settings = SchemaSettings::draft2020_12()
+            .with(|settings| settings.definitions_path = DEFINITIONS.into());
+        Self {
+            schemas: settings.into_generator(),
+            paths: Map::new(),
+        }
     }
 
     /// Adds a request.
@@ -61,7 +71,9 @@ impl Document {
     ) {
         let mut operation = Operation::default();
         describe(&mut operation, &mut self.schemas);
-        let names = path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+        let names = path
+            .split('/')
+            .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
         let parts = names
             .zip(operation.path_parts)
             .map(|(name, schema)| json!({ "name": name, "in": "path", "required": true, "schema": schema }));
@@ -70,7 +82,10 @@ impl Document {
         let fault = self.schemas.subschema_for::<Fault>();
         let mut responses = Map::new();
         let (status, content) = answer(&mut self.schemas);
-        responses.insert(status.to_string(), json!({ "description": "Success.", "content": content }));
+        responses.insert(
+            status.to_string(),
+            json!({ "description": "Success.", "content": content }),
+        );
         for (kind, meaning) in FaultKind::ALL {
             let content = json!({ "application/json": { "schema": fault } });
             let answer = json!({ "description": meaning, "content": content });
@@ -129,7 +144,10 @@ fn add_standard_keywords(value: &mut Value) {
                 Some("uint32") => u32::MAX.into(),
                 Some("ip") => {
                     fields.remove("format");
-                    fields.insert("anyOf".to_owned(), json!([{ "format": "ipv4" }, { "format": "ipv6" }]));
+                    fields.insert(
+                        "anyOf".to_owned(),
+                        json!([{ "format": "ipv4" }, { "format": "ipv6" }]),
+                    );
                     return;
                 }
                 _ => return,
@@ -143,6 +161,12 @@ fn add_standard_keywords(value: &mut Value) {
 
 /// Returns the name of the request in tools, such as `get-v1-vms-name`.
 fn operation_id(method: &str, path: &str) -> String {
-    let words = path.split('/').map(|part| part.trim_matches(['{', '}'])).filter(|part| !part.is_empty());
-    std::iter::once(method.to_ascii_lowercase().as_str()).chain(words).collect::<Vec<_>>().join("-")
+    let words = path
+        .split('/')
+        .map(|part| part.trim_matches(['{', '}']))
+        .filter(|part| !part.is_empty());
+    std::iter::once(method.to_ascii_lowercase().as_str())
+        .chain(words)
+        .collect::<Vec<_>>()
+        .join("-")
 }

@@ -47,14 +47,18 @@ impl IntoResponseParts for Source {
 }
 
 fn now() -> Moment {
-    Moment { instant: Instant::now(), unix: clock::now() }
+    Moment {
+        instant: Instant::now(),
+        unix: clock::now(),
+    }
 }
 
 impl Server {
     /// Waits like [`Self::read_barrier`] while there is a leader or an election. Returns at once during an outage.
     pub(super) async fn read_or_fall_back(&self) -> Result<Source, Fault> {
         let outage = async {
-            while !self.inner.liveness.tracker().is_outage() || self.leader_view().await.is_leader() {
+            while !self.inner.liveness.tracker().is_outage() || self.leader_view().await.is_leader()
+            {
                 sleep(OUTAGE_CHECK_EVERY).await;
                 self.inner.liveness.tracker().doubt_leader();
             }
@@ -77,8 +81,12 @@ impl Server {
     pub(super) async fn leader_view(&self) -> GroupView {
         let own = self.inner.raft.view();
         if let Some(leader) = own.leader.filter(|_| !own.is_leader())
-            && let Some(endpoint) = self.inner.raft.read(|state| state.nodes.get(&leader).map(|node| node.endpoint))
-            && let Ok(Ok(seen)) = tokio::time::timeout(STATUS_TIMEOUT, peer_client::group(self, endpoint)).await
+            && let Some(endpoint) = self
+                .inner
+                .raft
+                .read(|state| state.nodes.get(&leader).map(|node| node.endpoint))
+            && let Ok(Ok(seen)) =
+                tokio::time::timeout(STATUS_TIMEOUT, peer_client::group(self, endpoint)).await
         {
             return seen;
         }
@@ -90,7 +98,8 @@ impl Server {
         let (raft, liveness) = (&self.inner.raft, &self.inner.liveness);
         liveness.tracker().doubt_leader();
         if raft.read(|state| liveness.tracker().demand(state, Instant::now())) {
-            self.probe_all(&raft.read(|state| state.nodes.keys().copied().collect())).await;
+            self.probe_all(&raft.read(|state| state.nodes.keys().copied().collect()))
+                .await;
         }
         raft.read(|state| liveness.nodes(state, self.inner.me))
     }
@@ -101,7 +110,8 @@ impl Server {
         let started = Instant::now();
         loop {
             sleep(tasks::until_next_second()).await;
-            let awaits_contact = !*self.inner.contact.borrow() && started.elapsed() < FIRST_CONTACT_MAX;
+            let awaits_contact =
+                !*self.inner.contact.borrow() && started.elapsed() < FIRST_CONTACT_MAX;
             if awaits_contact && liveness.tracker().is_starting_undisturbed() {
                 // Probes would open connections to all nodes at each start.
                 continue;
@@ -114,25 +124,46 @@ impl Server {
             let begin = Instant::now();
             let had_leader = self.has_leader().await;
             let voters = raft.view().voters;
-            let targets = raft.read(|state| liveness.tracker().targets(state, me, &voters, had_leader, begin));
+            let targets = raft.read(|state| {
+                liveness
+                    .tracker()
+                    .targets(state, me, &voters, had_leader, begin)
+            });
             self.probe_all(&targets).await;
 
             // An election may have ended during the probes.
             let has_leader = had_leader || self.leader_view().await.is_leader();
-            let round = Round { begin, end: now(), targets, has_leader };
-            raft.read(|state| liveness.tracker().update(state, me, &round)).into_iter().for_each(log);
+            let round = Round {
+                begin,
+                end: now(),
+                targets,
+                has_leader,
+            };
+            raft.read(|state| liveness.tracker().update(state, me, &round))
+                .into_iter()
+                .for_each(log);
         }
     }
 
     /// Returns true if this node has a leader that a majority follows. Asks the leader only in case of doubt.
     async fn has_leader(&self) -> bool {
-        let is_doubted = self.inner.liveness.tracker().take_doubt() || !*self.inner.contact.borrow();
-        if is_doubted { self.leader_view().await.is_leader() } else { self.inner.raft.view().leader.is_some() }
+        let is_doubted =
+            self.inner.liveness.tracker().take_doubt() || !*self.inner.contact.borrow();
+        if is_doubted {
+            self.leader_view().await.is_leader()
+        } else {
+            self.inner.raft.view().leader.is_some()
+        }
     }
 
     /// Probes all nodes at once, so that the dead ones delay no others.
     async fn probe_all(&self, nodes: &BTreeSet<NodeId>) {
-        futures::future::join_all(nodes.iter().map(|node| timeout(STATUS_TIMEOUT, self.probe(*node)))).await;
+        futures::future::join_all(
+            nodes
+                .iter()
+                .map(|node| timeout(STATUS_TIMEOUT, self.probe(*node))),
+        )
+        .await;
     }
 
     async fn probe(&self, node: NodeId) {
@@ -141,35 +172,57 @@ impl Server {
         } else if let Ok(endpoint) = endpoint_of(self, node)
             && let Ok(answer) = peer_client::probe(self, endpoint).await
         {
-            self.inner.liveness.tracker().record_answer(node, answer.running.map(Arc::new), now());
+            self.inner
+                .liveness
+                .tracker()
+                .record_answer(node, answer.running.map(Arc::new), now());
         }
     }
 
     /// Returns the VMs whose guests run on this node.
     pub(super) async fn running_here(&self) -> RunningVms {
         let (me, driver) = (self.inner.me, self.inner.driver.clone());
-        let recent = self.inner.liveness.tracker().answer(me, Instant::now(), OWN_LIST_LIFETIME);
+        let recent = self
+            .inner
+            .liveness
+            .tracker()
+            .answer(me, Instant::now(), OWN_LIST_LIFETIME);
         if let Some(running) = recent {
             return running;
         }
 
-        let listed = tasks::blocking(move || list_with_halts(&*driver)).await.ok().and_then(Result::ok);
+        let listed = tasks::blocking(move || list_with_halts(&*driver))
+            .await
+            .ok()
+            .and_then(Result::ok);
         let running = listed.map(|vms| {
-            let running =
-                vms.into_iter().filter(|(found, halt)| matches!(found.state, VmState::Running(_)) && halt.is_none());
-            Arc::new(running.filter_map(|(found, _)| found.vm.parse().ok()).collect())
+            let running = vms.into_iter().filter(|(found, halt)| {
+                matches!(found.state, VmState::Running(_)) && halt.is_none()
+            });
+            Arc::new(
+                running
+                    .filter_map(|(found, _)| found.vm.parse().ok())
+                    .collect(),
+            )
         });
-        self.inner.liveness.tracker().record_answer(me, running.clone(), now());
+        self.inner
+            .liveness
+            .tracker()
+            .record_answer(me, running.clone(), now());
         running
     }
 }
 
 fn log(transition: Transition) {
     match transition {
-        Transition::NodeLost(node) => tracing::warn!("node {node} does not answer: the state of its VMs is unknown"),
+        Transition::NodeLost(node) => {
+            tracing::warn!("node {node} does not answer: the state of its VMs is unknown")
+        }
         Transition::NodeBack(node) => tracing::info!("node {node} answers again"),
         Transition::OutageBegan => {
-            tracing::warn!("no leader: this node reaches no majority of the voters, and accepts no changes");
+            tracing::warn!(
+                "no leader: this node reaches no majority of the voters, and accepts no changes"
+            );
         }
         Transition::OutageEnded => tracing::info!("this node has a leader again"),
     }

@@ -35,30 +35,60 @@ fn route<T: Inputs + 'static>(
     path: &'static str,
     handler: impl Handler<T, Server>,
 ) -> MemberRoute {
-    MemberRoute { path, least, handler: on(method, BoxedHandler::new(handler)), reader: reader::<T>(method) }
+    MemberRoute {
+        path,
+        least,
+        handler: on(method, BoxedHandler::new(handler)),
+        reader: reader::<T>(method),
+    }
 }
 
 fn table() -> impl Iterator<Item = MemberRoute> {
     const GET: MethodFilter = MethodFilter::GET;
     const POST: MethodFilter = MethodFilter::POST;
     let own = [
-        route(None, GET, "/group", async |State(server): State<Server>| Json(server.inner.raft.view())),
-        route(None, GET, "/standing", async |State(server): State<Server>| Json(server.inner.raft.log_status())),
+        route(None, GET, "/group", async |State(server): State<Server>| {
+            Json(server.inner.raft.view())
+        }),
+        route(
+            None,
+            GET,
+            "/standing",
+            async |State(server): State<Server>| Json(server.inner.raft.log_status()),
+        ),
         route(Some(Admin), GET, "/recovery", recovery::show_for_member),
         route(Some(Admin), POST, "/recovery", recovery::recover_for_member),
         route(None, GET, "/probe", answer_probe),
         route(None, GET, "/vms/{vm}/live", serve_live),
         route(Some(Operator), GET, "/blobs/{hash}", serve_blob),
-        route(Some(Viewer), GET, "/transfers", async |State(server): State<Server>| Json(queue::local_view(&server))),
-        route(Some(Viewer), GET, "/shares", async |State(server): State<Server>| {
-            Json(shares::local_view(&server).await)
-        }),
-        route(Some(Viewer), GET, "/usage", async |State(server): State<Server>| {
-            Json(monitoring::local_usage(&server).await)
-        }),
+        route(
+            Some(Viewer),
+            GET,
+            "/transfers",
+            async |State(server): State<Server>| Json(queue::local_view(&server)),
+        ),
+        route(
+            Some(Viewer),
+            GET,
+            "/shares",
+            async |State(server): State<Server>| Json(shares::local_view(&server).await),
+        ),
+        route(
+            Some(Viewer),
+            GET,
+            "/usage",
+            async |State(server): State<Server>| Json(monitoring::local_usage(&server).await),
+        ),
         route(Some(Viewer), GET, "/changes", changes::watch_here),
-        route(None, GET, "/clock", async |State(_): State<Server>| Json(clock::now())),
-        route(Some(Viewer), GET, "/cache", async |State(server): State<Server>| Json(cache::local_view(&server).await)),
+        route(None, GET, "/clock", async |State(_): State<Server>| {
+            Json(clock::now())
+        }),
+        route(
+            Some(Viewer),
+            GET,
+            "/cache",
+            async |State(server): State<Server>| Json(cache::local_view(&server).await),
+        ),
     ];
     own.into_iter().chain(from_routes::forwarded())
 }
@@ -69,13 +99,24 @@ pub(super) fn readers() -> impl Iterator<Item = (&'static str, MethodRouter)> {
 }
 
 pub(super) fn router(server: Server) -> axum::Router {
-    let router = table().fold(axum::Router::new(), |router, MemberRoute { path, least, handler, .. }| {
-        let handler = match least {
-            Some(least) => handler.route_layer(from_fn_with_state((server.clone(), least), authorize)),
-            None => handler,
-        };
-        router.route(path, handler)
-    });
+    let router = table().fold(
+        axum::Router::new(),
+        |router,
+         MemberRoute {
+             path,
+             least,
+             handler,
+             ..
+         }| {
+            let handler = match least {
+                Some(least) => {
+                    handler.route_layer(from_fn_with_state((server.clone(), least), authorize))
+                }
+                None => handler,
+            };
+            router.route(path, handler)
+        },
+    );
     router.with_state(server)
 }
 
@@ -86,16 +127,22 @@ async fn authorize(
     next: Next,
 ) -> Result<Response, Fault> {
     // This node trusts the member about the client that made the request.
-    let client = request.headers().get(CLIENT_HEADER).and_then(|text| text.to_str().ok()?.parse().ok());
-    let client: EndpointId =
-        client.ok_or_else(|| Fault::bad_request(format!("{CLIENT_HEADER} must have the key of the client")))?;
+    let client = request
+        .headers()
+        .get(CLIENT_HEADER)
+        .and_then(|text| text.to_str().ok()?.parse().ok());
+    let client: EndpointId = client.ok_or_else(|| {
+        Fault::bad_request(format!("{CLIENT_HEADER} must have the key of the client"))
+    })?;
     server.check_role(client, least).await?;
     request.extensions_mut().insert(Caller(client));
     Ok(next.run(request).await)
 }
 
 async fn answer_probe(State(server): State<Server>) -> Json<ProbeAnswer> {
-    Json(ProbeAnswer { running: server.running_here().await.as_deref().cloned() })
+    Json(ProbeAnswer {
+        running: server.running_here().await.as_deref().cloned(),
+    })
 }
 
 #[derive(schemars::JsonSchema, Deserialize)]
@@ -111,7 +158,14 @@ async fn serve_live(
     Json(server.live(vm, query.image).await)
 }
 
-async fn serve_blob(State(server): State<Server>, Path(hash): Path<BlobHash>) -> Result<Response, Fault> {
-    let content = server.inner.images.export(hash).map_err(anyhow::Error::from)?;
+async fn serve_blob(
+    State(server): State<Server>,
+    Path(hash): Path<BlobHash>,
+) -> Result<Response, Fault> {
+    let content = server
+        .inner
+        .images
+        .export(hash)
+        .map_err(anyhow::Error::from)?;
     Ok(RawBody::from_stream(content).into_response())
 }

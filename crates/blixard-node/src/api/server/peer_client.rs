@@ -50,8 +50,14 @@ async fn exchange(
     peer: EndpointId,
     request: Request<RawBody>,
 ) -> Result<Result<http::Response<Incoming>, Fault>, Fault> {
-    exchange_on(&transport.connect(peer, Protocol::Peer).await.map_err(|error| unavailable(error.into()))?, request)
-        .await
+    exchange_on(
+        &transport
+            .connect(peer, Protocol::Peer)
+            .await
+            .map_err(|error| unavailable(error.into()))?,
+        request,
+    )
+    .await
 }
 
 fn unavailable(error: anyhow::Error) -> Fault {
@@ -79,37 +85,58 @@ async fn answer_or_fault(
     }
 }
 
-async fn send(server: &Server, peer: EndpointId, request: Request<RawBody>) -> Result<http::Response<Incoming>, Fault> {
+async fn send(
+    server: &Server,
+    peer: EndpointId,
+    request: Request<RawBody>,
+) -> Result<http::Response<Incoming>, Fault> {
     exchange(&server.inner.transport, peer, request).await?
 }
 
 fn get_request(path: &str) -> Result<Request<RawBody>, Fault> {
-    let request = Request::get(path).header(http::header::HOST, "blixard").body(RawBody::empty());
+    let request = Request::get(path)
+        .header(http::header::HOST, "blixard")
+        .body(RawBody::empty());
     request.map_err(|error| Fault::bad_request(format!("{path}: {error}")))
 }
 
 /// Adds the client for which the request is made, so that the member can check the client's role as well.
-pub(super) fn with_client(mut request: Request<RawBody>, client: EndpointId) -> Result<Request<RawBody>, Fault> {
+pub(super) fn with_client(
+    mut request: Request<RawBody>,
+    client: EndpointId,
+) -> Result<Request<RawBody>, Fault> {
     let text = http::HeaderValue::from_str(&client.to_string()).map_err(anyhow::Error::from)?;
     request.headers_mut().insert(CLIENT_HEADER, text);
     Ok(request)
 }
 
-async fn get<T: DeserializeOwned>(server: &Server, peer: EndpointId, path: &str) -> Result<T, Fault> {
+async fn get<T: DeserializeOwned>(
+    server: &Server,
+    peer: EndpointId,
+    path: &str,
+) -> Result<T, Fault> {
     read_json(send(server, peer, get_request(path)?).await?).await
 }
 
 async fn read_json<T: DeserializeOwned>(answer: http::Response<Incoming>) -> Result<T, Fault> {
-    serde_json::from_slice(&read(answer).await?).map_err(|error| Fault::new(FaultKind::Unavailable, error))
+    serde_json::from_slice(&read(answer).await?)
+        .map_err(|error| Fault::new(FaultKind::Unavailable, error))
 }
 
 async fn read(answer: http::Response<Incoming>) -> Result<Bytes, Fault> {
-    let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-    Ok(body.map_err(|error| Fault::new(FaultKind::Unavailable, error))?.to_bytes())
+    let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX)
+        .collect()
+        .await;
+    Ok(body
+        .map_err(|error| Fault::new(FaultKind::Unavailable, error))?
+        .to_bytes())
 }
 
 fn no_answer(node: NodeId, why: impl Display) -> Fault {
-    Fault::new(FaultKind::Unavailable, format!("node {node} does not answer: {why}"))
+    Fault::new(
+        FaultKind::Unavailable,
+        format!("node {node} does not answer: {why}"),
+    )
 }
 
 /// Sends a request to a node for a client.
@@ -122,13 +149,25 @@ pub(super) async fn request_for_client<T: DeserializeOwned>(
     body: Option<&impl Serialize>,
 ) -> Result<T, Fault> {
     let body = match body {
-        Some(body) => serde_json::to_vec(body).map_err(anyhow::Error::from)?.into(),
+        Some(body) => serde_json::to_vec(body)
+            .map_err(anyhow::Error::from)?
+            .into(),
         None => RawBody::empty(),
     };
-    let request = Request::builder().method(method).uri(path).header(http::header::HOST, "blixard");
-    let request = request.header(http::header::CONTENT_TYPE, "application/json").body(body);
+    let request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header(http::header::HOST, "blixard");
+    let request = request
+        .header(http::header::CONTENT_TYPE, "application/json")
+        .body(body);
     let request = request.map_err(|error| Fault::bad_request(format!("{path}: {error}")))?;
-    let answer = send_to_node(&server.inner.transport, (node, endpoint), with_client(request, client)?).await?;
+    let answer = send_to_node(
+        &server.inner.transport,
+        (node, endpoint),
+        with_client(request, client)?,
+    )
+    .await?;
     serde_json::from_slice(&answer).map_err(|error| no_answer(node, error))
 }
 
@@ -141,11 +180,20 @@ pub(super) async fn query_others<T: DeserializeOwned>(
     silent: fn(NodeId, String) -> T,
 ) -> Vec<T> {
     let others = server.inner.raft.read(|state| {
-        let others = state.nodes.values().filter(|node| node.id != server.inner.me);
-        others.map(|node| (node.id, node.endpoint)).collect::<Vec<_>>()
+        let others = state
+            .nodes
+            .values()
+            .filter(|node| node.id != server.inner.me);
+        others
+            .map(|node| (node.id, node.endpoint))
+            .collect::<Vec<_>>()
     });
-    let pending = futures::stream::iter(others).map(|node| query_part(server, node, client, path, silent));
-    pending.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await
+    let pending =
+        futures::stream::iter(others).map(|node| query_part(server, node, client, path, silent));
+    pending
+        .buffer_unordered(CONCURRENT_REQUESTS_MAX)
+        .collect()
+        .await
 }
 
 async fn query_part<T: DeserializeOwned>(
@@ -159,7 +207,10 @@ async fn query_part<T: DeserializeOwned>(
     let fault = match tokio::time::timeout(STATUS_TIMEOUT, pending).await {
         Ok(Ok(part)) => return part,
         Ok(Err(fault)) => fault,
-        Err(_) => no_answer(node.0, format!("no response within {} s", STATUS_TIMEOUT.as_secs())),
+        Err(_) => no_answer(
+            node.0,
+            format!("no response within {} s", STATUS_TIMEOUT.as_secs()),
+        ),
     };
     silent(node.0, fault.message)
 }
@@ -172,12 +223,17 @@ pub(super) async fn send_to_node(
     request: Request<RawBody>,
 ) -> Result<Bytes, Fault> {
     let pending = async {
-        let answer = exchange(transport, endpoint, request).await.map_err(|fault| no_answer(node, fault))?;
+        let answer = exchange(transport, endpoint, request)
+            .await
+            .map_err(|fault| no_answer(node, fault))?;
         read(answer?).await.map_err(|fault| no_answer(node, fault))
     };
     match tokio::time::timeout(NODE_TIMEOUT, pending).await {
         Ok(answer) => answer,
-        Err(_) => Err(no_answer(node, format!("no response within {} s", NODE_TIMEOUT.as_secs()))),
+        Err(_) => Err(no_answer(
+            node,
+            format!("no response within {} s", NODE_TIMEOUT.as_secs()),
+        )),
     }
 }
 
@@ -189,9 +245,15 @@ pub(super) async fn forward(
     mut request: Request<RawBody>,
 ) -> Result<Response, Fault> {
     let client = hyper::upgrade::on(&mut request);
-    let slot = is_tunnel(&request).then(|| server.inner.tunnels.slot()).transpose()?;
+    let slot = is_tunnel(&request)
+        .then(|| server.inner.tunnels.slot())
+        .transpose()?;
     let mut answer = if slot.is_some() {
-        let connection = server.inner.transport.connect_for_tunnel(peer, Protocol::Peer).await;
+        let connection = server
+            .inner
+            .transport
+            .connect_for_tunnel(peer, Protocol::Peer)
+            .await;
         let connection = connection.map_err(|error| unavailable(error.into()))?;
         answer_or_fault(wire::send_for_tunnel(&connection, request).await).await??
     } else {
@@ -224,10 +286,16 @@ pub(super) async fn group(server: &Server, peer: EndpointId) -> Result<GroupView
 pub(super) async fn probe(server: &Server, peer: EndpointId) -> Result<ProbeAnswer, Fault> {
     let connection = server.inner.transport.connect(peer, Protocol::Peer).await;
     let connection = connection.map_err(|error| unavailable(error.into()))?;
-    let answer = wire::send(&connection, get_request("/probe")?).await.map_err(unavailable)?;
+    let answer = wire::send(&connection, get_request("/probe")?)
+        .await
+        .map_err(unavailable)?;
 
     // Releases up to 0.2.0 answer that they lack the request.
-    if answer.status().is_success() { read_json(answer).await } else { Ok(ProbeAnswer { running: None }) }
+    if answer.status().is_success() {
+        read_json(answer).await
+    } else {
+        Ok(ProbeAnswer { running: None })
+    }
 }
 
 /// Fetches the state of a node's Raft log, to recover a cluster without a leader.
@@ -241,7 +309,12 @@ pub(super) async fn clock(connection: &Connection) -> Result<UnixMs, Fault> {
 }
 
 /// Fetches the live state of a vm from its node.
-pub(super) async fn live(server: &Server, peer: EndpointId, vm: VmId, image: ImageId) -> Result<LiveView, Fault> {
+pub(super) async fn live(
+    server: &Server,
+    peer: EndpointId,
+    vm: VmId,
+    image: ImageId,
+) -> Result<LiveView, Fault> {
     get(server, peer, &format!("/vms/{vm}/live?image={image}")).await
 }
 
@@ -252,7 +325,12 @@ pub(super) async fn changes(
     client: EndpointId,
     of: Followed,
 ) -> Result<http::Response<Incoming>, Fault> {
-    send(server, peer, with_client(get_request(&format!("/changes?of={}", of.word()))?, client)?).await
+    send(
+        server,
+        peer,
+        with_client(get_request(&format!("/changes?of={}", of.word()))?, client)?,
+    )
+    .await
 }
 
 /// Opens one part of an image on a node that holds it.
@@ -262,7 +340,12 @@ pub(super) async fn blob(
     client: EndpointId,
     part: Part,
 ) -> Result<http::Response<Incoming>, Fault> {
-    send(server, peer, with_client(get_request(&format!("/blobs/{}", part.hash))?, client)?).await
+    send(
+        server,
+        peer,
+        with_client(get_request(&format!("/blobs/{}", part.hash))?, client)?,
+    )
+    .await
 }
 
 #[cfg(test)]
@@ -277,18 +360,29 @@ mod tests {
     async fn a_fault_about_another_node_is_returned_unchanged() {
         let open = async || {
             let bind = vec![(Ipv4Addr::LOCALHOST, 0).into()];
-            Transport::open(TransportConfig { key: SecretKey::generate(), bind, uses_relays: false }).await.unwrap()
+            Transport::open(TransportConfig {
+                key: SecretKey::generate(),
+                bind,
+                uses_relays: false,
+            })
+            .await
+            .unwrap()
         };
         let (member, node) = (open().await, open().await);
         node.access().set_members([member.id()]);
-        let app = axum::Router::new().fallback(async || Fault::new(FaultKind::Unavailable, "node 3 is unreachable"));
+        let app = axum::Router::new()
+            .fallback(async || Fault::new(FaultKind::Unavailable, "node 3 is unreachable"));
         let requests = wire::Requests::new(1);
-        let serving = handler(move |connection| wire::serve(requests.clone(), connection, app.clone()));
+        let serving =
+            handler(move |connection| wire::serve(requests.clone(), connection, app.clone()));
         node.serve(vec![(Protocol::Peer, serving)]);
         member.learn(&node.address());
         let request = get_request("/peers/3/ping").unwrap();
         let answer = send_to_node(&member, (NodeId(2), node.id()), request).await;
-        assert_eq!(answer, Err(Fault::new(FaultKind::Unavailable, "node 3 is unreachable")));
+        assert_eq!(
+            answer,
+            Err(Fault::new(FaultKind::Unavailable, "node 3 is unreachable"))
+        );
         member.close().await;
         node.close().await;
     }

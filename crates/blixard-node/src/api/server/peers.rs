@@ -20,18 +20,42 @@ fn path_reason(server: &Server, node: &Node, path: PathKind) -> Option<String> {
     let reason = server.inner.transport.why_no_better(node.endpoint, path);
     // The transport knows nothing of a lost node that it had no reason to dial.
     let is_lost = path == PathKind::None && server.inner.liveness.tracker().is_lost(node.id);
-    reason.map(|reason| if is_lost { format!("it is lost: {reason}") } else { reason })
+    reason.map(|reason| {
+        if is_lost {
+            format!("it is lost: {reason}")
+        } else {
+            reason
+        }
+    })
 }
 
 /// Returns all other members, as this node sees them.
 pub(super) fn views(server: &Server) -> Vec<PeerView> {
-    let (peer_scores, traffic) = (server.inner.images.peer_scores(), server.inner.transport.traffic());
+    let (peer_scores, traffic) = (
+        server.inner.images.peer_scores(),
+        server.inner.transport.traffic(),
+    );
     let now = Instant::now();
     let me = server.inner.me;
     server.inner.raft.read(|state| {
         let others = state.nodes.values().filter(|node| node.id != me);
-        let number = |key| state.nodes.values().find(|node| node.endpoint == key).map(|node| node.id);
-        let via = |peer| server.inner.transport.between(peer).into_iter().flatten().filter_map(number).collect();
+        let number = |key| {
+            state
+                .nodes
+                .values()
+                .find(|node| node.endpoint == key)
+                .map(|node| node.id)
+        };
+        let via = |peer| {
+            server
+                .inner
+                .transport
+                .between(peer)
+                .into_iter()
+                .flatten()
+                .filter_map(number)
+                .collect()
+        };
         let peers = others.map(|node| {
             let peer_score = peer_scores.get(&node.endpoint);
             let with = traffic.peers.get(&node.endpoint);
@@ -47,7 +71,11 @@ pub(super) fn views(server: &Server) -> Vec<PeerView> {
                 lies: peer_score.map_or(0, |peer_score| peer_score.hash_mismatches),
                 content_bytes: peer_score.map_or(0, |peer_score| peer_score.received_bytes),
                 path,
-                via: if path == PathKind::PeerRelay { via(node.endpoint) } else { vec![] },
+                via: if path == PathKind::PeerRelay {
+                    via(node.endpoint)
+                } else {
+                    vec![]
+                },
                 path_since: with.and_then(|with| with.since),
                 path_reason: path_reason(server, node, path),
                 lost_permille: recent.lost_permille,

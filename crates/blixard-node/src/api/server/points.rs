@@ -4,7 +4,8 @@ use axum::extract::State;
 use axum::response::Response;
 use blixard_api::{CloneVm, Fault, JobView, PointsView, ProgressView};
 use blixard_core::{
-    FeatureLevel, JobTask, Point, PointVolume, Rejection, RestoreSource, SnapshotName, Vm, VmId, VmName, VolumeName,
+    FeatureLevel, JobTask, Point, PointVolume, Rejection, RestoreSource, SnapshotName, Vm, VmId,
+    VmName, VolumeName,
 };
 
 use super::body::Body;
@@ -15,19 +16,40 @@ use super::response::{BYTES, Json, streamed};
 use super::state::Server;
 use super::vm_lookup::{deleted, look_up};
 
-pub(super) async fn show(State(server): State<Server>, Path(name): Path<VmName>) -> Result<Json<PointsView>, Fault> {
+pub(super) async fn show(
+    State(server): State<Server>,
+    Path(name): Path<VmName>,
+) -> Result<Json<PointsView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
     let id = look_up(&server, &name, Source::AsRequested)?.id;
-    Ok(Json(server.inner.raft.read(|state| PointsView::new(id, state.points_of(id)))))
+    Ok(Json(
+        server
+            .inner
+            .raft
+            .read(|state| PointsView::new(id, state.points_of(id))),
+    ))
 }
 
-pub(super) async fn progress(State(server): State<Server>, ById(vm): ById<VmId>) -> Json<ProgressView> {
+pub(super) async fn progress(
+    State(server): State<Server>,
+    ById(vm): ById<VmId>,
+) -> Json<ProgressView> {
     Json(server.inner.points.progress(vm))
 }
 
-fn snapshot_of<'a>(state: &'a blixard_core::State, vm: &Vm, name: &SnapshotName) -> Result<&'a Point, Rejection> {
-    let found = state.points_of(vm.id).snapshot(name).map(|snapshot| &snapshot.point);
-    found.ok_or_else(|| Rejection::UnknownSnapshot { vm: vm.name.clone(), snapshot: name.to_string() })
+fn snapshot_of<'a>(
+    state: &'a blixard_core::State,
+    vm: &Vm,
+    name: &SnapshotName,
+) -> Result<&'a Point, Rejection> {
+    let found = state
+        .points_of(vm.id)
+        .snapshot(name)
+        .map(|snapshot| &snapshot.point);
+    found.ok_or_else(|| Rejection::UnknownSnapshot {
+        vm: vm.name.clone(),
+        snapshot: name.to_string(),
+    })
 }
 
 pub(super) async fn create(
@@ -35,7 +57,10 @@ pub(super) async fn create(
     context: RequestContext,
     Path((vm, name)): Path<(VmName, SnapshotName)>,
 ) -> Result<Json<JobView>, Fault> {
-    server.add_job_by_name(context, &vm, |_, _| Ok(JobTask::Snapshot(name))).await.map(Json)
+    server
+        .add_job_by_name(context, &vm, |_, _| Ok(JobTask::Snapshot(name)))
+        .await
+        .map(Json)
 }
 
 pub(super) async fn cancel(
@@ -43,10 +68,17 @@ pub(super) async fn cancel(
     context: RequestContext,
     Path(vm): Path<VmName>,
 ) -> Result<Json<()>, Fault> {
-    server.read_barrier(super::request::Freshness::default()).await?;
-    let found = server.inner.raft.read(|state| state.vm_named(&vm).map(|vm| vm.id));
+    server
+        .read_barrier(super::request::Freshness::default())
+        .await?;
+    let found = server
+        .inner
+        .raft
+        .read(|state| state.vm_named(&vm).map(|vm| vm.id));
     let id = found.ok_or_else(|| super::vm_lookup::no_such(&vm))?;
-    server.change(context, blixard_core::Change::CancelJobs(id)).await?;
+    server
+        .change(context, blixard_core::Change::CancelJobs(id))
+        .await?;
     Ok(Json(()))
 }
 
@@ -69,7 +101,10 @@ pub(super) async fn restore(
     Path((vm, name)): Path<(VmName, SnapshotName)>,
 ) -> Result<Json<JobView>, Fault> {
     let task = |state: &blixard_core::State, vm: &Vm| {
-        Ok(JobTask::Restore(RestoreSource::Snapshot(vm.id, snapshot_of(state, vm, &name)?.id)))
+        Ok(JobTask::Restore(RestoreSource::Snapshot(
+            vm.id,
+            snapshot_of(state, vm, &name)?.id,
+        )))
     };
     server.add_job_by_name(context, &vm, task).await.map(Json)
 }
@@ -87,19 +122,29 @@ pub(super) async fn clone(
     let vm = look_up(&server, &name, Source::AsRequested)?;
     let (definition, origin) = server.inner.raft.read(|state| {
         let origin = match &request.snapshot {
-            Some(name) => {
-                snapshot_of(state, &vm, name).map(|it| (RestoreSource::Snapshot(vm.id, it.id), it.volumes.clone()))
-            }
+            Some(name) => snapshot_of(state, &vm, name)
+                .map(|it| (RestoreSource::Snapshot(vm.id, it.id), it.volumes.clone())),
             None => Ok((RestoreSource::Vm(vm.id), volumes_of(state, vm.id))),
         };
         (state.definition(&vm).cloned_as(request.name), origin)
     });
-    server.create_vm_from(context, None, (definition, vm.config_files().to_vec()), origin?).await.map(Json)
+    server
+        .create_vm_from(
+            context,
+            None,
+            (definition, vm.config_files().to_vec()),
+            origin?,
+        )
+        .await
+        .map(Json)
 }
 
 /// Returns the volumes that a point of a VM would have now.
 fn volumes_of(state: &blixard_core::State, vm: VmId) -> Vec<PointVolume> {
-    state.ready_volumes(vm).map(|(_, it)| PointVolume::new(it.serial.clone(), it.definition.size)).collect()
+    state
+        .ready_volumes(vm)
+        .map(|(_, it)| PointVolume::new(it.serial.clone(), it.definition.size))
+        .collect()
 }
 
 #[derive(schemars::JsonSchema, serde::Deserialize)]
@@ -123,16 +168,33 @@ pub(super) async fn export(
         if state.level >= FeatureLevel::THIRD && query.volume.is_none() {
             state.check_has_disk(vm)?;
         }
-        let point = query.snapshot.map(|name| snapshot_of(state, vm, &name)).transpose()?;
+        let point = query
+            .snapshot
+            .map(|name| snapshot_of(state, vm, &name))
+            .transpose()?;
         let serial = |name: VolumeName| {
-            let attached = state.volumes_of(id).find(|(_, volume)| volume.definition.name == name);
+            let attached = state
+                .volumes_of(id)
+                .find(|(_, volume)| volume.definition.name == name);
             let serial = attached.map_or(&name, |(_, volume)| &volume.serial);
-            let volumes = point.map_or_else(|| volumes_of(state, id), |point| point.volumes.clone());
-            let lacking = || Fault::not_found(format!("VM {} has no volume {name} in this point", vm.name));
-            volumes.iter().any(|volume| volume.serial == *serial).then(|| serial.to_string()).ok_or_else(lacking)
+            let volumes =
+                point.map_or_else(|| volumes_of(state, id), |point| point.volumes.clone());
+            let lacking =
+                || Fault::not_found(format!("VM {} has no volume {name} in this point", vm.name));
+            volumes
+                .iter()
+                .any(|volume| volume.serial == *serial)
+                .then(|| serial.to_string())
+                .ok_or_else(lacking)
         };
-        Ok::<_, Fault>((point.map(|point| point.id), query.volume.map(serial).transpose()?))
+        Ok::<_, Fault>((
+            point.map(|point| point.id),
+            query.volume.map(serial).transpose()?,
+        ))
     })?;
     tracing::info!(client = %context.caller.0.short(), vm = %id, "exporting a disk");
-    Ok(streamed(server.inner.points.export(id, snapshot, volume), BYTES))
+    Ok(streamed(
+        server.inner.points.export(id, snapshot, volume),
+        BYTES,
+    ))
 }

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use axum::extract::State;
-use blixard_core::{AuditOperation, EndpointId, ImageId, ImageName, NodeId, Rejection, State as ClusterState};
+use blixard_core::{
+    AuditOperation, EndpointId, ImageId, ImageName, NodeId, Rejection, State as ClusterState,
+};
 use serde::Deserialize;
 
 use super::forward::ById;
@@ -14,7 +16,8 @@ use super::response::Json;
 use super::state::Server;
 use crate::transfers::{Cancelled, FailureClass, Priority, TransferState, TransferStatus};
 use blixard_api::{
-    Fault, FaultKind, NodeTransfersView, PeerBytesView, QueuedState, QueuedView, TransferOrder, TransferStatsView,
+    Fault, FaultKind, NodeTransfersView, PeerBytesView, QueuedState, QueuedView, TransferOrder,
+    TransferStatsView,
 };
 use blixard_blobs::Direction;
 use blixard_runtime::clock;
@@ -23,12 +26,21 @@ use blixard_runtime::metrics::{REUSED, outcome};
 /// Latest deadline, in milliseconds from now: a month. A transfer that may take longer needs no deadline.
 const DEADLINE_MS_MAX: u64 = 31 * 24 * 3600 * 1000;
 
-pub(super) async fn list(State(server): State<Server>, context: RequestContext) -> Json<Vec<NodeTransfersView>> {
+pub(super) async fn list(
+    State(server): State<Server>,
+    context: RequestContext,
+) -> Json<Vec<NodeTransfersView>> {
     let silent = |node, why| {
         let stats = TransferStatsView::default();
-        NodeTransfersView { node, silent: Some(why), transfers: Vec::new(), stats }
+        NodeTransfersView {
+            node,
+            silent: Some(why),
+            transfers: Vec::new(),
+            stats,
+        }
     };
-    let mut views = peer_client::query_others(&server, context.caller.0, "/transfers", silent).await;
+    let mut views =
+        peer_client::query_others(&server, context.caller.0, "/transfers", silent).await;
     views.push(local_view(&server));
     views.sort_by_key(|view| view.node);
     Json(views)
@@ -42,7 +54,12 @@ pub(super) fn local_view(server: &Server) -> NodeTransfersView {
         let known = |(image, status)| queued(state, &pulled, image, status, now);
         listed.into_iter().filter_map(known).collect()
     });
-    NodeTransfersView { node: server.inner.me, silent: None, transfers, stats: stats(server) }
+    NodeTransfersView {
+        node: server.inner.me,
+        silent: None,
+        transfers,
+        stats: stats(server),
+    }
 }
 
 /// Returns a transfer, or `None` if its image was just deleted and the queue is about to drop it.
@@ -53,18 +70,33 @@ fn queued(
     status: TransferStatus,
     now: Instant,
 ) -> Option<QueuedView> {
-    let TransferStatus { priority, progress, bytes_per_s, sources, failures, failure, deadline, .. } = status;
+    let TransferStatus {
+        priority,
+        progress,
+        bytes_per_s,
+        sources,
+        failures,
+        failure,
+        deadline,
+        ..
+    } = status;
     let (state_word, retry_at) = match status.state {
         TransferState::Queued => (QueuedState::Queued, None),
         TransferState::Running => (QueuedState::Running, None),
         TransferState::Paused => (QueuedState::Paused, None),
         TransferState::Failed { retry_at } => (QueuedState::Failed, retry_at),
     };
-    let milliseconds = |span: std::time::Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
+    let milliseconds =
+        |span: std::time::Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
     let missing = progress.bytes_total.saturating_sub(progress.bytes_done);
     let is_running = state_word == QueuedState::Running;
     Some(QueuedView {
-        image: state.images.get(&image).map(|image| &image.name).or(pulled.get(&image))?.clone(),
+        image: state
+            .images
+            .get(&image)
+            .map(|image| &image.name)
+            .or(pulled.get(&image))?
+            .clone(),
         image_id: image,
         priority: priority.word().to_owned(),
         state: state_word,
@@ -75,9 +107,15 @@ fn queued(
         bytes_per_s,
         eta_ms: (is_running && bytes_per_s > 0).then(|| missing.saturating_mul(1000) / bytes_per_s),
         sources: if is_running { progress.sources } else { 0 },
-        holders: sources.iter().filter_map(|source| state.node_of(source)).map(|node| node.id).collect(),
+        holders: sources
+            .iter()
+            .filter_map(|source| state.node_of(source))
+            .map(|node| node.id)
+            .collect(),
         failures,
-        failure_class: failure.as_ref().map(|failure| failure.class.word().to_owned()),
+        failure_class: failure
+            .as_ref()
+            .map(|failure| failure.class.word().to_owned()),
         failure: failure.map(|failure| failure.reason),
         retry_in_ms: retry_at.map(|at| milliseconds(at.saturating_duration_since(now))),
         deadline_in_ms: deadline.map(|at| milliseconds(at.saturating_duration_since(now))),
@@ -88,19 +126,41 @@ fn stats(server: &Server) -> TransferStatsView {
     let metrics = &server.inner.metrics;
     let fetched = |priority: Priority| {
         let word = priority.word();
-        (word.to_owned(), metrics.fetched_bytes.get_or_create(&[("priority", word.into())]).get())
+        (
+            word.to_owned(),
+            metrics
+                .fetched_bytes
+                .get_or_create(&[("priority", word.into())])
+                .get(),
+        )
     };
     let reused = |source: &'static str| {
-        (source.to_owned(), metrics.reused_bytes.get_or_create(&[("source", source.into())]).get())
+        (
+            source.to_owned(),
+            metrics
+                .reused_bytes
+                .get_or_create(&[("source", source.into())])
+                .get(),
+        )
     };
     let failed = |class: FailureClass| {
         let word = class.word();
-        (word.to_owned(), metrics.transfer_failures.get_or_create(&[("class", word.into())]).get())
+        (
+            word.to_owned(),
+            metrics
+                .transfer_failures
+                .get_or_create(&[("class", word.into())])
+                .get(),
+        )
     };
     let limits = server.inner.transfers.limits();
-    let (sent, received) = (limits.moved_bytes(Direction::Up).read(), limits.moved_bytes(Direction::Down).read());
+    let (sent, received) = (
+        limits.moved_bytes(Direction::Up).read(),
+        limits.moved_bytes(Direction::Down).read(),
+    );
     let keys: BTreeSet<EndpointId> = sent.keys().chain(received.keys()).copied().collect();
-    let of = |bytes: &BTreeMap<EndpointId, u64>, key: &EndpointId| bytes.get(key).copied().unwrap_or(0);
+    let of =
+        |bytes: &BTreeMap<EndpointId, u64>, key: &EndpointId| bytes.get(key).copied().unwrap_or(0);
     let peers = server.inner.raft.read(|state| {
         let peer = |key: &EndpointId| PeerBytesView {
             peer: state.node_of(key).map(|node| node.id),
@@ -134,7 +194,10 @@ pub(super) async fn fetch(
     ById(image): ById<ImageId>,
     Query(by): Query<Deadline>,
 ) -> Result<Json<NodeId>, Fault> {
-    if by.deadline_ms.is_some_and(|ms| ms == 0 || ms > DEADLINE_MS_MAX) {
+    if by
+        .deadline_ms
+        .is_some_and(|ms| ms == 0 || ms > DEADLINE_MS_MAX)
+    {
         let text = format!("a deadline is between 1 and {DEADLINE_MS_MAX} milliseconds from now");
         return Err(Fault::bad_request(text));
     }
@@ -146,7 +209,14 @@ pub(super) async fn pause(
     context: RequestContext,
     ById(image): ById<ImageId>,
 ) -> Result<Json<NodeId>, Fault> {
-    order(&server, context, image, TransferOrder::Pause, Deadline::default()).await
+    order(
+        &server,
+        context,
+        image,
+        TransferOrder::Pause,
+        Deadline::default(),
+    )
+    .await
 }
 
 pub(super) async fn resume(
@@ -154,7 +224,14 @@ pub(super) async fn resume(
     context: RequestContext,
     ById(image): ById<ImageId>,
 ) -> Result<Json<NodeId>, Fault> {
-    order(&server, context, image, TransferOrder::Resume, Deadline::default()).await
+    order(
+        &server,
+        context,
+        image,
+        TransferOrder::Resume,
+        Deadline::default(),
+    )
+    .await
 }
 
 pub(super) async fn cancel(
@@ -162,7 +239,14 @@ pub(super) async fn cancel(
     context: RequestContext,
     ById(image): ById<ImageId>,
 ) -> Result<Json<NodeId>, Fault> {
-    order(&server, context, image, TransferOrder::Cancel, Deadline::default()).await
+    order(
+        &server,
+        context,
+        image,
+        TransferOrder::Cancel,
+        Deadline::default(),
+    )
+    .await
 }
 
 /// Carries out an order on this node.
@@ -191,7 +275,9 @@ async fn order(
                     Priority::Operator | Priority::Copy => "the cluster keeps a copy there",
                     Priority::Prefetch => "the cluster prefetches a copy there",
                 };
-                let text = format!("node {me} still fetches the image: {why}; `blixard transfer pause` stops it");
+                let text = format!(
+                    "node {me} still fetches the image: {why}; `blixard transfer pause` stops it"
+                );
                 return Err(Fault::new(FaultKind::Conflict, text));
             }
         },
@@ -202,8 +288,14 @@ async fn order(
         TransferOrder::Resume => AuditOperation::ResumeTransfer,
         TransferOrder::Cancel => AuditOperation::CancelTransfer,
     };
-    let deadline = by.deadline_ms.map_or_else(String::new, |ms| format!(" deadline={ms}ms"));
-    server.record(context.caller.0, operation, format!("{}{deadline}", server.image_here(image)));
+    let deadline = by
+        .deadline_ms
+        .map_or_else(String::new, |ms| format!(" deadline={ms}ms"));
+    server.record(
+        context.caller.0,
+        operation,
+        format!("{}{deadline}", server.image_here(image)),
+    );
     Ok(Json(me))
 }
 
@@ -212,7 +304,10 @@ async fn fetch_here(server: &Server, image: ImageId, by: Deadline) -> Result<(),
     let find = || {
         server.inner.raft.read(|state| {
             let shares = state.nodes.get(&me).is_some_and(|node| node.shares_images);
-            state.images.get(&image).map(|image| (image.manifest.clone(), shares))
+            state
+                .images
+                .get(&image)
+                .map(|image| (image.manifest.clone(), shares))
         })
     };
     if find().is_none() {
@@ -224,8 +319,9 @@ async fn fetch_here(server: &Server, image: ImageId, by: Deadline) -> Result<(),
         return Ok(());
     }
     if !shares {
-        let text =
-            format!("node {me} shares no images (p2p_enabled is false, or it is a witness): import the image there");
+        let text = format!(
+            "node {me} shares no images (p2p_enabled is false, or it is a witness): import the image there"
+        );
         return Err(Fault::new(FaultKind::Conflict, text));
     }
     let deadline = by.deadline_ms.map(|ms| clock::now().plus_ms(ms));

@@ -15,7 +15,10 @@ use blixard_transport::{Candidate, Connection, PathKind, Protocol};
 /// Timeout of a ping, which may need a new connection.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn ping(State(server): State<Server>, Path(peer): Path<NodeId>) -> Result<Json<PingView>, Fault> {
+pub(super) async fn ping(
+    State(server): State<Server>,
+    Path(peer): Path<NodeId>,
+) -> Result<Json<PingView>, Fault> {
     ping_node(&server, peer).await.map(Json)
 }
 
@@ -26,7 +29,11 @@ async fn connection(server: &Server, peer: NodeId) -> Result<(EndpointId, Connec
         return Err(Fault::new(FaultKind::Conflict, message));
     }
     let endpoint = endpoint_of(server, peer)?;
-    let connection = server.inner.transport.connect(endpoint, Protocol::Peer).await;
+    let connection = server
+        .inner
+        .transport
+        .connect(endpoint, Protocol::Peer)
+        .await;
     let connection = connection.map_err(|error| Fault::new(FaultKind::Unavailable, error))?;
     Ok((endpoint, connection))
 }
@@ -37,7 +44,10 @@ pub(super) async fn ping_node(server: &Server, peer: NodeId) -> Result<PingView,
         let (endpoint, connection) = connection(server, peer).await?;
         let (round_trip, clock_ahead_ms) = clocks::compare(&connection).await?;
         let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        let used = candidates(server, endpoint, &connection).await.into_iter().find(|path| path.is_used);
+        let used = candidates(server, endpoint, &connection)
+            .await
+            .into_iter()
+            .find(|path| path.is_used);
         Ok(PingView {
             node: server.inner.me,
             peer,
@@ -47,18 +57,30 @@ pub(super) async fn ping_node(server: &Server, peer: NodeId) -> Result<PingView,
             clock_ahead_ms,
         })
     };
-    let timed_out = || Fault::new(FaultKind::Unavailable, format!("no response within {} s", PING_TIMEOUT.as_secs()));
-    tokio::time::timeout(PING_TIMEOUT, pinged).await.unwrap_or_else(|_| Err(timed_out()))
+    let timed_out = || {
+        Fault::new(
+            FaultKind::Unavailable,
+            format!("no response within {} s", PING_TIMEOUT.as_secs()),
+        )
+    };
+    tokio::time::timeout(PING_TIMEOUT, pinged)
+        .await
+        .unwrap_or_else(|_| Err(timed_out()))
 }
 
 /// Returns the network paths to another node.
-pub(super) async fn paths(State(server): State<Server>, Path(peer): Path<NodeId>) -> Result<Json<PathsView>, Fault> {
+pub(super) async fn paths(
+    State(server): State<Server>,
+    Path(peer): Path<NodeId>,
+) -> Result<Json<PathsView>, Fault> {
     let (endpoint, connection) = connection(&server, peer).await?;
     let transport = &server.inner.transport;
     let candidates = candidates(&server, endpoint, &connection).await;
     let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     let used = candidates.iter().find(|path| path.is_used);
-    let round_trip_us = used.and_then(|used| used.stats.as_ref()).map(|stats| us(stats.rtt));
+    let round_trip_us = used
+        .and_then(|used| used.stats.as_ref())
+        .map(|stats| us(stats.rtt));
     let path = used.map_or(PathKind::None, |used| used.path);
     let mut hops = match used {
         Some(used) if path == PathKind::Relay => vec![HopView {
@@ -68,7 +90,10 @@ pub(super) async fn paths(State(server): State<Server>, Path(peer): Path<NodeId>
         Some(_) if path == PathKind::PeerRelay => between(&server, endpoint),
         _ => vec![],
     };
-    hops.push(HopView { name: format!("node {peer}"), round_trip_us });
+    hops.push(HopView {
+        name: format!("node {peer}"),
+        round_trip_us,
+    });
     Ok(Json(PathsView {
         node: server.inner.me,
         peer,
@@ -81,8 +106,14 @@ pub(super) async fn paths(State(server): State<Server>, Path(peer): Path<NodeId>
 /// Returns all paths to another node. For a path through other nodes, names these nodes while they forward packets.
 async fn candidates(server: &Server, peer: EndpointId, connection: &Connection) -> Vec<Candidate> {
     let mut found = server.inner.transport.candidates(connection).await;
-    for path in found.iter_mut().filter(|path| path.path == PathKind::PeerRelay) {
-        let names: Vec<String> = between(server, peer).into_iter().map(|hop| hop.name).collect();
+    for path in found
+        .iter_mut()
+        .filter(|path| path.path == PathKind::PeerRelay)
+    {
+        let names: Vec<String> = between(server, peer)
+            .into_iter()
+            .map(|hop| hop.name)
+            .collect();
         if !names.is_empty() {
             path.address = names.join(", ");
         }
@@ -96,18 +127,35 @@ fn between(server: &Server, peer: EndpointId) -> Vec<HopView> {
     let transport = &server.inner.transport;
     let traffic = transport.traffic();
     let hop = |key: EndpointId| {
-        let node = server.inner.raft.read(|state| state.node_of(&key).map(|node| node.id));
+        let node = server
+            .inner
+            .raft
+            .read(|state| state.node_of(&key).map(|node| node.id));
         let round_trip = traffic.peers.get(&key).and_then(|with| with.round_trip);
         HopView {
-            name: node.map_or_else(|| "a removed node".to_owned(), |node| format!("node {node}")),
-            round_trip_us: round_trip.map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX)),
+            name: node.map_or_else(
+                || "a removed node".to_owned(),
+                |node| format!("node {node}"),
+            ),
+            round_trip_us: round_trip
+                .map(|time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX)),
         }
     };
-    transport.between(peer).into_iter().flatten().map(hop).collect()
+    transport
+        .between(peer)
+        .into_iter()
+        .flatten()
+        .map(hop)
+        .collect()
 }
 
 fn view(candidate: Candidate) -> CandidateView {
-    let Candidate { path, address, is_used, stats } = candidate;
+    let Candidate {
+        path,
+        address,
+        is_used,
+        stats,
+    } = candidate;
     let stats = stats.as_ref();
     CandidateView {
         path,
@@ -116,7 +164,9 @@ fn view(candidate: Candidate) -> CandidateView {
         is_open: stats.is_some(),
         round_trip_us: stats.map(|stats| u64::try_from(stats.rtt.as_micros()).unwrap_or(u64::MAX)),
         sent_packets: stats.map_or(0, |stats| stats.sent_packets),
-        lost_packets: stats.map_or(0, |stats| stats.lost_packets.saturating_sub(stats.lost_plpmtud_probes)),
+        lost_packets: stats.map_or(0, |stats| {
+            stats.lost_packets.saturating_sub(stats.lost_plpmtud_probes)
+        }),
         sent_bytes: stats.map_or(0, |stats| stats.udp_tx.bytes),
         received_bytes: stats.map_or(0, |stats| stats.udp_rx.bytes),
         mtu_bytes: stats.map(|stats| stats.current_mtu),

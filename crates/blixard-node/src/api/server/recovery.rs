@@ -30,10 +30,17 @@ pub(super) struct Lost {
 
 impl Lost {
     fn nodes(&self) -> Result<Option<BTreeSet<NodeId>>, Fault> {
-        let Some(text) = &self.lost else { return Ok(None) };
-        let numbers = text.split(',').filter(|number| !number.is_empty()).map(str::parse);
+        let Some(text) = &self.lost else {
+            return Ok(None);
+        };
+        let numbers = text
+            .split(',')
+            .filter(|number| !number.is_empty())
+            .map(str::parse);
         let numbers: Result<BTreeSet<NodeId>, _> = numbers.collect();
-        numbers.map(Some).map_err(|_| Fault::bad_request("`lost` must be numbers of nodes, such as 2,3"))
+        numbers
+            .map(Some)
+            .map_err(|_| Fault::bad_request("`lost` must be numbers of nodes, such as 2,3"))
     }
 }
 
@@ -46,7 +53,8 @@ async fn survey(server: &Server) -> Result<BTreeMap<NodeId, LogStatus>, Fault> {
         others.map(|node| (node.id, node.endpoint)).collect()
     });
     let pending = others.into_iter().map(async |(node, endpoint)| {
-        match tokio::time::timeout(SURVEY_TIMEOUT, peer_client::log_status(server, endpoint)).await {
+        match tokio::time::timeout(SURVEY_TIMEOUT, peer_client::log_status(server, endpoint)).await
+        {
             Ok(Ok(status)) => Ok(Some((node, status))),
             // The node runs, but does not report the state of its log.
             Ok(Err(fault)) if fault.kind != FaultKind::Unavailable => Err(Fault::new(
@@ -56,23 +64,43 @@ async fn survey(server: &Server) -> Result<BTreeMap<NodeId, LogStatus>, Fault> {
             Ok(Err(_)) | Err(_) => Ok(None),
         }
     });
-    let answers = futures::future::join_all(pending).await.into_iter().collect::<Result<Vec<_>, _>>()?;
-    Ok(answers.into_iter().flatten().chain([(me, raft.log_status())]).collect())
+    let answers = futures::future::join_all(pending)
+        .await
+        .into_iter()
+        .collect::<Result<Vec<_>, _>>()?;
+    Ok(answers
+        .into_iter()
+        .flatten()
+        .chain([(me, raft.log_status())])
+        .collect())
 }
 
 async fn plan(server: &Server, lost: Option<&BTreeSet<NodeId>>) -> Result<RecoveryPlan, Fault> {
     let statuses = survey(server).await?;
-    Ok(server.inner.raft.state_at_log_end()?.plan_recovery(&statuses, lost)?)
+    Ok(server
+        .inner
+        .raft
+        .state_at_log_end()?
+        .plan_recovery(&statuses, lost)?)
 }
 
 /// Returns the node with the most up-to-date log, or `None` if it is this one.
-fn remote_node(server: &Server, plan: &RecoveryPlan) -> Result<Option<(NodeId, EndpointId)>, Fault> {
+fn remote_node(
+    server: &Server,
+    plan: &RecoveryPlan,
+) -> Result<Option<(NodeId, EndpointId)>, Fault> {
     if plan.node == server.inner.me {
         return Ok(None);
     }
-    let endpoint = server.inner.raft.read(|state| state.nodes.get(&plan.node).map(|node| node.endpoint));
+    let endpoint = server
+        .inner
+        .raft
+        .read(|state| state.nodes.get(&plan.node).map(|node| node.endpoint));
     let endpoint = endpoint.ok_or_else(|| {
-        Fault::new(FaultKind::Unavailable, "the node with the most up-to-date log is unknown to this node")
+        Fault::new(
+            FaultKind::Unavailable,
+            "the node with the most up-to-date log is unknown to this node",
+        )
     })?;
     Ok(Some((plan.node, endpoint)))
 }
@@ -83,7 +111,14 @@ fn view(server: &Server, plan: RecoveryPlan) -> Result<RecoveryView, Fault> {
         node: plan.node,
         survivors: plan.survivors.into_iter().collect(),
         lost_images: state.images_only_on(&plan.lost),
-        lost: plan.lost.into_iter().map(|id| LostNodeView { id, vms: state.vm_names_on(id) }).collect(),
+        lost: plan
+            .lost
+            .into_iter()
+            .map(|id| LostNodeView {
+                id,
+                vms: state.vm_names_on(id),
+            })
+            .collect(),
         away: plan.away.into_iter().collect(),
         last_index: plan.after.index,
         last_change: plan.last_change,
@@ -97,10 +132,19 @@ pub(super) async fn show(
     Query(lost): Query<Lost>,
 ) -> Result<Json<RecoveryView>, Fault> {
     let plan = plan(&server, lost.nodes()?.as_ref()).await?;
-    let Some(node) = remote_node(&server, &plan)? else { return view(&server, plan).map(Json) };
-    let named = plan.lost.iter().map(NodeId::to_string).collect::<Vec<_>>().join(",");
+    let Some(node) = remote_node(&server, &plan)? else {
+        return view(&server, plan).map(Json);
+    };
+    let named = plan
+        .lost
+        .iter()
+        .map(NodeId::to_string)
+        .collect::<Vec<_>>()
+        .join(",");
     let path = format!("/recovery?lost={named}");
-    peer_client::request_for_client(&server, node, context.caller.0, Method::GET, &path, NO_BODY).await.map(Json)
+    peer_client::request_for_client(&server, node, context.caller.0, Method::GET, &path, NO_BODY)
+        .await
+        .map(Json)
 }
 
 pub(super) async fn recover(
@@ -111,9 +155,16 @@ pub(super) async fn recover(
     let plan = plan(&server, Some(&request.lost.iter().copied().collect())).await?;
     match remote_node(&server, &plan)? {
         None => recover_here(&server, client, plan).map(Json),
-        Some(node) => peer_client::request_for_client(&server, node, client, Method::POST, "/recovery", Some(&request))
-            .await
-            .map(Json),
+        Some(node) => peer_client::request_for_client(
+            &server,
+            node,
+            client,
+            Method::POST,
+            "/recovery",
+            Some(&request),
+        )
+        .await
+        .map(Json),
     }
 }
 
@@ -134,18 +185,36 @@ pub(super) async fn recover_for_member(
     recover_here(&server, context.caller.0, plan).map(Json)
 }
 
-async fn plan_here(server: &Server, lost: Option<&BTreeSet<NodeId>>) -> Result<RecoveryPlan, Fault> {
+async fn plan_here(
+    server: &Server,
+    lost: Option<&BTreeSet<NodeId>>,
+) -> Result<RecoveryPlan, Fault> {
     let plan = plan(server, lost).await?;
     if plan.node == server.inner.me {
         return Ok(plan);
     }
-    Err(Fault::new(FaultKind::Unavailable, "another node now has the most up-to-date log: try again"))
+    Err(Fault::new(
+        FaultKind::Unavailable,
+        "another node now has the most up-to-date log: try again",
+    ))
 }
 
-fn recover_here(server: &Server, client: EndpointId, plan: RecoveryPlan) -> Result<RecoveryView, Fault> {
+fn recover_here(
+    server: &Server,
+    client: EndpointId,
+    plan: RecoveryPlan,
+) -> Result<RecoveryView, Fault> {
     let view = view(server, plan.clone())?;
-    server.inner.raft.order_recovery(&plan, client, clock::now())?;
-    let lost = plan.lost.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+    server
+        .inner
+        .raft
+        .order_recovery(&plan, client, clock::now())?;
+    let lost = plan
+        .lost
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(",");
     tracing::warn!(client = %client.short(), %lost, "recovered the cluster with this node, which now restarts");
     Ok(view)
 }

@@ -8,6 +8,9 @@ use blixard_api::{Fault, PassView, RelayedView};
 
 pub(super) async fn relayed(State(server): State<Server>) -> Result<Json<RelayedView>, Fault> {
     let (keys, passes) = server.inner.transport.access().relayed();
-    let passes = passes.into_iter().map(|(pass, expires_at)| PassView { pass, expires_at }).collect();
+    let passes = passes
+        .into_iter()
+        .map(|(pass, expires_at)| PassView { pass, expires_at })
+        .collect();
     Ok(Json(RelayedView { keys, passes }))
 }

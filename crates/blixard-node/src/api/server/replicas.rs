@@ -5,7 +5,8 @@ use std::time::Duration;
 use axum::extract::State;
 use blixard_api::{FailOver, FailoverView, Fault, FaultKind, ReplicaView};
 use blixard_core::{
-    Change, DiskGroup, DiskId, EventKind, Failover, NodeId, PointId, Promotion, StorageEventKind, VmName, VolumeName,
+    Change, DiskGroup, DiskId, EventKind, Failover, NodeId, PointId, Promotion, StorageEventKind,
+    VmName, VolumeName,
 };
 use blixard_runtime::clock;
 use futures::future::join_all;
@@ -29,7 +30,13 @@ pub(super) async fn of_vm(
     State(server): State<Server>,
     Path(name): Path<VmName>,
 ) -> Result<Json<Vec<ReplicaView>>, Fault> {
-    Ok(Json(replicas(&server, DiskId::of_vm(vm_lookup::find(&server, &name).await?.1.id)).await))
+    Ok(Json(
+        replicas(
+            &server,
+            DiskId::of_vm(vm_lookup::find(&server, &name).await?.1.id),
+        )
+        .await,
+    ))
 }
 
 pub(super) async fn of_volume(
@@ -38,16 +45,27 @@ pub(super) async fn of_volume(
 ) -> Result<Json<Vec<ReplicaView>>, Fault> {
     server.read_barrier(Freshness::default()).await?;
     let volume = volumes::find(&server, &name)?.id;
-    Ok(Json(replicas(&server, server.inner.raft.read(|state| state.group_id_of(volume))).await))
+    Ok(Json(
+        replicas(
+            &server,
+            server.inner.raft.read(|state| state.group_id_of(volume)),
+        )
+        .await,
+    ))
 }
 
 /// Asks the node of a group, which also knows what its replicas lack. Without an answer, it uses those of the replicas.
 pub(super) async fn replicas(server: &Server, id: DiskId) -> Vec<ReplicaView> {
     let found = server.inner.raft.read(|state| {
         let group = state.disk_group(id)?;
-        Some((group.node, state.replicas_of(&group), state.version_at_rest(&group)))
+        Some((
+            group.node,
+            state.replicas_of(&group),
+            state.version_at_rest(&group),
+        ))
     });
-    let Some((own, replicas, version)) = found.filter(|(_, replicas, _)| !replicas.is_empty()) else {
+    let Some((own, replicas, version)) = found.filter(|(_, replicas, _)| !replicas.is_empty())
+    else {
         return Vec::new();
     };
     let status_at = |node| server.inner.replicas.status_at(node, id, STATUS_TIMEOUT);
@@ -55,13 +73,16 @@ pub(super) async fn replicas(server: &Server, id: DiskId) -> Vec<ReplicaView> {
     let from_replicas = join_all(replicas.into_iter().map(async |(node, state)| {
         let mut view = ReplicaView::new(node, state);
         match status_at(node).await.map(|status| status.point) {
-            Some(Some(point)) if point.is_current(version) => (view.age_ms, view.bytes_at_risk) = (Some(0), Some(0)),
+            Some(Some(point)) if point.is_current(version) => {
+                (view.age_ms, view.bytes_at_risk) = (Some(0), Some(0))
+            }
             Some(point) => view.age_ms = point.map(|point| clock::now().since_ms(point.at)),
             None => view.delay = Some("its node does not answer".to_owned()),
         }
         view
     }));
-    let from_own = async { Some(status_at(own?).await?.replicas).filter(|views| !views.is_empty()) };
+    let from_own =
+        async { Some(status_at(own?).await?.replicas).filter(|views| !views.is_empty()) };
     let (from_own, from_replicas) = (std::pin::pin!(from_own), std::pin::pin!(from_replicas));
     match futures::future::select(from_own, from_replicas).await {
         futures::future::Either::Left((Some(views), _)) => views,
@@ -78,8 +99,14 @@ pub(super) async fn fail_over_vm(
     server.read_barrier(Freshness::default()).await?;
     let id = DiskId::of_vm(vm_lookup::look_up(&server, &name, Source::AsRequested)?.id);
     let group = server.inner.raft.read(|state| state.group_for_failover(id));
-    let group = group.ok_or_else(|| conflict(format!("VM {name} has no disk of which a node could have a replica")))?;
-    fail_over(&server, context, &group, &request).await.map(Json)
+    let group = group.ok_or_else(|| {
+        conflict(format!(
+            "VM {name} has no disk of which a node could have a replica"
+        ))
+    })?;
+    fail_over(&server, context, &group, &request)
+        .await
+        .map(Json)
 }
 
 pub(super) async fn fail_over_volume(
@@ -89,12 +116,19 @@ pub(super) async fn fail_over_volume(
 ) -> Result<Json<FailoverView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
     let volume = volumes::find(&server, &name)?;
-    let group =
-        server.inner.raft.read(|state| state.group_for_failover(volume.id)).ok_or_else(|| match &volume.vm {
-            Some(vm) => conflict(format!("volume {name} fails over with its VM: run `blixard vm failover {vm}`")),
+    let group = server
+        .inner
+        .raft
+        .read(|state| state.group_for_failover(volume.id))
+        .ok_or_else(|| match &volume.vm {
+            Some(vm) => conflict(format!(
+                "volume {name} fails over with its VM: run `blixard vm failover {vm}`"
+            )),
             None => conflict(format!("no VM has used volume {name} yet")),
         })?;
-    fail_over(&server, context, &group, &request).await.map(Json)
+    fail_over(&server, context, &group, &request)
+        .await
+        .map(Json)
 }
 
 async fn fail_over(
@@ -109,7 +143,12 @@ async fn fail_over(
     let view = choose(server, group, request.to).await?;
     if request.is_confirmed {
         let to = Promotion::new(PointId(new_id(context)?), view.to);
-        server.change(context, Change::FailOver(Failover::new(group.id, group.node, to, view.point_at))).await?;
+        server
+            .change(
+                context,
+                Change::FailOver(Failover::new(group.id, group.node, to, view.point_at)),
+            )
+            .await?;
     }
     Ok(view)
 }
@@ -117,54 +156,97 @@ async fn fail_over(
 /// Describes the failover that the first try of a request has made.
 fn last_failover(server: &Server, group: &DiskGroup) -> Option<FailoverView> {
     server.inner.raft.read(|state| {
-        state.history.events.iter().rev().find_map(|event| match &event.what {
-            EventKind::Storage(event) if event.of == group.name => match event.what {
-                StorageEventKind::FailedOver(at) => Some(FailoverView::new(None, event.node?, at)),
+        state
+            .history
+            .events
+            .iter()
+            .rev()
+            .find_map(|event| match &event.what {
+                EventKind::Storage(event) if event.of == group.name => match event.what {
+                    StorageEventKind::FailedOver(at) => {
+                        Some(FailoverView::new(None, event.node?, at))
+                    }
+                    _ => None,
+                },
                 _ => None,
-            },
-            _ => None,
-        })
+            })
     })
 }
 
 /// Chooses the newest replica whose node answers and has room.
-async fn choose(server: &Server, group: &DiskGroup, only: Option<NodeId>) -> Result<FailoverView, Fault> {
+async fn choose(
+    server: &Server,
+    group: &DiskGroup,
+    only: Option<NodeId>,
+) -> Result<FailoverView, Fault> {
     let (name, raft) = (&group.name, &server.inner.raft);
     let (nodes, version, may_be_in_use) = raft.read(|state| {
-        let nodes: Vec<NodeId> = only.map_or_else(|| state.replicas_of(group).into_keys().collect(), |node| vec![node]);
+        let nodes: Vec<NodeId> = only.map_or_else(
+            || state.replicas_of(group).into_keys().collect(),
+            |node| vec![node],
+        );
         let version = state.version_at_rest(group);
-        (nodes, version, version.is_none() && state.promotion_of(group).is_none())
+        (
+            nodes,
+            version,
+            version.is_none() && state.promotion_of(group).is_none(),
+        )
     });
     if nodes.is_empty() {
-        return Err(conflict(format!("{name} has no replica: restore a backup instead, see `blixard backup list`")));
+        return Err(conflict(format!(
+            "{name} has no replica: restore a backup instead, see `blixard backup list`"
+        )));
     }
 
-    let status_at = |node| server.inner.replicas.status_at(node, group.id, FAILOVER_TIMEOUT);
-    let (own, statuses) =
-        tokio::join!(join_all(group.node.map(status_at)), join_all(nodes.iter().copied().map(status_at)));
+    let status_at = |node| {
+        server
+            .inner
+            .replicas
+            .status_at(node, group.id, FAILOVER_TIMEOUT)
+    };
+    let (own, statuses) = tokio::join!(
+        join_all(group.node.map(status_at)),
+        join_all(nodes.iter().copied().map(status_at))
+    );
     let from_answers = own.iter().any(Option::is_some);
     if let Some(node) = group.node.filter(|_| from_answers && may_be_in_use) {
-        return Err(conflict(format!("node {node} answers, and {name} may run there: stop it first")));
+        return Err(conflict(format!(
+            "node {node} answers, and {name} may run there: stop it first"
+        )));
     }
 
     let (mut points, mut refusals) = (Vec::new(), Vec::new());
     for (node, status) in nodes.into_iter().zip(statuses) {
-        match (raft.read(|state| state.check_failover(group, node)), status.map(|status| status.point)) {
+        match (
+            raft.read(|state| state.check_failover(group, node)),
+            status.map(|status| status.point),
+        ) {
             (Err(rejection), _) => refusals.push(rejection.to_string()),
             (Ok(()), None) => refusals.push(format!("node {node} does not answer")),
-            (Ok(()), Some(None)) => refusals.push(format!("node {node} does not have all disks from one instant")),
+            (Ok(()), Some(None)) => refusals.push(format!(
+                "node {node} does not have all disks from one instant"
+            )),
             (Ok(()), Some(Some(point))) => points.push((node, point)),
         }
     }
-    let newest = points.into_iter().max_by_key(|(_, point)| (point.is_current(version), point.at));
-    let (to, point) =
-        newest.ok_or_else(|| conflict(format!("no replica can take over {name}: {}", refusals.join("; "))))?;
+    let newest = points
+        .into_iter()
+        .max_by_key(|(_, point)| (point.is_current(version), point.at));
+    let (to, point) = newest.ok_or_else(|| {
+        conflict(format!(
+            "no replica can take over {name}: {}",
+            refusals.join("; ")
+        ))
+    })?;
 
     let mut view = FailoverView::new(group.node, to, point.at);
     (view.from_answers, view.is_current) = (from_answers, point.is_current(version));
     view.is_fenced = raft.read(|state| {
-        let protection = group.vm().and_then(|vm| state.availability.protections.get(&vm));
-        protection.is_some_and(|it| it.is_enforced) && group.node.is_some_and(|node| state.is_fenced(node))
+        let protection = group
+            .vm()
+            .and_then(|vm| state.availability.protections.get(&vm));
+        protection.is_some_and(|it| it.is_enforced)
+            && group.node.is_some_and(|node| state.is_fenced(node))
     });
     Ok(view)
 }

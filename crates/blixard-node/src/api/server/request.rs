@@ -19,23 +19,38 @@ pub(super) struct RequestContext {
 impl RequestContext {
     pub(super) fn of(parts: &Parts, body: &[u8]) -> Result<Self, Fault> {
         let caller = parts.extensions.get::<Caller>().copied();
-        let caller = caller.ok_or_else(|| Fault::new(FaultKind::Forbidden, "the caller is unknown"))?;
+        let caller =
+            caller.ok_or_else(|| Fault::new(FaultKind::Forbidden, "the caller is unknown"))?;
         let id = match parts.headers.get(REQUEST_HEADER) {
             None => None,
             Some(text) => {
                 let id = text.to_str().ok().and_then(|text| text.parse().ok());
-                Some(id.ok_or_else(|| Fault::bad_request(format!("{REQUEST_HEADER} must be 32 hexadecimal digits")))?)
+                Some(id.ok_or_else(|| {
+                    Fault::bad_request(format!("{REQUEST_HEADER} must be 32 hexadecimal digits"))
+                })?)
             }
         };
         // Hashes the names and bytes as they were sent, not the objects that they stand for. A retry sends the same
         // bytes, but a name may stand for another object by then.
-        let content = hash_of(&[&caller.0.0, parts.method.as_str().as_bytes(), parts.uri.path().as_bytes(), body]);
-        Ok(Self { caller, id, content })
+        let content = hash_of(&[
+            &caller.0.0,
+            parts.method.as_str().as_bytes(),
+            parts.uri.path().as_bytes(),
+            body,
+        ]);
+        Ok(Self {
+            caller,
+            id,
+            content,
+        })
     }
 
     /// Makes the request specific to `node`. The same bytes mean another request when they are sent to another node.
     pub(super) fn on_node(self, node: NodeId) -> Self {
-        Self { content: hash_of(&[&self.content.0, &node.0.to_le_bytes()]), ..self }
+        Self {
+            content: hash_of(&[&self.content.0, &node.0.to_le_bytes()]),
+            ..self
+        }
     }
 }
 
@@ -45,7 +60,11 @@ pub(super) fn new_id(context: RequestContext) -> Result<[u8; 8], Fault> {
     getrandom::fill(&mut random).map_err(|error| Fault::new(FaultKind::Internal, error))?;
     let mut id = [0; 8];
     let of = context.id.map_or(random, |id| id.0);
-    blake3::Hasher::new().update(&of).update(&context.content.0).finalize_xof().fill(&mut id);
+    blake3::Hasher::new()
+        .update(&of)
+        .update(&context.content.0)
+        .finalize_xof()
+        .fill(&mut id);
     Ok(id)
 }
 
@@ -53,7 +72,9 @@ fn hash_of(pieces: &[&[u8]]) -> ContentHash {
     let mut hasher = blake3::Hasher::new();
     for piece in pieces {
         // Includes the lengths, so that different lists of pieces never hash the same bytes.
-        hasher.update(&(piece.len() as u64).to_le_bytes()).update(piece);
+        hasher
+            .update(&(piece.len() as u64).to_le_bytes())
+            .update(piece);
     }
     let mut hash = ContentHash([0; 16]);
     hasher.finalize_xof().fill(&mut hash.0);

@@ -32,15 +32,31 @@ impl EncodedJson {
 impl IntoResponse for EncodedJson {
     fn into_response(self) -> Response {
         match self.0 {
-            Ok(json) => {
-                ([(header::CONTENT_TYPE, http::HeaderValue::from_static("application/json"))], json).into_response()
+            Ok(json) => (
+                [(
+                    header::CONTENT_TYPE,
+                    http::HeaderValue::from_static("application/json"),
+                )],
+                json,
+            )
+                .into_response(),
+            Err(error) => {
+                (http::StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response()
             }
-            Err(error) => (http::StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
         }
     }
 }
 
-pub(super) fn streamed(pieces: mpsc::Receiver<std::io::Result<Bytes>>, content_type: &'static str) -> Response {
-    let pieces = futures::stream::unfold(pieces, |mut pieces| async move { Some((pieces.recv().await?, pieces)) });
-    ([(header::CONTENT_TYPE, content_type)], RawBody::from_stream(pieces)).into_response()
+pub(super) fn streamed(
+    pieces: mpsc::Receiver<std::io::Result<Bytes>>,
+    content_type: &'static str,
+) -> Response {
+    let pieces = futures::stream::unfold(pieces, |mut pieces| async move {
+        Some((pieces.recv().await?, pieces))
+    });
+    (
+        [(header::CONTENT_TYPE, content_type)],
+        RawBody::from_stream(pieces),
+    )
+        .into_response()
 }

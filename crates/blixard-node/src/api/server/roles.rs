@@ -7,8 +7,16 @@ use blixard_api::Fault;
 
 impl Server {
     /// Returns a fault unless the client has the role `least` or a higher one.
-    pub(super) async fn check_role(&self, client: EndpointId, least: ClientRole) -> Result<(), Fault> {
-        let check = || self.inner.raft.read(|state| state.client_may(client, least).map(drop));
+    pub(super) async fn check_role(
+        &self,
+        client: EndpointId,
+        least: ClientRole,
+    ) -> Result<(), Fault> {
+        let check = || {
+            self.inner
+                .raft
+                .read(|state| state.client_may(client, least).map(drop))
+        };
         if check().is_ok() {
             return Ok(());
         }

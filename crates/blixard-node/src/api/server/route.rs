@@ -55,17 +55,38 @@ pub(super) fn route<T: Inputs + 'static>(
     summary: &'static str,
     answer: DescribeResponse,
 ) -> Route {
-    let filter = MethodFilter::try_from(method.clone()).expect("the methods of this table are those of HTTP");
+    let filter = MethodFilter::try_from(method.clone())
+        .expect("the methods of this table are those of HTTP");
     let (handler, reader) = (on(filter, BoxedHandler::new(handler)), reader::<T>(filter));
-    let rule = Rule { method, path, least };
-    Route { rule, handler, reader, summary, describe: T::describe, answer, forwarding: None }
+    let rule = Rule {
+        method,
+        path,
+        least,
+    };
+    Route {
+        rule,
+        handler,
+        reader,
+        summary,
+        describe: T::describe,
+        answer,
+        forwarding: None,
+    }
 }
 
 impl Route {
     /// Has the node that the request concerns call the handler. Members forward the request to each other at
     /// `member_path`. Nodes of all releases use these paths, so they must not change.
     pub(super) fn about(self, subject: Subject, member_path: &'static str) -> Self {
-        let forwarding = Some(Forwarding { subject, path: self.rule.path, member_path });
-        Self { reader: self.reader.route_layer(from_fn(forward::read)), forwarding, ..self }
+        let forwarding = Some(Forwarding {
+            subject,
+            path: self.rule.path,
+            member_path,
+        });
+        Self {
+            reader: self.reader.route_layer(from_fn(forward::read)),
+            forwarding,
+            ..self
+        }
     }
 }

@@ -29,7 +29,9 @@ impl Server {
     /// Returns the handler of the control API.
     pub(crate) fn handler(&self) -> Handler {
         let (app, requests) = (self.routes(), Requests::new(REQUESTS_PER_CLIENT_MAX));
-        blixard_transport::handler(move |connection| transport_http::serve(requests.clone(), connection, app.clone()))
+        blixard_transport::handler(move |connection| {
+            transport_http::serve(requests.clone(), connection, app.clone())
+        })
     }
 
     /// Returns the control API for callers in this process.
@@ -39,8 +41,13 @@ impl Server {
 
     /// Returns the handler of requests between members.
     pub(crate) fn peer_handler(&self) -> Handler {
-        let (app, requests) = (peer::router(self.clone()), Requests::new(REQUESTS_PER_MEMBER_MAX));
-        blixard_transport::handler(move |connection| transport_http::serve(requests.clone(), connection, app.clone()))
+        let (app, requests) = (
+            peer::router(self.clone()),
+            Requests::new(REQUESTS_PER_MEMBER_MAX),
+        );
+        blixard_transport::handler(move |connection| {
+            transport_http::serve(requests.clone(), connection, app.clone())
+        })
     }
 
     fn routes(&self) -> Router {
@@ -50,9 +57,14 @@ impl Server {
             .layer(body_limit())
             .fallback(async || Fault::not_found("the API has no such path"))
             .method_not_allowed_fallback(async || {
-                (StatusCode::METHOD_NOT_ALLOWED, Json(Fault::bad_request("the path does not support this method")))
+                (
+                    StatusCode::METHOD_NOT_ALLOWED,
+                    Json(Fault::bad_request("the path does not support this method")),
+                )
             })
-            .layer(axum::middleware::from_fn(move |request, next| with_metrics(metrics.clone(), request, next)))
+            .layer(axum::middleware::from_fn(move |request, next| {
+                with_metrics(metrics.clone(), request, next)
+            }))
             .with_state(self.clone())
     }
 }
@@ -61,26 +73,46 @@ impl Server {
 /// an empty response.
 pub(crate) fn readers() -> Router {
     let readers = from_routes::readers().chain(peer::readers());
-    readers.fold(Router::new(), |router, (path, reader)| router.route(path, reader)).layer(body_limit())
+    readers
+        .fold(Router::new(), |router, (path, reader)| {
+            router.route(path, reader)
+        })
+        .layer(body_limit())
 }
 
 /// Processes a request, and records its route, method, status and duration as metrics.
 async fn with_metrics(metrics: Arc<Metrics>, request: Request, next: Next) -> Response {
     // The route and not the path: a path has names that users choose, and metrics need few different labels.
-    let route = request.extensions().get::<MatchedPath>().map(|route| route.as_str().to_owned());
+    let route = request
+        .extensions()
+        .get::<MatchedPath>()
+        .map(|route| route.as_str().to_owned());
     let route = route.unwrap_or_else(|| "unknown".to_owned());
     let method = match request.method().as_str() {
         known @ ("GET" | "POST" | "PUT" | "DELETE") => known.to_owned(),
         _ => "OTHER".to_owned(),
     };
-    let parent = request.headers().get(trace::HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
-    let span =
-        trace::under(parent, || info_span!(target: trace::TARGET, "request", otel.name = %format!("{method} {route}")));
+    let parent = request
+        .headers()
+        .get(trace::HEADER)
+        .and_then(|value| value.to_str().ok()?.parse().ok());
+    let span = trace::under(
+        parent,
+        || info_span!(target: trace::TARGET, "request", otel.name = %format!("{method} {route}")),
+    );
     let start = Instant::now();
     let answer = next.run(request).instrument(span).await;
-    observe(&metrics.api_times.get_or_create(&[("route", route.clone().into())]), start.elapsed());
-    let labels =
-        [("route", route.into()), ("method", method.into()), ("status", answer.status().as_str().to_owned().into())];
+    observe(
+        &metrics
+            .api_times
+            .get_or_create(&[("route", route.clone().into())]),
+        start.elapsed(),
+    );
+    let labels = [
+        ("route", route.into()),
+        ("method", method.into()),
+        ("status", answer.status().as_str().to_owned().into()),
+    ];
     metrics.api_requests.get_or_create(&labels).inc();
     answer
 }
@@ -102,7 +134,10 @@ mod tests {
             let mut request = request.body(axum::body::Body::empty()).unwrap();
             request.extensions_mut().insert(Caller(EndpointId([0; 32])));
             let status = readers().oneshot(request).await.unwrap().status();
-            let is_known = !matches!(status, StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED);
+            let is_known = !matches!(
+                status,
+                StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED
+            );
             assert!(is_known, "{} {path}: {status}", rule.method);
         }
     }

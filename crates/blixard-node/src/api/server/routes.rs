@@ -17,19 +17,21 @@ use super::forward::Subject::{Image, Leader, Node, Transfer, Vm};
 use super::openapi::{bytes, json, lines, stream};
 use super::route::{Route, route};
 use super::{
-    audit, backups, cache, catalogs, changes, clients, cluster, compare, console, definitions, doctor, documents,
-    events, guests, images, leadership, logins, logs, monitoring, moves, network, notifications, peers, points, queue,
-    rate_limits, reach, recovery, relays, replicas, restores, shares, tokens, vms, volumes, what_if,
+    audit, backups, cache, catalogs, changes, clients, cluster, compare, console, definitions,
+    doctor, documents, events, guests, images, leadership, logins, logs, monitoring, moves,
+    network, notifications, peers, points, queue, rate_limits, reach, recovery, relays, replicas,
+    restores, shares, tokens, vms, volumes, what_if,
 };
 use crate::doctor::Checkup;
 use blixard_api::{
-    AdjustedView, AuditView, BackupLine, BlobView, CatalogView, ChangeView, ClientView, ClusterView, CollectedView,
-    ComparedView, CordonView, CreatedDocumentShare, CreatedShare, CreatedToken, DashboardLinkView, DefinedView,
-    DefinitionView, DocumentShareView, DocumentView, DrainView, EntryView, EventView, ExplainView, FailoverView,
-    HistoryView, ImageView, JobView, LanView, LevelView, LimitsView, LogPage, LoginView, MountsView, MovePlan,
-    MoveView, NodeCacheView, NodeSharesView, NodeTransfersView, PathsView, PeerView, PingView, PointsView,
-    ProgressView, PullView, RecipientView, RecoveryView, RelayedView, ReplicaView, RotationView, TargetView, TokenView,
-    VerificationView, VmView, VolumeView, WhatIfView,
+    AdjustedView, AuditView, BackupLine, BlobView, CatalogView, ChangeView, ClientView,
+    ClusterView, CollectedView, ComparedView, CordonView, CreatedDocumentShare, CreatedShare,
+    CreatedToken, DashboardLinkView, DefinedView, DefinitionView, DocumentShareView, DocumentView,
+    DrainView, EntryView, EventView, ExplainView, FailoverView, HistoryView, ImageView, JobView,
+    LanView, LevelView, LimitsView, LogPage, LoginView, MountsView, MovePlan, MoveView,
+    NodeCacheView, NodeSharesView, NodeTransfersView, PathsView, PeerView, PingView, PointsView,
+    ProgressView, PullView, RecipientView, RecoveryView, RelayedView, ReplicaView, RotationView,
+    TargetView, TokenView, VerificationView, VmView, VolumeView, WhatIfView,
 };
 
 pub(super) fn table() -> Vec<Route> {

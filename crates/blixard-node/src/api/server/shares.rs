@@ -9,7 +9,9 @@ use super::request::{Path, RequestContext, new_id};
 use super::response::Json;
 use super::state::Server;
 use crate::shares::{Share, ShareError, ShareTicket};
-use blixard_api::{CreateShare, CreatedShare, Fault, FaultKind, NodeSharesView, ShareState, ShareView};
+use blixard_api::{
+    CreateShare, CreatedShare, Fault, FaultKind, NodeSharesView, ShareState, ShareView,
+};
 use blixard_runtime::clock;
 
 async fn view(server: &Server, id: ShareId, share: Share) -> ShareView {
@@ -39,11 +41,22 @@ pub(super) async fn local_view(server: &Server) -> NodeSharesView {
         shares.push(view(server, id, share).await);
     }
     shares.sort_by_key(|share| share.created_at);
-    NodeSharesView { node: server.inner.me, silent: None, shares }
+    NodeSharesView {
+        node: server.inner.me,
+        silent: None,
+        shares,
+    }
 }
 
-pub(super) async fn list(State(server): State<Server>, context: RequestContext) -> Json<Vec<NodeSharesView>> {
-    let silent = |node, why| NodeSharesView { node, silent: Some(why), shares: Vec::new() };
+pub(super) async fn list(
+    State(server): State<Server>,
+    context: RequestContext,
+) -> Json<Vec<NodeSharesView>> {
+    let silent = |node, why| NodeSharesView {
+        node,
+        silent: Some(why),
+        shares: Vec::new(),
+    };
     let mut views = peer_client::query_others(&server, context.caller.0, "/shares", silent).await;
     views.push(local_view(&server).await);
     views.sort_by_key(|view| view.node);
@@ -57,8 +70,7 @@ fn fault(error: ShareError) -> Fault {
         ShareError::NoContent => Fault::not_found(error),
         ShareError::Exists(id) => {
             // This is a retry. The first try created the share, and its secret was lost with the response.
-            let text =
-                "the share was created, but its ticket was lost with the response: stop it with `blixard share --stop";
+            let text = "the share was created, but its ticket was lost with the response: stop it with `blixard share --stop";
             Fault::new(FaultKind::Unknown, format!("{text} {id}`, and share again"))
         }
         ShareError::Failed(error) => error.into(),
@@ -70,12 +82,17 @@ pub(super) async fn create(
     Body(context, request): Body<CreateShare>,
 ) -> Result<Json<CreatedShare>, Fault> {
     if request.ttl_ms == Some(0) {
-        return Err(Fault::bad_request("the lifetime of a share must be longer than 0"));
+        return Err(Fault::bad_request(
+            "the lifetime of a share must be longer than 0",
+        ));
     }
     let id = ShareId(new_id(context)?);
     let listing = {
         let uploads = server.inner.uploads.lock();
-        uploads.get(&request.listing).map(|upload| Part { hash: request.listing, bytes: upload.blob.bytes })
+        uploads.get(&request.listing).map(|upload| Part {
+            hash: request.listing,
+            bytes: upload.blob.bytes,
+        })
     };
     let Some(listing) = listing else {
         if server.inner.shares.list().contains_key(&id) {
@@ -90,12 +107,34 @@ pub(super) async fn create(
     let mut secret = [0; 32];
     getrandom::fill(&mut secret).map_err(|error| Fault::new(FaultKind::Internal, error))?;
     let expires_at = request.ttl_ms.map(|ttl_ms| clock::now().plus_ms(ttl_ms));
-    let share = server.inner.shares.add(id, SecretHash::of(&secret), listing, expires_at).await.map_err(fault)?;
-    server.inner.uploads.mark_used([Some(share.listing), share.content].into_iter().flatten().map(|part| part.hash));
-    let object = format!("{id} bytes={} node={}", share.content.map_or(0, |content| content.bytes), server.inner.me);
+    let share = server
+        .inner
+        .shares
+        .add(id, SecretHash::of(&secret), listing, expires_at)
+        .await
+        .map_err(fault)?;
+    server.inner.uploads.mark_used(
+        [Some(share.listing), share.content]
+            .into_iter()
+            .flatten()
+            .map(|part| part.hash),
+    );
+    let object = format!(
+        "{id} bytes={} node={}",
+        share.content.map_or(0, |content| content.bytes),
+        server.inner.me
+    );
     server.record(context.caller.0, AuditOperation::CreateShare, object);
-    let ticket = ShareTicket { node: server.inner.transport.address(), secret, listing }.to_string();
-    Ok(Json(CreatedShare { ticket, share: view(&server, id, share).await }))
+    let ticket = ShareTicket {
+        node: server.inner.transport.address(),
+        secret,
+        listing,
+    }
+    .to_string();
+    Ok(Json(CreatedShare {
+        ticket,
+        share: view(&server, id, share).await,
+    }))
 }
 
 /// Stops a share of this node.
@@ -105,8 +144,15 @@ pub(super) async fn stop(
     Path(share): Path<ShareId>,
 ) -> Result<Json<NodeId>, Fault> {
     if server.inner.shares.stop(share).await? {
-        server.record(context.caller.0, AuditOperation::StopShare, format!("{share} node={}", server.inner.me));
+        server.record(
+            context.caller.0,
+            AuditOperation::StopShare,
+            format!("{share} node={}", server.inner.me),
+        );
         return Ok(Json(server.inner.me));
     }
-    Err(Fault::not_found(format!("node {} has no share {share}", server.inner.me)))
+    Err(Fault::not_found(format!(
+        "node {} has no share {share}",
+        server.inner.me
+    )))
 }

@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use blixard_core::{
-    Actor, Answer, AuditOperation, Change, Command, EndpointId, ImageId, NodeId, Rejection, RequestId, RequestKey,
+    Actor, Answer, AuditOperation, Change, Command, EndpointId, ImageId, NodeId, Rejection,
+    RequestId, RequestKey,
 };
 use tokio::sync::Semaphore;
 
@@ -129,7 +130,11 @@ impl Server {
     pub(super) fn addresses(&self, max: usize) -> Vec<PeerAddress> {
         let me = self.inner.transport.address();
         let others = self.inner.raft.read(|state| {
-            let others = state.nodes.values().filter(|node| node.endpoint != me.endpoint).take(max.saturating_sub(1));
+            let others = state
+                .nodes
+                .values()
+                .filter(|node| node.endpoint != me.endpoint)
+                .take(max.saturating_sub(1));
             let address = |node: &blixard_core::Node| PeerAddress {
                 endpoint: node.endpoint,
                 addresses: node.addresses.clone(),
@@ -154,20 +159,41 @@ impl Server {
         &self,
         look: impl FnOnce(&blixard_core::State, u64) -> Result<T, Fault> + Send + 'static,
     ) -> Result<EncodedJson, Fault> {
-        let value = self.inner.raft.read_slowly(look).await.map_err(anyhow::Error::from)??;
-        Ok(blixard_runtime::tasks::blocking(move || EncodedJson::of(&value)).await.map_err(anyhow::Error::from)?)
+        let value = self
+            .inner
+            .raft
+            .read_slowly(look)
+            .await
+            .map_err(anyhow::Error::from)??;
+        Ok(
+            blixard_runtime::tasks::blocking(move || EncodedJson::of(&value))
+                .await
+                .map_err(anyhow::Error::from)?,
+        )
     }
 
     /// Returns the earlier answer if this request was already carried out, or a fault if its id belongs to another
     /// request. Handlers call this before they look up objects by name: an object that the first try removed no longer
     /// exists, and must not be reported as missing.
     pub(super) fn earlier_answer(&self, context: RequestContext) -> Option<Result<Answer, Fault>> {
-        let request = RequestKey { id: context.id?, content: context.content };
-        Some(self.inner.raft.read(|state| state.answer_to(request))?.map_err(Fault::from))
+        let request = RequestKey {
+            id: context.id?,
+            content: context.content,
+        };
+        Some(
+            self.inner
+                .raft
+                .read(|state| state.answer_to(request))?
+                .map_err(Fault::from),
+        )
     }
 
     /// Proposes a change in the name of the caller.
-    pub(super) async fn change(&self, context: RequestContext, change: Change) -> Result<Answer, Fault> {
+    pub(super) async fn change(
+        &self,
+        context: RequestContext,
+        change: Change,
+    ) -> Result<Answer, Fault> {
         // A leader of an older release cannot decode a command of a later level, so it could not say why it fails.
         let check_level = || self.inner.raft.read(|state| state.check_level(&change));
         if check_level().is_err() {
@@ -181,29 +207,46 @@ impl Server {
             Some(id) => id,
             None => {
                 let mut id = RequestId([0; 16]);
-                getrandom::fill(&mut id.0).map_err(|error| Fault::new(FaultKind::Internal, error))?;
+                getrandom::fill(&mut id.0)
+                    .map_err(|error| Fault::new(FaultKind::Internal, error))?;
                 id
             }
         };
-        let request = Some(RequestKey { id, content: context.content });
-        let command = Command { request, at: clock::now(), by, change };
+        let request = Some(RequestKey {
+            id,
+            content: context.content,
+        });
+        let command = Command {
+            request,
+            at: clock::now(),
+            by,
+            change,
+        };
         Ok(self.inner.raft.propose(&command).await??)
     }
 
     /// Describes an image on this node for the audit trail: the name of the image and the number of the node.
     pub(super) fn image_here(&self, image: ImageId) -> String {
-        let name = self.inner.raft.read(|state| state.images.get(&image).map(|image| image.name.clone()));
+        let name = self
+            .inner
+            .raft
+            .read(|state| state.images.get(&image).map(|image| image.name.clone()));
         let name = name.map_or_else(|| image.short(), |name| name.to_string());
         format!("{name} node={}", self.inner.me)
     }
 
     /// Records in the audit trail that this node did something for a client.
     pub(super) fn record(&self, client: EndpointId, operation: AuditOperation, object: String) {
-        self.inner.audit_queue.push(self.inner.me, client, operation, object);
+        self.inner
+            .audit_queue
+            .push(self.inner.me, client, operation, object);
     }
 }
 
 pub(super) fn endpoint_of(server: &Server, node: NodeId) -> Result<EndpointId, Fault> {
-    let key = server.inner.raft.read(|state| state.nodes.get(&node).map(|node| node.endpoint));
+    let key = server
+        .inner
+        .raft
+        .read(|state| state.nodes.get(&node).map(|node| node.endpoint));
     Ok(key.ok_or(Rejection::UnknownNode(node))?)
 }

@@ -34,10 +34,14 @@ impl Server {
     ) -> Result<T, Fault> {
         let me = self.inner.me;
         let fault = |reason: &dyn std::fmt::Display| {
-            Fault::new(FaultKind::Conflict, format!("target {name} on node {me}: {reason}"))
+            Fault::new(
+                FaultKind::Conflict,
+                format!("target {name} on node {me}: {reason}"),
+            )
         };
         let permit = self.inner.target_requests.clone().try_acquire_owned();
-        let permit = permit.map_err(|_| fault(&"too many requests wait for targets: try again later"))?;
+        let permit =
+            permit.map_err(|_| fault(&"too many requests wait for targets: try again later"))?;
         let result = tasks::blocking(move || (work(), permit).0).await;
         result.flatten().map_err(|error| fault(&error))
     }
@@ -49,15 +53,27 @@ impl Server {
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> Result<T, Fault> {
         let (me, seconds) = (self.inner.me, CALL_TIMEOUT.as_secs());
-        let late =
-            |_| Fault::new(FaultKind::Unknown, format!("target {name} has not answered node {me} within {seconds} s"));
-        tokio::time::timeout(CALL_TIMEOUT, self.on_target(name, work)).await.map_err(late)?
+        let late = |_| {
+            Fault::new(
+                FaultKind::Unknown,
+                format!("target {name} has not answered node {me} within {seconds} s"),
+            )
+        };
+        tokio::time::timeout(CALL_TIMEOUT, self.on_target(name, work))
+            .await
+            .map_err(late)?
     }
 
     pub(super) async fn find_backup(&self, name: &TargetName, id: PointId) -> Result<Entry, Fault> {
         let target = self.current_target(name).await?;
-        let entry = self.call_target(name, move || Repository::open(&target)?.find(id)).await?;
-        entry.ok_or_else(|| Fault::not_found(format!("target {name} has no backup {id}: see `blixard backup list`")))
+        let entry = self
+            .call_target(name, move || Repository::open(&target)?.find(id))
+            .await?;
+        entry.ok_or_else(|| {
+            Fault::not_found(format!(
+                "target {name} has no backup {id}: see `blixard backup list`"
+            ))
+        })
     }
 }
 
@@ -74,7 +90,9 @@ fn encoded(fill: impl FnOnce(&mut BackupLine)) -> io::Result<Bytes> {
 impl Lines {
     /// Sends a result. It blocks.
     pub(super) fn send_backup(&self, backup: Backup) -> io::Result<()> {
-        self.0.blocking_send(encoded(|line| line.backup = Some(backup))).map_err(|_| client_left())
+        self.0
+            .blocking_send(encoded(|line| line.backup = Some(backup)))
+            .map_err(|_| client_left())
     }
 }
 
@@ -89,8 +107,13 @@ where
 {
     let (send, lines) = mpsc::channel(CHUNKS_WAITING_MAX);
     let reader = send.downgrade();
-    let progress =
-        Progress::new(move || reader.upgrade().filter(|send| !send.is_closed()).map(drop).ok_or_else(client_left));
+    let progress = Progress::new(move || {
+        reader
+            .upgrade()
+            .filter(|send| !send.is_closed())
+            .map(drop)
+            .ok_or_else(client_left)
+    });
     let work = work(Lines(send.clone()), progress.clone());
     tokio::spawn(async move {
         let mut work = std::pin::pin!(work);
@@ -103,7 +126,11 @@ where
             // A slow client misses some of these lines.
             let _ = send.try_send(encoded(|line| line.progress = Some(view)));
         };
-        let _ = send.send(encoded(|line| (line.is_last, line.failure) = (true, result.err()))).await;
+        let _ = send
+            .send(encoded(|line| {
+                (line.is_last, line.failure) = (true, result.err())
+            }))
+            .await;
     });
     streamed(lines, "application/x-ndjson")
 }

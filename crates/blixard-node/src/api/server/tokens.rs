@@ -34,8 +34,14 @@ fn view(token: &Token, now: UnixMs) -> TokenView {
 }
 
 /// Creates a token, and the secret that only its ticket contains.
-pub(crate) fn new_token(ttl_ms: Option<u64>, uses: Option<u32>) -> anyhow::Result<(Token, TicketSecret)> {
-    let mut secret = TicketSecret { token: TokenId([0; 8]), secret: [0; 32] };
+pub(crate) fn new_token(
+    ttl_ms: Option<u64>,
+    uses: Option<u32>,
+) -> anyhow::Result<(Token, TicketSecret)> {
+    let mut secret = TicketSecret {
+        token: TokenId([0; 8]),
+        secret: [0; 32],
+    };
     getrandom::fill(&mut secret.token.0)?;
     getrandom::fill(&mut secret.secret)?;
     let now = clock::now();
@@ -55,27 +61,48 @@ pub(super) async fn create(
     Body(context, request): Body<CreateToken>,
 ) -> Result<Json<CreatedToken>, Fault> {
     if request.uses == Some(0) || request.ttl_ms == Some(0) {
-        return Err(Fault::bad_request("a token needs at least one use and a lifetime"));
+        return Err(Fault::bad_request(
+            "a token needs at least one use and a lifetime",
+        ));
     }
     let (token, secret) = new_token(request.ttl_ms, request.uses)?;
     let view = view(&token, clock::now());
     server.change(context, Change::CreateToken(token)).await?;
-    if !server.inner.raft.read(|state| state.tokens.contains_key(&view.id)) {
+    if !server
+        .inner
+        .raft
+        .read(|state| state.tokens.contains_key(&view.id))
+    {
         // This is a retry. The first try created the token, and its secret was lost with the response.
         let text = "the token was created, but its ticket was lost with the response: revoke it and create another";
         return Err(Fault::new(FaultKind::Unknown, text));
     }
     let cluster = server.inner.raft.read(|state| state.cluster);
-    let cluster = cluster.ok_or_else(|| Fault::not_found("this node is not part of a cluster yet"))?;
+    let cluster =
+        cluster.ok_or_else(|| Fault::not_found("this node is not part of a cluster yet"))?;
     let peers = server.addresses(TICKET_PEERS_MAX);
-    let ticket = Ticket { cluster, peers, secret: Some(secret) }.to_string();
-    Ok(Json(CreatedToken { ticket, token: view }))
+    let ticket = Ticket {
+        cluster,
+        peers,
+        secret: Some(secret),
+    }
+    .to_string();
+    Ok(Json(CreatedToken {
+        ticket,
+        token: view,
+    }))
 }
 
 pub(super) async fn list(State(server): State<Server>) -> Result<Json<Vec<TokenView>>, Fault> {
     server.read_barrier(Freshness::default()).await?;
     let now = clock::now();
-    Ok(Json(server.inner.raft.read(|state| state.tokens.values().map(|token| view(token, now)).collect())))
+    Ok(Json(server.inner.raft.read(|state| {
+        state
+            .tokens
+            .values()
+            .map(|token| view(token, now))
+            .collect()
+    })))
 }
 
 pub(super) async fn revoke(

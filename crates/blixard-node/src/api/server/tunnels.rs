@@ -29,17 +29,27 @@ const EXIT_TIME: Duration = Duration::from_millis(250);
 
 /// Returns true for a request that opens a tunnel.
 pub(super) fn is_tunnel(request: &Request) -> bool {
-    request.headers().get(header::UPGRADE).is_some_and(|value| value == TUNNEL_UPGRADE)
+    request
+        .headers()
+        .get(header::UPGRADE)
+        .is_some_and(|value| value == TUNNEL_UPGRADE)
 }
 
 pub(super) fn require_tunnel(request: &Request) -> Result<(), Fault> {
-    let refusal = || Fault::bad_request(format!("a request for a tunnel needs the header `Upgrade: {TUNNEL_UPGRADE}`"));
+    let refusal = || {
+        Fault::bad_request(format!(
+            "a request for a tunnel needs the header `Upgrade: {TUNNEL_UPGRADE}`"
+        ))
+    };
     is_tunnel(request).then_some(()).ok_or_else(refusal)
 }
 
 /// Returns the response after which a tunnel begins.
 pub(super) fn accepted() -> Response {
-    let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, TUNNEL_UPGRADE)];
+    let headers = [
+        (header::CONNECTION, "upgrade"),
+        (header::UPGRADE, TUNNEL_UPGRADE),
+    ];
     (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
 }
 
@@ -60,24 +70,45 @@ impl Default for Tunnels {
     fn default() -> Self {
         // Tunnels must leave descriptors for the Raft log and for images.
         let files_max = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
-        let slots_max = usize::try_from(files_max / 2).map_or(TUNNELS_MAX, |half| half.min(TUNNELS_MAX));
-        Self { slots: Arc::new(Semaphore::new(slots_max)), slots_max, opening: Mutex::default() }
+        let slots_max =
+            usize::try_from(files_max / 2).map_or(TUNNELS_MAX, |half| half.min(TUNNELS_MAX));
+        Self {
+            slots: Arc::new(Semaphore::new(slots_max)),
+            slots_max,
+            opening: Mutex::default(),
+        }
     }
 }
 
 impl Tunnels {
     /// Counts one more tunnel, or names the limit.
     pub(super) fn slot(&self) -> Result<TunnelSlot, Fault> {
-        self.slots.clone().try_acquire_owned().map(|permit| TunnelSlot { _permit: permit }).map_err(|_| {
-            let advice = if self.slots_max < TUNNELS_MAX { ", or raise the node's limit of open files" } else { "" };
-            let text = format!("a node has reached its limit of {} tunnels: close some{advice}", self.slots_max);
-            Fault::new(FaultKind::Conflict, text)
-        })
+        self.slots
+            .clone()
+            .try_acquire_owned()
+            .map(|permit| TunnelSlot { _permit: permit })
+            .map_err(|_| {
+                let advice = if self.slots_max < TUNNELS_MAX {
+                    ", or raise the node's limit of open files"
+                } else {
+                    ""
+                };
+                let text = format!(
+                    "a node has reached its limit of {} tunnels: close some{advice}",
+                    self.slots_max
+                );
+                Fault::new(FaultKind::Conflict, text)
+            })
     }
 
     /// Returns a socket into a guest. A hypervisor opens one at a time, so the others wait here, without a thread and
     /// without the time limit of its monitor.
-    pub(super) async fn connect(&self, agent: &Agent, vm: VmId, end: TunnelEnd) -> Result<OwnedFd, GuestError> {
+    pub(super) async fn connect(
+        &self,
+        agent: &Agent,
+        vm: VmId,
+        end: TunnelEnd,
+    ) -> Result<OwnedFd, GuestError> {
         let lock = {
             let mut opening = self.opening.lock().expect("no holder of this lock panics");
             opening.retain(|_, lock| lock.strong_count() > 0);
@@ -92,10 +123,21 @@ impl Tunnels {
 
 impl TunnelSlot {
     /// Carries a tunnel between a client and a guest of this node.
-    pub(super) async fn serve(self, client: OnUpgrade, guest: OwnedFd, agent: Agent, vm: VmId) -> anyhow::Result<()> {
+    pub(super) async fn serve(
+        self,
+        client: OnUpgrade,
+        guest: OwnedFd,
+        agent: Agent,
+        vm: VmId,
+    ) -> anyhow::Result<()> {
         let guest = TcpStream::from(guest);
         // Only a tunnel into QEMU's user-mode network has its peer on the host.
-        let addresses = guest.local_addr().ok().zip(guest.peer_addr().ok().filter(|peer| peer.ip().is_loopback()));
+        let addresses = guest.local_addr().ok().zip(
+            guest
+                .peer_addr()
+                .ok()
+                .filter(|peer| peer.ip().is_loopback()),
+        );
         let guest = Socket::new(guest.into())?;
         let mut client = Stream::new(client.await?);
 
@@ -113,7 +155,9 @@ impl TunnelSlot {
             let is_open = addresses.and_then(|(own, peer)| peer_socket::is_open(own, peer));
             match is_open {
                 Some(true) => Ok(()),
-                Some(false) if !progress.has_client_ended() => Err(io::ErrorKind::ConnectionReset.into()),
+                Some(false) if !progress.has_client_ended() => {
+                    Err(io::ErrorKind::ConnectionReset.into())
+                }
                 _ if has_stopped().await => Err(Cut::VmStopped.into()),
                 _ => Ok(()),
             }
@@ -136,7 +180,13 @@ impl TunnelSlot {
     pub(super) async fn forward(self, client: OnUpgrade, node: OnUpgrade) -> anyhow::Result<()> {
         let node = Stream::new(node.await?);
         let mut client = Stream::new(client.await?);
-        let carried = carry(&mut client, node, &Progress::default(), std::future::ready(Ok(()))).await;
+        let carried = carry(
+            &mut client,
+            node,
+            &Progress::default(),
+            std::future::ready(Ok(())),
+        )
+        .await;
         if let Err(Broken::Guest(error)) = &carried {
             client.cut(Cut::of(error).unwrap_or(Cut::NodeLost));
         }

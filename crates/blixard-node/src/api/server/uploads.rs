@@ -29,7 +29,14 @@ impl Uploads {
     pub(super) fn add(&self, blob: ImportedBlob) {
         let mut uploads = self.lock();
         let waiting = uploads.get(&blob.hash).map_or(0, |upload| upload.waiting) + 1;
-        uploads.insert(blob.hash, Upload { blob, at: Instant::now(), waiting });
+        uploads.insert(
+            blob.hash,
+            Upload {
+                blob,
+                at: Instant::now(),
+                waiting,
+            },
+        );
     }
 
     /// Marks one upload of each blob as used, and drops blobs without unused uploads. Other clients may still need

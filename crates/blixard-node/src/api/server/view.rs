@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use blixard_core::{
-    ConfigFile, ConfigSource, DiskId, HEALTHY_WITHIN_MS, NodeId, NodeVerdict, Phase, ProtectionGap, State, UnixMs,
-    Verdict, Vm, VmId, VmPhase, Volume,
+    ConfigFile, ConfigSource, DiskId, HEALTHY_WITHIN_MS, NodeId, NodeVerdict, Phase, ProtectionGap,
+    State, UnixMs, Verdict, Vm, VmId, VmPhase, Volume,
 };
 
 use super::liveness::NodeContacts;
 use super::peer_client::{self, STATUS_TIMEOUT};
 use super::state::{Server, endpoint_of};
 use blixard_api::{
-    ConfigFileView, ConfinementView, LiveView, PrivilegesView, ProtectionView, TransferView, VmOptionsView, VmView,
-    VolumeState, VolumeView,
+    ConfigFileView, ConfinementView, LiveView, PrivilegesView, ProtectionView, TransferView,
+    VmOptionsView, VmView, VolumeState, VolumeView,
 };
 use blixard_consensus::GroupView;
 use blixard_runtime::clock;
@@ -42,9 +42,17 @@ impl Server {
         if !group.is_leader() {
             // The last leader that this node knew of may be dead. A learner never starts an election, so it would name
             // a dead leader forever.
-            let group = GroupView { leader: None, ..self.inner.raft.view() };
+            let group = GroupView {
+                leader: None,
+                ..self.inner.raft.view()
+            };
             let contacts = self.own_contacts().await;
-            return GroupStatus { group, by_leader: false, reachable: BTreeSet::from([self.inner.me]), contacts };
+            return GroupStatus {
+                group,
+                by_leader: false,
+                reachable: BTreeSet::from([self.inner.me]),
+                contacts,
+            };
         }
 
         // A leader that has lost its majority does not know it at once, but it sees that the other nodes do not
@@ -55,20 +63,38 @@ impl Server {
 
             let last_report = |node: NodeId| match group.silent_ms.get(&node) {
                 // Whole seconds, so that a watched VM does not change with each look.
-                Some(Some(silent_ms)) => UnixMs(clock::now().0.saturating_sub(*silent_ms) / 1000 * 1000),
+                Some(Some(silent_ms)) => {
+                    UnixMs(clock::now().0.saturating_sub(*silent_ms) / 1000 * 1000)
+                }
                 // The node was lost before this leader was elected.
                 _ => self.inner.liveness.tracker().last_report(state, node),
             };
-            let silent = members.difference(&reachable).map(|node| (*node, last_report(*node))).collect();
+            let silent = members
+                .difference(&reachable)
+                .map(|node| (*node, last_report(*node)))
+                .collect();
 
-            GroupStatus { group, by_leader: true, reachable, contacts: NodeContacts { silent, ..Default::default() } }
+            GroupStatus {
+                group,
+                by_leader: true,
+                reachable,
+                contacts: NodeContacts {
+                    silent,
+                    ..Default::default()
+                },
+            }
         })
     }
 
     /// Returns a vm from the replicated state alone, as the response to a change. Other nodes are not queried, because
     /// they may be unreachable.
     pub(super) fn written_vm(&self, id: VmId) -> Option<VmView> {
-        self.inner.raft.read(|state| state.vms.get(&id).map(|vm| single_view(state, vm, None, None)))
+        self.inner.raft.read(|state| {
+            state
+                .vms
+                .get(&id)
+                .map(|vm| single_view(state, vm, None, None))
+        })
     }
 
     /// Returns a vm with the live state that its node reports.
@@ -76,8 +102,14 @@ impl Server {
         let read = |seen: &GroupStatus| {
             self.inner.raft.read(|state| {
                 let vm = state.vms.get(&id)?;
-                let waits = vm.placement.is_none().then(|| why_unplaced(&state.explain(vm, &seen.reachable), seen));
-                Some((single_view(state, vm, Some(seen), waits), vm.config_files().to_vec()))
+                let waits = vm
+                    .placement
+                    .is_none()
+                    .then(|| why_unplaced(&state.explain(vm, &seen.reachable), seen));
+                Some((
+                    single_view(state, vm, Some(seen), waits),
+                    vm.config_files().to_vec(),
+                ))
             })
         };
         let mut seen = self.group_status().await;
@@ -100,8 +132,12 @@ impl Server {
             && let Some(live) = &view.live
         {
             view.reason = match VmPhase::from_word(&view.phase) {
-                Some(VmPhase::Preparing) if live.transfer.is_some() => Some("fetching the image".to_owned()),
-                Some(VmPhase::Running) if live.lazy => Some("running while the image is fetched".to_owned()),
+                Some(VmPhase::Preparing) if live.transfer.is_some() => {
+                    Some("fetching the image".to_owned())
+                }
+                Some(VmPhase::Running) if live.lazy => {
+                    Some("running while the image is fetched".to_owned())
+                }
                 _ => None,
             };
         }
@@ -112,19 +148,35 @@ impl Server {
     async fn config_file_views(&self, files: &[ConfigFile]) -> Vec<ConfigFileView> {
         let mut views = Vec::new();
         for ConfigFile { source, hash, .. } in files {
-            let now = self.inner.documents.hash(&source.document, &source.key).await.ok();
-            views.push(ConfigFileView { source: source.clone(), changed: now.map(|now| now != Some(*hash)) });
+            let now = self
+                .inner
+                .documents
+                .hash(&source.document, &source.key)
+                .await
+                .ok();
+            views.push(ConfigFileView {
+                source: source.clone(),
+                changed: now.map(|now| now != Some(*hash)),
+            });
         }
         views
     }
 
     /// Returns the live state of a VM, unless its node does not answer in time.
-    async fn live_on(&self, node: NodeId, id: VmId, image: blixard_core::ImageId) -> Option<LiveView> {
+    async fn live_on(
+        &self,
+        node: NodeId,
+        id: VmId,
+        image: blixard_core::ImageId,
+    ) -> Option<LiveView> {
         if node == self.inner.me {
             return Some(self.live(id, image).await);
         }
         let endpoint = endpoint_of(self, node).ok()?;
-        tokio::time::timeout(STATUS_TIMEOUT, peer_client::live(self, endpoint, id, image)).await.ok()?.ok()
+        tokio::time::timeout(STATUS_TIMEOUT, peer_client::live(self, endpoint, id, image))
+            .await
+            .ok()?
+            .ok()
     }
 
     /// Returns the live state of a vm on this node.
@@ -136,7 +188,10 @@ impl Server {
             sources: status.progress.sources,
             failure: status.failure.map(|failure| failure.reason),
         });
-        let mut view = LiveView { transfer, ..LiveView::default() };
+        let mut view = LiveView {
+            transfer,
+            ..LiveView::default()
+        };
         let Some(found) = live.found else { return view };
         view.last_exit = found.last_exit.map(|reason| reason.to_string());
         if let blixard_hypervisor::VmState::Running(running) = found.state {
@@ -170,27 +225,44 @@ fn confinement_view(seen: blixard_hypervisor::Confinement) -> ConfinementView {
 /// Returns these vms, without the live state from their nodes.
 pub(super) fn vm_views(state: &State, seen: &GroupStatus, vms: &[&Vm]) -> Vec<VmView> {
     let is_any_waiting = vms.iter().any(|vm| vm.placement.is_none());
-    let explained = if is_any_waiting { VERDICTS_MAX / state.nodes.len().max(1) } else { 0 };
+    let explained = if is_any_waiting {
+        VERDICTS_MAX / state.nodes.len().max(1)
+    } else {
+        0
+    };
     let explanations = state.explanations(&seen.reachable).take(explained);
-    let mut reasons: BTreeMap<_, _> =
-        explanations.map(|(vm, verdicts)| (vm.id, why_unplaced(&verdicts, seen))).collect();
+    let mut reasons: BTreeMap<_, _> = explanations
+        .map(|(vm, verdicts)| (vm.id, why_unplaced(&verdicts, seen)))
+        .collect();
     let is_cut = reasons.len() == explained;
 
     let ids: BTreeSet<VmId> = vms.iter().map(|vm| vm.id).collect();
     let mut gaps = state.protection_gaps(|vm| ids.contains(&vm.id));
     let view = |vm: &&Vm| {
-        let later = || (is_cut && vm.placement.is_none()).then(|| format!("see `blixard vm explain {}`", vm.name));
+        let later = || {
+            (is_cut && vm.placement.is_none())
+                .then(|| format!("see `blixard vm explain {}`", vm.name))
+        };
         let mut view = vm_view(state, vm, Some(seen), reasons.remove(&vm.id).or_else(later));
-        view.options.protection = gaps.remove(&vm.id).map(|gap| protection_view(gap, Some(seen)));
+        view.options.protection = gaps
+            .remove(&vm.id)
+            .map(|gap| protection_view(gap, Some(seen)));
         view
     };
     vms.iter().map(view).collect()
 }
 
-fn single_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option<String>) -> VmView {
+fn single_view(
+    state: &State,
+    vm: &Vm,
+    seen: Option<&GroupStatus>,
+    waits: Option<String>,
+) -> VmView {
     let mut view = vm_view(state, vm, seen, waits);
     if state.definition(vm).ha {
-        let gap = state.protection_gaps(|other| other.id == vm.id).remove(&vm.id);
+        let gap = state
+            .protection_gaps(|other| other.id == vm.id)
+            .remove(&vm.id);
         view.options.protection = gap.map(|gap| protection_view(gap, seen));
     }
     view
@@ -198,7 +270,8 @@ fn single_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option
 
 fn protection_view(gap: Option<ProtectionGap>, seen: Option<&GroupStatus>) -> ProtectionView {
     let no_leader = || ProtectionGap::new("there is no leader", "bring back the lost voters");
-    gap.or_else(|| seen.filter(|seen| !seen.by_leader).map(|_| no_leader())).into()
+    gap.or_else(|| seen.filter(|seen| !seen.by_leader).map(|_| no_leader()))
+        .into()
 }
 
 /// Converts a vm of the replicated state. `waits` has the reason if the vm waits for a placement. With `seen`, the
@@ -214,19 +287,28 @@ fn vm_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option<Str
             "last recorded as {}; a protected guest pauses while its node reaches no majority",
             vm.phase().word()
         )),
-        _ if !is_recorded => {
-            Some(format!("last recorded as {}; there is no leader to record the change", vm.phase().word()))
-        }
+        _ if !is_recorded => Some(format!(
+            "last recorded as {}; there is no leader to record the change",
+            vm.phase().word()
+        )),
         Some(Phase::Stopped { reason }) => reason.clone(),
         Some(Phase::Failed { reason, .. }) => Some(reason.clone()),
         Some(Phase::Preparing | Phase::Running | Phase::Stopping) | None => None,
     };
-    if let Some(obstacle) = state.availability.protections.get(&vm.id).and_then(|it| it.obstacle.as_ref()) {
+    if let Some(obstacle) = state
+        .availability
+        .protections
+        .get(&vm.id)
+        .and_then(|it| it.obstacle.as_ref())
+    {
         reason = Some(format!("no failover: {obstacle}"));
     }
     let unknown_since = seen.and_then(|seen| seen.contacts.unknown_since(vm));
     if let Some(placement) = vm.placement.filter(|_| unknown_since.is_some()) {
-        let silent = format!("node {} does not answer; this is its last report", placement.node);
+        let silent = format!(
+            "node {} does not answer; this is its last report",
+            placement.node
+        );
         reason = Some(reason.map_or(silent.clone(), |reason| format!("{reason} ({silent})")));
     }
 
@@ -249,11 +331,17 @@ fn vm_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option<Str
         unknown_since,
         observed_run: observed.map_or(0, |observed| observed.run),
         reason,
-        retrying: recorded.is_some_and(|observed| matches!(observed.phase, Phase::Failed { retrying: true, .. })),
+        retrying: recorded
+            .is_some_and(|observed| matches!(observed.phase, Phase::Failed { retrying: true, .. })),
         restarts: observed.map_or(0, |observed| observed.restarts),
         since: recorded.map(|observed| observed.since),
         created_at: vm.created_at,
-        config_files: definition.first_boot.files.iter().map(unchecked_file).collect(),
+        config_files: definition
+            .first_boot
+            .files
+            .iter()
+            .map(unchecked_file)
+            .collect(),
         live: None,
         options: options_view(state, vm),
         guest: state.guests.get(&vm.id).cloned(),
@@ -271,42 +359,83 @@ fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
         .and_then(|resize| Some(reported.unwrap_or(resize.from)).filter(|size| *size != resize.to));
     (view.labels, view.description) = (definition.labels.clone(), definition.description.clone());
 
-    let address = state.network.address(vm.id).filter(|_| definition.card().is_private());
-    view.network = address.map(|address| blixard_api::PrivateCardView::new(address, definition.card()));
-    view.lans = definition.lan_cards().map(|(name, card)| blixard_api::LanCardView::new(vm.id, name, card)).collect();
+    let address = state
+        .network
+        .address(vm.id)
+        .filter(|_| definition.card().is_private());
+    view.network =
+        address.map(|address| blixard_api::PrivateCardView::new(address, definition.card()));
+    view.lans = definition
+        .lan_cards()
+        .map(|(name, card)| blixard_api::LanCardView::new(vm.id, name, card))
+        .collect();
 
     view.moving_to = state.moves.active.get(&vm.id).map(|migration| migration.to);
     view.is_suspended = state.moves.suspended.contains_key(&vm.id);
 
     let points = state.points_of(vm.id);
-    (view.snapshots, view.jobs) =
-        (points.snapshots.len(), points.jobs.iter().map(|job| job.task.to_string()).collect());
-    (view.last_backup, view.backup_failure) = (points.last_backup.clone(), points.backup_failure.clone());
+    (view.snapshots, view.jobs) = (
+        points.snapshots.len(),
+        points.jobs.iter().map(|job| job.task.to_string()).collect(),
+    );
+    (view.last_backup, view.backup_failure) =
+        (points.last_backup.clone(), points.backup_failure.clone());
 
-    view.volumes = state.volumes_of(vm.id).map(|volume| volume_view(state, volume)).collect();
+    view.volumes = state
+        .volumes_of(vm.id)
+        .map(|volume| volume_view(state, volume))
+        .collect();
     let group = state.disk_group(DiskId::of_vm(vm.id));
-    view.replicas_wanted = group
-        .as_ref()
-        .map_or(if state.is_stateless(vm) { definition.replicas } else { definition.replicas_wanted() }, |group| {
-            group.replicas
-        });
-    view.replicas = group.iter().flat_map(|group| state.replicas_of(group)).map(Into::into).collect();
+    view.replicas_wanted = group.as_ref().map_or(
+        if state.is_stateless(vm) {
+            definition.replicas
+        } else {
+            definition.replicas_wanted()
+        },
+        |group| group.replicas,
+    );
+    view.replicas = group
+        .iter()
+        .flat_map(|group| state.replicas_of(group))
+        .map(Into::into)
+        .collect();
     view
 }
 
 pub(super) fn volume_view(state: &State, (id, volume): (DiskId, &Volume)) -> VolumeView {
     let mut view = VolumeView::new(id, &volume.definition, volume.created_at);
     let vm = volume.vm.and_then(|vm| state.vms.get(&vm));
-    (view.serial, view.node, view.vm) = (volume.serial.clone(), volume.node, vm.map(|vm| vm.name.clone()));
-    let replicas = state.storage.replicas.get(&id).into_iter().flatten().map(|(node, replica)| (*node, *replica));
-    view.copies = replicas.filter(|(node, it)| it.is_wanted() && Some(*node) != volume.node).map(Into::into).collect();
+    (view.serial, view.node, view.vm) = (
+        volume.serial.clone(),
+        volume.node,
+        vm.map(|vm| vm.name.clone()),
+    );
+    let replicas = state
+        .storage
+        .replicas
+        .get(&id)
+        .into_iter()
+        .flatten()
+        .map(|(node, replica)| (*node, *replica));
+    view.copies = replicas
+        .filter(|(node, it)| it.is_wanted() && Some(*node) != volume.node)
+        .map(Into::into)
+        .collect();
 
     view.state = match vm {
         _ if volume.is_made && volume.node.is_none() => VolumeState::Lost,
         None => VolumeState::Detached,
         Some(_) if state.is_detaching(volume) => VolumeState::Detaching,
-        Some(vm) if state.ready_volumes(vm.id).any(|(ready, _)| ready == id) => VolumeState::Attached,
-        Some(_) if state.disk_group(id).is_some_and(|group| group.destination.is_some()) => VolumeState::Moving,
+        Some(vm) if state.ready_volumes(vm.id).any(|(ready, _)| ready == id) => {
+            VolumeState::Attached
+        }
+        Some(_)
+            if state
+                .disk_group(id)
+                .is_some_and(|group| group.destination.is_some()) =>
+        {
+            VolumeState::Moving
+        }
         Some(_) => VolumeState::Attaching,
     };
     view
@@ -314,7 +443,10 @@ pub(super) fn volume_view(state: &State, (id, volume): (DiskId, &Volume)) -> Vol
 
 /// File whose current value was not checked.
 fn unchecked_file(source: &ConfigSource) -> ConfigFileView {
-    ConfigFileView { source: source.clone(), changed: None }
+    ConfigFileView {
+        source: source.clone(),
+        changed: None,
+    }
 }
 
 fn why_unplaced(verdicts: &[NodeVerdict], seen: &GroupStatus) -> String {
@@ -325,8 +457,13 @@ fn why_unplaced(verdicts: &[NodeVerdict], seen: &GroupStatus) -> String {
         return "about to be placed".to_owned();
     }
     if verdicts.len() <= NODES_NAMED_MAX {
-        let words = verdicts.iter().map(|verdict| format!("node {}: {}", verdict.node, verdict.verdict));
-        return format!("no node can run it: {}", words.collect::<Vec<_>>().join("; "));
+        let words = verdicts
+            .iter()
+            .map(|verdict| format!("node {}: {}", verdict.node, verdict.verdict));
+        return format!(
+            "no node can run it: {}",
+            words.collect::<Vec<_>>().join("; ")
+        );
     }
     let mut kinds: BTreeMap<String, usize> = BTreeMap::new();
     for verdict in verdicts {
@@ -336,15 +473,23 @@ fn why_unplaced(verdicts: &[NodeVerdict], seen: &GroupStatus) -> String {
     }
     let mut kinds: Vec<_> = kinds.into_iter().collect();
     kinds.sort_by_key(|(kind, count)| (std::cmp::Reverse(*count), kind.clone()));
-    let words = kinds.iter().map(|(kind, count)| format!("{kind} ({count})"));
-    format!("none of {} nodes can run it: {}", verdicts.len(), words.collect::<Vec<_>>().join("; "))
+    let words = kinds
+        .iter()
+        .map(|(kind, count)| format!("{kind} ({count})"));
+    format!(
+        "none of {} nodes can run it: {}",
+        verdicts.len(),
+        words.collect::<Vec<_>>().join("; ")
+    )
 }
 
 /// Describes how many more voters may fail before writes stop.
 pub(super) fn margin(voters: usize, reachable: Option<usize>, changing: bool) -> String {
     let majority = voters / 2 + 1;
     let Some(reachable) = reachable else {
-        return format!("no leader: nothing can be written until {majority} of the {voters} voters reach each other");
+        return format!(
+            "no leader: nothing can be written until {majority} of the {voters} voters reach each other"
+        );
     };
     let seen = format!("{reachable} of {voters} voters reachable");
     if changing {
@@ -366,15 +511,33 @@ mod tests {
 
     #[test]
     fn the_margin_counts_the_voters_that_may_still_fail() {
-        assert_eq!(margin(3, Some(2), false), "2 of 3 voters reachable: one more loss stops writes");
-        assert_eq!(margin(3, Some(3), false), "3 of 3 voters reachable: one loss is tolerated");
-        assert_eq!(margin(5, Some(5), false), "5 of 5 voters reachable: 2 losses are tolerated");
-        assert_eq!(margin(1, Some(1), false), "1 of 1 voters reachable: its loss stops writes");
-        assert_eq!(margin(3, Some(1), false), "1 of 3 voters reachable: nothing can be written until 2 are");
+        assert_eq!(
+            margin(3, Some(2), false),
+            "2 of 3 voters reachable: one more loss stops writes"
+        );
+        assert_eq!(
+            margin(3, Some(3), false),
+            "3 of 3 voters reachable: one loss is tolerated"
+        );
+        assert_eq!(
+            margin(5, Some(5), false),
+            "5 of 5 voters reachable: 2 losses are tolerated"
+        );
+        assert_eq!(
+            margin(1, Some(1), false),
+            "1 of 1 voters reachable: its loss stops writes"
+        );
+        assert_eq!(
+            margin(3, Some(1), false),
+            "1 of 3 voters reachable: nothing can be written until 2 are"
+        );
         assert_eq!(
             margin(3, None, false),
             "no leader: nothing can be written until 2 of the 3 voters reach each other"
         );
-        assert_eq!(margin(3, Some(3), true), "3 of 3 voters reachable: the set of voters is changing");
+        assert_eq!(
+            margin(3, Some(3), true),
+            "3 of 3 voters reachable: the set of voters is changing"
+        );
     }
 }

@@ -1,7 +1,9 @@
 //! Builds and checks the command that defines a VM, for the requests of all releases that create or change one.
 
 use blixard_core::limits::CONFIG_FILES_MAX;
-use blixard_core::{ConfigFile, ConfigSource, DefineVm, DefinitionPlan, FirstBoot, Rejection, VmDefinition, VmId};
+use blixard_core::{
+    ConfigFile, ConfigSource, DefineVm, DefinitionPlan, FirstBoot, Rejection, VmDefinition, VmId,
+};
 
 use super::state::Server;
 use crate::agent;
@@ -15,17 +17,30 @@ impl Server {
         definition: VmDefinition,
         old: &FirstBoot,
     ) -> Result<DefineVm, Fault> {
-        if id.is_none() && self.inner.raft.read(|state| state.image_named(&definition.image).is_none()) {
-            return Err(Fault::not_found(format!("there is no image named {}", definition.image)));
+        if id.is_none()
+            && self
+                .inner
+                .raft
+                .read(|state| state.image_named(&definition.image).is_none())
+        {
+            return Err(Fault::not_found(format!(
+                "there is no image named {}",
+                definition.image
+            )));
         }
-        let added = definition.first_boot.files.iter().filter(|source| !old.files.contains(source));
+        let added = definition
+            .first_boot
+            .files
+            .iter()
+            .filter(|source| !old.files.contains(source));
         let files = self.config_files(added.cloned().collect()).await?;
 
         let mut command = match id {
             Some(id) => DefineVm::change(id, definition),
             None => {
                 let mut id = VmId([0; 16]);
-                getrandom::fill(&mut id.0).map_err(|error| Fault::new(FaultKind::Internal, error))?;
+                getrandom::fill(&mut id.0)
+                    .map_err(|error| Fault::new(FaultKind::Internal, error))?;
                 DefineVm::create(id, definition)
             }
         };
@@ -38,20 +53,32 @@ impl Server {
         let mut files = Vec::new();
         // One file above the limit is enough for the request to be rejected.
         for source in sources.into_iter().take(CONFIG_FILES_MAX + 1) {
-            let (entry, content) = self.inner.documents.get(&source.document, &source.key).await?;
-            files.push(ConfigFile { source, hash: entry.hash, content });
+            let (entry, content) = self
+                .inner
+                .documents
+                .get(&source.document, &source.key)
+                .await?;
+            files.push(ConfigFile {
+                source,
+                hash: entry.hash,
+                content,
+            });
         }
         Ok(files)
     }
 
     /// Plans a command. The outer error is for a VM that no driver would launch, which apply cannot know.
-    pub(super) fn check_definition(&self, command: &DefineVm) -> Result<Result<DefinitionPlan, Rejection>, Fault> {
+    pub(super) fn check_definition(
+        &self,
+        command: &DefineVm,
+    ) -> Result<Result<DefinitionPlan, Rejection>, Fault> {
         self.inner.raft.read(|state| {
             let plan = state.plan_definition(command);
             if let Ok(plan) = &plan
                 && let Some(image) = state.images.get(&plan.vm().image())
             {
-                agent::check_launch(plan.vm(), plan.definition(), &image.manifest).map_err(Fault::bad_request)?;
+                agent::check_launch(plan.vm(), plan.definition(), &image.manifest)
+                    .map_err(Fault::bad_request)?;
             }
             Ok(plan)
         })

@@ -37,7 +37,10 @@ impl VmFreshness {
         if self.or_stale && !self.stale {
             return server.read_or_fall_back().await;
         }
-        server.read_barrier(Freshness { stale: self.stale }).await.map(|()| Source::AsRequested)
+        server
+            .read_barrier(Freshness { stale: self.stale })
+            .await
+            .map(|()| Source::AsRequested)
     }
 }
 
@@ -48,14 +51,20 @@ pub(super) async fn find(server: &Server, name: &VmName) -> Result<(Source, Vm),
 }
 
 pub(super) fn look_up(server: &Server, name: &VmName, source: Source) -> Result<Vm, Fault> {
-    server.inner.raft.read(|state| state.vm_named(name).cloned()).ok_or_else(|| match source {
-        Source::AsRequested => no_such(name),
-        // The VM may exist, so this is not "not found".
-        Source::LastKnown(node) => Fault::new(
-            FaultKind::NoLeader,
-            format!("node {node} reaches no leader, and its last known state has no VM named {name}"),
-        ),
-    })
+    server
+        .inner
+        .raft
+        .read(|state| state.vm_named(name).cloned())
+        .ok_or_else(|| match source {
+            Source::AsRequested => no_such(name),
+            // The VM may exist, so this is not "not found".
+            Source::LastKnown(node) => Fault::new(
+                FaultKind::NoLeader,
+                format!(
+                    "node {node} reaches no leader, and its last known state has no VM named {name}"
+                ),
+            ),
+        })
 }
 
 /// Part of a list of VMs, which is in the order of their names.
@@ -70,8 +79,12 @@ pub(super) struct Page {
 impl Page {
     /// Returns the VMs of this page among those with the labels.
     pub(super) fn of<'a>(&self, state: &'a blixard_core::State, labels: &Labels) -> Vec<&'a Vm> {
-        let selected = state.vms_by_name(self.after.as_ref()).filter(|vm| labels.select(state, vm));
-        selected.take(self.limit.map_or(usize::MAX, |limit| limit.get() as usize)).collect()
+        let selected = state
+            .vms_by_name(self.after.as_ref())
+            .filter(|vm| labels.select(state, vm));
+        selected
+            .take(self.limit.map_or(usize::MAX, |limit| limit.get() as usize))
+            .collect()
     }
 }
 
@@ -91,7 +104,10 @@ impl TryFrom<Vec<(String, String)>> for Labels {
 
     fn try_from(parameters: Vec<(String, String)>) -> Result<Self, String> {
         let labels = parameters.iter().filter(|(name, _)| name == "label");
-        labels.map(|(_, filter)| filter.parse()).collect::<Result<_, _>>().map(Self)
+        labels
+            .map(|(_, filter)| filter.parse())
+            .collect::<Result<_, _>>()
+            .map(Self)
     }
 }
 

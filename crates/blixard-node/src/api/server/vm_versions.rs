@@ -28,7 +28,11 @@ pub(super) struct VmVersions {
 
 impl VmVersions {
     /// Records the present list, and returns what has changed in it since a version.
-    pub(super) fn changes(&mut self, mut all: Vec<VmView>, since: Option<&str>) -> serde_json::Result<VmChangesView> {
+    pub(super) fn changes(
+        &mut self,
+        mut all: Vec<VmView>,
+        since: Option<&str>,
+    ) -> serde_json::Result<VmChangesView> {
         let process = format!("{:x}-", self.hasher.hash_one(()));
         let since = since.and_then(|since| since.strip_prefix(&process)?.parse::<u64>().ok());
         let since = since.filter(|since| *since <= self.version);
@@ -39,7 +43,10 @@ impl VmVersions {
         match since.filter(|since| *since >= self.oldest) {
             Some(since) => {
                 all.retain(|view| self.views[&view.id].1 > since);
-                let deleted = self.deletions.iter().filter(|(at, id)| *at > since && !self.views.contains_key(id));
+                let deleted = self
+                    .deletions
+                    .iter()
+                    .filter(|(at, id)| *at > since && !self.views.contains_key(id));
                 changes.deleted = deleted.map(|(_, id)| *id).collect();
             }
             None => changes.is_whole = true,
@@ -54,13 +61,29 @@ impl VmVersions {
             json.clear();
             serde_json::to_writer(&mut json, view)?;
             let hash = self.hasher.hash_one(&json);
-            Ok((view.id, self.views.get(&view.id).copied().filter(|it| it.0 == hash).unwrap_or((hash, version))))
+            Ok((
+                view.id,
+                self.views
+                    .get(&view.id)
+                    .copied()
+                    .filter(|it| it.0 == hash)
+                    .unwrap_or((hash, version)),
+            ))
         };
         let views: BTreeMap<_, _> = all.iter().map(entry).collect::<serde_json::Result<_>>()?;
 
-        self.deletions.extend(self.views.keys().filter(|id| !views.contains_key(id)).map(|id| (version, *id)));
+        self.deletions.extend(
+            self.views
+                .keys()
+                .filter(|id| !views.contains_key(id))
+                .map(|id| (version, *id)),
+        );
         let excess = self.deletions.len().saturating_sub(DELETIONS_MAX);
-        self.oldest = self.deletions.drain(..excess).next_back().map_or(self.oldest, |(at, _)| at);
+        self.oldest = self
+            .deletions
+            .drain(..excess)
+            .next_back()
+            .map_or(self.oldest, |(at, _)| at);
         (self.version, self.views) = (version, views);
         Ok(())
     }

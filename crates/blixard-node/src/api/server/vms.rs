@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::response::Response;
-use blixard_core::{Answer, Change, DefineVm, FirstBoot, Verdict, Vm, VmChange, VmId, VmName, VmPhase, limits};
+use blixard_core::{
+    Answer, Change, DefineVm, FirstBoot, Verdict, Vm, VmChange, VmId, VmName, VmPhase, limits,
+};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
@@ -32,7 +34,12 @@ pub(super) async fn list(
 ) -> Result<(Source, EncodedJson), Fault> {
     let source = freshness.wait(&server).await?;
     let seen = server.group_status().await;
-    Ok((source, server.long_response(move |state, _| Ok(vm_views(state, &seen, &page.of(state, &labels)))).await?))
+    Ok((
+        source,
+        server
+            .long_response(move |state, _| Ok(vm_views(state, &seen, &page.of(state, &labels))))
+            .await?,
+    ))
 }
 
 #[derive(Debug, schemars::JsonSchema, serde::Deserialize)]
@@ -41,14 +48,25 @@ pub(super) struct Since {
     since: Option<String>,
 }
 
-pub(super) async fn changes(State(server): State<Server>, Query(query): Query<Since>) -> Result<EncodedJson, Fault> {
+pub(super) async fn changes(
+    State(server): State<Server>,
+    Query(query): Query<Since>,
+) -> Result<EncodedJson, Fault> {
     let seen = server.group_status().await;
     let mut versions = server.inner.vm_versions.clone().lock_owned().await;
-    let all =
-        server.inner.raft.read_slowly(move |state, _| vm_views(state, &seen, &Vec::from_iter(state.vms.values())));
+    let all = server
+        .inner
+        .raft
+        .read_slowly(move |state, _| vm_views(state, &seen, &Vec::from_iter(state.vms.values())));
     let all = all.await.map_err(anyhow::Error::from)?;
-    let encode = move || anyhow::Ok(EncodedJson::of(&versions.changes(all, query.since.as_deref())?));
-    Ok(blixard_runtime::tasks::blocking(encode).await.map_err(anyhow::Error::from)??)
+    let encode = move || {
+        anyhow::Ok(EncodedJson::of(
+            &versions.changes(all, query.since.as_deref())?,
+        ))
+    };
+    Ok(blixard_runtime::tasks::blocking(encode)
+        .await
+        .map_err(anyhow::Error::from)??)
 }
 
 pub(super) async fn show(
@@ -72,7 +90,9 @@ pub(super) async fn create(
     }
 
     let start = request.start;
-    let mut command = server.define_command(None, request.into(), &FirstBoot::default()).await?;
+    let mut command = server
+        .define_command(None, request.into(), &FirstBoot::default())
+        .await?;
     command.start = start;
     // Apply gives the other rejections, and records them in the audit trail.
     let _ = server.check_definition(&command)?;
@@ -91,13 +111,19 @@ async fn change(
     if let Some(answer) = server.earlier_answer(context) {
         return answer;
     }
-    let id = server.inner.raft.read(|state| state.vm_named(name).map(|vm| vm.id)).ok_or_else(|| no_such(name))?;
+    let id = server
+        .inner
+        .raft
+        .read(|state| state.vm_named(name).map(|vm| vm.id))
+        .ok_or_else(|| no_such(name))?;
     server.change(context, change(id)).await
 }
 
 /// Returns the vm after a change, as it was written.
 fn changed(server: &Server, written: Answer) -> Result<Json<VmView>, Fault> {
-    let Answer::Vm { id, .. } = written else { return Err(Fault::wrong_answer()) };
+    let Answer::Vm { id, .. } = written else {
+        return Err(Fault::wrong_answer());
+    };
     server.written_vm(id).map(Json).ok_or_else(deleted)
 }
 
@@ -106,7 +132,10 @@ pub(super) async fn start(
     context: RequestContext,
     Path(name): Path<VmName>,
 ) -> Result<Json<VmView>, Fault> {
-    changed(&server, change(&server, context, &name, Change::StartVm).await?)
+    changed(
+        &server,
+        change(&server, context, &name, Change::StartVm).await?,
+    )
 }
 
 pub(super) async fn stop(
@@ -114,8 +143,17 @@ pub(super) async fn stop(
     Path(name): Path<VmName>,
     Body(context, request): Body<StopVm>,
 ) -> Result<Json<VmView>, Fault> {
-    let timeout_ms = request.timeout_ms.unwrap_or(limits::STOP_TIMEOUT_MS_DEFAULT);
-    changed(&server, change(&server, context, &name, |id| Change::StopVm { id, timeout_ms }).await?)
+    let timeout_ms = request
+        .timeout_ms
+        .unwrap_or(limits::STOP_TIMEOUT_MS_DEFAULT);
+    changed(
+        &server,
+        change(&server, context, &name, |id| Change::StopVm {
+            id,
+            timeout_ms,
+        })
+        .await?,
+    )
 }
 
 pub(super) async fn restart(
@@ -123,8 +161,17 @@ pub(super) async fn restart(
     Path(name): Path<VmName>,
     Body(context, request): Body<StopVm>,
 ) -> Result<Json<VmView>, Fault> {
-    let timeout_ms = request.timeout_ms.unwrap_or(limits::STOP_TIMEOUT_MS_DEFAULT);
-    changed(&server, change(&server, context, &name, |id| Change::RestartVm { id, timeout_ms }).await?)
+    let timeout_ms = request
+        .timeout_ms
+        .unwrap_or(limits::STOP_TIMEOUT_MS_DEFAULT);
+    changed(
+        &server,
+        change(&server, context, &name, |id| Change::RestartVm {
+            id,
+            timeout_ms,
+        })
+        .await?,
+    )
 }
 
 pub(super) async fn suspend(
@@ -132,7 +179,13 @@ pub(super) async fn suspend(
     context: RequestContext,
     Path(name): Path<VmName>,
 ) -> Result<Json<VmView>, Fault> {
-    changed(&server, change(&server, context, &name, |id| Change::Move(blixard_core::MoveChange::Suspend(id))).await?)
+    changed(
+        &server,
+        change(&server, context, &name, |id| {
+            Change::Move(blixard_core::MoveChange::Suspend(id))
+        })
+        .await?,
+    )
 }
 
 /// Changes a VM by the request of release 0.2.0.
@@ -146,14 +199,28 @@ pub(super) async fn alter(
         return changed(&server, answer?);
     }
 
-    let found =
-        server.inner.raft.read(|state| state.vm_named(&name).map(|vm| (vm.id, state.definition(vm).into_owned())));
+    let found = server.inner.raft.read(|state| {
+        state
+            .vm_named(&name)
+            .map(|vm| (vm.id, state.definition(vm).into_owned()))
+    });
     let (id, mut definition) = found.ok_or_else(|| no_such(&name))?;
     // Apply gives the other rejections, and records them in the audit trail.
     if request.edit(&mut definition).is_ok() {
         let _ = server.check_definition(&DefineVm::change(id, definition))?;
     }
-    changed(&server, server.change(context, Change::ChangeVm { id, change: request }).await?)
+    changed(
+        &server,
+        server
+            .change(
+                context,
+                Change::ChangeVm {
+                    id,
+                    change: request,
+                },
+            )
+            .await?,
+    )
 }
 
 pub(super) async fn delete(
@@ -177,7 +244,10 @@ pub(super) async fn explain(
             "the leader is unreachable, so the states of the nodes are unknown: try again",
         ));
     }
-    let verdicts = server.inner.raft.read(|state| state.explain(&vm, &seen.reachable));
+    let verdicts = server
+        .inner
+        .raft
+        .read(|state| state.explain(&vm, &seen.reachable));
     let verdict = |verdict: blixard_core::NodeVerdict| VerdictView {
         node: verdict.node,
         fits: verdict.verdict.fits(),
@@ -189,12 +259,23 @@ pub(super) async fn explain(
         text: verdict.verdict.to_string(),
     };
     let verdicts = verdicts.into_iter().map(verdict).collect();
-    let obstacle = server.inner.raft.read(|state| state.availability.protections.get(&vm.id)?.obstacle.clone());
-    Ok(Json(ExplainView { vm: vm.name, node: vm.placement.map(|placement| placement.node), verdicts, obstacle }))
+    let obstacle = server
+        .inner
+        .raft
+        .read(|state| state.availability.protections.get(&vm.id)?.obstacle.clone());
+    Ok(Json(ExplainView {
+        vm: vm.name,
+        node: vm.placement.map(|placement| placement.node),
+        verdicts,
+        obstacle,
+    }))
 }
 
 /// Streams one JSON line for the vm, and another after each change, until the vm is deleted or the reader disconnects.
-pub(super) async fn watch(State(server): State<Server>, Path(name): Path<VmName>) -> Result<(Source, Response), Fault> {
+pub(super) async fn watch(
+    State(server): State<Server>,
+    Path(name): Path<VmName>,
+) -> Result<(Source, Response), Fault> {
     let (source, Vm { id, .. }) = find(&server, &name).await?;
     let (send, lines) = mpsc::channel::<std::io::Result<Bytes>>(CHUNKS_WAITING_MAX);
     tokio::spawn(async move {
@@ -202,10 +283,18 @@ pub(super) async fn watch(State(server): State<Server>, Path(name): Path<VmName>
         let mut last = None;
         loop {
             applied.notice();
-            let Some(view) = server.vm_view(id).await else { return };
-            let interval = if view.phase == VmPhase::Preparing.word() { PROGRESS_EVERY } else { WATCH_EVERY };
+            let Some(view) = server.vm_view(id).await else {
+                return;
+            };
+            let interval = if view.phase == VmPhase::Preparing.word() {
+                PROGRESS_EVERY
+            } else {
+                WATCH_EVERY
+            };
             if last.as_ref() != Some(&view) {
-                let Ok(mut line) = serde_json::to_vec(&view) else { return };
+                let Ok(mut line) = serde_json::to_vec(&view) else {
+                    return;
+                };
                 line.push(b'\n');
                 if send.send(Ok(line.into())).await.is_err() {
                     return;

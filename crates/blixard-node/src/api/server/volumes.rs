@@ -15,10 +15,14 @@ use super::view::volume_view;
 
 pub(super) async fn list(State(server): State<Server>) -> Result<Json<Vec<VolumeView>>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    let mut views: Vec<VolumeView> = server
-        .inner
-        .raft
-        .read(|state| state.storage.volumes.iter().map(|(id, it)| volume_view(state, (*id, it))).collect());
+    let mut views: Vec<VolumeView> = server.inner.raft.read(|state| {
+        state
+            .storage
+            .volumes
+            .iter()
+            .map(|(id, it)| volume_view(state, (*id, it)))
+            .collect()
+    });
     views.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(Json(views))
 }
@@ -32,7 +36,11 @@ pub(super) async fn show(
 }
 
 pub(super) fn find(server: &Server, name: &VolumeName) -> Result<VolumeView, Fault> {
-    Ok(server.inner.raft.read(|state| state.volume_named(name).map(|volume| volume_view(state, volume)))?)
+    Ok(server.inner.raft.read(|state| {
+        state
+            .volume_named(name)
+            .map(|volume| volume_view(state, volume))
+    })?)
 }
 
 pub(super) async fn put(
@@ -49,7 +57,11 @@ pub(super) async fn put(
     let (id, mut definition) = match (&present, request.size) {
         (Ok(view), _) if !request.only_new => (view.id, view.definition()),
         (_, Some(size)) => {
-            let id = blake3::hash(&new_id(context)?).as_bytes().first_chunk().copied().unwrap_or_default();
+            let id = blake3::hash(&new_id(context)?)
+                .as_bytes()
+                .first_chunk()
+                .copied()
+                .unwrap_or_default();
             let mut definition = VolumeDefinition::new(name.clone(), size);
             definition.image = request.image;
             (DiskId(id), definition)
@@ -60,9 +72,20 @@ pub(super) async fn put(
     definition.size = request.size.unwrap_or(definition.size);
     definition.replicas = request.replicas.unwrap_or(definition.replicas);
 
-    let change = Change::DefineVolume { id, definition: definition.clone() };
-    if request.dry_run || present.as_ref().is_ok_and(|view| view.id == id && view.definition() == definition) {
-        server.inner.raft.read(|state| state.check_level(&change).and(state.check_volume(id, &definition)))?;
+    let change = Change::DefineVolume {
+        id,
+        definition: definition.clone(),
+    };
+    if request.dry_run
+        || present
+            .as_ref()
+            .is_ok_and(|view| view.id == id && view.definition() == definition)
+    {
+        server.inner.raft.read(|state| {
+            state
+                .check_level(&change)
+                .and(state.check_volume(id, &definition))
+        })?;
         let mut view = present.unwrap_or_else(|_| VolumeView::new(id, &definition, clock::now()));
         (view.size_mib, view.replicas) = (definition.size.0, definition.replicas);
         return Ok(Json(view));
@@ -79,7 +102,11 @@ pub(super) async fn delete(
     server.read_barrier(Freshness::default()).await?;
     match server.earlier_answer(context) {
         Some(answer) => answer,
-        None => server.change(context, Change::DeleteVolume(find(&server, &name)?.id)).await,
+        None => {
+            server
+                .change(context, Change::DeleteVolume(find(&server, &name)?.id))
+                .await
+        }
     }
     .map(|_| Json(()))
 }
@@ -97,7 +124,12 @@ pub(super) async fn mounts(
 ) -> Result<Json<MountsView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
     let (volume, mut view) = (find(&server, &query.volume)?.id, MountsView::default());
-    view.mounts = server.inner.agent.mounts(vm, volume).await.map_err(|error| fault(&server, vm, error))?;
+    view.mounts = server
+        .inner
+        .agent
+        .mounts(vm, volume)
+        .await
+        .map_err(|error| fault(&server, vm, error))?;
     Ok(Json(view))
 }
 
@@ -108,10 +140,25 @@ pub(super) async fn unplug(
 ) -> Result<Json<()>, Fault> {
     server.read_barrier(Freshness::default()).await?;
     let volume = find(&server, &query.volume)?.id;
-    let is_released =
-        server.inner.agent.release_volume(vm, volume, true).await.map_err(|error| fault(&server, vm, error))?;
-    if is_released || server.inner.raft.read(|state| state.volumes_of(vm).all(|(own, _)| own != volume)) {
+    let is_released = server
+        .inner
+        .agent
+        .release_volume(vm, volume, true)
+        .await
+        .map_err(|error| fault(&server, vm, error))?;
+    if is_released
+        || server
+            .inner
+            .raft
+            .read(|state| state.volumes_of(vm).all(|(own, _)| own != volume))
+    {
         return Ok(Json(()));
     }
-    Err(Fault::new(FaultKind::Conflict, format!("the VM still lists volume {}, or is being started", query.volume)))
+    Err(Fault::new(
+        FaultKind::Conflict,
+        format!(
+            "the VM still lists volume {}, or is being started",
+            query.volume
+        ),
+    ))
 }

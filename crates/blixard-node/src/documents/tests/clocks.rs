@@ -15,7 +15,9 @@ const DAY_US: u64 = 86_400_000_000;
 /// because the clock of the test is right.
 fn ahead(node: &TestNode, space: &Space, key: &str, value: Option<&[u8]>) -> SignedEntry {
     let stamp = blixard_runtime::clock::now().0 * 1000 + DAY_US;
-    let record = value.map_or(Record::empty(stamp), |value| Record::new(Hash::new(value), value.len() as u64, stamp));
+    let record = value.map_or(Record::empty(stamp), |value| {
+        Record::new(Hash::new(value), value.len() as u64, stamp)
+    });
     let (secret, author) = (space.secret.as_ref().unwrap(), &node.documents.inner.author);
     SignedEntry::from_parts(secret, author, stored_key(key), record)
 }
@@ -29,12 +31,26 @@ async fn a_key_that_was_deleted_with_a_fast_clock_can_be_written_again() {
     a.documents.delete(&config(), &name("key")).await.unwrap();
     let space = a.documents.space(&config()).await.unwrap();
     // The node remembers the deletion from the time at which its clock was ahead.
-    a.documents.inner.deletions.lock().unwrap().restore(&mut [ahead(&a, &space, "key", None)]);
-    let refused = a.documents.set(&config(), &name("key"), b"again".to_vec()).await.unwrap_err();
+    a.documents
+        .inner
+        .deletions
+        .lock()
+        .unwrap()
+        .restore(&mut [ahead(&a, &space, "key", None)]);
+    let refused = a
+        .documents
+        .set(&config(), &name("key"), b"again".to_vec())
+        .await
+        .unwrap_err();
     assert!(matches!(refused, DocumentError::ClockBehind), "{refused}");
     a.documents.compare_clock(0);
-    until("write the key again", async || a.documents.set(&config(), &name("key"), b"again".to_vec()).await.is_ok())
-        .await;
+    until("write the key again", async || {
+        a.documents
+            .set(&config(), &name("key"), b"again".to_vec())
+            .await
+            .is_ok()
+    })
+    .await;
     assert_eq!(a.get("key").await.as_deref(), Some("again"));
     a.stop().await;
 }
@@ -48,10 +64,18 @@ async fn a_value_that_was_written_with_a_fast_clock_replaces_an_earlier_one() {
     a.set("key", "earlier").await;
     let space = a.documents.space(&config()).await.unwrap();
     let exclusive = a.documents.inner.value_lock.write().await;
-    a.documents.inner.values.put(b"later".to_vec()).await.unwrap();
+    a.documents
+        .inner
+        .values
+        .put(b"later".to_vec())
+        .await
+        .unwrap();
     write_private(&a.documents.backup_path(&space), b"").unwrap();
     let backup_path = vec![ahead(&a, &space, "key", Some(b"later"))];
-    a.documents.restore_entries(&space, backup_path, blixard_runtime::clock::now(), true).await.unwrap();
+    a.documents
+        .restore_entries(&space, backup_path, blixard_runtime::clock::now(), true)
+        .await
+        .unwrap();
     drop(exclusive);
     assert_eq!(a.get("key").await.as_deref(), Some("later"));
     a.stop().await;
@@ -60,15 +84,27 @@ async fn a_value_that_was_written_with_a_fast_clock_replaces_an_earlier_one() {
 #[tokio::test]
 async fn a_node_with_a_wrong_clock_cannot_stop_a_ticket() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(&dir.path().join("a")).await, TestNode::start(&dir.path().join("b")).await);
+    let (a, b) = (
+        TestNode::start(&dir.path().join("a")).await,
+        TestNode::start(&dir.path().join("b")).await,
+    );
     introduce(&[&a, &b]);
     let ticket = ticket(&a, 1, false, None).await;
     a.documents.compare_clock(3_600_000);
-    let refused = a.documents.stop_share(&config(), ShareId([1; 8])).await.unwrap_err();
+    let refused = a
+        .documents
+        .stop_share(&config(), ShareId([1; 8]))
+        .await
+        .unwrap_err();
     assert!(matches!(refused, DocumentError::ClockApart(_)), "{refused}");
     assert!(a.documents.share_of(&ticket.secret).is_some());
     a.documents.compare_clock(0);
-    assert!(a.documents.stop_share(&config(), ShareId([1; 8])).await.unwrap());
+    assert!(
+        a.documents
+            .stop_share(&config(), ShareId([1; 8]))
+            .await
+            .unwrap()
+    );
     a.stop().await;
     b.stop().await;
 }

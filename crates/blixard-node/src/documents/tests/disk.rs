@@ -24,8 +24,12 @@ async fn is_alone(test: &str) -> bool {
         .env(ALONE, "1")
         .kill_on_drop(true)
         .output();
-    let child = tokio::time::timeout(TIMEOUT * 2, child).await.expect("the test process does not end").unwrap();
-    let is_passed = child.status.success() && String::from_utf8_lossy(&child.stdout).contains("1 passed");
+    let child = tokio::time::timeout(TIMEOUT * 2, child)
+        .await
+        .expect("the test process does not end")
+        .unwrap();
+    let is_passed =
+        child.status.success() && String::from_utf8_lossy(&child.stdout).contains("1 passed");
     assert!(is_passed, "{}", String::from_utf8_lossy(&child.stderr));
     false
 }
@@ -33,7 +37,12 @@ async fn is_alone(test: &str) -> bool {
 /// Removes or sets the limit on file sizes that makes the store's writes fail.
 fn limit_file_size(is_limited: bool) {
     let (_, longest) = getrlimit(Resource::RLIMIT_FSIZE).unwrap();
-    setrlimit(Resource::RLIMIT_FSIZE, if is_limited { 4096 } else { longest }, longest).unwrap();
+    setrlimit(
+        Resource::RLIMIT_FSIZE,
+        if is_limited { 4096 } else { longest },
+        longest,
+    )
+    .unwrap();
 }
 
 #[tokio::test]
@@ -46,7 +55,10 @@ async fn a_store_that_failed_after_a_disk_error_is_detected() {
     introduce(&[&a]);
     a.set("one", "1").await;
     limit_file_size(true);
-    a.documents.set(&config(), &name("one"), b"2".to_vec()).await.expect_err("the write exceeds the limit");
+    a.documents
+        .set(&config(), &name("one"), b"2".to_vec())
+        .await
+        .expect_err("the write exceeds the limit");
     // The store stays closed although the disk has free space again.
     limit_file_size(false);
     let failed = tokio::time::timeout(TIMEOUT, a.documents.failed()).await;
@@ -61,7 +73,10 @@ async fn entries_in_a_backup_are_restored_after_a_crash() {
     introduce(&[&a]);
     a.set("one", "1").await;
     // Leaves the files of a node that ended while it corrected the times of a document.
-    let (inner, space) = (&a.documents.inner, a.documents.space(&config()).await.unwrap());
+    let (inner, space) = (
+        &a.documents.inner,
+        a.documents.space(&config()).await.unwrap(),
+    );
     let all = a.documents.signed_entries(&space).await.unwrap();
     let backup_path = a.documents.backup_path(&space);
     write_private(&backup_path, &postcard::to_stdvec(&all).unwrap()).unwrap();
@@ -78,7 +93,9 @@ async fn entries_in_a_backup_are_restored_after_a_crash() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, removed).await.expect("the backup was not removed");
+    tokio::time::timeout(TIMEOUT, removed)
+        .await
+        .expect("the backup was not removed");
     a.stop().await;
 }
 
@@ -94,11 +111,18 @@ async fn a_write_that_is_lost_during_a_read_is_not_acknowledged() {
     let (space, key) = (a.documents.space(&config()).await.unwrap(), name("lost"));
     limit_file_size(true);
     // The store receives both requests before it finishes the first, and flushes new entries when it begins the second.
-    let writing = a.documents.write(&space, &key, None, Some((BlobHash([7; 32]), 1)));
+    let writing = a
+        .documents
+        .write(&space, &key, None, Some((BlobHash([7; 32]), 1)));
     let (written, read) = tokio::join!(biased; writing, a.documents.entries_of(&space));
     limit_file_size(false);
     // The node's own scan may have come between both requests, and received the error instead.
-    assert!(read.unwrap_or_default().iter().all(|entry| entry.key != key), "the write was within the limit");
+    assert!(
+        read.unwrap_or_default()
+            .iter()
+            .all(|entry| entry.key != key),
+        "the write was within the limit"
+    );
     written.expect_err("the lost write was acknowledged");
     a.stop().await;
 }
@@ -106,11 +130,21 @@ async fn a_write_that_is_lost_during_a_read_is_not_acknowledged() {
 #[tokio::test]
 async fn a_ticket_works_again_when_its_unreadable_record_is_fetched() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (TestNode::start(&dir.path().join("a")).await, TestNode::start(&dir.path().join("b")).await);
+    let (a, b) = (
+        TestNode::start(&dir.path().join("a")).await,
+        TestNode::start(&dir.path().join("b")).await,
+    );
     introduce(&[&a, &b]);
     let nodes = vec![a.transport.address()];
-    let (ticket, _) = a.documents.share(ShareId([1; 8]), &config(), false, None, nodes).await.unwrap();
-    until("know the ticket at the other member", async || b.documents.share_of(&ticket.secret).is_some()).await;
+    let (ticket, _) = a
+        .documents
+        .share(ShareId([1; 8]), &config(), false, None, nodes)
+        .await
+        .unwrap();
+    until("know the ticket at the other member", async || {
+        b.documents.share_of(&ticket.secret).is_some()
+    })
+    .await;
     for file in std::fs::read_dir(a.dir.join(VALUES)).unwrap() {
         let path = file.unwrap().path();
         std::fs::remove_file(&path).unwrap();
@@ -120,7 +154,10 @@ async fn a_ticket_works_again_when_its_unreadable_record_is_fetched() {
     a.documents.refresh_sharing().await.unwrap();
     // Any change makes the node scan for missing values.
     a.set("one", "1").await;
-    until("open the document again", async || a.documents.share_of(&ticket.secret).is_some()).await;
+    until("open the document again", async || {
+        a.documents.share_of(&ticket.secret).is_some()
+    })
+    .await;
     a.stop().await;
     b.stop().await;
 }
@@ -138,7 +175,10 @@ async fn a_deletion_holds_when_its_older_value_arrives_during_the_write() {
         let space = a.documents.space(&document).await.unwrap().id;
         // This read bypasses the protection of deletions.
         let stored = async || {
-            let found = inner.store.get_exact(space, inner.author.id(), stored_key(&key).into(), true);
+            let found =
+                inner
+                    .store
+                    .get_exact(space, inner.author.id(), stored_key(&key).into(), true);
             found.await.unwrap().unwrap()
         };
         let (older, key) = (stored().await, name(&key));
@@ -150,7 +190,11 @@ async fn a_deletion_holds_when_its_older_value_arrives_during_the_write() {
             }
             let is_deleted = stored().await.content_len() == 0;
             if let Some(older) = older.take_if(|_| is_deleted) {
-                inner.store.insert_remote(space, older, [1; 32], ContentStatus::Complete).await.unwrap();
+                inner
+                    .store
+                    .insert_remote(space, older, [1; 32], ContentStatus::Complete)
+                    .await
+                    .unwrap();
                 interruptions += 1;
             }
         };

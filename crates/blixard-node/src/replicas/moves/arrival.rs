@@ -35,9 +35,19 @@ impl Replicas {
             let failure = match copied {
                 Ok((point, at)) => {
                     paused_at = at;
-                    let disks = self.inner.raft.read(|state| state.disk_group(DiskId::of_vm(vm)));
-                    let disks = disks.filter(|_| point.is_some()).as_ref().map(ids_of).unwrap_or_default();
-                    let commit = MoveStep::Commit { disks, point: point.map(|point| (point.mark, point.at)) };
+                    let disks = self
+                        .inner
+                        .raft
+                        .read(|state| state.disk_group(DiskId::of_vm(vm)));
+                    let disks = disks
+                        .filter(|_| point.is_some())
+                        .as_ref()
+                        .map(ids_of)
+                        .unwrap_or_default();
+                    let commit = MoveStep::Commit {
+                        disks,
+                        point: point.map(|point| (point.mark, point.at)),
+                    };
                     self.take_step(vm, id, commit).await.err().map(cancellation)
                 }
                 Err(error) => Some(cancellation(error)),
@@ -46,14 +56,19 @@ impl Replicas {
                 // The cluster rejects this if an earlier try has committed the move.
                 let _ = self.take_step(vm, id, cancel).await;
             }
-            self.until(|state| state.migration(vm, id).is_some_and(|it| it.is_committed())).await;
+            self.until(|state| state.migration(vm, id).is_some_and(|it| it.is_committed()))
+                .await;
         }
 
         self.show(vm, MoveActivity::Switchover);
         let mut pause_ms = None;
         for tries in 1.. {
-            let mut resumed = || pause_ms = pause_ms.or(paused_at.map(|at: Instant| at.elapsed().as_millis() as u64));
-            let Err(error) = self.take_over(vm, migration, &mut resumed).await else { break };
+            let mut resumed = || {
+                pause_ms = pause_ms.or(paused_at.map(|at: Instant| at.elapsed().as_millis() as u64))
+            };
+            let Err(error) = self.take_over(vm, migration, &mut resumed).await else {
+                break;
+            };
             if tries == 1 {
                 tracing::warn!(%vm, %error, "cannot take a VM over; retrying");
             }
@@ -75,11 +90,19 @@ impl Replicas {
 
     /// Returns what this node does for the move of a VM to it.
     pub(in crate::replicas) fn own_progress(&self, vm: VmId) -> MoveProgress {
-        lock(&self.inner.sides.arriving).get(&vm).cloned().unwrap_or_default()
+        lock(&self.inner.sides.arriving)
+            .get(&vm)
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// Asks the new node of a move for its progress.
-    pub(crate) async fn move_progress(&self, vm: VmId, node: NodeId, limit: Duration) -> io::Result<MoveProgress> {
+    pub(crate) async fn move_progress(
+        &self,
+        vm: VmId,
+        node: NodeId,
+        limit: Duration,
+    ) -> io::Result<MoveProgress> {
         if node == self.inner.me {
             Ok(self.own_progress(vm))
         } else {
@@ -88,7 +111,9 @@ impl Replicas {
     }
 
     pub(super) fn wanted_for(&self, vm: VmId) -> Option<Wanted> {
-        self.inner.raft.read(|state| Wanted::of(state, DiskId::of_vm(vm), self.inner.me))
+        self.inner
+            .raft
+            .read(|state| Wanted::of(state, DiskId::of_vm(vm), self.inner.me))
     }
 
     /// Tells the old node that the replica is alive. Returns when that node has been silent for too long.
@@ -99,7 +124,10 @@ impl Replicas {
             if self.move_progress(vm, node, SILENCE_MAX / 4).await.is_ok() {
                 heard_at = Instant::now();
             }
-            if let Some(wanted) = self.wanted_for(vm).filter(|wanted| !wanted.is_listed_as_whole) {
+            if let Some(wanted) = self
+                .wanted_for(vm)
+                .filter(|wanted| !wanted.is_listed_as_whole)
+            {
                 self.confirm(&wanted, None, false).await;
             }
         }
@@ -107,7 +135,11 @@ impl Replicas {
     }
 
     /// Gets all that the guest has written. Returns the last point, and the time at which a live guest was paused.
-    async fn copy(&self, vm: VmId, migration: Migration) -> io::Result<(Option<PointInfo>, Option<Instant>)> {
+    async fn copy(
+        &self,
+        vm: VmId,
+        migration: Migration,
+    ) -> io::Result<(Option<PointInfo>, Option<Instant>)> {
         if migration.is_live {
             // A refusal comes before the disks are copied.
             self.describe_guest(vm, migration).await?;
@@ -126,12 +158,23 @@ impl Replicas {
             let _ = self.take_step(vm, migration.id, MoveStep::ShutDown).await;
         }
         self.show(vm, MoveActivity::Shutdown);
-        self.until(|state| state.migration(vm, migration.id).is_some_and(|it| it.stage == MoveStage::Stopped)).await;
+        self.until(|state| {
+            state
+                .migration(vm, migration.id)
+                .is_some_and(|it| it.stage == MoveStage::Stopped)
+        })
+        .await;
         loop {
             self.copy_disks(vm).await?;
-            let Some(wanted) = self.wanted_for(vm) else { return Ok((None, None)) };
+            let Some(wanted) = self.wanted_for(vm) else {
+                return Ok((None, None));
+            };
             // The old node may not have known yet that its guest has ended for good.
-            if let Some(point) = self.own_point(&wanted.group).await.filter(|point| point.is_current(wanted.version)) {
+            if let Some(point) = self
+                .own_point(&wanted.group)
+                .await
+                .filter(|point| point.is_current(wanted.version))
+            {
                 return Ok((Some(point), None));
             }
             tokio::time::sleep(LOOK_WAIT_MIN).await;
@@ -143,8 +186,16 @@ impl Replicas {
         let (id, me) = (DiskId::of_vm(vm), self.inner.me);
         self.show(vm, MoveActivity::Image);
         let has_image = |state: &State| {
-            let is_here = |image| state.images.get(&image).is_some_and(|image| image.holders.contains(&me));
-            state.vms.get(&vm).is_some_and(|vm| state.images_of(vm).all(is_here))
+            let is_here = |image| {
+                state
+                    .images
+                    .get(&image)
+                    .is_some_and(|image| image.holders.contains(&me))
+            };
+            state
+                .vms
+                .get(&vm)
+                .is_some_and(|vm| state.images_of(vm).all(is_here))
         };
         self.until(has_image).await;
 
@@ -153,13 +204,17 @@ impl Replicas {
         while self.inner.raft.read(|state| state.disk_group(id).is_some()) {
             let started = Instant::now();
             let round = async {
-                let wanted =
-                    self.wanted_for(vm).ok_or_else(|| io::Error::other("an old replica is still being deleted"))?;
+                let wanted = self
+                    .wanted_for(vm)
+                    .ok_or_else(|| io::Error::other("an old replica is still being deleted"))?;
                 self.round(&wanted, started, &|_| ()).await?;
                 self.has_snapshots(&wanted).await
             };
             match round.await {
-                Err(error) if worked_at.elapsed() > FAILING_MAX || error.kind() == io::ErrorKind::StorageFull => {
+                Err(error)
+                    if worked_at.elapsed() > FAILING_MAX
+                        || error.kind() == io::ErrorKind::StorageFull =>
+                {
                     return Err(io::Error::other(format!("copy its disks: {error}")));
                 }
                 Err(_) => {
@@ -169,7 +224,11 @@ impl Replicas {
                 Ok(false) => {}
                 Ok(true) if started.elapsed() < SHORT_POINT => break,
                 Ok(true) => {
-                    slow = if started.elapsed() > last.saturating_mul(4) / 5 { slow + 1 } else { 0 };
+                    slow = if started.elapsed() > last.saturating_mul(4) / 5 {
+                        slow + 1
+                    } else {
+                        0
+                    };
                     last = started.elapsed();
                 }
             }
@@ -182,36 +241,61 @@ impl Replicas {
     }
 
     /// Promotes the replicas of a committed move, and lets its guest continue. Each step can be repeated.
-    async fn take_over(&self, vm: VmId, migration: Migration, resumed: &mut (dyn FnMut() + Send)) -> io::Result<()> {
+    async fn take_over(
+        &self,
+        vm: VmId,
+        migration: Migration,
+        resumed: &mut (dyn FnMut() + Send),
+    ) -> io::Result<()> {
         let (id, files) = (DiskId::of_vm(vm), &self.inner.files);
         let (report, mark) = self.promote(id).await?.unzip();
         if migration.is_live {
             let has_disk = self.inner.raft.read(|state| state.is_disk_made(vm));
             if !has_disk && files.folder(Place::Replicas, id).exists() {
-                let mut launch = self.inner.agent.describe_disks(vm).await.map_err(io::Error::other)?;
+                let mut launch = self
+                    .inner
+                    .agent
+                    .describe_disks(vm)
+                    .await
+                    .map_err(io::Error::other)?;
                 launch.arrival = Some(migration.id.to_string());
                 let driver = files.driver.clone();
-                self.with_locks(&[id], move || driver.promote(&launch.vm, Some(&launch)).map_err(driver_error)).await?;
+                self.with_locks(&[id], move || {
+                    driver
+                        .promote(&launch.vm, Some(&launch))
+                        .map_err(driver_error)
+                })
+                .await?;
             }
 
-            let keeps_replicas = self.inner.raft.read(|state| state.disk_group(id).is_some_and(|it| it.replicas > 0));
+            let keeps_replicas = self
+                .inner
+                .raft
+                .read(|state| state.disk_group(id).is_some_and(|it| it.replicas > 0));
             let mark = mark.filter(|_| keeps_replicas).map(|mark| mark.to_string());
             let receiver = replica_receiver(migration.from.node);
             let resume = move |migrator: &dyn blixard_hypervisor::Migrator| {
-                match migrator.take_over(&vm.to_string(), mark.as_deref().map(|mark| (receiver.as_str(), mark))) {
+                match migrator.take_over(
+                    &vm.to_string(),
+                    mark.as_deref().map(|mark| (receiver.as_str(), mark)),
+                ) {
                     // The agent reports the end of the guest, and restarts it.
                     Err(GuestError::NotRunning) => Ok(true),
                     resumed => resumed,
                 }
             };
             if !self.with_migrator(resume).await? {
-                return Err(io::Error::other("the guest waits for the lease of its new node"));
+                return Err(io::Error::other(
+                    "the guest waits for the lease of its new node",
+                ));
             }
             resumed();
         }
 
         match report {
-            Some(report) if !self.report(report.clone()).await => Err(io::Error::other("the cluster does not answer")),
+            Some(report) if !self.report(report.clone()).await => {
+                Err(io::Error::other("the cluster does not answer"))
+            }
             _ => Ok(()),
         }
     }

@@ -36,10 +36,13 @@ mod tests {
 
     #[test]
     fn a_stream_arrives_up_to_a_block_that_is_too_large() {
-        let (stream, mut blocks, mut arrived) = (b"a page ".repeat(100_000), Vec::new(), Vec::new());
+        let (stream, mut blocks, mut arrived) =
+            (b"a page ".repeat(100_000), Vec::new(), Vec::new());
         pack(&stream[..], &mut blocks).unwrap();
         assert!(blocks.len() < 1000);
-        blocks.extend(wire::counted(&zstd::bulk::compress(&[1; BLOCK_BYTES + 1], LEVEL).unwrap()));
+        blocks.extend(wire::counted(
+            &zstd::bulk::compress(&[1; BLOCK_BYTES + 1], LEVEL).unwrap(),
+        ));
         unpack(&blocks[..], &mut arrived).unwrap();
         assert!(arrived == stream);
     }

@@ -33,14 +33,22 @@ struct Convergence {
 
 impl Convergence {
     fn new(now: Instant) -> Self {
-        Self { begun: now, last: Departure::default(), least_bytes: u64::MAX, improved_at: now }
+        Self {
+            begun: now,
+            last: Departure::default(),
+            least_bytes: u64::MAX,
+            improved_at: now,
+        }
     }
 
     /// Returns a warning if the guest changes its memory faster than the link copies it. Fails when slowing the guest
     /// down has not helped.
     fn judge(&mut self, seen: Departure, now: Instant) -> io::Result<Option<String>> {
         let (last, elapsed) = (std::mem::replace(&mut self.last, seen), now - self.begun);
-        let (link, dirty) = (seen.sent_bytes as f64 / elapsed.as_secs_f64().max(0.001), seen.dirty_bytes_per_s as f64);
+        let (link, dirty) = (
+            seen.sent_bytes as f64 / elapsed.as_secs_f64().max(0.001),
+            seen.dirty_bytes_per_s as f64,
+        );
         let rates = format!(
             "the guest changes {:.1} MiB/s of memory, and the link copies {:.1}",
             dirty / 1048576.0,
@@ -51,25 +59,42 @@ impl Convergence {
         if is_new_pass && seen.remaining_bytes < self.least_bytes / 10 * 9
             || seen.throttle_percent > last.throttle_percent
         {
-            (self.least_bytes, self.improved_at) = (self.least_bytes.min(seen.remaining_bytes), now);
+            (self.least_bytes, self.improved_at) =
+                (self.least_bytes.min(seen.remaining_bytes), now);
         } else if is_new_pass && now - self.improved_at > STAGNATION_MAX {
             return Err(io::Error::other(format!(
                 "the move does not converge: {rates}; try again later, or with --cold"
             )));
         }
         let is_too_fast = elapsed >= MEASURED_AFTER && (dirty > link || seen.throttle_percent > 0);
-        Ok(is_too_fast.then(|| format!("the move may not converge: {rates}; the guest will be slowed down")))
+        Ok(is_too_fast
+            .then(|| format!("the move may not converge: {rates}; the guest will be slowed down")))
     }
 }
 
 impl Replicas {
     /// Asks the old node for its guest, and checks that this host can continue it.
-    pub(super) async fn describe_guest(&self, vm: VmId, migration: Migration) -> io::Result<GuestDescription> {
-        let (request, me) = (Request::Guest { vm, id: migration.id }, self.inner.me);
+    pub(super) async fn describe_guest(
+        &self,
+        vm: VmId,
+        migration: Migration,
+    ) -> io::Result<GuestDescription> {
+        let (request, me) = (
+            Request::Guest {
+                vm,
+                id: migration.id,
+            },
+            self.inner.me,
+        );
         let (hardware, guest): (RunHardware, GuestDescription) =
             self.ask(migration.from.node, &request, SILENCE_MAX).await?;
-        let checked = self.inner.raft.read(|state| Some(state.check_hardware(state.vms.get(&vm)?, &hardware, me)));
-        checked.transpose().map_err(|reason| io::Error::other(format!("node {me} {reason}")))?;
+        let checked = self
+            .inner
+            .raft
+            .read(|state| Some(state.check_hardware(state.vms.get(&vm)?, &hardware, me)));
+        checked
+            .transpose()
+            .map_err(|reason| io::Error::other(format!("node {me} {reason}")))?;
         Ok(guest)
     }
 
@@ -81,9 +106,15 @@ impl Replicas {
     ) -> io::Result<(Option<PointInfo>, Instant)> {
         let (id, me) = (migration.id, self.inner.me);
         let guest = self.describe_guest(vm, migration).await?;
-        let launch = self.inner.agent.describe_arrival(vm, migration, guest.run).await;
-        let (launch, driver) =
-            (launch.map_err(|error| io::Error::other(format!("{error:#}")))?, self.inner.files.driver.clone());
+        let launch = self
+            .inner
+            .agent
+            .describe_arrival(vm, migration, guest.run)
+            .await;
+        let (launch, driver) = (
+            launch.map_err(|error| io::Error::other(format!("{error:#}")))?,
+            self.inner.files.driver.clone(),
+        );
         let described = guest.clone();
         let start = move || {
             let received = driver
@@ -91,25 +122,50 @@ impl Replicas {
                 .ok_or_else(|| io::Error::other(GuestError::Unsupported))?
                 .receive(&launch, &described);
             received.map_err(|error| {
-                io::Error::other(format!("node {me} cannot start it: {:#}", anyhow::Error::from(error)))
+                io::Error::other(format!(
+                    "node {me} cannot start it: {:#}",
+                    anyhow::Error::from(error)
+                ))
             })
         };
         let hypervisor = self.with_locks(&[DiskId::of_vm(vm)], start).await?;
 
-        let ((peer, connection), cancel) = (self.connect(migration.from.node).await?, CancellationToken::new());
+        let ((peer, connection), cancel) = (
+            self.connect(migration.from.node).await?,
+            CancellationToken::new(),
+        );
         let _cancel_on_drop = cancel.clone().drop_guard();
-        let progress =
-            Progress::new(move || if cancel.is_cancelled() { Err(io::ErrorKind::Interrupted.into()) } else { Ok(()) });
-        let session = Session { link: self.link(peer, progress), connection };
-        let open = move || session.ask::<()>(&Request::Memory { vm, id, guest: Box::new(guest) });
+        let progress = Progress::new(move || {
+            if cancel.is_cancelled() {
+                Err(io::ErrorKind::Interrupted.into())
+            } else {
+                Ok(())
+            }
+        });
+        let session = Session {
+            link: self.link(peer, progress),
+            connection,
+        };
+        let open = move || {
+            session.ask::<()>(&Request::Memory {
+                vm,
+                id,
+                guest: Box::new(guest),
+            })
+        };
         let ((), stream) = tasks::blocking(open).await??;
         let is_refused = async {
-            tasks::blocking(move || super::blocks::unpack(stream, hypervisor)).await.is_ok_and(|fed| fed.is_err())
+            tasks::blocking(move || super::blocks::unpack(stream, hypervisor))
+                .await
+                .is_ok_and(|fed| fed.is_err())
         };
 
         let loaded = || async {
-            let loaded = self.with_migrator(move |migrator| migrator.await_loaded(&vm.to_string())).await;
-            loaded.map_err(|error| io::Error::other(format!("node {me} rejects the guest: {error}")))
+            let loaded = self
+                .with_migrator(move |migrator| migrator.await_loaded(&vm.to_string()))
+                .await;
+            loaded
+                .map_err(|error| io::Error::other(format!("node {me} rejects the guest: {error}")))
         };
         let mut switched = std::pin::pin!(self.switch_over(vm, migration));
         let switched = tokio::select! {
@@ -125,22 +181,33 @@ impl Replicas {
     }
 
     /// Returns when the old node has sent all, and holds its guest.
-    async fn switch_over(&self, vm: VmId, migration: Migration) -> io::Result<(Option<PointInfo>, Instant)> {
+    async fn switch_over(
+        &self,
+        vm: VmId,
+        migration: Migration,
+    ) -> io::Result<(Option<PointInfo>, Instant)> {
         let (id, from) = (migration.id, migration.from.node);
         self.show(vm, MoveActivity::Memory);
         let (mut convergence, mut point_at) = (Convergence::new(Instant::now()), Instant::now());
         loop {
-            let seen: Departure = self.ask(from, &Request::Departure { vm, id }, SILENCE_MAX).await?;
+            let seen: Departure = self
+                .ask(from, &Request::Departure { vm, id }, SILENCE_MAX)
+                .await?;
             if seen.is_paused {
                 break;
             }
             let warning = convergence.judge(seen, Instant::now())?;
             self.note_progress(vm, |progress| {
-                (progress.bytes_done, progress.bytes_total) =
-                    (seen.total_bytes.saturating_sub(seen.remaining_bytes), seen.total_bytes);
+                (progress.bytes_done, progress.bytes_total) = (
+                    seen.total_bytes.saturating_sub(seen.remaining_bytes),
+                    seen.total_bytes,
+                );
                 progress.warning = warning.or(progress.warning.take());
             });
-            if let Some(wanted) = self.wanted_for(vm).filter(|_| point_at.elapsed() >= POINT_EVERY) {
+            if let Some(wanted) = self
+                .wanted_for(vm)
+                .filter(|_| point_at.elapsed() >= POINT_EVERY)
+            {
                 point_at = Instant::now();
                 // The last point has all changes, or fails too.
                 let _ = self.round(&wanted, point_at, &|_| ()).await;
@@ -153,10 +220,16 @@ impl Replicas {
             None => None,
         };
         let asked_at = Instant::now();
-        let (paused_for, worked_for): (Duration, Duration) =
-            self.ask(from, &Request::Complete { vm, id }, SILENCE_MAX).await?;
+        let (paused_for, worked_for): (Duration, Duration) = self
+            .ask(from, &Request::Complete { vm, id }, SILENCE_MAX)
+            .await?;
         let way_back = asked_at.elapsed().saturating_sub(worked_for) / 2;
-        Ok((point, Instant::now().checked_sub(paused_for + way_back).unwrap_or(asked_at)))
+        Ok((
+            point,
+            Instant::now()
+                .checked_sub(paused_for + way_back)
+                .unwrap_or(asked_at),
+        ))
     }
 }
 
@@ -166,7 +239,10 @@ mod tests {
 
     /// Judges a move that sends 10 MiB/s and begins a pass each second. Returns the seconds of its first warning and of
     /// its failure.
-    fn verdicts(dirty_mib_per_s: u64, remaining_mib: impl Fn(u64) -> u64) -> (Option<u64>, Option<u64>) {
+    fn verdicts(
+        dirty_mib_per_s: u64,
+        remaining_mib: impl Fn(u64) -> u64,
+    ) -> (Option<u64>, Option<u64>) {
         let (begun, mut warned) = (Instant::now(), None);
         let mut convergence = Convergence::new(begun);
         for second in 1..60 {
@@ -185,6 +261,9 @@ mod tests {
     #[test]
     fn a_move_whose_passes_get_no_shorter_is_given_up() {
         assert_eq!(verdicts(50, |_| 100), (Some(3), Some(23)));
-        assert_eq!(verdicts(5, |second| (1 << 20) >> (second / 4)), (None, None));
+        assert_eq!(
+            verdicts(5, |second| (1 << 20) >> (second / 4)),
+            (None, None)
+        );
     }
 }

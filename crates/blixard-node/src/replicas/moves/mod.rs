@@ -23,7 +23,8 @@ use std::time::Duration;
 use blixard_api::MoveProgress;
 use blixard_core::limits::EVENT_REASON_BYTES_MAX;
 use blixard_core::{
-    Actor, Change, Command, DiskId, FeatureLevel, Migration, MoveChange, MoveStep, Outcome, PointId, State, VmId,
+    Actor, Change, Command, DiskId, FeatureLevel, Migration, MoveChange, MoveStep, Outcome,
+    PointId, State, VmId,
 };
 use blixard_hypervisor::{GuestError, Migrator};
 use blixard_runtime::{backoff, clock, tasks};
@@ -60,17 +61,25 @@ impl Replicas {
         while self.inner.raft.barrier().await.is_err() {
             tokio::time::sleep(LOOK_WAIT_MIN).await;
         }
-        let left = self.with_migrator(|migrator| Ok(migrator.unfinished()?)).await.unwrap_or_default();
+        let left = self
+            .with_migrator(|migrator| Ok(migrator.unfinished()?))
+            .await
+            .unwrap_or_default();
         let mut due: Vec<VmId> = left.iter().filter_map(|vm| vm.parse().ok()).collect();
 
-        let (mut applied, mut followed, mut tasks) = (self.inner.raft.watch(), BTreeSet::new(), JoinSet::new());
+        let (mut applied, mut followed, mut tasks) =
+            (self.inner.raft.watch(), BTreeSet::new(), JoinSet::new());
         loop {
             applied.notice();
             self.inner.raft.read(|state| {
-                let all = state.moves.active.keys().chain(state.moves.suspended.keys());
-                due.extend(
-                    all.filter(|vm| self.own_move(state, **vm).is_some() || self.is_suspended_here(state, **vm)),
-                );
+                let all = state
+                    .moves
+                    .active
+                    .keys()
+                    .chain(state.moves.suspended.keys());
+                due.extend(all.filter(|vm| {
+                    self.own_move(state, **vm).is_some() || self.is_suspended_here(state, **vm)
+                }));
             });
             for vm in due.drain(..).filter(|vm| followed.insert(*vm)) {
                 tasks.spawn(self.clone().follow(vm));
@@ -86,12 +95,28 @@ impl Replicas {
     pub(crate) async fn report_hypervisor(self) {
         let mut failures = 0;
         loop {
-            self.until(|state| state.level >= FeatureLevel::THIRD && !state.images.is_empty()).await;
+            self.until(|state| state.level >= FeatureLevel::THIRD && !state.images.is_empty())
+                .await;
             let me = self.inner.me;
-            let wait = match self.with_migrator(|migrator| Ok(migrator.hypervisor()?)).await {
-                Ok(own) if self.inner.raft.read(|state| state.moves.hypervisors.get(&me) != Some(&own)) => {
-                    let is_answered = self.propose_move(MoveChange::ReportHypervisor(me, own)).await.is_some();
-                    if is_answered { HYPERVISOR_EVERY } else { ASK_EVERY }
+            let wait = match self
+                .with_migrator(|migrator| Ok(migrator.hypervisor()?))
+                .await
+            {
+                Ok(own)
+                    if self
+                        .inner
+                        .raft
+                        .read(|state| state.moves.hypervisors.get(&me) != Some(&own)) =>
+                {
+                    let is_answered = self
+                        .propose_move(MoveChange::ReportHypervisor(me, own))
+                        .await
+                        .is_some();
+                    if is_answered {
+                        HYPERVISOR_EVERY
+                    } else {
+                        ASK_EVERY
+                    }
                 }
                 Ok(_) => HYPERVISOR_EVERY,
                 // `blixard doctor` and each launch report a QEMU that does not work.
@@ -106,11 +131,23 @@ impl Replicas {
 
     fn own_move(&self, state: &State, vm: VmId) -> Option<Migration> {
         let me = self.inner.me;
-        state.moves.active.get(&vm).copied().filter(|it| it.to == me || it.from.node == me && !it.is_committed())
+        state
+            .moves
+            .active
+            .get(&vm)
+            .copied()
+            .filter(|it| it.to == me || it.from.node == me && !it.is_committed())
     }
 
     fn epoch_here(&self, state: &State, vm: VmId) -> Option<u64> {
-        Some(state.vms.get(&vm)?.placement.filter(|at| at.node == self.inner.me)?.epoch)
+        Some(
+            state
+                .vms
+                .get(&vm)?
+                .placement
+                .filter(|at| at.node == self.inner.me)?
+                .epoch,
+        )
     }
 
     fn is_suspended_here(&self, state: &State, vm: VmId) -> bool {
@@ -121,7 +158,10 @@ impl Replicas {
     async fn follow(self, vm: VmId) -> VmId {
         match self.inner.raft.read(|state| self.own_move(state, vm)) {
             Some(migration) => {
-                let ended = self.until(|state| self.own_move(state, vm).is_none_or(|it| it.id != migration.id));
+                let ended = self.until(|state| {
+                    self.own_move(state, vm)
+                        .is_none_or(|it| it.id != migration.id)
+                });
                 tokio::select! {
                     () = ended => {}
                     () = self.arrive(vm, migration), if migration.to == self.inner.me => {}
@@ -132,7 +172,9 @@ impl Replicas {
         }
 
         for tries in 1.. {
-            let Err(error) = self.clean_up(vm).await else { break };
+            let Err(error) = self.clean_up(vm).await else {
+                break;
+            };
             if tries == 1 {
                 tracing::warn!(%vm, %error, "cannot clean up after a move; retrying");
             }
@@ -156,13 +198,20 @@ impl Replicas {
         let _locks = self.lock(&[DiskId::of_vm(vm)]).await;
         let (epoch, needs_memory) = self.inner.raft.read(|state| {
             let should_run = state.vms.get(&vm).is_some_and(|vm| vm.should_run());
-            (self.epoch_here(state, vm), should_run || state.moves.suspended.contains_key(&vm))
+            (
+                self.epoch_here(state, vm),
+                should_run || state.moves.suspended.contains_key(&vm),
+            )
         });
         let (epoch, id) = (epoch.filter(|_| !sends_another()), vm.to_string());
         self.with_migrator(move |migrator| {
             migrator.abandon(&id)?;
             epoch.map(|epoch| migrator.stay(&id, epoch)).transpose()?;
-            Ok(if needs_memory { Ok(()) } else { migrator.discard_memory(&id) }?)
+            Ok(if needs_memory {
+                Ok(())
+            } else {
+                migrator.discard_memory(&id)
+            }?)
         })
         .await
     }
@@ -184,20 +233,29 @@ impl Replicas {
         work: impl FnOnce(&dyn Migrator) -> Result<T, GuestError> + Send + 'static,
     ) -> io::Result<T> {
         let driver = self.inner.files.driver.clone();
-        tasks::blocking(move || work(driver.migrator().ok_or(GuestError::Unsupported)?)).await?.map_err(driver_error)
+        tasks::blocking(move || work(driver.migrator().ok_or(GuestError::Unsupported)?))
+            .await?
+            .map_err(driver_error)
     }
 
     /// Returns the cluster's answer, if there is one.
     async fn propose_move(&self, change: MoveChange) -> Option<Outcome> {
-        let command =
-            Command { request: None, at: clock::now(), by: Actor::Node(self.inner.me), change: Change::Move(change) };
+        let command = Command {
+            request: None,
+            at: clock::now(),
+            by: Actor::Node(self.inner.me),
+            change: Change::Move(change),
+        };
         self.inner.raft.propose(&command).await.ok()
     }
 
     /// Proposes a step until the cluster has answered.
     async fn take_step(&self, vm: VmId, id: PointId, step: MoveStep) -> Outcome {
         loop {
-            match self.propose_move(MoveChange::Step(vm, id, step.clone())).await {
+            match self
+                .propose_move(MoveChange::Step(vm, id, step.clone()))
+                .await
+            {
                 Some(outcome) => return outcome,
                 None => tokio::time::sleep(LOOK_WAIT_MIN).await,
             }

@@ -38,8 +38,14 @@ async fn a_fetched_folder_equals_the_shared_one() {
     fs::set_permissions(root.join("closed"), Permissions::from_mode(0o511)).unwrap();
     fs::set_permissions(&root, Permissions::from_mode(0o755)).unwrap();
     let ticket = sharer.share(1, &root, None).await;
-    let fetched = fetcher.fetch(&ticket.to_string().parse().unwrap(), "here", false).await.unwrap();
-    assert_eq!((fetched.is_folder, fetched.files, fetched.bytes), (true, 5, 700_001 + 20_000 + 5 + (16 << 10)));
+    let fetched = fetcher
+        .fetch(&ticket.to_string().parse().unwrap(), "here", false)
+        .await
+        .unwrap();
+    assert_eq!(
+        (fetched.is_folder, fetched.files, fetched.bytes),
+        (true, 5, 700_001 + 20_000 + 5 + (16 << 10))
+    );
     assert_eq!(fetched.path.file_name().unwrap(), "here");
     assert_eq!(tree(&fetched.path), tree(&root));
     assert_eq!(fetcher.left(), ["here"], "the fetch left other files");
@@ -52,13 +58,25 @@ async fn a_fetched_folder_equals_the_shared_one() {
 async fn single_files_can_be_fetched_even_empty_ones() {
     let (sharer, fetcher) = (Sharer::start().await, Fetcher::start().await);
     let dir = tempfile::tempdir().unwrap();
-    for (id, bytes) in [(1, 0), (2, 1), (3, 16 << 10), (4, (16 << 10) + 1), (5, 1 << 20)] {
+    for (id, bytes) in [
+        (1, 0),
+        (2, 1),
+        (3, 16 << 10),
+        (4, (16 << 10) + 1),
+        (5, 1 << 20),
+    ] {
         let path = dir.path().join("file");
         fs::write(&path, random(id, bytes)).unwrap();
         fs::set_permissions(&path, Permissions::from_mode(0o600 + u32::from(id))).unwrap();
         let ticket = sharer.share(id, &path, None).await;
-        let fetched = fetcher.fetch(&ticket, &format!("file{id}"), false).await.unwrap();
-        assert_eq!((fetched.is_folder, fetched.files, fetched.bytes), (false, 1, bytes as u64));
+        let fetched = fetcher
+            .fetch(&ticket, &format!("file{id}"), false)
+            .await
+            .unwrap();
+        assert_eq!(
+            (fetched.is_folder, fetched.files, fetched.bytes),
+            (false, 1, bytes as u64)
+        );
         assert_eq!(tree(&fetched.path), tree(&path));
     }
 }
@@ -76,7 +94,10 @@ async fn an_existing_target_is_replaced_only_on_request() {
     for name in ["folder", "file", "link"] {
         let before = tree(fetcher.dir.path());
         let refused = fetcher.fetch(&ticket, name, false).await.unwrap_err();
-        assert!(matches!(refused, FetchError::Staging(StagingError::Exists(_))), "{refused}");
+        assert!(
+            matches!(refused, FetchError::Staging(StagingError::Exists(_))),
+            "{refused}"
+        );
         assert_eq!(tree(fetcher.dir.path()), before);
         fetcher.fetch(&ticket, name, true).await.unwrap();
         assert_eq!(tree(&fetcher.path(name)), tree(&folder));
@@ -95,9 +116,20 @@ async fn a_file_replaces_a_file_but_never_a_folder() {
     fs::write(fetcher.path("folder/own"), "kept").unwrap();
     symlink("folder", fetcher.path("link")).unwrap();
     let before = tree(fetcher.dir.path());
-    for (name, is_replacing) in [("folder", false), ("folder", true), ("folder/", true), ("link", true)] {
-        let refused = fetcher.fetch(&ticket, name, is_replacing).await.unwrap_err();
-        assert!(matches!(refused, FetchError::Staging(StagingError::Folder(_))), "{refused}");
+    for (name, is_replacing) in [
+        ("folder", false),
+        ("folder", true),
+        ("folder/", true),
+        ("link", true),
+    ] {
+        let refused = fetcher
+            .fetch(&ticket, name, is_replacing)
+            .await
+            .unwrap_err();
+        assert!(
+            matches!(refused, FetchError::Staging(StagingError::Folder(_))),
+            "{refused}"
+        );
         assert_eq!(tree(fetcher.dir.path()), before);
     }
     fs::write(fetcher.path("folder/file"), "old").unwrap();
@@ -130,17 +162,26 @@ async fn folders_replaced_by_killed_fetches_are_removed_by_the_next_one() {
     let dir = tempfile::tempdir().unwrap();
     let folder = folder_with(dir.path(), 1, 1000);
     let ticket = sharer.share(1, &folder, None).await;
-    let names = [".here.17.replaced", ".here.18.replaced", ".here.own.replaced", ".there.17.replaced"];
+    let names = [
+        ".here.17.replaced",
+        ".here.18.replaced",
+        ".here.own.replaced",
+        ".there.17.replaced",
+    ];
     for name in names {
         fs::create_dir(fetcher.path(name)).unwrap();
         fs::write(fetcher.path(name).join("some"), "old").unwrap();
     }
     // Looks like another fetch that is moving its folder to the target.
     let second = fs::File::open(fetcher.path(names[1])).unwrap();
-    let _held = nix::fcntl::Flock::lock(second, nix::fcntl::FlockArg::LockExclusiveNonblock).unwrap();
+    let _held =
+        nix::fcntl::Flock::lock(second, nix::fcntl::FlockArg::LockExclusiveNonblock).unwrap();
     for is_replacing in [false, true] {
         fetcher.fetch(&ticket, "here", is_replacing).await.unwrap();
-        assert_eq!(names.map(|name| fetcher.path(name).exists()), [!is_replacing, true, true, true]);
+        assert_eq!(
+            names.map(|name| fetcher.path(name).exists()),
+            [!is_replacing, true, true, true]
+        );
     }
 }
 
@@ -153,9 +194,17 @@ async fn an_interrupted_fetch_continues() {
     let mut before = 0;
     for _ in 0..3 {
         sharer.limit(Some(RATE));
-        let there = fetcher.fetch_until(&ticket, "here", before + (700 << 10)).await;
-        assert!(there.found_bytes + LOST_BYTES_MAX >= before, "{before} bytes were here: {there:?}");
-        assert!(there.done_bytes < BYTES as u64 && !fetcher.path("here").exists(), "{there:?}");
+        let there = fetcher
+            .fetch_until(&ticket, "here", before + (700 << 10))
+            .await;
+        assert!(
+            there.found_bytes + LOST_BYTES_MAX >= before,
+            "{before} bytes were here: {there:?}"
+        );
+        assert!(
+            there.done_bytes < BYTES as u64 && !fetcher.path("here").exists(),
+            "{there:?}"
+        );
         before = there.done_bytes;
     }
     // The node sends until it has noticed that the last fetch was cancelled.
@@ -165,7 +214,10 @@ async fn an_interrupted_fetch_continues() {
     let fetched = fetcher.fetch(&ticket, "here", false).await.unwrap();
     assert_eq!(tree(&fetched.path), tree(&folder));
     let total = BYTES as u64 + 1;
-    assert!(fetched.received_bytes <= total - before + LOST_BYTES_MAX, "{before} bytes were here: {fetched:?}");
+    assert!(
+        fetched.received_bytes <= total - before + LOST_BYTES_MAX,
+        "{before} bytes were here: {fetched:?}"
+    );
     // The node's own count also contains the listing.
     let sent = sharer.metrics.shared_bytes.get() - sent_before - ticket.listing.bytes;
     assert_eq!(sent, fetched.received_bytes);
@@ -184,15 +236,29 @@ async fn a_fetch_continues_after_a_restart_of_the_node() {
     let progress = watch::Sender::default();
     let mut seen = progress.subscribe();
     let target = fetcher.path("here");
-    let fetching = in_time(fetch_over(&fetcher.transport, &ticket, Some(&target), false, &progress));
+    let fetching = in_time(fetch_over(
+        &fetcher.transport,
+        &ticket,
+        Some(&target),
+        false,
+        &progress,
+    ));
     let interrupting = async {
-        seen.wait_for(|progress| progress.done_bytes >= 1 << 20).await.unwrap();
+        seen.wait_for(|progress| progress.done_bytes >= 1 << 20)
+            .await
+            .unwrap();
         drop(sharer.stop().await);
-        in_time(seen.wait_for(|progress| progress.waits.is_some())).await.unwrap();
+        in_time(seen.wait_for(|progress| progress.waits.is_some()))
+            .await
+            .unwrap();
         // The restarted node has another address, which the fetch has to learn.
         let sharer = Sharer::start_in(temp.path(), key).await;
         fetcher.transport.learn(&sharer.transport.address());
-        assert_eq!(sharer.shares.list().len(), 1, "the share was lost in the restart");
+        assert_eq!(
+            sharer.shares.list().len(),
+            1,
+            "the share was lost in the restart"
+        );
         sharer
     };
     let (fetched, _sharer) = tokio::join!(fetching, interrupting);
@@ -213,8 +279,15 @@ async fn damaged_content_of_an_earlier_fetch_is_removed() {
     content[123_456] ^= 1;
     fs::write(&left, content).unwrap();
     let found = fetcher.fetch(&ticket, "here", false).await.unwrap_err();
-    assert!(matches!(found, FetchError::Staging(StagingError::Damaged(_))), "{found}");
-    assert_eq!(fetcher.left(), [""; 0], "the damaged content was not removed");
+    assert!(
+        matches!(found, FetchError::Staging(StagingError::Damaged(_))),
+        "{found}"
+    );
+    assert_eq!(
+        fetcher.left(),
+        [""; 0],
+        "the damaged content was not removed"
+    );
     let fetched = fetcher.fetch(&ticket, "here", false).await.unwrap();
     assert_eq!(tree(&fetched.path), tree(&folder));
 }
@@ -229,13 +302,32 @@ async fn a_second_fetch_to_the_same_target_is_refused() {
     let progress = watch::Sender::default();
     let mut seen = progress.subscribe();
     let target = fetcher.path("here");
-    let first = in_time(fetch_over(&fetcher.transport, &ticket, Some(&target), false, &progress));
+    let first = in_time(fetch_over(
+        &fetcher.transport,
+        &ticket,
+        Some(&target),
+        false,
+        &progress,
+    ));
     let second = async {
-        seen.wait_for(|progress| progress.done_bytes > 0).await.unwrap();
+        seen.wait_for(|progress| progress.done_bytes > 0)
+            .await
+            .unwrap();
         let transport = open_transport(SecretKey::generate()).await;
         let progress = watch::Sender::default();
-        let other = in_time(fetch_over(&transport, &ticket, Some(&target), false, &progress)).await.unwrap_err();
-        assert!(matches!(other, FetchError::Staging(StagingError::InUse(_))), "{other}");
+        let other = in_time(fetch_over(
+            &transport,
+            &ticket,
+            Some(&target),
+            false,
+            &progress,
+        ))
+        .await
+        .unwrap_err();
+        assert!(
+            matches!(other, FetchError::Staging(StagingError::InUse(_))),
+            "{other}"
+        );
         sharer.limit(None);
     };
     let (fetched, ()) = tokio::join!(first, second);

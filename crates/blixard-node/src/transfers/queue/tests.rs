@@ -14,7 +14,10 @@ fn queue() -> Queue {
 }
 
 fn image(number: u8) -> (ImageId, Manifest) {
-    let manifest = disk(Part { hash: BlobHash([number; 32]), bytes: 7 });
+    let manifest = disk(Part {
+        hash: BlobHash([number; 32]),
+        bytes: 7,
+    });
     (manifest.id(), manifest)
 }
 
@@ -34,7 +37,10 @@ fn start(queue: &mut Queue, now: Instant) -> Option<ImageId> {
 }
 
 fn gone() -> Failure {
-    Failure { class: FailureClass::PeerGone, reason: "gone".to_owned() }
+    Failure {
+        class: FailureClass::PeerGone,
+        reason: "gone".to_owned(),
+    }
 }
 
 fn state(queue: &Queue, image: ImageId) -> TransferState {
@@ -52,7 +58,11 @@ fn urgent_transfers_start_first_then_older_ones() {
     for expected in [urgent, asked, copies[0]] {
         assert_eq!(start(&mut queue, now), Some(expected));
     }
-    assert_eq!(start(&mut queue, now), None, "no more than {RUNNING_MAX} at once");
+    assert_eq!(
+        start(&mut queue, now),
+        None,
+        "no more than {RUNNING_MAX} at once"
+    );
     assert_eq!(queue.counts()[&(Priority::Copy, "queued")], 2);
     assert_eq!(queue.counts()[&(Priority::Vm, "running")], 1);
 }
@@ -62,21 +72,43 @@ fn an_urgent_transfer_preempts_the_least_urgent_which_resumes_first() {
     let (mut queue, now) = (Queue::new(2, BTreeSet::new()), Instant::now());
     let [old, young, third] = [1, 2, 3].map(|number| want(&mut queue, number, Priority::Copy));
     let asked = want(&mut queue, 4, Priority::Operator);
-    assert_eq!((start(&mut queue, now), start(&mut queue, now)), (Some(asked), Some(old)));
+    assert_eq!(
+        (start(&mut queue, now), start(&mut queue, now)),
+        (Some(asked), Some(old))
+    );
     let first = want(&mut queue, 5, Priority::Vm);
     assert_eq!(start(&mut queue, now), Some(first));
-    assert_eq!((state(&queue, old), state(&queue, asked)), (TransferState::Queued, TransferState::Running));
+    assert_eq!(
+        (state(&queue, old), state(&queue, asked)),
+        (TransferState::Queued, TransferState::Running)
+    );
     let second = want(&mut queue, 6, Priority::Vm);
-    let (attempt, _) = queue.start(now).expect("a vm's transfer preempts an operator's");
-    assert_eq!((state(&queue, second), state(&queue, asked)), (TransferState::Running, TransferState::Queued));
+    let (attempt, _) = queue
+        .start(now)
+        .expect("a vm's transfer preempts an operator's");
+    assert_eq!(
+        (state(&queue, second), state(&queue, asked)),
+        (TransferState::Running, TransferState::Queued)
+    );
     want(&mut queue, 7, Priority::Vm);
-    assert_eq!(start(&mut queue, now), None, "transfers of equal priority do not preempt each other");
+    assert_eq!(
+        start(&mut queue, now),
+        None,
+        "transfers of equal priority do not preempt each other"
+    );
     queue.forget(image(7).0);
     queue.ended(second, attempt, Ok(()), now, 0);
-    assert_eq!(start(&mut queue, now), Some(asked), "a preempted transfer keeps its position");
+    assert_eq!(
+        start(&mut queue, now),
+        Some(asked),
+        "a preempted transfer keeps its position"
+    );
     queue.forget(first);
     assert_eq!(start(&mut queue, now), Some(old));
-    assert_eq!((state(&queue, young), state(&queue, third)), (TransferState::Queued, TransferState::Queued));
+    assert_eq!(
+        (state(&queue, young), state(&queue, third)),
+        (TransferState::Queued, TransferState::Queued)
+    );
 }
 
 #[test]
@@ -85,7 +117,11 @@ fn a_waiting_vm_raises_the_priority_of_its_image() {
     let copies = [1, 2].map(|number| want(&mut queue, number, Priority::Copy));
     assert_eq!(start(&mut queue, now), Some(copies[0]));
     assert_eq!(want(&mut queue, 2, Priority::Vm), copies[1]);
-    assert_eq!(start(&mut queue, now), Some(copies[1]), "its priority was raised");
+    assert_eq!(
+        start(&mut queue, now),
+        Some(copies[1]),
+        "its priority was raised"
+    );
     assert_eq!(want(&mut queue, 1, Priority::Vm), copies[0]);
     assert_eq!(start(&mut queue, now), None);
 }
@@ -99,10 +135,18 @@ fn a_failed_transfer_waits_behind_others_of_its_priority() {
     for round in 1..=4 {
         let (attempt, next) = queue.start(later(round)).expect("one is due");
         started.push(next.image);
-        let result = if next.image == failing { Err(gone()) } else { Ok(()) };
+        let result = if next.image == failing {
+            Err(gone())
+        } else {
+            Ok(())
+        };
         queue.ended(next.image, attempt, result, later(round), 0);
     }
-    assert_eq!(started, [failing, other, last, failing], "a failed transfer delayed others");
+    assert_eq!(
+        started,
+        [failing, other, last, failing],
+        "a failed transfer delayed others"
+    );
 }
 
 #[test]
@@ -113,18 +157,33 @@ fn a_failed_transfer_backs_off_until_a_new_source_is_known() {
     queue.ended(id, attempt, Err(gone()), now, 255);
     let status = queue.status(id).expect("it is known");
     let retry_at = now + BACKOFF_MIN;
-    assert_eq!((status.state, status.failures), (TransferState::Failed { retry_at: Some(retry_at) }, 1));
+    assert_eq!(
+        (status.state, status.failures),
+        (
+            TransferState::Failed {
+                retry_at: Some(retry_at)
+            },
+            1
+        )
+    );
     assert_eq!(status.failure, Some(gone()));
     assert_eq!(queue.next_due(now), Some(retry_at));
     assert_eq!(start(&mut queue, now), None);
     let (_, manifest) = image(1);
-    assert!(!queue.want(id, manifest.clone(), vec![source(1)], Priority::Copy), "nothing is new");
+    assert!(
+        !queue.want(id, manifest.clone(), vec![source(1)], Priority::Copy),
+        "nothing is new"
+    );
     assert_eq!(start(&mut queue, now), None);
     assert!(queue.want(id, manifest, vec![source(2)], Priority::Copy));
     let (attempt, request) = queue.start(now).expect("a new source is used at once");
     assert_eq!(*request.sources.borrow(), [source(2)]);
     queue.ended(id, attempt, Err(gone()), now, 0);
-    assert_eq!(queue.next_due(now), Some(now + BACKOFF_MIN), "half of twice the first delay");
+    assert_eq!(
+        queue.next_due(now),
+        Some(now + BACKOFF_MIN),
+        "half of twice the first delay"
+    );
     assert_eq!(start(&mut queue, now + BACKOFF_MIN), Some(id));
 }
 
@@ -133,11 +192,23 @@ fn a_wrong_manifest_is_retried_only_on_request() {
     let (mut queue, now) = (queue(), Instant::now());
     let id = want(&mut queue, 1, Priority::Copy);
     let (attempt, _) = queue.start(now).expect("it is queued");
-    let wrong = Failure { class: FailureClass::Manifest, reason: "wrong".to_owned() };
+    let wrong = Failure {
+        class: FailureClass::Manifest,
+        reason: "wrong".to_owned(),
+    };
     queue.ended(id, attempt, Err(wrong.clone()), now, 0);
     assert_eq!(state(&queue, id), TransferState::Failed { retry_at: None });
-    assert_eq!((queue.next_due(now), start(&mut queue, now + BACKOFF_MAX * 100)), (None, None));
-    assert_eq!(queue.status(id).and_then(|status| status.failure), Some(wrong));
+    assert_eq!(
+        (
+            queue.next_due(now),
+            start(&mut queue, now + BACKOFF_MAX * 100)
+        ),
+        (None, None)
+    );
+    assert_eq!(
+        queue.status(id).and_then(|status| status.failure),
+        Some(wrong)
+    );
     queue.resume(id);
     assert_eq!(start(&mut queue, now), Some(id));
 }
@@ -146,13 +217,28 @@ fn a_wrong_manifest_is_retried_only_on_request() {
 fn transfers_without_space_are_retried_when_space_is_freed() {
     let (mut queue, now) = (queue(), Instant::now());
     let ids = [1, 2].map(|number| want(&mut queue, number, Priority::Copy));
-    for (id, class) in ids.into_iter().zip([FailureClass::NoSpace, FailureClass::PeerGone]) {
+    for (id, class) in ids
+        .into_iter()
+        .zip([FailureClass::NoSpace, FailureClass::PeerGone])
+    {
         let (attempt, request) = queue.start(now).expect("it is queued");
         assert_eq!(request.image, id);
-        queue.ended(id, attempt, Err(Failure { class, reason: "no".to_owned() }), now, 0);
+        queue.ended(
+            id,
+            attempt,
+            Err(Failure {
+                class,
+                reason: "no".to_owned(),
+            }),
+            now,
+            0,
+        );
     }
     assert!(queue.retry_for_space() && !queue.retry_for_space());
-    assert_eq!((start(&mut queue, now), start(&mut queue, now)), (Some(ids[0]), None));
+    assert_eq!(
+        (start(&mut queue, now), start(&mut queue, now)),
+        (Some(ids[0]), None)
+    );
 }
 
 #[test]
@@ -160,14 +246,22 @@ fn a_failure_is_shown_until_content_arrives() {
     let (mut queue, now) = (queue(), Instant::now());
     let id = want(&mut queue, 1, Priority::Copy);
     let failure = |queue: &Queue| queue.status(id).and_then(|status| status.failure);
-    let receive = |queue: &Queue| queue.transfers[&id].progress.send_modify(|progress| progress.bytes_received = 9);
+    let receive = |queue: &Queue| {
+        queue.transfers[&id]
+            .progress
+            .send_modify(|progress| progress.bytes_received = 9)
+    };
     let (attempt, _) = queue.start(now).expect("it is queued");
     receive(&queue);
     assert_eq!(failure(&queue), None);
     queue.ended(id, attempt, Err(gone()), now, 255);
     assert_eq!(failure(&queue), Some(gone()));
     queue.start(now + BACKOFF_MIN).expect("it is due");
-    assert_eq!(failure(&queue), Some(gone()), "content of the previous attempt does not count");
+    assert_eq!(
+        failure(&queue),
+        Some(gone()),
+        "content of the previous attempt does not count"
+    );
     receive(&queue);
     assert_eq!(failure(&queue), None);
 }
@@ -179,14 +273,20 @@ fn the_backoff_does_not_grow_while_content_arrives() {
     let mut waits = Vec::new();
     for bytes_received in [0, 0, 0, 5, 0] {
         let (attempt, request) = queue.start(now).expect("it is due");
-        request.progress.send_modify(|progress| progress.bytes_received = bytes_received);
+        request
+            .progress
+            .send_modify(|progress| progress.bytes_received = bytes_received);
         queue.ended(image, attempt, Err(gone()), now, 0);
         let due = queue.next_due(now).expect("the transfer is retried");
         waits.push(due - now);
         now = due;
     }
     assert!(waits[0] < waits[1] && waits[1] < waits[2], "{waits:?}");
-    assert_eq!((waits[3], waits[4]), (waits[0], waits[1]), "content had arrived");
+    assert_eq!(
+        (waits[3], waits[4]),
+        (waits[0], waits[1]),
+        "content had arrived"
+    );
 }
 
 #[test]
@@ -215,12 +315,18 @@ fn a_paused_transfer_waits_until_it_is_resumed() {
     want(&mut queue, 1, Priority::Copy);
     let other = want(&mut queue, 2, Priority::Copy);
     queue.want(id, manifest, vec![source(9)], Priority::Vm);
-    assert_eq!((state(&queue, id), start(&mut queue, now)), (TransferState::Paused, Some(other)));
+    assert_eq!(
+        (state(&queue, id), start(&mut queue, now)),
+        (TransferState::Paused, Some(other))
+    );
     assert_eq!(start(&mut queue, now), None);
     queue.resume(id);
     assert_eq!(start(&mut queue, now), Some(id));
     queue.pause(id);
-    assert_eq!((state(&queue, id), start(&mut queue, now)), (TransferState::Paused, None));
+    assert_eq!(
+        (state(&queue, id), start(&mut queue, now)),
+        (TransferState::Paused, None)
+    );
     assert_eq!(queue.counts()[&(Priority::Vm, "paused")], 1);
     assert!(queue.forget(id) && queue.paused.is_empty());
 }
@@ -231,12 +337,21 @@ fn only_an_operators_own_request_can_be_cancelled() {
     let id = want(&mut queue, 1, Priority::Operator);
     assert!(queue.status(id).expect("it is known").is_requested);
     assert_eq!(start(&mut queue, now), Some(id));
-    assert_eq!((queue.cancel_request(id), queue.status(id)), (Cancelled::Gone, None));
+    assert_eq!(
+        (queue.cancel_request(id), queue.status(id)),
+        (Cancelled::Gone, None)
+    );
     want(&mut queue, 1, Priority::Operator);
     want(&mut queue, 1, Priority::Copy);
-    assert_eq!(queue.status(id).expect("it is known").priority, Priority::Operator);
+    assert_eq!(
+        queue.status(id).expect("it is known").priority,
+        Priority::Operator
+    );
     assert_eq!(queue.cancel_request(id), Cancelled::Wanted(Priority::Copy));
-    assert_eq!(queue.status(id).expect("it is known").priority, Priority::Copy);
+    assert_eq!(
+        queue.status(id).expect("it is known").priority,
+        Priority::Copy
+    );
 }
 
 #[test]
@@ -247,21 +362,41 @@ fn an_incomplete_transfer_expires_at_its_deadline() {
     queue.set_deadline(id, Some(until));
     let (attempt, _) = queue.start(now).expect("it is queued");
     let before = until - Duration::from_millis(1);
-    assert_eq!((queue.next_due(now), queue.expire(before)), (Some(until), Vec::new()));
-    assert_eq!((queue.expire(until), queue.expire(until)), (vec![id], Vec::new()), "the expiry is reported once");
+    assert_eq!(
+        (queue.next_due(now), queue.expire(before)),
+        (Some(until), Vec::new())
+    );
+    assert_eq!(
+        (queue.expire(until), queue.expire(until)),
+        (vec![id], Vec::new()),
+        "the expiry is reported once"
+    );
     queue.ended(id, attempt, Ok(()), until, 0);
     let status = queue.status(id).expect("an expired request stays visible");
-    assert_eq!((status.state, status.is_expired), (TransferState::Failed { retry_at: None }, true));
-    assert_eq!(status.failure.map(|failure| failure.class), Some(FailureClass::Deadline));
+    assert_eq!(
+        (status.state, status.is_expired),
+        (TransferState::Failed { retry_at: None }, true)
+    );
+    assert_eq!(
+        status.failure.map(|failure| failure.class),
+        Some(FailureClass::Deadline)
+    );
     let (_, manifest) = image(1);
     queue.want(id, manifest, vec![source(2)], Priority::Operator);
     assert_eq!(
-        (start(&mut queue, until + BACKOFF_MAX), queue.next_due(until)),
+        (
+            start(&mut queue, until + BACKOFF_MAX),
+            queue.next_due(until)
+        ),
         (None, None),
         "a new source does not revive an expired request"
     );
     queue.set_deadline(id, None);
-    assert_eq!(start(&mut queue, until), Some(id), "the image was requested again");
+    assert_eq!(
+        start(&mut queue, until),
+        Some(id),
+        "the image was requested again"
+    );
     assert_eq!(queue.status(id).and_then(|status| status.failure), None);
 }
 
@@ -271,24 +406,40 @@ fn resuming_revives_a_paused_transfer_that_has_expired() {
     let id = want(&mut queue, 1, Priority::Operator);
     queue.set_deadline(id, Some(now));
     queue.pause(id);
-    assert_eq!((queue.expire(now), state(&queue, id)), (vec![id], TransferState::Failed { retry_at: None }));
+    assert_eq!(
+        (queue.expire(now), state(&queue, id)),
+        (vec![id], TransferState::Failed { retry_at: None })
+    );
     queue.resume(id);
-    assert_eq!((queue.expire(now), start(&mut queue, now)), (Vec::new(), Some(id)));
+    assert_eq!(
+        (queue.expire(now), start(&mut queue, now)),
+        (Vec::new(), Some(id))
+    );
 }
 
 #[test]
 fn a_transfer_that_the_cluster_wants_continues_after_its_deadline() {
     let (mut queue, now) = (queue(), Instant::now());
     let ids = [1, 2].map(|number| want(&mut queue, number, Priority::Operator));
-    ids.into_iter().for_each(|id| queue.set_deadline(id, Some(now)));
+    ids.into_iter()
+        .for_each(|id| queue.set_deadline(id, Some(now)));
     want(&mut queue, 1, Priority::Copy);
     assert_eq!(queue.expire(now), ids);
     let status = queue.status(ids[0]).expect("it is known");
-    assert_eq!((status.state, status.priority, status.is_requested), (TransferState::Queued, Priority::Copy, false));
+    assert_eq!(
+        (status.state, status.priority, status.is_requested),
+        (TransferState::Queued, Priority::Copy, false)
+    );
     // The cluster wants the other image only after its deadline has passed.
     assert_eq!(want(&mut queue, 2, Priority::Copy), ids[1]);
-    assert_eq!((start(&mut queue, now), start(&mut queue, now)), (Some(ids[0]), Some(ids[1])));
-    assert_eq!(queue.cancel_request(ids[1]), Cancelled::Wanted(Priority::Copy));
+    assert_eq!(
+        (start(&mut queue, now), start(&mut queue, now)),
+        (Some(ids[0]), Some(ids[1]))
+    );
+    assert_eq!(
+        queue.cancel_request(ids[1]),
+        Cancelled::Wanted(Priority::Copy)
+    );
 }
 
 #[test]
@@ -296,7 +447,10 @@ fn prefetches_are_preempted_by_all_other_transfers() {
     for priority in [Priority::Copy, Priority::Operator, Priority::Vm] {
         let (mut queue, now) = (queue(), Instant::now());
         let ahead = [1, 2].map(|number| want(&mut queue, number, Priority::Prefetch));
-        assert_eq!((start(&mut queue, now), start(&mut queue, now)), (Some(ahead[0]), Some(ahead[1])));
+        assert_eq!(
+            (start(&mut queue, now), start(&mut queue, now)),
+            (Some(ahead[0]), Some(ahead[1]))
+        );
         let needed = want(&mut queue, 3, priority);
         let (attempt, _) = queue.start(now).expect("there is a slot for it");
         assert_eq!(
@@ -304,13 +458,28 @@ fn prefetches_are_preempted_by_all_other_transfers() {
             [TransferState::Queued, TransferState::Queued],
             "{priority:?}"
         );
-        assert_eq!(start(&mut queue, now), None, "a prefetch would take bandwidth from the needed transfer");
+        assert_eq!(
+            start(&mut queue, now),
+            None,
+            "a prefetch would take bandwidth from the needed transfer"
+        );
         assert_eq!(queue.counts()[&(Priority::Prefetch, "queued")], 2);
         queue.ended(needed, attempt, Err(gone()), now, 0);
-        assert_eq!(start(&mut queue, now), Some(ahead[0]), "no other transfer runs, so the prefetch continues");
-        assert_eq!(want(&mut queue, 1, priority), ahead[0], "the prefetched image is now needed");
+        assert_eq!(
+            start(&mut queue, now),
+            Some(ahead[0]),
+            "no other transfer runs, so the prefetch continues"
+        );
+        assert_eq!(
+            want(&mut queue, 1, priority),
+            ahead[0],
+            "the prefetched image is now needed"
+        );
         assert_eq!(start(&mut queue, now), None);
-        assert_eq!((state(&queue, ahead[0]), state(&queue, ahead[1])), (TransferState::Running, TransferState::Queued));
+        assert_eq!(
+            (state(&queue, ahead[0]), state(&queue, ahead[1])),
+            (TransferState::Running, TransferState::Queued)
+        );
     }
 }
 
@@ -322,7 +491,10 @@ fn prefetches_wait_while_another_transfer_runs() {
     let (attempt, request) = queue.start(now).expect("it is alone");
     assert_eq!((request.image, start(&mut queue, now)), (copy, None));
     queue.ended(copy, attempt, Ok(()), now, 0);
-    assert_eq!((start(&mut queue, now), start(&mut queue, now)), (Some(ahead[0]), Some(ahead[1])));
+    assert_eq!(
+        (start(&mut queue, now), start(&mut queue, now)),
+        (Some(ahead[0]), Some(ahead[1]))
+    );
 }
 
 #[test]
@@ -331,7 +503,9 @@ fn a_transfer_that_the_cluster_no_longer_wants_continues_only_for_an_operator() 
     let [gone, asked] = [1, 2].map(|number| want(&mut queue, number, Priority::Vm));
     want(&mut queue, 2, Priority::Operator);
     assert_eq!(
-        queue.status(asked).map(|status| (status.priority, status.wanted)),
+        queue
+            .status(asked)
+            .map(|status| (status.priority, status.wanted)),
         Some((Priority::Vm, Some(Priority::Vm)))
     );
     want(&mut queue, 2, Priority::Copy);
@@ -344,19 +518,40 @@ fn a_transfer_that_the_cluster_no_longer_wants_continues_only_for_an_operator() 
     for image in [gone, asked] {
         queue.withdraw(image);
     }
-    assert_eq!(queue.list().into_iter().map(|(image, _)| image).collect::<Vec<_>>(), [asked]);
+    assert_eq!(
+        queue
+            .list()
+            .into_iter()
+            .map(|(image, _)| image)
+            .collect::<Vec<_>>(),
+        [asked]
+    );
     assert_eq!(start(&mut queue, now), Some(asked));
     want(&mut queue, 1, Priority::Copy);
-    assert_eq!(start(&mut queue, now), Some(gone), "the pause was removed with the transfer");
+    assert_eq!(
+        start(&mut queue, now),
+        Some(gone),
+        "the pause was removed with the transfer"
+    );
 }
 
 #[test]
 fn a_transfer_that_a_guest_reads_needs_no_slot() {
     let (mut queue, now) = (Queue::new(1, BTreeSet::new()), Instant::now());
-    let [vm, first, second] = [(1, Priority::Vm), (2, Priority::Guest), (3, Priority::Guest)]
-        .map(|(number, priority)| want(&mut queue, number, priority));
-    assert_eq!((start(&mut queue, now), start(&mut queue, now)), (Some(first), Some(second)));
-    assert_eq!((start(&mut queue, now), state(&queue, vm)), (None, TransferState::Queued));
+    let [vm, first, second] = [
+        (1, Priority::Vm),
+        (2, Priority::Guest),
+        (3, Priority::Guest),
+    ]
+    .map(|(number, priority)| want(&mut queue, number, priority));
+    assert_eq!(
+        (start(&mut queue, now), start(&mut queue, now)),
+        (Some(first), Some(second))
+    );
+    assert_eq!(
+        (start(&mut queue, now), state(&queue, vm)),
+        (None, TransferState::Queued)
+    );
 }
 
 #[test]
@@ -371,8 +566,23 @@ fn the_backoff_grows_when_the_disk_loses_content() {
     ] {
         now += BACKOFF_MAX;
         let (attempt, request) = queue.start(now).expect("it is due");
-        request.progress.send_modify(|progress| progress.bytes_received = 1 << 30);
-        queue.ended(id, attempt, Err(Failure { class, reason: String::new() }), now, 0);
-        assert_eq!(queue.status(id).map(|status| status.failures), Some(failures), "{class:?}");
+        request
+            .progress
+            .send_modify(|progress| progress.bytes_received = 1 << 30);
+        queue.ended(
+            id,
+            attempt,
+            Err(Failure {
+                class,
+                reason: String::new(),
+            }),
+            now,
+            0,
+        );
+        assert_eq!(
+            queue.status(id).map(|status| status.failures),
+            Some(failures),
+            "{class:?}"
+        );
     }
 }

@@ -96,13 +96,19 @@ pub(super) struct Source {
 impl Source {
     pub(super) fn read(path: &Path) -> anyhow::Result<Self> {
         if files::is_stdio(path) {
-            return Self::parse("standard input", &read_text(std::io::stdin(), "standard input")?);
+            return Self::parse(
+                "standard input",
+                &read_text(std::io::stdin(), "standard input")?,
+            );
         }
 
         let name = path.display().to_string();
-        let opened =
-            path.canonicalize().or_else(|_| std::path::absolute(path)).and_then(|whole| Ok((File::open(path)?, whole)));
-        let (file, whole) = opened.map_err(|error| Failure::usage(format!("open {name}: {error}")))?;
+        let opened = path
+            .canonicalize()
+            .or_else(|_| std::path::absolute(path))
+            .and_then(|whole| Ok((File::open(path)?, whole)));
+        let (file, whole) =
+            opened.map_err(|error| Failure::usage(format!("open {name}: {error}")))?;
         let mut source = Self::parse(&name, &read_text(&file, &name)?)?;
         // A pipe, as in `-f <(command)`, has the same path for every content.
         if file.metadata().is_ok_and(|metadata| metadata.is_file()) && !whole.starts_with("/dev") {
@@ -125,8 +131,15 @@ impl Source {
             vms: Vec::new(),
             tabs,
         };
-        if text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#') || line == "---") {
-            bail!(Failure::usage(format!("{} is empty", source.name)).next_step("`vms: []` describes no VMs"));
+        if text
+            .lines()
+            .map(str::trim)
+            .all(|line| line.is_empty() || line.starts_with('#') || line == "---")
+        {
+            bail!(
+                Failure::usage(format!("{} is empty", source.name))
+                    .next_step("`vms: []` describes no VMs")
+            );
         }
 
         let content: Content<
@@ -135,22 +148,58 @@ impl Source {
             Spanned<VolumeDefinition>,
             Spanned<VmDefinition>,
         > = decode(&text).map_err(|error| source.syntax_error(&error, &text))?;
-        (source.project, source.images, source.vms) =
-            (content.project, content.images.unwrap_or_default(), content.vms);
-        (source.networks, source.volumes) = (content.networks.unwrap_or_default(), content.volumes.unwrap_or_default());
+        (source.project, source.images, source.vms) = (
+            content.project,
+            content.images.unwrap_or_default(),
+            content.vms,
+        );
+        (source.networks, source.volumes) = (
+            content.networks.unwrap_or_default(),
+            content.volumes.unwrap_or_default(),
+        );
 
-        source
-            .check_unique("image", source.images.iter().map(|image| (image.value.name.as_str(), image.referenced)))?;
-        source.check_unique("network", source.networks.iter().map(|it| (it.value.name.as_str(), it.referenced)))?;
-        source.check_unique("volume", source.volumes.iter().map(|it| (it.value.name.as_str(), it.referenced)))?;
-        source.check_unique("VM", source.vms.iter().map(|vm| (vm.value.name.as_str(), vm.referenced)))?;
+        source.check_unique(
+            "image",
+            source
+                .images
+                .iter()
+                .map(|image| (image.value.name.as_str(), image.referenced)),
+        )?;
+        source.check_unique(
+            "network",
+            source
+                .networks
+                .iter()
+                .map(|it| (it.value.name.as_str(), it.referenced)),
+        )?;
+        source.check_unique(
+            "volume",
+            source
+                .volumes
+                .iter()
+                .map(|it| (it.value.name.as_str(), it.referenced)),
+        )?;
+        source.check_unique(
+            "VM",
+            source
+                .vms
+                .iter()
+                .map(|vm| (vm.value.name.as_str(), vm.referenced)),
+        )?;
         Ok(source)
     }
 
     /// Returns a position as compilers write it, so that editors can go there.
     pub(super) fn position(&self, at: Location) -> String {
-        let tabs = (at.line() as usize).checked_sub(1).and_then(|index| self.tabs.get(index)).copied().unwrap_or(0);
-        let column = at.column().saturating_sub((tabs * (TAB.len() - 1)) as u64).max(1);
+        let tabs = (at.line() as usize)
+            .checked_sub(1)
+            .and_then(|index| self.tabs.get(index))
+            .copied()
+            .unwrap_or(0);
+        let column = at
+            .column()
+            .saturating_sub((tabs * (TAB.len() - 1)) as u64)
+            .max(1);
         format!("{}:{}:{column}", self.name, at.line())
     }
 
@@ -158,22 +207,37 @@ impl Source {
         use serde_saphyr::MessageFormatter;
 
         let error = error.without_snippet();
-        let place = error.location().map_or_else(|| self.name.clone(), |at| self.position(at));
+        let place = error
+            .location()
+            .map_or_else(|| self.name.clone(), |at| self.position(at));
         let reason = serde_saphyr::UserMessageFormatter.format_message(error);
         let reason = output::clean(&plain_reason(&reason));
 
-        let line = error.location().and_then(|at| text.lines().nth((at.line() as usize).checked_sub(1)?));
-        let advice = line.and_then(advice_for).map(str::to_owned).or_else(|| advice_on_indentation(text));
+        let line = error
+            .location()
+            .and_then(|at| text.lines().nth((at.line() as usize).checked_sub(1)?));
+        let advice = line
+            .and_then(advice_for)
+            .map(str::to_owned)
+            .or_else(|| advice_on_indentation(text));
         let advice = advice.as_deref().unwrap_or("correct the file");
-        Failure::usage(format!("{place}: {reason}")).next_step(format!("{advice}; nothing was changed"))
+        Failure::usage(format!("{place}: {reason}"))
+            .next_step(format!("{advice}; nothing was changed"))
     }
 
-    fn check_unique<'a>(&self, what: &str, names: impl Iterator<Item = (&'a str, Location)>) -> anyhow::Result<()> {
+    fn check_unique<'a>(
+        &self,
+        what: &str,
+        names: impl Iterator<Item = (&'a str, Location)>,
+    ) -> anyhow::Result<()> {
         let mut seen = BTreeSet::new();
         for (name, at) in names {
             ensure!(
                 seen.insert(name),
-                Failure::usage(format!("{}: a second {what} is named {name}", self.position(at)))
+                Failure::usage(format!(
+                    "{}: a second {what} is named {name}",
+                    self.position(at)
+                ))
             );
         }
         Ok(())
@@ -211,8 +275,13 @@ fn advice_for(line: &str) -> Option<&'static str> {
 
 /// Returns advice if no-break spaces indent a line. Such a line ends the entry before it, so the error is reported there.
 fn advice_on_indentation(text: &str) -> Option<String> {
-    let index = text.lines().position(|line| line.trim_start_matches(' ').starts_with(NO_BREAK_SPACES))?;
-    Some(format!("replace the no-break spaces that indent line {} with plain spaces", index + 1))
+    let index = text
+        .lines()
+        .position(|line| line.trim_start_matches(' ').starts_with(NO_BREAK_SPACES))?;
+    Some(format!(
+        "replace the no-break spaces that indent line {} with plain spaces",
+        index + 1
+    ))
 }
 
 fn decode<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, serde_saphyr::Error> {
@@ -234,13 +303,23 @@ fn decode<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, serde_saphyr:
 
 fn read_text(content: impl Read, name: &str) -> anyhow::Result<String> {
     let mut bytes = Vec::new();
-    let read = content.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes);
+    let read = content
+        .take(FILE_BYTES_MAX as u64 + 1)
+        .read_to_end(&mut bytes);
     read.map_err(|error| Failure::usage(format!("read {name}: {error}")))?;
     if bytes.len() > FILE_BYTES_MAX {
-        bail!(Failure::usage(format!("{name} is larger than {} MiB", FILE_BYTES_MAX >> 20)).next_step("split it"));
+        bail!(
+            Failure::usage(format!(
+                "{name} is larger than {} MiB",
+                FILE_BYTES_MAX >> 20
+            ))
+            .next_step("split it")
+        );
     }
-    let not_text =
-        || Failure::usage(format!("{name} is not text in UTF-8, UTF-16 or Latin-1")).next_step("save it as UTF-8");
+    let not_text = || {
+        Failure::usage(format!("{name} is not text in UTF-8, UTF-16 or Latin-1"))
+            .next_step("save it as UTF-8")
+    };
     Ok(decode_text(&bytes).ok_or_else(not_text)?)
 }
 
@@ -260,29 +339,41 @@ fn normalized(text: &str) -> (String, Vec<usize>) {
 
 /// Returns a path as the value of a label. One that is too long, or is no plain text, becomes its hash.
 fn project_of(path: &Path) -> String {
-    let fits = |text: &&str| text.chars().count() <= LABEL_VALUE_CHARS_MAX && !text.contains(char::is_control);
+    let fits = |text: &&str| {
+        text.chars().count() <= LABEL_VALUE_CHARS_MAX && !text.contains(char::is_control)
+    };
     let hash = || blake3::hash(path.as_os_str().as_encoded_bytes()).to_string();
     path.to_str().filter(fits).map_or_else(hash, str::to_owned)
 }
 
 /// Returns the YAML of a file, and checks that `apply` reads the same from it.
 pub(super) fn encode(content: &Plain) -> anyhow::Result<String> {
-    let reads_back = |text: &String| decode::<Plain>(&normalized(text).0).is_ok_and(|read| read == *content);
+    let reads_back =
+        |text: &String| decode::<Plain>(&normalized(text).0).is_ok_and(|read| read == *content);
     let readable = serde_saphyr::ser_options! { folded_wrap_chars: usize::MAX };
-    if let Some(text) = serde_saphyr::to_string_with_options(content, readable).ok().filter(reads_back) {
+    if let Some(text) = serde_saphyr::to_string_with_options(content, readable)
+        .ok()
+        .filter(reads_back)
+    {
         return Ok(text);
     }
     // The readable styles of YAML cannot hold every text.
     let quoted = serde_saphyr::ser_options! { quote_all: true, prefer_block_scalars: false };
-    let text = serde_saphyr::to_string_with_options(content, quoted).context("encode the definitions as YAML")?;
-    ensure!(reads_back(&text), "the definitions do not fit in one file: select fewer with names or --label");
+    let text = serde_saphyr::to_string_with_options(content, quoted)
+        .context("encode the definitions as YAML")?;
+    ensure!(
+        reads_back(&text),
+        "the definitions do not fit in one file: select fewer with names or --label"
+    );
     Ok(text)
 }
 
 /// Returns the JSON schema of the file.
 pub(super) fn schema() -> String {
     // Editors know draft 7 best.
-    let schema = schemars::generate::SchemaSettings::draft07().into_generator().into_root_schema_for::<Plain>();
+    let schema = schemars::generate::SchemaSettings::draft07()
+        .into_generator()
+        .into_root_schema_for::<Plain>();
     serde_json::to_string_pretty(&schema).expect("a schema is JSON") + "\n"
 }
 
@@ -292,7 +383,12 @@ mod tests {
     use super::*;
 
     fn vms(text: &str) -> Vec<VmDefinition> {
-        Source::parse("c.yaml", text).unwrap().vms.into_iter().map(|vm| vm.value).collect()
+        Source::parse("c.yaml", text)
+            .unwrap()
+            .vms
+            .into_iter()
+            .map(|vm| vm.value)
+            .collect()
     }
 
     #[test]
@@ -300,14 +396,23 @@ mod tests {
         let plain = "vms:\n  - name: web\n    image: tiny\n    memory: 2G\n    firmware: uefi\n    labels: {v: '1.10'}\n    \
                      network_cards:\n      - publish: ['22:22/tcp']\n    first_boot:\n      user_data: |\n        #!/bin/sh\n";
         let expected = vms(plain);
-        assert_eq!((expected[0].memory.0, expected[0].labels["v"].as_str()), (2048, "1.10"));
+        assert_eq!(
+            (expected[0].memory.0, expected[0].labels["v"].as_str()),
+            (2048, "1.10")
+        );
         for other in [
             plain.replace('\n', "\r\n"),
-            format!("# VMs\n{plain}").replace("    ", "\t\t").replace('\n', "\r"),
+            format!("# VMs\n{plain}")
+                .replace("    ", "\t\t")
+                .replace('\n', "\r"),
             plain.replace("    ", "\t\t").replace("\n  -", "\n\t-"),
-            plain.replace("2G", "2048 MiB").replace("uefi", "UEFI").replace("'1.10'", "1.10"),
+            plain
+                .replace("2G", "2048 MiB")
+                .replace("uefi", "UEFI")
+                .replace("'1.10'", "1.10"),
             plain.replace("'22:22/tcp'", "22:22"),
-            plain.replace("/tcp", "/TCP") + "    vcpus: 1\n    restart: On-Failure\n    screen: no\n",
+            plain.replace("/tcp", "/TCP")
+                + "    vcpus: 1\n    restart: On-Failure\n    screen: no\n",
             format!("---\n# VMs\n{plain}...\n"),
             serde_json::json!({ "vms": expected }).to_string(),
         ] {
@@ -322,25 +427,42 @@ mod tests {
     fn errors_name_line_and_column_and_show_no_other_line() {
         let start = "vms:\n- first_boot: {user_data: hunter2}\n  name: web\n  image: tiny\n";
         for (rest, expected) in [
-            ("  memory: 2048\n", "c.yaml:5:11: \"2048\" is not a size: expected a number with a unit"),
+            (
+                "  memory: 2048\n",
+                "c.yaml:5:11: \"2048\" is not a size: expected a number with a unit",
+            ),
             ("\tmemory: lots\n", "c.yaml:5:10: \"lots\" is not a size"),
             ("  Memory: 2G\n", "c.yaml:5:3: unknown field `Memory`"),
             ("  vcpus: many\n", "c.yaml:5:10: expected a whole number"),
             ("  vcpus: 2.0\n", "c.yaml:5:10: expected a whole number"),
-            ("- db\n", "c.yaml:5:3: expected entries of the form `key: value`"),
+            (
+                "- db\n",
+                "c.yaml:5:3: expected entries of the form `key: value`",
+            ),
             ("  name: db\n", "c.yaml:5:3: duplicate"),
             (
                 "  network_cards:\n  - publish:\n    - 80:80\n    - http\n",
                 "c.yaml:8:7: \"http\" is not a published port",
             ),
-            ("- name: DB\n  image: tiny\n", "c.yaml:5:9: \"DB\" is not a vm name"),
-            ("- name: web\n  image: tiny\n", "c.yaml:5:3: a second VM is named web"),
+            (
+                "- name: DB\n  image: tiny\n",
+                "c.yaml:5:9: \"DB\" is not a vm name",
+            ),
+            (
+                "- name: web\n  image: tiny\n",
+                "c.yaml:5:3: a second VM is named web",
+            ),
             ("- name: db\n", "missing field `image`"),
             ("  labels: [\n", "c.yaml:"),
             ("---\nvms: []\n", "c.yaml:"),
         ] {
-            let error = Source::parse("c.yaml", &format!("{start}{rest}")).unwrap_err().to_string();
-            assert!(error.contains(expected) && !error.contains("hunter2"), "{rest}: {error}");
+            let error = Source::parse("c.yaml", &format!("{start}{rest}"))
+                .unwrap_err()
+                .to_string();
+            assert!(
+                error.contains(expected) && !error.contains("hunter2"),
+                "{rest}: {error}"
+            );
         }
         // A failed `blixard export > FILE` leaves such a file, with which `--prune` would delete all.
         for empty in ["", "# VMs\n---\n", "project: shop\n", "vms:\n"] {
@@ -352,13 +474,24 @@ mod tests {
     fn mistakes_that_are_hard_to_see_get_advice() {
         for (text, advice) in [
             ("project:\u{a0}shop\nvms: []\n", "no-break spaces"),
-            ("vms:\n- name: web\n\u{a0}\u{a0}image: tiny\n", "no-break spaces that indent line 3"),
-            ("vms:\n- {name: \u{201c}web\u{201d}, image: tiny}\n", "curly quotes"),
+            (
+                "vms:\n- name: web\n\u{a0}\u{a0}image: tiny\n",
+                "no-break spaces that indent line 3",
+            ),
+            (
+                "vms:\n- {name: \u{201c}web\u{201d}, image: tiny}\n",
+                "curly quotes",
+            ),
             ("```yaml\nvms: []\n```\n", "Markdown"),
             ("// VMs\n{\"vms\": []}\n", "comments with `#`"),
         ] {
             let error = Source::parse("c.yaml", text).unwrap_err();
-            assert!(crate::failure::next_step_of(&error).unwrap().contains(advice), "{text:?}: {error}");
+            assert!(
+                crate::failure::next_step_of(&error)
+                    .unwrap()
+                    .contains(advice),
+                "{text:?}: {error}"
+            );
         }
     }
 
@@ -377,11 +510,21 @@ mod tests {
             "a \n",
             "\u{1b}\u{85}\u{2028}\0",
         ];
-        for text in texts.into_iter().map(str::to_owned).chain(["long ".repeat(100)]) {
+        for text in texts
+            .into_iter()
+            .map(str::to_owned)
+            .chain(["long ".repeat(100)])
+        {
             let mut vm = VmDefinition::new("007".parse().unwrap(), "1e3".parse().unwrap());
             vm.first_boot.user_data = Some(text.clone());
             vm.labels.insert(text.clone(), text.clone());
-            let content = Plain { project: None, images: None, networks: None, volumes: None, vms: vec![vm] };
+            let content = Plain {
+                project: None,
+                images: None,
+                networks: None,
+                volumes: None,
+                vms: vec![vm],
+            };
             assert_eq!(vms(&encode(&content).unwrap()), content.vms, "{text:?}");
         }
     }
@@ -389,38 +532,67 @@ mod tests {
     #[test]
     fn aliases_cannot_multiply_a_file() {
         let keys = format!("[{}]", vec!["k"; 3000].join(","));
-        let vms: String =
-            (0..3000).map(|n| format!("- {{name: v{n}, image: i, first_boot: {{ssh_keys: *keys}}}}\n")).collect();
-        let text = format!("vms:\n- {{name: a, image: i, first_boot: {{ssh_keys: &keys {keys}}}}}\n{vms}");
+        let vms: String = (0..3000)
+            .map(|n| format!("- {{name: v{n}, image: i, first_boot: {{ssh_keys: *keys}}}}\n"))
+            .collect();
+        let text =
+            format!("vms:\n- {{name: a, image: i, first_boot: {{ssh_keys: &keys {keys}}}}}\n{vms}");
         assert!(Source::parse("c.yaml", &text).is_err());
     }
 
     #[test]
     fn many_vms_may_share_a_long_definition() {
         let labels: String = (0..60).map(|n| format!("k{n}: v, ")).collect();
-        let others: String = (0..300).map(|n| format!("- {{<<: *a, name: v{n}}}\n")).collect();
-        assert_eq!(vms(&format!("vms:\n- &a {{name: a, image: i, labels: {{{labels}}}}}\n{others}")).len(), 301);
+        let others: String = (0..300)
+            .map(|n| format!("- {{<<: *a, name: v{n}}}\n"))
+            .collect();
+        assert_eq!(
+            vms(&format!(
+                "vms:\n- &a {{name: a, image: i, labels: {{{labels}}}}}\n{others}"
+            ))
+            .len(),
+            301
+        );
     }
 
     #[test]
     fn oversized_content_is_refused_with_its_position_and_a_short_reason() {
         // Each entry merges the one before it nine times, so the last one has more than 100,000 values.
-        let entry = |n: usize| format!("- &a{n} {{<<: [{}], name: v{n}}}\n", format!("*a{},", n - 1).repeat(9));
-        let nested_aliases = format!("vms:\n- &a0 {{name: a, image: i}}\n{}", (1..=5).map(entry).collect::<String>());
+        let entry = |n: usize| {
+            format!(
+                "- &a{n} {{<<: [{}], name: v{n}}}\n",
+                format!("*a{},", n - 1).repeat(9)
+            )
+        };
+        let nested_aliases = format!(
+            "vms:\n- &a0 {{name: a, image: i}}\n{}",
+            (1..=5).map(entry).collect::<String>()
+        );
         for (text, position) in [
             (nested_aliases, "c.yaml:"),
             ("vms: &a [*a]\n".to_owned(), "c.yaml:1:10: "),
             (format!("vms:\n- {}", "{<<: ".repeat(10_000)), "c.yaml:2:"),
             (format!("vms:\n- {}x\n", "? ".repeat(10_000)), "c.yaml:2:"),
             (format!("vms: {}", "[".repeat(10_000)), "c.yaml:1:"),
-            (format!("vms:\n- ? {}\n  : 1\n", "x".repeat(10_000)), "c.yaml:2:5: unknown field"),
+            (
+                format!("vms:\n- ? {}\n  : 1\n", "x".repeat(10_000)),
+                "c.yaml:2:5: unknown field",
+            ),
         ] {
-            let error = Source::parse("c.yaml", &text).map(drop).unwrap_err().to_string();
+            let error = Source::parse("c.yaml", &text)
+                .map(drop)
+                .unwrap_err()
+                .to_string();
             let has_line = error["c.yaml:".len()..].starts_with(|c: char| c.is_ascii_digit());
-            assert!(error.starts_with(position) && has_line && error.len() < 2 * REASON_CHARS_MAX, "{error}");
+            assert!(
+                error.starts_with(position) && has_line && error.len() < 2 * REASON_CHARS_MAX,
+                "{error}"
+            );
         }
 
-        let endless = read_text(std::io::repeat(b'#'), "c.yaml").map(drop).unwrap_err();
+        let endless = read_text(std::io::repeat(b'#'), "c.yaml")
+            .map(drop)
+            .unwrap_err();
         assert_eq!(endless.to_string(), "c.yaml is larger than 32 MiB");
     }
 }

@@ -61,14 +61,24 @@ pub(super) struct Apply {
 }
 
 pub(super) async fn run(node: NodeAddress, apply: Apply) -> anyhow::Result<()> {
-    let Some(path) = &apply.file else { return output::print(file::schema().as_bytes()) };
+    let Some(path) = &apply.file else {
+        return output::print(file::schema().as_bytes());
+    };
     let source = Source::read(path)?;
     if apply.prune && source.project.is_none() {
         let failure = Failure::usage("--prune cannot tell which VMs standard input once made");
-        return Err(failure.next_step("give the file a name with `project: NAME`").into());
+        return Err(failure
+            .next_step("give the file a name with `project: NAME`")
+            .into());
     }
-    if let Some(name) = apply.replace.iter().find(|name| source.vms.iter().all(|vm| vm.value.name != **name)) {
-        return Err(Failure::usage(format!("--replace: {} has no VM named {name}", source.name)).into());
+    if let Some(name) = apply
+        .replace
+        .iter()
+        .find(|name| source.vms.iter().all(|vm| vm.value.name != **name))
+    {
+        return Err(
+            Failure::usage(format!("--replace: {} has no VM named {name}", source.name)).into(),
+        );
     }
 
     node.ask(async |client| {
@@ -76,11 +86,16 @@ pub(super) async fn run(node: NodeAddress, apply: Apply) -> anyhow::Result<()> {
         let client = &client.with_members().await?;
         let mut plan = plan::make(client, &source, &apply).await?;
         if apply.dry_run {
-            return apply.output.show(&plan, text::planned, plan::Plan::changed_names);
+            return apply
+                .output
+                .show(&plan, text::planned, plan::Plan::changed_names);
         }
 
         if let Some(names) = plan.erased_names() {
-            apply.confirmation.ask(&format!("This erases the disk of {names}. Continue?")).await?;
+            apply
+                .confirmation
+                .ask(&format!("This erases the disk of {names}. Continue?"))
+                .await?;
         }
         if !plan.images.is_empty() || !plan.networks.is_empty() || !plan.volumes.is_empty() {
             write::import_images(client, &source, &plan).await?;
@@ -91,7 +106,9 @@ pub(super) async fn run(node: NodeAddress, apply: Apply) -> anyhow::Result<()> {
         }
 
         let written = write::vms(client, &mut plan, apply.waiting).await;
-        apply.output.show(&plan, text::done, plan::Plan::changed_names)?;
+        apply
+            .output
+            .show(&plan, text::done, plan::Plan::changed_names)?;
         write::wait(client, written?, apply.waiting).await
     })
     .await

@@ -24,22 +24,48 @@ pub(super) async fn plan(client: &Client, source: &Source) -> anyhow::Result<Vec
     if source.networks.is_empty() {
         return Ok(Vec::new());
     }
-    let present = retry(&mut client.clone(), RETRY_TIMEOUT, "the cluster", async |client| client.lans().await).await?;
+    let present = retry(
+        &mut client.clone(),
+        RETRY_TIMEOUT,
+        "the cluster",
+        async |client| client.lans().await,
+    )
+    .await?;
 
     let mut steps = Vec::new();
     for wanted in &source.networks {
-        let known = present.iter().find(|view| view.name == wanted.value.name).map(LanView::definition);
+        let known = present
+            .iter()
+            .find(|view| view.name == wanted.value.name)
+            .map(LanView::definition);
         if known.as_ref() != Some(&wanted.value) {
             let position = source.position(wanted.referenced);
-            steps.push(NetworkStep { definition: wanted.value.clone(), is_new: known.is_none(), position });
+            steps.push(NetworkStep {
+                definition: wanted.value.clone(),
+                is_new: known.is_none(),
+                position,
+            });
         }
     }
     write(client, &steps, true).await.map(|()| steps)
 }
 
-pub(super) async fn write(client: &Client, steps: &[NetworkStep], dry_run: bool) -> anyhow::Result<()> {
-    for NetworkStep { definition, position, .. } in steps {
-        let put = async |client: &Client| client.put_lan(&definition.name, &PutLan::new(definition, dry_run)).await;
+pub(super) async fn write(
+    client: &Client,
+    steps: &[NetworkStep],
+    dry_run: bool,
+) -> anyhow::Result<()> {
+    for NetworkStep {
+        definition,
+        position,
+        ..
+    } in steps
+    {
+        let put = async |client: &Client| {
+            client
+                .put_lan(&definition.name, &PutLan::new(definition, dry_run))
+                .await
+        };
         let written = retry(&mut client.clone(), RETRY_TIMEOUT, "the cluster", put).await;
         let view = written.with_context(|| format!("{position}: network {}", definition.name))?;
         if !dry_run {

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_api::{Client, ClientError, DefinitionView, DeleteDefinition, Effect, Fault, FaultKind, PutDefinition};
+use blixard_api::{
+    Client, ClientError, DefinitionView, DeleteDefinition, Effect, Fault, FaultKind, PutDefinition,
+};
 use blixard_core::{Difference, ImageId, ImageName, LanName, VmDefinition, VmName, VolumeName};
 use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
@@ -80,11 +82,14 @@ pub(super) async fn patiently<T>(
 /// When the cluster cannot be read, or refuses a part of the plan. All refusals are printed.
 pub(super) async fn make(client: &Client, source: &Source, apply: &Apply) -> anyhow::Result<Plan> {
     let present = patiently(client, async |client| client.definitions(&[]).await).await?;
-    let mut present: BTreeMap<VmName, DefinitionView> =
-        present.into_iter().map(|view| (view.definition.name.clone(), view)).collect();
+    let mut present: BTreeMap<VmName, DefinitionView> = present
+        .into_iter()
+        .map(|view| (view.definition.name.clone(), view))
+        .collect();
     let images = missing_images(client, source).await?;
 
-    let step = |vm: &Spanned<VmDefinition>| Step::of(vm, present.remove(&vm.value.name), source, apply);
+    let step =
+        |vm: &Spanned<VmDefinition>| Step::of(vm, present.remove(&vm.value.name), source, apply);
     let mut plan = Plan {
         networks: networks::plan(client, source).await?,
         volumes: volumes::plan(client, source, &images).await?,
@@ -100,38 +105,69 @@ pub(super) async fn make(client: &Client, source: &Source, apply: &Apply) -> any
     };
     for (name, view) in present.into_iter().filter(|(_, view)| is_own(view)) {
         match apply.prune {
-            true => plan.vms.push(Step { old: Some(view), ..Step::new(name, Action::Delete) }),
+            true => plan.vms.push(Step {
+                old: Some(view),
+                ..Step::new(name, Action::Delete)
+            }),
             false => plan.left_over.push(name),
         }
     }
 
-    let new_volumes = plan.volumes.iter().filter(|step| step.is_new).map(|step| step.definition.name.clone());
-    let lans = plan.networks.iter().map(|step| step.definition.name.clone());
-    let missing = (plan.images.iter().cloned().collect(), lans.collect(), new_volumes.collect());
+    let new_volumes = plan
+        .volumes
+        .iter()
+        .filter(|step| step.is_new)
+        .map(|step| step.definition.name.clone());
+    let lans = plan
+        .networks
+        .iter()
+        .map(|step| step.definition.name.clone());
+    let missing = (
+        plan.images.iter().cloned().collect(),
+        lans.collect(),
+        new_volumes.collect(),
+    );
     plan.check(client, source, &missing).await?;
     Ok(plan)
 }
 
 /// Returns the images of the file that the cluster lacks. Fails for one that it has with another id, or cannot get.
-pub(super) async fn missing_images(client: &Client, source: &Source) -> anyhow::Result<Vec<ImageName>> {
+pub(super) async fn missing_images(
+    client: &Client,
+    source: &Source,
+) -> anyhow::Result<Vec<ImageName>> {
     let present = patiently(client, async |client| client.images().await).await?;
-    let present: BTreeMap<ImageName, ImageId> = present.into_iter().map(|image| (image.name, image.id)).collect();
+    let present: BTreeMap<ImageName, ImageId> = present
+        .into_iter()
+        .map(|image| (image.name, image.id))
+        .collect();
 
     let mut missing = Vec::new();
-    for Spanned { value: ImageEntry { name, id, from, .. }, referenced, .. } in &source.images {
+    for Spanned {
+        value: ImageEntry { name, id, from, .. },
+        referenced,
+        ..
+    } in &source.images
+    {
         let place = source.position(*referenced);
         match present.get(name) {
             Some(found) if id.is_some_and(|id| id != *found) => {
-                let reason = format!("{place}: image {name} of the cluster has other content, with the id {found}");
+                let reason = format!(
+                    "{place}: image {name} of the cluster has other content, with the id {found}"
+                );
                 let next_step = "remove `id` to use that image, or give this one another name";
-                return Err(Failure::new(Exit::Conflict, reason).next_step(next_step).into());
+                return Err(Failure::new(Exit::Conflict, reason)
+                    .next_step(next_step)
+                    .into());
             }
             Some(_) => {}
             None if from.is_some() => missing.push(name.clone()),
             None => {
                 let next_step = "add `from:` with a file, a URL or a name of `blixard image search`, or import it";
                 let reason = format!("{place}: the cluster has no image named {name}");
-                return Err(Failure::new(Exit::NotFound, reason).next_step(next_step).into());
+                return Err(Failure::new(Exit::NotFound, reason)
+                    .next_step(next_step)
+                    .into());
             }
         }
     }
@@ -140,34 +176,59 @@ pub(super) async fn missing_images(client: &Client, source: &Source) -> anyhow::
 
 impl Plan {
     pub(super) fn changed_names(&self) -> Vec<VmName> {
-        self.vms.iter().filter(|step| step.action != Action::None).map(|step| step.name.clone()).collect()
+        self.vms
+            .iter()
+            .filter(|step| step.action != Action::None)
+            .map(|step| step.name.clone())
+            .collect()
     }
 
     /// Returns the names of the VMs that would lose their disks, if there are any.
     pub(super) fn erased_names(&self) -> Option<String> {
-        let erased = self.vms.iter().filter(|step| matches!(step.action, Action::Replace | Action::Delete));
+        let erased = self
+            .vms
+            .iter()
+            .filter(|step| matches!(step.action, Action::Replace | Action::Delete));
         let names: Vec<&str> = erased.map(|step| step.name.as_str()).collect();
         (!names.is_empty()).then(|| names.join(", "))
     }
 
     /// Checks the steps that had to wait for their images or volumes.
-    pub(super) async fn check_unchecked(&mut self, client: &Client, source: &Source) -> anyhow::Result<()> {
+    pub(super) async fn check_unchecked(
+        &mut self,
+        client: &Client,
+        source: &Source,
+    ) -> anyhow::Result<()> {
         self.check(client, source, &Missing::default()).await
     }
 
-    async fn check(&mut self, client: &Client, source: &Source, missing: &Missing) -> anyhow::Result<()> {
-        let checks = self.vms.iter_mut().filter(|step| !step.checked).map(async |step| {
-            match step.check(client, missing).await {
+    async fn check(
+        &mut self,
+        client: &Client,
+        source: &Source,
+        missing: &Missing,
+    ) -> anyhow::Result<()> {
+        let checks = self
+            .vms
+            .iter_mut()
+            .filter(|step| !step.checked)
+            .map(async |step| match step.check(client, missing).await {
                 Ok(()) => Ok(None),
                 Err(error) if is_refusal(&error) => Ok(Some(step.refusal(error, source))),
                 Err(error) => Err(error),
-            }
-        });
-        let refusals: Vec<_> = futures::stream::iter(checks).buffered(DRY_RUNS_MAX).try_collect().await?;
+            });
+        let refusals: Vec<_> = futures::stream::iter(checks)
+            .buffered(DRY_RUNS_MAX)
+            .try_collect()
+            .await?;
 
         let mut refusals: Vec<anyhow::Error> = refusals.into_iter().flatten().collect();
-        let Some(last) = refusals.pop() else { return Ok(()) };
-        refusals.iter().for_each(|refusal| output::report(refusal, None));
+        let Some(last) = refusals.pop() else {
+            return Ok(());
+        };
+        refusals
+            .iter()
+            .for_each(|refusal| output::report(refusal, None));
         Err(last)
     }
 }
@@ -175,17 +236,38 @@ impl Plan {
 /// Returns true if an error concerns one VM, and not the cluster or the caller.
 fn is_refusal(error: &ClientError) -> bool {
     use FaultKind::{BadRequest, Conflict, NotFound};
-    !error.needs_upgrade() && matches!(error, ClientError::Fault(Fault { kind: BadRequest | Conflict | NotFound, .. }))
+    !error.needs_upgrade()
+        && matches!(
+            error,
+            ClientError::Fault(Fault {
+                kind: BadRequest | Conflict | NotFound,
+                ..
+            })
+        )
 }
 
 impl Step {
     fn new(name: VmName, action: Action) -> Self {
         let (differences, warnings) = (Vec::new(), Vec::new());
-        Self { name, action, differences, warnings, checked: false, done: false, old: None, request: None }
+        Self {
+            name,
+            action,
+            differences,
+            warnings,
+            checked: false,
+            done: false,
+            old: None,
+            request: None,
+        }
     }
 
     /// Returns the step for a VM of the file.
-    fn of(vm: &Spanned<VmDefinition>, present: Option<DefinitionView>, source: &Source, apply: &Apply) -> Self {
+    fn of(
+        vm: &Spanned<VmDefinition>,
+        present: Option<DefinitionView>,
+        source: &Source,
+        apply: &Apply,
+    ) -> Self {
         let name = &vm.value.name;
         let action = match &present {
             Some(view) if !view.deleting && apply.replace.contains(name) => Action::Replace,
@@ -208,28 +290,59 @@ impl Step {
             }
         };
         if let Some(project) = project {
-            let project = request.definition.labels.entry(PROJECT_LABEL.to_owned()).or_insert(project);
+            let project = request
+                .definition
+                .labels
+                .entry(PROJECT_LABEL.to_owned())
+                .or_insert(project);
             if Some(&*project) != source.project.as_ref() {
-                step.warnings.push(format!("it belongs to {project}, and `--prune` with that file can delete it"));
+                step.warnings.push(format!(
+                    "it belongs to {project}, and `--prune` with that file can delete it"
+                ));
             }
         }
 
-        Self { request: Some((request, vm.referenced)), ..step }
+        Self {
+            request: Some((request, vm.referenced)),
+            ..step
+        }
     }
 
     /// Has the node check the step, and keeps its answer.
-    async fn check(&mut self, client: &Client, (images, lans, volumes): &Missing) -> Result<(), ClientError> {
+    async fn check(
+        &mut self,
+        client: &Client,
+        (images, lans, volumes): &Missing,
+    ) -> Result<(), ClientError> {
         if let Some(old) = self.old.as_ref().filter(|old| !old.deleting) {
             let mut conditions = DeleteDefinition::expecting(old);
             conditions.dry_run = true;
-            patiently(client, async |client| client.delete_definition(&self.name, conditions).await).await?;
+            patiently(client, async |client| {
+                client.delete_definition(&self.name, conditions).await
+            })
+            .await?;
         }
 
         if let Some((request, _)) = &self.request {
-            let lacks_volume = request.definition.volumes.iter().any(|name| volumes.contains(name));
-            let lacks_lan = request.definition.lan_cards().any(|(name, _)| lans.contains(name));
-            let lacks_cd = request.definition.hardware.cd_images().any(|name| images.contains(name));
-            if lacks_lan || lacks_volume || lacks_cd || request.only_new && images.contains(&request.definition.image) {
+            let lacks_volume = request
+                .definition
+                .volumes
+                .iter()
+                .any(|name| volumes.contains(name));
+            let lacks_lan = request
+                .definition
+                .lan_cards()
+                .any(|(name, _)| lans.contains(name));
+            let lacks_cd = request
+                .definition
+                .hardware
+                .cd_images()
+                .any(|name| images.contains(name));
+            if lacks_lan
+                || lacks_volume
+                || lacks_cd
+                || request.only_new && images.contains(&request.definition.image)
+            {
                 return Ok(());
             }
             let mut request = request.clone();
@@ -239,8 +352,15 @@ impl Step {
                 for card in &mut request.definition.network_cards {
                     (card.ip, card.gateway, card.mac) = (None, None, None);
                 }
-                request.definition.volumes.retain(|name| !old.definition.volumes.contains(name));
-                request.definition.name = old.id.to_string().parse().expect("hexadecimal digits are a name");
+                request
+                    .definition
+                    .volumes
+                    .retain(|name| !old.definition.volumes.contains(name));
+                request.definition.name = old
+                    .id
+                    .to_string()
+                    .parse()
+                    .expect("hexadecimal digits are a name");
             }
 
             let defined = super::write::put(client, &request).await?;
@@ -255,15 +375,23 @@ impl Step {
     }
 
     fn refusal(&self, error: ClientError, source: &Source) -> anyhow::Error {
-        let place = self.request.as_ref().map_or_else(|| "--prune".to_owned(), |(_, at)| source.position(*at));
+        let place = self
+            .request
+            .as_ref()
+            .map_or_else(|| "--prune".to_owned(), |(_, at)| source.position(*at));
         let text = error.to_string();
         let next_step = match text.contains("needs a new VM") || text.contains("cannot shrink") {
             true => {
-                format!("no VM was changed; `--replace {}` deletes it with its disk, and creates it again", self.name)
+                format!(
+                    "no VM was changed; `--replace {}` deletes it with its disk, and creates it again",
+                    self.name
+                )
             }
             false => "no VM was changed".to_owned(),
         };
         let exit = crate::failure::exit_of(&error.into());
-        Failure::new(exit, format!("{place}: VM {}: {text}", self.name)).next_step(next_step).into()
+        Failure::new(exit, format!("{place}: VM {}: {text}", self.name))
+            .next_step(next_step)
+            .into()
     }
 }

@@ -20,21 +20,42 @@ pub(super) struct VolumeStep {
 
 /// Returns the volumes of a file that differ from the cluster's, after the node has checked those that need
 /// none of the `missing` images.
-pub(super) async fn plan(client: &Client, source: &Source, missing: &[ImageName]) -> anyhow::Result<Vec<VolumeStep>> {
+pub(super) async fn plan(
+    client: &Client,
+    source: &Source,
+    missing: &[ImageName],
+) -> anyhow::Result<Vec<VolumeStep>> {
     if source.volumes.is_empty() {
         return Ok(Vec::new());
     }
-    let present =
-        retry(&mut client.clone(), RETRY_TIMEOUT, "the cluster", async |client| client.volumes().await).await?;
+    let present = retry(
+        &mut client.clone(),
+        RETRY_TIMEOUT,
+        "the cluster",
+        async |client| client.volumes().await,
+    )
+    .await?;
 
     let mut steps = Vec::new();
     for wanted in &source.volumes {
-        let known = present.iter().find(|view| view.name == wanted.value.name).map(VolumeView::definition);
+        let known = present
+            .iter()
+            .find(|view| view.name == wanted.value.name)
+            .map(VolumeView::definition);
         let mut definition = wanted.value.clone();
         definition.image = definition.image.filter(|_| known.is_none());
         if known.as_ref() != Some(&definition) {
-            let step = VolumeStep { definition, is_new: known.is_none(), position: source.position(wanted.referenced) };
-            if step.definition.image.as_ref().is_none_or(|image| !missing.contains(image)) {
+            let step = VolumeStep {
+                definition,
+                is_new: known.is_none(),
+                position: source.position(wanted.referenced),
+            };
+            if step
+                .definition
+                .image
+                .as_ref()
+                .is_none_or(|image| !missing.contains(image))
+            {
                 write(client, std::slice::from_ref(&step), true).await?;
             }
             steps.push(step);
@@ -43,8 +64,24 @@ pub(super) async fn plan(client: &Client, source: &Source, missing: &[ImageName]
     Ok(steps)
 }
 
-pub(super) async fn write(client: &Client, steps: &[VolumeStep], dry_run: bool) -> anyhow::Result<()> {
-    for VolumeStep { definition: VolumeDefinition { name, size, replicas, image, .. }, position, .. } in steps {
+pub(super) async fn write(
+    client: &Client,
+    steps: &[VolumeStep],
+    dry_run: bool,
+) -> anyhow::Result<()> {
+    for VolumeStep {
+        definition:
+            VolumeDefinition {
+                name,
+                size,
+                replicas,
+                image,
+                ..
+            },
+        position,
+        ..
+    } in steps
+    {
         let mut request = PutVolume::default();
         request.image.clone_from(image);
         (request.size, request.replicas, request.dry_run) = (Some(*size), Some(*replicas), dry_run);

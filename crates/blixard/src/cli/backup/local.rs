@@ -23,9 +23,14 @@ async fn read<T: Send + 'static>(
     label: &str,
     work: impl FnOnce(&Repository, &Progress) -> io::Result<T> + Send + 'static,
 ) -> anyhow::Result<T> {
-    let (bar, progress, location) = (ProgressBar::start(label), Progress::new(|| Ok(())), target.location.clone());
+    let (bar, progress, location) = (
+        ProgressBar::start(label),
+        Progress::new(|| Ok(())),
+        target.location.clone(),
+    );
     let counter = progress.clone();
-    let mut working = tokio::task::spawn_blocking(move || work(&Repository::open_read_only(&target)?, &counter));
+    let mut working =
+        tokio::task::spawn_blocking(move || work(&Repository::open_read_only(&target)?, &counter));
     let result = loop {
         match tokio::time::timeout(SHOW_EVERY, &mut working).await {
             Ok(result) => break result?,
@@ -33,7 +38,11 @@ async fn read<T: Send + 'static>(
         }
     };
     result.map_err(|error| {
-        let exit = if blixard_repository::is_damage(&error) { Exit::Damaged } else { Exit::Failure };
+        let exit = if blixard_repository::is_damage(&error) {
+            Exit::Damaged
+        } else {
+            Exit::Failure
+        };
         Failure::new(exit, format!("{location}: {error}")).into()
     })
 }
@@ -58,26 +67,49 @@ pub(super) async fn survey(
 }
 
 /// Writes the files of a backup to a new folder, whole or not at all. Returns their paths.
-pub(super) async fn extract(target: BackupTarget, id: PointId, folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
+pub(super) async fn extract(
+    target: BackupTarget,
+    id: PointId,
+    folder: &Path,
+) -> anyhow::Result<Vec<PathBuf>> {
     if folder.symlink_metadata().is_ok() {
-        bail!(Failure::usage(format!("{} exists already", folder.display())).next_step("name a new folder"));
+        bail!(
+            Failure::usage(format!("{} exists already", folder.display()))
+                .next_step("name a new folder")
+        );
     }
-    let parent = folder.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let temporary = tempfile::tempdir_in(parent).with_context(|| format!("create a folder in {}", parent.display()))?;
+    let parent = folder
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+        .unwrap_or(Path::new("."));
+    let temporary = tempfile::tempdir_in(parent)
+        .with_context(|| format!("create a folder in {}", parent.display()))?;
     // Only the owner may read the data of a guest.
-    std::fs::set_permissions(temporary.path(), std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
+    std::fs::set_permissions(
+        temporary.path(),
+        std::os::unix::fs::PermissionsExt::from_mode(0o700),
+    )?;
 
     let into = temporary.path().to_owned();
     let names = until_interrupted(read(target, "extracting", move |repository, progress| {
         write_files(repository, id, &into, progress)
     }))
     .await?;
-    std::fs::rename(temporary.path(), folder).with_context(|| format!("create {}", folder.display()))?;
+    std::fs::rename(temporary.path(), folder)
+        .with_context(|| format!("create {}", folder.display()))?;
     Ok(names.into_iter().map(|name| folder.join(name)).collect())
 }
 
-fn write_files(repository: &Repository, id: PointId, folder: &Path, progress: &Progress) -> io::Result<Vec<String>> {
-    let store = repository.find(id)?.ok_or_else(|| io::Error::other(format!("backup {id} was deleted")))?.store;
+fn write_files(
+    repository: &Repository,
+    id: PointId,
+    folder: &Path,
+    progress: &Progress,
+) -> io::Result<Vec<String>> {
+    let store = repository
+        .find(id)?
+        .ok_or_else(|| io::Error::other(format!("backup {id} was deleted")))?
+        .store;
     let manifest = store.manifest(id)?;
     let mut names = Vec::new();
     let mut create = |name: &str| {
@@ -88,27 +120,62 @@ fn write_files(repository: &Repository, id: PointId, folder: &Path, progress: &P
 
     let mut base = None;
     for file in manifest.vm.image_files() {
-        let under_disk = manifest.vm.image.disk().filter(|disk| disk.part == file.part && !manifest.vm.boot_mode.cdrom);
-        let mut output = if under_disk.is_some() { tempfile::tempfile_in(folder)? } else { create(file.name)? };
-        store.image_file(&manifest, &file, progress)?.try_for_each(|chunk| output.write_all(&chunk?))?;
+        let under_disk = manifest
+            .vm
+            .image
+            .disk()
+            .filter(|disk| disk.part == file.part && !manifest.vm.boot_mode.cdrom);
+        let mut output = if under_disk.is_some() {
+            tempfile::tempfile_in(folder)?
+        } else {
+            create(file.name)?
+        };
+        store
+            .image_file(&manifest, &file, progress)?
+            .try_for_each(|chunk| output.write_all(&chunk?))?;
         match under_disk {
-            Some(disk) => base = Some(hypervisor::raw_image(output, format_of(disk.format), folder)?),
+            Some(disk) => {
+                base = Some(hypervisor::raw_image(
+                    output,
+                    format_of(disk.format),
+                    folder,
+                )?)
+            }
             None => output.sync_all()?,
         }
     }
 
-    let firmware =
-        hypervisor::flatten(base.as_ref(), &mut store.pieces(&manifest, &|it| it.is_none(), progress)?, &disk)?;
-    for serial in manifest.point.volumes.iter().map(|volume| volume.serial.as_str()) {
+    let firmware = hypervisor::flatten(
+        base.as_ref(),
+        &mut store.pieces(&manifest, &|it| it.is_none(), progress)?,
+        &disk,
+    )?;
+    for serial in manifest
+        .point
+        .volumes
+        .iter()
+        .map(|volume| volume.serial.as_str())
+    {
         let mut pieces = store.pieces(&manifest, &|it| it == Some(serial), progress)?;
-        hypervisor::flatten(None, &mut pieces, &create(&format!("volume-{serial}.qcow2"))?)?;
+        hypervisor::flatten(
+            None,
+            &mut pieces,
+            &create(&format!("volume-{serial}.qcow2"))?,
+        )?;
     }
     // The definition of a newer release is no reason to keep the disk back.
-    let definition =
-        manifest.vm.definition().ok().map(|definition| serde_json::to_vec_pretty(&definition)).transpose()?;
-    let firmware = firmware.into_iter().map(|(file, content)| (file.name(), content));
+    let definition = manifest
+        .vm
+        .definition()
+        .ok()
+        .map(|definition| serde_json::to_vec_pretty(&definition))
+        .transpose()?;
+    let firmware = firmware
+        .into_iter()
+        .map(|(file, content)| (file.name(), content));
     for (name, content) in firmware.chain(definition.map(|content| ("definition.json", content))) {
-        create(name).and_then(|mut file| file.write_all(&content).and_then(|()| file.sync_all()))?;
+        create(name)
+            .and_then(|mut file| file.write_all(&content).and_then(|()| file.sync_all()))?;
     }
     Ok(names)
 }

@@ -49,20 +49,37 @@ impl Access {
             .filter(|(scheme, _)| scheme.eq_ignore_ascii_case(BUCKET_SCHEME));
         let Some((_, bucket)) = bucket else {
             if location.contains("://") || self.endpoint.is_some() || self.region.is_some() {
-                bail!(Failure::usage("a bucket is named as s3://BUCKET/PATH, and its server with --endpoint"));
+                bail!(Failure::usage(
+                    "a bucket is named as s3://BUCKET/PATH, and its server with --endpoint"
+                ));
             }
             return Ok(BackupTarget::new(location));
         };
         // Each list of targets shows the location.
-        if bucket.split('/').next().is_some_and(|name| name.contains(['@', ':'])) {
-            bail!(Failure::usage("s3:// is followed by the name of a bucket, without a server or credentials"));
+        if bucket
+            .split('/')
+            .next()
+            .is_some_and(|name| name.contains(['@', ':']))
+        {
+            bail!(Failure::usage(
+                "s3:// is followed by the name of a bucket, without a server or credentials"
+            ));
         }
 
-        let mut target = BackupTarget::new(format!("{BUCKET_SCHEME}{}", bucket.trim_end_matches('/')));
-        target.endpoint = self.endpoint.clone().or_else(|| variable(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]));
-        target.region = self.region.clone().or_else(|| variable(&["AWS_REGION", "AWS_DEFAULT_REGION"]));
-        (target.access_key_id, target.secret_access_key) =
-            (variable(&["AWS_ACCESS_KEY_ID"]), variable(&["AWS_SECRET_ACCESS_KEY"]));
+        let mut target =
+            BackupTarget::new(format!("{BUCKET_SCHEME}{}", bucket.trim_end_matches('/')));
+        target.endpoint = self
+            .endpoint
+            .clone()
+            .or_else(|| variable(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]));
+        target.region = self
+            .region
+            .clone()
+            .or_else(|| variable(&["AWS_REGION", "AWS_DEFAULT_REGION"]));
+        (target.access_key_id, target.secret_access_key) = (
+            variable(&["AWS_ACCESS_KEY_ID"]),
+            variable(&["AWS_SECRET_ACCESS_KEY"]),
+        );
         if target.access_key_id.is_none() || target.secret_access_key.is_none() {
             bail!(
                 Failure::usage("a bucket needs credentials")
@@ -71,7 +88,10 @@ impl Access {
         }
         if variable(&["AWS_SESSION_TOKEN"]).is_some() {
             let next_step = "use an access key that does not expire, and unset AWS_SESSION_TOKEN";
-            bail!(Failure::usage("the credentials in the environment are temporary").next_step(next_step));
+            bail!(
+                Failure::usage("the credentials in the environment are temporary")
+                    .next_step(next_step)
+            );
         }
         Ok(target)
     }
@@ -80,8 +100,12 @@ impl Access {
     pub(super) fn local_target(&self, location: &str) -> anyhow::Result<BackupTarget> {
         let mut target = self.target(location)?;
         if !target.location.starts_with(BUCKET_SCHEME) {
-            let path = std::path::absolute(location).with_context(|| format!("find the folder {location:?}"))?;
-            target.location = path.to_str().context("the path of the folder is not UTF-8")?.to_owned();
+            let path = std::path::absolute(location)
+                .with_context(|| format!("find the folder {location:?}"))?;
+            target.location = path
+                .to_str()
+                .context("the path of the folder is not UTF-8")?
+                .to_owned();
         }
         target.key = self.key_file.as_deref().map(read_key).transpose()?;
         Ok(target)
@@ -90,19 +114,26 @@ impl Access {
 
 pub(super) fn read_key(path: &Path) -> anyhow::Result<String> {
     if is_key(path) {
-        bail!(Failure::usage("--key-file takes the name of a file, not the key itself"));
+        bail!(Failure::usage(
+            "--key-file takes the name of a file, not the key itself"
+        ));
     }
     let mut bytes = Vec::new();
-    let read = std::fs::File::open(path).and_then(|file| file.take(KEY_FILE_BYTES_MAX).read_to_end(&mut bytes));
+    let read = std::fs::File::open(path)
+        .and_then(|file| file.take(KEY_FILE_BYTES_MAX).read_to_end(&mut bytes));
     read.with_context(|| format!("read {}", path.display()))?;
 
     let key = blixard_repository::key_in(&blixard_node::decode_text(&bytes).unwrap_or_default());
-    Ok(key.map_err(|error| Failure::usage(format!("{} is not a key file: {error}", path.display())))?)
+    Ok(key.map_err(|error| {
+        Failure::usage(format!("{} is not a key file: {error}", path.display()))
+    })?)
 }
 
 /// Returns true if a user has given the key in place of its file. Messages must not repeat it.
 fn is_key(path: &Path) -> bool {
-    path.to_string_lossy().to_ascii_uppercase().contains("AGE-SECRET-KEY-")
+    path.to_string_lossy()
+        .to_ascii_uppercase()
+        .contains("AGE-SECRET-KEY-")
 }
 
 /// Creates a key file that only its owner can read, unless it exists. Returns true if it is new.
@@ -111,7 +142,11 @@ pub(super) fn create_key(path: &Path) -> anyhow::Result<bool> {
         return Ok(false);
     }
     let write = || {
-        let mut file = std::fs::File::options().write(true).create_new(true).mode(0o600).open(path)?;
+        let mut file = std::fs::File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(path)?;
         file.write_all(blixard_repository::new_key_file().as_bytes())?;
         file.sync_all()
     };

@@ -147,9 +147,13 @@ impl FromStr for Wanted {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let expected =
-            |_| "expected the id of a backup or the name of a VM, as `blixard backup list` shows them".to_owned();
-        text.parse().map(Self::Backup).or_else(|_| text.parse().map(Self::Vm).map_err(expected))
+        let expected = |_| {
+            "expected the id of a backup or the name of a VM, as `blixard backup list` shows them"
+                .to_owned()
+        };
+        text.parse()
+            .map(Self::Backup)
+            .or_else(|_| text.parse().map(Self::Vm).map_err(expected))
     }
 }
 
@@ -168,15 +172,24 @@ impl Wanted {
             Self::Backup(id) => format!("backup {id}"),
             Self::Vm(name) => format!("backup of a VM named {name}"),
         };
-        Failure::new(Exit::NotFound, format!("there is no {what}")).next_step("see `blixard backup list`")
+        Failure::new(Exit::NotFound, format!("there is no {what}"))
+            .next_step("see `blixard backup list`")
     }
 
     /// Returns the newest of the backups that were found for this argument.
     fn newest(&self, mut found: Vec<Listed>) -> anyhow::Result<Listed> {
         // The time of such a backup is unknown, so an older one must not be taken for the newest.
-        if let (Self::Vm(_), Some(damaged)) = (self, found.iter().find(|listed| listed.backup.damage.is_some())) {
-            let failure =
-                Failure::new(Exit::Damaged, format!("backup {} is damaged, and may be the newest", damaged.backup.id));
+        if let (Self::Vm(_), Some(damaged)) = (
+            self,
+            found.iter().find(|listed| listed.backup.damage.is_some()),
+        ) {
+            let failure = Failure::new(
+                Exit::Damaged,
+                format!(
+                    "backup {} is damaged, and may be the newest",
+                    damaged.backup.id
+                ),
+            );
             bail!(failure.next_step("choose a backup from `blixard backup list` by its id"));
         }
         Ok(found.pop().ok_or_else(|| self.not_found())?)
@@ -193,7 +206,10 @@ struct Listed {
 
 /// Returns backups with their target, the oldest first.
 fn sorted(backups: impl IntoIterator<Item = (Option<TargetName>, Backup)>) -> Vec<Listed> {
-    let mut listed: Vec<Listed> = backups.into_iter().map(|(target, backup)| Listed { target, backup }).collect();
+    let mut listed: Vec<Listed> = backups
+        .into_iter()
+        .map(|(target, backup)| Listed { target, backup })
+        .collect();
     listed.sort_by_key(|listed| listed.backup.point.as_ref().map(|point| point.created_at));
     listed
 }
@@ -201,21 +217,52 @@ fn sorted(backups: impl IntoIterator<Item = (Option<TargetName>, Backup)>) -> Ve
 /// Runs `blixard backup`.
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     match verb {
-        Verb::Target(verb) => node.ask(async |client| target::run(client, verb).await).await,
-        Verb::Create { vm, target, job } => node.ask(async |client| create(client, &vm, target, job).await).await,
+        Verb::Target(verb) => {
+            node.ask(async |client| target::run(client, verb).await)
+                .await
+        }
+        Verb::Create { vm, target, job } => {
+            node.ask(async |client| create(client, &vm, target, job).await)
+                .await
+        }
         Verb::List(arguments) => survey(&node, arguments, false).await,
         Verb::Verify(arguments) => survey(&node, arguments, true).await,
-        Verb::Restore(arguments) => node.ask(async |client| restore(client, arguments).await).await,
-        Verb::Delete(arguments) => node.ask(async |client| delete(client, arguments).await).await,
-        Verb::Extract { backup, folder, from, access, output } => {
+        Verb::Restore(arguments) => {
+            node.ask(async |client| restore(client, arguments).await)
+                .await
+        }
+        Verb::Delete(arguments) => {
+            node.ask(async |client| delete(client, arguments).await)
+                .await
+        }
+        Verb::Extract {
+            backup,
+            folder,
+            from,
+            access,
+            output,
+        } => {
             let target = access.local_target(&from)?;
             let found = local::survey(target.clone(), &backup.filter(), false).await?;
-            let backup = backup.newest(sorted(found.into_iter().map(|backup| (None, backup))))?.backup;
+            let backup = backup
+                .newest(sorted(found.into_iter().map(|backup| (None, backup))))?
+                .backup;
             let files = local::extract(target, backup.id, &folder).await?;
 
-            let files: Vec<String> = files.iter().map(|path| path.display().to_string()).collect();
-            let text = format!("{}: wrote {}\n", described(&backup), output::clean(&files.join(", ")));
-            output.show(&serde_json::json!({ "backup": backup, "files": files }), |_| text, |_| files.clone())
+            let files: Vec<String> = files
+                .iter()
+                .map(|path| path.display().to_string())
+                .collect();
+            let text = format!(
+                "{}: wrote {}\n",
+                described(&backup),
+                output::clean(&files.join(", "))
+            );
+            output.show(
+                &serde_json::json!({ "backup": backup, "files": files }),
+                |_| text,
+                |_| files.clone(),
+            )
         }
     }
 }
@@ -229,14 +276,28 @@ fn described(backup: &Backup) -> String {
     format!("backup {}{}", backup.id, details.unwrap_or_default())
 }
 
-async fn create(client: &Client, vm: &VmName, target: Option<TargetName>, args: JobArgs) -> anyhow::Result<()> {
+async fn create(
+    client: &Client,
+    vm: &VmName,
+    target: Option<TargetName>,
+    args: JobArgs,
+) -> anyhow::Result<()> {
     let mut request = CreateBackup::default();
     request.target = target;
     let job = client.create_backup(vm, &request).await?;
     let made = |points: PointsView| {
         let last = points.last_backup.filter(|last| last.point.id == job.job);
-        let details = last.as_ref().map(|last| format!(" on {}{}", last.target, point_text(&last.point)));
-        (last, format!("vm {vm}: backup {} is complete{}", job.job, details.unwrap_or_default()))
+        let details = last
+            .as_ref()
+            .map(|last| format!(" on {}{}", last.target, point_text(&last.point)));
+        (
+            last,
+            format!(
+                "vm {vm}: backup {} is complete{}",
+                job.job,
+                details.unwrap_or_default()
+            ),
+        )
     };
     args.finish(client, &job, "backup", made).await
 }
@@ -250,7 +311,12 @@ async fn find(
 ) -> anyhow::Result<Vec<Listed>> {
     let targets = match target {
         Some(target) => vec![target],
-        None => client.targets().await?.into_iter().map(|target| target.name).collect(),
+        None => client
+            .targets()
+            .await?
+            .into_iter()
+            .map(|target| target.name)
+            .collect(),
     };
     if targets.is_empty() {
         let failure = Failure::new(Exit::NotFound, "the cluster has no target for backups");
@@ -261,25 +327,42 @@ async fn find(
     for target in targets {
         let backups = if verifies {
             let bar = ProgressBar::start(target.as_str());
-            client.verify_backups(&target, filter, &|progress| bar.show(progress)).await?
+            client
+                .verify_backups(&target, filter, &|progress| bar.show(progress))
+                .await?
         } else {
             client.backups(&target, filter).await?
         };
-        found.extend(backups.into_iter().map(|backup| (Some(target.clone()), backup)));
+        found.extend(
+            backups
+                .into_iter()
+                .map(|backup| (Some(target.clone()), backup)),
+        );
     }
     Ok(sorted(found))
 }
 
 async fn survey(node: &NodeAddress, arguments: Survey, verifies: bool) -> anyhow::Result<()> {
-    let Survey { backup: wanted, target, from, access, output } = arguments;
+    let Survey {
+        backup: wanted,
+        target,
+        from,
+        access,
+        output,
+    } = arguments;
     let filter = wanted.as_ref().map(Wanted::filter).unwrap_or_default();
     let found = match from {
         Some(location) => {
             let found = local::survey(access.local_target(&location)?, &filter, verifies).await?;
             sorted(found.into_iter().map(|backup| (None, backup)))
         }
-        None if access.is_given() => bail!(Failure::usage("--endpoint, --region and --key-file need --from")),
-        None => node.ask(async |client| find(client, target, &filter, verifies).await).await?,
+        None if access.is_given() => bail!(Failure::usage(
+            "--endpoint, --region and --key-file need --from"
+        )),
+        None => {
+            node.ask(async |client| find(client, target, &filter, verifies).await)
+                .await?
+        }
     };
     if let Some(wanted) = wanted.filter(|_| verifies && found.is_empty()) {
         bail!(wanted.not_found());
@@ -290,24 +373,44 @@ async fn survey(node: &NodeAddress, arguments: Survey, verifies: bool) -> anyhow
         |found| table(found, verifies),
         |found| found.iter().map(|listed| listed.backup.id).collect(),
     )?;
-    let damaged = found.iter().filter(|listed| listed.backup.damage.is_some()).count();
+    let damaged = found
+        .iter()
+        .filter(|listed| listed.backup.damage.is_some())
+        .count();
     if verifies && damaged > 0 {
-        let failure = Failure::new(Exit::Damaged, format!("damaged: {damaged} of {} backups", found.len()));
-        bail!(failure.next_step("`blixard backup create` writes again the parts that the VM still has"));
+        let failure = Failure::new(
+            Exit::Damaged,
+            format!("damaged: {damaged} of {} backups", found.len()),
+        );
+        bail!(
+            failure
+                .next_step("`blixard backup create` writes again the parts that the VM still has")
+        );
     }
     Ok(())
 }
 
 fn table(found: &[Listed], is_verified: bool) -> String {
-    let mut table = Table::new(&["ID", "VM", "TARGET", "TIME", "KIND", "GUEST", "DATA", "ADDED", "STATE"]);
+    let mut table = Table::new(&[
+        "ID", "VM", "TARGET", "TIME", "KIND", "GUEST", "DATA", "ADDED", "STATE",
+    ]);
     table.may_drop(&["GUEST", "ADDED", "KIND", "DATA"]);
     for Listed { target, backup } in found {
-        let time = backup
-            .point
-            .as_ref()
-            .map(|point| humantime::format_rfc3339_seconds(blixard_node::system_time(point.created_at)));
-        let kind = backup.point.as_ref().map(|_| if backup.is_scheduled { "scheduled" } else { "manual" });
-        let state = backup.damage.as_deref().unwrap_or(if is_verified { "verified" } else { "complete" });
+        let time = backup.point.as_ref().map(|point| {
+            humantime::format_rfc3339_seconds(blixard_node::system_time(point.created_at))
+        });
+        let kind = backup.point.as_ref().map(|_| {
+            if backup.is_scheduled {
+                "scheduled"
+            } else {
+                "manual"
+            }
+        });
+        let state =
+            backup
+                .damage
+                .as_deref()
+                .unwrap_or(if is_verified { "verified" } else { "complete" });
         table.row([
             &backup.id,
             &output::list(&backup.vm),
@@ -315,8 +418,18 @@ fn table(found: &[Listed], is_verified: bool) -> String {
             &output::list(time),
             &output::list(kind),
             &output::list(backup.point.as_ref().map(|point| point.consistency)),
-            &output::list(backup.point.as_ref().map(|point| output::bytes(point.data_bytes))),
-            &output::list(backup.point.as_ref().map(|point| output::bytes(point.added_bytes))),
+            &output::list(
+                backup
+                    .point
+                    .as_ref()
+                    .map(|point| output::bytes(point.data_bytes)),
+            ),
+            &output::list(
+                backup
+                    .point
+                    .as_ref()
+                    .map(|point| output::bytes(point.added_bytes)),
+            ),
             &state,
         ]);
     }
@@ -324,35 +437,74 @@ fn table(found: &[Listed], is_verified: bool) -> String {
 }
 
 /// Finds one backup on the targets of the cluster.
-async fn choose(client: &Client, wanted: &Wanted, target: Option<TargetName>) -> anyhow::Result<(TargetName, Backup)> {
-    let Listed { target, backup } = wanted.newest(find(client, target, &wanted.filter(), false).await?)?;
+async fn choose(
+    client: &Client,
+    wanted: &Wanted,
+    target: Option<TargetName>,
+) -> anyhow::Result<(TargetName, Backup)> {
+    let Listed { target, backup } =
+        wanted.newest(find(client, target, &wanted.filter(), false).await?)?;
     Ok((target.ok_or_else(|| wanted.not_found())?, backup))
 }
 
 async fn restore(client: &Client, arguments: Restore) -> anyhow::Result<()> {
-    let Restore { backup, name, target, confirmation, job: args } = arguments;
+    let Restore {
+        backup,
+        name,
+        target,
+        confirmation,
+        job: args,
+    } = arguments;
     let (target, backup) = choose(client, &backup, target).await?;
     let what = described(&backup);
-    if let Some(vm) = client.vms(false).await?.into_iter().find(|vm| vm.id == backup.vm_id && name.is_none()) {
-        confirmation.ask(&format!("This replaces the disk of VM {} by {what}. Restore?", vm.name)).await?;
+    if let Some(vm) = client
+        .vms(false)
+        .await?
+        .into_iter()
+        .find(|vm| vm.id == backup.vm_id && name.is_none())
+    {
+        confirmation
+            .ask(&format!(
+                "This replaces the disk of VM {} by {what}. Restore?",
+                vm.name
+            ))
+            .await?;
     }
 
     let bar = ProgressBar::start("image");
-    client.import_backup_image(&target, backup.id, &|progress| bar.show(progress)).await?;
+    client
+        .import_backup_image(&target, backup.id, &|progress| bar.show(progress))
+        .await?;
     drop(bar);
     let mut request = RestoreBackup::default();
     request.name = name;
     let job = client.restore_backup(&target, backup.id, &request).await?;
-    let text = format!("vm {0} has the disk of {what}; `blixard vm start {0}` starts it", job.vm);
-    args.finish(client, &job, "restore", |_| (Some(backup), text)).await
+    let text = format!(
+        "vm {0} has the disk of {what}; `blixard vm start {0}` starts it",
+        job.vm
+    );
+    args.finish(client, &job, "restore", |_| (Some(backup), text))
+        .await
 }
 
 async fn delete(client: &Client, arguments: Delete) -> anyhow::Result<()> {
-    let Delete { backup: id, target, force, confirmation, output } = arguments;
+    let Delete {
+        backup: id,
+        target,
+        force,
+        confirmation,
+        output,
+    } = arguments;
     let (target, backup) = choose(client, &Wanted::Backup(id), target).await?;
-    confirmation.ask(&format!("This erases {}. Delete?", described(&backup))).await?;
+    confirmation
+        .ask(&format!("This erases {}. Delete?", described(&backup)))
+        .await?;
     if let Some(job) = client.delete_backup(&target, id, force).await? {
         super::jobs::wait(client, &job, "deletion").await?;
     }
-    output.show(&serde_json::json!({ "deleted": id }), |_| format!("backup {id} is deleted\n"), |_| vec![id])
+    output.show(
+        &serde_json::json!({ "deleted": id }),
+        |_| format!("backup {id} is deleted\n"),
+        |_| vec![id],
+    )
 }

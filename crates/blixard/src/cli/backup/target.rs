@@ -67,7 +67,9 @@ pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
     match verb {
         Verb::Add(arguments) => add(client, arguments).await,
         Verb::List { output } => {
-            let names = |targets: &Vec<TargetView>| targets.iter().map(|target| target.name.clone()).collect();
+            let names = |targets: &Vec<TargetView>| {
+                targets.iter().map(|target| target.name.clone()).collect()
+            };
             output.show(&client.targets().await?, |targets| table(targets), names)
         }
         Verb::Remove { name, output } => {
@@ -82,16 +84,27 @@ pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
 }
 
 async fn add(client: &Client, arguments: Add) -> anyhow::Result<()> {
-    let Add { name, location, access, no_encryption, output } = arguments;
+    let Add {
+        name,
+        location,
+        access,
+        no_encryption,
+        output,
+    } = arguments;
     let mut target = access.target(&location)?;
     if !target.location.starts_with('/') && target.access_key_id.is_none() {
-        bail!(Failure::usage("the path of a folder must be absolute, because the nodes write to it"));
+        bail!(Failure::usage(
+            "the path of a folder must be absolute, because the nodes write to it"
+        ));
     }
     // This finds a cluster that is unreachable or too old before a key file exists.
     client.targets().await?;
 
-    let key_file =
-        (!no_encryption).then(|| access.key_file.unwrap_or_else(|| PathBuf::from(format!("blixard-{name}.key"))));
+    let key_file = (!no_encryption).then(|| {
+        access
+            .key_file
+            .unwrap_or_else(|| PathBuf::from(format!("blixard-{name}.key")))
+    });
     let new_file = key_file
         .as_ref()
         .map(|path| create_key(path))
@@ -101,16 +114,20 @@ async fn add(client: &Client, arguments: Add) -> anyhow::Result<()> {
     if let Err(error) = client.add_target(&name, &target).await {
         // After any other error, a repository may have this key.
         use FaultKind::{BadRequest, Conflict, Forbidden};
-        if matches!(&error, ClientError::Fault(fault) if matches!(fault.kind, BadRequest | Conflict | Forbidden)) {
+        if matches!(&error, ClientError::Fault(fault) if matches!(fault.kind, BadRequest | Conflict | Forbidden))
+        {
             new_file.map(std::fs::remove_file).transpose()?;
         }
         return Err(error.into());
     }
 
-    let mut text = format!("added target {name}; `blixard vm set NAME --backup {name}` schedules backups\n");
+    let mut text =
+        format!("added target {name}; `blixard vm set NAME --backup {name}` schedules backups\n");
     if let Some(path) = new_file {
         let path = output::clean(&path.display().to_string());
-        text += &format!("its key is in {path}: copy that file to a safe place outside of the cluster now\n");
+        text += &format!(
+            "its key is in {path}: copy that file to a safe place outside of the cluster now\n"
+        );
         text += "without it, the backups cannot be restored once the cluster is lost\n";
     }
     let answer = json!({ "added": name, "key_file": key_file.as_ref().map(|path| path.display().to_string()) });
@@ -119,7 +136,15 @@ async fn add(client: &Client, arguments: Add) -> anyhow::Result<()> {
 
 fn table(targets: &[TargetView]) -> String {
     let mut table = Table::new(&["NAME", "LOCATION", "SERVER", "ENCRYPTED", "VMS"]);
-    for TargetView { name, location, endpoint, is_encrypted, vms, .. } in targets {
+    for TargetView {
+        name,
+        location,
+        endpoint,
+        is_encrypted,
+        vms,
+        ..
+    } in targets
+    {
         table.row([
             name,
             location,

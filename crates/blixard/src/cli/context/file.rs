@@ -90,10 +90,17 @@ pub(in crate::cli) struct Contexts {
 pub(super) fn saved_form(node: &str) -> anyhow::Result<String> {
     Ok(match node.parse()? {
         Target::Registry(path) => {
-            let path = std::path::absolute(&path).with_context(|| format!("use the path {}", path.display()))?;
-            path.into_os_string().into_string().map_err(|path| anyhow::anyhow!("{path:?} is not UTF-8 text"))?
+            let path = std::path::absolute(&path)
+                .with_context(|| format!("use the path {}", path.display()))?;
+            path.into_os_string()
+                .into_string()
+                .map_err(|path| anyhow::anyhow!("{path:?} is not UTF-8 text"))?
         }
-        Target::Ticket(ticket) => Ticket { secret: None, ..*ticket }.to_string(),
+        Target::Ticket(ticket) => Ticket {
+            secret: None,
+            ..*ticket
+        }
+        .to_string(),
         Target::HostPort(_) | Target::Domain(_) | Target::Endpoint(_) => node.to_owned(),
     })
 }
@@ -113,13 +120,23 @@ impl ContextFile {
     }
 
     fn locate_by(variable: impl Fn(&str) -> Option<OsString>) -> Option<Self> {
-        let path = |name: &str| variable(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+        let path = |name: &str| {
+            variable(name)
+                .filter(|value| !value.is_empty())
+                .map(PathBuf::from)
+        };
         let dir = path(DIR_VARIABLE)
             .map(|dir| std::path::absolute(&dir).unwrap_or(dir))
             // The XDG base directory specification requires that a relative path is ignored.
-            .or_else(|| path("XDG_CONFIG_HOME").filter(|base| base.is_absolute()).map(|base| base.join("blixard")))
+            .or_else(|| {
+                path("XDG_CONFIG_HOME")
+                    .filter(|base| base.is_absolute())
+                    .map(|base| base.join("blixard"))
+            })
             .or_else(|| path("HOME").map(|home| home.join(".config/blixard")))?;
-        Some(Self { path: dir.join(FILE_NAME) })
+        Some(Self {
+            path: dir.join(FILE_NAME),
+        })
     }
 
     /// Returns the file at a given path.
@@ -153,16 +170,26 @@ impl ContextFile {
         };
         let mut text = String::new();
         file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)?;
-        ensure!(text.len() as u64 <= FILE_BYTES_MAX, "it is larger than {} MiB", FILE_BYTES_MAX >> 20);
-        let invalid = |error| anyhow::anyhow!(blixard_node::config::describe_syntax_error(&text, &error));
+        ensure!(
+            text.len() as u64 <= FILE_BYTES_MAX,
+            "it is larger than {} MiB",
+            FILE_BYTES_MAX >> 20
+        );
+        let invalid =
+            |error| anyhow::anyhow!(blixard_node::config::describe_syntax_error(&text, &error));
         let contexts: Contexts = toml::from_str(&text).map_err(invalid)?;
         for (name, entry) in &contexts.contexts {
             ensure!(!entry.nodes.is_empty(), "context {name} names no node");
             for node in &entry.nodes {
-                node.parse::<Target>().with_context(|| format!("read context {name}"))?;
+                node.parse::<Target>()
+                    .with_context(|| format!("read context {name}"))?;
             }
         }
-        if let Some(current) = contexts.current.as_ref().filter(|name| !contexts.contexts.contains_key(name)) {
+        if let Some(current) = contexts
+            .current
+            .as_ref()
+            .filter(|name| !contexts.contexts.contains_key(name))
+        {
             bail!("the current context {current} does not exist");
         }
         Ok(contexts)
@@ -173,7 +200,10 @@ impl ContextFile {
     ///
     /// # Errors
     /// Fails when the file cannot be read or written, or when `change` fails.
-    pub(super) fn change<T>(&self, change: impl FnOnce(&mut Contexts) -> anyhow::Result<T>) -> anyhow::Result<T> {
+    pub(super) fn change<T>(
+        &self,
+        change: impl FnOnce(&mut Contexts) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
         let _lock = self.lock()?;
         let mut contexts = self.read()?;
         let done = change(&mut contexts)?;
@@ -190,7 +220,12 @@ impl ContextFile {
             if let Some(dir) = path.parent() {
                 std::fs::create_dir_all(dir)?;
             }
-            let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path)?;
+            let file = OpenOptions::new()
+                .write(true)
+                .create(true)
+                .truncate(false)
+                .mode(0o600)
+                .open(&path)?;
             Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, errno)| errno.into())
         };
         open().with_context(|| format!("lock {}", path.display()))
@@ -230,13 +265,28 @@ mod tests {
     #[test]
     fn the_first_variable_that_is_set_selects_the_folder() {
         let locate = |variables: &[(&str, &str)]| {
-            let value = |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.into());
+            let value = |name: &str| {
+                variables
+                    .iter()
+                    .find(|(known, _)| *known == name)
+                    .map(|(_, value)| value.into())
+            };
             ContextFile::locate_by(value).map(|file| file.path.display().to_string())
         };
-        let all = &[("BLIXARD_CONFIG_DIR", "/a"), ("XDG_CONFIG_HOME", "/b"), ("HOME", "/c")];
+        let all = &[
+            ("BLIXARD_CONFIG_DIR", "/a"),
+            ("XDG_CONFIG_HOME", "/b"),
+            ("HOME", "/c"),
+        ];
         assert_eq!(locate(all).unwrap(), "/a/contexts.toml");
-        assert_eq!(locate(&[("BLIXARD_CONFIG_DIR", ""), all[1], all[2]]).unwrap(), "/b/blixard/contexts.toml");
-        assert_eq!(locate(&[("XDG_CONFIG_HOME", "relative"), all[2]]).unwrap(), "/c/.config/blixard/contexts.toml");
+        assert_eq!(
+            locate(&[("BLIXARD_CONFIG_DIR", ""), all[1], all[2]]).unwrap(),
+            "/b/blixard/contexts.toml"
+        );
+        assert_eq!(
+            locate(&[("XDG_CONFIG_HOME", "relative"), all[2]]).unwrap(),
+            "/c/.config/blixard/contexts.toml"
+        );
         assert_eq!(locate(&[]), None);
     }
 
@@ -244,7 +294,12 @@ mod tests {
     fn contexts_are_saved_in_a_private_file() {
         let (_dir, file) = file();
         assert_eq!(file.read().unwrap(), Contexts::default());
-        let entry = Entry { nodes: vec!["10.0.0.1:7001".to_owned(), "/data/node-1-registry.json".to_owned()] };
+        let entry = Entry {
+            nodes: vec![
+                "10.0.0.1:7001".to_owned(),
+                "/data/node-1-registry.json".to_owned(),
+            ],
+        };
         file.change(|contexts| {
             contexts.contexts.insert(name("home"), entry.clone());
             contexts.current = Some(name("home"));
@@ -252,7 +307,10 @@ mod tests {
         })
         .unwrap();
         let read = file.read().unwrap();
-        assert_eq!((read.current, read.contexts[&name("home")].clone()), (Some(name("home")), entry));
+        assert_eq!(
+            (read.current, read.contexts[&name("home")].clone()),
+            (Some(name("home")), entry)
+        );
         assert_eq!(std::fs::metadata(&file.path).unwrap().mode() & 0o777, 0o600);
         let before = std::fs::read(&file.path).unwrap();
         assert!(
@@ -262,7 +320,11 @@ mod tests {
             })
             .is_err()
         );
-        assert_eq!(std::fs::read(&file.path).unwrap(), before, "a change that fails changes nothing");
+        assert_eq!(
+            std::fs::read(&file.path).unwrap(),
+            before,
+            "a change that fails changes nothing"
+        );
     }
 
     #[test]
@@ -272,8 +334,13 @@ mod tests {
             for number in 0..8 {
                 let file = &file;
                 scope.spawn(move || {
-                    let entry = Entry { nodes: vec!["10.0.0.1:7001".to_owned()] };
-                    file.change(|contexts| Ok(contexts.contexts.insert(name(&format!("c{number}")), entry))).unwrap();
+                    let entry = Entry {
+                        nodes: vec!["10.0.0.1:7001".to_owned()],
+                    };
+                    file.change(|contexts| {
+                        Ok(contexts.contexts.insert(name(&format!("c{number}")), entry))
+                    })
+                    .unwrap();
                 });
             }
         });
@@ -290,14 +357,23 @@ mod tests {
             ("colour = 'red'", "colour"),
             ("[contexts.home]\nnodes = []", "names no node"),
             ("[contexts.home]\nnodes = ['here']", "HOST:PORT"),
-            ("[contexts.'a b']\nnodes = ['10.0.0.1:7001']", "a context's name"),
+            (
+                "[contexts.'a b']\nnodes = ['10.0.0.1:7001']",
+                "a context's name",
+            ),
             (&format!("current = 'work'\n{good}"), "work does not exist"),
             (&format!("#{}\n{good}", "x".repeat(2 << 20)), "larger than"),
         ] {
             std::fs::write(&file.path, text).unwrap();
             let error = format!("{:#}", file.read().unwrap_err());
-            assert!(error.contains("contexts.toml") && error.contains(expected), "{text:.80}: {error}");
-            assert!(file.change(|_| Ok(())).is_err(), "a file that cannot be read is not overwritten");
+            assert!(
+                error.contains("contexts.toml") && error.contains(expected),
+                "{text:.80}: {error}"
+            );
+            assert!(
+                file.change(|_| Ok(())).is_err(),
+                "a file that cannot be read is not overwritten"
+            );
             assert_eq!(std::fs::read_to_string(&file.path).unwrap(), text);
         }
         std::fs::write(&file.path, good).unwrap();
@@ -306,10 +382,23 @@ mod tests {
 
     #[test]
     fn saved_nodes_have_absolute_paths_and_no_secrets() {
-        let secret = TicketSecret { token: TokenId([1; 8]), secret: [9; 32] };
-        let ticket = Ticket { cluster: ClusterId([3; 32]), peers: vec![], secret: Some(secret) };
+        let secret = TicketSecret {
+            token: TokenId([1; 8]),
+            secret: [9; 32],
+        };
+        let ticket = Ticket {
+            cluster: ClusterId([3; 32]),
+            peers: vec![],
+            secret: Some(secret),
+        };
         let saved: Ticket = saved_form(&ticket.to_string()).unwrap().parse().unwrap();
-        assert_eq!(saved, Ticket { secret: None, ..ticket });
+        assert_eq!(
+            saved,
+            Ticket {
+                secret: None,
+                ..ticket
+            }
+        );
         assert!(Path::new(&saved_form("./node-1-registry.json").unwrap()).is_absolute());
         assert_eq!(saved_form("host:7001").unwrap(), "host:7001");
         assert!(saved_form("nowhere").is_err());

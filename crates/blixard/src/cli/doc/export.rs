@@ -18,10 +18,17 @@ use crate::failure::{Exit, Failure};
 const FETCHES_MAX: u64 = 16;
 
 /// Writes each value to a file of its own.
-pub(super) async fn export(client: &Client, keys: &KeySelection, folder: &Path, output: Output) -> anyhow::Result<()> {
+pub(super) async fn export(
+    client: &Client,
+    keys: &KeySelection,
+    folder: &Path,
+    output: Output,
+) -> anyhow::Result<()> {
     let entries = client.entries(&keys.document, &keys.prefix, false).await?;
     if let Some((key, below)) = conflicting_keys(&entries) {
-        let message = format!("{key} would be a file, and {below} needs a folder of that name: nothing was exported");
+        let message = format!(
+            "{key} would be a file, and {below} needs a folder of that name: nothing was exported"
+        );
         let next_step = format!(
             "export the folder with --prefix {key}/, and the other key with `blixard doc get {} {key} -o FILE`",
             keys.document
@@ -39,7 +46,8 @@ pub(super) async fn export(client: &Client, keys: &KeySelection, folder: &Path, 
     let writing = async {
         while let Some((key, value)) = values.next().await {
             let path = path_in(folder, key)?;
-            replacements.push(Replacement::write(&value?, &path).with_context(|| format!("export {key}"))?);
+            replacements
+                .push(Replacement::write(&value?, &path).with_context(|| format!("export {key}"))?);
         }
         anyhow::Ok(())
     };
@@ -76,8 +84,13 @@ fn path_in(folder: &Path, key: &DocumentKey) -> anyhow::Result<PathBuf> {
         }
         match std::fs::symlink_metadata(&path) {
             Ok(meta) if meta.is_dir() => {}
-            Ok(_) => bail!("{} is not a folder, so key {key} cannot be written into it", path.display()),
-            Err(_) => std::fs::create_dir(&path).with_context(|| format!("create {}", path.display()))?,
+            Ok(_) => bail!(
+                "{} is not a folder, so key {key} cannot be written into it",
+                path.display()
+            ),
+            Err(_) => {
+                std::fs::create_dir(&path).with_context(|| format!("create {}", path.display()))?
+            }
         }
     }
     Ok(path)
@@ -89,7 +102,9 @@ fn conflicting_keys(entries: &[EntryView]) -> Option<(&str, &str)> {
     let keys: BTreeSet<&str> = entries.iter().map(|entry| entry.key.as_str()).collect();
     keys.iter().copied().find_map(|key| {
         let mut folders = key.match_indices('/').map(|(end, _)| &key[..end]);
-        folders.find(|folder| keys.contains(folder)).map(|folder| (folder, key))
+        folders
+            .find(|folder| keys.contains(folder))
+            .map(|folder| (folder, key))
     })
 }
 
@@ -100,7 +115,12 @@ mod tests {
 
     #[test]
     fn small_values_are_fetched_together_and_large_ones_one_by_one() {
-        for (bytes, at_once) in [(vec![], 16), (vec![1, 900], 16), (vec![1, 100 << 10], 10), (vec![1 << 20, 1], 1)] {
+        for (bytes, at_once) in [
+            (vec![], 16),
+            (vec![1, 900], 16),
+            (vec![1, 100 << 10], 10),
+            (vec![1 << 20, 1], 1),
+        ] {
             assert_eq!(parallel_fetches(bytes.into_iter()), at_once);
         }
     }
@@ -116,7 +136,9 @@ mod tests {
         std::os::unix::fs::symlink(dir.path(), folder.join("elsewhere")).unwrap();
         std::fs::write(folder.join("file"), "x").unwrap();
         for key in ["elsewhere/x", "file/x"] {
-            let refused = path_in(&folder, &key.parse().unwrap()).unwrap_err().to_string();
+            let refused = path_in(&folder, &key.parse().unwrap())
+                .unwrap_err()
+                .to_string();
             assert!(refused.contains("is not a folder"), "{refused}");
         }
         assert!(!dir.path().join("x").exists());

@@ -26,13 +26,20 @@ impl Replacement {
     /// Writes the temporary file.
     pub(super) fn write(value: &[u8], path: &Path) -> anyhow::Result<Self> {
         if path.is_dir() {
-            bail!(Failure::usage(format!("{} is a directory: name a file in it", path.display())));
+            bail!(Failure::usage(format!(
+                "{} is a directory: name a file in it",
+                path.display()
+            )));
         }
         let mut temporary = path.as_os_str().to_owned();
         // No key contains `~`, so no other exported file or folder has this name.
         temporary.push(".part~");
-        let replacement = Self { temporary: temporary.into(), path: path.to_owned() };
-        fs::write(&replacement.temporary, value).with_context(|| format!("write {}", path.display()))?;
+        let replacement = Self {
+            temporary: temporary.into(),
+            path: path.to_owned(),
+        };
+        fs::write(&replacement.temporary, value)
+            .with_context(|| format!("write {}", path.display()))?;
         Ok(replacement)
     }
 }
@@ -44,7 +51,9 @@ pub(super) fn commit(replacements: &[Replacement]) -> anyhow::Result<()> {
             [] => Ok(()),
             [only] => File::open(&only.temporary)?.sync_all(),
             // One flush of the file system takes less time than one for each of thousands of files.
-            [first, ..] => nix::unistd::syncfs(File::open(&first.temporary)?).map_err(io::Error::from),
+            [first, ..] => {
+                nix::unistd::syncfs(File::open(&first.temporary)?).map_err(io::Error::from)
+            }
         }
     };
     flush().context("flush the disk")?;
@@ -66,15 +75,27 @@ mod tests {
         fs::write(&one, "old").unwrap();
         // A folder with the name that programs often give to an incomplete file.
         fs::create_dir(dir.path().join("one.part")).unwrap();
-        let write = |content: &str| [&one, &two].map(|path| Replacement::write(content.as_bytes(), path).unwrap());
+        let write = |content: &str| {
+            [&one, &two].map(|path| Replacement::write(content.as_bytes(), path).unwrap())
+        };
         drop(write("lost"));
-        assert_eq!((fs::read_to_string(&one).unwrap().as_str(), two.exists()), ("old", false));
+        assert_eq!(
+            (fs::read_to_string(&one).unwrap().as_str(), two.exists()),
+            ("old", false)
+        );
         let replacements = write("new");
         assert_eq!(fs::read_to_string(&one).unwrap(), "old");
         commit(&replacements).unwrap();
         drop(replacements);
-        assert_eq!([&one, &two].map(|path| fs::read_to_string(path).unwrap()), ["new", "new"]);
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 3, "a temporary file is left");
+        assert_eq!(
+            [&one, &two].map(|path| fs::read_to_string(path).unwrap()),
+            ["new", "new"]
+        );
+        assert_eq!(
+            fs::read_dir(dir.path()).unwrap().count(),
+            3,
+            "a temporary file is left"
+        );
         commit(&[Replacement::write(b"alone", &one).unwrap()]).unwrap();
         assert_eq!(fs::read_to_string(&one).unwrap(), "alone");
     }

@@ -28,7 +28,10 @@ pub(super) async fn cluster_state(client: &Client) -> Vec<(&'static str, Value)>
         ("cluster.json", answer(client.cluster(true).await)),
         ("peers.json", answer(client.peers(None).await)),
         ("transfers.json", answer(client.transfers().await)),
-        ("events.json", answer(client.events(&EventFilter::default(), EVENTS).await)),
+        (
+            "events.json",
+            answer(client.events(&EventFilter::default(), EVENTS).await),
+        ),
     ]
 }
 
@@ -51,22 +54,35 @@ pub(super) fn write(
     let findings = serde_json::to_value(checkups).context("encode the findings")?;
     let version = serde_json::json!({ "version": env!("CARGO_PKG_VERSION") });
     let mut archive = Vec::new();
-    let own = [("findings.json", findings), ("settings.json", settings), ("version.json", version)];
+    let own = [
+        ("findings.json", findings),
+        ("settings.json", settings),
+        ("version.json", version),
+    ];
     for (name, content) in own.into_iter().chain(state) {
-        let text = serde_json::to_string_pretty(&content).with_context(|| format!("encode {name}"))?;
-        add(&mut archive, &format!("blixard-doctor/{name}"), redact(&text).as_bytes());
+        let text =
+            serde_json::to_string_pretty(&content).with_context(|| format!("encode {name}"))?;
+        add(
+            &mut archive,
+            &format!("blixard-doctor/{name}"),
+            redact(&text).as_bytes(),
+        );
     }
     // Two empty blocks mark the end of a tar archive.
     archive.resize(archive.len() + 2 * BLOCK_BYTES, 0);
     let opened = OpenOptions::new().write(true).create_new(true).open(file);
-    let mut opened = opened.map_err(|error| Failure::usage(format!("write {}: {error}", file.display())))?;
-    opened.write_all(&archive).with_context(|| format!("write {}", file.display()))
+    let mut opened =
+        opened.map_err(|error| Failure::usage(format!("write {}: {error}", file.display())))?;
+    opened
+        .write_all(&archive)
+        .with_context(|| format!("write {}", file.display()))
 }
 
 /// Adds a file to a tar archive, in the ustar format.
 fn add(archive: &mut Vec<u8>, name: &str, content: &[u8]) {
     let mut head = [0_u8; BLOCK_BYTES];
-    let mut put = |at: usize, text: &str| head[at..at + text.len()].copy_from_slice(text.as_bytes());
+    let mut put =
+        |at: usize, text: &str| head[at..at + text.len()].copy_from_slice(text.as_bytes());
     put(0, name);
     put(100, "0000644\0");
     put(108, "0000000\0");
@@ -89,7 +105,9 @@ fn redact(text: &str) -> String {
     let mut clean = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(first) = rest.chars().next() {
-        let word = rest.find(|c: char| !c.is_ascii_alphanumeric()).unwrap_or(rest.len());
+        let word = rest
+            .find(|c: char| !c.is_ascii_alphanumeric())
+            .unwrap_or(rest.len());
         if word > WORD_CHARS_MAX {
             clean.push_str(&rest[..KEPT_CHARS]);
             clean.push('…');
@@ -100,7 +118,9 @@ fn redact(text: &str) -> String {
         if let Some(after) = rest.strip_prefix("://") {
             clean.push_str("://");
             let authority_end = after.find(['/', '"', ' ', '\n']).unwrap_or(after.len());
-            rest = after[..authority_end].rfind('@').map_or(after, |at| &after[at + 1..]);
+            rest = after[..authority_end]
+                .rfind('@')
+                .map_or(after, |at| &after[at + 1..]);
         } else if word == 0 {
             clean.push(first);
             rest = &rest[first.len_utf8()..];
@@ -120,8 +140,7 @@ mod tests {
         let text = format!(
             "{{\"key\": \"{key}\", \"url\": \"https://ann:pass@relay.example.org/x\", \"at\": \"é 10.0.0.1:7001\"}}"
         );
-        let expected =
-            "{\"key\": \"01234567…\", \"url\": \"https://relay.example.org/x\", \"at\": \"é 10.0.0.1:7001\"}";
+        let expected = "{\"key\": \"01234567…\", \"url\": \"https://relay.example.org/x\", \"at\": \"é 10.0.0.1:7001\"}";
         assert_eq!(redact(&text), expected);
     }
 
@@ -129,11 +148,24 @@ mod tests {
     fn tar_can_list_the_archive() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("report.tar");
-        write(&file, &[], Ok(Value::Null), vec![("cluster.json", "x".repeat(600).into())]).unwrap();
-        let listed = std::process::Command::new("tar").arg("-tvf").arg(&file).output().unwrap();
+        write(
+            &file,
+            &[],
+            Ok(Value::Null),
+            vec![("cluster.json", "x".repeat(600).into())],
+        )
+        .unwrap();
+        let listed = std::process::Command::new("tar")
+            .arg("-tvf")
+            .arg(&file)
+            .output()
+            .unwrap();
         let listed = String::from_utf8(listed.stdout).unwrap();
         assert_eq!(listed.lines().count(), 4, "{listed}");
         assert!(listed.contains("blixard-doctor/cluster.json"), "{listed}");
-        assert!(write(&file, &[], Ok(Value::Null), vec![]).is_err(), "an existing file is not overwritten");
+        assert!(
+            write(&file, &[], Ok(Value::Null), vec![]).is_err(),
+            "an existing file is not overwritten"
+        );
     }
 }

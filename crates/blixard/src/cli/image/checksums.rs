@@ -25,9 +25,14 @@ impl Checksum {
     pub(super) fn mismatch(expected: &[Self], path: &Path) -> io::Result<Option<(Self, Self)>> {
         let mut mismatch = None;
         for bytes in [64, 32] {
-            let Some(first) = expected.iter().find(|hash| hash.0.len() == bytes) else { continue };
-            let found =
-                if bytes == 32 { hash::<Sha256>(File::open(path)?) } else { hash::<Sha512>(File::open(path)?) }?;
+            let Some(first) = expected.iter().find(|hash| hash.0.len() == bytes) else {
+                continue;
+            };
+            let found = if bytes == 32 {
+                hash::<Sha256>(File::open(path)?)
+            } else {
+                hash::<Sha512>(File::open(path)?)
+            }?;
             if expected.contains(&found) {
                 return Ok(None);
             }
@@ -40,7 +45,10 @@ impl Checksum {
 /// BLAKE2 and SHA-3 hashes have the same lengths, so a line that names its algorithm is checked.
 fn is_supported(algorithm: &str) -> bool {
     let name = algorithm.trim().to_ascii_lowercase().replace('-', "");
-    matches!(name.trim_end_matches("sum"), "sha256" | "sha512" | "sha2256" | "sha2512")
+    matches!(
+        name.trim_end_matches("sum"),
+        "sha256" | "sha512" | "sha2256" | "sha2512"
+    )
 }
 
 fn hash<D: Digest>(mut content: impl Read) -> io::Result<Checksum> {
@@ -68,31 +76,55 @@ struct Line {
 impl Line {
     fn parse(line: &str) -> Option<Self> {
         // `sha256sum` marks a line with a backslash if it has escaped the name.
-        let line = Some(line.trim().trim_start_matches('\\')).filter(|line| !line.starts_with('#'))?;
+        let line =
+            Some(line.trim().trim_start_matches('\\')).filter(|line| !line.starts_with('#'))?;
         let (first, after_first) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
         let (before_last, last) = line.rsplit_once(char::is_whitespace).unwrap_or(("", line));
-        let tagged = line.split_once('(').and_then(|(tag, rest)| Some((tag, rest.rsplit_once(')')?)));
+        let tagged = line
+            .split_once('(')
+            .and_then(|(tag, rest)| Some((tag, rest.rsplit_once(')')?)));
 
         let (name, hash) = match (Checksum::parse(first), tagged) {
             // `HASH  NAME` or `HASH *NAME`; Debian's own lists have the size in between.
             (Some(hash), _) => {
-                let sized = after_first.trim().split_once(' ').filter(|(size, _)| size.parse::<u64>().is_ok());
-                let is_sized = !after_first.starts_with([' ', '*']) || after_first.starts_with("  ");
-                (sized.filter(|_| is_sized).map_or(after_first, |(_, name)| name), hash)
+                let sized = after_first
+                    .trim()
+                    .split_once(' ')
+                    .filter(|(size, _)| size.parse::<u64>().is_ok());
+                let is_sized =
+                    !after_first.starts_with([' ', '*']) || after_first.starts_with("  ");
+                (
+                    sized
+                        .filter(|_| is_sized)
+                        .map_or(after_first, |(_, name)| name),
+                    hash,
+                )
             }
             // `SHA256 (NAME) = HASH`, or without spaces from OpenSSL.
-            (None, Some((tag, (name, rest)))) if rest.trim().starts_with('=') => {
-                (name, Checksum::parse(rest.trim()[1..].trim()).filter(|_| is_supported(tag))?)
-            }
+            (None, Some((tag, (name, rest)))) if rest.trim().starts_with('=') => (
+                name,
+                Checksum::parse(rest.trim()[1..].trim()).filter(|_| is_supported(tag))?,
+            ),
             // `SHA256: HASH`
-            (None, _) if is_supported(before_last.trim_end_matches([':', '=', ' '])) => ("", Checksum::parse(last)?),
+            (None, _) if is_supported(before_last.trim_end_matches([':', '=', ' '])) => {
+                ("", Checksum::parse(last)?)
+            }
             // `NAME HASH` or `NAME: HASH`
-            (None, _) => (before_last.trim_end_matches([':', '=', ' ']), Checksum::parse(last)?),
+            (None, _) => (
+                before_last.trim_end_matches([':', '=', ' ']),
+                Checksum::parse(last)?,
+            ),
         };
 
-        let names =
-            name.trim().trim_start_matches('*').split(['/', '\\']).filter(|name| !matches!(*name, "" | "." | "-"));
-        Some(Self { path: names.map(str::to_owned).collect(), hash })
+        let names = name
+            .trim()
+            .trim_start_matches('*')
+            .split(['/', '\\'])
+            .filter(|name| !matches!(*name, "" | "." | "-"));
+        Some(Self {
+            path: names.map(str::to_owned).collect(),
+            hash,
+        })
     }
 }
 
@@ -123,22 +155,38 @@ impl List {
     pub(super) fn find(&self, paths: &[Vec<String>]) -> anyhow::Result<Expected> {
         let listed: BTreeSet<&[String]> = self.lines.iter().map(|line| &line.path[..]).collect();
         let expected = |chosen: &[String], is_certain: bool| Expected {
-            hashes: self.lines.iter().filter(|line| line.path == chosen).map(|line| line.hash.clone()).collect(),
+            hashes: self
+                .lines
+                .iter()
+                .filter(|line| line.path == chosen)
+                .map(|line| line.hash.clone())
+                .collect(),
             listed_as: (!is_certain && !chosen.is_empty()).then(|| chosen.join("/")),
         };
 
         let mut ambiguous = None;
         for path in paths {
-            let best = listed.iter().map(|listed| self.likeness(listed, path)).max().unwrap_or_default();
-            let mut likest = listed.iter().filter(|listed| best.names > 0 && self.likeness(listed, path) == best);
+            let best = listed
+                .iter()
+                .map(|listed| self.likeness(listed, path))
+                .max()
+                .unwrap_or_default();
+            let mut likest = listed
+                .iter()
+                .filter(|listed| best.names > 0 && self.likeness(listed, path) == best);
             match (likest.next(), likest.next()) {
                 (Some(only), None) => return Ok(expected(only, best.names == only.len())),
-                (Some(first), Some(second)) => ambiguous = Some((first.join("/"), second.join("/"))),
+                (Some(first), Some(second)) => {
+                    ambiguous = Some((first.join("/"), second.join("/")))
+                }
                 (None, _) => {}
             }
         }
 
-        let file = paths.first().and_then(|path| path.last()).map_or("", String::as_str);
+        let file = paths
+            .first()
+            .and_then(|path| path.last())
+            .map_or("", String::as_str);
         match (ambiguous, listed.first()) {
             (Some((first, second)), _) => {
                 bail!(
@@ -152,7 +200,12 @@ impl List {
     }
 
     fn likeness(&self, listed: &[String], path: &[String]) -> Likeness {
-        let names = listed.iter().rev().zip(path.iter().rev()).take_while(|(own, other)| own == other).count();
+        let names = listed
+            .iter()
+            .rev()
+            .zip(path.iter().rev())
+            .take_while(|(own, other)| own == other)
+            .count();
         Likeness {
             is_same_file: path.strip_prefix(&self.folder[..]) == Some(listed),
             names,
@@ -179,10 +232,19 @@ mod tests {
     /// Returns the first byte of each hash that a list in `folder` has for the file at `path`.
     fn find(list: &str, folder: &str, path: &str) -> Result<Vec<u8>, String> {
         let split = |path: &str| path.split_terminator('/').map(str::to_owned).collect();
-        let text =
-            list.replace("OWN", &"a".repeat(128)).replace("OTHER", &"b".repeat(64)).replace("MD", &"c".repeat(32));
-        let found = List::parse(&text, split(folder)).ok_or("empty")?.find(&[split(path)]);
-        Ok(found.map_err(|error| error.to_string())?.hashes.iter().map(|hash| hash.0[0]).collect())
+        let text = list
+            .replace("OWN", &"a".repeat(128))
+            .replace("OTHER", &"b".repeat(64))
+            .replace("MD", &"c".repeat(32));
+        let found = List::parse(&text, split(folder))
+            .ok_or("empty")?
+            .find(&[split(path)]);
+        Ok(found
+            .map_err(|error| error.to_string())?
+            .hashes
+            .iter()
+            .map(|hash| hash.0[0])
+            .collect())
     }
 
     #[test]
@@ -204,8 +266,15 @@ mod tests {
         ] {
             assert_eq!(find(list, "", "1 (a).qcow2"), Ok(vec![0xaa]), "{list}");
         }
-        assert_eq!(find("# BLAKE2B\nOTHER  d\n# SHA512\nOWN  d", "", "d"), Ok(vec![0xbb, 0xaa]));
-        assert!(find("OTHER  a\nOWN  b\n", "", "d").unwrap_err().contains("no SHA-256 or SHA-512 hash of d"));
+        assert_eq!(
+            find("# BLAKE2B\nOTHER  d\n# SHA512\nOWN  d", "", "d"),
+            Ok(vec![0xbb, 0xaa])
+        );
+        assert!(
+            find("OTHER  a\nOWN  b\n", "", "d")
+                .unwrap_err()
+                .contains("no SHA-256 or SHA-512 hash of d")
+        );
         assert_eq!(find("MD  d\nNot found", "", "d"), Err("empty".to_owned()));
     }
 
@@ -219,8 +288,16 @@ mod tests {
             ("OTHER  old/d\nOWN  d", "elsewhere/"),
             ("OTHER  /build/bios/d\nOWN  /build/uefi/d", "v1/"),
         ] {
-            assert_eq!(find(list, folder, "v1/uefi/d"), Ok(vec![0xaa]), "{list} in {folder}");
+            assert_eq!(
+                find(list, folder, "v1/uefi/d"),
+                Ok(vec![0xaa]),
+                "{list} in {folder}"
+            );
         }
-        assert!(find("OTHER  a/d\nOWN  b/d", "", "d").unwrap_err().contains("several d, such as a/d and b/d"));
+        assert!(
+            find("OTHER  a/d\nOWN  b/d", "", "d")
+                .unwrap_err()
+                .contains("several d, such as a/d and b/d")
+        );
     }
 }

@@ -19,25 +19,33 @@ use crate::failure::next_step_of;
 pub(in crate::cli) fn tools() -> ImageTools {
     ImageTools::new(
         || async { Ok(serde_json::to_value(library::all().await?)?) }.boxed(),
-        |origin, progress| async { prepare(origin, progress).await.map_err(with_next_step) }.boxed(),
+        |origin, progress| {
+            async { prepare(origin, progress).await.map_err(with_next_step) }.boxed()
+        },
     )
 }
 
 fn with_next_step(error: anyhow::Error) -> anyhow::Error {
-    next_step_of(&error).map(|step| anyhow!("{error:#}; {step}")).unwrap_or(error)
+    next_step_of(&error)
+        .map(|step| anyhow!("{error:#}; {step}"))
+        .unwrap_or(error)
 }
 
 async fn prepare(origin: ImageOrigin, progress: ImportProgress) -> anyhow::Result<File> {
     match origin {
         ImageOrigin::Upload(mut content) => {
             let folder = files::scratch_folder();
-            let file =
-                tempfile::NamedTempFile::new_in(&folder).with_context(|| format!("write in {}", folder.display()))?;
+            let file = tempfile::NamedTempFile::new_in(&folder)
+                .with_context(|| format!("write in {}", folder.display()))?;
             let mut output = tokio::fs::File::from_std(file.reopen()?);
             while let Some(bytes) = content.try_next().await.context("receive the file")? {
                 let space = rustix::fs::fstatvfs(file.as_file())?;
                 let has_space = space.f_bavail.saturating_mul(space.f_frsize) >= FREE_BYTES_MIN;
-                ensure!(has_space, "{} is almost full; set TMPDIR to another folder", folder.display());
+                ensure!(
+                    has_space,
+                    "{} is almost full; set TMPDIR to another folder",
+                    folder.display()
+                );
                 output.write_all(&bytes).await?;
             }
             output.flush().await?;
@@ -46,8 +54,13 @@ async fn prepare(origin: ImageOrigin, progress: ImportProgress) -> anyhow::Resul
         }
         ImageOrigin::Download { source, checksum } => {
             let mut remote = remote(&source).await?;
-            remote.checksum = checksum.as_deref().map(Hashes::parse).transpose()?.or(remote.checksum);
-            let report = |step: &str, done, total| progress.set(&format!("downloading {step}"), done, total);
+            remote.checksum = checksum
+                .as_deref()
+                .map(Hashes::parse)
+                .transpose()?
+                .or(remote.checksum);
+            let report =
+                |step: &str, done, total| progress.set(&format!("downloading {step}"), done, total);
             let download = progress::observe(download::fetch(&remote), report).await?;
             let disk = unpacked(download.path(), progress).await;
             download.remove();
@@ -59,7 +72,11 @@ async fn prepare(origin: ImageOrigin, progress: ImportProgress) -> anyhow::Resul
 /// Returns the download for a URL or a name of the library. A user of the dashboard cannot name a file of its host.
 async fn remote(source: &str) -> anyhow::Result<Remote> {
     if source.contains("://") {
-        return Ok(Remote { address: Address::parse(source)?, checksum: None, if_missing: "check the URL".to_owned() });
+        return Ok(Remote {
+            address: Address::parse(source)?,
+            checksum: None,
+            if_missing: "check the URL".to_owned(),
+        });
     }
     let unknown = || anyhow!("this is no URL, and no name in the catalog");
     let name = source.parse().map_err(|_| unknown())?;
@@ -68,9 +85,15 @@ async fn remote(source: &str) -> anyhow::Result<Remote> {
 
 async fn unpacked(path: &Path, progress: ImportProgress) -> anyhow::Result<File> {
     let (file, path) = (File::open(path)?, path.to_owned());
-    let unpack = move || unpack_disk(&path, &files::scratch_folder(), &|step, bytes| progress.set(step, bytes, None));
+    let unpack = move || {
+        unpack_disk(&path, &files::scratch_folder(), &|step, bytes| {
+            progress.set(step, bytes, None)
+        })
+    };
     let mut disk = match tokio::task::spawn_blocking(unpack).await? {
-        Err(InspectError::Refused { reason, .. }) => return Err(anyhow!("the file cannot be used: {reason}")),
+        Err(InspectError::Refused { reason, .. }) => {
+            return Err(anyhow!("the file cannot be used: {reason}"));
+        }
         unpacked => unpacked?.unwrap_or(file),
     };
     disk.rewind()?;

@@ -43,8 +43,11 @@ impl Hashes {
         if address::is_url(text) {
             return Address::parse(text).map(Self::At);
         }
-        let unusable = Failure::usage("a checksum is a SHA-256 or SHA-512 hash, or the URL of a list of them");
-        List::parse(text, vec![]).map(|_| Self::Text(text.to_owned())).ok_or(unusable)
+        let unusable =
+            Failure::usage("a checksum is a SHA-256 or SHA-512 hash, or the URL of a list of them");
+        List::parse(text, vec![])
+            .map(|_| Self::Text(text.to_owned()))
+            .ok_or(unusable)
     }
 
     async fn load(&self) -> anyhow::Result<List> {
@@ -74,9 +77,16 @@ pub(super) struct Download {
 
 /// Returns the file in the cache for a URL.
 pub(super) fn cache_path(folder: &str, address: &Address) -> anyhow::Result<PathBuf> {
-    let variable = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let variable = |name| {
+        std::env::var_os(name)
+            .map(PathBuf::from)
+            .filter(|path| path.is_absolute())
+    };
     let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")));
-    let folder = cache.context("there is no folder for downloads: set XDG_CACHE_HOME")?.join("blixard").join(folder);
+    let folder = cache
+        .context("there is no folder for downloads: set XDG_CACHE_HOME")?
+        .join("blixard")
+        .join(folder);
     fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
     Ok(folder.join(&blake3::hash(address.url().as_str().as_bytes()).to_hex()[..32]))
 }
@@ -86,7 +96,12 @@ pub(super) async fn fetch(remote: &Remote) -> anyhow::Result<Download> {
     let mut is_repeated = false;
     loop {
         let list = match &remote.checksum {
-            Some(hashes) => Some(hashes.load().await.map_err(|error| explained(error, remote, false))?),
+            Some(hashes) => Some(
+                hashes
+                    .load()
+                    .await
+                    .map_err(|error| explained(error, remote, false))?,
+            ),
             None => None,
         };
 
@@ -96,23 +111,37 @@ pub(super) async fn fetch(remote: &Remote) -> anyhow::Result<Download> {
             if !can_continue {
                 download.remove();
             }
-            return Err(explained(error.context(format!("download {}", remote.address)), remote, can_continue));
+            return Err(explained(
+                error.context(format!("download {}", remote.address)),
+                remote,
+                can_continue,
+            ));
         }
 
-        let Some(mismatch) = download.verify().await? else { return Ok(download) };
+        let Some(mismatch) = download.verify().await? else {
+            return Ok(download);
+        };
         let may_be_stale = download.may_be_stale;
         download.remove();
         if is_repeated || !may_be_stale {
             bail!(mismatch);
         }
-        output::note(&format!("note: {}; downloading it once more", output::clean(&mismatch.to_string())));
+        output::note(&format!(
+            "note: {}; downloading it once more",
+            output::clean(&mismatch.to_string())
+        ));
         is_repeated = true;
     }
 }
 
 /// Adds the next step to the failure of a request.
 fn explained(error: anyhow::Error, remote: &Remote, can_continue: bool) -> anyhow::Error {
-    let Some(cause) = error.downcast_ref::<RequestError>().map(|failed| failed.cause) else { return error };
+    let Some(cause) = error
+        .downcast_ref::<RequestError>()
+        .map(|failed| failed.cause)
+    else {
+        return error;
+    };
     let next_step = match cause {
         Cause::Status(StatusCode::NOT_FOUND | StatusCode::GONE) => &remote.if_missing,
         Cause::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {
@@ -124,21 +153,40 @@ fn explained(error: anyhow::Error, remote: &Remote, can_continue: bool) -> anyho
         Cause::Status(_) => "try again later",
         Cause::Other => "check the URL, and `https_proxy` if this host needs a proxy",
     };
-    let exit = if cause == Cause::WebPage { Exit::Conflict } else { Exit::Failure };
-    Failure::new(exit, format!("{error:#}")).next_step(next_step).into()
+    let exit = if cause == Cause::WebPage {
+        Exit::Conflict
+    } else {
+        Exit::Failure
+    };
+    Failure::new(exit, format!("{error:#}"))
+        .next_step(next_step)
+        .into()
 }
 
 impl Download {
     /// Opens and locks the file for a URL.
     fn open(address: &Address) -> anyhow::Result<Self> {
         let path = cache_path("downloads", address)?;
-        let opened = File::options().create(true).truncate(false).write(true).open(&path);
+        let opened = File::options()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(&path);
         let file = opened.with_context(|| format!("create {}", path.display()))?;
 
-        let busy =
-            Failure::new(Exit::Conflict, format!("another command downloads {address}")).next_step("wait for it");
+        let busy = Failure::new(
+            Exit::Conflict,
+            format!("another command downloads {address}"),
+        )
+        .next_step("wait for it");
         file.try_lock().map_err(|_| busy)?;
-        Ok(Self { path, file, name: address.file_name(), expected: None, may_be_stale: false })
+        Ok(Self {
+            path,
+            file,
+            name: address.file_name(),
+            expected: None,
+            may_be_stale: false,
+        })
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -173,7 +221,10 @@ impl Download {
             // The content may be damaged, so the next command begins anew.
             let _ = fs::remove_file(self.version_path());
         }
-        output::note(&format!("note: the download stays in {}", self.path.display()));
+        output::note(&format!(
+            "note: the download stays in {}",
+            self.path.display()
+        ));
     }
 
     /// Repeats requests until the file is complete. Failures count only while the file does not grow.
@@ -190,7 +241,12 @@ impl Download {
     }
 
     /// Requests the missing part of the file, and writes what arrives.
-    async fn attempt(&mut self, http: &Http, address: &Address, list: Option<&List>) -> anyhow::Result<()> {
+    async fn attempt(
+        &mut self,
+        http: &Http,
+        address: &Address,
+        list: Option<&List>,
+    ) -> anyhow::Result<()> {
         let (mut answer, start) = self.request(http, address, list.is_some()).await?;
         let bytes_total = match content_range(&answer) {
             Some((_, total)) => total,
@@ -202,7 +258,9 @@ impl Download {
         if start == 0 {
             answer.ensure_no_page(piece.as_deref().unwrap_or_default())?;
         }
-        self.expected = list.map(|list| list.find(&paths_of(address, &answer))).transpose()?;
+        self.expected = list
+            .map(|list| list.find(&paths_of(address, &answer)))
+            .transpose()?;
         self.may_be_stale |= start > 0 || answer.mirror.is_some();
 
         self.file.set_len(start)?;
@@ -214,16 +272,27 @@ impl Download {
         }
 
         let free = nix::sys::statvfs::fstatvfs(&self.file)?;
-        let mut room = (free.blocks_available() * free.fragment_size()).saturating_sub(FREE_BYTES_MIN);
-        let full = || anyhow!("the disk of {} is too full; set XDG_CACHE_HOME to another folder", self.path.display());
-        ensure!(bytes_total.is_none_or(|total| total.saturating_sub(start) <= room), full());
+        let mut room =
+            (free.blocks_available() * free.fragment_size()).saturating_sub(FREE_BYTES_MIN);
+        let full = || {
+            anyhow!(
+                "the disk of {} is too full; set XDG_CACHE_HOME to another folder",
+                self.path.display()
+            )
+        };
+        ensure!(
+            bytes_total.is_none_or(|total| total.saturating_sub(start) <= room),
+            full()
+        );
 
         let bar = ByteBar::start(&self.name, bytes_total);
         bar.set(start, start);
         let received = async {
             while let Some(content) = piece {
                 room = room.checked_sub(content.len() as u64).ok_or_else(full)?;
-                (&self.file).write_all(&content).with_context(|| format!("write {}", self.path.display()))?;
+                (&self.file)
+                    .write_all(&content)
+                    .with_context(|| format!("write {}", self.path.display()))?;
                 bar.add(content.len());
                 piece = answer.chunk().await?;
             }
@@ -237,9 +306,17 @@ impl Download {
         let bytes = self.bytes()?;
         match bytes_total {
             Some(total) if bytes < total => {
-                bail!(RequestError::new(format!("the server has sent {bytes} of {total} bytes"), Cause::Other, true))
+                bail!(RequestError::new(
+                    format!("the server has sent {bytes} of {total} bytes"),
+                    Cause::Other,
+                    true
+                ))
             }
-            _ if bytes == 0 => bail!(RequestError::new("the file is empty", Cause::Other, answer.mirror.is_some())),
+            _ if bytes == 0 => bail!(RequestError::new(
+                "the file is empty",
+                Cause::Other,
+                answer.mirror.is_some()
+            )),
             _ => Ok(()),
         }
     }
@@ -254,7 +331,15 @@ impl Download {
         let version = fs::read_to_string(self.version_path()).ok();
         // The last byte is requested again, so that a complete file is an ordinary case.
         if let Some((version, last)) = version.zip(self.bytes()?.checked_sub(1)) {
-            let answer = http.get(address, &[(RANGE, format!("bytes={last}-")), (IF_RANGE, version.clone())]).await?;
+            let answer = http
+                .get(
+                    address,
+                    &[
+                        (RANGE, format!("bytes={last}-")),
+                        (IF_RANGE, version.clone()),
+                    ],
+                )
+                .await?;
             let versions: Vec<String> = versions_of(&answer, is_verified).collect();
             let is_same = versions.is_empty() || versions.contains(&version);
             match content_range(&answer) {
@@ -268,7 +353,11 @@ impl Download {
         let answer = http.get(address, &[]).await?;
         let is_part = answer.response.status() == StatusCode::PARTIAL_CONTENT;
         if is_part && content_range(&answer).is_none_or(|(start, _)| start > 0) {
-            bail!(RequestError::new("the server sends a part that was not requested", Cause::Other, true));
+            bail!(RequestError::new(
+                "the server sends a part that was not requested",
+                Cause::Other,
+                true
+            ));
         }
         Ok((answer, 0))
     }
@@ -276,29 +365,49 @@ impl Download {
     /// Returns the failure to report if the file has none of the expected hashes.
     async fn verify(&self) -> anyhow::Result<Option<Failure>> {
         let Some(Expected { hashes, listed_as }) = &self.expected else {
-            output::note("note: the download is not verified; --checksum takes a hash, or the URL of a list of hashes");
+            output::note(
+                "note: the download is not verified; --checksum takes a hash, or the URL of a list of hashes",
+            );
             return Ok(None);
         };
         let line = StatusLine::start();
         line.set(&format!("verifying {}", self.name));
 
         let (path, hashes) = (self.path.clone(), hashes.clone());
-        let compared = tokio::task::spawn_blocking(move || Checksum::mismatch(&hashes, &path)).await?;
-        let Some((found, expected)) = compared.context("read the download")? else { return Ok(None) };
-
-        let mut message = format!("{} has the hash {found}, and {expected} was expected", self.name);
-        message.extend(listed_as.as_ref().map(|path| format!(", which is listed for {path}")));
-        let next_step = match listed_as {
-            Some(_) => "the file is removed; check that the checksum is about this file, and try again",
-            None => "the file is removed; try again, because its publisher may just have replaced it",
+        let compared =
+            tokio::task::spawn_blocking(move || Checksum::mismatch(&hashes, &path)).await?;
+        let Some((found, expected)) = compared.context("read the download")? else {
+            return Ok(None);
         };
-        Ok(Some(Failure::new(Exit::Damaged, message).next_step(next_step)))
+
+        let mut message = format!(
+            "{} has the hash {found}, and {expected} was expected",
+            self.name
+        );
+        message.extend(
+            listed_as
+                .as_ref()
+                .map(|path| format!(", which is listed for {path}")),
+        );
+        let next_step = match listed_as {
+            Some(_) => {
+                "the file is removed; check that the checksum is about this file, and try again"
+            }
+            None => {
+                "the file is removed; try again, because its publisher may just have replaced it"
+            }
+        };
+        Ok(Some(
+            Failure::new(Exit::Damaged, message).next_step(next_step),
+        ))
     }
 }
 
 /// Returns the first byte of a partial answer, and the length of the whole file.
 fn content_range(answer: &DownloadResponse) -> Option<(u64, Option<u64>)> {
-    let range = answer.header(CONTENT_RANGE).filter(|_| answer.response.status() == StatusCode::PARTIAL_CONTENT)?;
+    let range = answer
+        .header(CONTENT_RANGE)
+        .filter(|_| answer.response.status() == StatusCode::PARTIAL_CONTENT)?;
     let (start, rest) = range.strip_prefix("bytes ")?.split_once('-')?;
     Some((start.parse().ok()?, rest.split_once('/')?.1.parse().ok()))
 }
@@ -306,16 +415,35 @@ fn content_range(answer: &DownloadResponse) -> Option<(u64, Option<u64>)> {
 /// Returns the values that identify this version of the file, the best first. Mirrors share the time of a file but not
 /// its tag. The time is less exact, so it comes first only if a hash verifies the result.
 fn versions_of(answer: &DownloadResponse, is_verified: bool) -> impl Iterator<Item = String> {
-    let (tag, time) = (answer.header(ETAG).filter(|tag| !tag.starts_with("W/")), answer.header(LAST_MODIFIED));
-    let ordered = if is_verified { [time, tag] } else { [tag, time] };
-    ordered.into_iter().flatten().filter(|version| version.is_ascii())
+    let (tag, time) = (
+        answer.header(ETAG).filter(|tag| !tag.starts_with("W/")),
+        answer.header(LAST_MODIFIED),
+    );
+    let ordered = if is_verified {
+        [time, tag]
+    } else {
+        [tag, time]
+    };
+    ordered
+        .into_iter()
+        .flatten()
+        .filter(|version| version.is_ascii())
 }
 
 /// Returns the paths under which a list of hashes may know the file. A URL such as `get?id=7` has no name of its own.
 fn paths_of(address: &Address, answer: &DownloadResponse) -> Vec<Vec<String>> {
     let attachment = answer.header(CONTENT_DISPOSITION).and_then(|value| {
-        let name = value.split(';').find_map(|part| part.trim().strip_prefix("filename="))?;
+        let name = value
+            .split(';')
+            .find_map(|part| part.trim().strip_prefix("filename="))?;
         Some(vec![name.trim_matches('"').to_owned()])
     });
-    [Some(address.path()), answer.mirror.as_ref().map(Address::path), attachment].into_iter().flatten().collect()
+    [
+        Some(address.path()),
+        answer.mirror.as_ref().map(Address::path),
+        attachment,
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }

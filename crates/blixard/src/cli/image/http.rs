@@ -44,13 +44,22 @@ pub(super) enum Cause {
 
 impl RequestError {
     pub(super) fn new(reason: impl ToString, cause: Cause, is_transient: bool) -> Self {
-        Self { reason: reason.to_string(), cause, is_transient, retry_after: None }
+        Self {
+            reason: reason.to_string(),
+            cause,
+            is_transient,
+            retry_after: None,
+        }
     }
 
     fn of_network(error: reqwest::Error, is_redirected: bool) -> Self {
         let reason = format!("{:#}", anyhow::Error::from(error.without_url()));
         // The error of rustls is wrapped in several I/O errors, which hide their sources.
-        let cause = if reason.contains("certificate") { Cause::Certificate } else { Cause::Other };
+        let cause = if reason.contains("certificate") {
+            Cause::Certificate
+        } else {
+            Cause::Other
+        };
         Self::new(reason, cause, cause != Cause::Certificate || is_redirected)
     }
 }
@@ -69,26 +78,40 @@ impl DownloadResponse {
 
     /// Returns the next piece of the content.
     pub(super) async fn chunk(&mut self) -> Result<Option<bytes::Bytes>, RequestError> {
-        self.response.chunk().await.map_err(|error| RequestError::of_network(error, self.mirror.is_some()))
+        self.response
+            .chunk()
+            .await
+            .map_err(|error| RequestError::of_network(error, self.mirror.is_some()))
     }
 
     /// Fails if the first piece of the content is HTML or XML. Servers send disks as `text/html` too, so the type of
     /// the content says nothing.
     pub(super) fn ensure_no_page(&self, first: &[u8]) -> Result<(), RequestError> {
-        let text = first.strip_prefix("\u{feff}".as_bytes()).unwrap_or(first).trim_ascii_start();
-        let is_text = text.iter().take(15).all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace());
+        let text = first
+            .strip_prefix("\u{feff}".as_bytes())
+            .unwrap_or(first)
+            .trim_ascii_start();
+        let is_text = text
+            .iter()
+            .take(15)
+            .all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace());
         // A VDI image begins with three brackets and a text.
         if !is_text || !text.starts_with(b"<") || text.starts_with(b"<<") {
             return Ok(());
         }
         let reason = format!("{} answers with a web page", self.server());
-        Err(RequestError::new(reason, Cause::WebPage, self.mirror.is_some()))
+        Err(RequestError::new(
+            reason,
+            Cause::WebPage,
+            self.mirror.is_some(),
+        ))
     }
 
     fn server(&self) -> String {
-        self.mirror
-            .as_ref()
-            .map_or_else(|| "the server".to_owned(), |mirror| format!("it redirects to {mirror}, which"))
+        self.mirror.as_ref().map_or_else(
+            || "the server".to_owned(),
+            |mirror| format!("it redirects to {mirror}, which"),
+        )
     }
 
     fn refusal(&self) -> RequestError {
@@ -99,14 +122,24 @@ impl DownloadResponse {
             403 | 404 | 410 => self.mirror.is_some(),
             _ => false,
         };
-        let retry_after = self.header(RETRY_AFTER).and_then(|value| match value.trim().parse() {
-            Ok(seconds) => Some(Duration::from_secs(seconds)),
-            Err(_) => httpdate::parse_http_date(&value).ok()?.duration_since(SystemTime::now()).ok(),
-        });
+        let retry_after = self
+            .header(RETRY_AFTER)
+            .and_then(|value| match value.trim().parse() {
+                Ok(seconds) => Some(Duration::from_secs(seconds)),
+                Err(_) => httpdate::parse_http_date(&value)
+                    .ok()?
+                    .duration_since(SystemTime::now())
+                    .ok(),
+            });
 
         let mut reason = format!("{} answers {status}", self.server());
         reason.extend(retry_after.map(|wait| format!(", and asks to wait {} s", wait.as_secs())));
-        RequestError { reason, cause: Cause::Status(status), is_transient, retry_after }
+        RequestError {
+            reason,
+            cause: Cause::Status(status),
+            is_transient,
+            retry_after,
+        }
     }
 }
 
@@ -122,8 +155,14 @@ impl Http {
         // This fails if a provider is installed already.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let builder = Client::builder().user_agent(concat!("blixard/", env!("CARGO_PKG_VERSION")));
-        let builder = builder.redirect(redirect::Policy::none()).connect_timeout(SILENCE_MAX).read_timeout(SILENCE_MAX);
-        Ok(Self { client: builder.build().context("prepare HTTPS")?, is_verified })
+        let builder = builder
+            .redirect(redirect::Policy::none())
+            .connect_timeout(SILENCE_MAX)
+            .read_timeout(SILENCE_MAX);
+        Ok(Self {
+            client: builder.build().context("prepare HTTPS")?,
+            is_verified,
+        })
     }
 
     /// Sends a request, and follows redirects. reqwest would pass a signed query on in `Referer`, and not tell whether
@@ -136,13 +175,25 @@ impl Http {
         let mut mirror: Option<Address> = None;
         for _ in 0..=REDIRECTS_MAX {
             let current = mirror.clone().unwrap_or_else(|| address.clone());
-            let request = self.client.get(current.url().clone()).header(ACCEPT_ENCODING, "identity");
-            let sent = headers.iter().fold(request, |request, (name, value)| request.header(name, value)).send().await;
+            let request = self
+                .client
+                .get(current.url().clone())
+                .header(ACCEPT_ENCODING, "identity");
+            let sent = headers
+                .iter()
+                .fold(request, |request, (name, value)| {
+                    request.header(name, value)
+                })
+                .send()
+                .await;
             let response = sent.map_err(|error| {
                 let mut error = RequestError::of_network(error, mirror.is_some());
-                error
-                    .reason
-                    .insert_str(0, &mirror.as_ref().map_or(String::new(), |to| format!("it redirects to {to}: ")));
+                error.reason.insert_str(
+                    0,
+                    &mirror
+                        .as_ref()
+                        .map_or(String::new(), |to| format!("it redirects to {to}: ")),
+                );
                 error
             })?;
 
@@ -154,20 +205,41 @@ impl Http {
                 _ => return Err(answer.refusal()),
             };
 
-            let next = next.ok_or(RequestError::new("the server redirects to no HTTP address", Cause::Other, true))?;
-            if !self.is_verified && current.url().scheme() == "https" && next.url().scheme() != "https" {
-                return Err(RequestError::new("the server redirects from HTTPS to HTTP", Cause::Other, false));
+            let next = next.ok_or(RequestError::new(
+                "the server redirects to no HTTP address",
+                Cause::Other,
+                true,
+            ))?;
+            if !self.is_verified
+                && current.url().scheme() == "https"
+                && next.url().scheme() != "https"
+            {
+                return Err(RequestError::new(
+                    "the server redirects from HTTPS to HTTP",
+                    Cause::Other,
+                    false,
+                ));
             }
             mirror = Some(next);
         }
-        Err(RequestError::new("the server redirects without end", Cause::Other, false))
+        Err(RequestError::new(
+            "the server redirects without end",
+            Cause::Other,
+            false,
+        ))
     }
 }
 
 /// Waits before the next attempt, after a number of `failures` in a row. Returns the error if it is final.
-pub(super) async fn back_off(error: anyhow::Error, failures: u32, attempts_max: u32) -> anyhow::Result<()> {
+pub(super) async fn back_off(
+    error: anyhow::Error,
+    failures: u32,
+    attempts_max: u32,
+) -> anyhow::Result<()> {
     let asked = match error.downcast_ref::<RequestError>() {
-        Some(failed) if failed.is_transient && failures < attempts_max => failed.retry_after.unwrap_or_default(),
+        Some(failed) if failed.is_transient && failures < attempts_max => {
+            failed.retry_after.unwrap_or_default()
+        }
         _ => return Err(error),
     };
     if asked > RETRY_AFTER_MAX {
@@ -176,20 +248,31 @@ pub(super) async fn back_off(error: anyhow::Error, failures: u32, attempts_max: 
 
     let wait = asked.max(RETRY_WAIT * 2_u32.pow(failures - 1));
     if wait >= NOTED_WAIT_MIN {
-        output::note(&format!("note: {}; trying again in {} s", output::clean(&error.to_string()), wait.as_secs()));
+        output::note(&format!(
+            "note: {}; trying again in {} s",
+            output::clean(&error.to_string()),
+            wait.as_secs()
+        ));
     }
     tokio::time::sleep(wait).await;
     Ok(())
 }
 
 /// Downloads a small text file. With `may_be_page` false, a web page is an error.
-pub(super) async fn text(address: &Address, may_be_page: bool, attempts_max: u32) -> anyhow::Result<String> {
+pub(super) async fn text(
+    address: &Address,
+    may_be_page: bool,
+    attempts_max: u32,
+) -> anyhow::Result<String> {
     let http = Http::new(false)?;
     let attempt = async || {
         let (mut answer, mut content) = (http.get(address, &[]).await?, Vec::new());
         while let Some(piece) = answer.chunk().await? {
             content.extend_from_slice(&piece);
-            ensure!(content.len() <= SMALL_BYTES_MAX, "it has more than {SMALL_BYTES_MAX} bytes");
+            ensure!(
+                content.len() <= SMALL_BYTES_MAX,
+                "it has more than {SMALL_BYTES_MAX} bytes"
+            );
         }
         if !may_be_page {
             answer.ensure_no_page(&content)?;
@@ -204,13 +287,22 @@ pub(super) async fn text(address: &Address, may_be_page: bool, attempts_max: u32
             Err(error) => error,
         };
         failures += 1;
-        back_off(error, failures, attempts_max).await.with_context(|| format!("download {address}"))?;
+        back_off(error, failures, attempts_max)
+            .await
+            .with_context(|| format!("download {address}"))?;
     }
 }
 
 /// Downloads a small text file that the command can do without, so it gives up sooner.
 pub(super) async fn optional_text(address: &Address, may_be_page: bool) -> anyhow::Result<String> {
     const TIME_MAX: Duration = Duration::from_secs(15);
-    let late = |_| anyhow::anyhow!("download {address}: no answer within {} s", TIME_MAX.as_secs());
-    tokio::time::timeout(TIME_MAX, text(address, may_be_page, 3)).await.map_err(late)?
+    let late = |_| {
+        anyhow::anyhow!(
+            "download {address}: no answer within {} s",
+            TIME_MAX.as_secs()
+        )
+    };
+    tokio::time::timeout(TIME_MAX, text(address, may_be_page, 3))
+        .await
+        .map_err(late)?
 }

@@ -32,7 +32,9 @@ enum Includes {
 }
 
 fn built_in() -> BTreeMap<ImageName, Entry> {
-    list_file::parse(BUILT_IN, BUILT_IN_ORIGIN).expect("a test parses the built-in list").images
+    list_file::parse(BUILT_IN, BUILT_IN_ORIGIN)
+        .expect("a test parses the built-in list")
+        .images
 }
 
 fn own_path() -> Option<PathBuf> {
@@ -40,13 +42,16 @@ fn own_path() -> Option<PathBuf> {
 }
 
 fn own_list() -> anyhow::Result<List> {
-    let Some(path) = own_path() else { return Ok(List::default()) };
+    let Some(path) = own_path() else {
+        return Ok(List::default());
+    };
     let origin = path.display().to_string();
     let content = match std::fs::read(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(List::default()),
         content => content.with_context(|| format!("read {origin}"))?,
     };
-    let text = blixard_node::decode_text(&content).ok_or(Failure::usage(format!("{origin} is not text")))?;
+    let text = blixard_node::decode_text(&content)
+        .ok_or(Failure::usage(format!("{origin} is not text")))?;
     Ok(list_file::parse(&text, &origin)?)
 }
 
@@ -55,7 +60,10 @@ async fn load(includes: Includes) -> anyhow::Result<BTreeMap<ImageName, Entry>> 
     for include in &own.include {
         match included(include, includes).await {
             Ok(list) => images.extend(list.images),
-            Err(error) => warn(&format!("{}: the included list is left out", include.place), &error),
+            Err(error) => warn(
+                &format!("{}: the included list is left out", include.place),
+                &error,
+            ),
         }
     }
     images.extend(own.images);
@@ -64,8 +72,13 @@ async fn load(includes: Includes) -> anyhow::Result<BTreeMap<ImageName, Entry>> 
 
 async fn included(include: &Located, includes: Includes) -> anyhow::Result<List> {
     let address = Address::parse(&include.value)?;
-    let (origin, copy) = (address.to_string(), download::cache_path("lists", &address).ok());
-    let cached = copy.as_ref().and_then(|copy| list_file::parse(&std::fs::read_to_string(copy).ok()?, &origin).ok());
+    let (origin, copy) = (
+        address.to_string(),
+        download::cache_path("lists", &address).ok(),
+    );
+    let cached = copy
+        .as_ref()
+        .and_then(|copy| list_file::parse(&std::fs::read_to_string(copy).ok()?, &origin).ok());
 
     let current = async {
         let text = http::optional_text(&address, false).await?;
@@ -78,7 +91,13 @@ async fn included(include: &Located, includes: Includes) -> anyhow::Result<List>
         None => current.await,
         Some(cached) if includes == Includes::Cached => Ok(cached),
         Some(cached) => Ok(current.await.unwrap_or_else(|error| {
-            warn(&format!("{}: the last copy of the included list is used", include.place), &error);
+            warn(
+                &format!(
+                    "{}: the last copy of the included list is used",
+                    include.place
+                ),
+                &error,
+            );
             cached
         })),
     }
@@ -93,7 +112,9 @@ fn write_privately(path: &Path, text: &str) -> std::io::Result<()> {
 }
 
 fn warn(consequence: &str, error: &anyhow::Error) {
-    output::note(&output::clean(&format!("warning: {consequence}: {error:#}")));
+    output::note(&output::clean(&format!(
+        "warning: {consequence}: {error:#}"
+    )));
 }
 
 /// Returns the entry of an image that is to be downloaded.
@@ -104,8 +125,9 @@ pub(in crate::cli) async fn find(name: &ImageName) -> anyhow::Result<Option<Entr
 /// Returns the entry with the name of an image that the cluster has. A broken list must not keep its VMs from being
 /// created, so it causes only a warning.
 pub(in crate::cli) async fn find_imported(name: &ImageName) -> Option<Entry> {
-    let images =
-        load(Includes::Cached).await.inspect_err(|error| warn("only the built-in list of images is used", error));
+    let images = load(Includes::Cached)
+        .await
+        .inspect_err(|error| warn("only the built-in list of images is used", error));
     images.unwrap_or_else(|_| built_in()).remove(name)
 }
 
@@ -113,29 +135,50 @@ pub(in crate::cli) async fn find_imported(name: &ImageName) -> Option<Entry> {
 pub(super) async fn remote(name: &ImageName, entry: &Entry) -> anyhow::Result<Remote> {
     let own = own_path().map_or_else(|| FILE_NAME.to_owned(), |path| path.display().to_string());
     let if_missing = match entry.url.place.starts_with(&own) {
-        true => format!("the image has moved: correct its entry in {}", entry.url.place),
-        false => format!("the image has moved: put its new `url` and `checksum` under [images.\"{name}\"] in {own}"),
+        true => format!(
+            "the image has moved: correct its entry in {}",
+            entry.url.place
+        ),
+        false => format!(
+            "the image has moved: put its new `url` and `checksum` under [images.\"{name}\"] in {own}"
+        ),
     };
 
     if let Some(publisher) = entry.follow {
         let current = async {
             let release = publisher.current().await?;
-            anyhow::Ok((Address::parse(&release.url)?, Hashes::parse(&release.checksum)?))
+            anyhow::Ok((
+                Address::parse(&release.url)?,
+                Hashes::parse(&release.checksum)?,
+            ))
         };
         match current.await {
             Ok((address, hashes)) => {
-                output::note(&output::clean(&format!("the current release of {name} is {}", address.file_name())));
-                return Ok(Remote { address, checksum: Some(hashes), if_missing });
+                output::note(&output::clean(&format!(
+                    "the current release of {name} is {}",
+                    address.file_name()
+                )));
+                return Ok(Remote {
+                    address,
+                    checksum: Some(hashes),
+                    if_missing,
+                });
             }
-            Err(error) => {
-                warn(&format!("the current release of {name} is unknown, so an older one may be used"), &error)
-            }
+            Err(error) => warn(
+                &format!("the current release of {name} is unknown, so an older one may be used"),
+                &error,
+            ),
         }
     }
 
     let address = Address::parse(&entry.url.value).with_context(|| entry.url.place.clone())?;
-    let hashes = |checksum: &Located| Hashes::parse(&checksum.value).with_context(|| checksum.place.clone());
-    Ok(Remote { address, checksum: entry.checksum.as_ref().map(hashes).transpose()?, if_missing })
+    let hashes =
+        |checksum: &Located| Hashes::parse(&checksum.value).with_context(|| checksum.place.clone());
+    Ok(Remote {
+        address,
+        checksum: entry.checksum.as_ref().map(hashes).transpose()?,
+        if_missing,
+    })
 }
 
 /// Entry as `blixard image search` shows it, without the secrets of its URLs.
@@ -157,34 +200,71 @@ impl Found {
             Err(_) if value.contains("://") => address::without_secrets(&value),
             Err(_) => value,
         };
-        let Entry { description, url, checksum, memory_mib, disk_mib, has_cloud_init: cloud_init, .. } = entry;
-        Self { name, description, url: shown(url), checksum: checksum.map(shown), memory_mib, disk_mib, cloud_init }
+        let Entry {
+            description,
+            url,
+            checksum,
+            memory_mib,
+            disk_mib,
+            has_cloud_init: cloud_init,
+            ..
+        } = entry;
+        Self {
+            name,
+            description,
+            url: shown(url),
+            checksum: checksum.map(shown),
+            memory_mib,
+            disk_mib,
+            cloud_init,
+        }
     }
 }
 
 /// Returns all entries.
 pub(super) async fn all() -> anyhow::Result<Vec<Found>> {
-    Ok(load(Includes::Current).await?.into_iter().map(Found::new).collect())
+    Ok(load(Includes::Current)
+        .await?
+        .into_iter()
+        .map(Found::new)
+        .collect())
 }
 
 /// Runs `blixard image search`.
 pub(super) async fn search(word: Option<&str>, output: Output) -> anyhow::Result<()> {
     let word = word.unwrap_or_default().to_lowercase();
-    let matches = |found: &Found| format!("{} {}", found.name, found.description).to_lowercase().contains(&word);
+    let matches = |found: &Found| {
+        format!("{} {}", found.name, found.description)
+            .to_lowercase()
+            .contains(&word)
+    };
     let found: Vec<Found> = all().await?.into_iter().filter(matches).collect();
 
     let text = |found: &Vec<Found>| {
         let mut table = Table::new(&["NAME", "PUBLISHER", "MEMORY", "DISK", "DESCRIPTION"]);
-        for Found { name, description, url, memory_mib, disk_mib, .. } in found {
+        for Found {
+            name,
+            description,
+            url,
+            memory_mib,
+            disk_mib,
+            ..
+        } in found
+        {
             let url = reqwest::Url::parse(url).ok();
-            let host = url.as_ref().and_then(reqwest::Url::host_str).unwrap_or_default();
-            let [memory, disk] =
-                [memory_mib, disk_mib].map(|mib| mib.map_or_else(|| "-".to_owned(), output::mebibytes));
+            let host = url
+                .as_ref()
+                .and_then(reqwest::Url::host_str)
+                .unwrap_or_default();
+            let [memory, disk] = [memory_mib, disk_mib]
+                .map(|mib| mib.map_or_else(|| "-".to_owned(), output::mebibytes));
             table.row([name, &host, &memory, &disk, description]);
         }
         table.render()
     };
-    output.show(&found, text, |found| found.iter().map(|found| found.name.clone()).collect())
+    output.show(&found, text, |found| {
+        found.iter().map(|found| found.name.clone()).collect()
+    })
 }
 
 #[cfg(test)]
@@ -197,8 +277,14 @@ mod tests {
         let images = built_in();
         assert!(images.contains_key(&"debian".parse().unwrap()));
         for (name, entry) in images {
-            assert!(entry.url.value.starts_with("https://") && entry.checksum.unwrap().value.starts_with("https://"));
-            assert!(entry.memory_mib >= Some(512) && entry.disk_mib >= Some(4096), "{name}");
+            assert!(
+                entry.url.value.starts_with("https://")
+                    && entry.checksum.unwrap().value.starts_with("https://")
+            );
+            assert!(
+                entry.memory_mib >= Some(512) && entry.disk_mib >= Some(4096),
+                "{name}"
+            );
         }
     }
 }

@@ -62,7 +62,12 @@ pub(super) struct List {
 
 /// Parses a list. `origin` is its name in messages.
 pub(super) fn parse(text: &str, origin: &str) -> Result<List, Failure> {
-    let line_at = |offset: usize| text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
+    let line_at = |offset: usize| {
+        text.bytes()
+            .take(offset)
+            .filter(|byte| *byte == b'\n')
+            .count()
+    };
     let place = |offset| format!("{origin}, line {}", line_at(offset) + 1);
     let raw: RawList = toml::from_str(text).map_err(|error| {
         let offset = error.span().map_or(0, |span| span.start);
@@ -75,7 +80,10 @@ pub(super) fn parse(text: &str, origin: &str) -> Result<List, Failure> {
         }
     })?;
 
-    let located = |value: Spanned<String>| Located { place: place(value.span().start), value: value.into_inner() };
+    let located = |value: Spanned<String>| Located {
+        place: place(value.span().start),
+        value: value.into_inner(),
+    };
     let size = |value: Option<Spanned<String>>| {
         let parse = |Located { value, place }| {
             values::mebibytes(&value).map_err(|reason| Failure::usage(format!("{place}: {reason}")))
@@ -95,15 +103,23 @@ pub(super) fn parse(text: &str, origin: &str) -> Result<List, Failure> {
         };
         images.insert(name, entry);
     }
-    Ok(List { include: raw.include.into_iter().map(located).collect(), images })
+    Ok(List {
+        include: raw.include.into_iter().map(located).collect(),
+        images,
+    })
 }
 
 fn shown_part(part: &str) -> String {
-    if part.contains("://") { without_secrets(part) } else { part.to_owned() }
+    if part.contains("://") {
+        without_secrets(part)
+    } else {
+        part.to_owned()
+    }
 }
 
 /// Returns the right form of a line such as `[images.ubuntu-24.04]`, in which TOML sees two nested tables.
 fn quoted_header(line: &str) -> Option<String> {
     let (name, _) = line.trim().strip_prefix("[images.")?.split_once(']')?;
-    (name.contains('.') && name.parse::<ImageName>().is_ok()).then(|| format!("[images.\"{name}\"]"))
+    (name.contains('.') && name.parse::<ImageName>().is_ok())
+        .then(|| format!("[images.\"{name}\"]"))
 }

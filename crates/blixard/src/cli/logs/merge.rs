@@ -49,7 +49,10 @@ fn note_missing(node: NodeId, error: ClientError) {
 fn note_clock(source: &Source) {
     let (node, ms) = (source.node, source.clock_ahead_ms);
     if ms.unsigned_abs() >= CLOCK_NOTE_MS {
-        let (seconds, side) = (ms.unsigned_abs() as f64 / 1000.0, if ms > 0 { "ahead of" } else { "behind" });
+        let (seconds, side) = (
+            ms.unsigned_abs() as f64 / 1000.0,
+            if ms > 0 { "ahead of" } else { "behind" },
+        );
         output::note(&format!(
             "the clock of node {node} is {seconds:.1} s {side} this host's; its times are corrected"
         ));
@@ -59,7 +62,9 @@ fn note_clock(source: &Source) {
 /// Returns true if a later request may succeed.
 fn may_pass(error: &ClientError) -> bool {
     match error {
-        ClientError::Fault(fault) => !matches!(fault.kind, FaultKind::Forbidden | FaultKind::NotFound),
+        ClientError::Fault(fault) => {
+            !matches!(fault.kind, FaultKind::Forbidden | FaultKind::NotFound)
+        }
         ClientError::Refused(..) | ClientError::Unreadable(_) => false,
         _ => true,
     }
@@ -79,13 +84,33 @@ impl<'a> Merge<'a> {
         (search, since): (LogSearch, UnixMs),
         follows: bool,
     ) -> anyhow::Result<Self> {
-        let mut merge = Self { client, nodes, search, since, sources: Vec::new() };
+        let mut merge = Self {
+            client,
+            nodes,
+            search,
+            since,
+            sources: Vec::new(),
+        };
         merge.sources = merge.members().await?;
-        if let Some(node) = nodes.iter().find(|node| merge.sources.iter().all(|source| source.node != **node)) {
-            let failure = Failure::new(Exit::NotFound, format!("there is no node {node} in the cluster"));
-            return Err(failure.next_step("`blixard cluster status` lists the nodes").into());
+        if let Some(node) = nodes
+            .iter()
+            .find(|node| merge.sources.iter().all(|source| source.node != **node))
+        {
+            let failure = Failure::new(
+                Exit::NotFound,
+                format!("there is no node {node} in the cluster"),
+            );
+            return Err(failure
+                .next_step("`blixard cluster status` lists the nodes")
+                .into());
         }
-        let connect = async |source: &mut Source| source.connect(client).await.err().map(|error| (source.node, error));
+        let connect = async |source: &mut Source| {
+            source
+                .connect(client)
+                .await
+                .err()
+                .map(|error| (source.node, error))
+        };
         let results = futures::stream::iter(&mut merge.sources).map(connect);
         let failures: Vec<_> = results.buffer_unordered(REQUESTS_MAX).collect().await;
         let mut failures: Vec<_> = failures.into_iter().flatten().collect();
@@ -94,15 +119,21 @@ impl<'a> Merge<'a> {
         if failures.len() == merge.sources.len() && !failures.is_empty() && !will_wait {
             return Err(failures.remove(0).1.into());
         }
-        failures.into_iter().for_each(|(node, error)| note_missing(node, error));
+        failures
+            .into_iter()
+            .for_each(|(node, error)| note_missing(node, error));
         merge.sources.iter().for_each(note_clock);
         Ok(merge)
     }
 
     async fn members(&self) -> Result<Vec<Source>, ClientError> {
         let members = self.client.cluster_without_digest(true).await?.nodes;
-        let selected = members.iter().filter(|node| self.nodes.is_empty() || self.nodes.contains(&node.id));
-        Ok(selected.map(|node| Source::new(node, &self.search, self.since)).collect())
+        let selected = members
+            .iter()
+            .filter(|node| self.nodes.is_empty() || self.nodes.contains(&node.id));
+        Ok(selected
+            .map(|node| Source::new(node, &self.search, self.since))
+            .collect())
     }
 
     /// Shows the lines that the nodes had when they were connected.
@@ -116,13 +147,23 @@ impl<'a> Merge<'a> {
             }
         };
         loop {
-            futures::stream::iter(&mut self.sources).for_each_concurrent(REQUESTS_MAX, &fill).await;
+            futures::stream::iter(&mut self.sources)
+                .for_each_concurrent(REQUESTS_MAX, &fill)
+                .await;
             // No unread line is earlier than this.
-            let unfinished = self.sources.iter().filter(|source| source.has_earlier_lines());
-            let limit = unfinished.filter_map(|source| source.lines.back()).map(|line| line.order).min();
+            let unfinished = self
+                .sources
+                .iter()
+                .filter(|source| source.has_earlier_lines());
+            let limit = unfinished
+                .filter_map(|source| source.lines.back())
+                .map(|line| line.order)
+                .min();
             let mut lines = Vec::new();
             for source in &mut self.sources {
-                let count = source.lines.partition_point(|line| limit.is_none_or(|limit| line.order <= limit));
+                let count = source
+                    .lines
+                    .partition_point(|line| limit.is_none_or(|limit| line.order <= limit));
                 lines.extend(source.lines.drain(..count));
             }
             show_sorted(&mut lines, show)?;
@@ -134,17 +175,25 @@ impl<'a> Merge<'a> {
 
     /// Shows new lines, and those of nodes that return or join, until an error.
     pub(super) async fn follow(mut self, show: Show<'_>) -> anyhow::Result<()> {
-        let (slots, sources) = (Semaphore::new(REQUESTS_MAX), std::mem::take(&mut self.sources));
+        let (slots, sources) = (
+            Semaphore::new(REQUESTS_MAX),
+            std::mem::take(&mut self.sources),
+        );
         let mut followed: BTreeSet<NodeId> = sources.iter().map(|source| source.node).collect();
-        let next = |source, count: usize| next_lines(self.client, source, &slots, count <= REQUESTS_MAX);
-        let mut reads: FuturesUnordered<_> = sources.into_iter().map(|source| next(source, followed.len())).collect();
+        let next =
+            |source, count: usize| next_lines(self.client, source, &slots, count <= REQUESTS_MAX);
+        let mut reads: FuturesUnordered<_> = sources
+            .into_iter()
+            .map(|source| next(source, followed.len()))
+            .collect();
         let mut ticks = tokio::time::interval_at(Instant::now() + MEMBERS_EVERY, MEMBERS_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let members = futures::stream::unfold(ticks, async |mut ticks| {
             ticks.tick().await;
             Some((self.members().await.unwrap_or_default(), ticks))
         });
-        let (mut members, mut held, mut due) = (std::pin::pin!(members), Vec::new(), Instant::now());
+        let (mut members, mut held, mut due) =
+            (std::pin::pin!(members), Vec::new(), Instant::now());
         loop {
             tokio::select! {
                 Some((mut source, result)) = reads.next(), if held.len() < HELD_LINES_MAX => match result {
@@ -181,7 +230,11 @@ async fn next_lines(
 ) -> (Source, Result<(), ClientError>) {
     while source.lines.is_empty() {
         let (slot, was_connected) = (slots.acquire().await, source.is_connected());
-        let result = if was_connected { source.read(client, may_wait).await } else { source.connect(client).await };
+        let result = if was_connected {
+            source.read(client, may_wait).await
+        } else {
+            source.connect(client).await
+        };
         drop(slot);
         match result {
             Err(error) if !may_pass(&error) => return (source, Err(error)),

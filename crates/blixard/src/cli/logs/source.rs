@@ -48,7 +48,10 @@ fn clock_ahead_ms(theirs: UnixMs, sent: UnixMs, answered: UnixMs) -> i64 {
     if (sent..=answered).contains(&theirs) {
         return 0;
     }
-    theirs.0.checked_signed_diff(sent.0.midpoint(answered.0)).unwrap_or(0)
+    theirs
+        .0
+        .checked_signed_diff(sent.0.midpoint(answered.0))
+        .unwrap_or(0)
 }
 
 impl Source {
@@ -78,12 +81,23 @@ impl Source {
     pub(super) async fn connect(&mut self, client: &Client) -> Result<(), ClientError> {
         let (mut probe, mut shortest) = (LogSearch::default(), u64::MAX);
         probe.after = u64::MAX;
-        let limit = if std::mem::take(&mut self.is_unreachable) { UNREACHABLE_TIMEOUT } else { Duration::MAX };
+        let limit = if std::mem::take(&mut self.is_unreachable) {
+            UNREACHABLE_TIMEOUT
+        } else {
+            Duration::MAX
+        };
         let mut end = None;
         for _ in 0..CLOCK_READINGS {
             let sent = output::now();
-            let late = |_| Fault::new(FaultKind::Unavailable, format!("node {} is unreachable", self.node));
-            let page = tokio::time::timeout(limit, client.node_log(self.node, &probe)).await.map_err(late)??;
+            let late = |_| {
+                Fault::new(
+                    FaultKind::Unavailable,
+                    format!("node {} is unreachable", self.node),
+                )
+            };
+            let page = tokio::time::timeout(limit, client.node_log(self.node, &probe))
+                .await
+                .map_err(late)??;
             let answered = output::now();
             if answered.0.saturating_sub(sent.0) < shortest {
                 shortest = answered.0.saturating_sub(sent.0);
@@ -91,7 +105,9 @@ impl Source {
             }
             end = Some(page.newest);
         }
-        self.search.since = Some(UnixMs(self.since.0.saturating_add_signed(self.clock_ahead_ms)));
+        self.search.since = Some(UnixMs(
+            self.since.0.saturating_add_signed(self.clock_ahead_ms),
+        ));
         self.end = end;
         Ok(())
     }
@@ -99,7 +115,10 @@ impl Source {
     /// Reads the next page. With `wait`, the node waits some seconds for a line. A failure disconnects the source.
     pub(super) async fn read(&mut self, client: &Client, wait: bool) -> Result<(), ClientError> {
         self.search.wait = wait;
-        let page = client.node_log(self.node, &self.search).await.inspect_err(|_| self.end = None)?;
+        let page = client
+            .node_log(self.node, &self.search)
+            .await
+            .inspect_err(|_| self.end = None)?;
         self.search.after = page.next;
         // The node may have lost its last lines in a power failure.
         self.end = self.end.map(|end| end.min(page.newest));
@@ -107,7 +126,12 @@ impl Source {
             line.at = UnixMs(line.at.0.saturating_sub_signed(self.clock_ahead_ms));
             self.order = self.order.max(line.at);
             let (node, clock_ahead_ms, order) = (self.node, self.clock_ahead_ms, self.order);
-            self.lines.push_back(NodeLine { node, clock_ahead_ms, line, order });
+            self.lines.push_back(NodeLine {
+                node,
+                clock_ahead_ms,
+                line,
+                order,
+            });
         }
         Ok(())
     }
@@ -120,6 +144,9 @@ mod tests {
     #[test]
     fn a_clock_is_corrected_only_if_it_is_certainly_wrong() {
         let ahead = |theirs| clock_ahead_ms(UnixMs(theirs), UnixMs(10_000), UnixMs(10_100));
-        assert_eq!([10_000, 10_100, 70_050, 50].map(ahead), [0, 0, 60_000, -10_000]);
+        assert_eq!(
+            [10_000, 10_100, 70_050, 50].map(ahead),
+            [0, 0, 60_000, -10_000]
+        );
     }
 }

@@ -21,10 +21,20 @@ const REFUSALS_MAX: u32 = 5;
 /// Runs until Ctrl-C, or until the cluster refuses this client.
 pub(super) async fn run(client: &Client) -> anyhow::Result<()> {
     let mut client = client.with_members().await?;
-    let session = getrandom::u32().map_err(|error| anyhow::anyhow!("get a random number: {error}"))?;
-    let JoinedNetworkView { address, gateway, .. } = client.join_network(JoinNetwork::new(session, false)).await?;
+    let session =
+        getrandom::u32().map_err(|error| anyhow::anyhow!("get a random number: {error}"))?;
+    let JoinedNetworkView {
+        address, gateway, ..
+    } = client
+        .join_network(JoinNetwork::new(session, false))
+        .await?;
 
-    let set_up = move || anyhow::Ok((laptop::create_device(address)?, laptop::resolve_names(address, gateway)));
+    let set_up = move || {
+        anyhow::Ok((
+            laptop::create_device(address)?,
+            laptop::resolve_names(address, gateway),
+        ))
+    };
     let (device, names) = tokio::task::spawn_blocking(set_up).await?.map_err(|error| {
         let advice = "end another `blixard net connect` on this host, or use `blixard vm forward`, which needs no root";
         Failure::new(Exit::Failure, format!("{error:#}")).next_step(advice)
@@ -39,13 +49,19 @@ pub(super) async fn run(client: &Client) -> anyhow::Result<()> {
     interrupt::until_interrupted(async {
         loop {
             let (place, stream) = connect(&mut client, session).await?;
-            ensure!(place.address == address, "this client has a new address: run the command again");
+            ensure!(
+                place.address == address,
+                "this client has a new address: run the command again"
+            );
             output::note(&format!(
                 "this host is {address} in the private network, through node {}; Ctrl-C ends",
                 place.node
             ));
             let reason = frames::carry(&device, stream).await;
-            output::note(&format!("the connection to node {} has ended ({reason}); connecting again", place.node));
+            output::note(&format!(
+                "the connection to node {} has ended ({reason}); connecting again",
+                place.node
+            ));
             tokio::time::sleep(RETRY_WAIT_MIN).await;
         }
     })
@@ -53,7 +69,10 @@ pub(super) async fn run(client: &Client) -> anyhow::Result<()> {
 }
 
 /// Opens the stream of a session, through any node that has a router. Waits as long as the cluster cannot be reached.
-async fn connect(client: &mut Client, session: u32) -> Result<(JoinedNetworkView, Stream), ClientError> {
+async fn connect(
+    client: &mut Client,
+    session: u32,
+) -> Result<(JoinedNetworkView, Stream), ClientError> {
     let (mut wait, mut last_reason, mut refusals) = (RETRY_WAIT_MIN, String::new(), 0);
     loop {
         let error = match client.join_network(JoinNetwork::new(session, true)).await {

@@ -14,25 +14,50 @@ const POLL: Duration = Duration::from_millis(200);
 /// Nodes that are asked why they cannot use a LAN.
 const ASKED_MAX: usize = 5;
 
-pub(super) async fn create(client: &Client, lan: &LanDefinition, output: Output) -> anyhow::Result<()> {
-    let view = wait_for_bridge(client, client.put_lan(&lan.name, &PutLan::new(lan, false)).await?).await?;
+pub(super) async fn create(
+    client: &Client,
+    lan: &LanDefinition,
+    output: Output,
+) -> anyhow::Result<()> {
+    let view = wait_for_bridge(
+        client,
+        client.put_lan(&lan.name, &PutLan::new(lan, false)).await?,
+    )
+    .await?;
     let text = |view: &LanView| format!("network {} has {lan}. Add a VM: `--net {0}`\n", view.name);
     output.show(&view, text, |view| vec![view.name.clone()])
 }
 
 /// Waits until a node can use a new LAN. If none can, says why.
-pub(in crate::cli) async fn wait_for_bridge(client: &Client, mut view: LanView) -> anyhow::Result<LanView> {
+pub(in crate::cli) async fn wait_for_bridge(
+    client: &Client,
+    mut view: LanView,
+) -> anyhow::Result<LanView> {
     let (lan, begun) = (view.definition(), Instant::now());
     while view.nodes.is_empty() && begun.elapsed() < REPORT_TIMEOUT {
         tokio::time::sleep(POLL).await;
-        view = client.lans().await?.into_iter().find(|it| it.name == lan.name).unwrap_or(view);
+        view = client
+            .lans()
+            .await?
+            .into_iter()
+            .find(|it| it.name == lan.name)
+            .unwrap_or(view);
     }
     if view.nodes.is_empty() {
-        output::note(&format!("warning: no node can use network {} yet, so its VMs will wait", lan.name));
+        output::note(&format!(
+            "warning: no node can use network {} yet, so its VMs will wait",
+            lan.name
+        ));
         let nodes = client.cluster_without_digest(true).await?.nodes;
-        let asked = nodes.iter().take(ASKED_MAX).map(async |node| (node.id, client.router(Some(node.id)).await));
+        let asked = nodes
+            .iter()
+            .take(ASKED_MAX)
+            .map(async |node| (node.id, client.router(Some(node.id)).await));
         for (node, router) in futures::future::join_all(asked).await {
-            if let Some(reason) = router.ok().and_then(|mut router| router.unusable_lans.remove(&lan.name)) {
+            if let Some(reason) = router
+                .ok()
+                .and_then(|mut router| router.unusable_lans.remove(&lan.name))
+            {
                 output::note(&format!("node {node}: {}", output::clean(&reason)));
             }
         }
@@ -54,5 +79,7 @@ pub(super) fn show(views: &[LanView], output: Output) -> anyhow::Result<()> {
         }
         table.render()
     };
-    output.show(&views, text, |views| views.iter().map(|view| view.name.clone()).collect())
+    output.show(&views, text, |views| {
+        views.iter().map(|view| view.name.clone()).collect()
+    })
 }

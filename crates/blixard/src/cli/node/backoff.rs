@@ -29,23 +29,36 @@ impl StartBackoff {
     /// Finds the count in the environment that systemd has set.
     pub(super) fn of_this_service() -> Self {
         // Other processes inherit the variables from a service that is not theirs.
-        let is_main = std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid.parse() == Ok(std::process::id()));
-        let folders = std::env::var_os("RUNTIME_DIRECTORY").filter(|folders| is_main && !folders.is_empty());
+        let is_main = std::env::var("SYSTEMD_EXEC_PID")
+            .is_ok_and(|pid| pid.parse() == Ok(std::process::id()));
+        let folders =
+            std::env::var_os("RUNTIME_DIRECTORY").filter(|folders| is_main && !folders.is_empty());
         let folder = folders.and_then(|folders| std::env::split_paths(&folders).next());
-        Self { file: folder.map(|folder| folder.join(COUNT_FILE)) }
+        Self {
+            file: folder.map(|folder| folder.join(COUNT_FILE)),
+        }
     }
 
     /// Counts this start as failed, and waits as long as the earlier failures demand.
     pub(super) async fn wait(&self) {
         let Some(file) = &self.file else { return };
-        let failures: u32 = fs::read_to_string(file).ok().and_then(|count| count.parse().ok()).unwrap_or(0);
+        let failures: u32 = fs::read_to_string(file)
+            .ok()
+            .and_then(|count| count.parse().ok())
+            .unwrap_or(0);
 
         if let Err(error) = fs::write(file, failures.saturating_add(1).to_string()) {
             tracing::warn!(%error, file = %file.display(), "failed to count this start");
             tokio::time::sleep(WAIT_UNCOUNTED).await;
         } else if failures > 0 {
-            let wait = WAIT_MIN.saturating_mul(2_u32.saturating_pow(failures - 1)).min(WAIT_MAX);
-            tracing::warn!(failures, "the last start failed; trying again in {}", humantime::format_duration(wait));
+            let wait = WAIT_MIN
+                .saturating_mul(2_u32.saturating_pow(failures - 1))
+                .min(WAIT_MAX);
+            tracing::warn!(
+                failures,
+                "the last start failed; trying again in {}",
+                humantime::format_duration(wait)
+            );
             tokio::time::sleep(wait).await;
         }
     }

@@ -54,13 +54,22 @@ impl PingResult {
                     path_name(ping.path)
                 )
             }
-            (None, failure) => format!("{}: {}\n", self.number, output::clean(failure.as_deref().unwrap_or_default())),
+            (None, failure) => format!(
+                "{}: {}\n",
+                self.number,
+                output::clean(failure.as_deref().unwrap_or_default())
+            ),
         }
     }
 }
 
 /// Pings a node repeatedly.
-pub(super) async fn ping(client: &Client, route: &Route, count: u32, output: Output) -> anyhow::Result<()> {
+pub(super) async fn ping(
+    client: &Client,
+    route: &Route,
+    count: u32,
+    output: Output,
+) -> anyhow::Result<()> {
     let mut times = Vec::new();
     for number in 1..=count {
         if number > 1 {
@@ -69,11 +78,17 @@ pub(super) async fn ping(client: &Client, route: &Route, count: u32, output: Out
         let result = match client.ping(route.peer, route.from).await {
             Ok(ping) => {
                 times.push(ping.round_trip_us);
-                PingResult { number, ping: Some(ping), failure: None }
+                PingResult {
+                    number,
+                    ping: Some(ping),
+                    failure: None,
+                }
             }
-            Err(ClientError::Fault(fault)) if fault.kind == FaultKind::Unavailable => {
-                PingResult { number, ping: None, failure: Some(fault.message) }
-            }
+            Err(ClientError::Fault(fault)) if fault.kind == FaultKind::Unavailable => PingResult {
+                number,
+                ping: None,
+                failure: Some(fault.message),
+            },
             Err(error) => return Err(error.into()),
         };
         output.show_item(&result, PingResult::line, |result| result.number)?;
@@ -85,14 +100,18 @@ pub(super) async fn ping(client: &Client, route: &Route, count: u32, output: Out
             "`blixard doctor` looks for the reason, and `blixard peer list` shows the connection to node {}",
             route.peer
         );
-        return Err(Failure::new(Exit::Unreachable, message).next_step(next_step).into());
+        return Err(Failure::new(Exit::Unreachable, message)
+            .next_step(next_step)
+            .into());
     }
     Ok(())
 }
 
 fn summary(count: u32, times: &[u64]) -> String {
     let answered = format!("{} of {count} answered", times.len());
-    let (Some(least), Some(most)) = (times.iter().min(), times.iter().max()) else { return answered };
+    let (Some(least), Some(most)) = (times.iter().min(), times.iter().max()) else {
+        return answered;
+    };
     let mean = times.iter().sum::<u64>() / times.len() as u64;
     let [least, mean, most] = [*least, mean, *most].map(milliseconds);
     format!("{answered}: min {least}, avg {mean}, max {most}")
@@ -100,14 +119,42 @@ fn summary(count: u32, times: &[u64]) -> String {
 
 /// Formats all paths to a node.
 pub(super) fn paths(view: &PathsView) -> String {
-    let mut table = Table::new(&["PATH", "USE", "ROUND TRIP", "LOST", "SENT", "RECEIVED", "PACKETS", "ADDRESS"]);
+    let mut table = Table::new(&[
+        "PATH",
+        "USE",
+        "ROUND TRIP",
+        "LOST",
+        "SENT",
+        "RECEIVED",
+        "PACKETS",
+        "ADDRESS",
+    ]);
     table.may_drop(&["PACKETS", "RECEIVED", "SENT"]);
     for path in &view.paths {
         let round_trip = path.round_trip_us.map(milliseconds).unwrap_or_default();
-        let lost = if path.is_open { format!("{} of {}", path.lost_packets, path.sent_packets) } else { String::new() };
-        let (sent, received) = (output::bytes(path.sent_bytes), output::bytes(path.received_bytes));
-        let packets = path.mtu_bytes.map(|bytes| format!("{bytes} B")).unwrap_or_default();
-        table.row([&path_name(path.path), &usage(path), &round_trip, &lost, &sent, &received, &packets, &path.address]);
+        let lost = if path.is_open {
+            format!("{} of {}", path.lost_packets, path.sent_packets)
+        } else {
+            String::new()
+        };
+        let (sent, received) = (
+            output::bytes(path.sent_bytes),
+            output::bytes(path.received_bytes),
+        );
+        let packets = path
+            .mtu_bytes
+            .map(|bytes| format!("{bytes} B"))
+            .unwrap_or_default();
+        table.row([
+            &path_name(path.path),
+            &usage(path),
+            &round_trip,
+            &lost,
+            &sent,
+            &received,
+            &packets,
+            &path.address,
+        ]);
     }
     let reason = match &view.reason {
         Some(reason) => format!("No better path: {}.\n", output::clean(reason)),
@@ -170,14 +217,25 @@ mod tests {
                 candidate(PathKind::DirectV4, "198.18.0.4:7001", false),
             ],
             hops: vec![
-                HopView { name: format!("relay {relay}"), round_trip_us: None },
-                HopView { name: "node 3".into(), round_trip_us: Some(12_340) },
+                HopView {
+                    name: format!("relay {relay}"),
+                    round_trip_us: None,
+                },
+                HopView {
+                    name: "node 3".into(),
+                    round_trip_us: Some(12_340),
+                },
             ],
         };
         let text = paths(&view);
-        for part in
-            ["in use", "12.3ms", "3 of 200", relay, "untried or no answer", "No better path: it has not answered"]
-        {
+        for part in [
+            "in use",
+            "12.3ms",
+            "3 of 200",
+            relay,
+            "untried or no answer",
+            "No better path: it has not answered",
+        ] {
             assert!(text.contains(part), "{part} is missing: {text}");
         }
         assert!(
@@ -185,9 +243,15 @@ mod tests {
             "{}",
             trace(&view)
         );
-        let direct = PathsView { hops: view.hops[1..].to_vec(), ..view };
+        let direct = PathsView {
+            hops: view.hops[1..].to_vec(),
+            ..view
+        };
         assert!(trace(&direct).contains("no relay and no other node"));
-        assert_eq!(summary(3, &[1_000, 3_000]), "2 of 3 answered: min 1.0ms, avg 2.0ms, max 3.0ms");
+        assert_eq!(
+            summary(3, &[1_000, 3_000]),
+            "2 of 3 answered: min 1.0ms, avg 2.0ms, max 3.0ms"
+        );
         assert_eq!(summary(3, &[]), "0 of 3 answered");
     }
 }

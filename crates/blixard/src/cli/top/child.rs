@@ -42,7 +42,8 @@ impl Drop for Group {
 
 fn copy_size(to: &OwnedFd) {
     // A terminal without a size leaves the default.
-    let _ = termios::tcgetwinsize(std::io::stdout()).and_then(|size| termios::tcsetwinsize(to, size));
+    let _ =
+        termios::tcgetwinsize(std::io::stdout()).and_then(|size| termios::tcsetwinsize(to, size));
 }
 
 /// Runs the command until it ends, or until Ctrl-]. Returns its error, if it has printed one.
@@ -65,17 +66,30 @@ pub(super) async fn run(
         .process_group(0)
         .spawn()
         .context("start the command")?;
-    let group = Group(Pid::from_raw(child.id().context("the command has ended")?.cast_signed()));
+    let group = Group(Pid::from_raw(
+        child.id().context("the command has ended")?.cast_signed(),
+    ));
 
-    let ((printed, mut output), (typed, mut keys)) = (mpsc::channel(CHUNKS_MAX), mpsc::channel::<Vec<u8>>(CHUNKS_MAX));
-    let (mut reader, mut writer) = (File::from(master.try_clone()?), File::from(master.try_clone()?));
+    let ((printed, mut output), (typed, mut keys)) = (
+        mpsc::channel(CHUNKS_MAX),
+        mpsc::channel::<Vec<u8>>(CHUNKS_MAX),
+    );
+    let (mut reader, mut writer) = (
+        File::from(master.try_clone()?),
+        File::from(master.try_clone()?),
+    );
     std::thread::spawn(move || {
         let mut chunk = [0; 4096];
         while let Ok(count @ 1..) = reader.read(&mut chunk)
             && printed.blocking_send(chunk[..count].to_vec()).is_ok()
         {}
     });
-    std::thread::spawn(move || while keys.blocking_recv().is_some_and(|keys| writer.write_all(&keys).is_ok()) {});
+    std::thread::spawn(move || {
+        while keys
+            .blocking_recv()
+            .is_some_and(|keys| writer.write_all(&keys).is_ok())
+        {}
+    });
 
     let mut tail = Vec::new();
     loop {

@@ -41,7 +41,10 @@ const NAME_WIDTH: usize = 18;
 const HELP: &[(&str, &str)] = &[
     ("1 2 3 4, Tab, ← →", "show vms, nodes, transfers or events"),
     ("↓ ↑, j k", "select a row"),
-    ("PgDn PgUp, g G", "move by a page; go to the first or the last row"),
+    (
+        "PgDn PgUp, g G",
+        "move by a page; go to the first or the last row",
+    ),
     ("Enter", "show all details of the row"),
     ("/", "filter: show the rows that contain all words"),
     ("< >", "sort by the previous or the next column"),
@@ -62,17 +65,31 @@ pub(super) fn frame(dashboard: &mut Dashboard, area: Rect) -> Buffer {
     let mut frame = Buffer::empty(area);
     let (width, mut rest) = (usize::from(area.width), area);
     if area.width < SIZE_MIN.0 || area.height < SIZE_MIN.1 {
-        let text = format!("The terminal is too small: enlarge it to {}x{}, or quit with q.", SIZE_MIN.0, SIZE_MIN.1);
-        put(wrap(&text, width).into_iter().map(Line::from), area, &mut frame);
+        let text = format!(
+            "The terminal is too small: enlarge it to {}x{}, or quit with q.",
+            SIZE_MIN.0, SIZE_MIN.1
+        );
+        put(
+            wrap(&text, width).into_iter().map(Line::from),
+            area,
+            &mut frame,
+        );
         return frame;
     }
     let mut top = summary(dashboard, width);
     if let Some(notice) = dashboard.notice() {
-        top.extend(wrapped(&notice, width, Style::new().red().bold().reversed()));
+        top.extend(wrapped(
+            &notice,
+            width,
+            Style::new().red().bold().reversed(),
+        ));
     }
     let mut bottom = action(dashboard, width);
     bottom.push(keys(dashboard));
-    let (top_area, bottom_area) = (take_top(&mut rest, top.len()), take_bottom(&mut rest, bottom.len()));
+    let (top_area, bottom_area) = (
+        take_top(&mut rest, top.len()),
+        take_bottom(&mut rest, bottom.len()),
+    );
     put(top, top_area, &mut frame);
     put(bottom, bottom_area, &mut frame);
     tabs(dashboard).render(take_top(&mut rest, 1), &mut frame);
@@ -80,15 +97,28 @@ pub(super) fn frame(dashboard: &mut Dashboard, area: Rect) -> Buffer {
     let has_room = usize::from(rest.height) >= graph_rows + TABLE_ROWS_MIN;
     dashboard.shows_graphs = has_room && !matches!(dashboard.mode, Mode::Help | Mode::Details);
     if let Some(graphed) = dashboard.graphed().filter(|_| dashboard.shows_graphs) {
-        graphs::draw(&graphed, dashboard.history(&graphed), take_bottom(&mut rest, graph_rows), &mut frame);
+        graphs::draw(
+            &graphed,
+            dashboard.history(&graphed),
+            take_bottom(&mut rest, graph_rows),
+            &mut frame,
+        );
     }
     dashboard.page_rows = usize::from(rest.height.saturating_sub(1)).max(1);
     match dashboard.mode {
         Mode::Help => {
-            let pairs = HELP.iter().map(|(keys, meaning)| ((*keys).to_owned(), (*meaning).to_owned())).collect();
+            let pairs = HELP
+                .iter()
+                .map(|(keys, meaning)| ((*keys).to_owned(), (*meaning).to_owned()))
+                .collect();
             pairs_text(pairs, &mut dashboard.text_scroll, rest, &mut frame);
         }
-        Mode::Details => pairs_text(details(dashboard), &mut dashboard.text_scroll, rest, &mut frame),
+        Mode::Details => pairs_text(
+            details(dashboard),
+            &mut dashboard.text_scroll,
+            rest,
+            &mut frame,
+        ),
         _ => table(dashboard, rest, &mut frame),
     }
     frame
@@ -96,7 +126,10 @@ pub(super) fn frame(dashboard: &mut Dashboard, area: Rect) -> Buffer {
 
 /// Removes rows from the top of an area, and returns them.
 fn take_top(area: &mut Rect, rows: usize) -> Rect {
-    let top = Rect { height: area.height.min(u16::try_from(rows).unwrap_or(u16::MAX)), ..*area };
+    let top = Rect {
+        height: area.height.min(u16::try_from(rows).unwrap_or(u16::MAX)),
+        ..*area
+    };
     (area.y, area.height) = (area.y + top.height, area.height - top.height);
     top
 }
@@ -142,7 +175,10 @@ fn wrap(mut text: &str, width: usize) -> Vec<String> {
         // Two columns hold any character, so each line takes at least one.
         let (end, _) = fitting(text, width.max(2));
         let ends_word = end == text.len() || text[end..].starts_with(' ');
-        let end = text[..end].rfind(' ').filter(|blank| *blank > 0 && !ends_word).unwrap_or(end);
+        let end = text[..end]
+            .rfind(' ')
+            .filter(|blank| *blank > 0 && !ends_word)
+            .unwrap_or(end);
         let end = text.ceil_char_boundary(end.max(1));
         lines.push(text[..end].to_owned());
         text = text[end..].trim_start();
@@ -151,7 +187,10 @@ fn wrap(mut text: &str, width: usize) -> Vec<String> {
 }
 
 fn wrapped(text: &str, width: usize, style: Style) -> impl Iterator<Item = Line<'static>> + use<> {
-    wrap(text, width).into_iter().take(WRAPPED_LINES_MAX).map(move |line| Line::styled(line, style))
+    wrap(text, width)
+        .into_iter()
+        .take(WRAPPED_LINES_MAX)
+        .map(move |line| Line::styled(line, style))
 }
 
 /// Returns the style that other commands give to the word of a state.
@@ -174,21 +213,42 @@ fn quorum_style(cluster: &ClusterView) -> Style {
 }
 
 fn summary(dashboard: &Dashboard, width: usize) -> Vec<Line<'static>> {
-    let Some(cluster) = &dashboard.cluster else { return vec![Line::from("blixard top".bold())] };
-    let line = |name: &str, values: Vec<Span<'static>>| {
-        Line::from_iter([format!("{name:SUMMARY_NAME_WIDTH$}").bold()].into_iter().chain(values))
+    let Some(cluster) = &dashboard.cluster else {
+        return vec![Line::from("blixard top".bold())];
     };
-    let leader = cluster.leader.map_or_else(|| "no leader".to_owned(), |leader| format!("leader node {leader}"));
-    let identity = format!("{}, {leader}, seen by node {}", cluster.cluster_id.short(), cluster.seen_by);
+    let line = |name: &str, values: Vec<Span<'static>>| {
+        Line::from_iter(
+            [format!("{name:SUMMARY_NAME_WIDTH$}").bold()]
+                .into_iter()
+                .chain(values),
+        )
+    };
+    let leader = cluster.leader.map_or_else(
+        || "no leader".to_owned(),
+        |leader| format!("leader node {leader}"),
+    );
+    let identity = format!(
+        "{}, {leader}, seen by node {}",
+        cluster.cluster_id.short(),
+        cluster.seen_by
+    );
     let (margin, style) = match dashboard.disconnected {
         Some(_) => ("unknown".to_owned(), Style::new().yellow()),
         None => (output::clean(&cluster.margin), quorum_style(cluster)),
     };
-    let margin = ["quorum", ""].into_iter().zip(wrap(&margin, width - SUMMARY_NAME_WIDTH));
+    let margin = ["quorum", ""]
+        .into_iter()
+        .zip(wrap(&margin, width - SUMMARY_NAME_WIDTH));
     let mut vms = vec![Span::from(dashboard.vms.len().to_string())];
-    for (at, (phase, count)) in status::count(dashboard.vms.iter().map(vm::text::state)).into_iter().enumerate() {
+    for (at, (phase, count)) in status::count(dashboard.vms.iter().map(vm::text::state))
+        .into_iter()
+        .enumerate()
+    {
         vms.push(Span::from(if at == 0 { ": " } else { ", " }));
-        vms.push(Span::styled(format!("{count} {}", output::clean(phase)), state_style(phase)));
+        vms.push(Span::styled(
+            format!("{count} {}", output::clean(phase)),
+            state_style(phase),
+        ));
     }
     let mut lines = vec![line("cluster", vec![identity.into()])];
     lines.extend(margin.map(|(name, text)| line(name, vec![Span::styled(text, style)])));
@@ -201,16 +261,26 @@ fn summary(dashboard: &Dashboard, width: usize) -> Vec<Line<'static>> {
 }
 
 fn tabs(dashboard: &mut Dashboard) -> Block<'static> {
-    let titles = TABS.iter().enumerate().map(|(at, (tab, title))| match *tab == dashboard.tab {
-        true => format!("[{} {title}]", at + 1).cyan().bold(),
-        false => format!(" {} {title} ", at + 1).into(),
-    });
+    let titles = TABS
+        .iter()
+        .enumerate()
+        .map(|(at, (tab, title))| match *tab == dashboard.tab {
+            true => format!("[{} {title}]", at + 1).cyan().bold(),
+            false => format!(" {} {title} ", at + 1).into(),
+        });
     let titles = Line::from_iter(titles);
     let listing = dashboard.listing();
     let shown = listing.rows.len();
-    let hidden = if shown < listing.total { format!(" of {}", listing.total) } else { String::new() };
+    let hidden = if shown < listing.total {
+        format!(" of {}", listing.total)
+    } else {
+        String::new()
+    };
     let position = format!(" {}/{shown}{hidden} ", shown.min(listing.selected + 1));
-    Block::new().borders(Borders::TOP).title(titles).title(Line::from(position).right_aligned())
+    Block::new()
+        .borders(Borders::TOP)
+        .title(titles)
+        .title(Line::from(position).right_aligned())
 }
 
 fn table(dashboard: &mut Dashboard, mut area: Rect, frame: &mut Buffer) {
@@ -219,7 +289,9 @@ fn table(dashboard: &mut Dashboard, mut area: Rect, frame: &mut Buffer) {
     let columns = listing.columns(usize::from(area.width) - SELECTED.len());
     let mut head = listing.head.clone();
     head[listing.sort_column].push(if listing.is_descending { '↓' } else { '↑' });
-    row(listing, &head, &columns, false).bold().render(take_top(&mut area, 1), frame);
+    row(listing, &head, &columns, false)
+        .bold()
+        .render(take_top(&mut area, 1), frame);
     if listing.rows.is_empty() {
         let text = match listing.total {
             0 if is_loading => "waiting for the node's answer".to_owned(),
@@ -229,15 +301,33 @@ fn table(dashboard: &mut Dashboard, mut area: Rect, frame: &mut Buffer) {
         return put([Line::from(format!("  {text}"))], area, frame);
     }
     let first = listing.scroll(usize::from(area.height));
-    let rows = listing.rows.iter().enumerate().skip(first).take(usize::from(area.height));
-    put(rows.map(|(at, shown)| row(listing, &shown.cells, &columns, at == listing.selected)), area, frame);
+    let rows = listing
+        .rows
+        .iter()
+        .enumerate()
+        .skip(first)
+        .take(usize::from(area.height));
+    put(
+        rows.map(|(at, shown)| row(listing, &shown.cells, &columns, at == listing.selected)),
+        area,
+        frame,
+    );
 }
 
-fn row(listing: &Listing, cells: &[String], columns: &[(usize, usize)], is_selected: bool) -> Line<'static> {
+fn row(
+    listing: &Listing,
+    cells: &[String],
+    columns: &[(usize, usize)],
+    is_selected: bool,
+) -> Line<'static> {
     let mut line = Line::from(if is_selected { SELECTED } else { "  " });
     for &(column, width) in columns {
         let is_coloured = listing.head[column] == STATE_COLUMN && !is_selected;
-        let style = if is_coloured { state_style(&cells[column]) } else { Style::new() };
+        let style = if is_coloured {
+            state_style(&cells[column])
+        } else {
+            Style::new()
+        };
         line.push_span(Span::styled(fit(&cells[column], width), style));
         line.push_span(" ".repeat(GAP));
     }
@@ -248,15 +338,31 @@ fn row(listing: &Listing, cells: &[String], columns: &[(usize, usize)], is_selec
 fn details(dashboard: &mut Dashboard) -> Vec<(String, String)> {
     if let Some(view) = dashboard.selected_vm() {
         let (rows, _) = vm::text::details(view).into_cells();
-        return rows.into_iter().filter_map(|row| <[String; 2]>::try_from(row).ok().map(Into::into)).collect();
+        return rows
+            .into_iter()
+            .filter_map(|row| <[String; 2]>::try_from(row).ok().map(Into::into))
+            .collect();
     }
     let listing = dashboard.listing();
-    let cells = listing.selected_row().map(|row| row.cells.clone()).unwrap_or_default();
-    listing.head.iter().map(|name| name.to_lowercase()).zip(cells).collect()
+    let cells = listing
+        .selected_row()
+        .map(|row| row.cells.clone())
+        .unwrap_or_default();
+    listing
+        .head
+        .iter()
+        .map(|name| name.to_lowercase())
+        .zip(cells)
+        .collect()
 }
 
 /// Draws names with wrapped values, from line `scroll` on. Limits `scroll` to the text.
-fn pairs_text(pairs: Vec<(String, String)>, scroll: &mut usize, mut area: Rect, frame: &mut Buffer) {
+fn pairs_text(
+    pairs: Vec<(String, String)>,
+    scroll: &mut usize,
+    mut area: Rect,
+    frame: &mut Buffer,
+) {
     let mut lines = Vec::new();
     for (mut name, value) in pairs {
         for part in wrap(&value, usize::from(area.width) - NAME_WIDTH - 2 * GAP) {
@@ -264,7 +370,10 @@ fn pairs_text(pairs: Vec<(String, String)>, scroll: &mut usize, mut area: Rect, 
             lines.push(Line::from(vec![name.bold(), part.into()]));
         }
     }
-    *scroll = lines.len().saturating_sub(usize::from(area.height)).min(*scroll);
+    *scroll = lines
+        .len()
+        .saturating_sub(usize::from(area.height))
+        .min(*scroll);
     if lines.len() - *scroll > usize::from(area.height) {
         Line::from("  ↓ more".dim()).render(take_bottom(&mut area, 1), frame);
     }
@@ -277,12 +386,22 @@ fn action(dashboard: &Dashboard, width: usize) -> Vec<Line<'static>> {
         (Mode::Confirm(action, name), _) => {
             let question = match action {
                 Action::Stop => format!("Stop vm {name}? Its guest is asked to shut down. [y/N]"),
-                Action::Delete => format!("Delete vm {name}? This erases its disk and its snapshots. [y/N]"),
+                Action::Delete => {
+                    format!("Delete vm {name}? This erases its disk and its snapshots. [y/N]")
+                }
                 Action::Migrate => format!("Move vm {name} to the best other node? [y/N]"),
             };
-            (action.command(name), question, Style::new().yellow().bold().reversed())
+            (
+                action.command(name),
+                question,
+                Style::new().yellow().bold().reversed(),
+            )
         }
-        (Mode::Connecting(name), _) => (console_command(name), "connecting".to_owned(), Style::new().yellow()),
+        (Mode::Connecting(name), _) => (
+            console_command(name),
+            "connecting".to_owned(),
+            Style::new().yellow(),
+        ),
         (Mode::Table | Mode::Filter, Some(message)) => {
             let style = match message.progress {
                 Progress::Waiting => Style::new().yellow(),
@@ -293,7 +412,10 @@ fn action(dashboard: &Dashboard, width: usize) -> Vec<Line<'static>> {
         }
         _ => return Vec::new(),
     };
-    [Line::from(format!("$ {command}").bold())].into_iter().chain(wrapped(&text, width, style)).collect()
+    [Line::from(format!("$ {command}").bold())]
+        .into_iter()
+        .chain(wrapped(&text, width, style))
+        .collect()
 }
 
 /// Returns the line with the filter and the most useful keys.
@@ -320,8 +442,17 @@ fn keys(dashboard: &mut Dashboard) -> Line<'static> {
             ("c", "console"),
             ("Enter", "details"),
         ],
-        (Mode::Table, _) => &[("?", "help"), ("q", "quit"), ("/", "filter"), ("<>", "sort"), ("Enter", "details")],
+        (Mode::Table, _) => &[
+            ("?", "help"),
+            ("q", "quit"),
+            ("/", "filter"),
+            ("<>", "sort"),
+            ("Enter", "details"),
+        ],
     };
-    line.extend(keys.iter().flat_map(|(key, meaning)| [key.cyan().bold(), format!(" {meaning}  ").into()]));
+    line.extend(
+        keys.iter()
+            .flat_map(|(key, meaning)| [key.cyan().bold(), format!(" {meaning}  ").into()]),
+    );
     line
 }

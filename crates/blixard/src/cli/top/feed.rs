@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use blixard_api::{
-    ChangeView, Client, ClientError, ClusterView, EventFilter, EventView, Followed, HistoryView, NodeTransfersView,
-    UsageView, VmView,
+    ChangeView, Client, ClientError, ClusterView, EventFilter, EventView, Followed, HistoryView,
+    NodeTransfersView, UsageView, VmView,
 };
 use blixard_core::NodeId;
 use futures::stream::BoxStream;
@@ -77,7 +77,12 @@ impl Feed {
         tasks.spawn(follow_events(client.clone(), send.clone()));
         tasks.spawn(follow_usage(client.clone(), send.clone()));
         tasks.spawn(follow_focus(client.clone(), focused, send));
-        Self { updates, client, focus, _tasks: tasks }
+        Self {
+            updates,
+            client,
+            focus,
+            _tasks: tasks,
+        }
     }
 
     /// Returns a client that prefers the node which the feed uses.
@@ -96,7 +101,8 @@ impl Feed {
 /// Returns the wait after this number of failures in a row.
 fn backoff(failures: u32) -> Duration {
     let (min, max) = RETRY_WAITS;
-    min.saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1))).min(max)
+    min.saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1)))
+        .min(max)
 }
 
 fn reason(error: ClientError) -> String {
@@ -113,7 +119,12 @@ struct Notices {
 
 impl Notices {
     fn new(of: Followed, node: Option<NodeId>) -> Self {
-        Self { of, node, stream: None, failures: 0 }
+        Self {
+            of,
+            node,
+            stream: None,
+            failures: 0,
+        }
     }
 
     /// Waits until the data has to be read: after notices, and after each failure to follow them.
@@ -122,7 +133,8 @@ impl Notices {
             if self.failures > 0 {
                 sleep(backoff(self.failures)).await;
             }
-            let opened = tokio::time::timeout(SLOW_AFTER, client.watch_changes(self.of, self.node)).await;
+            let opened =
+                tokio::time::timeout(SLOW_AFTER, client.watch_changes(self.of, self.node)).await;
             self.stream = opened.ok().and_then(Result::ok);
         }
         let mut is_open = false;
@@ -157,7 +169,14 @@ async fn read_status(
 ) -> Result<(ClusterView, Option<Vec<VmView>>), ClientError> {
     let cluster = client.cluster_without_digest(true).await?;
     let is_changed = before.is_none_or(|before| vms_may_differ(before, &cluster));
-    Ok((cluster, if is_changed { Some(client.vms(true).await?) } else { None }))
+    Ok((
+        cluster,
+        if is_changed {
+            Some(client.vms(true).await?)
+        } else {
+            None
+        },
+    ))
 }
 
 async fn follow_status(switch: watch::Sender<Client>, send: mpsc::Sender<Update>) {
@@ -188,8 +207,12 @@ async fn follow_status(switch: watch::Sender<Client>, send: mpsc::Sender<Update>
         };
         // A slow answer lengthens the pause, so that a busy cluster is not read all the time.
         let pause = begun.elapsed().clamp(PAUSE_MIN, PAUSE_MAX);
-        let _ = send.send(Update::Cluster(Box::new(cluster.clone()), vms)).await;
-        let has_new_members = before.as_ref().is_some_and(|before| before.nodes.len() < cluster.nodes.len());
+        let _ = send
+            .send(Update::Cluster(Box::new(cluster.clone()), vms))
+            .await;
+        let has_new_members = before
+            .as_ref()
+            .is_some_and(|before| before.nodes.len() < cluster.nodes.len());
         let has_leader = cluster.leader.is_some();
         (before, failures) = (Some(cluster), 0);
         if !has_leader {
@@ -217,7 +240,11 @@ async fn follow_events(mut clients: watch::Receiver<Client>, send: mpsc::Sender<
             Ok(events) => {
                 let _ = send.send(Update::Events(Ok(Vec::new()))).await;
                 // A node that is cut off keeps the stream open but gets no events, so the stream ends with a switch.
-                let mut chunks = std::pin::pin!(events.take_until(clients.changed()).ready_chunks(EVENTS_AT_ONCE_MAX));
+                let mut chunks = std::pin::pin!(
+                    events
+                        .take_until(clients.changed())
+                        .ready_chunks(EVENTS_AT_ONCE_MAX)
+                );
                 while let Some(chunk) = chunks.next().await {
                     let events: Vec<EventView> = chunk.into_iter().map_while(Result::ok).collect();
                     let Some(last) = events.last() else { break };
@@ -235,12 +262,18 @@ async fn follow_events(mut clients: watch::Receiver<Client>, send: mpsc::Sender<
 async fn follow_usage(clients: watch::Receiver<Client>, send: mpsc::Sender<Update>) {
     while !send.is_closed() {
         let client = clients.borrow().clone();
-        let _ = send.send(Update::Usage(client.usage().await.unwrap_or_default())).await;
+        let _ = send
+            .send(Update::Usage(client.usage().await.unwrap_or_default()))
+            .await;
         sleep(USAGE_INTERVAL).await;
     }
 }
 
-async fn follow_focus(clients: watch::Receiver<Client>, mut focus: watch::Receiver<Focus>, send: mpsc::Sender<Update>) {
+async fn follow_focus(
+    clients: watch::Receiver<Client>,
+    mut focus: watch::Receiver<Focus>,
+    send: mpsc::Sender<Update>,
+) {
     loop {
         let focused = focus.borrow_and_update().clone();
         tokio::select! {
@@ -271,10 +304,18 @@ async fn follow(clients: &watch::Receiver<Client>, focus: &Focus, send: &mpsc::S
                 Update::History(graphed.clone(), history.map_err(reason))
             }
         };
-        let has_failed = matches!(update, Update::Transfers(Err(_)) | Update::History(_, Err(_)));
+        let has_failed = matches!(
+            update,
+            Update::Transfers(Err(_)) | Update::History(_, Err(_))
+        );
         failures = if has_failed { failures + 1 } else { 0 };
         let _ = send.send(update).await;
-        sleep(if has_failed { backoff(failures) } else { PAUSE_MIN }).await;
+        sleep(if has_failed {
+            backoff(failures)
+        } else {
+            PAUSE_MIN
+        })
+        .await;
         if !has_failed {
             notices.next(&client).await;
         }
@@ -298,8 +339,20 @@ mod tests {
         let mut same = before.clone();
         same.nodes[1].last_contact_ms = Some(90);
         assert!(!vms_may_differ(&before, &same));
-        assert!(vms_may_differ(&before, &ClusterView { applied: before.applied + 1, ..same.clone() }));
-        assert!(vms_may_differ(&before, &ClusterView { leader: None, ..same }));
+        assert!(vms_may_differ(
+            &before,
+            &ClusterView {
+                applied: before.applied + 1,
+                ..same.clone()
+            }
+        ));
+        assert!(vms_may_differ(
+            &before,
+            &ClusterView {
+                leader: None,
+                ..same
+            }
+        ));
         assert!(vms_may_differ(&before, &cluster(3, &[2])));
     }
 }

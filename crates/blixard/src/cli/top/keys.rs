@@ -73,7 +73,9 @@ impl Decoder {
         match self.pending.as_slice() {
             [ESCAPE] | [ESCAPE, _] => false,
             [ESCAPE, .., last] => *last >= 0x40 || self.pending.len() >= SEQUENCE_BYTES_MAX,
-            bytes => str::from_utf8(bytes).err().is_none_or(|error| error.error_len().is_some()),
+            bytes => str::from_utf8(bytes)
+                .err()
+                .is_none_or(|error| error.error_len().is_some()),
         }
     }
 
@@ -101,7 +103,13 @@ impl Decoder {
             b"\t" => Key::Tab,
             [0x08 | 0x7f] => Key::Backspace,
             [code @ 0x01..=0x1a] => Key::Ctrl(char::from(b'a' + code - 1)),
-            text => Key::Char(str::from_utf8(text).ok()?.chars().next().filter(|c| !c.is_control())?),
+            text => Key::Char(
+                str::from_utf8(text)
+                    .ok()?
+                    .chars()
+                    .next()
+                    .filter(|c| !c.is_control())?,
+            ),
         };
         match key {
             Key::Char(c) if self.is_pasting => Some(Key::Pasted(c)),
@@ -117,29 +125,47 @@ mod tests {
     fn decode(bytes: &[u8]) -> Vec<Key> {
         let whole = Decoder::default().decode(bytes);
         let mut decoder = Decoder::default();
-        let by_bytes: Vec<Key> = bytes.iter().flat_map(|byte| decoder.decode(&[*byte])).collect();
+        let by_bytes: Vec<Key> = bytes
+            .iter()
+            .flat_map(|byte| decoder.decode(&[*byte]))
+            .collect();
         assert_eq!(whole, by_bytes, "chunks make no difference");
         whole
     }
 
     #[test]
     fn sequences_become_keys_and_unknown_ones_are_dropped() {
-        assert_eq!(decode(b"\x1b[A\x1bOB\x1b[6~\x1b[1;5H"), [Key::Up, Key::Down, Key::PageDown, Key::Home]);
-        assert_eq!(decode("ä\r\x7f\x0c".as_bytes()), [Key::Char('ä'), Key::Enter, Key::Backspace, Key::Ctrl('l')]);
+        assert_eq!(
+            decode(b"\x1b[A\x1bOB\x1b[6~\x1b[1;5H"),
+            [Key::Up, Key::Down, Key::PageDown, Key::Home]
+        );
+        assert_eq!(
+            decode("ä\r\x7f\x0c".as_bytes()),
+            [Key::Char('ä'), Key::Enter, Key::Backspace, Key::Ctrl('l')]
+        );
         assert_eq!(decode(b"\x1b[?62;4c\x1b[15~\xff\xc3q"), [Key::Char('q')]);
         assert_eq!(decode(b"\x1b[1\x03"), [Key::Ctrl('c')]);
     }
 
     #[test]
     fn escape_is_a_key_after_a_pause_or_before_another_key() {
-        assert_eq!(decode(b"\x1b\x1bq"), [Key::Escape, Key::Escape, Key::Char('q')]);
+        assert_eq!(
+            decode(b"\x1b\x1bq"),
+            [Key::Escape, Key::Escape, Key::Char('q')]
+        );
         let mut decoder = Decoder::default();
         assert_eq!(decoder.decode(b"\x1b"), []);
-        assert_eq!((decoder.take_escape(), decoder.take_escape()), (Some(Key::Escape), None));
+        assert_eq!(
+            (decoder.take_escape(), decoder.take_escape()),
+            (Some(Key::Escape), None)
+        );
     }
 
     #[test]
     fn pasted_text_is_not_typed() {
-        assert_eq!(decode(b"\x1b[200~x\ry\x1b[201~x"), [Key::Pasted('x'), Key::Pasted('y'), Key::Char('x')]);
+        assert_eq!(
+            decode(b"\x1b[200~x\ry\x1b[201~x"),
+            [Key::Pasted('x'), Key::Pasted('y'), Key::Char('x')]
+        );
     }
 }

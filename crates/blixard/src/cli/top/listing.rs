@@ -74,8 +74,17 @@ impl Listing {
                 "AGE" => Some(u64::MAX - vm.created_at.0),
                 _ => None,
             };
-            let labels = output::list(vm.options.labels.iter().map(|(key, value)| format!("{key}={value}")));
-            (RowId::Vm(vm.id), quantity, format!("{labels} {}", vm.options.description))
+            let labels = output::list(
+                vm.options
+                    .labels
+                    .iter()
+                    .map(|(key, value)| format!("{key}={value}")),
+            );
+            (
+                RowId::Vm(vm.id),
+                quantity,
+                format!("{labels} {}", vm.options.description),
+            )
         });
     }
 
@@ -101,22 +110,34 @@ impl Listing {
     pub(super) fn show_transfers(&mut self, views: &[NodeTransfersView]) {
         let mut items: Vec<(NodeId, Option<&QueuedView>)> = Vec::new();
         for view in views {
-            items.extend(view.transfers.iter().map(|queued| (view.node, Some(queued))));
+            items.extend(
+                view.transfers
+                    .iter()
+                    .map(|queued| (view.node, Some(queued))),
+            );
             items.extend(view.silent.iter().map(|_| (view.node, None)));
         }
-        self.show(transfer::text::table(views), &items, |(node, queued), column| {
-            let quantity = match (column, queued) {
-                ("NODE", _) => Some(node.0),
-                ("DONE", Some(queued)) => Some(queued.bytes_done),
-                ("OF", Some(queued)) => Some(queued.bytes_total),
-                ("REUSED", Some(queued)) => Some(queued.bytes_reused),
-                ("RATE", Some(queued)) => Some(queued.bytes_per_s),
-                ("LEFT", Some(queued)) => queued.eta_ms,
-                ("FROM", Some(queued)) => Some(queued.sources as u64),
-                _ => None,
-            };
-            (RowId::Transfer(*node, queued.map(|queued| queued.image.clone())), quantity, String::new())
-        });
+        self.show(
+            transfer::text::table(views),
+            &items,
+            |(node, queued), column| {
+                let quantity = match (column, queued) {
+                    ("NODE", _) => Some(node.0),
+                    ("DONE", Some(queued)) => Some(queued.bytes_done),
+                    ("OF", Some(queued)) => Some(queued.bytes_total),
+                    ("REUSED", Some(queued)) => Some(queued.bytes_reused),
+                    ("RATE", Some(queued)) => Some(queued.bytes_per_s),
+                    ("LEFT", Some(queued)) => queued.eta_ms,
+                    ("FROM", Some(queued)) => Some(queued.sources as u64),
+                    _ => None,
+                };
+                (
+                    RowId::Transfer(*node, queued.map(|queued| queued.image.clone())),
+                    quantity,
+                    String::new(),
+                )
+            },
+        );
     }
 
     /// Shows events. While the first row is selected, the selection stays there, so that new events are in view.
@@ -125,18 +146,39 @@ impl Listing {
             self.forget_selection();
         }
         self.show(events::rows(events), events, |event, column| {
-            (RowId::Event(event.number), (column == "TIME").then_some(event.number), String::new())
+            (
+                RowId::Event(event.number),
+                (column == "TIME").then_some(event.number),
+                String::new(),
+            )
         });
     }
 
     /// Replaces the rows. The table has one for each item. `describe` gets an item and the name of the sort column, and
     /// returns the row's id, quantity and keywords.
-    fn show<T>(&mut self, table: Table, items: &[T], describe: impl Fn(&T, &str) -> (RowId, Option<u64>, String)) {
+    fn show<T>(
+        &mut self,
+        table: Table,
+        items: &[T],
+        describe: impl Fn(&T, &str) -> (RowId, Option<u64>, String),
+    ) {
         let selected = self.selected_row().map(|row| row.id.clone());
         let sorted_by = self.head.get(self.sort_column).cloned();
         let (mut cells, dropped_first) = table.into_cells();
-        let width = |cell: &String| if cell.is_ascii() { cell.len() } else { Span::raw(cell).width() };
-        let widest = |column: usize| cells.iter().map(|row| width(&row[column])).max().unwrap_or(0);
+        let width = |cell: &String| {
+            if cell.is_ascii() {
+                cell.len()
+            } else {
+                Span::raw(cell).width()
+            }
+        };
+        let widest = |column: usize| {
+            cells
+                .iter()
+                .map(|row| width(&row[column]))
+                .max()
+                .unwrap_or(0)
+        };
         self.widths = (0..cells[0].len()).map(widest).collect();
         (self.head, self.dropped_first, self.total) = (cells.remove(0), dropped_first, items.len());
         // Columns come and go. The order stays with its column while that exists.
@@ -145,7 +187,12 @@ impl Listing {
         let (column, filter) = (self.sort_column, self.filter.to_lowercase());
         let rows = cells.into_iter().zip(items).map(|(cells, item)| {
             let (id, quantity, keywords) = describe(item, &self.head[column]);
-            Row { id, cells, quantity, keywords }
+            Row {
+                id,
+                cells,
+                quantity,
+                keywords,
+            }
         });
         self.rows = rows.filter(|row| row.matches(&filter)).collect();
         self.rows.sort_by(|a, b| {
@@ -153,10 +200,19 @@ impl Listing {
                 (None, None) => natural(&a.cells[column]).cmp(&natural(&b.cells[column])),
                 (a, b) => a.cmp(&b),
             };
-            if self.is_descending { order.reverse() } else { order }
+            if self.is_descending {
+                order.reverse()
+            } else {
+                order
+            }
         });
-        let found = self.rows.iter().position(|row| Some(&row.id) == selected.as_ref());
-        self.selected = found.unwrap_or(self.selected).min(self.rows.len().saturating_sub(1));
+        let found = self
+            .rows
+            .iter()
+            .position(|row| Some(&row.id) == selected.as_ref());
+        self.selected = found
+            .unwrap_or(self.selected)
+            .min(self.rows.len().saturating_sub(1));
     }
 
     /// Makes the next rows begin with the first one selected.
@@ -172,12 +228,18 @@ impl Listing {
 
     /// Moves the selection down, or up if `rows` is negative. It stops at the ends.
     pub(super) fn move_by(&mut self, rows: isize) {
-        self.selected = self.selected.saturating_add_signed(rows).min(self.rows.len().saturating_sub(1));
+        self.selected = self
+            .selected
+            .saturating_add_signed(rows)
+            .min(self.rows.len().saturating_sub(1));
     }
 
     /// Scrolls as little as possible to have the selection among `height` rows. Returns the index of the first one.
     pub(super) fn scroll(&mut self, height: usize) -> usize {
-        let first = self.first.clamp((self.selected + 1).saturating_sub(height.max(1)), self.selected);
+        let first = self.first.clamp(
+            (self.selected + 1).saturating_sub(height.max(1)),
+            self.selected,
+        );
         self.first = first.min(self.rows.len().saturating_sub(height));
         self.first
     }
@@ -186,18 +248,28 @@ impl Listing {
     pub(super) fn columns(&self, width: usize) -> Vec<(usize, usize)> {
         let last = self.widths.len().saturating_sub(1);
         let wanted = |(column, widest): (usize, &usize)| {
-            let limit = if column == last { LAST_WIDTH_MIN } else { CUT_WIDTH_MIN.max(width / 3) };
+            let limit = if column == last {
+                LAST_WIDTH_MIN
+            } else {
+                CUT_WIDTH_MIN.max(width / 3)
+            };
             // The head of the sort column ends with an arrow.
             let head = self.head[column].len() + usize::from(column == self.sort_column);
             (column, limit.min(*widest).max(head))
         };
         let mut columns: Vec<(usize, usize)> = self.widths.iter().enumerate().map(wanted).collect();
         let used = |columns: &[(usize, usize)]| {
-            columns.iter().map(|(_, width)| width + GAP).sum::<usize>().saturating_sub(GAP)
+            columns
+                .iter()
+                .map(|(_, width)| width + GAP)
+                .sum::<usize>()
+                .saturating_sub(GAP)
         };
         for name in self.dropped_first {
             if used(&columns) > width {
-                columns.retain(|(column, _)| self.head[*column] != *name || *column == self.sort_column);
+                columns.retain(|(column, _)| {
+                    self.head[*column] != *name || *column == self.sort_column
+                });
             }
         }
         let unused = width.saturating_sub(used(&columns));
@@ -210,14 +282,20 @@ impl Listing {
 
 /// Returns a key that sorts a number at the end of a text by value, so that `web-2` comes before `web-10`.
 fn natural(text: &str) -> (&str, usize, &str) {
-    (text.trim_end_matches(|c: char| c.is_ascii_digit()), text.len(), text)
+    (
+        text.trim_end_matches(|c: char| c.is_ascii_digit()),
+        text.len(),
+        text,
+    )
 }
 
 impl Row {
     fn matches(&self, lowercase_filter: &str) -> bool {
         lowercase_filter.is_empty() || {
             let text = format!("{} {}", self.cells.join(" "), self.keywords).to_lowercase();
-            lowercase_filter.split_whitespace().all(|word| text.contains(word))
+            lowercase_filter
+                .split_whitespace()
+                .all(|word| text.contains(word))
         }
     }
 }

@@ -57,7 +57,10 @@ pub(super) async fn run(node: NodeAddress) -> anyhow::Result<ExitCode> {
     node.ask(async |client| {
         // Fails like any other command if no node answers at the start.
         // The screen has a notice of its own for stale data.
-        let mut top = Top::open(Feed::start(client.accepting_stale(drop).with_members().await?), node.flags())?;
+        let mut top = Top::open(
+            Feed::start(client.accepting_stale(drop).with_members().await?),
+            node.flags(),
+        )?;
         let exit = top.run().await;
         top.terminal.close().await;
         Ok(exit?.into())
@@ -180,7 +183,9 @@ impl Top {
         if self.terminal.is_restored() {
             bail!("a background task has panicked: report the message above as a bug");
         }
-        let text = self.painter.paint(draw::frame(&mut self.dashboard, terminal::area()));
+        let text = self
+            .painter
+            .paint(draw::frame(&mut self.dashboard, terminal::area()));
         if !text.is_empty() {
             self.terminal.write(text);
         }
@@ -208,7 +213,10 @@ impl Top {
             Effect::Delete(name) => {
                 let client = self.feed.client();
                 self.requests.spawn(async move {
-                    let answer = client.delete_vm(&name).await.map(|()| format!("vm {name} is being deleted"));
+                    let answer = client
+                        .delete_vm(&name)
+                        .await
+                        .map(|()| format!("vm {name} is being deleted"));
                     ActionResult::Done(Action::Delete.command(&name), answer)
                 });
             }
@@ -216,8 +224,12 @@ impl Top {
                 let client = self.feed.client();
                 self.requests.spawn(async move {
                     let answer = client.migrate(&name, &Migrate::default()).await;
-                    let answer =
-                        answer.map(|plan| format!("vm {name} moves from node {} to node {}", plan.from, plan.to));
+                    let answer = answer.map(|plan| {
+                        format!(
+                            "vm {name} moves from node {} to node {}",
+                            plan.from, plan.to
+                        )
+                    });
                     ActionResult::Done(Action::Migrate.command(&name), answer)
                 });
             }
@@ -238,21 +250,31 @@ impl Top {
         match answer {
             ActionResult::Power(_, _, Ok(view)) => self.dashboard.await_result(&view),
             ActionResult::Power(name, power, Err(error)) => {
-                self.dashboard.report_error(power_command(&name, power), &error.into());
+                self.dashboard
+                    .report_error(power_command(&name, power), &error.into());
             }
             // The user has cancelled the wait.
-            ActionResult::Console(name, _) if self.dashboard.mode != Mode::Connecting(name.clone()) => {}
+            ActionResult::Console(name, _)
+                if self.dashboard.mode != Mode::Connecting(name.clone()) => {}
             ActionResult::Console(name, answer) => {
                 self.dashboard.mode = Mode::Table;
                 match answer {
                     Ok(console) => return self.show_console(name, *console).await,
-                    Err(error) => self.dashboard.report_error(console_command(&name), &error.into()),
+                    Err(error) => self
+                        .dashboard
+                        .report_error(console_command(&name), &error.into()),
                 }
             }
-            ActionResult::Done(command, Ok(text)) => self.dashboard.report(command, Progress::Done, &text),
-            ActionResult::Done(command, Err(error)) => self.dashboard.report_error(command, &error.into()),
+            ActionResult::Done(command, Ok(text)) => {
+                self.dashboard.report(command, Progress::Done, &text)
+            }
+            ActionResult::Done(command, Err(error)) => {
+                self.dashboard.report_error(command, &error.into())
+            }
             ActionResult::Run(words) => return self.show_command(words).await,
-            ActionResult::ConsoleClosed(name, error) => self.dashboard.report_error(console_command(&name), &error),
+            ActionResult::ConsoleClosed(name, error) => {
+                self.dashboard.report_error(console_command(&name), &error)
+            }
         }
         Ok(None)
     }
@@ -261,25 +283,39 @@ impl Top {
     async fn show_command(&mut self, words: Vec<String>) -> anyhow::Result<Option<Exit>> {
         let command = format!("blixard vm {}", words.join(" "));
         self.feed.focus_on(feed::Focus::None);
-        self.terminal.write(format!("{}$ {command}    (Ctrl-] returns)\r\n", terminal::LEAVE));
+        self.terminal.write(format!(
+            "{}$ {command}    (Ctrl-] returns)\r\n",
+            terminal::LEAVE
+        ));
         let arguments = [&["vm".to_owned()], &words[..], &self.flags].concat();
         let failure = tokio::select! {
             failure = child::run(&arguments, &mut self.terminal, &mut self.input, &mut self.resized) => failure?,
             () = any_of(&mut self.signals) => return Ok(Some(Exit::Interrupted)),
         };
-        self.terminal.write(format!("{}{}", terminal::AFTER_GUEST, terminal::ENTER));
+        self.terminal
+            .write(format!("{}{}", terminal::AFTER_GUEST, terminal::ENTER));
         self.repaint();
         match failure {
             Some(failure) => self.dashboard.report(command, Progress::Failed, &failure),
-            None => self.dashboard.report(command, Progress::Done, "it has ended"),
+            None => self
+                .dashboard
+                .report(command, Progress::Done, "it has ended"),
         }
         Ok(None)
     }
 
     /// Gives the terminal to a console until it ends. The console uses the normal screen, which has a history.
-    async fn show_console(&mut self, name: VmName, console: Console) -> anyhow::Result<Option<Exit>> {
+    async fn show_console(
+        &mut self,
+        name: VmName,
+        console: Console,
+    ) -> anyhow::Result<Option<Exit>> {
         self.feed.focus_on(feed::Focus::None);
-        self.terminal.write(format!("{}{}\r\n", terminal::LEAVE, console::greeting(&name)));
+        self.terminal.write(format!(
+            "{}{}\r\n",
+            terminal::LEAVE,
+            console::greeting(&name)
+        ));
         let (keyboard, typing) = Keyboard::fed_from(&mut self.input);
         let exchange = async {
             self.terminal.written().await?;
@@ -290,15 +326,24 @@ impl Top {
             () = any_of(&mut self.signals) => End::Signal,
             never = async { typing.await; std::future::pending().await } => never,
         };
-        self.terminal.write(format!("{}{}", terminal::AFTER_GUEST, terminal::ENTER));
+        self.terminal
+            .write(format!("{}{}", terminal::AFTER_GUEST, terminal::ENTER));
         self.repaint();
         match end {
             End::Signal => return Ok(Some(Exit::Interrupted)),
             End::Left | End::InputAnswered => {
-                self.dashboard.report(console_command(&name), Progress::Done, "you have left the console");
+                self.dashboard.report(
+                    console_command(&name),
+                    Progress::Done,
+                    "you have left the console",
+                );
             }
             End::Disconnected => {
-                self.dashboard.report(console_command(&name), Progress::Waiting, "the console was closed");
+                self.dashboard.report(
+                    console_command(&name),
+                    Progress::Waiting,
+                    "the console was closed",
+                );
                 let client = self.feed.client();
                 self.requests.spawn(async move {
                     let failure = console::closed(&client, &name).await;

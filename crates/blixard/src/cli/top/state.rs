@@ -28,8 +28,12 @@ pub(super) enum Tab {
 }
 
 /// The tabs in the order of their keys, with their titles.
-pub(super) const TABS: [(Tab, &str); 4] =
-    [(Tab::Vms, "vms"), (Tab::Nodes, "nodes"), (Tab::Transfers, "transfers"), (Tab::Events, "events")];
+pub(super) const TABS: [(Tab, &str); 4] = [
+    (Tab::Vms, "vms"),
+    (Tab::Nodes, "nodes"),
+    (Tab::Transfers, "transfers"),
+    (Tab::Events, "events"),
+];
 
 /// Part of the screen that gets the keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -131,7 +135,10 @@ pub(super) struct Dashboard {
 
 /// Returns the command that starts or stops a vm.
 pub(super) fn power_command(name: &VmName, power: Power) -> String {
-    format!("blixard vm {} {name}", if power == Power::On { "start" } else { "stop" })
+    format!(
+        "blixard vm {} {name}",
+        if power == Power::On { "start" } else { "stop" }
+    )
 }
 
 /// Returns the command that opens the console of a vm.
@@ -191,7 +198,9 @@ impl Dashboard {
 
     /// Returns the selected vm, if the current tab shows vms.
     pub(super) fn selected_vm(&mut self) -> Option<&VmView> {
-        let RowId::Vm(id) = self.listing().selected_row()?.id else { return None };
+        let RowId::Vm(id) = self.listing().selected_row()?.id else {
+            return None;
+        };
         self.vms.iter().find(|vm| vm.id == id)
     }
 
@@ -207,18 +216,27 @@ impl Dashboard {
     /// Returns a notice if the screen may be out of date.
     pub(super) fn notice(&self) -> Option<String> {
         if let Some(why) = &self.disconnected {
-            return Some(format!("Not connected; retrying. This is the last known state. Cause: {why}"));
+            return Some(format!(
+                "Not connected; retrying. This is the last known state. Cause: {why}"
+            ));
         }
-        if self.cluster.as_ref().is_some_and(|cluster| cluster.leader.is_none()) {
+        if self
+            .cluster
+            .as_ref()
+            .is_some_and(|cluster| cluster.leader.is_none())
+        {
             let text = "No leader: vms continue to run, but cannot be started or stopped, and this state may be out \
                         of date. Start the missing nodes.";
             return Some(text.to_owned());
         }
         match (self.tab, &self.transfers, &self.events_problem) {
-            (Tab::Transfers, Some(Err(why)), _) => {
-                Some(format!("Cannot list transfers; retrying. Cause: {}", safe(why)))
+            (Tab::Transfers, Some(Err(why)), _) => Some(format!(
+                "Cannot list transfers; retrying. Cause: {}",
+                safe(why)
+            )),
+            (Tab::Events, _, Some(why)) => {
+                Some(format!("Cannot follow events; retrying. Cause: {why}"))
             }
-            (Tab::Events, _, Some(why)) => Some(format!("Cannot follow events; retrying. Cause: {why}")),
             _ => None,
         }
     }
@@ -235,19 +253,33 @@ impl Dashboard {
     /// Returns the graphs of the selected row, if it has some and the user has not hidden them.
     pub(super) fn graphed(&mut self) -> Option<Graphed> {
         let span = *SPANS.get(self.span)?;
-        let (subject, node, memory_mib) = if let RowId::Node(id) = self.listing().selected_row()?.id {
-            let node = self.cluster.as_ref()?.nodes.iter().find(|node| node.id == id)?;
+        let (subject, node, memory_mib) = if let RowId::Node(id) = self.listing().selected_row()?.id
+        {
+            let node = self
+                .cluster
+                .as_ref()?
+                .nodes
+                .iter()
+                .find(|node| node.id == id)?;
             (Subject::Node(id), Some(id), node.capacity.memory_mib)
         } else {
             let vm = self.selected_vm()?;
             (Subject::Vm(vm.name.clone()), vm.node, vm.memory_mib)
         };
-        Some(Graphed { subject, node, span, memory_mib })
+        Some(Graphed {
+            subject,
+            node,
+            span,
+            memory_mib,
+        })
     }
 
     /// Returns the figures for these graphs, if they have arrived.
     pub(super) fn history(&self, graphed: &Graphed) -> Option<&Result<HistoryView, String>> {
-        self.history.as_ref().filter(|(read, _)| read == graphed).map(|(_, history)| history)
+        self.history
+            .as_ref()
+            .filter(|(read, _)| read == graphed)
+            .map(|(_, history)| history)
     }
 
     /// Notes that time has passed.
@@ -276,50 +308,77 @@ impl Dashboard {
             Update::Events(Ok(events)) => {
                 self.events_problem = None;
                 self.events.extend(events);
-                self.events.drain(..self.events.len().saturating_sub(EVENTS_MAX));
+                self.events
+                    .drain(..self.events.len().saturating_sub(EVENTS_MAX));
             }
             Update::Events(Err(why)) => self.events_problem = Some(safe(&why)),
             Update::Usage(usage) => self.usage = text::by_vm(usage),
             Update::Transfers(transfers) => self.transfers = Some(transfers),
-            Update::History(graphed, history) => self.history = Some((graphed, history.map_err(|why| safe(&why)))),
+            Update::History(graphed, history) => {
+                self.history = Some((graphed, history.map_err(|why| safe(&why))))
+            }
         }
     }
 
     /// Shows the state of an action.
     pub(super) fn report(&mut self, command: String, progress: Progress, text: &str) {
-        self.message = Some(Message { command, text: safe(text.trim_end()), progress });
+        self.message = Some(Message {
+            command,
+            text: safe(text.trim_end()),
+            progress,
+        });
     }
 
     /// Shows the error of an action, with the next step.
     pub(super) fn report_error(&mut self, command: String, error: &anyhow::Error) {
-        let next_step = next_step_of(error).map_or_else(String::new, |step| format!("; next: {step}"));
-        self.report(command, Progress::Failed, &format!("error: {error:#}{next_step}"));
+        let next_step =
+            next_step_of(error).map_or_else(String::new, |step| format!("; next: {step}"));
+        self.report(
+            command,
+            Progress::Failed,
+            &format!("error: {error:#}{next_step}"),
+        );
     }
 
     /// Waits for the result of a start or stop that the cluster has accepted with this view.
     pub(super) fn await_result(&mut self, accepted: &VmView) {
         self.awaited.retain(|(id, ..)| *id != accepted.id);
-        self.awaited.push((accepted.id, accepted.name.clone(), accepted.desired));
+        self.awaited
+            .push((accepted.id, accepted.name.clone(), accepted.desired));
         self.check_awaited();
     }
 
     fn check_awaited(&mut self) {
         for (id, name, desired) in std::mem::take(&mut self.awaited) {
             let view = self.vms.iter().find(|vm| vm.id == id);
-            let (progress, text) = match view.map(|view| (evaluate(Goal::Settled(desired), view), view)) {
-                None => (Progress::Failed, format!("error: vm {name} was deleted meanwhile")),
+            let (progress, text) = match view
+                .map(|view| (evaluate(Goal::Settled(desired), view), view))
+            {
+                None => (
+                    Progress::Failed,
+                    format!("error: vm {name} was deleted meanwhile"),
+                ),
                 Some((WaitOutcome::Done, view)) => (Progress::Done, text::outcome(view)),
                 Some((WaitOutcome::Failed(why), _)) => {
                     let next_step = format!("`blixard vm logs {name}` shows the guest's output");
-                    (Progress::Failed, format!("error: vm {name}: {why}; next: {next_step}"))
+                    (
+                        Progress::Failed,
+                        format!("error: vm {name}: {why}; next: {next_step}"),
+                    )
                 }
-                Some((WaitOutcome::Wait, view)) => {
-                    (Progress::Waiting, format!("accepted; vm {name} is {}", text::progress(view, None)))
-                }
+                Some((WaitOutcome::Wait, view)) => (
+                    Progress::Waiting,
+                    format!("accepted; vm {name} is {}", text::progress(view, None)),
+                ),
             };
             // Only a failure replaces the message of a later action.
             let command = power_command(&name, desired.power);
-            if progress == Progress::Failed || self.message.as_ref().is_some_and(|shown| shown.command == command) {
+            if progress == Progress::Failed
+                || self
+                    .message
+                    .as_ref()
+                    .is_some_and(|shown| shown.command == command)
+            {
                 self.report(command, progress, &text);
             }
             if progress == Progress::Waiting {
@@ -336,8 +395,12 @@ impl Dashboard {
             (Mode::Filter, key) => self.edit_filter(key),
             (_, Key::Pasted(_)) => {}
             (Mode::Table, key) => return self.press_in_table(key),
-            (Mode::Confirm(action, name), Key::Char('y' | 'Y')) => return Some(self.confirm(action, name)),
-            (Mode::Confirm(..), _) | (Mode::Connecting(_), Key::Escape | Key::Char('q')) => self.mode = Mode::Table,
+            (Mode::Confirm(action, name), Key::Char('y' | 'Y')) => {
+                return Some(self.confirm(action, name));
+            }
+            (Mode::Confirm(..), _) | (Mode::Connecting(_), Key::Escape | Key::Char('q')) => {
+                self.mode = Mode::Table
+            }
             (Mode::Connecting(_), _) => {}
             (Mode::Help | Mode::Details, key) => match self.distance(key) {
                 Some(lines) => self.text_scroll = self.text_scroll.saturating_add_signed(lines),
@@ -372,24 +435,39 @@ impl Dashboard {
             Key::Tab | Key::Right => self.show_tab(self.tab as usize + 1),
             Key::BackTab | Key::Left => self.show_tab(self.tab as usize + TABS.len() - 1),
             Key::Char('?' | 'h') => (self.mode, self.text_scroll) = (Mode::Help, 0),
-            Key::Enter if self.listing().selected_row().is_some() => (self.mode, self.text_scroll) = (Mode::Details, 0),
+            Key::Enter if self.listing().selected_row().is_some() => {
+                (self.mode, self.text_scroll) = (Mode::Details, 0)
+            }
             Key::Char('/') => self.mode = Mode::Filter,
             Key::Escape if self.message.is_some() => self.message = None,
             Key::Escape => self.clear_filter(),
-            Key::Char('r') => self.rearrange(|listing| listing.is_descending = !listing.is_descending),
+            Key::Char('r') => {
+                self.rearrange(|listing| listing.is_descending = !listing.is_descending)
+            }
             Key::Char(arrow @ ('<' | '>')) => self.rearrange(|listing| {
                 let columns = listing.head.len();
-                listing.sort_column = (listing.sort_column + if arrow == '>' { 1 } else { columns - 1 }) % columns;
+                listing.sort_column =
+                    (listing.sort_column + if arrow == '>' { 1 } else { columns - 1 }) % columns;
             }),
             Key::Char('t') => self.span = (self.span + 1) % (SPANS.len() + 1),
             Key::Char('s') => {
                 let name = self.selected_vm()?.name.clone();
-                self.report(power_command(&name, Power::On), Progress::Waiting, "waiting for the cluster's answer");
+                self.report(
+                    power_command(&name, Power::On),
+                    Progress::Waiting,
+                    "waiting for the cluster's answer",
+                );
                 return Some(Effect::Power(name, Power::On));
             }
-            Key::Char('x') => self.mode = Mode::Confirm(Action::Stop, self.selected_vm()?.name.clone()),
-            Key::Char('d') => self.mode = Mode::Confirm(Action::Delete, self.selected_vm()?.name.clone()),
-            Key::Char('m') => self.mode = Mode::Confirm(Action::Migrate, self.selected_vm()?.name.clone()),
+            Key::Char('x') => {
+                self.mode = Mode::Confirm(Action::Stop, self.selected_vm()?.name.clone())
+            }
+            Key::Char('d') => {
+                self.mode = Mode::Confirm(Action::Delete, self.selected_vm()?.name.clone())
+            }
+            Key::Char('m') => {
+                self.mode = Mode::Confirm(Action::Migrate, self.selected_vm()?.name.clone())
+            }
             Key::Char('l') => return self.run(&["logs", "--follow", "--tail", "200"]),
             Key::Char('e') => return self.run(&["ssh"]),
             Key::Char('c') => {
@@ -412,12 +490,22 @@ impl Dashboard {
 
     fn run(&mut self, words: &[&str]) -> Option<Effect> {
         let name = self.selected_vm()?.name.as_str();
-        Some(Effect::Run(words.iter().chain([&name]).map(|word| (*word).to_owned()).collect()))
+        Some(Effect::Run(
+            words
+                .iter()
+                .chain([&name])
+                .map(|word| (*word).to_owned())
+                .collect(),
+        ))
     }
 
     fn confirm(&mut self, action: Action, name: VmName) -> Effect {
         self.mode = Mode::Table;
-        self.report(action.command(&name), Progress::Waiting, "waiting for the cluster's answer");
+        self.report(
+            action.command(&name),
+            Progress::Waiting,
+            "waiting for the cluster's answer",
+        );
         match action {
             Action::Stop => Effect::Power(name, Power::Off),
             Action::Delete => Effect::Delete(name),

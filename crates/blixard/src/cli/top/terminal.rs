@@ -21,7 +21,8 @@ pub(super) const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l\x1b[?2004h";
 pub(super) const LEAVE: &str = "\x1b[m\x1b[?2004l\x1b[?7h\x1b[?25h\x1b[?1049l";
 /// Undoes what a guest may have left behind: an unfinished sequence, a scrolling region, another character set, insert
 /// mode, mouse reports and a style.
-pub(super) const AFTER_GUEST: &str = "\x18\x1b7\x1b[r\x1b8\x1b(B\x0f\x1b[4l\x1b[?1000l\x1b[?1002l\x1b[?1003l\x1b[m\r\n";
+pub(super) const AFTER_GUEST: &str =
+    "\x18\x1b7\x1b[r\x1b8\x1b(B\x0f\x1b[4l\x1b[?1000l\x1b[?1002l\x1b[?1003l\x1b[m\r\n";
 /// Time limit for the last writes. A stalled terminal must not keep the process from ending.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Chunks of input that may wait for the dashboard.
@@ -49,8 +50,12 @@ pub(super) fn check() -> Result<(), Failure> {
 
 /// Returns the area of the screen.
 pub(super) fn area() -> Rect {
-    let size = rustix::termios::tcgetwinsize(io::stdout()).ok().map(|size| (size.ws_col, size.ws_row));
-    let (columns, rows) = size.filter(|(columns, rows)| *columns > 0 && *rows > 0).unwrap_or(SIZE_DEFAULT);
+    let size = rustix::termios::tcgetwinsize(io::stdout())
+        .ok()
+        .map(|size| (size.ws_col, size.ws_row));
+    let (columns, rows) = size
+        .filter(|(columns, rows)| *columns > 0 && *rows > 0)
+        .unwrap_or(SIZE_DEFAULT);
     Rect::new(0, 0, columns.min(SIZE_MAX), rows.min(SIZE_MAX))
 }
 
@@ -67,7 +72,10 @@ pub(super) fn read_input() -> anyhow::Result<mpsc::Receiver<Vec<u8>>> {
             }
         }
     };
-    std::thread::Builder::new().name("keyboard".to_owned()).spawn(read).context("start a thread")?;
+    std::thread::Builder::new()
+        .name("keyboard".to_owned())
+        .spawn(read)
+        .context("start a thread")?;
     Ok(input)
 }
 
@@ -78,7 +86,11 @@ struct SharedMode(Arc<Mutex<Option<RawTerminal>>>);
 impl SharedMode {
     /// Ends raw mode. Returns false if it had ended before.
     fn end(&self) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take().is_some()
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take()
+            .is_some()
     }
 
     fn restore(&self) {
@@ -106,14 +118,21 @@ impl Terminal {
             in_hook.restore();
             report(panic);
         }));
-        let mut terminal = Self { mode, writing: None };
+        let mut terminal = Self {
+            mode,
+            writing: None,
+        };
         terminal.write(ENTER.to_owned());
         Ok(terminal)
     }
 
     /// Returns true if a panic has restored the terminal.
     pub(super) fn is_restored(&self) -> bool {
-        self.mode.0.lock().unwrap_or_else(PoisonError::into_inner).is_none()
+        self.mode
+            .0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .is_none()
     }
 
     /// Returns true until [`written`](Self::written) has reported the end of all writes.
@@ -134,7 +153,9 @@ impl Terminal {
 
     /// Waits until everything is written. It may be cancelled.
     pub(super) async fn written(&mut self) -> anyhow::Result<()> {
-        let Some(writing) = &mut self.writing else { return Ok(()) };
+        let Some(writing) = &mut self.writing else {
+            return Ok(());
+        };
         let result = writing.await;
         self.writing = None;
         result?

@@ -7,7 +7,11 @@ use super::super::output::{self, Table};
 
 /// Returns the images in transfer. An image appears once for each of its transfers.
 pub(super) fn images(views: &[NodeTransfersView]) -> Vec<ImageName> {
-    views.iter().flat_map(|view| &view.transfers).map(|queued| queued.image.clone()).collect()
+    views
+        .iter()
+        .flat_map(|view| &view.transfers)
+        .map(|queued| queued.image.clone())
+        .collect()
 }
 
 fn state(queued: &QueuedView) -> &'static str {
@@ -21,8 +25,13 @@ fn state(queued: &QueuedView) -> &'static str {
 
 /// Explains why a transfer waits, what failed before, and when it is cancelled.
 fn why(queued: &QueuedView) -> String {
-    let deadline = queued.deadline_in_ms.map(|ms| format!("times out in {}", output::span(ms)));
-    let reasons = [Some(state_reason(queued)).filter(|reason| !reason.is_empty()), deadline];
+    let deadline = queued
+        .deadline_in_ms
+        .map(|ms| format!("times out in {}", output::span(ms)));
+    let reasons = [
+        Some(state_reason(queued)).filter(|reason| !reason.is_empty()),
+        deadline,
+    ];
     reasons.into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 
@@ -39,19 +48,30 @@ fn state_reason(queued: &QueuedView) -> String {
 
 /// Formats the transfers to each node, and the nodes that did not answer.
 pub(super) fn queues(views: &[NodeTransfersView]) -> String {
-    let is_idle = views.iter().all(|view| view.transfers.is_empty() && view.silent.is_none());
-    if is_idle { "no transfers\n".to_owned() } else { table(views).render() }
+    let is_idle = views
+        .iter()
+        .all(|view| view.transfers.is_empty() && view.silent.is_none());
+    if is_idle {
+        "no transfers\n".to_owned()
+    } else {
+        table(views).render()
+    }
 }
 
 /// Returns a table with, for each node, one row for each transfer, and then one if the node did not answer.
 pub(in crate::cli) fn table(views: &[NodeTransfersView]) -> Table {
-    let mut table =
-        Table::new(&["NODE", "IMAGE", "FOR", "STATE", "DONE", "OF", "REUSED", "RATE", "LEFT", "FROM", "WHY"]);
+    let mut table = Table::new(&[
+        "NODE", "IMAGE", "FOR", "STATE", "DONE", "OF", "REUSED", "RATE", "LEFT", "FROM", "WHY",
+    ]);
     table.may_drop(&["REUSED", "OF", "FROM", "FOR"]);
     for view in views {
         for queued in &view.transfers {
             let is_running = queued.state == QueuedState::Running;
-            let rate = if is_running { format!("{}/s", output::bytes(queued.bytes_per_s)) } else { String::new() };
+            let rate = if is_running {
+                format!("{}/s", output::bytes(queued.bytes_per_s))
+            } else {
+                String::new()
+            };
             let from = match (is_running, queued.sources) {
                 (false, _) => String::new(),
                 (true, 1) => "1 node".to_owned(),
@@ -72,7 +92,9 @@ pub(in crate::cli) fn table(views: &[NodeTransfersView]) -> Table {
             ]);
         }
         if let Some(silent) = &view.silent {
-            table.row([&view.node, &"", &"", &"unknown", &"", &"", &"", &"", &"", &"", silent]);
+            table.row([
+                &view.node, &"", &"", &"unknown", &"", &"", &"", &"", &"", &"", silent,
+            ]);
         }
     }
     table
@@ -80,7 +102,9 @@ pub(in crate::cli) fn table(views: &[NodeTransfersView]) -> Table {
 
 /// Formats the bytes that each node has sent and received.
 pub(super) fn stats(views: &[NodeTransfersView]) -> String {
-    let mut table = Table::new(&["NODE", "PEER", "SENT", "RECEIVED", "REUSED", "DONE", "FAILED", "WHY"]);
+    let mut table = Table::new(&[
+        "NODE", "PEER", "SENT", "RECEIVED", "REUSED", "DONE", "FAILED", "WHY",
+    ]);
     for view in views {
         if let Some(silent) = &view.silent {
             table.row([&view.node, &"", &"", &"", &"", &"", &"", silent]);
@@ -104,8 +128,13 @@ pub(super) fn stats(views: &[NodeTransfersView]) -> String {
             &classes,
         ]);
         for peer in peers {
-            let name = peer.peer.map_or_else(|| peer.endpoint_id.short(), |node| node.to_string());
-            let (sent, received) = (output::bytes(peer.sent_bytes), output::bytes(peer.received_bytes));
+            let name = peer
+                .peer
+                .map_or_else(|| peer.endpoint_id.short(), |node| node.to_string());
+            let (sent, received) = (
+                output::bytes(peer.sent_bytes),
+                output::bytes(peer.received_bytes),
+            );
             table.row([&view.node, &name, &sent, &received, &"", &"", &"", &""]);
         }
     }
@@ -143,19 +172,40 @@ pub(super) mod tests {
 
     #[test]
     fn waiting_and_failed_transfers_have_a_reason() {
-        assert_eq!(why(&queued(QueuedState::Queued)), "waiting for other transfers");
+        assert_eq!(
+            why(&queued(QueuedState::Queued)),
+            "waiting for other transfers"
+        );
         assert_eq!(why(&queued(QueuedState::Running)), "");
         assert_eq!(why(&queued(QueuedState::Paused)), "until it is resumed");
         let (failure, failure_class) = (Some("no answer".to_owned()), Some("peer_gone".to_owned()));
-        let failed = QueuedView { failure, failure_class, ..queued(QueuedState::Failed) };
-        assert_eq!(why(&failed), "peer gone: no answer (no retry until it is resumed)");
+        let failed = QueuedView {
+            failure,
+            failure_class,
+            ..queued(QueuedState::Failed)
+        };
         assert_eq!(
-            why(&QueuedView { retry_in_ms: Some(5000), ..failed.clone() }),
+            why(&failed),
+            "peer gone: no answer (no retry until it is resumed)"
+        );
+        assert_eq!(
+            why(&QueuedView {
+                retry_in_ms: Some(5000),
+                ..failed.clone()
+            }),
             "peer gone: no answer (retry in 5s)"
         );
-        let late = |state| why(&QueuedView { deadline_in_ms: Some(40_000), ..queued(state) });
+        let late = |state| {
+            why(&QueuedView {
+                deadline_in_ms: Some(40_000),
+                ..queued(state)
+            })
+        };
         assert_eq!(late(QueuedState::Running), "times out in 40s");
-        assert_eq!(late(QueuedState::Queued), "waiting for other transfers; times out in 40s");
+        assert_eq!(
+            late(QueuedState::Queued),
+            "waiting for other transfers; times out in 40s"
+        );
     }
 
     #[test]
@@ -166,12 +216,24 @@ pub(super) mod tests {
             transfers,
             stats: TransferStatsView::default(),
         };
-        let running = QueuedView { eta_ms: Some(4000), ..queued(QueuedState::Running) };
-        let views = [view(1, None, vec![running]), view(2, None, vec![]), view(3, Some("it is down"), vec![])];
+        let running = QueuedView {
+            eta_ms: Some(4000),
+            ..queued(QueuedState::Running)
+        };
+        let views = [
+            view(1, None, vec![running]),
+            view(2, None, vec![]),
+            view(3, Some("it is down"), vec![]),
+        ];
         let text = queues(&views);
-        let rows: Vec<String> =
-            text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
-        assert_eq!(rows[1], "1 big copy running 1 MiB 9 MiB 3 MiB 2 MiB/s 4s 1 node -");
+        let rows: Vec<String> = text
+            .lines()
+            .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
+            .collect();
+        assert_eq!(
+            rows[1],
+            "1 big copy running 1 MiB 9 MiB 3 MiB 2 MiB/s 4s 1 node -"
+        );
         assert_eq!(rows[2], "3 - - unknown - - - - - - it is down");
         assert_eq!(queues(&views[1..2]), "no transfers\n");
         assert_eq!(images(&views).len(), 1);

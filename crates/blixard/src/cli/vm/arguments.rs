@@ -344,7 +344,10 @@ pub(in crate::cli) struct Waiting {
 impl Waiting {
     /// Returns the time limit of a wait that cannot be skipped.
     pub(in crate::cli) fn needed_limit(self) -> Limit {
-        Limit { time: self.timeout, exit: Exit::WaitFailed }
+        Limit {
+            time: self.timeout,
+            exit: Exit::WaitFailed,
+        }
     }
 
     pub(in crate::cli) fn limit(self) -> Option<Limit> {
@@ -373,16 +376,32 @@ pub(in crate::cli) struct Stopping {
 impl Stopping {
     pub(super) fn request(self) -> StopVm {
         let ms = |timeout: Duration| u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        StopVm { timeout_ms: if self.force { Some(0) } else { self.timeout.map(ms) } }
+        StopVm {
+            timeout_ms: if self.force {
+                Some(0)
+            } else {
+                self.timeout.map(ms)
+            },
+        }
     }
 
     pub(super) fn limit(self) -> Option<Limit> {
         if let Some(time) = self.wait {
-            return Some(Limit { time, exit: Exit::WaitEnded });
+            return Some(Limit {
+                time,
+                exit: Exit::WaitEnded,
+            });
         }
-        let grace = if self.force { Duration::ZERO } else { Duration::from_millis(STOP_TIMEOUT_MS_DEFAULT) };
+        let grace = if self.force {
+            Duration::ZERO
+        } else {
+            Duration::from_millis(STOP_TIMEOUT_MS_DEFAULT)
+        };
         let time = self.timeout.unwrap_or(grace).saturating_add(STOP_MARGIN);
-        (!self.no_wait).then_some(Limit { time, exit: Exit::WaitFailed })
+        (!self.no_wait).then_some(Limit {
+            time,
+            exit: Exit::WaitFailed,
+        })
     }
 }
 
@@ -392,17 +411,47 @@ mod tests {
 
     #[test]
     fn stop_flags_set_the_time_of_the_guest_and_the_time_limit() {
-        let stopping = |timeout, force| Stopping { timeout, force, no_wait: false, wait: None };
-        let failed_after = |time| Some(Limit { time, exit: Exit::WaitFailed });
+        let stopping = |timeout, force| Stopping {
+            timeout,
+            force,
+            no_wait: false,
+            wait: None,
+        };
+        let failed_after = |time| {
+            Some(Limit {
+                time,
+                exit: Exit::WaitFailed,
+            })
+        };
         assert_eq!(stopping(None, true).request().timeout_ms, Some(0));
         assert_eq!(stopping(None, true).limit(), failed_after(STOP_MARGIN));
         assert_eq!(stopping(None, false).request().timeout_ms, None);
-        assert_eq!(stopping(None, false).limit(), failed_after(STOP_MARGIN + Duration::from_secs(30)));
+        assert_eq!(
+            stopping(None, false).limit(),
+            failed_after(STOP_MARGIN + Duration::from_secs(30))
+        );
         let minutes = Some(Duration::from_secs(120));
         assert_eq!(stopping(minutes, false).request().timeout_ms, Some(120_000));
-        assert_eq!(Stopping { no_wait: true, ..stopping(minutes, false) }.limit(), None);
+        assert_eq!(
+            Stopping {
+                no_wait: true,
+                ..stopping(minutes, false)
+            }
+            .limit(),
+            None
+        );
         let short = Duration::from_secs(5);
-        let limit = Stopping { wait: Some(short), ..stopping(minutes, false) }.limit();
-        assert_eq!(limit, Some(Limit { time: short, exit: Exit::WaitEnded }));
+        let limit = Stopping {
+            wait: Some(short),
+            ..stopping(minutes, false)
+        }
+        .limit();
+        assert_eq!(
+            limit,
+            Some(Limit {
+                time: short,
+                exit: Exit::WaitEnded
+            })
+        );
     }
 }

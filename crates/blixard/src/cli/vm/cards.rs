@@ -34,24 +34,39 @@ enum Addressing {
 }
 
 fn addressing(text: &str) -> Result<Addressing, String> {
-    if text.eq_ignore_ascii_case("dhcp") { Ok(Addressing::Dhcp) } else { text.parse().map(Addressing::Static) }
+    if text.eq_ignore_ascii_case("dhcp") {
+        Ok(Addressing::Dhcp)
+    } else {
+        text.parse().map(Addressing::Static)
+    }
 }
 
 impl Cards {
     /// Changes the cards as the flags say. Those that stay keep their order.
     pub(super) fn edit(&self, definition: &mut VmDefinition, is_new: bool) -> Result<(), Failure> {
         if self.networks.contains(&Network::Private) && self.networks.contains(&Network::User) {
-            return Err(Failure::usage("a VM cannot be in both the networks private and user").next_step("name one"));
+            return Err(
+                Failure::usage("a VM cannot be in both the networks private and user")
+                    .next_step("name one"),
+            );
         }
         let cards = &mut definition.network_cards;
         if !self.networks.is_empty() {
-            cards.retain(|card| card.lan().is_none() || card.network.iter().any(|own| self.networks.contains(own)));
+            cards.retain(|card| {
+                card.lan().is_none() || card.network.iter().any(|own| self.networks.contains(own))
+            });
         }
         for network in &self.networks {
-            let main = cards.iter().position(|card| card.lan().is_none()).unwrap_or(0);
+            let main = cards
+                .iter()
+                .position(|card| card.lan().is_none())
+                .unwrap_or(0);
             if !matches!(network, Network::Lan(_)) {
                 cards[main].network = Some(network.clone());
-            } else if cards.iter().all(|card| card.network.as_ref() != Some(network)) {
+            } else if cards
+                .iter()
+                .all(|card| card.network.as_ref() != Some(network))
+            {
                 let mut card = CardDefinition::default();
                 (card.network, card.model) = (Some(network.clone()), cards[main].model);
                 // An installer configures the first card. A guest that has booted names its cards by their order.
@@ -59,7 +74,9 @@ impl Cards {
             }
         }
 
-        cards.iter_mut().for_each(|card| card.model = self.net_model.unwrap_or(card.model));
+        cards
+            .iter_mut()
+            .for_each(|card| card.model = self.net_model.unwrap_or(card.model));
         if self.ip.is_none() && self.gateway.is_none() {
             if let [only] = &mut cards[..] {
                 only.mac = self.mac.or(only.mac);
@@ -68,7 +85,10 @@ impl Cards {
                 return Ok(());
             }
         }
-        let named = self.networks.iter().find(|network| matches!(network, Network::Lan(_)));
+        let named = self
+            .networks
+            .iter()
+            .find(|network| matches!(network, Network::Lan(_)));
         let is_first = |card: &&mut CardDefinition| {
             card.lan().is_some() && named.is_none_or(|it| card.network.as_ref() == Some(it))
         };

@@ -56,7 +56,14 @@ struct Changed {
 }
 
 pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
-    let (Drive { vm: name, number, output }, cd) = match verb {
+    let (
+        Drive {
+            vm: name,
+            number,
+            output,
+        },
+        cd,
+    ) = match verb {
         Verb::Insert { drive, cd } => (drive, Some(cd)),
         Verb::Eject(drive) => (drive, None),
     };
@@ -76,7 +83,9 @@ pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
             Some(drive) => drive.image.clone_from(&image),
             None if index == count && image.is_some() => drives.push(CdDrive::new(image.clone())),
             None => {
-                let failure = Failure::usage(format!("VM {name} has no CD drive {number}: it has {count}"));
+                let failure = Failure::usage(format!(
+                    "VM {name} has no CD drive {number}: it has {count}"
+                ));
                 bail!(failure.next_step(format!("`blixard vm status {name}` lists its drives")));
             }
         }
@@ -86,26 +95,68 @@ pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
 
     let not_live = if vm.phase != VmPhase::Running.word() {
         None
-    } else if differences.iter().any(|difference| difference.applies != Applies::Now) {
-        Some(format!("it gets the drive at its next start (`blixard vm restart {name}`)"))
+    } else if differences
+        .iter()
+        .any(|difference| difference.applies != Applies::Now)
+    {
+        Some(format!(
+            "it gets the drive at its next start (`blixard vm restart {name}`)"
+        ))
     } else {
-        client.adjust_vm(&name).await.err().map(|error| error.to_string())
+        client
+            .adjust_vm(&name)
+            .await
+            .err()
+            .map(|error| error.to_string())
     };
-    output.show(&Changed { vm: name, drive: number, image, not_live }, text, |changed| vec![changed.vm.clone()])
+    output.show(
+        &Changed {
+            vm: name,
+            drive: number,
+            image,
+            not_live,
+        },
+        text,
+        |changed| vec![changed.vm.clone()],
+    )
 }
 
 /// Returns the image with this name, or imports the file.
 async fn image_of(client: &Client, cd: &str) -> anyhow::Result<ImageName> {
     if !Path::new(cd).is_file() {
-        let unknown = |_| Failure::usage(format!("{} is neither a file nor an image", image::without_secrets(cd)));
+        let unknown = |_| {
+            Failure::usage(format!(
+                "{} is neither a file nor an image",
+                image::without_secrets(cd)
+            ))
+        };
         return Ok(cd.parse().map_err(unknown)?);
     }
     let name = image::name_after(cd)?;
-    image::import_file(client, &name, Path::new(cd), Purpose::Data).await.map(|()| name)
+    image::import_file(client, &name, Path::new(cd), Purpose::Data)
+        .await
+        .map(|()| name)
 }
 
-fn text(Changed { vm, drive, image, not_live }: &Changed) -> String {
-    let content = image.as_ref().map_or_else(|| "is empty".to_owned(), |image| format!("has {image}"));
-    let later = not_live.iter().map(|why| format!("not yet changed in the running guest: {}\n", output::clean(why)));
-    format!("vm {vm}: CD drive {drive} {content}\n{}", String::from_iter(later))
+fn text(
+    Changed {
+        vm,
+        drive,
+        image,
+        not_live,
+    }: &Changed,
+) -> String {
+    let content = image
+        .as_ref()
+        .map_or_else(|| "is empty".to_owned(), |image| format!("has {image}"));
+    let later = not_live.iter().map(|why| {
+        format!(
+            "not yet changed in the running guest: {}\n",
+            output::clean(why)
+        )
+    });
+    format!(
+        "vm {vm}: CD drive {drive} {content}\n{}",
+        String::from_iter(later)
+    )
 }

@@ -64,15 +64,25 @@ pub(in crate::cli) enum End {
 /// Connects the console until the user leaves or the connection ends.
 pub(super) async fn run(client: &Client, name: &VmName) -> anyhow::Result<()> {
     // Fails at once if no node answers.
-    let (mut members, what) = (client.with_members().await?, format!("the console of vm {name}"));
-    let console = retry(&mut members, RETRY_TIMEOUT, &what, async |client| client.vm_console(name).await).await?;
+    let (mut members, what) = (
+        client.with_members().await?,
+        format!("the console of vm {name}"),
+    );
+    let console = retry(&mut members, RETRY_TIMEOUT, &what, async |client| {
+        client.vm_console(name).await
+    })
+    .await?;
     // The node that answered first may be gone when the console ends. This client knows all members of the cluster.
     let client = console.client().clone();
     let is_terminal = io::stdin().is_terminal();
     if is_terminal {
         output::note(&greeting(name));
     }
-    let raw = if is_terminal { Some(RawTerminal::enter()?) } else { None };
+    let raw = if is_terminal {
+        Some(RawTerminal::enter()?)
+    } else {
+        None
+    };
     let end = exchange(console, Keyboard::start(is_terminal)?).await;
     drop(raw);
     if is_terminal {
@@ -93,7 +103,8 @@ pub(in crate::cli) fn greeting(name: &VmName) -> String {
 /// Returns the failure for a console that the other end has closed.
 pub(in crate::cli) async fn closed(client: &Client, name: &VmName) -> Failure {
     let found = tokio::time::timeout(REASON_TIMEOUT, why_closed(client, name)).await;
-    let (exit, why) = found.unwrap_or_else(|_| (Exit::Unreachable, "the vm's state is unknown".to_owned()));
+    let (exit, why) =
+        found.unwrap_or_else(|_| (Exit::Unreachable, "the vm's state is unknown".to_owned()));
     let next_step = match exit {
         Exit::NotFound => "`blixard events` shows what happened to it".to_owned(),
         _ => format!(
@@ -111,16 +122,27 @@ async fn why_closed(client: &Client, name: &VmName) -> (Exit, String) {
             Ok(view) if view.phase == VmPhase::Running.word() && view.reason.is_none() => {
                 if check == STATE_CHECKS {
                     let place = text::on_node(&view);
-                    return (Exit::Unreachable, format!("the connection was lost; the vm runs{place}"));
+                    return (
+                        Exit::Unreachable,
+                        format!("the connection was lost; the vm runs{place}"),
+                    );
                 }
             }
-            Ok(view) => return (Exit::Unreachable, format!("the vm is {}", text::progress(&view, None))),
+            Ok(view) => {
+                return (
+                    Exit::Unreachable,
+                    format!("the vm is {}", text::progress(&view, None)),
+                );
+            }
             Err(ClientError::Fault(fault)) if fault.kind == FaultKind::NotFound => {
                 return (Exit::NotFound, fault.message);
             }
             Err(error) => {
                 let error = anyhow::Error::from(error);
-                return (Exit::Unreachable, format!("the vm's state is unknown ({error:#})"));
+                return (
+                    Exit::Unreachable,
+                    format!("the vm's state is unknown ({error:#})"),
+                );
             }
         }
         check += 1;
@@ -157,7 +179,8 @@ pub(in crate::cli) async fn exchange(
         io::Result::Ok(())
     });
     let end = loop {
-        let quiet_at = input_ended.map(|ended| (last_received.max(ended) + QUIET).min(ended + QUIET_MAX));
+        let quiet_at =
+            input_ended.map(|ended| (last_received.max(ended) + QUIET).min(ended + QUIET_MAX));
         tokio::select! {
             count = reader.read(&mut received) => match count {
                 Ok(0) | Err(_) => break End::Disconnected,
@@ -197,21 +220,40 @@ impl Keyboard {
         let (send, keys) = mpsc::channel(KEYS_MAX);
         let (leave, left) = oneshot::channel();
         let thread = std::thread::Builder::new().name("keyboard".to_owned());
-        thread.spawn(move || read_keys(io::stdin(), is_terminal, &send, leave)).context("start a thread")?;
-        Ok(Self { is_terminal, keys, left })
+        thread
+            .spawn(move || read_keys(io::stdin(), is_terminal, &send, leave))
+            .context("start a thread")?;
+        Ok(Self {
+            is_terminal,
+            keys,
+            left,
+        })
     }
 
     /// Returns a keyboard for a caller that reads the terminal itself, and a future that passes its `input` on. The
     /// future takes no more input after Ctrl-].
-    pub(in crate::cli) fn fed_from(input: &mut mpsc::Receiver<Vec<u8>>) -> (Self, impl Future<Output = ()>) {
+    pub(in crate::cli) fn fed_from(
+        input: &mut mpsc::Receiver<Vec<u8>>,
+    ) -> (Self, impl Future<Output = ()>) {
         let (send, keys) = mpsc::channel(KEYS_MAX);
         let (leave, left) = oneshot::channel();
         let feed = async move {
-            while input.recv().await.is_some_and(|keys| pass_typed(&keys, &send)) {}
+            while input
+                .recv()
+                .await
+                .is_some_and(|keys| pass_typed(&keys, &send))
+            {}
             // The receiver is gone only if the console has ended already.
             let _ = leave.send(());
         };
-        (Self { is_terminal: true, keys, left }, feed)
+        (
+            Self {
+                is_terminal: true,
+                keys,
+                left,
+            },
+            feed,
+        )
     }
 }
 
@@ -225,7 +267,12 @@ fn pass_typed(keys: &[u8], send: &mpsc::Sender<Vec<u8>>) -> bool {
     stays
 }
 
-fn read_keys(mut input: impl Read, is_terminal: bool, send: &mpsc::Sender<Vec<u8>>, leave: oneshot::Sender<()>) {
+fn read_keys(
+    mut input: impl Read,
+    is_terminal: bool,
+    send: &mpsc::Sender<Vec<u8>>,
+    leave: oneshot::Sender<()>,
+) {
     let mut chunk = [0; CHUNK_BYTES];
     loop {
         let count = match input.read(&mut chunk) {
@@ -277,7 +324,11 @@ mod tests {
         impl Read for Endless {
             fn read(&mut self, chunk: &mut [u8]) -> io::Result<usize> {
                 self.0 += 1;
-                chunk[0] = if self.0 > 2 * KEYS_MAX { LEAVE_KEY } else { b'x' };
+                chunk[0] = if self.0 > 2 * KEYS_MAX {
+                    LEAVE_KEY
+                } else {
+                    b'x'
+                };
                 Ok(1)
             }
         }

@@ -6,7 +6,8 @@ use std::time::Duration;
 use anyhow::Context;
 use blixard_api::{Client, ImageView, PutDefinition, VmView};
 use blixard_core::{
-    CdDrive, DiskFormat, DiskPart, ImageName, Manifest, Mebibytes, Publication, RestartPolicy, VmDefinition, VmName,
+    CdDrive, DiskFormat, DiskPart, ImageName, Manifest, Mebibytes, Publication, RestartPolicy,
+    VmDefinition, VmName,
 };
 use blixard_hypervisor::VCPUS_MAX;
 use clap::{ArgGroup, Args, ValueEnum};
@@ -108,7 +109,10 @@ pub(super) struct Settings {
 
 /// Creates a VM.
 pub(super) async fn send(client: &Client, request: &PutDefinition) -> anyhow::Result<VmView> {
-    let error = match client.put_definition(&request.definition.name, request).await {
+    let error = match client
+        .put_definition(&request.definition.name, request)
+        .await
+    {
         Ok(defined) => return defined.vm.context("the node's response has no VM"),
         Err(error) => error,
     };
@@ -121,39 +125,62 @@ pub(super) async fn send(client: &Client, request: &PutDefinition) -> anyhow::Re
 impl Create {
     /// Returns the ISO file to import, if `--cdrom` names one.
     fn cd_file(&self) -> Option<&Path> {
-        self.cdrom.as_deref().map(Path::new).filter(|path| path.is_file())
+        self.cdrom
+            .as_deref()
+            .map(Path::new)
+            .filter(|path| path.is_file())
     }
 
     /// Imports the file of `--cdrom`, and completes the requests with the sizes that the image needs.
-    pub(super) async fn prepare(&self, client: &Client, vms: &mut [PutDefinition]) -> anyhow::Result<()> {
+    pub(super) async fn prepare(
+        &self,
+        client: &Client,
+        vms: &mut [PutDefinition],
+    ) -> anyhow::Result<()> {
         let name = &vms[0].definition.image;
         if let Some(file) = self.cd_file() {
             image::import_file(client, name, file, image::Purpose::Boot).await?;
         }
 
         let is_unsized = self.settings.memory.is_none() || self.settings.disk.is_none();
-        let entry = if is_unsized { library::find_imported(name).await } else { None };
+        let entry = if is_unsized {
+            library::find_imported(name).await
+        } else {
+            None
+        };
         self.settings.complete(client, vms, entry.as_ref()).await
     }
 
     /// Builds the requests for each vm.
     pub(super) fn vms(&self) -> anyhow::Result<Vec<PutDefinition>> {
-        let image = match (&self.image, self.cd_file(), self.cdrom.as_deref().unwrap_or_default()) {
+        let image = match (
+            &self.image,
+            self.cd_file(),
+            self.cdrom.as_deref().unwrap_or_default(),
+        ) {
             (Some(image), ..) => image.clone(),
             (None, Some(file), _) => image::name_after(&file.to_string_lossy())?,
             (None, None, name) => name.parse().map_err(|_| {
-                let failure = format!("--cdrom: {} is neither a file nor an image", image::without_secrets(name));
-                Failure::usage(failure).next_step("`blixard image import` downloads an ISO from a URL")
+                let failure = format!(
+                    "--cdrom: {} is neither a file nor an image",
+                    image::without_secrets(name)
+                );
+                Failure::usage(failure)
+                    .next_step("`blixard image import` downloads an ISO from a URL")
             })?,
         };
         let mut definition = default_definition(self.name.clone(), image);
         definition.cdrom = self.cdrom.is_some();
         let mut vm = self.settings.vm(definition)?;
         vm.start = !self.no_start;
-        let Some(count) = self.count else { return Ok(vec![vm]) };
+        let Some(count) = self.count else {
+            return Ok(vec![vm]);
+        };
         let numbered = |number| {
             let mut vm = vm.clone();
-            vm.definition.name = format!("{}-{number}", self.name).parse().map_err(Failure::usage)?;
+            vm.definition.name = format!("{}-{number}", self.name)
+                .parse()
+                .map_err(Failure::usage)?;
             Ok(vm)
         };
         (1..=count).map(numbered).collect()
@@ -207,16 +234,26 @@ impl Settings {
         entry: Option<&image::Entry>,
     ) -> anyhow::Result<()> {
         // The drives of --cd come after that of an installer.
-        if let Some(first) = vms.first().map(|vm| &vm.definition).filter(|it| !it.hardware.cds.is_empty())
+        if let Some(first) = vms
+            .first()
+            .map(|vm| &vm.definition)
+            .filter(|it| !it.hardware.cds.is_empty())
             && (first.cdrom || client.image(&first.image).await?.boot_mode.cdrom)
         {
             let installer = CdDrive::new(Some(first.image.clone()));
-            for drives in vms.iter_mut().map(|vm| &mut vm.definition.hardware.cds).filter(|it| !it.contains(&installer))
+            for drives in vms
+                .iter_mut()
+                .map(|vm| &mut vm.definition.hardware.cds)
+                .filter(|it| !it.contains(&installer))
             {
                 drives.insert(0, installer.clone());
             }
         }
-        if self.os.is_some() { Ok(()) } else { self.size(client, vms, entry).await }
+        if self.os.is_some() {
+            Ok(())
+        } else {
+            self.size(client, vms, entry).await
+        }
     }
 
     /// Gives VMs of one image the memory and disk that its system needs, unless flags have set them.
@@ -227,10 +264,14 @@ impl Settings {
         entry: Option<&image::Entry>,
     ) -> anyhow::Result<()> {
         let is_set = self.memory.is_some() && (self.disk.is_some() || entry.is_none());
-        let Some(first) = vms.first().filter(|_| !is_set) else { return Ok(()) };
+        let Some(first) = vms.first().filter(|_| !is_set) else {
+            return Ok(());
+        };
         let image = client.image(&first.definition.image).await?;
         // The library has only bootable disks, so a kernel has the name of an entry by chance.
-        let Manifest::Disk(disk) = &image.manifest else { return Ok(()) };
+        let Manifest::Disk(disk) = &image.manifest else {
+            return Ok(());
+        };
 
         let (listed_memory_mib, listed_disk_mib) =
             entry.map_or((None, None), |entry| (entry.memory_mib, entry.disk_mib));
@@ -242,18 +283,27 @@ impl Settings {
             }
             None => listed_memory_mib.unwrap_or(MEMORY_MIB),
         };
-        let disk_mib = self.disk.or(listed_disk_mib.map(|mib| mib.max(disk.virtual_bytes.div_ceil(1 << 20))));
+        let disk_mib = self
+            .disk
+            .or(listed_disk_mib.map(|mib| mib.max(disk.virtual_bytes.div_ceil(1 << 20))));
 
         // A node may be too small for sizes that the user has not asked for, so the user learns of them.
         let mut chosen = Vec::new();
         if self.memory.is_none() && memory_mib != MEMORY_MIB {
-            chosen.push(format!("{} of memory (--memory)", output::mebibytes(memory_mib)));
+            chosen.push(format!(
+                "{} of memory (--memory)",
+                output::mebibytes(memory_mib)
+            ));
         }
         if let (None, Some(mib)) = (self.disk, disk_mib) {
             chosen.push(format!("{} of disk (--disk)", output::mebibytes(mib)));
         }
         if !chosen.is_empty() {
-            output::note(&format!("note: a VM of {} gets {}", image.name, chosen.join(" and ")));
+            output::note(&format!(
+                "note: a VM of {} gets {}",
+                image.name,
+                chosen.join(" and ")
+            ));
         }
 
         for vm in vms {
@@ -268,14 +318,20 @@ impl Settings {
 
 /// Returns true if an image is a CD. A hybrid one boots as a disk, so only its content tells.
 async fn is_cd(client: &Client, image: &ImageView, disk: &DiskPart) -> bool {
-    if image.boot_mode.cdrom || disk.format != DiskFormat::Raw || disk.virtual_bytes < INSTALLER_BYTES_MIN {
+    if image.boot_mode.cdrom
+        || disk.format != DiskFormat::Raw
+        || disk.virtual_bytes < INSTALLER_BYTES_MIN
+    {
         return image.boot_mode.cdrom;
     }
 
     let signature = async {
         let content = client.export_image(&image.name, "disk").await.ok()?;
         let mut head = vec![0; CD_SIGNATURE_AT + CD_SIGNATURE.len()];
-        std::pin::pin!(StreamReader::new(content)).read_exact(&mut head).await.ok()?;
+        std::pin::pin!(StreamReader::new(content))
+            .read_exact(&mut head)
+            .await
+            .ok()?;
         Some(head.ends_with(CD_SIGNATURE))
     };
     // A VM can be created while no holder of its image is reachable.

@@ -33,31 +33,51 @@ const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 
 /// Parses the ports of `vm forward`: a port of the guest alone, or as in `--publish`.
 pub(super) fn ports(text: &str) -> Result<PublishedPort, String> {
-    let ports: Option<PublishedPort> =
-        if text.contains(':') { text.parse() } else { format!("{text}:{text}").parse() }.ok();
-    let expected = || "expected [[ADDRESS:]LOCAL_PORT:]GUEST_PORT, as in 8080:80; only TCP is forwarded".to_owned();
-    ports.filter(|ports| ports.protocol == Protocol::Tcp).ok_or_else(expected)
+    let ports: Option<PublishedPort> = if text.contains(':') {
+        text.parse()
+    } else {
+        format!("{text}:{text}").parse()
+    }
+    .ok();
+    let expected = || {
+        "expected [[ADDRESS:]LOCAL_PORT:]GUEST_PORT, as in 8080:80; only TCP is forwarded"
+            .to_owned()
+    };
+    ports
+        .filter(|ports| ports.protocol == Protocol::Tcp)
+        .ok_or_else(expected)
 }
 
 /// Forwards ports of this host to the guest, until Ctrl-C.
-pub(super) async fn run(client: &Client, name: &VmName, ports: &[PublishedPort]) -> anyhow::Result<()> {
+pub(super) async fn run(
+    client: &Client,
+    name: &VmName,
+    ports: &[PublishedPort],
+) -> anyhow::Result<()> {
     let client = &client.with_members().await?;
     // Reports at once what would fail for every connection.
     drop(client.tunnel_to_port(name, CLOSED_PORT).await?);
     // The usual soft limit is 1024. If it stays, a connection that cannot be accepted gets its line.
-    let _ = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
+    let _ = getrlimit(Resource::RLIMIT_NOFILE)
+        .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
 
     let interrupted = interrupt::listen()?;
     let mut listeners = Vec::new();
     for port in ports {
-        let address = SocketAddr::new(port.host_address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), port.host_port);
+        let address = SocketAddr::new(
+            port.host_address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)),
+            port.host_port,
+        );
         listeners.push((listen(address, 1)?, address, port.guest_port));
     }
 
     let opening = &Semaphore::new(OPENING_MAX);
     let serving = listeners.into_iter().map(|(listener, address, port)| {
         let target = format!("port {port} of VM {name}");
-        output::note(&format!("{address} leads to {target}, open to {}; Ctrl-C ends", audience(address.ip())));
+        output::note(&format!(
+            "{address} leads to {target}, open to {}; Ctrl-C ends",
+            audience(address.ip())
+        ));
         serve(listener, target, move |local| async move {
             let permit = opening.acquire().await;
             let tunnel = client.tunnel_to_port(name, port).await?;
@@ -83,7 +103,11 @@ fn audience(address: IpAddr) -> &'static str {
 /// Listens on the first free one of `ports` ports, from that of `first` on.
 pub(super) fn listen(first: SocketAddr, ports: usize) -> anyhow::Result<TcpListener> {
     let bind = |address: SocketAddr| {
-        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        let socket = if address.is_ipv4() {
+            TcpSocket::new_v4()
+        } else {
+            TcpSocket::new_v6()
+        }?;
         socket.set_reuseaddr(true)?;
         // Accepted connections inherit these options.
         socket.set_nodelay(true)?;
@@ -93,10 +117,17 @@ pub(super) fn listen(first: SocketAddr, ports: usize) -> anyhow::Result<TcpListe
         socket.listen(CONNECTIONS_MAX as u32)
     };
 
-    let mut others = (first.port()..=u16::MAX).take(ports).skip(1).map(|port| SocketAddr::new(first.ip(), port));
-    bind(first).or_else(|error| others.find_map(|address| bind(address).ok()).ok_or(error)).map_err(|error| {
-        Failure::new(Exit::Failure, format!("listen on {first}: {error}")).next_step("choose another local port").into()
-    })
+    let mut others = (first.port()..=u16::MAX)
+        .take(ports)
+        .skip(1)
+        .map(|port| SocketAddr::new(first.ip(), port));
+    bind(first)
+        .or_else(|error| others.find_map(|address| bind(address).ok()).ok_or(error))
+        .map_err(|error| {
+            Failure::new(Exit::Failure, format!("listen on {first}: {error}"))
+                .next_step("choose another local port")
+                .into()
+        })
 }
 
 /// Handles each connection of a listener, and reports those that fail. Never returns.
@@ -107,18 +138,26 @@ where
     let connection = async |local: TcpStream, peer: SocketAddr, is_surplus: bool| {
         let handled = async {
             let local = Socket::new(local.into_std()?.into())?;
-            anyhow::ensure!(!is_surplus, "the limit of {CONNECTIONS_MAX} open connections is reached");
+            anyhow::ensure!(
+                !is_surplus,
+                "the limit of {CONNECTIONS_MAX} open connections is reached"
+            );
             handle(local).await
         };
         if let Err(error) = handled.await {
-            output::report(&error.context(format!("the connection from {peer} to {target} failed")), None);
+            output::report(
+                &error.context(format!("the connection from {peer} to {target} failed")),
+                None,
+            );
         }
     };
     let accept = || async {
         loop {
             match listener.accept().await {
                 Ok(accepted) => return accepted,
-                Err(error) => output::report(&anyhow!("accept a connection to {target}: {error}"), None),
+                Err(error) => {
+                    output::report(&anyhow!("accept a connection to {target}: {error}"), None)
+                }
             }
             tokio::time::sleep(ACCEPT_RETRY).await;
         }
@@ -139,14 +178,23 @@ where
 
 /// Carries a local connection through the stream of a tunnel.
 pub(super) async fn pass(local: Socket, stream: Stream) -> anyhow::Result<()> {
-    carry(local, stream, &Progress::default(), std::future::ready(Ok(()))).await.map_err(reason)
+    carry(
+        local,
+        stream,
+        &Progress::default(),
+        std::future::ready(Ok(())),
+    )
+    .await
+    .map_err(reason)
 }
 
 /// Explains why a tunnel broke.
 pub(super) fn reason(broken: Broken) -> anyhow::Error {
     match broken {
         Broken::Guest(error) => match Cut::of(&error) {
-            Some(cut @ Cut::Refused) => anyhow!("{cut}: no server listens on this port of its network address"),
+            Some(cut @ Cut::Refused) => {
+                anyhow!("{cut}: no server listens on this port of its network address")
+            }
             Some(cut) => cut.into(),
             None if error.kind() == std::io::ErrorKind::NotConnected => {
                 anyhow::Error::from(error).context("the node no longer answers")

@@ -55,7 +55,9 @@ pub(super) struct HardwareFlags {
 
 fn drive(text: &str) -> Result<CdDrive, String> {
     let image = (text != "none").then(|| text.parse()).transpose();
-    image.map(CdDrive::new).map_err(|error| format!("{error}; `blixard image import --data` makes an image of a file"))
+    image
+        .map(CdDrive::new)
+        .map_err(|error| format!("{error}; `blixard image import --data` makes an image of a file"))
 }
 
 impl HardwareFlags {
@@ -74,7 +76,10 @@ impl HardwareFlags {
         hardware.hyperv = self.hyperv.unwrap_or(hardware.hyperv);
         hardware.balloon = self.balloon.or(hardware.balloon);
         hardware.huge_pages = self.huge_pages.unwrap_or(hardware.huge_pages);
-        hardware.disk_bandwidth = self.disk_bandwidth.map(Mebibytes).or(hardware.disk_bandwidth);
+        hardware.disk_bandwidth = self
+            .disk_bandwidth
+            .map(Mebibytes)
+            .or(hardware.disk_bandwidth);
         hardware.disk_iops = self.disk_iops.or(hardware.disk_iops);
     }
 }

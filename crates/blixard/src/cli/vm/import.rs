@@ -80,20 +80,38 @@ impl Import {
     pub(super) async fn run(&self, node: &NodeAddress) -> anyhow::Result<()> {
         let (file, folder) = (self.file.clone(), self.folder.clone());
         let (foreign, files) =
-            tokio::task::spawn_blocking(move || ForeignVm::open(&file, folder.as_deref())).await?.map_err(refusal)?;
+            tokio::task::spawn_blocking(move || ForeignVm::open(&file, folder.as_deref()))
+                .await?
+                .map_err(refusal)?;
         let (mut plan, mut request) = self.plan(foreign)?;
         if !self.dry_run {
             let files = Arc::new(Mutex::new(files));
-            let create = async |client: &Client| self.create(client, &mut request, &plan.disks, &files).await;
+            let create = async |client: &Client| {
+                self.create(client, &mut request, &plan.disks, &files).await
+            };
             plan.vm = Some(node.ask(create).await?);
             plan.definition = request.definition;
         }
-        self.output.show(&plan, plan_text, |plan| vec![plan.definition.name.clone()])
+        self.output
+            .show(&plan, plan_text, |plan| vec![plan.definition.name.clone()])
     }
 
     fn plan(&self, foreign: ForeignVm) -> anyhow::Result<(Plan, PutDefinition)> {
-        let ForeignVm { format, vcpus, memory_mib, firmware, hardware, cards, disks, mut not_kept, .. } = foreign;
-        let name = self.name.clone().map_or_else(|| name_for(foreign.name.as_deref(), &self.file), Ok)?;
+        let ForeignVm {
+            format,
+            vcpus,
+            memory_mib,
+            firmware,
+            hardware,
+            cards,
+            disks,
+            mut not_kept,
+            ..
+        } = foreign;
+        let name = self
+            .name
+            .clone()
+            .map_or_else(|| name_for(foreign.name.as_deref(), &self.file), Ok)?;
         let mut definition = create::default_definition(name.clone(), name.as_str().parse()?);
         definition.vcpus = vcpus.unwrap_or(definition.vcpus);
         definition.memory = memory_mib.map_or(definition.memory, Mebibytes);
@@ -106,18 +124,36 @@ impl Import {
         for (index, source) in disks.into_iter().enumerate() {
             let volume = (index > 0).then(|| volume_name(&name, index));
             definition.volumes.extend(volume.clone());
-            planned.push(PlannedDisk { file: source.file.clone(), volume, source });
+            planned.push(PlannedDisk {
+                file: source.file.clone(),
+                volume,
+                source,
+            });
         }
 
         let mut request = self.settings.vm(definition)?;
         request.start = self.start;
         let own_cards = &mut request.definition.network_cards;
-        own_cards.iter_mut().zip(&cards).for_each(|(own, foreign)| own.mac = own.mac.or(foreign.mac));
+        own_cards
+            .iter_mut()
+            .zip(&cards)
+            .for_each(|(own, foreign)| own.mac = own.mac.or(foreign.mac));
         for (number, card) in (1..).zip(&cards).skip(own_cards.len()) {
             let mac = card.mac.map(|mac| format!(" ({mac})")).unwrap_or_default();
-            not_kept.push(format!("network card {number}{mac}: each --net LAN adds a card"));
+            not_kept.push(format!(
+                "network card {number}{mac}: each --net LAN adds a card"
+            ));
         }
-        Ok((Plan { format, definition: request.definition.clone(), disks: planned, not_kept, vm: None }, request))
+        Ok((
+            Plan {
+                format,
+                definition: request.definition.clone(),
+                disks: planned,
+                not_kept,
+                vm: None,
+            },
+            request,
+        ))
     }
 
     async fn create(
@@ -140,7 +176,11 @@ impl Import {
         let created = async {
             for (disk, image) in disks.iter().zip(&images) {
                 let Some(name) = &disk.volume else { continue };
-                let size_mib = disk.source.bytes.filter(|_| image.is_none()).map(|bytes| bytes.div_ceil(1 << 20));
+                let size_mib = disk
+                    .source
+                    .bytes
+                    .filter(|_| image.is_none())
+                    .map(|bytes| bytes.div_ceil(1 << 20));
                 volume::create(client, name, size_mib, image.clone(), None).await?;
                 volumes.push(name);
             }
@@ -157,13 +197,24 @@ impl Import {
             }
         };
 
-        let Some(limit) = self.waiting.limit() else { return Ok(vm) };
-        let wait = Wait { name: vm.name.clone(), id: vm.id, goal: Goal::Settled(vm.desired), limit };
+        let Some(limit) = self.waiting.limit() else {
+            return Ok(vm);
+        };
+        let wait = Wait {
+            name: vm.name.clone(),
+            id: vm.id,
+            goal: Goal::Settled(vm.desired),
+            limit,
+        };
         let vm = wait.run(client).await?.unwrap_or(vm);
         await_volumes(client, &volumes, limit).await?;
 
         // The volumes have their own copies now.
-        let is_own = |image: &&ImageName| volumes.iter().any(|volume| volume.as_str() == image.as_str());
+        let is_own = |image: &&ImageName| {
+            volumes
+                .iter()
+                .any(|volume| volume.as_str() == image.as_str())
+        };
         for image in BTreeSet::from_iter(images.iter().flatten().filter(is_own)) {
             if let Err(error) = client.delete_image(image).await {
                 output::note(&format!("note: image {image} stays: {error}"));
@@ -182,25 +233,59 @@ fn refusal(error: InspectError) -> anyhow::Error {
 
 /// Returns the name of a VM that another hypervisor calls `given`, or that has only the name of its file.
 fn name_for(given: Option<&str>, file: &Path) -> anyhow::Result<VmName> {
-    let text = given.map_or_else(|| file.file_stem().unwrap_or_default().to_string_lossy(), Into::into).to_lowercase();
-    let words: Vec<&str> = text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).collect();
-    let unusable = |_| Failure::usage(format!("{text:?} gives no name for the VM")).next_step("give one with --name");
+    let text = given
+        .map_or_else(
+            || file.file_stem().unwrap_or_default().to_string_lossy(),
+            Into::into,
+        )
+        .to_lowercase();
+    let words: Vec<&str> = text
+        .split(|c: char| !c.is_alphanumeric())
+        .filter(|word| !word.is_empty())
+        .collect();
+    let unusable = |_| {
+        Failure::usage(format!("{text:?} gives no name for the VM"))
+            .next_step("give one with --name")
+    };
     Ok(words.join("-").parse().map_err(unusable)?)
 }
 
 /// Returns the name of the volume for a VM's further disk. It has as much of the VM's name as fits.
 fn volume_name(vm: &VmName, index: usize) -> VolumeName {
-    let name = |length| format!("{}-disk{index}", vm.as_str()[..length].trim_end_matches('-')).parse().ok();
-    (1..=vm.as_str().len()).rev().find_map(name).expect("one letter and a number are a name")
+    let name = |length| {
+        format!(
+            "{}-disk{index}",
+            vm.as_str()[..length].trim_end_matches('-')
+        )
+        .parse()
+        .ok()
+    };
+    (1..=vm.as_str().len())
+        .rev()
+        .find_map(name)
+        .expect("one letter and a number are a name")
 }
 
 /// Fails before the uploads if a name is taken.
 async fn check_names(client: &Client, name: &VmName, disks: &[PlannedDisk]) -> anyhow::Result<()> {
-    let vm = client.vms(false).await?.into_iter().find(|vm| vm.name == *name).map(|vm| format!("VM named {}", vm.name));
-    let is_planned = |name: &VolumeName| disks.iter().any(|disk| disk.volume.as_ref() == Some(name));
-    let volume = client.volumes().await?.into_iter().find(|volume| is_planned(&volume.name));
+    let vm = client
+        .vms(false)
+        .await?
+        .into_iter()
+        .find(|vm| vm.name == *name)
+        .map(|vm| format!("VM named {}", vm.name));
+    let is_planned =
+        |name: &VolumeName| disks.iter().any(|disk| disk.volume.as_ref() == Some(name));
+    let volume = client
+        .volumes()
+        .await?
+        .into_iter()
+        .find(|volume| is_planned(&volume.name));
     if let Some(taken) = vm.or(volume.map(|volume| format!("volume named {}", volume.name))) {
-        bail!(Failure::new(Exit::Conflict, format!("a {taken} exists")).next_step("choose another --name"));
+        bail!(
+            Failure::new(Exit::Conflict, format!("a {taken} exists"))
+                .next_step("choose another --name")
+        );
     }
     Ok(())
 }
@@ -212,36 +297,82 @@ async fn import_disk(
     disk: &PlannedDisk,
     files: &Arc<Mutex<ForeignFiles>>,
 ) -> anyhow::Result<Option<ImageName>> {
-    let Some(label) = disk.file.as_deref().map(output::clean) else { return Ok(None) };
-    let (files, source, line, shown) = (Arc::clone(files), disk.source.clone(), StatusLine::start(), label.clone());
-    let convert = move || {
-        let report = |step: &str, bytes| line.set(&format!("{shown}: {step}: {}", output::bytes(bytes)));
-        files.lock().expect("no conversion has panicked").disk(&source, &files::scratch_folder(), &report)
+    let Some(label) = disk.file.as_deref().map(output::clean) else {
+        return Ok(None);
     };
-    let file = tokio::task::spawn_blocking(convert).await?.map_err(refusal)?;
-    let hash = image::upload(client, Source::of_file(label.clone(), file)?).await?.hash;
+    let (files, source, line, shown) = (
+        Arc::clone(files),
+        disk.source.clone(),
+        StatusLine::start(),
+        label.clone(),
+    );
+    let convert = move || {
+        let report =
+            |step: &str, bytes| line.set(&format!("{shown}: {step}: {}", output::bytes(bytes)));
+        files.lock().expect("no conversion has panicked").disk(
+            &source,
+            &files::scratch_folder(),
+            &report,
+        )
+    };
+    let file = tokio::task::spawn_blocking(convert)
+        .await?
+        .map_err(refusal)?;
+    let hash = image::upload(client, Source::of_file(label.clone(), file)?)
+        .await?
+        .hash;
 
     let images = client.images().await?;
-    if let Some(same) = images.iter().find(|it| matches!(it.manifest, Manifest::Disk(disk) if disk.part.hash == hash)) {
+    if let Some(same) = images
+        .iter()
+        .find(|it| matches!(it.manifest, Manifest::Disk(disk) if disk.part.hash == hash))
+    {
         return Ok(Some(same.name.clone()));
     }
-    let (name, purpose) = disk.volume.as_ref().map_or((vm.as_str(), Purpose::Boot), |it| (it.as_str(), Purpose::Data));
+    let (name, purpose) = disk
+        .volume
+        .as_ref()
+        .map_or((vm.as_str(), Purpose::Boot), |it| {
+            (it.as_str(), Purpose::Data)
+        });
     let is_taken = images.iter().any(|image| image.name.as_str() == name);
-    let name = if is_taken { format!("{name:.40}-{:.8}", hash.to_string()) } else { name.to_owned() }.parse()?;
-    let request = AddImage { name, source: ImageSource::Disk { disk: hash } };
-    Ok(Some(purpose.add(client, &request).await.with_context(|| format!("import disk {label}"))?.name))
+    let name = if is_taken {
+        format!("{name:.40}-{:.8}", hash.to_string())
+    } else {
+        name.to_owned()
+    }
+    .parse()?;
+    let request = AddImage {
+        name,
+        source: ImageSource::Disk { disk: hash },
+    };
+    Ok(Some(
+        purpose
+            .add(client, &request)
+            .await
+            .with_context(|| format!("import disk {label}"))?
+            .name,
+    ))
 }
 
 /// Waits until the VM's node has made the volumes.
-async fn await_volumes(client: &Client, volumes: &[&VolumeName], limit: Limit) -> anyhow::Result<()> {
+async fn await_volumes(
+    client: &Client,
+    volumes: &[&VolumeName],
+    limit: Limit,
+) -> anyhow::Result<()> {
     for name in volumes {
         let (line, begun) = (StatusLine::start(), Instant::now());
         line.set(&format!("the node is filling volume {name}"));
         while client.volume(name).await?.state == VolumeState::Attaching {
             if begun.elapsed() > limit.time {
-                let failure =
-                    Failure::new(limit.exit, format!("the VM is created, but volume {name} is not yet filled"));
-                bail!(failure.next_step(format!("it continues: see `blixard volume status {name}`")));
+                let failure = Failure::new(
+                    limit.exit,
+                    format!("the VM is created, but volume {name} is not yet filled"),
+                );
+                bail!(
+                    failure.next_step(format!("it continues: see `blixard volume status {name}`"))
+                );
             }
             tokio::time::sleep(POLL).await;
         }
@@ -249,23 +380,52 @@ async fn await_volumes(client: &Client, volumes: &[&VolumeName], limit: Limit) -
     Ok(())
 }
 
-fn plan_text(Plan { format, definition, disks, not_kept, vm }: &Plan) -> String {
+fn plan_text(
+    Plan {
+        format,
+        definition,
+        disks,
+        not_kept,
+        vm,
+    }: &Plan,
+) -> String {
     let mut table = Table::of_pairs();
     table.row([&"name", &definition.name]);
     table.row([&"from", format]);
     table.row([&"vcpus", &definition.vcpus]);
     table.row([&"memory", &output::mebibytes(definition.memory.0)]);
-    for PlannedDisk { file, volume, source } in disks {
-        let content = file.clone().unwrap_or_else(|| format!("empty, {}", output::bytes(source.bytes.unwrap_or(0))));
-        table.row([&volume.as_ref().map_or_else(|| "disk".to_owned(), |name| format!("volume {name}")), &content]);
+    for PlannedDisk {
+        file,
+        volume,
+        source,
+    } in disks
+    {
+        let content = file
+            .clone()
+            .unwrap_or_else(|| format!("empty, {}", output::bytes(source.bytes.unwrap_or(0))));
+        table.row([
+            &volume
+                .as_ref()
+                .map_or_else(|| "disk".to_owned(), |name| format!("volume {name}")),
+            &content,
+        ]);
     }
-    for chosen in VmDefinition::new(definition.name.clone(), definition.image.clone()).differences(definition) {
+    for chosen in
+        VmDefinition::new(definition.name.clone(), definition.image.clone()).differences(definition)
+    {
         if !["vcpus", "memory", "volumes", "first_boot.login"].contains(&chosen.property.as_str()) {
             table.row([&chosen.property, &chosen.to]);
         }
     }
 
-    let lost = String::from_iter(not_kept.iter().map(|what| format!("not kept: {}\n", output::clean(what))));
-    let end = vm.as_ref().map_or_else(|| "this was a dry run: nothing was created\n".to_owned(), text::outcome);
+    let lost = String::from_iter(
+        not_kept
+            .iter()
+            .map(|what| format!("not kept: {}\n", output::clean(what))),
+    );
+    let end = vm.as_ref().map_or_else(
+        || "this was a dry run: nothing was created\n".to_owned(),
+        text::outcome,
+    );
     format!("{}{lost}{end}", table.render())
 }

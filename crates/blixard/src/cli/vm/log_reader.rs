@@ -40,8 +40,18 @@ impl<'a> LogReader<'a> {
         timeout: Duration,
     ) -> Result<Self, ClientError> {
         let (mut client, what) = (client.clone(), format!("the log of vm {name}"));
-        let log = retry(&mut client, timeout, &what, async |client| client.vm_logs(name, follow, start).await).await?;
-        Ok(Self { client, name, follow, at: log.position, log, is_lost: false })
+        let log = retry(&mut client, timeout, &what, async |client| {
+            client.vm_logs(name, follow, start).await
+        })
+        .await?;
+        Ok(Self {
+            client,
+            name,
+            follow,
+            at: log.position,
+            log,
+            is_lost: false,
+        })
     }
 
     /// Returns the offset after the last byte that was read.
@@ -70,7 +80,10 @@ impl<'a> LogReader<'a> {
                 Some(Err(error)) => {
                     self.is_lost = true;
                     let why = output::clean(&error.to_string());
-                    output::note(&format!("lost the connection to the log of vm {} ({why}); reconnecting", self.name));
+                    output::note(&format!(
+                        "lost the connection to the log of vm {} ({why}); reconnecting",
+                        self.name
+                    ));
                 }
             }
         }
@@ -80,11 +93,16 @@ impl<'a> LogReader<'a> {
     async fn reopen(&mut self) -> anyhow::Result<()> {
         let (name, follow, start) = (self.name, self.follow, LogStart::At(self.at));
         tokio::time::sleep(RETRY_DELAY).await;
-        let reopened = retry(&mut self.client, RETRY_TIMEOUT, "the rest of the log", async |client| {
-            client.vm_logs(name, follow, start).await
-        });
+        let reopened = retry(
+            &mut self.client,
+            RETRY_TIMEOUT,
+            "the rest of the log",
+            async |client| client.vm_logs(name, follow, start).await,
+        );
         let log = match reopened.await {
-            Ok(log) if log.vm != self.log.vm => return Err(ended(name, "another vm now has this name")),
+            Ok(log) if log.vm != self.log.vm => {
+                return Err(ended(name, "another vm now has this name"));
+            }
             Ok(log) => log,
             Err(ClientError::Fault(fault)) if fault.kind == FaultKind::NotFound => {
                 return Err(ended(name, &fault.message));
@@ -92,16 +110,21 @@ impl<'a> LogReader<'a> {
             Err(error) if !error.is_passing() => return Err(error.into()),
             Err(error) => {
                 let why = output::clean(&format!("{:#}", anyhow::Error::from(error)));
-                let message =
-                    format!("lost the log of vm {name}, and no node returned the rest within {RETRY_TIMEOUT:?}: {why}");
+                let message = format!(
+                    "lost the log of vm {name}, and no node returned the rest within {RETRY_TIMEOUT:?}: {why}"
+                );
                 let next_step = "start the node that has the vm again: the guest may still run, and its log then continues; \
                                  `blixard cluster status` shows which nodes answer";
-                return Err(Failure::new(Exit::Unreachable, message).next_step(next_step).into());
+                return Err(Failure::new(Exit::Unreachable, message)
+                    .next_step(next_step)
+                    .into());
             }
         };
         if log.position > self.at {
             let missed = log.position - self.at;
-            output::note(&format!("[{missed} bytes are missing: the log no longer contains them]"));
+            output::note(&format!(
+                "[{missed} bytes are missing: the log no longer contains them]"
+            ));
         }
         (self.at, self.log, self.is_lost) = (log.position, log, false);
         Ok(())
@@ -111,5 +134,7 @@ impl<'a> LogReader<'a> {
 /// Returns the error that ends a followed log.
 fn ended(name: &VmName, why: &str) -> anyhow::Error {
     let message = format!("the log of vm {name} ends here: {why}");
-    Failure::new(Exit::NotFound, message).next_step("`blixard events` shows what happened to it").into()
+    Failure::new(Exit::NotFound, message)
+        .next_step("`blixard events` shows what happened to it")
+        .into()
 }

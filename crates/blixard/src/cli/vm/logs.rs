@@ -36,7 +36,12 @@ pub(in crate::cli) struct Logs {
 
 /// Prints the log.
 pub(super) async fn run(client: &Client, logs: Logs) -> anyhow::Result<()> {
-    let Logs { name, follow, tail, raw } = logs;
+    let Logs {
+        name,
+        follow,
+        tail,
+        raw,
+    } = logs;
     // With `--follow`, the command waits for the vm's node, and can continue at any member of the cluster.
     let (client, timeout) = match follow {
         true => (client.with_members().await?, RETRY_TIMEOUT),
@@ -44,18 +49,29 @@ pub(super) async fn run(client: &Client, logs: Logs) -> anyhow::Result<()> {
     };
     let all = LogStart::Last(LOG_BYTES_MAX as u64);
     let Some(lines) = tail else {
-        return show(LogReader::open(&client, &name, follow, all, timeout).await?, raw).await;
+        return show(
+            LogReader::open(&client, &name, follow, all, timeout).await?,
+            raw,
+        )
+        .await;
     };
     // Nodes address the log by bytes. To count lines, the command reads the whole log first.
     let mut whole = LogReader::open(&client, &name, false, all, timeout).await?;
     let mut content = Vec::new();
     while let Some(piece) = whole.next().await? {
         content.extend_from_slice(&piece);
-        anyhow::ensure!(content.len() <= LOG_BYTES_MAX, "the log is larger than expected: try without --tail");
+        anyhow::ensure!(
+            content.len() <= LOG_BYTES_MAX,
+            "the log is larger than expected: try without --tail"
+        );
     }
     let last = &content[start_of_last(&content, lines)..];
     let start = LogStart::At(whole.at().saturating_sub(last.len() as u64));
-    show(LogReader::open(&client, &name, follow, start, timeout).await?, raw).await
+    show(
+        LogReader::open(&client, &name, follow, start, timeout).await?,
+        raw,
+    )
+    .await
 }
 
 /// Returns the offset at which the last `lines` lines begin. The last line may be incomplete.
@@ -64,13 +80,23 @@ fn start_of_last(content: &[u8], lines: usize) -> usize {
     if lines == 0 {
         return content.len();
     }
-    let mut line_ends = body.iter().enumerate().rev().filter(|(_, byte)| **byte == b'\n').map(|(at, _)| at + 1);
+    let mut line_ends = body
+        .iter()
+        .enumerate()
+        .rev()
+        .filter(|(_, byte)| **byte == b'\n')
+        .map(|(at, _)| at + 1);
     line_ends.nth(lines - 1).unwrap_or(0)
 }
 
 async fn show(mut log: LogReader<'_>, raw: bool) -> anyhow::Result<()> {
-    let mut filter =
-        (!raw).then(|| if io::stdout().is_terminal() { LogFilter::default() } else { LogFilter::without_colours() });
+    let mut filter = (!raw).then(|| {
+        if io::stdout().is_terminal() {
+            LogFilter::default()
+        } else {
+            LogFilter::without_colours()
+        }
+    });
     let mut screen = Screen::start(io::stdout(), LOG_BYTES_MAX)?;
     loop {
         let piece = tokio::select! {
@@ -91,7 +117,10 @@ async fn show(mut log: LogReader<'_>, raw: bool) -> anyhow::Result<()> {
 
 /// Returns a line of a console without its control sequences, and with blanks for tabs and carriage returns.
 pub(in crate::cli) fn plain_text(line: &str) -> String {
-    String::from_utf8_lossy(&LogFilter::without_colours().pass(line.replace(['\t', '\r'], " ").as_bytes())).into_owned()
+    String::from_utf8_lossy(
+        &LogFilter::without_colours().pass(line.replace(['\t', '\r'], " ").as_bytes()),
+    )
+    .into_owned()
 }
 
 #[cfg(test)]

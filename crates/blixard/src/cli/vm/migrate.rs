@@ -20,7 +20,10 @@ const POLL: Duration = Duration::from_millis(100);
 pub(in crate::cli) const SILENCE_MAX: Duration = Duration::from_secs(90);
 /// Time for which the command waits for the old node to give the VM's folder up, and for the boot after a cold move.
 const VACATING_MAX: Duration = Duration::from_secs(10);
-const BOOT_LIMIT: Limit = Limit { time: Duration::from_secs(300), exit: Exit::WaitFailed };
+const BOOT_LIMIT: Limit = Limit {
+    time: Duration::from_secs(300),
+    exit: Exit::WaitFailed,
+};
 
 /// Arguments of `blixard vm migrate`.
 #[derive(Debug, Args)]
@@ -63,7 +66,11 @@ impl MigrateArgs {
         if self.cancel {
             client.cancel_move(name).await?;
             let answer = serde_json::json!({ "cancelled": name });
-            return self.output.show(&answer, |_| format!("the move of VM {name} is cancelled\n"), |_| vec![name]);
+            return self.output.show(
+                &answer,
+                |_| format!("the move of VM {name} is cancelled\n"),
+                |_| vec![name],
+            );
         }
 
         let mut request = Migrate::default();
@@ -72,20 +79,48 @@ impl MigrateArgs {
             true => Moved::begun(name, client.migrate(name, &request).await?),
             false => move_and_wait(client, name, &request, true).await?,
         };
-        self.output.show(&moved, |moved| output::clean(&moved.text()).replace("; ", "\n") + "\n", |_| vec![name])
+        self.output.show(
+            &moved,
+            |moved| output::clean(&moved.text()).replace("; ", "\n") + "\n",
+            |_| vec![name],
+        )
     }
 }
 
 impl Moved {
     fn begun(vm: &VmName, plan: MovePlan) -> Self {
-        Self { vm: vm.clone(), plan, is_complete: false, pause_ms: None, duration_ms: None }
+        Self {
+            vm: vm.clone(),
+            plan,
+            is_complete: false,
+            pause_ms: None,
+            duration_ms: None,
+        }
     }
 
     pub(in crate::cli) fn text(&self) -> String {
-        let (vm, MovePlan { id, from, to, mode, disk_mib, expected_pause_ms, notes, .. }) = (&self.vm, &self.plan);
+        let (
+            vm,
+            MovePlan {
+                id,
+                from,
+                to,
+                mode,
+                disk_mib,
+                expected_pause_ms,
+                notes,
+                ..
+            },
+        ) = (&self.vm, &self.plan);
         if let Some(ms) = self.duration_ms {
-            let pause = self.pause_ms.map(|ms| format!(", with a pause of {ms} ms")).unwrap_or_default();
-            return format!("VM {vm} has moved from node {from} to node {to} in {:.1} s{pause}", ms as f64 / 1000.0);
+            let pause = self
+                .pause_ms
+                .map(|ms| format!(", with a pause of {ms} ms"))
+                .unwrap_or_default();
+            return format!(
+                "VM {vm} has moved from node {from} to node {to} in {:.1} s{pause}",
+                ms as f64 / 1000.0
+            );
         }
 
         let (verb, way) = (
@@ -96,8 +131,12 @@ impl Moved {
                 _ => String::new(),
             },
         );
-        let disks = (*disk_mib > 0)
-            .then(|| format!("node {to} copies what the guest has written to {}", output::mebibytes(*disk_mib)));
+        let disks = (*disk_mib > 0).then(|| {
+            format!(
+                "node {to} copies what the guest has written to {}",
+                output::mebibytes(*disk_mib)
+            )
+        });
         let all = [format!("VM {vm} {verb} from node {from} to node {to}{way}")]
             .into_iter()
             .chain(disks)
@@ -116,9 +155,14 @@ pub(in crate::cli) async fn move_and_wait(
     let (interrupted, begun) = (interrupt::listen()?, Instant::now());
     // The node that answers may be the one that is about to go down.
     let (plan, members) = tokio::join!(client.migrate(name, request), client.with_members());
-    let (moved, client) = (Moved::begun(name, plan?), &members.unwrap_or_else(|_| client.clone()));
+    let (moved, client) = (
+        Moved::begun(name, plan?),
+        &members.unwrap_or_else(|_| client.clone()),
+    );
     if shows_plan {
-        output::clean(&moved.text()).split("; ").for_each(output::note);
+        output::clean(&moved.text())
+            .split("; ")
+            .for_each(output::note);
     }
 
     let mut ended = std::pin::pin!(wait(client, name, &moved.plan));
@@ -137,19 +181,39 @@ pub(in crate::cli) async fn move_and_wait(
         }
     };
     if let Some(reason) = &ended.failure {
-        let exit = if is_interrupted { Exit::Interrupted } else { Exit::WaitFailed };
-        bail!(Failure::new(exit, format!("VM {name} has not left node {}: {}", ended.from, output::clean(reason))));
+        let exit = if is_interrupted {
+            Exit::Interrupted
+        } else {
+            Exit::WaitFailed
+        };
+        bail!(Failure::new(
+            exit,
+            format!(
+                "VM {name} has not left node {}: {}",
+                ended.from,
+                output::clean(reason)
+            )
+        ));
     }
 
     if moved.plan.mode == MoveMode::Cold {
         let view = client.vm(name).await?;
-        Wait { name: name.clone(), id: view.id, goal: Goal::Settled(view.desired), limit: BOOT_LIMIT }
-            .run(client)
-            .await?;
+        Wait {
+            name: name.clone(),
+            id: view.id,
+            goal: Goal::Settled(view.desired),
+            limit: BOOT_LIMIT,
+        }
+        .run(client)
+        .await?;
     }
     let duration_ms = Some(begun.elapsed().as_millis() as u64);
     let vacated = async {
-        while client.vm_move(name).await.is_ok_and(|view| view.is_vacating) {
+        while client
+            .vm_move(name)
+            .await
+            .is_ok_and(|view| view.is_vacating)
+        {
             tokio::time::sleep(POLL).await;
         }
     };
@@ -158,10 +222,18 @@ pub(in crate::cli) async fn move_and_wait(
     if is_interrupted {
         bail!(Failure::new(
             Exit::Interrupted,
-            format!("interrupted too late: VM {name} has moved to node {}", ended.to)
+            format!(
+                "interrupted too late: VM {name} has moved to node {}",
+                ended.to
+            )
         ));
     }
-    Ok(Moved { is_complete: true, pause_ms: ended.pause_ms, duration_ms, ..Moved::begun(name, moved.plan.clone()) })
+    Ok(Moved {
+        is_complete: true,
+        pause_ms: ended.pause_ms,
+        duration_ms,
+        ..Moved::begun(name, moved.plan.clone())
+    })
 }
 
 async fn wait(client: &Client, name: &VmName, plan: &MovePlan) -> anyhow::Result<EndedMove> {
@@ -171,16 +243,26 @@ async fn wait(client: &Client, name: &VmName, plan: &MovePlan) -> anyhow::Result
         match client.vm_move(name).await {
             Ok(view) if view.active == plan.id => {
                 heard_at = Instant::now();
-                let text = view.progress.as_ref().map_or(format!("node {} does not answer", plan.to), progress_text);
+                let text = view
+                    .progress
+                    .as_ref()
+                    .map_or(format!("node {} does not answer", plan.to), progress_text);
                 line.set(&format!("VM {name}: {text}"));
-                if let Some(warning) = view.progress.and_then(|it| it.warning).filter(|_| !has_warned) {
+                if let Some(warning) = view
+                    .progress
+                    .and_then(|it| it.warning)
+                    .filter(|_| !has_warned)
+                {
                     has_warned = true;
                     output::note(&format!("warning: {}", output::clean(&warning)));
                 }
             }
             Ok(view) => {
                 let unknown = || {
-                    Failure::new(Exit::WaitFailed, format!("the move of VM {name} has ended with an unknown result"))
+                    Failure::new(
+                        Exit::WaitFailed,
+                        format!("the move of VM {name} has ended with an unknown result"),
+                    )
                 };
                 return Ok(view
                     .ended
@@ -207,16 +289,29 @@ fn progress_text(progress: &MoveProgress) -> String {
     };
     match progress.bytes_total {
         0 => activity.to_owned(),
-        total => format!("{activity}: {} of {}", output::bytes(progress.bytes_done), output::bytes(total)),
+        total => format!(
+            "{activity}: {} of {}",
+            output::bytes(progress.bytes_done),
+            output::bytes(total)
+        ),
     }
 }
 
 /// Has a guest saved. Returns its VM once that is done, unless the user does not wait.
-pub(super) async fn suspend(client: &Client, name: &VmName, waiting: Waiting) -> anyhow::Result<VmView> {
+pub(super) async fn suspend(
+    client: &Client,
+    name: &VmName,
+    waiting: Waiting,
+) -> anyhow::Result<VmView> {
     let mut view = client.suspend_vm(name).await?;
-    let Some(limit) = waiting.limit() else { return Ok(view) };
-    let (line, begun, events) =
-        (StatusLine::start(), Instant::now(), format!("`blixard events --vm {name}` shows the reason"));
+    let Some(limit) = waiting.limit() else {
+        return Ok(view);
+    };
+    let (line, begun, events) = (
+        StatusLine::start(),
+        Instant::now(),
+        format!("`blixard events --vm {name}` shows the reason"),
+    );
     line.set(&format!("VM {name}: saving its memory"));
     while view.phase != VmPhase::Stopped.word() && view.options.is_suspended {
         if begun.elapsed() > limit.time {
@@ -232,9 +327,17 @@ pub(super) async fn suspend(client: &Client, name: &VmName, waiting: Waiting) ->
         }
     }
     if !view.options.is_suspended {
-        let fate = if view.desired.power == Power::On { "runs on" } else { "is stopped" };
+        let fate = if view.desired.power == Power::On {
+            "runs on"
+        } else {
+            "is stopped"
+        };
         bail!(
-            Failure::new(Exit::WaitFailed, format!("VM {name} could not be suspended, and {fate}")).next_step(events)
+            Failure::new(
+                Exit::WaitFailed,
+                format!("VM {name} could not be suspended, and {fate}")
+            )
+            .next_step(events)
         );
     }
     Ok(view)

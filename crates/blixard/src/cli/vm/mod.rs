@@ -47,7 +47,8 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             let mut vms = create.vms()?;
             node.ask(async |client| {
                 create.prepare(client, &mut vms).await?;
-                let wait = async |view| outcome(client, view, create.waiting.limit(), create.output).await;
+                let wait =
+                    async |view| outcome(client, view, create.waiting.limit(), create.output).await;
                 change_all(&vms, async |vm| create::send(client, vm).await, wait).await
             })
             .await
@@ -57,31 +58,63 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Ssh(arguments) => ssh::run(&node, arguments.into()).await,
         Verb::Exec(arguments) => ssh::run(&node, arguments.into()).await,
         Verb::Cp(arguments) => copy::run(&node, arguments).await,
-        Verb::SshProxy { socket: Some(socket), .. } => ssh::proxy::pass_socket(&socket),
-        Verb::SshProxy { to, socket: None, patience } => {
+        Verb::SshProxy {
+            socket: Some(socket),
+            ..
+        } => ssh::proxy::pass_socket(&socket),
+        Verb::SshProxy {
+            to,
+            socket: None,
+            patience,
+        } => {
             // The command that started ssh has already said if the state is stale.
-            node.ask(async |client| ssh::proxy::pipe(&client.accepting_stale(drop), &to.vm, patience.time).await).await
+            node.ask(async |client| {
+                ssh::proxy::pipe(&client.accepting_stale(drop), &to.vm, patience.time).await
+            })
+            .await
         }
         Verb::SshLogin { to, folder } => ssh::login::for_plain_ssh(&node, &to.vm, folder).await,
-        Verb::Forward { vm, ports } => node.ask(async |client| forward::run(client, &vm.name, &ports).await).await,
-        Verb::Screen { vm, port } => node.ask(async |client| vnc::run(client, &vm.name, port).await).await,
+        Verb::Forward { vm, ports } => {
+            node.ask(async |client| forward::run(client, &vm.name, &ports).await)
+                .await
+        }
+        Verb::Screen { vm, port } => {
+            node.ask(async |client| vnc::run(client, &vm.name, port).await)
+                .await
+        }
         Verb::Set(set) => {
             let changes = set.changes()?;
-            node.ask(async |client| set.run(client, &changes).await).await
+            node.ask(async |client| set.run(client, &changes).await)
+                .await
         }
         Verb::Rename { vm, new, output } => {
-            node.ask(async |client| set::rename(client, &vm.name, new, output).await).await
+            node.ask(async |client| set::rename(client, &vm.name, new, output).await)
+                .await
         }
-        Verb::Snapshot(verb) => node.ask(async |client| snapshot::run(client, verb).await).await,
-        Verb::Failover { vm, failover, waiting, output } => {
+        Verb::Snapshot(verb) => {
+            node.ask(async |client| snapshot::run(client, verb).await)
+                .await
+        }
+        Verb::Failover {
+            vm,
+            failover,
+            waiting,
+            output,
+        } => {
             node.ask(async |client| {
-                failover.fail_over(client, &GroupName::Vm(vm.name.clone())).await?;
+                failover
+                    .fail_over(client, &GroupName::Vm(vm.name.clone()))
+                    .await?;
                 outcome(client, client.vm(&vm.name).await?, waiting.limit(), output).await
             })
             .await
         }
         Verb::Migrate(arguments) => node.ask(async |client| arguments.run(client).await).await,
-        Verb::Suspend { vm, waiting, output } => {
+        Verb::Suspend {
+            vm,
+            waiting,
+            output,
+        } => {
             node.ask(async |client| {
                 let view = migrate::suspend(client, &vm.name, waiting).await?;
                 if waiting.limit().is_some() {
@@ -92,64 +125,130 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             })
             .await
         }
-        Verb::Resume { vm, waiting, output } => {
+        Verb::Resume {
+            vm,
+            waiting,
+            output,
+        } => {
             node.ask(async |client| {
-                outcome(client, migrate::resume(client, &vm.name).await?, waiting.limit(), output).await
+                outcome(
+                    client,
+                    migrate::resume(client, &vm.name).await?,
+                    waiting.limit(),
+                    output,
+                )
+                .await
             })
             .await
         }
         Verb::Cancel { vm, output } => {
             node.ask(async |client| {
                 client.cancel_jobs(&vm.name).await?;
-                let text =
-                    |vm: &VmView| format!("vm {}: its snapshots and backups in progress are cancelled\n", vm.name);
+                let text = |vm: &VmView| {
+                    format!(
+                        "vm {}: its snapshots and backups in progress are cancelled\n",
+                        vm.name
+                    )
+                };
                 output.show(&client.vm(&vm.name).await?, text, name_of)
             })
             .await
         }
-        Verb::Clone(arguments) => node.ask(async |client| snapshot::clone(client, arguments).await).await,
-        Verb::ExportDisk(arguments) => node.ask(async |client| super::disk_export::run(client, arguments).await).await,
-        Verb::Start { vms, waiting, output } => {
+        Verb::Clone(arguments) => {
+            node.ask(async |client| snapshot::clone(client, arguments).await)
+                .await
+        }
+        Verb::ExportDisk(arguments) => {
+            node.ask(async |client| super::disk_export::run(client, arguments).await)
+                .await
+        }
+        Verb::Start {
+            vms,
+            waiting,
+            output,
+        } => {
             node.ask(async |client| {
                 let start = async |name| Ok(client.start_vm(name).await?);
-                change_all(&vms.names, start, async |view| outcome(client, view, waiting.limit(), output).await).await
+                change_all(&vms.names, start, async |view| {
+                    outcome(client, view, waiting.limit(), output).await
+                })
+                .await
             })
             .await
         }
-        Verb::Stop { vms, stopping, output } => {
+        Verb::Stop {
+            vms,
+            stopping,
+            output,
+        } => {
             node.ask(async |client| {
                 let stop = async |name| Ok(client.stop_vm(name, &stopping.request()).await?);
-                change_all(&vms.names, stop, async |view| outcome(client, view, stopping.limit(), output).await).await
+                change_all(&vms.names, stop, async |view| {
+                    outcome(client, view, stopping.limit(), output).await
+                })
+                .await
             })
             .await
         }
-        Verb::Restart { vm, stopping, output } => {
+        Verb::Restart {
+            vm,
+            stopping,
+            output,
+        } => {
             node.ask(async |client| {
                 let view = client.restart_vm(&vm.name, &stopping.request()).await?;
                 outcome(client, view, stopping.limit(), output).await
             })
             .await
         }
-        Verb::Delete { vms, confirmation, waiting, output } => {
-            node.ask(async |client| delete(client, &vms.names, confirmation, waiting, output).await).await
+        Verb::Delete {
+            vms,
+            confirmation,
+            waiting,
+            output,
+        } => {
+            node.ask(async |client| delete(client, &vms.names, confirmation, waiting, output).await)
+                .await
         }
-        Verb::Status { vm, output } => node.ask(async |client| status(client, &vm.name, output).await).await,
+        Verb::Status { vm, output } => {
+            node.ask(async |client| status(client, &vm.name, output).await)
+                .await
+        }
         Verb::Explain { vm, all, output } => {
             let text = |view: &ExplainView| explain::text(view, all);
-            node.ask(async |client| output.show(&client.explain_vm(&vm.name).await?, text, fitting)).await
+            node.ask(async |client| output.show(&client.explain_vm(&vm.name).await?, text, fitting))
+                .await
         }
-        Verb::List { stale, labels, output } => {
+        Verb::List {
+            stale,
+            labels,
+            output,
+        } => {
             let names = |vms: &Vec<VmView>| vms.iter().map(|vm| vm.name.clone()).collect();
             node.ask(async |client| {
                 // The list does not depend on nodes that are away or older.
-                let usage = async { if stale || !output.is_table() { None } else { client.usage().await.ok() } };
-                let (vms, usage) = tokio::join!(client.vms_with_labels(stale, &labels.filters), usage);
-                output.show(&vms?, |vms| text::table(vms, &text::by_vm(usage.unwrap_or_default())).render(), names)
+                let usage = async {
+                    if stale || !output.is_table() {
+                        None
+                    } else {
+                        client.usage().await.ok()
+                    }
+                };
+                let (vms, usage) =
+                    tokio::join!(client.vms_with_labels(stale, &labels.filters), usage);
+                output.show(
+                    &vms?,
+                    |vms| text::table(vms, &text::by_vm(usage.unwrap_or_default())).render(),
+                    names,
+                )
             })
             .await
         }
         Verb::Logs(logs) => node.ask(async |client| logs::run(client, logs).await).await,
-        Verb::Console { vm } => node.ask(async |client| console::run(client, &vm.name).await).await,
+        Verb::Console { vm } => {
+            node.ask(async |client| console::run(client, &vm.name).await)
+                .await
+        }
     }
 }
 
@@ -162,10 +261,21 @@ async fn status(client: &Client, name: &VmName, output: Output) -> anyhow::Resul
         read => Some(read?).filter(|read| read.id == vm.id),
     };
     let has_replicas = !vm.options.replicas.is_empty();
-    let replica_status = if has_replicas { client.replicas(&GroupName::Vm(name.clone())).await? } else { Vec::new() };
-    let text =
-        |status: &Status| text::status(&status.vm, read.as_ref().map(|it| &it.definition), &status.replica_status);
-    output.show(&Status { vm, replica_status }, text, |status| name_of(&status.vm))
+    let replica_status = if has_replicas {
+        client.replicas(&GroupName::Vm(name.clone())).await?
+    } else {
+        Vec::new()
+    };
+    let text = |status: &Status| {
+        text::status(
+            &status.vm,
+            read.as_ref().map(|it| &it.definition),
+            &status.replica_status,
+        )
+    };
+    output.show(&Status { vm, replica_status }, text, |status| {
+        name_of(&status.vm)
+    })
 }
 
 /// A VM, and what the nodes know of its replicas now.
@@ -183,18 +293,35 @@ fn name_of(view: &VmView) -> Vec<VmName> {
 
 /// Returns the nodes that fit the vm, including its own.
 fn fitting(view: &ExplainView) -> Vec<NodeId> {
-    view.verdicts.iter().filter(|verdict| verdict.fits).map(|verdict| verdict.node).collect()
+    view.verdicts
+        .iter()
+        .filter(|verdict| verdict.fits)
+        .map(|verdict| verdict.node)
+        .collect()
 }
 
 /// Waits for the requested state, unless `limit` is `None`, and prints the result.
-async fn outcome(client: &Client, view: VmView, limit: Option<Limit>, output: Output) -> anyhow::Result<()> {
+async fn outcome(
+    client: &Client,
+    view: VmView,
+    limit: Option<Limit>,
+    output: Output,
+) -> anyhow::Result<()> {
     let Some(limit) = limit else {
         let text = |view: &VmView| {
-            format!("vm {}: the request is accepted; `blixard vm status {}` shows the progress\n", view.name, view.name)
+            format!(
+                "vm {}: the request is accepted; `blixard vm status {}` shows the progress\n",
+                view.name, view.name
+            )
         };
         return output.show(&view, text, name_of);
     };
-    let wait = Wait { name: view.name.clone(), id: view.id, goal: Goal::Settled(view.desired), limit };
+    let wait = Wait {
+        name: view.name.clone(),
+        id: view.id,
+        goal: Goal::Settled(view.desired),
+        limit,
+    };
     match wait.run(client).await? {
         Some(view) => output.show(&view, text::outcome, name_of),
         None => Ok(()),
@@ -214,12 +341,17 @@ async fn change_all<'a, Vm, Accepted>(
     }
     let mut last = None;
     for answer in answers {
-        let Err(error) = async { wait(answer?).await }.await else { continue };
+        let Err(error) = async { wait(answer?).await }.await else {
+            continue;
+        };
         // An interruption or a closed output ends the whole command.
         match exit_of(&error) {
             Exit::Interrupted => return Err(error),
             Exit::Success => return Err(last.unwrap_or(error)),
-            _ => last.replace(error).iter().for_each(|earlier| output::report(earlier, None)),
+            _ => last
+                .replace(error)
+                .iter()
+                .for_each(|earlier| output::report(earlier, None)),
         }
     }
     last.map_or(Ok(()), Err)
@@ -238,24 +370,71 @@ async fn delete(
         vms.push(client.vm(name).await?);
     }
     let describe = |vm: &VmView| {
-        let snapshots = if vm.options.snapshots > 0 { ", with its snapshots" } else { "" };
-        format!("{} ({}, {} old{snapshots})", vm.name, output::mebibytes(vm.disk_mib), output::age(vm.created_at))
+        let snapshots = if vm.options.snapshots > 0 {
+            ", with its snapshots"
+        } else {
+            ""
+        };
+        format!(
+            "{} ({}, {} old{snapshots})",
+            vm.name,
+            output::mebibytes(vm.disk_mib),
+            output::age(vm.created_at)
+        )
     };
-    let disks: Vec<String> = vms.iter().filter(|vm| vm.disk_mib > 0).map(describe).collect();
+    let disks: Vec<String> = vms
+        .iter()
+        .filter(|vm| vm.disk_mib > 0)
+        .map(describe)
+        .collect();
     if !disks.is_empty() {
-        confirmation.ask(&format!("This erases the disk of {}. Delete?", disks.join(", "))).await?;
+        confirmation
+            .ask(&format!(
+                "This erases the disk of {}. Delete?",
+                disks.join(", ")
+            ))
+            .await?;
     }
-    let request = async |vm: &VmView| Ok(client.delete_vm(&vm.name).await.map(|_| (vm.name.clone(), vm.id))?);
-    change_all(&vms, request, async |(name, id)| deleted(client, &name, id, waiting, output).await).await
+    let request = async |vm: &VmView| {
+        Ok(client
+            .delete_vm(&vm.name)
+            .await
+            .map(|_| (vm.name.clone(), vm.id))?)
+    };
+    change_all(&vms, request, async |(name, id)| {
+        deleted(client, &name, id, waiting, output).await
+    })
+    .await
 }
 
 /// Waits until a vm is gone. Another vm may take its name at once, so the id distinguishes them.
-async fn deleted(client: &Client, name: &VmName, id: VmId, waiting: Waiting, output: Output) -> anyhow::Result<()> {
+async fn deleted(
+    client: &Client,
+    name: &VmName,
+    id: VmId,
+    waiting: Waiting,
+    output: Output,
+) -> anyhow::Result<()> {
     let Some(limit) = waiting.limit() else {
         let answer = serde_json::json!({ "deleting": name });
-        return output.show(&answer, |_| format!("vm {name} is being deleted\n"), |_| vec![name]);
+        return output.show(
+            &answer,
+            |_| format!("vm {name} is being deleted\n"),
+            |_| vec![name],
+        );
     };
-    Wait { name: name.clone(), id, goal: Goal::Gone, limit }.run(client).await?;
+    Wait {
+        name: name.clone(),
+        id,
+        goal: Goal::Gone,
+        limit,
+    }
+    .run(client)
+    .await?;
     let answer = serde_json::json!({ "deleted": name });
-    output.show(&answer, |_| format!("vm {name} is deleted\n"), |_| vec![name])
+    output.show(
+        &answer,
+        |_| format!("vm {name} is deleted\n"),
+        |_| vec![name],
+    )
 }

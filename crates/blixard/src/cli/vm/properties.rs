@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use anyhow::Context;
 use blixard_api::first_boot::{self, FirstBootError};
 use blixard_core::{
-    Allow, BackupPolicy, ConfigSource, Firmware, FirstBoot, NodeId, Outbound, Retention, Rpo, Schedule, Strategy,
-    TargetName, VmChange, VmDefinition, VolumeName,
+    Allow, BackupPolicy, ConfigSource, Firmware, FirstBoot, NodeId, Outbound, Retention, Rpo,
+    Schedule, Strategy, TargetName, VmChange, VmDefinition, VolumeName,
 };
 use clap::builder::BoolishValueParser;
 use clap::{Args, ValueEnum};
@@ -55,7 +55,11 @@ pub(super) struct ReleasedProperties {
 impl ReleasedProperties {
     pub(super) fn change(&self) -> VmChange {
         let mut change = VmChange::default();
-        change.labels = self.labels.iter().map(|label| (label.key.clone(), Some(label.value.clone()))).collect();
+        change.labels = self
+            .labels
+            .iter()
+            .map(|label| (label.key.clone(), Some(label.value.clone())))
+            .collect();
         change.description.clone_from(&self.description);
         change.screen = self.screen;
         change.firmware = self.firmware.map(|name| match name {
@@ -173,12 +177,20 @@ impl Properties {
     /// Reads and checks the files that the flags name.
     pub(super) fn read(&self) -> anyhow::Result<Edits<'_>> {
         let mut files = FirstBoot::default();
-        files.user_data = self.user_data.as_deref().map(user_data::read).transpose().context("--user-data")?;
+        files.user_data = self
+            .user_data
+            .as_deref()
+            .map(user_data::read)
+            .transpose()
+            .context("--user-data")?;
         for value in &self.ssh_keys {
-            files.ssh_keys.extend(ssh_keys::read(value).context("--ssh-key")?);
+            files
+                .ssh_keys
+                .extend(ssh_keys::read(value).context("--ssh-key")?);
         }
 
-        let warning = first_boot::check(&files, &FirstBoot::default(), !self.no_check).map_err(refusal);
+        let warning =
+            first_boot::check(&files, &FirstBoot::default(), !self.no_check).map_err(refusal);
         if let Some(warning) = warning.context("--user-data")? {
             output::note(&format!("warning: {warning}"));
         }
@@ -187,7 +199,8 @@ impl Properties {
 }
 
 fn refusal(error: FirstBootError) -> Failure {
-    Failure::usage(error).next_step("correct the file, or add --no-check if the guest can read it as it is")
+    Failure::usage(error)
+        .next_step("correct the file, or add --no-check if the guest can read it as it is")
 }
 
 impl Edits<'_> {
@@ -207,9 +220,16 @@ impl Edits<'_> {
         let placement = &mut definition.placement;
         placement.node = flags.node.or(placement.node);
         if !flags.require.is_empty() {
-            placement.require = flags.require.iter().map(|label| (label.key.clone(), label.value.clone())).collect();
+            placement.require = flags
+                .require
+                .iter()
+                .map(|label| (label.key.clone(), label.value.clone()))
+                .collect();
         }
-        placement.anti_affinity = flags.anti_affinity.clone().or(placement.anti_affinity.take());
+        placement.anti_affinity = flags
+            .anti_affinity
+            .clone()
+            .or(placement.anti_affinity.take());
         placement.strategy = match flags.strategy {
             Some(StrategyName::Spread) => Strategy::Spread,
             Some(StrategyName::Pack) => Strategy::Pack,
@@ -217,7 +237,10 @@ impl Edits<'_> {
         };
 
         let first_boot = &mut definition.first_boot;
-        if let Some(enabled) = flags.cloud_init.filter(|enabled| *enabled != first_boot.enabled) {
+        if let Some(enabled) = flags
+            .cloud_init
+            .filter(|enabled| *enabled != first_boot.enabled)
+        {
             (first_boot.enabled, first_boot.login) = (enabled, enabled);
         }
         first_boot.login &= !flags.no_login;
@@ -229,13 +252,19 @@ impl Edits<'_> {
             first_boot.files.clone_from(&flags.config_files);
         }
 
-        (definition.replicas, definition.rpo) =
-            (flags.replicas.unwrap_or(definition.replicas), flags.rpo.unwrap_or(definition.rpo));
-        (definition.ha, definition.priority) =
-            (flags.ha.unwrap_or(definition.ha), flags.priority.unwrap_or(definition.priority));
+        (definition.replicas, definition.rpo) = (
+            flags.replicas.unwrap_or(definition.replicas),
+            flags.rpo.unwrap_or(definition.rpo),
+        );
+        (definition.ha, definition.priority) = (
+            flags.ha.unwrap_or(definition.ha),
+            flags.priority.unwrap_or(definition.priority),
+        );
         definition.max_loss = flags.max_loss.or(definition.max_loss);
         definition.cpu = flags.cpu.clone().or(definition.cpu.take());
-        definition.on_host_shutdown = flags.on_host_shutdown.unwrap_or(definition.on_host_shutdown);
+        definition.on_host_shutdown = flags
+            .on_host_shutdown
+            .unwrap_or(definition.on_host_shutdown);
         for volume in &flags.volumes {
             if !definition.volumes.contains(volume) {
                 definition.volumes.push(volume.clone());
@@ -257,14 +286,22 @@ impl Edits<'_> {
         }
 
         if let Some(target) = &flags.backup {
-            definition.backup.get_or_insert_with(|| BackupPolicy::new(target.clone())).target = target.clone();
+            definition
+                .backup
+                .get_or_insert_with(|| BackupPolicy::new(target.clone()))
+                .target = target.clone();
         }
         match &mut definition.backup {
             Some(policy) => {
-                (policy.every, policy.keep) = (flags.every.unwrap_or(policy.every), flags.keep.unwrap_or(policy.keep))
+                (policy.every, policy.keep) = (
+                    flags.every.unwrap_or(policy.every),
+                    flags.keep.unwrap_or(policy.keep),
+                )
             }
             None if flags.every.is_some() || flags.keep.is_some() => {
-                return Err(Failure::usage("the VM has no scheduled backups").next_step("add --backup TARGET").into());
+                return Err(Failure::usage("the VM has no scheduled backups")
+                    .next_step("add --backup TARGET")
+                    .into());
             }
             None => {}
         }

@@ -18,7 +18,10 @@ impl Requests {
             vcpus: definition.vcpus,
             memory_mib: definition.memory.0,
             disk_mib: definition.disks.first().map(|disk| disk.size.0),
-            seed: Seed { user_data: definition.first_boot.user_data, ssh_keys: definition.first_boot.ssh_keys },
+            seed: Seed {
+                user_data: definition.first_boot.user_data,
+                ssh_keys: definition.first_boot.ssh_keys,
+            },
             require: definition.placement.require,
             anti_affinity: definition.placement.anti_affinity,
             strategy: definition.placement.strategy,
@@ -30,7 +33,11 @@ impl Requests {
         };
 
         let mut change = VmChange::default();
-        change.labels = definition.labels.into_iter().map(|(key, value)| (key, Some(value))).collect();
+        change.labels = definition
+            .labels
+            .into_iter()
+            .map(|(key, value)| (key, Some(value)))
+            .collect();
         change.description = Some(definition.description).filter(|text| !text.is_empty());
         change.firmware = definition.firmware;
         change.cdrom = definition.cdrom.then_some(true);
@@ -50,12 +57,20 @@ impl Requests {
         }
 
         let name = &create.name;
-        client.create_vm(&CreateVm { start: false, ..create.clone() }).await?;
+        client
+            .create_vm(&CreateVm {
+                start: false,
+                ..create.clone()
+            })
+            .await?;
         match client.change_vm(name, change).await {
             Ok(_) if create.start => Ok(client.start_vm(name).await?),
             Ok(view) => Ok(view),
             Err(error) => {
-                client.delete_vm(name).await.with_context(|| format!("delete the incomplete vm {name} ({error})"))?;
+                client
+                    .delete_vm(name)
+                    .await
+                    .with_context(|| format!("delete the incomplete vm {name} ({error})"))?;
                 Err(error.into())
             }
         }

@@ -44,24 +44,36 @@ async fn provide_image(client: &Client, name: &ImageName) -> anyhow::Result<Opti
         Err(ClientError::Fault(fault)) if fault.kind == FaultKind::NotFound => false,
         found => found.map(|_| true)?,
     };
-    let entry = if is_imported { library::find_imported(name).await } else { library::find(name).await? };
+    let entry = if is_imported {
+        library::find_imported(name).await
+    } else {
+        library::find(name).await?
+    };
 
     match &entry {
         Some(entry) if !entry.has_cloud_init => {
-            let reason = format!("{name} has no cloud-init, so it cannot take the login that `blixard run` needs");
-            let import = if is_imported { String::new() } else { format!("`blixard image import {name}`, ") };
-            let next_step =
-                format!("use {import}`blixard vm create NAME --image {name}` and `blixard vm console NAME`");
+            let reason = format!(
+                "{name} has no cloud-init, so it cannot take the login that `blixard run` needs"
+            );
+            let import = if is_imported {
+                String::new()
+            } else {
+                format!("`blixard image import {name}`, ")
+            };
+            let next_step = format!(
+                "use {import}`blixard vm create NAME --image {name}` and `blixard vm console NAME`"
+            );
             return Err(Failure::usage(reason).next_step(next_step).into());
         }
         _ if is_imported => {}
         Some(entry) => image::import_entry(client, name, entry).await?,
         None => {
-            let next_step =
-                "`blixard image list` shows the images of the cluster, `blixard image search` those to download";
-            return Err(Failure::new(Exit::NotFound, format!("there is no image named {name}"))
-                .next_step(next_step)
-                .into());
+            let next_step = "`blixard image list` shows the images of the cluster, `blixard image search` those to download";
+            return Err(
+                Failure::new(Exit::NotFound, format!("there is no image named {name}"))
+                    .next_step(next_step)
+                    .into(),
+            );
         }
     }
     Ok(entry)
@@ -73,13 +85,22 @@ pub(in crate::cli) async fn run(node: NodeAddress, run: Run) -> anyhow::Result<(
     let stem = stem.replace(['.', '_'], "-");
     let numbered = |number| {
         let stem = stem.trim_matches('-');
-        if number == 1 { stem.parse() } else { format!("{stem}-{number}").parse() }.map_err(Failure::usage)
+        if number == 1 {
+            stem.parse()
+        } else {
+            format!("{stem}-{number}").parse()
+        }
+        .map_err(Failure::usage)
     };
     let name = run.name.clone().map_or_else(|| numbered(1), Ok)?;
-    let mut vm = run.settings.vm(super::create::default_definition(name, run.image.clone()))?;
+    let mut vm = run
+        .settings
+        .vm(super::create::default_definition(name, run.image.clone()))?;
     let start = async |client: &Client| {
         let entry = provide_image(client, &run.image).await?;
-        run.settings.complete(client, std::slice::from_mut(&mut vm), entry.as_ref()).await?;
+        run.settings
+            .complete(client, std::slice::from_mut(&mut vm), entry.as_ref())
+            .await?;
 
         let mut number = 1;
         let view = loop {
@@ -88,9 +109,13 @@ pub(in crate::cli) async fn run(node: NodeAddress, run: Run) -> anyhow::Result<(
                 Err(error) => error,
             };
             // Another command may take a name at any time.
-            let taken: Vec<VmName> = client.vms(false).await?.into_iter().map(|vm| vm.name).collect();
-            let is_conflict =
-                matches!(error.downcast_ref(), Some(ClientError::Fault(fault)) if fault.kind == FaultKind::Conflict);
+            let taken: Vec<VmName> = client
+                .vms(false)
+                .await?
+                .into_iter()
+                .map(|vm| vm.name)
+                .collect();
+            let is_conflict = matches!(error.downcast_ref(), Some(ClientError::Fault(fault)) if fault.kind == FaultKind::Conflict);
             if run.name.is_some() || !is_conflict || !taken.contains(&vm.definition.name) {
                 return Err(error);
             }
@@ -100,8 +125,16 @@ pub(in crate::cli) async fn run(node: NodeAddress, run: Run) -> anyhow::Result<(
             }
         };
         let interrupted = crate::cli::interrupt::listen()?;
-        let limit = Limit { time: run.patience.time, exit: Exit::WaitFailed };
-        let wait = Wait { name: view.name.clone(), id: view.id, goal: Goal::Settled(view.desired), limit };
+        let limit = Limit {
+            time: run.patience.time,
+            exit: Exit::WaitFailed,
+        };
+        let wait = Wait {
+            name: view.name.clone(),
+            id: view.id,
+            goal: Goal::Settled(view.desired),
+            limit,
+        };
         let view = wait.run(client).await?.unwrap_or(view);
         let name = &view.name;
         output::note(&format!(

@@ -42,7 +42,10 @@ impl Screen {
     ///
     /// # Errors
     /// Fails when no thread can be started.
-    pub(super) fn start(output: impl Write + Send + 'static, bytes_max: usize) -> anyhow::Result<Self> {
+    pub(super) fn start(
+        output: impl Write + Send + 'static,
+        bytes_max: usize,
+    ) -> anyhow::Result<Self> {
         let shared = Arc::new(Shared::default());
         let (end, ended) = oneshot::channel();
         let source = shared.clone();
@@ -53,12 +56,20 @@ impl Screen {
                 let _ = end.send(copy(&source, output));
             })
             .context("start a thread")?;
-        Ok(Self { shared, ended, bytes_max })
+        Ok(Self {
+            shared,
+            ended,
+            bytes_max,
+        })
     }
 
     /// Adds bytes to the buffer. Never blocks.
     pub(super) fn take(&self, bytes: &[u8]) {
-        let mut held = self.shared.held.lock().expect("no holder of this lock panics");
+        let mut held = self
+            .shared
+            .held
+            .lock()
+            .expect("no holder of this lock panics");
         held.bytes.extend(bytes);
         let surplus = held.bytes.len().saturating_sub(self.bytes_max);
         held.bytes.drain(..surplus);
@@ -78,7 +89,11 @@ impl Screen {
 
     /// Waits until everything is written, but at most for `timeout`.
     pub(super) async fn finish(self, timeout: Duration) -> anyhow::Result<()> {
-        self.shared.held.lock().expect("no holder of this lock panics").is_finished = true;
+        self.shared
+            .held
+            .lock()
+            .expect("no holder of this lock panics")
+            .is_finished = true;
         self.shared.changed.notify_one();
         match tokio::time::timeout(timeout, self.ended).await {
             Ok(Ok(result)) => output_result(result),
@@ -92,7 +107,10 @@ fn copy(shared: &Shared, mut output: impl Write) -> io::Result<()> {
     loop {
         let held = shared.held.lock().expect("no holder of this lock panics");
         let is_idle = |held: &mut Held| held.bytes.is_empty() && !held.is_finished;
-        let mut held = shared.changed.wait_while(held, is_idle).expect("no holder of this lock panics");
+        let mut held = shared
+            .changed
+            .wait_while(held, is_idle)
+            .expect("no holder of this lock panics");
         if held.bytes.is_empty() {
             return Ok(());
         }
@@ -101,7 +119,10 @@ fn copy(shared: &Shared, mut output: impl Write) -> io::Result<()> {
         let dropped_bytes = std::mem::take(&mut held.dropped_bytes);
         drop(held);
         if dropped_bytes > 0 {
-            write!(output, "\r\n[{dropped_bytes} bytes are missing: the output was too slow]\r\n")?;
+            write!(
+                output,
+                "\r\n[{dropped_bytes} bytes are missing: the output was too slow]\r\n"
+            )?;
         }
         output.write_all(&chunk)?;
         output.flush()?;
@@ -137,7 +158,14 @@ mod tests {
     fn gated(bytes_max: usize) -> (mpsc::Sender<()>, Arc<Mutex<Vec<u8>>>, Screen) {
         let (open, gate) = mpsc::channel();
         let written = Arc::new(Mutex::new(Vec::new()));
-        let screen = Screen::start(Gated { gate, written: written.clone() }, bytes_max).unwrap();
+        let screen = Screen::start(
+            Gated {
+                gate,
+                written: written.clone(),
+            },
+            bytes_max,
+        )
+        .unwrap();
         (open, written, screen)
     }
 
@@ -155,11 +183,20 @@ mod tests {
         let text = String::from_utf8(written.lock().unwrap().clone()).unwrap();
         assert!(text.ends_with("0123456789"), "{text:?}");
         // Bytes may be dropped several times, because the thread may already write some of them while others arrive.
-        let (notes, shown): (Vec<&str>, Vec<&str>) = text.split("\r\n").partition(|part| part.starts_with('['));
-        let lost = |note: &str| note.split(['[', ' ']).find_map(|word| word.parse::<usize>().ok()).unwrap();
+        let (notes, shown): (Vec<&str>, Vec<&str>) =
+            text.split("\r\n").partition(|part| part.starts_with('['));
+        let lost = |note: &str| {
+            note.split(['[', ' '])
+                .find_map(|word| word.parse::<usize>().ok())
+                .unwrap()
+        };
         let lost: usize = notes.into_iter().map(lost).sum();
         assert!(lost > 0, "{text:?}");
-        assert_eq!(lost + shown.iter().map(|part| part.len()).sum::<usize>(), 100, "{text:?}");
+        assert_eq!(
+            lost + shown.iter().map(|part| part.len()).sum::<usize>(),
+            100,
+            "{text:?}"
+        );
     }
 
     #[tokio::test]

@@ -19,7 +19,9 @@ pub(super) fn read(path: &Path) -> anyhow::Result<String> {
 /// Decodes text, which may be compressed with gzip.
 pub(super) fn decode(bytes: &[u8]) -> anyhow::Result<String> {
     let text = match bytes {
-        [0x1f, 0x8b, ..] => decode_text(&read_bounded(flate2::read::MultiGzDecoder::new(bytes)).context("decompress")?),
+        [0x1f, 0x8b, ..] => decode_text(
+            &read_bounded(flate2::read::MultiGzDecoder::new(bytes)).context("decompress")?,
+        ),
         _ => decode_text(bytes),
     };
     text.context("it is not text in UTF-8, UTF-16 or Latin-1: save it as UTF-8")
@@ -27,12 +29,19 @@ pub(super) fn decode(bytes: &[u8]) -> anyhow::Result<String> {
 
 fn read_bounded(content: impl Read) -> anyhow::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    if content.take(ENCODED_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > ENCODED_BYTES_MAX {
+    if content
+        .take(ENCODED_BYTES_MAX + 1)
+        .read_to_end(&mut bytes)? as u64
+        > ENCODED_BYTES_MAX
+    {
         bail!(too_large());
     }
     Ok(bytes)
 }
 
 pub(super) fn too_large() -> String {
-    format!("it is larger than {} KiB, the maximum for cloud-init", SEED_BYTES_MAX >> 10)
+    format!(
+        "it is larger than {} KiB, the maximum for cloud-init",
+        SEED_BYTES_MAX >> 10
+    )
 }

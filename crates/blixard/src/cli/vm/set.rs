@@ -3,7 +3,9 @@
 use anyhow::Context;
 use blixard_api::{AdjustedView, Client, ClientError, FaultKind, PutDefinition, VmView};
 use blixard_core::limits::NEW_VCPUS_MAX;
-use blixard_core::{Allow, Applies, Difference, Publication, RestartPolicy, VmChange, VmDefinition, VmName, VmPhase};
+use blixard_core::{
+    Allow, Applies, Difference, Publication, RestartPolicy, VmChange, VmDefinition, VmName, VmPhase,
+};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
@@ -98,47 +100,78 @@ impl Set {
     pub(super) fn changes(&self) -> anyhow::Result<Changes<'_>> {
         let (mut change, edits) = (self.released.change(), self.properties.read()?);
         (change.vcpus, change.memory_mib, change.disk_mib) = (self.vcpus, self.memory, self.disk);
-        change.publish = self.publish.iter().filter(|it| it.at.is_none()).map(|it| it.port).collect();
+        change.publish = self
+            .publish
+            .iter()
+            .filter(|it| it.at.is_none())
+            .map(|it| it.port)
+            .collect();
         (change.unpublish, change.restart) = (self.unpublish.clone(), self.restart);
-        change.labels.extend(self.removed_labels.iter().map(|key| (key.clone(), None)));
+        change
+            .labels
+            .extend(self.removed_labels.iter().map(|key| (key.clone(), None)));
         if change == VmChange::default() && !self.needs_definition(&edits) {
-            return Err(Failure::usage("no change is given").next_step("see `blixard vm set --help`").into());
+            return Err(Failure::usage("no change is given")
+                .next_step("see `blixard vm set --help`")
+                .into());
         }
-        Ok(Changes { released: change, edits })
+        Ok(Changes {
+            released: change,
+            edits,
+        })
     }
 
     /// Returns true if a flag changes a property that only a whole definition has.
     fn needs_definition(&self, edits: &Edits<'_>) -> bool {
         let has_remote_ports = self.publish.iter().any(|it| it.at.is_some());
-        !edits.are_empty() || !self.unset.is_empty() || !self.removed_rules.is_empty() || has_remote_ports
+        !edits.are_empty()
+            || !self.unset.is_empty()
+            || !self.removed_rules.is_empty()
+            || has_remote_ports
     }
 
     /// Publishes the ports on other nodes, and removes rules.
     fn edit_card(&self, definition: &mut VmDefinition) -> anyhow::Result<()> {
-        definition.publish(&Vec::from_iter(self.publish.iter().filter(|it| it.at.is_some()).cloned()));
+        definition.publish(&Vec::from_iter(
+            self.publish.iter().filter(|it| it.at.is_some()).cloned(),
+        ));
         let rules = &mut definition.card_mut().allow;
         if let Some(rule) = self.removed_rules.iter().find(|rule| !rules.contains(rule)) {
             let failure = Failure::usage(format!("VM {} has no rule {rule}", self.name));
-            return Err(failure.next_step(format!("`blixard vm status {}` lists its rules", self.name)).into());
+            return Err(failure
+                .next_step(format!("`blixard vm status {}` lists its rules", self.name))
+                .into());
         }
         rules.retain(|rule| !self.removed_rules.contains(rule));
         Ok(())
     }
 
     /// Changes the VM with one request. Returns it, and the differences that only a whole definition can make.
-    async fn write(&self, client: &Client, changes: &Changes<'_>) -> anyhow::Result<(VmView, Vec<Difference>)> {
+    async fn write(
+        &self,
+        client: &Client,
+        changes: &Changes<'_>,
+    ) -> anyhow::Result<(VmView, Vec<Difference>)> {
         if !self.needs_definition(&changes.edits) {
             // This request needs no read before it, and works with nodes of release 0.2.0.
-            return Ok((client.change_vm(&self.name, &changes.released).await?, Vec::new()));
+            return Ok((
+                client.change_vm(&self.name, &changes.released).await?,
+                Vec::new(),
+            ));
         }
 
         let mut read = client.definition(&self.name).await?;
         let mut tries = 1;
         loop {
             let mut released = read.definition.clone();
-            changes.released.edit(&mut released).map_err(|rejection| ClientError::Fault(rejection.into()))?;
+            changes
+                .released
+                .edit(&mut released)
+                .map_err(|rejection| ClientError::Fault(rejection.into()))?;
             let mut request = PutDefinition::new(released.clone()).expecting(&read);
-            self.unset.iter().for_each(|property| property.reset(&mut request.definition));
+            self.unset
+                .iter()
+                .for_each(|property| property.reset(&mut request.definition));
             self.edit_card(&mut request.definition)?;
             changes.edits.edit(&mut request.definition, false)?;
             request.unchecked_user_data = changes.edits.has_unchecked_user_data();
@@ -146,12 +179,19 @@ impl Set {
             let error = match client.put_definition(&self.name, &request).await {
                 Ok(mut defined) => {
                     let own = released.differences(&request.definition);
-                    defined.differences.retain(|made| own.iter().any(|asked| asked.property == made.property));
-                    return Ok((defined.vm.context("the node's response has no VM")?, defined.differences));
+                    defined
+                        .differences
+                        .retain(|made| own.iter().any(|asked| asked.property == made.property));
+                    return Ok((
+                        defined.vm.context("the node's response has no VM")?,
+                        defined.differences,
+                    ));
                 }
                 Err(error) => error,
             };
-            if tries == TRIES_MAX || !matches!(&error, ClientError::Fault(fault) if fault.kind == FaultKind::Conflict) {
+            if tries == TRIES_MAX
+                || !matches!(&error, ClientError::Fault(fault) if fault.kind == FaultKind::Conflict)
+            {
                 return Err(error.into());
             }
             let again = client.definition(&self.name).await?;
@@ -166,27 +206,52 @@ impl Set {
         let (mut vm, differences) = self.write(client, changes).await?;
         let change = &changes.released;
         let named = |properties: &[(&'static str, bool)]| -> Vec<&'static str> {
-            properties.iter().filter(|(_, is_set)| *is_set).map(|(name, _)| *name).collect()
+            properties
+                .iter()
+                .filter(|(_, is_set)| *is_set)
+                .map(|(name, _)| *name)
+                .collect()
         };
         let mut now = named(&[
             ("restart policy", change.restart.is_some()),
             ("labels", !change.labels.is_empty()),
             ("description", change.description.is_some()),
         ]);
-        let mut at_next_start = named(&[("firmware", change.firmware.is_some()), ("screen", change.screen.is_some())]);
+        let mut at_next_start = named(&[
+            ("firmware", change.firmware.is_some()),
+            ("screen", change.screen.is_some()),
+        ]);
         let has_ports = !change.publish.is_empty() || !change.unpublish.is_empty();
-        let devices = named(&[("ports", has_ports), ("disk size", change.disk_mib.is_some())]);
-        let size = named(&[("processors", change.vcpus.is_some()), ("memory", change.memory_mib.is_some())]);
+        let devices = named(&[
+            ("ports", has_ports),
+            ("disk size", change.disk_mib.is_some()),
+        ]);
+        let size = named(&[
+            ("processors", change.vcpus.is_some()),
+            ("memory", change.memory_mib.is_some()),
+        ]);
         // The command ends only when the router has the new rules, and the guest its CDs and limits.
-        let has_device = differences.iter().any(|Difference { property, applies, .. }| {
-            property.starts_with("network_cards") || property.starts_with("hardware") && *applies == Applies::Now
-        });
-        let is_live = vm.phase == VmPhase::Running.word() && (has_device || !devices.is_empty() || !size.is_empty());
-        let adjusted = if is_live { Some(client.adjust_vm(&vm.name).await) } else { None };
+        let has_device = differences.iter().any(
+            |Difference {
+                 property, applies, ..
+             }| {
+                property.starts_with("network_cards")
+                    || property.starts_with("hardware") && *applies == Applies::Now
+            },
+        );
+        let is_live = vm.phase == VmPhase::Running.word()
+            && (has_device || !devices.is_empty() || !size.is_empty());
+        let adjusted = if is_live {
+            Some(client.adjust_vm(&vm.name).await)
+        } else {
+            None
+        };
         let (has_devices, has_size, not_live) = match adjusted {
-            Some(Ok(AdjustedView { not_resized })) => {
-                (true, not_resized.is_none(), not_resized.filter(|_| !size.is_empty()))
-            }
+            Some(Ok(AdjustedView { not_resized })) => (
+                true,
+                not_resized.is_none(),
+                not_resized.filter(|_| !size.is_empty()),
+            ),
             Some(Err(error)) => (false, false, Some(error.to_string())),
             None => (false, false, None),
         };
@@ -194,11 +259,24 @@ impl Set {
             vm.options.size_until_restart = None;
         }
         for (has_changed, names) in [(has_devices, devices), (has_size, size)] {
-            if has_changed { &mut now } else { &mut at_next_start }.extend(names);
+            if has_changed {
+                &mut now
+            } else {
+                &mut at_next_start
+            }
+            .extend(names);
         }
-        self.output.show(&Changed { vm, now, at_next_start, not_live, differences }, text, |changed| {
-            super::name_of(&changed.vm)
-        })
+        self.output.show(
+            &Changed {
+                vm,
+                now,
+                at_next_start,
+                not_live,
+                differences,
+            },
+            text,
+            |changed| super::name_of(&changed.vm),
+        )
     }
 }
 
@@ -215,7 +293,10 @@ impl Unset {
             Self::Backup => definition.backup = None,
             Self::Cd => definition.hardware.cds.clear(),
             Self::Uuid => definition.hardware.uuid = None,
-            Self::Mac => definition.network_cards.iter_mut().for_each(|card| card.mac = None),
+            Self::Mac => definition
+                .network_cards
+                .iter_mut()
+                .for_each(|card| card.mac = None),
             Self::DiskBandwidth => definition.hardware.disk_bandwidth = None,
             Self::DiskIops => definition.hardware.disk_iops = None,
         }
@@ -233,7 +314,11 @@ pub(in crate::cli) async fn edit(
         let mut request = PutDefinition::new(read.definition.clone()).expecting(&read);
         change(&mut request.definition)?;
         let error = match client.put_definition(vm, &request).await {
-            Err(ClientError::Fault(fault)) if fault.kind == FaultKind::Conflict && tries < TRIES_MAX => fault,
+            Err(ClientError::Fault(fault))
+                if fault.kind == FaultKind::Conflict && tries < TRIES_MAX =>
+            {
+                fault
+            }
             written => return Ok(written?.differences),
         };
         let again = client.definition(vm).await?;
@@ -246,37 +331,85 @@ pub(in crate::cli) async fn edit(
 
 /// Describes a difference in one line.
 pub(in crate::cli) fn difference_text(difference: &Difference) -> String {
-    let Difference { property, from, to, applies, note, .. } = difference;
-    let note = note.as_ref().map(|note| format!("; {note}")).unwrap_or_default();
-    output::clean(&format!("{property}: {from} -> {to} (applies {applies}{note})"))
+    let Difference {
+        property,
+        from,
+        to,
+        applies,
+        note,
+        ..
+    } = difference;
+    let note = note
+        .as_ref()
+        .map(|note| format!("; {note}"))
+        .unwrap_or_default();
+    output::clean(&format!(
+        "{property}: {from} -> {to} (applies {applies}{note})"
+    ))
 }
 
-fn text(Changed { vm, now, at_next_start, not_live, differences }: &Changed) -> String {
+fn text(
+    Changed {
+        vm,
+        now,
+        at_next_start,
+        not_live,
+        differences,
+    }: &Changed,
+) -> String {
     let mut text = String::new();
     if !now.is_empty() {
         text += &format!("vm {}: changed now: {}\n", vm.name, now.join(", "));
     }
     if !at_next_start.is_empty() {
         let runs = vm.phase == VmPhase::Running.word();
-        let hint = if runs { format!(" (`blixard vm restart {}`)", vm.name) } else { String::new() };
-        text += &format!("vm {}: changes at its next start{hint}: {}\n", vm.name, at_next_start.join(", "));
+        let hint = if runs {
+            format!(" (`blixard vm restart {}`)", vm.name)
+        } else {
+            String::new()
+        };
+        text += &format!(
+            "vm {}: changes at its next start{hint}: {}\n",
+            vm.name,
+            at_next_start.join(", ")
+        );
     }
     if let Some(reason) = not_live {
-        text += &format!("not changed in the running guest: {}\n", output::clean(reason));
+        text += &format!(
+            "not changed in the running guest: {}\n",
+            output::clean(reason)
+        );
     }
     for difference in differences {
         text += &format!("vm {}: {}\n", vm.name, difference_text(difference));
     }
-    if differences.iter().any(|difference| difference.property == "ha") {
+    if differences
+        .iter()
+        .any(|difference| difference.property == "ha")
+    {
         text += &super::text::gap_note(vm);
     }
-    if text.is_empty() { format!("vm {} has these values already\n", vm.name) } else { text }
+    if text.is_empty() {
+        format!("vm {} has these values already\n", vm.name)
+    } else {
+        text
+    }
 }
 
 /// Renames a vm.
-pub(super) async fn rename(client: &Client, old: &VmName, new: VmName, output: Output) -> anyhow::Result<()> {
+pub(super) async fn rename(
+    client: &Client,
+    old: &VmName,
+    new: VmName,
+    output: Output,
+) -> anyhow::Result<()> {
     let mut change = VmChange::default();
     change.name = Some(new);
-    let text = |vm: &VmView| format!("vm {old} is now {}; its host name follows at its next start\n", vm.name);
+    let text = |vm: &VmView| {
+        format!(
+            "vm {old} is now {}; its host name follows at its next start\n",
+            vm.name
+        )
+    };
     output.show(&client.change_vm(old, &change).await?, text, super::name_of)
 }

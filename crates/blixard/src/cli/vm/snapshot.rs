@@ -76,35 +76,84 @@ pub(in crate::cli) struct CloneArgs {
 
 pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
     match verb {
-        Verb::Create(SnapshotArgs { vm: Named { name: vm }, snapshot: name, job: args }) => {
+        Verb::Create(SnapshotArgs {
+            vm: Named { name: vm },
+            snapshot: name,
+            job: args,
+        }) => {
             let job = client.create_snapshot(&vm, &name).await?;
             let made = |points: PointsView| {
-                let snapshot = points.snapshots.into_iter().find(|snapshot| snapshot.point.id == job.job);
-                let details = snapshot.as_ref().map(|snapshot| point_text(&snapshot.point)).unwrap_or_default();
-                (snapshot, format!("vm {vm}: snapshot {name} is complete{details}"))
+                let snapshot = points
+                    .snapshots
+                    .into_iter()
+                    .find(|snapshot| snapshot.point.id == job.job);
+                let details = snapshot
+                    .as_ref()
+                    .map(|snapshot| point_text(&snapshot.point))
+                    .unwrap_or_default();
+                (
+                    snapshot,
+                    format!("vm {vm}: snapshot {name} is complete{details}"),
+                )
             };
-            args.finish(client, &job, &format!("snapshot {name}"), made).await
+            args.finish(client, &job, &format!("snapshot {name}"), made)
+                .await
         }
         Verb::List { vm, output } => {
-            let names = |snapshots: &Vec<Snapshot>| snapshots.iter().map(|snapshot| snapshot.name.clone()).collect();
-            output.show(&client.points(&vm.name).await?.snapshots, |snapshots| table(snapshots), names)
+            let names = |snapshots: &Vec<Snapshot>| {
+                snapshots
+                    .iter()
+                    .map(|snapshot| snapshot.name.clone())
+                    .collect()
+            };
+            output.show(
+                &client.points(&vm.name).await?.snapshots,
+                |snapshots| table(snapshots),
+                names,
+            )
         }
         Verb::Restore {
-            snapshot: SnapshotArgs { vm: Named { name: vm }, snapshot: name, job: args },
+            snapshot:
+                SnapshotArgs {
+                    vm: Named { name: vm },
+                    snapshot: name,
+                    job: args,
+                },
             confirmation,
         } => {
             let age = age_of(client, &vm, &name).await?;
-            confirmation.ask(&format!("This erases what VM {vm} has written in the last {age}. Restore?")).await?;
+            confirmation
+                .ask(&format!(
+                    "This erases what VM {vm} has written in the last {age}. Restore?"
+                ))
+                .await?;
             let job = client.restore_snapshot(&vm, &name).await?;
-            let text = format!("vm {vm} has the disk of snapshot {name}; `blixard vm start {vm}` starts it");
-            args.finish(client, &job, "restore", |_| (None::<()>, text)).await
-        }
-        Verb::Delete { snapshot: SnapshotArgs { vm: Named { name: vm }, snapshot: name, job: args }, confirmation } => {
-            let age = age_of(client, &vm, &name).await?;
-            confirmation.ask(&format!("This erases snapshot {name} of VM {vm} ({age} old). Delete?")).await?;
-            let job = client.delete_snapshot(&vm, &name).await?;
-            args.finish(client, &job, "deletion", |_| (None::<()>, format!("vm {vm}: snapshot {name} is deleted")))
+            let text = format!(
+                "vm {vm} has the disk of snapshot {name}; `blixard vm start {vm}` starts it"
+            );
+            args.finish(client, &job, "restore", |_| (None::<()>, text))
                 .await
+        }
+        Verb::Delete {
+            snapshot:
+                SnapshotArgs {
+                    vm: Named { name: vm },
+                    snapshot: name,
+                    job: args,
+                },
+            confirmation,
+        } => {
+            let age = age_of(client, &vm, &name).await?;
+            confirmation
+                .ask(&format!(
+                    "This erases snapshot {name} of VM {vm} ({age} old). Delete?"
+                ))
+                .await?;
+            let job = client.delete_snapshot(&vm, &name).await?;
+            args.finish(client, &job, "deletion", |_| {
+                (None::<()>, format!("vm {vm}: snapshot {name} is deleted"))
+            })
+            .await
         }
     }
 }
@@ -115,30 +164,62 @@ async fn age_of(client: &Client, vm: &VmName, name: &SnapshotName) -> anyhow::Re
         Failure::new(Exit::NotFound, format!("VM {vm} has no snapshot {name}"))
             .next_step(format!("see `blixard vm snapshot list {vm}`"))
     };
-    Ok(output::age(snapshots.iter().find(|snapshot| snapshot.name == *name).ok_or_else(unknown)?.point.created_at))
+    Ok(output::age(
+        snapshots
+            .iter()
+            .find(|snapshot| snapshot.name == *name)
+            .ok_or_else(unknown)?
+            .point
+            .created_at,
+    ))
 }
 
 /// Describes a new point, as the end of a line.
 pub(in crate::cli) fn point_text(point: &Point) -> String {
     let state = match point.consistency {
-        Consistency::Crash => "; no guest agent has flushed the file systems, so it is like a disk after a power loss",
+        Consistency::Crash => {
+            "; no guest agent has flushed the file systems, so it is like a disk after a power loss"
+        }
         _ => "",
     };
-    format!(": {} of data, {} stored{state}", output::bytes(point.data_bytes), output::bytes(point.added_bytes))
+    format!(
+        ": {} of data, {} stored{state}",
+        output::bytes(point.data_bytes),
+        output::bytes(point.added_bytes)
+    )
 }
 
 fn table(snapshots: &[Snapshot]) -> String {
     let mut table = Table::new(&["NAME", "AGE", "GUEST", "DATA", "ADDED"]);
     for Snapshot { name, point, .. } in snapshots {
-        let (data, added) = (output::bytes(point.data_bytes), output::bytes(point.added_bytes));
-        table.row([name, &output::age(point.created_at), &point.consistency, &data, &added]);
+        let (data, added) = (
+            output::bytes(point.data_bytes),
+            output::bytes(point.added_bytes),
+        );
+        table.row([
+            name,
+            &output::age(point.created_at),
+            &point.consistency,
+            &data,
+            &added,
+        ]);
     }
     table.render()
 }
 
 pub(super) async fn clone(client: &Client, args: CloneArgs) -> anyhow::Result<()> {
-    let CloneArgs { vm: Named { name: vm }, new, snapshot, job: args } = args;
-    let job = client.clone_vm(&vm, &CloneVm::new(new.clone(), snapshot)).await?;
-    let text = format!("vm {new} is a copy of {vm}, without published ports; `blixard vm start {new}` starts it");
-    args.finish(client, &job, "copy", |_| (None::<()>, text)).await
+    let CloneArgs {
+        vm: Named { name: vm },
+        new,
+        snapshot,
+        job: args,
+    } = args;
+    let job = client
+        .clone_vm(&vm, &CloneVm::new(new.clone(), snapshot))
+        .await?;
+    let text = format!(
+        "vm {new} is a copy of {vm}, without published ports; `blixard vm start {new}` starts it"
+    );
+    args.finish(client, &job, "copy", |_| (None::<()>, text))
+        .await
 }

@@ -28,22 +28,38 @@ pub(super) fn read(value: &str) -> anyhow::Result<Vec<String>> {
     if !is_file && value == AGENT {
         return of_agent().context("ask ssh-agent for its keys");
     }
-    let is_text = !is_file && (value.contains("AAAA") || value.contains('\n') || begins_private_key(value));
-    let (name, text) =
-        if is_text { ("the value", value.to_owned()) } else { (value, seed_file::read(value.as_ref())?) };
+    let is_text =
+        !is_file && (value.contains("AAAA") || value.contains('\n') || begins_private_key(value));
+    let (name, text) = if is_text {
+        ("the value", value.to_owned())
+    } else {
+        (value, seed_file::read(value.as_ref())?)
+    };
     if text.lines().any(begins_private_key) {
         let is_openssh_file = !is_text && !text.contains("PuTTY");
-        let example = if is_openssh_file { format!(", {name}.pub") } else { String::new() };
-        bail!(Failure::usage(format!("{name} is a private key: give the public one{example}")));
+        let example = if is_openssh_file {
+            format!(", {name}.pub")
+        } else {
+            String::new()
+        };
+        bail!(Failure::usage(format!(
+            "{name} is a private key: give the public one{example}"
+        )));
     }
     let mut lines = (1..).zip(text.lines().map(str::trim));
     let mut keys = Vec::new();
-    while let Some((number, line)) = lines.find(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
+    while let Some((number, line)) =
+        lines.find(|(_, line)| !line.is_empty() && !line.starts_with('#'))
+    {
         let key = match line {
             "---- BEGIN SSH2 PUBLIC KEY ----" => of_rfc_4716(lines.by_ref().map(|(_, line)| line)),
             _ => is_authorized_key(line).then(|| line.replace('\t', " ")),
         };
-        let invalid = || Failure::usage(format!("line {number} of {name} is not a whole public key: copy it again"));
+        let invalid = || {
+            Failure::usage(format!(
+                "line {number} of {name} is not a whole public key: copy it again"
+            ))
+        };
         keys.push(key.ok_or_else(invalid)?);
     }
     if keys.is_empty() {
@@ -69,7 +85,8 @@ fn line_of(key: &[u8]) -> Option<String> {
 }
 
 fn of_agent() -> anyhow::Result<Vec<String>> {
-    let socket = std::env::var_os("SSH_AUTH_SOCK").context("SSH_AUTH_SOCK is not set: name a file with a key")?;
+    let socket = std::env::var_os("SSH_AUTH_SOCK")
+        .context("SSH_AUTH_SOCK is not set: name a file with a key")?;
     let mut agent = UnixStream::connect(socket).context("connect to SSH_AUTH_SOCK")?;
     agent.set_read_timeout(Some(AGENT_TIMEOUT))?;
     agent.write_all(&REQUEST_IDENTITIES)?;
@@ -78,8 +95,13 @@ fn of_agent() -> anyhow::Result<Vec<String>> {
     let mut answer = vec![0; u32::from_be_bytes(length).min(AGENT_ANSWER_BYTES_MAX) as usize];
     agent.read_exact(&mut answer)?;
     // The number of keys comes first, then each key with its comment.
-    let Some(([IDENTITIES_ANSWER, ..], mut rest)) = answer.split_first_chunk::<5>() else { bail!("it refused") };
-    let keys: Vec<String> = std::iter::from_fn(|| take_field(&mut rest)).step_by(2).filter_map(line_of).collect();
+    let Some(([IDENTITIES_ANSWER, ..], mut rest)) = answer.split_first_chunk::<5>() else {
+        bail!("it refused")
+    };
+    let keys: Vec<String> = std::iter::from_fn(|| take_field(&mut rest))
+        .step_by(2)
+        .filter_map(line_of)
+        .collect();
     if keys.is_empty() {
         bail!("it has none: add one with `ssh-add`");
     }

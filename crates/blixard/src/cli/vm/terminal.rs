@@ -22,7 +22,8 @@ impl RawTerminal {
         let before = termios::tcgetattr(stdin.as_fd()).context("read the terminal's mode")?;
         let mut raw = before.clone();
         termios::cfmakeraw(&mut raw);
-        termios::tcsetattr(stdin.as_fd(), SetArg::TCSANOW, &raw).context("set the terminal to raw mode")?;
+        termios::tcsetattr(stdin.as_fd(), SetArg::TCSANOW, &raw)
+            .context("set the terminal to raw mode")?;
         Ok(Self { before })
     }
 }
@@ -65,7 +66,10 @@ enum State {
 impl LogFilter {
     /// Creates a filter for files and programs, which get plain text.
     pub(super) fn without_colours() -> Self {
-        Self { drops_colours: true, ..Self::default() }
+        Self {
+            drops_colours: true,
+            ..Self::default()
+        }
     }
 
     /// Returns the part of the next `bytes` that is safe to show.
@@ -90,7 +94,11 @@ impl LogFilter {
             (State::Escape, _) => State::Text,
             (State::Sequence(mut parameters), 0x20..=0x3f) => {
                 parameters.push(byte);
-                if parameters.len() > SEQUENCE_BYTES_MAX { State::Text } else { State::Sequence(parameters) }
+                if parameters.len() > SEQUENCE_BYTES_MAX {
+                    State::Text
+                } else {
+                    State::Sequence(parameters)
+                }
             }
             (State::Sequence(parameters), b'm') if !self.drops_colours => {
                 shown.extend([ESCAPE, b'[']);
@@ -128,7 +136,12 @@ mod tests {
 
     #[test]
     fn text_and_colours_pass() {
-        for text in ["hello\r\n\tworld", "größer · ©", "\x1b[1;32m[  OK  ]\x1b[0m Started", "日本語"] {
+        for text in [
+            "hello\r\n\tworld",
+            "größer · ©",
+            "\x1b[1;32m[  OK  ]\x1b[0m Started",
+            "日本語",
+        ] {
             assert_eq!(pass(text), text);
         }
     }
@@ -137,12 +150,24 @@ mod tests {
     fn other_control_sequences_are_removed() {
         assert_eq!(pass("a\x1b[2J\x1b[Hb"), "ab", "clear the screen");
         assert_eq!(pass("a\x1b]0;title\x07b"), "ab", "set the title");
-        assert_eq!(pass("a\x1b]52;c;ZXZpbA==\x1b\\b"), "ab", "set the clipboard");
+        assert_eq!(
+            pass("a\x1b]52;c;ZXZpbA==\x1b\\b"),
+            "ab",
+            "set the clipboard"
+        );
         assert_eq!(pass("a\x1bP+q544e\x1b\\b"), "ab", "ask the terminal");
         assert_eq!(pass("a\x1b[6nb\x1bcc"), "abc", "ask for the cursor, reset");
         assert_eq!(pass("a\x1b(0b"), "ab", "another character set");
-        assert_eq!(pass("a\u{9b}2Jb"), "a2Jb", "the one-character form is removed");
+        assert_eq!(
+            pass("a\u{9b}2Jb"),
+            "a2Jb",
+            "the one-character form is removed"
+        );
         assert_eq!(pass("a\x08\x00\x7fb"), "ab");
-        assert_eq!(pass("\x1b[2\x1b[31mred"), "\x1b[31mred", "a sequence cut off by another");
+        assert_eq!(
+            pass("\x1b[2\x1b[31mred"),
+            "\x1b[31mred",
+            "a sequence cut off by another"
+        );
     }
 }

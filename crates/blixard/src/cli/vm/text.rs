@@ -30,17 +30,30 @@ const IN_DETAILS: [&str; 14] = [
 pub(in crate::cli) fn state(view: &VmView) -> &str {
     match view.unknown_since {
         Some(_) => "unknown",
-        None if view.options.is_suspended && view.phase == blixard_core::VmPhase::Stopped.word() => "suspended",
+        None if view.options.is_suspended
+            && view.phase == blixard_core::VmPhase::Stopped.word() =>
+        {
+            "suspended"
+        }
         None => &view.phase,
     }
 }
 
 /// Explains the state of a VM. For an unknown one, it begins with the phase and the age of the last report.
 fn reason(view: &VmView) -> Option<String> {
-    let last_report = view.unknown_since.map(|at| format!("{} {} ago", view.phase, output::age(at)));
+    let last_report = view
+        .unknown_since
+        .map(|at| format!("{} {} ago", view.phase, output::age(at)));
     let reason = view.reason.clone().filter(|_| state(view) != "suspended");
-    let moving = view.options.moving_to.map(|node| format!("moving to node {node}"));
-    last_report.into_iter().chain(reason).chain(moving).reduce(|report, reason| format!("{report}; {reason}"))
+    let moving = view
+        .options
+        .moving_to
+        .map(|node| format!("moving to node {node}"));
+    last_report
+        .into_iter()
+        .chain(reason)
+        .chain(moving)
+        .reduce(|report, reason| format!("{report}; {reason}"))
 }
 
 /// Describes the state of a vm in one line. `speed` is the transfer rate of its image, in bytes per second.
@@ -63,11 +76,17 @@ pub(in crate::cli) fn progress(view: &VmView, speed: Option<u64>) -> String {
 
 /// Returns ` on node N`, or nothing if the vm is not placed.
 pub(super) fn on_node(view: &VmView) -> String {
-    view.node.map_or_else(String::new, |node| format!(" on node {node}"))
+    view.node
+        .map_or_else(String::new, |node| format!(" on node {node}"))
 }
 
 fn transfer_text(transfer: &TransferView) -> String {
-    let TransferView { bytes_done, bytes_total, sources, failure } = transfer;
+    let TransferView {
+        bytes_done,
+        bytes_total,
+        sources,
+        failure,
+    } = transfer;
     let percent = u128::from(*bytes_done) * 100 / u128::from((*bytes_total).max(1));
     let mut text = format!("{} % of {}", percent, output::bytes(*bytes_total));
     match sources {
@@ -87,7 +106,9 @@ pub(in crate::cli) fn outcome(view: &VmView) -> String {
     let place = on_node(view);
     match view.desired.power {
         Power::On => format!("vm {name} is running{place}\n{}", gap_note(view)),
-        Power::Off if view.desired.run == 0 => format!("vm {name} is created{place} and was not started\n"),
+        Power::Off if view.desired.run == 0 => {
+            format!("vm {name} is created{place} and was not started\n")
+        }
         Power::Off if view.options.is_suspended => format!("vm {name} is suspended{place}\n"),
         Power::Off => format!("vm {name} is stopped{place}\n"),
     }
@@ -107,23 +128,38 @@ pub(super) fn gap_note(view: &VmView) -> String {
 }
 
 /// Formats all details of a vm.
-pub(super) fn status(view: &VmView, definition: Option<&VmDefinition>, replica_status: &[ReplicaView]) -> String {
+pub(super) fn status(
+    view: &VmView,
+    definition: Option<&VmDefinition>,
+    replica_status: &[ReplicaView],
+) -> String {
     let mut table = details(view);
     if let Some(definition) = definition {
         let mut default = VmDefinition::new(definition.name.clone(), definition.image.clone());
         default.hardware.balloon = definition.hardware.balloon.map(|_| true);
-        for chosen in default.differences(definition).iter().filter(|it| !IN_DETAILS.contains(&it.property.as_str())) {
+        for chosen in default
+            .differences(definition)
+            .iter()
+            .filter(|it| !IN_DETAILS.contains(&it.property.as_str()))
+        {
             table.row([&chosen.property, &chosen.to]);
         }
     }
     replicas::add_rows(&mut table, replica_status);
     if (view.node.is_none() || view.unknown_since.is_some())
-        && !view.options.protection.as_ref().is_some_and(|it| it.is_protected)
+        && !view
+            .options
+            .protection
+            .as_ref()
+            .is_some_and(|it| it.is_protected)
         && view.options.replicas.iter().any(|it| it.state.is_whole())
     {
         table.row([
             &"next",
-            &format!("if its host is lost, `blixard vm failover {}` continues it from a replica", view.name),
+            &format!(
+                "if its host is lost, `blixard vm failover {}` continues it from a replica",
+                view.name
+            ),
         ]);
     }
     table.render()
@@ -139,17 +175,33 @@ pub(in crate::cli) fn details(view: &VmView) -> Table {
         table.row([&"since", &format!("{} ago", output::age(since))]);
     }
     table.row([&"desired", &desired(view)]);
-    let place = view.node.map_or_else(|| "none".to_owned(), |node| format!("{node}, epoch {}", view.epoch));
+    let place = view.node.map_or_else(
+        || "none".to_owned(),
+        |node| format!("{node}, epoch {}", view.epoch),
+    );
     table.row([&"node", &place]);
-    table.row([&"image", &format!("{} ({})", view.image, view.image_id.short())]);
+    table.row([
+        &"image",
+        &format!("{} ({})", view.image, view.image_id.short()),
+    ]);
     table.row([&"vcpus", &view.vcpus]);
     table.row([&"memory", &output::mebibytes(view.memory_mib)]);
     if let Some(size) = view.options.size_until_restart {
-        table.row([&"until restart", &format!("{} vcpus, {}", size.vcpus, output::mebibytes(size.memory_mib))]);
+        table.row([
+            &"until restart",
+            &format!(
+                "{} vcpus, {}",
+                size.vcpus,
+                output::mebibytes(size.memory_mib)
+            ),
+        ]);
     }
     table.row([&"disk", &disk_text(view)]);
     table.row([&"published", &published(view)]);
-    table.row([&"restart", &format!("{}, {} in this run", view.restart, view.restarts)]);
+    table.row([
+        &"restart",
+        &format!("{}, {} in this run", view.restart, view.restarts),
+    ]);
     optional_rows(&mut table, view);
     for file in &view.config_files {
         let state = match file.changed {
@@ -179,39 +231,99 @@ pub(in crate::cli) fn details(view: &VmView) -> Table {
 
 /// Lists the published ports, also those on other nodes.
 fn published(view: &VmView) -> String {
-    view.options.network.as_ref().map_or_else(|| output::list(&view.publish), |card| output::list(&card.publish))
+    view.options.network.as_ref().map_or_else(
+        || output::list(&view.publish),
+        |card| output::list(&card.publish),
+    )
 }
 
 fn optional_rows(table: &mut Table, view: &VmView) {
     let (options, mode) = (&view.options, view.options.boot_mode);
-    let labels: Vec<String> = options.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    let devices = [(mode.firmware == Firmware::Uefi, "UEFI"), (mode.cdrom, "CD"), (options.screen, "screen")];
-    let devices: Vec<&str> = devices.into_iter().filter_map(|(has, device)| has.then_some(device)).collect();
-    let cloud_init = view.guest.as_ref().and_then(|guest| guest.cloud_init.as_ref()).map(|progress| {
-        let stage = if progress.is_finished { "finished" } else { "running" };
-        progress.error.as_ref().map_or(stage.to_owned(), |error| format!("{stage}, first error: {error}"))
-    });
-    let addresses = view.guest.as_ref().map(|guest| output::list(&guest.addresses));
-    let volume = |it: &VolumeView| format!("{} ({}, {})", it.name, output::mebibytes(it.size_mib), it.state);
-    let last_backup = options
-        .last_backup
+    let labels: Vec<String> = options
+        .labels
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
+    let devices = [
+        (mode.firmware == Firmware::Uefi, "UEFI"),
+        (mode.cdrom, "CD"),
+        (options.screen, "screen"),
+    ];
+    let devices: Vec<&str> = devices
+        .into_iter()
+        .filter_map(|(has, device)| has.then_some(device))
+        .collect();
+    let cloud_init = view
+        .guest
         .as_ref()
-        .map(|last| format!("{} ago, {} on {}", output::age(last.point.created_at), last.point.id, last.target));
-    let failure =
-        options.backup_failure.as_ref().map(|failure| format!("{} ago: {}", output::age(failure.at), failure.reason));
-    let protection = options.protection.as_ref().map(|it| it.gap.as_ref().map_or("protected".to_owned(), gap_text));
-    let card = options.network.as_ref();
-    let allowed = card.filter(|card| card.isolate).map(|card| match &card.allow[..] {
-        [] => "from all VMs".to_owned(),
-        rules => format!("except {}", rules.join(", ")),
+        .and_then(|guest| guest.cloud_init.as_ref())
+        .map(|progress| {
+            let stage = if progress.is_finished {
+                "finished"
+            } else {
+                "running"
+            };
+            progress.error.as_ref().map_or(stage.to_owned(), |error| {
+                format!("{stage}, first error: {error}")
+            })
+        });
+    let addresses = view
+        .guest
+        .as_ref()
+        .map(|guest| output::list(&guest.addresses));
+    let volume = |it: &VolumeView| {
+        format!(
+            "{} ({}, {})",
+            it.name,
+            output::mebibytes(it.size_mib),
+            it.state
+        )
+    };
+    let last_backup = options.last_backup.as_ref().map(|last| {
+        format!(
+            "{} ago, {} on {}",
+            output::age(last.point.created_at),
+            last.point.id,
+            last.target
+        )
     });
-    let lans =
-        options.lans.iter().map(|it| format!("{} ({}, {})", it.network, it.ip.as_deref().unwrap_or("dhcp"), it.mac));
+    let failure = options
+        .backup_failure
+        .as_ref()
+        .map(|failure| format!("{} ago: {}", output::age(failure.at), failure.reason));
+    let protection = options
+        .protection
+        .as_ref()
+        .map(|it| it.gap.as_ref().map_or("protected".to_owned(), gap_text));
+    let card = options.network.as_ref();
+    let allowed = card
+        .filter(|card| card.isolate)
+        .map(|card| match &card.allow[..] {
+            [] => "from all VMs".to_owned(),
+            rules => format!("except {}", rules.join(", ")),
+        });
+    let lans = options.lans.iter().map(|it| {
+        format!(
+            "{} ({}, {})",
+            it.network,
+            it.ip.as_deref().unwrap_or("dhcp"),
+            it.mac
+        )
+    });
     for (name, value) in [
-        ("network", card.map(|card| format!("{}, {}.internal", card.address, view.name)).unwrap_or_default()),
+        (
+            "network",
+            card.map(|card| format!("{}, {}.internal", card.address, view.name))
+                .unwrap_or_default(),
+        ),
         ("lan", Vec::from_iter(lans).join(", ")),
         ("isolated", allowed.unwrap_or_default()),
-        ("outbound", card.map(|card| card.outbound.clone()).filter(|it| it != "all").unwrap_or_default()),
+        (
+            "outbound",
+            card.map(|card| card.outbound.clone())
+                .filter(|it| it != "all")
+                .unwrap_or_default(),
+        ),
         ("description", options.description.clone()),
         ("labels", labels.join(", ")),
         ("devices", devices.join(", ")),
@@ -219,10 +331,19 @@ fn optional_rows(table: &mut Table, view: &VmView) {
         ("cloud-init", cloud_init.unwrap_or_default()),
         (
             "snapshots",
-            Some(options.snapshots).filter(|count| *count > 0).map(|count| count.to_string()).unwrap_or_default(),
+            Some(options.snapshots)
+                .filter(|count| *count > 0)
+                .map(|count| count.to_string())
+                .unwrap_or_default(),
         ),
-        ("volumes", Vec::from_iter(options.volumes.iter().map(volume)).join(", ")),
-        ("replicas", replicas::copies_text(&options.replicas, options.replicas_wanted)),
+        (
+            "volumes",
+            Vec::from_iter(options.volumes.iter().map(volume)).join(", "),
+        ),
+        (
+            "replicas",
+            replicas::copies_text(&options.replicas, options.replicas_wanted),
+        ),
         ("ha", protection.unwrap_or_default()),
         ("last backup", last_backup.unwrap_or_default()),
         ("backup failed", failure.unwrap_or_default()),
@@ -235,7 +356,9 @@ fn optional_rows(table: &mut Table, view: &VmView) {
 }
 
 fn confinement_text(confinement: &ConfinementView) -> String {
-    let Some(privileges) = &confinement.privileges else { return "none: there is no process".to_owned() };
+    let Some(privileges) = &confinement.privileges else {
+        return "none: there is no process".to_owned();
+    };
     let user = match (&confinement.shared_user, privileges.user) {
         (None, user) => format!("own user {user}"),
         (Some(why), 0) => format!("root ({why})"),
@@ -245,17 +368,34 @@ fn confinement_text(confinement: &ConfinementView) -> String {
         [] => "no capabilities".to_owned(),
         some => format!("capabilities {}", some.join(", ")),
     };
-    let gains = if privileges.no_new_privileges { "no new privileges" } else { "may gain privileges" };
-    let filter = if privileges.system_call_filter { "system call filter" } else { "no system call filter" };
+    let gains = if privileges.no_new_privileges {
+        "no new privileges"
+    } else {
+        "may gain privileges"
+    };
+    let filter = if privileges.system_call_filter {
+        "system call filter"
+    } else {
+        "no system call filter"
+    };
     format!("{user}, {capabilities}, {gains}, {filter}")
 }
 
 fn limits_text(confinement: &ConfinementView) -> String {
     match (confinement.memory_mib, confinement.processors) {
         (Some(memory_mib), Some(processors)) => {
-            format!("memory {}, {processors} processors", output::mebibytes(memory_mib))
+            format!(
+                "memory {}, {processors} processors",
+                output::mebibytes(memory_mib)
+            )
         }
-        _ => format!("none: {}", confinement.unlimited.as_deref().unwrap_or("no reason was given")),
+        _ => format!(
+            "none: {}",
+            confinement
+                .unlimited
+                .as_deref()
+                .unwrap_or("no reason was given")
+        ),
     }
 }
 
@@ -268,7 +408,11 @@ fn desired(view: &VmView) -> &'static str {
 }
 
 fn disk_text(view: &VmView) -> String {
-    if view.disk_mib == 0 { "none".to_owned() } else { output::mebibytes(view.disk_mib) }
+    if view.disk_mib == 0 {
+        "none".to_owned()
+    } else {
+        output::mebibytes(view.disk_mib)
+    }
 }
 
 /// Resources that VMs use now.
@@ -281,30 +425,45 @@ pub(in crate::cli) fn by_vm(usage: Vec<UsageView>) -> Usage {
 /// Returns a table with one row for each vm.
 pub(in crate::cli) fn table(vms: &[VmView], usage: &Usage) -> Table {
     let mut table = Table::new(&[
-        "NAME", "STATE", "NODE", "HA", "IMAGE", "VCPUS", "CPU-USE", "MEMORY", "MEM-USE", "DISK", "DISK-USE", "PORTS",
-        "AGE", "ADDRESS", "REASON",
+        "NAME", "STATE", "NODE", "HA", "IMAGE", "VCPUS", "CPU-USE", "MEMORY", "MEM-USE", "DISK",
+        "DISK-USE", "PORTS", "AGE", "ADDRESS", "REASON",
     ]);
-    table.may_drop(&["DISK-USE", "DISK", "VCPUS", "AGE", "IMAGE", "CPU-USE", "MEM-USE", "MEMORY", "PORTS"]);
+    table.may_drop(&[
+        "DISK-USE", "DISK", "VCPUS", "AGE", "IMAGE", "CPU-USE", "MEM-USE", "MEMORY", "PORTS",
+    ]);
     for vm in vms {
         let used = usage.get(&vm.id);
         table.row([
             &vm.name,
             &state(vm),
             &vm.node.map_or_else(String::new, |node| node.to_string()),
-            &vm.options.protection.as_ref().map_or("", |it| if it.is_protected { "protected" } else { "at risk" }),
+            &vm.options.protection.as_ref().map_or("", |it| {
+                if it.is_protected {
+                    "protected"
+                } else {
+                    "at risk"
+                }
+            }),
             &vm.image,
             &vm.vcpus,
             &used
                 .and_then(|it| it.cpu_permille)
                 .map_or_else(String::new, |permille| format!("{}%", (permille + 5) / 10)),
             &output::mebibytes(vm.memory_mib),
-            &used.and_then(|it| it.memory_bytes).map_or_else(String::new, output::bytes),
+            &used
+                .and_then(|it| it.memory_bytes)
+                .map_or_else(String::new, output::bytes),
             &disk_text(vm),
             &used.map_or_else(String::new, |it| output::bytes(it.disk_bytes)),
             &published(vm),
             &output::age(vm.created_at),
-            &vm.guest.as_ref().and_then(|guest| guest.addresses.first()).map_or_else(String::new, ToString::to_string),
-            &reason(vm).or_else(|| Some(gap_of(vm)?.reason.clone())).unwrap_or_default(),
+            &vm.guest
+                .as_ref()
+                .and_then(|guest| guest.addresses.first())
+                .map_or_else(String::new, ToString::to_string),
+            &reason(vm)
+                .or_else(|| Some(gap_of(vm)?.reason.clone()))
+                .unwrap_or_default(),
         ]);
     }
     if vms.iter().all(|vm| vm.options.protection.is_none()) {
@@ -339,7 +498,12 @@ pub(in crate::cli) mod tests {
             restart: blixard_core::RestartPolicy::Never,
             node: Some(NodeId(2)),
             epoch: 1,
-            desired: Desired { power: Power::On, run: 1, stop_timeout_ms: 30_000, deleting: false },
+            desired: Desired {
+                power: Power::On,
+                run: 1,
+                stop_timeout_ms: 30_000,
+                deleting: false,
+            },
             phase: phase.to_owned(),
             unknown_since: None,
             observed_run: 1,
@@ -398,32 +562,65 @@ pub(in crate::cli) mod tests {
              no system call filter"
         );
         assert_eq!(limits_text(&poor), "none: no control group");
-        assert_eq!(confinement_text(&ConfinementView::default()), "none: there is no process");
+        assert_eq!(
+            confinement_text(&ConfinementView::default()),
+            "none: there is no process"
+        );
     }
 
     #[test]
     fn progress_includes_the_image_transfer() {
-        let transfer = TransferView { bytes_done: 512 << 20, bytes_total: 2 << 30, sources: 2, failure: None };
+        let transfer = TransferView {
+            bytes_done: 512 << 20,
+            bytes_total: 2 << 30,
+            sources: 2,
+            failure: None,
+        };
         let fetching = |transfer| VmView {
-            live: Some(LiveView { transfer: Some(transfer), ..LiveView::default() }),
+            live: Some(LiveView {
+                transfer: Some(transfer),
+                ..LiveView::default()
+            }),
             ..view("preparing")
         };
         assert_eq!(
             progress(&fetching(transfer.clone()), Some(40 << 20)),
             "preparing on node 2, image 25 % of 2 GiB from 2 nodes, 40 MiB/s"
         );
-        let failed = TransferView { sources: 0, failure: Some("node 1 is gone".to_owned()), ..transfer };
-        assert!(progress(&fetching(failed), None).ends_with("25 % of 2 GiB (last attempt: node 1 is gone)"));
-        let nothing = TransferView { bytes_done: 0, bytes_total: 0, sources: 1, failure: None };
+        let failed = TransferView {
+            sources: 0,
+            failure: Some("node 1 is gone".to_owned()),
+            ..transfer
+        };
+        assert!(
+            progress(&fetching(failed), None)
+                .ends_with("25 % of 2 GiB (last attempt: node 1 is gone)")
+        );
+        let nothing = TransferView {
+            bytes_done: 0,
+            bytes_total: 0,
+            sources: 1,
+            failure: None,
+        };
         assert!(progress(&fetching(nothing), None).contains("0 % of 0 B from 1 node"));
     }
 
     #[test]
     fn reasons_are_shown_without_control_characters() {
-        let failed = VmView { reason: Some("qemu: \x1b[31mno\n".to_owned()), retrying: true, ..view("failed") };
+        let failed = VmView {
+            reason: Some("qemu: \x1b[31mno\n".to_owned()),
+            retrying: true,
+            ..view("failed")
+        };
         assert!(progress(&failed, None).ends_with("(will be retried)"));
-        for text in [status(&failed, None, &[]), table(&[failed], &Usage::new()).render()] {
-            assert!(text.contains("qemu: \\u{1b}[31mno") && !text.contains('\x1b'), "{text}");
+        for text in [
+            status(&failed, None, &[]),
+            table(&[failed], &Usage::new()).render(),
+        ] {
+            assert!(
+                text.contains("qemu: \\u{1b}[31mno") && !text.contains('\x1b'),
+                "{text}"
+            );
         }
     }
 
@@ -432,9 +629,22 @@ pub(in crate::cli) mod tests {
         assert_eq!(outcome(&view("running")), "vm web is running on node 2\n");
         let off = |run| {
             let on = view("stopped");
-            VmView { desired: Desired { power: Power::Off, run, ..on.desired }, ..on }
+            VmView {
+                desired: Desired {
+                    power: Power::Off,
+                    run,
+                    ..on.desired
+                },
+                ..on
+            }
         };
         assert_eq!(outcome(&off(1)), "vm web is stopped on node 2\n");
-        assert_eq!(outcome(&VmView { node: None, ..off(0) }), "vm web is created and was not started\n");
+        assert_eq!(
+            outcome(&VmView {
+                node: None,
+                ..off(0)
+            }),
+            "vm web is created and was not started\n"
+        );
     }
 }

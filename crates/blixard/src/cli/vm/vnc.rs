@@ -42,16 +42,23 @@ pub(super) async fn run(client: &Client, name: &VmName, port: Option<u16>) -> an
     let client = &client.with_members().await?;
     check_screen(client, name).await?;
     let ports = if port.is_some() { 1 } else { VNC_DISPLAYS };
-    let listener = listen((Ipv4Addr::LOCALHOST, port.unwrap_or(VNC_PORT)).into(), ports)?;
+    let listener = listen(
+        (Ipv4Addr::LOCALHOST, port.unwrap_or(VNC_PORT)).into(),
+        ports,
+    )?;
 
     let (password, interrupted) = (new_password()?, interrupt::listen()?);
     let (address, text) = (listener.local_addr()?, String::from_utf8_lossy(&password));
-    output::note(&format!("open vnc://{address} in a VNC viewer, with the password {text}; Ctrl-C ends"));
+    output::note(&format!(
+        "open vnc://{address} in a VNC viewer, with the password {text}; Ctrl-C ends"
+    ));
     let show = |mut viewer| async move {
         let checked = timeout(LOGIN_TIMEOUT, check_password(&mut viewer, password)).await;
         checked.map_err(|_| anyhow!("the viewer has sent no password in time"))??;
         let mut screen = Stream::new(client.tunnel_to_screen(name).await?.into_inner());
-        timeout(GUEST_TIMEOUT, greet_qemu(&mut screen)).await.map_err(|_| anyhow!("the VM does not answer"))??;
+        timeout(GUEST_TIMEOUT, greet_qemu(&mut screen))
+            .await
+            .map_err(|_| anyhow!("the VM does not answer"))??;
         pass(viewer, screen).await
     };
     tokio::select! {
@@ -62,12 +69,20 @@ pub(super) async fn run(client: &Client, name: &VmName, port: Option<u16>) -> an
 
 /// Reports at once what would fail for every viewer.
 async fn check_screen(client: &Client, name: &VmName) -> anyhow::Result<()> {
-    let Err(error) = client.tunnel_to_screen(name).await else { return Ok(()) };
+    let Err(error) = client.tunnel_to_screen(name).await else {
+        return Ok(());
+    };
     if matches!(&error, ClientError::Fault(fault) if fault.kind == FaultKind::Conflict)
-        && client.vm(name).await.is_ok_and(|vm| vm.phase == VmPhase::Running.word() && !vm.options.screen)
+        && client
+            .vm(name)
+            .await
+            .is_ok_and(|vm| vm.phase == VmPhase::Running.word() && !vm.options.screen)
     {
-        let next_step = format!("run `blixard vm set {name} --screen`, then `blixard vm restart {name}`");
-        bail!(Failure::new(Exit::Conflict, format!("VM {name} has no screen")).next_step(next_step));
+        let next_step =
+            format!("run `blixard vm set {name} --screen`, then `blixard vm restart {name}`");
+        bail!(
+            Failure::new(Exit::Conflict, format!("VM {name} has no screen")).next_step(next_step)
+        );
     }
     Err(error.into())
 }
@@ -85,21 +100,35 @@ fn new_password() -> anyhow::Result<Password> {
 fn response(password: Password, mut challenge: [u8; 16]) -> [u8; 16] {
     // All viewers reverse the bits of each byte, although the RFC does not say so.
     let cipher = Des::new(&password.map(u8::reverse_bits).into());
-    challenge.chunks_mut(8).for_each(|block| cipher.encrypt_block(block.into()));
+    challenge
+        .chunks_mut(8)
+        .for_each(|block| cipher.encrypt_block(block.into()));
     challenge
 }
 
 /// Speaks the server's part of the handshake, up to the viewer's first message for the screen.
-async fn check_password(viewer: &mut (impl AsyncRead + AsyncWrite + Unpin), password: Password) -> anyhow::Result<()> {
+async fn check_password(
+    viewer: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    password: Password,
+) -> anyhow::Result<()> {
     viewer.write_all(VERSION).await?;
     let mut version = [0; 12];
-    viewer.read_exact(&mut version).await.context("read the viewer's version")?;
-    ensure!(version.starts_with(b"RFB 003."), "the program is no VNC viewer");
+    viewer
+        .read_exact(&mut version)
+        .await
+        .context("read the viewer's version")?;
+    ensure!(
+        version.starts_with(b"RFB 003."),
+        "the program is no VNC viewer"
+    );
 
     // Every other version counts as 3.3, in which the server alone chooses the security type.
     if [VERSION, b"RFB 003.007\n"].contains(&&version) {
         viewer.write_all(&[1, SECURITY_PASSWORD]).await?;
-        let chosen = viewer.read_u8().await.context("read the viewer's security type")?;
+        let chosen = viewer
+            .read_u8()
+            .await
+            .context("read the viewer's security type")?;
         ensure!(chosen == SECURITY_PASSWORD, "the viewer offers no password");
     } else {
         viewer.write_u32(SECURITY_PASSWORD.into()).await?;
@@ -108,7 +137,10 @@ async fn check_password(viewer: &mut (impl AsyncRead + AsyncWrite + Unpin), pass
     let (mut challenge, mut answer) = ([0; 16], [0; 16]);
     getrandom::fill(&mut challenge).map_err(|error| anyhow!("generate a challenge: {error}"))?;
     viewer.write_all(&challenge).await?;
-    viewer.read_exact(&mut answer).await.context("read the viewer's password")?;
+    viewer
+        .read_exact(&mut answer)
+        .await
+        .context("read the viewer's password")?;
     // The time of this comparison tells nothing, because no challenge is used twice.
     if answer == response(password, challenge) {
         return Ok(viewer.write_u32(0).await?);
@@ -118,7 +150,9 @@ async fn check_password(viewer: &mut (impl AsyncRead + AsyncWrite + Unpin), pass
     let reason = "the password is wrong";
     viewer.write_u32(1).await?;
     if version == *VERSION {
-        viewer.write_all(&[&(reason.len() as u32).to_be_bytes(), reason.as_bytes()].concat()).await?;
+        viewer
+            .write_all(&[&(reason.len() as u32).to_be_bytes(), reason.as_bytes()].concat())
+            .await?;
     }
     viewer.shutdown().await?;
     bail!(reason)
@@ -128,11 +162,16 @@ async fn check_password(viewer: &mut (impl AsyncRead + AsyncWrite + Unpin), pass
 async fn greet_qemu(screen: &mut Stream) -> anyhow::Result<()> {
     let mut version = [0; 12];
     screen.read_exact(&mut version).await?;
-    screen.write_all(&[&VERSION[..], &[SECURITY_NONE]].concat()).await?;
+    screen
+        .write_all(&[&VERSION[..], &[SECURITY_NONE]].concat())
+        .await?;
 
     let mut types = vec![0; screen.read_u8().await?.into()];
     screen.read_exact(&mut types).await?;
-    ensure!(types.contains(&SECURITY_NONE) && screen.read_u32().await? == 0, "the VM's screen refuses viewers");
+    ensure!(
+        types.contains(&SECURITY_NONE) && screen.read_u32().await? == 0,
+        "the VM's screen refuses viewers"
+    );
     Ok(())
 }
 

@@ -49,7 +49,9 @@ fn order(desired: &Desired) -> (bool, u64, bool) {
 
 /// Compares a view with the goal.
 pub(in crate::cli) fn evaluate(goal: Goal, view: &VmView) -> WaitOutcome {
-    let Goal::Settled(asked) = goal else { return WaitOutcome::Wait };
+    let Goal::Settled(asked) = goal else {
+        return WaitOutcome::Wait;
+    };
     let desired = &view.desired;
     if order(desired) < order(&asked) {
         // The node that serves the stream does not know of the request yet.
@@ -59,12 +61,20 @@ pub(in crate::cli) fn evaluate(goal: Goal, view: &VmView) -> WaitOutcome {
         return WaitOutcome::Failed("another request deletes it".to_owned());
     }
     if desired.power != asked.power {
-        let verb = if desired.power == Power::On { "starts" } else { "stops" };
+        let verb = if desired.power == Power::On {
+            "starts"
+        } else {
+            "stops"
+        };
         return WaitOutcome::Failed(format!("another request {verb} it"));
     }
     match view.settled() {
         None => WaitOutcome::Wait,
-        Some(Ok(())) if view.node.is_none() && view.reason.as_deref() == Some(ABOUT_TO_BE_PLACED) => WaitOutcome::Wait,
+        Some(Ok(()))
+            if view.node.is_none() && view.reason.as_deref() == Some(ABOUT_TO_BE_PLACED) =>
+        {
+            WaitOutcome::Wait
+        }
         Some(Ok(())) => WaitOutcome::Done,
         Some(Err(reason)) => WaitOutcome::Failed(reason),
     }
@@ -111,7 +121,10 @@ impl Wait {
     pub(in crate::cli) async fn run(&self, client: &Client) -> anyhow::Result<Option<VmView>> {
         let interrupted = crate::cli::interrupt::listen()?;
         let line = StatusLine::start();
-        line.set(&format!("vm {}: no node has reported its state yet", self.name));
+        line.set(&format!(
+            "vm {}: no node has reported its state yet",
+            self.name
+        ));
         let mut last = None;
         let follow = async {
             tokio::select! {
@@ -132,53 +145,86 @@ impl Wait {
         match end {
             End::Reached(view) => Ok(Some(*view)),
             End::Gone if is_deletion => Ok(None),
-            End::Gone => Err(Failure::new(Exit::WaitFailed, format!("vm {name} was deleted meanwhile")).into()),
+            End::Gone => Err(Failure::new(
+                Exit::WaitFailed,
+                format!("vm {name} was deleted meanwhile"),
+            )
+            .into()),
             End::Failed(reason) => {
                 let failure = Failure::new(Exit::WaitFailed, format!("vm {name}: {reason}"));
-                let next_step =
-                    format!("`blixard vm logs {name}` shows the guest's output, `blixard vm status {name}` its state");
+                let next_step = format!(
+                    "`blixard vm logs {name}` shows the guest's output, `blixard vm status {name}` its state"
+                );
                 Err(failure.next_step(next_step).into())
             }
             End::Blocked(reason) => {
-                let failure = Failure::new(Exit::WaitFailed, format!("vm {name} does not run: {reason}"));
+                let failure = Failure::new(
+                    Exit::WaitFailed,
+                    format!("vm {name} does not run: {reason}"),
+                );
                 let next_step = format!(
                     "the vm waits: see `blixard vm explain {name}`, and change it with `blixard vm set`, or delete it"
                 );
                 Err(failure.next_step(next_step).into())
             }
             End::TimedOut => {
-                let state = last
-                    .map_or_else(|| "no node has reported its state".to_owned(), |view| text::progress(&view, None));
+                let state = last.map_or_else(
+                    || "no node has reported its state".to_owned(),
+                    |view| text::progress(&view, None),
+                );
                 let limit = humantime::format_duration(self.limit.time);
                 let missed = match self.goal {
                     Goal::Gone => "is not deleted",
-                    Goal::Settled(Desired { power: Power::On, .. }) => "does not run",
+                    Goal::Settled(Desired {
+                        power: Power::On, ..
+                    }) => "does not run",
                     Goal::Settled(_) => "is not stopped",
                 };
-                let failure = Failure::new(self.limit.exit, format!("vm {name} {missed} after {limit}: {state}"));
-                let next_step =
-                    format!("the request continues: see `blixard vm status {name}` and `blixard vm explain {name}`");
+                let failure = Failure::new(
+                    self.limit.exit,
+                    format!("vm {name} {missed} after {limit}: {state}"),
+                );
+                let next_step = format!(
+                    "the request continues: see `blixard vm status {name}` and `blixard vm explain {name}`"
+                );
                 Err(failure.next_step(next_step).into())
             }
             End::Interrupted => {
-                let failure = Failure::new(Exit::Interrupted, format!("stopped waiting for vm {name}"));
-                Err(failure.next_step(format!("the request continues: see `blixard vm status {name}`")).into())
+                let failure =
+                    Failure::new(Exit::Interrupted, format!("stopped waiting for vm {name}"));
+                Err(failure
+                    .next_step(format!(
+                        "the request continues: see `blixard vm status {name}`"
+                    ))
+                    .into())
             }
         }
     }
 
     /// Returns the reason why a vm cannot start, if time alone does not end it.
     async fn lasting_obstacle(&self, client: &Client, view: &VmView) -> Option<String> {
-        let Goal::Settled(Desired { power: Power::On, run, .. }) = self.goal else { return None };
+        let Goal::Settled(Desired {
+            power: Power::On,
+            run,
+            ..
+        }) = self.goal
+        else {
+            return None;
+        };
         let reason = view.reason.clone()?;
         let is_lasting = match VmPhase::from_word(&view.phase)? {
             VmPhase::Failed => view.observed_run >= run && reason.contains("cannot be published"),
             VmPhase::Pending if reason.contains("can run it") => {
                 // Nodes of all releases use these words for the kinds of refusals.
-                let lasts =
-                    |kind: &str| ["offers less", "is taken", "pinned to"].iter().any(|words| kind.contains(words));
+                let lasts = |kind: &str| {
+                    ["offers less", "is taken", "pinned to"]
+                        .iter()
+                        .any(|words| kind.contains(words))
+                };
                 let verdicts = client.explain_vm(&self.name).await.ok()?.verdicts;
-                verdicts.iter().all(|verdict| verdict.sort.as_deref().is_some_and(lasts))
+                verdicts
+                    .iter()
+                    .all(|verdict| verdict.sort.as_deref().is_some_and(lasts))
             }
             _ => false,
         };
@@ -186,7 +232,12 @@ impl Wait {
     }
 
     /// Follows the vm. Opens a new stream when one breaks off.
-    async fn follow(&self, client: &Client, line: &StatusLine, last: &mut Option<VmView>) -> anyhow::Result<End> {
+    async fn follow(
+        &self,
+        client: &Client,
+        line: &StatusLine,
+        last: &mut Option<VmView>,
+    ) -> anyhow::Result<End> {
         let begun = Instant::now();
         let mut rate = Rate::default();
         loop {
@@ -198,7 +249,11 @@ impl Wait {
                             return Ok(End::Gone);
                         }
                         let speed = transfer_rate(&mut rate, &view);
-                        line.set(&format!("vm {}: {}", self.name, text::progress(&view, speed)));
+                        line.set(&format!(
+                            "vm {}: {}",
+                            self.name,
+                            text::progress(&view, speed)
+                        ));
                         match evaluate(self.goal, &view) {
                             WaitOutcome::Done => return Ok(End::Reached(Box::new(view))),
                             WaitOutcome::Failed(reason) => return Ok(End::Failed(reason)),
@@ -217,7 +272,9 @@ impl Wait {
                         return Ok(End::Gone);
                     }
                 }
-                Err(error) if error.is_passing() => line.set(&format!("vm {}: {error}; retrying", self.name)),
+                Err(error) if error.is_passing() => {
+                    line.set(&format!("vm {}: {error}; retrying", self.name))
+                }
                 Err(error) => return Err(error.into()),
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -236,12 +293,21 @@ mod tests {
     use super::*;
 
     fn desired(power: Power, run: u64) -> Desired {
-        Desired { power, run, stop_timeout_ms: 30_000, deleting: false }
+        Desired {
+            power,
+            run,
+            stop_timeout_ms: 30_000,
+            deleting: false,
+        }
     }
 
     /// Evaluates a view with this desired state, phase and observed run, for a request that asked for `asked`.
     fn outcome(asked: Desired, desired: Desired, phase: &str, observed_run: u64) -> WaitOutcome {
-        let view = VmView { desired, observed_run, ..view(phase) };
+        let view = VmView {
+            desired,
+            observed_run,
+            ..view(phase)
+        };
         evaluate(Goal::Settled(asked), &view)
     }
 
@@ -250,17 +316,36 @@ mod tests {
         let asked = desired(Power::On, 2);
         assert_eq!(outcome(asked, asked, "pending", 0), WaitOutcome::Wait);
         assert_eq!(outcome(asked, asked, "preparing", 2), WaitOutcome::Wait);
-        assert_eq!(outcome(asked, asked, "running", 1), WaitOutcome::Wait, "the run before still runs");
+        assert_eq!(
+            outcome(asked, asked, "running", 1),
+            WaitOutcome::Wait,
+            "the run before still runs"
+        );
         assert_eq!(outcome(asked, asked, "running", 2), WaitOutcome::Done);
-        assert_eq!(outcome(asked, asked, "failed", 1), WaitOutcome::Wait, "the run before had failed");
-        assert!(matches!(outcome(asked, asked, "failed", 2), WaitOutcome::Failed(_)));
+        assert_eq!(
+            outcome(asked, asked, "failed", 1),
+            WaitOutcome::Wait,
+            "the run before had failed"
+        );
+        assert!(matches!(
+            outcome(asked, asked, "failed", 2),
+            WaitOutcome::Failed(_)
+        ));
     }
 
     #[test]
     fn views_older_than_the_request_are_ignored() {
         let before = desired(Power::On, 1);
-        assert_eq!(outcome(desired(Power::Off, 1), before, "running", 1), WaitOutcome::Wait, "asked to stop");
-        assert_eq!(outcome(desired(Power::On, 2), before, "running", 1), WaitOutcome::Wait, "asked to restart");
+        assert_eq!(
+            outcome(desired(Power::Off, 1), before, "running", 1),
+            WaitOutcome::Wait,
+            "asked to stop"
+        );
+        assert_eq!(
+            outcome(desired(Power::On, 2), before, "running", 1),
+            WaitOutcome::Wait,
+            "asked to restart"
+        );
         assert_eq!(
             outcome(desired(Power::On, 2), desired(Power::Off, 1), "stopped", 1),
             WaitOutcome::Wait,
@@ -276,18 +361,30 @@ mod tests {
         assert_eq!(outcome(asked, asked, "stopped", 1), WaitOutcome::Done);
         assert_eq!(outcome(asked, asked, "failed", 1), WaitOutcome::Done);
         let created = desired(Power::Off, 0);
-        assert_eq!(outcome(created, created, "pending", 0), WaitOutcome::Done, "created without a start");
+        assert_eq!(
+            outcome(created, created, "pending", 0),
+            WaitOutcome::Done,
+            "created without a start"
+        );
     }
 
     #[test]
     fn a_vm_without_a_start_is_awaited_if_a_node_has_room() {
         let asked = desired(Power::Off, 0);
         let outcome = |reason: &str| {
-            let view = VmView { desired: asked, node: None, reason: Some(reason.to_owned()), ..view("pending") };
+            let view = VmView {
+                desired: asked,
+                node: None,
+                reason: Some(reason.to_owned()),
+                ..view("pending")
+            };
             evaluate(Goal::Settled(asked), &view)
         };
         assert_eq!(outcome("about to be placed"), WaitOutcome::Wait);
-        assert_eq!(outcome("no node can run it: node 1: is full"), WaitOutcome::Done);
+        assert_eq!(
+            outcome("no node can run it: node 1: is full"),
+            WaitOutcome::Done
+        );
     }
 
     #[test]
@@ -296,10 +393,24 @@ mod tests {
             WaitOutcome::Failed(reason) => assert!(reason.contains(word), "{reason}"),
             other => panic!("{other:?} does not say {word}"),
         };
-        says(outcome(desired(Power::On, 1), desired(Power::Off, 1), "stopping", 1), "stops");
-        says(outcome(desired(Power::Off, 1), desired(Power::On, 2), "running", 1), "starts");
         says(
-            outcome(desired(Power::On, 1), Desired { deleting: true, ..desired(Power::On, 1) }, "running", 1),
+            outcome(desired(Power::On, 1), desired(Power::Off, 1), "stopping", 1),
+            "stops",
+        );
+        says(
+            outcome(desired(Power::Off, 1), desired(Power::On, 2), "running", 1),
+            "starts",
+        );
+        says(
+            outcome(
+                desired(Power::On, 1),
+                Desired {
+                    deleting: true,
+                    ..desired(Power::On, 1)
+                },
+                "running",
+                1,
+            ),
             "deletes",
         );
         let restarted = outcome(desired(Power::On, 1), desired(Power::On, 2), "running", 2);
@@ -309,14 +420,25 @@ mod tests {
     #[test]
     fn a_failure_with_a_planned_retry_does_not_end_the_wait() {
         let asked = desired(Power::On, 1);
-        let view = VmView { desired: asked, observed_run: 1, retrying: true, ..view("failed") };
+        let view = VmView {
+            desired: asked,
+            observed_run: 1,
+            retrying: true,
+            ..view("failed")
+        };
         assert_eq!(evaluate(Goal::Settled(asked), &view), WaitOutcome::Wait);
     }
 
     #[test]
     fn a_start_is_not_done_while_the_node_does_not_answer() {
-        let view = VmView { unknown_since: Some(blixard_core::UnixMs(1)), ..view("running") };
-        assert_eq!(evaluate(Goal::Settled(view.desired), &view), WaitOutcome::Wait);
+        let view = VmView {
+            unknown_since: Some(blixard_core::UnixMs(1)),
+            ..view("running")
+        };
+        assert_eq!(
+            evaluate(Goal::Settled(view.desired), &view),
+            WaitOutcome::Wait
+        );
     }
 
     #[test]

@@ -25,12 +25,27 @@ pub(crate) struct Guest {
 impl Guest {
     /// Creates VMs, each from its name and flags, and waits for their shells.
     pub(crate) fn start<const N: usize>(cluster: &Cluster, vms: [&str; N]) -> [Self; N] {
-        let (source, probe) = (cluster.env.write("probe.c", include_str!("probe.c")), cluster.env.path("probe"));
-        assert!(Command::new("cc").args(["-static", "-s", &source, "-o"]).arg(&probe).status().unwrap().success());
-        let files = [("bin/probe", &std::fs::read(probe).unwrap()[..]), ("etc/rc.local", b"probe serve &\n")];
+        let (source, probe) = (
+            cluster.env.write("probe.c", include_str!("probe.c")),
+            cluster.env.path("probe"),
+        );
+        assert!(
+            Command::new("cc")
+                .args(["-static", "-s", &source, "-o"])
+                .arg(&probe)
+                .status()
+                .unwrap()
+                .success()
+        );
+        let files = [
+            ("bin/probe", &std::fs::read(probe).unwrap()[..]),
+            ("etc/rc.local", b"probe serve &\n"),
+        ];
         cluster.import_with_files("probe", &QUICK_BOOT.replace("ipv6.disable=1 ", ""), &files);
         for vm in vms {
-            cluster.line(&format!("vm create {vm} --image probe --memory 160M")).ends_with(0);
+            cluster
+                .line(&format!("vm create {vm} --image probe --memory 160M"))
+                .ends_with(0);
         }
         vms.map(|vm| Self::open(cluster, vm.split(' ').next().unwrap(), 1))
     }
@@ -42,8 +57,14 @@ impl Guest {
 
     /// Opens the console of a guest that has booted.
     pub(crate) fn attach(cluster: &Cluster, name: &str) -> Self {
-        let address = cluster.vm(1, name).unwrap()["options"]["network"]["address"].as_str().unwrap().to_owned();
-        Self { console: cluster.console(1, name), address }
+        let address = cluster.vm(1, name).unwrap()["options"]["network"]["address"]
+            .as_str()
+            .unwrap()
+            .to_owned();
+        Self {
+            console: cluster.console(1, name),
+            address,
+        }
     }
 
     /// Returns the output of a shell command, with its errors.
@@ -58,7 +79,10 @@ impl Guest {
     #[track_caller]
     pub(crate) fn says(&mut self, command: &str, expected: &str) {
         let output = self.run(command);
-        assert!(output.contains(expected), "`{command}` has printed {output:?}, not {expected:?}");
+        assert!(
+            output.contains(expected),
+            "`{command}` has printed {output:?}, not {expected:?}"
+        );
     }
 }
 
@@ -76,14 +100,21 @@ impl Cluster {
     pub(crate) fn router(&self, node: usize) -> Option<Pid> {
         let folder = self.data_dir(node).join("router");
         let processes = std::fs::read_dir("/proc").unwrap().flatten();
-        let found = processes.filter(|it| std::fs::read_link(it.path().join("cwd")).is_ok_and(|cwd| cwd == folder));
-        found.filter_map(|it| it.file_name().to_str()?.parse().ok()).min().map(Pid::from_raw)
+        let found = processes
+            .filter(|it| std::fs::read_link(it.path().join("cwd")).is_ok_and(|cwd| cwd == folder));
+        found
+            .filter_map(|it| it.file_name().to_str()?.parse().ok())
+            .min()
+            .map(Pid::from_raw)
     }
 }
 
 /// Connects to `probe serve`. Returns the stream, and the address that the guest sees.
 pub(crate) fn connect(address: SocketAddr) -> std::io::Result<(TcpStream, String)> {
-    let (stream, mut line) = (TcpStream::connect_timeout(&address, TIMEOUT / 30)?, String::new());
+    let (stream, mut line) = (
+        TcpStream::connect_timeout(&address, TIMEOUT / 30)?,
+        String::new(),
+    );
     stream.set_read_timeout(Some(TIMEOUT))?;
     BufReader::new(&stream).read_line(&mut line)?;
     Ok((stream, line.trim().to_owned()))
@@ -91,26 +122,43 @@ pub(crate) fn connect(address: SocketAddr) -> std::io::Result<(TcpStream, String
 
 pub(crate) fn echoes(mut stream: &TcpStream) -> bool {
     let mut answer = [0; 4];
-    stream.write_all(b"echo").and_then(|()| stream.read_exact(&mut answer)).is_ok() && answer == *b"echo"
+    stream
+        .write_all(b"echo")
+        .and_then(|()| stream.read_exact(&mut answer))
+        .is_ok()
+        && answer == *b"echo"
 }
 
 /// Serves on all addresses of the calling thread's host. Returns the number of its clients so far.
 ///
 /// TCP port 9000 counts the bytes up to the client's end, and answers only then. UDP port 9000 echoes. Port 53 resolves.
 pub(crate) fn serve_outside() -> Arc<AtomicUsize> {
-    let (tcp, clients) = (TcpListener::bind("[::]:9000").unwrap(), Arc::new(AtomicUsize::new(0)));
+    let (tcp, clients) = (
+        TcpListener::bind("[::]:9000").unwrap(),
+        Arc::new(AtomicUsize::new(0)),
+    );
     let counted = clients.clone();
     std::thread::spawn(move || {
         for mut client in tcp.incoming().flatten() {
             counted.fetch_add(1, Ordering::SeqCst);
             std::thread::spawn(move || {
                 let bytes = std::io::copy(&mut client, &mut std::io::sink())?;
-                writeln!(client, "{bytes} bytes from {}", client.peer_addr()?.ip().to_canonical())
+                writeln!(
+                    client,
+                    "{bytes} bytes from {}",
+                    client.peer_addr()?.ip().to_canonical()
+                )
             });
         }
     });
-    for (port, answer) in [(9000, <[u8]>::to_vec as fn(&[u8]) -> Vec<u8>), (53, resolve)] {
-        let (socket, counted) = (UdpSocket::bind(format!("[::]:{port}")).unwrap(), clients.clone());
+    for (port, answer) in [
+        (9000, <[u8]>::to_vec as fn(&[u8]) -> Vec<u8>),
+        (53, resolve),
+    ] {
+        let (socket, counted) = (
+            UdpSocket::bind(format!("[::]:{port}")).unwrap(),
+            clients.clone(),
+        );
         std::thread::spawn(move || {
             let mut buffer = vec![0; 65_536];
             while let Ok((length, client)) = socket.recv_from(&mut buffer) {
@@ -124,6 +172,16 @@ pub(crate) fn serve_outside() -> Arc<AtomicUsize> {
 
 fn resolve(query: &[u8]) -> Vec<u8> {
     let is_for_address = query.ends_with(&[0, 1, 0, 1]);
-    let record: &[u8] = if is_for_address { &[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4, 203, 0, 113, 77] } else { &[] };
-    [&query[..2], &[0x81, 0x80, 0, 1, 0, is_for_address.into(), 0, 0, 0, 0], &query[12..], record].concat()
+    let record: &[u8] = if is_for_address {
+        &[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4, 203, 0, 113, 77]
+    } else {
+        &[]
+    };
+    [
+        &query[..2],
+        &[0x81, 0x80, 0, 1, 0, is_for_address.into(), 0, 0, 0, 0],
+        &query[12..],
+        record,
+    ]
+    .concat()
 }

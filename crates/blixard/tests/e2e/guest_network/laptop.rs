@@ -29,8 +29,13 @@ fn a_laptop_reaches_guests_through_any_node_until_it_loses_its_role() {
     let alice = TestEnv::new();
     let resolvectl = alice.write("resolvectl", "#!/bin/sh\necho \"$@\" >>resolvectl.log\n");
     std::fs::set_permissions(resolvectl, PermissionsExt::from_mode(0o755)).unwrap();
-    let key = alice.run(&["client", "id", "-o", "name"]).ends_with(0).stdout;
-    cluster.line(&format!("cluster grant {key} --role operator --name alice")).ends_with(0);
+    let key = alice
+        .run(&["client", "id", "-o", "name"])
+        .ends_with(0)
+        .stdout;
+    cluster
+        .line(&format!("cluster grant {key} --role operator --name alice"))
+        .ends_with(0);
     let join = |cluster: &Cluster, host, node| {
         let mut command = alice.command(&["net", "connect", "--addr", &cluster.registry(node)]);
         command.env("PATH", as_text(&alice.path("")));
@@ -43,23 +48,44 @@ fn a_laptop_reaches_guests_through_any_node_until_it_loses_its_role() {
     let (stream, address) = eventually("a connection to the guest", || to_web(&cluster, laptop));
     let gateway = format!("10.{}.0.1", address.split('.').nth(1).unwrap());
     let calls = std::fs::read_to_string(alice.path("resolvectl.log")).unwrap();
-    assert!(calls.contains(" ~internal\n") && calls.contains(&gateway), "{calls}");
+    assert!(
+        calls.contains(" ~internal\n") && calls.contains(&gateway),
+        "{calls}"
+    );
     let answer = cluster.on_lab_host(laptop, || {
-        let (socket, mut answer) = (std::net::UdpSocket::bind("0.0.0.0:0").unwrap(), vec![0; 512]);
-        socket.set_read_timeout(Some(crate::program::TIMEOUT)).unwrap();
-        socket.send_to(b"id\x01\0\0\x01\0\0\0\0\0\0\x03web\x08internal\0\0\x01\0\x01", (&*gateway, 53)).unwrap();
+        let (socket, mut answer) = (
+            std::net::UdpSocket::bind("0.0.0.0:0").unwrap(),
+            vec![0; 512],
+        );
+        socket
+            .set_read_timeout(Some(crate::program::TIMEOUT))
+            .unwrap();
+        socket
+            .send_to(
+                b"id\x01\0\0\x01\0\0\0\0\0\0\x03web\x08internal\0\0\x01\0\x01",
+                (&*gateway, 53),
+            )
+            .unwrap();
         let length = socket.recv(&mut answer).unwrap();
         <[u8; 4]>::try_from(&answer[length - 4..length]).unwrap()
     });
     assert_eq!(std::net::IpAddr::from(answer), server.ip());
 
     // Guests are hostile, so they cannot connect to the laptop.
-    web.run(&format!("probe flood {address} 9000 3 1; echo | nc -w 2 {address} 9000"));
+    web.run(&format!(
+        "probe flood {address} 9000 3 1; echo | nc -w 2 {address} 9000"
+    ));
     assert_eq!(served.load(std::sync::atomic::Ordering::SeqCst), 0);
 
-    cluster.line("vm set web --isolate --allow client=alice:7").ends_with(0);
+    cluster
+        .line("vm set web --isolate --allow client=alice:7")
+        .ends_with(0);
     assert!(echoes(&stream));
-    assert!(cluster.on_lab_host(laptop, || connect(SocketAddr::new(server.ip(), 80))).is_err());
+    assert!(
+        cluster
+            .on_lab_host(laptop, || connect(SocketAddr::new(server.ip(), 80)))
+            .is_err()
+    );
     kill(cluster.router(3).unwrap(), Signal::SIGKILL).unwrap();
     assert!(echoes(&stream));
     cluster.kill(&[3]);
@@ -68,11 +94,23 @@ fn a_laptop_reaches_guests_through_any_node_until_it_loses_its_role() {
     // A second session of the same key ends the first, and has the same address.
     let second = join(&cluster, hosts[2], 2);
     session.ends_with(6);
-    assert_eq!(eventually("a connection from the second host", || to_web(&cluster, hosts[2])).1, address);
-    cluster.line(&format!("cluster grant {key} --role viewer --name alice")).ends_with(0);
+    assert_eq!(
+        eventually("a connection from the second host", || to_web(
+            &cluster, hosts[2]
+        ))
+        .1,
+        address
+    );
+    cluster
+        .line(&format!("cluster grant {key} --role viewer --name alice"))
+        .ends_with(0);
     second.ends_with(4);
     for host in [laptop, hosts[2]] {
-        let devices = cluster.on_lab_host(host, || std::fs::read_to_string("/proc/thread-self/net/dev")).unwrap();
+        let devices = cluster
+            .on_lab_host(host, || {
+                std::fs::read_to_string("/proc/thread-self/net/dev")
+            })
+            .unwrap();
         assert!(!devices.contains("blixard"), "{devices}");
     }
 }

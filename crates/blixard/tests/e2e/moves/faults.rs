@@ -17,13 +17,17 @@ fn an_interrupted_move_leaves_one_guest_and_nothing_else() {
     let (mut cluster, mut random) = (Cluster::in_lab(Plan::qemu(3)), Random::seeded());
     let (mut web, client) = cluster.start_writing_guest();
     let boot = web.run(BOOT_ID);
-    let duration_ms = cluster.migrate("web --to 3")["duration_ms"].as_u64().unwrap();
+    let duration_ms = cluster.migrate("web --to 3")["duration_ms"]
+        .as_u64()
+        .unwrap();
 
     let first = random.below(FAULTS);
     for round in 0..number_in("BLIXARD_E2E_ROUNDS").map_or(3, |rounds| rounds.min(50)) {
         let (from, fault) = (cluster.settled_node(), (first + round) % FAULTS);
         let (to, after) = (5 - from, Duration::from_millis(random.below(duration_ms)));
-        cluster.line(&format!("vm migrate web --to {to} --no-wait")).ends_with(0);
+        cluster
+            .line(&format!("vm migrate web --to {to} --no-wait"))
+            .ends_with(0);
         std::thread::sleep(after);
         match fault {
             0 => drop(cluster.line("vm migrate web --cancel")),
@@ -40,13 +44,22 @@ fn an_interrupted_move_leaves_one_guest_and_nothing_else() {
                 cluster.heal(node);
             }
         }
-        println!("fault {fault} after {after:?} of a move from node {from}: now on node {}", cluster.settled_node());
+        println!(
+            "fault {fault} after {after:?} of a move from node {from}: now on node {}",
+            cluster.settled_node()
+        );
         web = Guest::attach(&cluster, "web");
-        assert_eq!((web.run(BOOT_ID), web.run(LOST_WRITES)), (boot.clone(), String::new()));
+        assert_eq!(
+            (web.run(BOOT_ID), web.run(LOST_WRITES)),
+            (boot.clone(), String::new())
+        );
         assert!(echoes(&client));
     }
     cluster.migrate(&format!("web --to {}", 5 - cluster.settled_node()));
-    assert_eq!((web.run(BOOT_ID), web.run(LOST_WRITES)), (boot, String::new()));
+    assert_eq!(
+        (web.run(BOOT_ID), web.run(LOST_WRITES)),
+        (boot, String::new())
+    );
 }
 
 #[test]
@@ -56,10 +69,17 @@ fn a_guest_runs_on_when_the_new_host_rejects_its_devices() {
     let hosts = [(); 2].map(|()| lab.host(lan, Link::default()).unwrap());
     let mut cluster = Cluster::on_hosts(Plan::qemu(2), lab, &hosts);
     // The QEMU of node 2 gives each guest one more serial port. Its state is sent last.
-    let folder = tempfile::Builder::new().permissions(PermissionsExt::from_mode(0o755)).tempdir().unwrap();
-    let (qemu, port) = (folder.path().join("qemu"), "-chardev null,id=more -device isa-serial,chardev=more,index=2");
-    let script =
-        format!("#!/bin/sh\ncase \"$*\" in *-kernel*) set -- \"$@\" {port};; esac\nexec qemu-system-x86_64 \"$@\"\n");
+    let folder = tempfile::Builder::new()
+        .permissions(PermissionsExt::from_mode(0o755))
+        .tempdir()
+        .unwrap();
+    let (qemu, port) = (
+        folder.path().join("qemu"),
+        "-chardev null,id=more -device isa-serial,chardev=more,index=2",
+    );
+    let script = format!(
+        "#!/bin/sh\ncase \"$*\" in *-kernel*) set -- \"$@\" {port};; esac\nexec qemu-system-x86_64 \"$@\"\n"
+    );
     std::fs::write(&qemu, script).unwrap();
     std::fs::set_permissions(&qemu, PermissionsExt::from_mode(0o755)).unwrap();
     cluster.spawn(1);
@@ -69,10 +89,14 @@ fn a_guest_runs_on_when_the_new_host_rejects_its_devices() {
 
     let failure = cluster.line("vm migrate web --to 1").ends_with(8).stderr;
     assert!(
-        failure.contains("has not left node 2: node 1 rejects the guest") && failure.contains("serial"),
+        failure.contains("has not left node 2: node 1 rejects the guest")
+            && failure.contains("serial"),
         "{failure}"
     );
-    assert_eq!((cluster.settled_node(), web.run(LOST_WRITES)), (2, String::new()));
+    assert_eq!(
+        (cluster.settled_node(), web.run(LOST_WRITES)),
+        (2, String::new())
+    );
     assert!(echoes(&client));
 }
 
@@ -80,7 +104,16 @@ fn a_guest_runs_on_when_the_new_host_rejects_its_devices() {
 fn a_move_that_cannot_converge_says_so_and_ends_with_ctrl_c() {
     let _permits = GuestPermits::acquire(2);
     let (mut lab, lan) = new_lab(Family::V4);
-    let hosts = [(); 2].map(|()| lab.host(lan, Link { rate_mbit: Some(40), ..Link::default() }).unwrap());
+    let hosts = [(); 2].map(|()| {
+        lab.host(
+            lan,
+            Link {
+                rate_mbit: Some(40),
+                ..Link::default()
+            },
+        )
+        .unwrap()
+    });
     let cluster = Cluster::on_hosts(Plan::qemu(2), lab, &hosts).started();
     let [mut web] = Guest::start(&cluster, ["web --node 2"]);
     cluster.line("vm set web --unset node").ends_with(0);
@@ -90,5 +123,8 @@ fn a_move_that_cannot_converge_says_so_and_ends_with_ctrl_c() {
     let mut command = cluster.session(1, &["vm", "migrate", "web"]);
     command.sees("the move may not converge: the guest changes");
     command.ends_when_interrupted();
-    assert_eq!((cluster.settled_node(), web.run("echo alive").as_str()), (2, "alive"));
+    assert_eq!(
+        (cluster.settled_node(), web.run("echo alive").as_str()),
+        (2, "alive")
+    );
 }

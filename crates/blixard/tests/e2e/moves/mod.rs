@@ -24,25 +24,39 @@ const WRITER: &str = "(n=0; while :; do for d in /dev/vda /dev/sda; do \
     echo x$((n + 1))x | dd of=$d bs=4k seek=$(((n + 1) % 900)) conv=sync oflag=direct; done; \
     n=$((n + 1)); echo $n >/tmp/count; done) </dev/null >/dev/null 2>&1 &\n:";
 /// Prints what the writer has not found on the disks, once it has gone on.
-const LOST_WRITES: &str =
-    "for i in 1 2; do rm /tmp/count; until [ -e /tmp/count ]; do sleep 0.1; done; done; touch /tmp/lost; cat /tmp/lost";
+const LOST_WRITES: &str = "for i in 1 2; do rm /tmp/count; until [ -e /tmp/count ]; do sleep 0.1; done; done; touch /tmp/lost; cat /tmp/lost";
 
 impl Cluster {
     /// Starts the VM `web` on node 2, with a disk, a volume and a port on node 1. Its guest writes all the time.
     fn start_writing_guest(&self) -> (Guest, TcpStream) {
         self.line("volume create data --size 8M").ends_with(0);
-        let [mut web] = Guest::start(self, ["web --node 2 --disk 8M --volume data --publish 7007:7@1"]);
+        let [mut web] = Guest::start(
+            self,
+            ["web --node 2 --disk 8M --volume data --publish 7007:7@1"],
+        );
         self.line("vm set web --unset node").ends_with(0);
         web.run("load-volumes; until [ -b /dev/sda ]; do sleep 0.1; done");
         web.run(WRITER);
         let published = SocketAddr::new(self.ip(1), 7007);
-        (web, eventually("the published port", || self.on_host(1, || connect(published)).ok()).0)
+        (
+            web,
+            eventually("the published port", || {
+                self.on_host(1, || connect(published)).ok()
+            })
+            .0,
+        )
     }
 
     #[track_caller]
     fn migrate(&self, arguments: &str) -> Value {
-        let moved = self.line(&format!("vm migrate {arguments} -o json")).ends_with(0).json();
-        println!("{arguments}: {} ms, with a pause of {} ms", moved["duration_ms"], moved["pause_ms"]);
+        let moved = self
+            .line(&format!("vm migrate {arguments} -o json"))
+            .ends_with(0)
+            .json();
+        println!(
+            "{arguments}: {} ms, with a pause of {} ms",
+            moved["duration_ms"], moved["pause_ms"]
+        );
         moved
     }
 
@@ -50,14 +64,23 @@ impl Cluster {
     fn leftovers(&self, vm: &Value, node: usize) -> Vec<PathBuf> {
         let (id, own) = (vm["id"].as_str().unwrap(), self.vm_dir(node, vm));
         let processes = std::fs::read_dir("/proc").unwrap().flatten();
-        let folders = processes.filter_map(|process| std::fs::read_link(process.path().join("cwd")).ok());
+        let folders =
+            processes.filter_map(|process| std::fs::read_link(process.path().join("cwd")).ok());
         let others = (1..=self.size()).filter(|other| *other != node);
         let marks = ["arrival", "departure", "memory.img"].map(|file| own.join(file));
-        let found = folders.filter(|folder| folder.to_string_lossy().contains(id) && *folder != own);
-        let has_data =
-            |file: &PathBuf| file.extension().is_some_and(|it| it == "qcow2") || file.to_string_lossy().contains(id);
-        let found = found.chain(others.flat_map(|other| files(&self.data_dir(other).join("vms"))).filter(has_data));
-        found.chain(marks.into_iter().filter(|mark| mark.exists())).collect()
+        let found =
+            folders.filter(|folder| folder.to_string_lossy().contains(id) && *folder != own);
+        let has_data = |file: &PathBuf| {
+            file.extension().is_some_and(|it| it == "qcow2") || file.to_string_lossy().contains(id)
+        };
+        let found = found.chain(
+            others
+                .flat_map(|other| files(&self.data_dir(other).join("vms")))
+                .filter(has_data),
+        );
+        found
+            .chain(marks.into_iter().filter(|mark| mark.exists()))
+            .collect()
     }
 
     /// Waits until `web` runs and has nothing on other nodes. Returns its node.
@@ -66,8 +89,9 @@ impl Cluster {
         let mut last = Vec::new();
         let settled = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             eventually("the end of the move", || {
-                let vm =
-                    self.vm(1, "web").filter(|vm| vm["phase"] == "running" && vm["options"]["moving_to"].is_null())?;
+                let vm = self.vm(1, "web").filter(|vm| {
+                    vm["phase"] == "running" && vm["options"]["moving_to"].is_null()
+                })?;
                 let node = vm["node"].as_u64()? as usize;
                 last = self.leftovers(&vm, node);
                 last.is_empty().then_some(node)
@@ -89,23 +113,58 @@ fn a_guest_moves_between_nats_with_its_disks_connections_and_console() {
     let cluster = start_cluster(Plan::qemu(3), ANY_ADDRESS, lab, &hosts);
     let (mut web, client) = cluster.start_writing_guest();
     let write = |text| format!("printf {text} | dd of=/dev/vda bs=1M seek=7 conv=fsync");
-    let (boot, read) = (web.run(BOOT_ID), "dd if=/dev/vda bs=1M skip=7 count=1 2>/dev/null | head -c 3");
+    let (boot, read) = (
+        web.run(BOOT_ID),
+        "dd if=/dev/vda bs=1M skip=7 count=1 2>/dev/null | head -c 3",
+    );
     web.run(&write("old"));
     cluster.line("vm snapshot create web first").ends_with(0);
     web.run(&write("new"));
 
-    let plan = cluster.line("vm migrate web --to 3 --dry-run").ends_with(0).stdout;
-    assert!(plan.contains("would move from node 2 to node 3 live, with a pause of about"), "{plan}");
-    assert!(cluster.line("vm migrate web --to 2").ends_with(6).stderr.contains("on node 2 already"));
+    let plan = cluster
+        .line("vm migrate web --to 3 --dry-run")
+        .ends_with(0)
+        .stdout;
+    assert!(
+        plan.contains("would move from node 2 to node 3 live, with a pause of about"),
+        "{plan}"
+    );
+    assert!(
+        cluster
+            .line("vm migrate web --to 2")
+            .ends_with(6)
+            .stderr
+            .contains("on node 2 already")
+    );
     assert!(cluster.migrate("web --to 3")["pause_ms"].is_u64());
-    assert_eq!((cluster.settled_node(), web.run(BOOT_ID), web.run(LOST_WRITES)), (3, boot.clone(), String::new()));
+    assert_eq!(
+        (
+            cluster.settled_node(),
+            web.run(BOOT_ID),
+            web.run(LOST_WRITES)
+        ),
+        (3, boot.clone(), String::new())
+    );
     assert!(echoes(&client));
 
     cluster.line("vm suspend web").ends_with(0);
-    assert!(cluster.line("vm migrate web").ends_with(6).stderr.contains("vm resume web"));
+    assert!(
+        cluster
+            .line("vm migrate web")
+            .ends_with(6)
+            .stderr
+            .contains("vm resume web")
+    );
     cluster.line("vm resume web").ends_with(0);
     web = Guest::attach(&cluster, "web");
-    assert_eq!((cluster.settled_node(), web.run(BOOT_ID), web.run(LOST_WRITES)), (3, boot.clone(), String::new()));
+    assert_eq!(
+        (
+            cluster.settled_node(),
+            web.run(BOOT_ID),
+            web.run(LOST_WRITES)
+        ),
+        (3, boot.clone(), String::new())
+    );
     assert!(echoes(&client));
 
     assert_eq!(cluster.migrate("web --to 2 --cold")["mode"], "cold");
@@ -117,7 +176,9 @@ fn a_guest_moves_between_nats_with_its_disks_connections_and_console() {
     );
     cluster.line("vm stop web --force").ends_with(0);
     assert_eq!(cluster.migrate("web --to 1")["mode"], "stopped");
-    cluster.line("vm snapshot restore web first --yes").ends_with(0);
+    cluster
+        .line("vm snapshot restore web first --yes")
+        .ends_with(0);
     cluster.line("vm start web").ends_with(0);
     assert_eq!(Guest::open(&cluster, "web", 1).run(read), "old");
 }

@@ -8,40 +8,84 @@ fn a_connection_lasts_while_all_hosts_are_drained_and_restarted() {
     let _permits = GuestPermits::acquire(2);
     let mut cluster = Cluster::in_lab(Plan::qemu(3));
     let [mut client, _] = Guest::start(&cluster, ["client --node 1", "web --node 2 --disk 8M"]);
-    ["client", "web"].into_iter().for_each(|vm| drop(cluster.line(&format!("vm set {vm} --unset node")).ends_with(0)));
-    eventually("a path", || client.run("ping -c 1 -W 1 web.internal").contains("1 packets received").then_some(()));
+    ["client", "web"].into_iter().for_each(|vm| {
+        drop(
+            cluster
+                .line(&format!("vm set {vm} --unset node"))
+                .ends_with(0),
+        )
+    });
+    eventually("a path", || {
+        client
+            .run("ping -c 1 -W 1 web.internal")
+            .contains("1 packets received")
+            .then_some(())
+    });
     client.run("mkfifo /tmp/in; (exec 3<>/tmp/in; nc web 7 <&3 >/tmp/out; echo cut >>/tmp/out) </dev/null >/dev/null 2>&1 &\n:");
 
     for node in 1..=3 {
-        assert!(cluster.line(&format!("cluster drain {node}")).ends_with(0).stdout.contains("is empty"));
+        assert!(
+            cluster
+                .line(&format!("cluster drain {node}"))
+                .ends_with(0)
+                .stdout
+                .contains("is empty")
+        );
         let router = cluster.router(node);
         cluster.kill(&[node]);
         kill_guests(&cluster.data_dir(node));
         router.inspect(|router| _ = kill(*router, Signal::SIGKILL));
         cluster.spawn(node);
         cluster.wait_complete();
-        cluster.line(&format!("cluster uncordon {node}")).ends_with(0);
-        let echo = format!("echo w{node} 1<>/tmp/in; until grep -xe w{node} -e cut /tmp/out; do sleep 0.1; done");
-        assert_eq!(Guest::attach(&cluster, "client").run(&echo), format!("w{node}"));
+        cluster
+            .line(&format!("cluster uncordon {node}"))
+            .ends_with(0);
+        let echo = format!(
+            "echo w{node} 1<>/tmp/in; until grep -xe w{node} -e cut /tmp/out; do sleep 0.1; done"
+        );
+        assert_eq!(
+            Guest::attach(&cluster, "client").run(&echo),
+            format!("w{node}")
+        );
     }
 }
 
 #[test]
 fn a_drain_survives_its_leader_and_a_rebalancing_refills_the_node() {
-    let environment = &[("BLIXARD_CAPACITY_VCPUS", "100"), ("BLIXARD_CAPACITY_MEMORY_MIB", "8192")];
-    let mut cluster = Cluster::with_disk(Plan { environment, ..Plan::fake(4) });
+    let environment = &[
+        ("BLIXARD_CAPACITY_VCPUS", "100"),
+        ("BLIXARD_CAPACITY_MEMORY_MIB", "8192"),
+    ];
+    let mut cluster = Cluster::with_disk(Plan {
+        environment,
+        ..Plan::fake(4)
+    });
     for vm in ["a", "b", "c", "d", "e", "f", "pinned"] {
-        cluster.line(&format!("vm create {vm} --image disk --memory 1G --node 4")).ends_with(0);
+        cluster
+            .line(&format!("vm create {vm} --image disk --memory 1G --node 4"))
+            .ends_with(0);
         if vm != "pinned" {
-            cluster.line(&format!("vm set {vm} --unset node")).ends_with(0);
+            cluster
+                .line(&format!("vm set {vm} --unset node"))
+                .ends_with(0);
         }
     }
     let count_on = |cluster: &Cluster, node| {
         let vms = cluster.line("vm list -o json").ends_with(0).json();
-        vms.as_array().unwrap().iter().filter(|vm| vm["node"] == node && vm["phase"] == "running").count()
+        vms.as_array()
+            .unwrap()
+            .iter()
+            .filter(|vm| vm["node"] == node && vm["phase"] == "running")
+            .count()
     };
-    let plan = cluster.line("cluster drain 4 --dry-run").ends_with(0).stdout;
-    assert!(plan.matches("live").count() == 6 && plan.contains("vm set pinned --unset node"), "{plan}");
+    let plan = cluster
+        .line("cluster drain 4 --dry-run")
+        .ends_with(0)
+        .stdout;
+    assert!(
+        plan.matches("live").count() == 6 && plan.contains("vm set pinned --unset node"),
+        "{plan}"
+    );
 
     let leader = eventually("a leader", || cluster.leader_seen_by(1));
     cluster.line("cluster drain 4 --no-wait").ends_with(0);
@@ -49,16 +93,48 @@ fn a_drain_survives_its_leader_and_a_rebalancing_refills_the_node() {
     cluster.spawn(leader);
     cluster.wait_complete();
     eventually("the drain", || (count_on(&cluster, 4) == 1).then_some(()));
-    assert!(cluster.line("cluster drain 4").ends_with(8).stderr.contains("node 4 still has pinned"));
-    assert!(cluster.line("cluster status").ends_with(0).stdout.contains("drain"));
-    assert!(cluster.line("vm migrate a --to 4").ends_with(6).stderr.contains("is cordoned"));
+    assert!(
+        cluster
+            .line("cluster drain 4")
+            .ends_with(8)
+            .stderr
+            .contains("node 4 still has pinned")
+    );
+    assert!(
+        cluster
+            .line("cluster status")
+            .ends_with(0)
+            .stdout
+            .contains("drain")
+    );
+    assert!(
+        cluster
+            .line("vm migrate a --to 4")
+            .ends_with(6)
+            .stderr
+            .contains("is cordoned")
+    );
 
     cluster.line("vm delete pinned").ends_with(0);
     cluster.line("cluster uncordon 4").ends_with(0);
-    assert!(cluster.line("cluster rebalance --pace 0s --yes").ends_with(0).stderr.contains("and node 4 0 %"));
+    assert!(
+        cluster
+            .line("cluster rebalance --pace 0s --yes")
+            .ends_with(0)
+            .stderr
+            .contains("and node 4 0 %")
+    );
     assert_eq!(count_on(&cluster, 4), 1);
-    assert!(cluster.line("cluster rebalance --dry-run").ends_with(0).stdout.contains("no move would improve"));
+    assert!(
+        cluster
+            .line("cluster rebalance --dry-run")
+            .ends_with(0)
+            .stdout
+            .contains("no move would improve")
+    );
 
-    cluster.run(4, &["cluster", "leave", "--drain"]).ends_with(0);
+    cluster
+        .run(4, &["cluster", "leave", "--drain"])
+        .ends_with(0);
     assert_eq!([1, 2, 3].map(|node| count_on(&cluster, node)), [2, 2, 2]);
 }

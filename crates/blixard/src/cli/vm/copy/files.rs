@@ -12,7 +12,9 @@ use nix::libc::{S_IFDIR, S_IFLNK, S_IFMT, S_IFREG};
 use nix::sys::stat::{UtimensatFlags, futimens, utimensat};
 use nix::sys::time::TimeSpec;
 
-use super::sftp::{Fields, HAS_EXTENSIONS, HAS_MODE, HAS_OWNER, HAS_SIZE, HAS_TIMES, Op, Request, Sftp, malformed};
+use super::sftp::{
+    Fields, HAS_EXTENSIONS, HAS_MODE, HAS_OWNER, HAS_SIZE, HAS_TIMES, Op, Request, Sftp, malformed,
+};
 
 /// Most entries of a guest's folder. They are held in memory.
 const ENTRIES_MAX: usize = 4_000_000;
@@ -52,11 +54,22 @@ impl Attributes {
             S_IFLNK => Kind::Link,
             _ => Kind::Special,
         };
-        Self { kind, mode: mode & !S_IFMT, bytes, owner, times_s }
+        Self {
+            kind,
+            mode: mode & !S_IFMT,
+            bytes,
+            owner,
+            times_s,
+        }
     }
 
     fn of_local(file: fs::Metadata) -> Self {
-        Self::new(file.mode(), file.size(), Some([file.uid(), file.gid()]), [file.atime(), file.mtime()])
+        Self::new(
+            file.mode(),
+            file.size(),
+            Some([file.uid(), file.gid()]),
+            [file.atime(), file.mtime()],
+        )
     }
 
     fn read(fields: &mut Fields) -> io::Result<Self> {
@@ -64,9 +77,20 @@ impl Attributes {
         if flags & (HAS_MODE | HAS_TIMES) != HAS_MODE | HAS_TIMES {
             return Err(malformed());
         }
-        let bytes = if flags & HAS_SIZE == 0 { 0 } else { fields.size()? };
-        let owner = if flags & HAS_OWNER == 0 { None } else { Some([fields.number()?, fields.number()?]) };
-        let (mode, times_s) = (fields.number()?, [fields.number()?.into(), fields.number()?.into()]);
+        let bytes = if flags & HAS_SIZE == 0 {
+            0
+        } else {
+            fields.size()?
+        };
+        let owner = if flags & HAS_OWNER == 0 {
+            None
+        } else {
+            Some([fields.number()?, fields.number()?])
+        };
+        let (mode, times_s) = (
+            fields.number()?,
+            [fields.number()?.into(), fields.number()?.into()],
+        );
         if flags & HAS_EXTENSIONS != 0 {
             for _ in 0..fields.number()? {
                 fields.bytes().and(fields.bytes())?;
@@ -77,7 +101,8 @@ impl Attributes {
 
     /// Returns the times as SFTP has them: from 1970 to 2106.
     fn wire_times(&self) -> [u32; 2] {
-        self.times_s.map(|time_s| u32::try_from(time_s.max(0)).unwrap_or(u32::MAX))
+        self.times_s
+            .map(|time_s| u32::try_from(time_s.max(0)).unwrap_or(u32::MAX))
     }
 
     fn local_times(&self) -> [TimeSpec; 2] {
@@ -85,7 +110,9 @@ impl Attributes {
     }
 
     fn append_mode_and_times(&self, request: Request) -> Request {
-        request.numbers(&[HAS_MODE | HAS_TIMES, self.mode]).numbers(&self.wire_times())
+        request
+            .numbers(&[HAS_MODE | HAS_TIMES, self.mode])
+            .numbers(&self.wire_times())
     }
 }
 
@@ -148,10 +175,22 @@ impl<'a> Files<'a> {
     /// Returns the entries of a folder. Each name is a single component of a path.
     pub(super) async fn list(self, path: &Path) -> io::Result<Vec<(PathBuf, Attributes)>> {
         let Self::Guest(sftp) = self else {
-            let read = |entry: fs::DirEntry| Ok((entry.file_name().into(), Attributes::of_local(entry.metadata()?)));
+            let read = |entry: fs::DirEntry| {
+                Ok((
+                    entry.file_name().into(),
+                    Attributes::of_local(entry.metadata()?),
+                ))
+            };
             // Entries may vanish at any time.
-            let exists = |entry: &io::Result<_>| !entry.as_ref().is_err_and(|it| it.kind() == io::ErrorKind::NotFound);
-            return fs::read_dir(path)?.map(|entry| read(entry?)).filter(exists).collect();
+            let exists = |entry: &io::Result<_>| {
+                !entry
+                    .as_ref()
+                    .is_err_and(|it| it.kind() == io::ErrorKind::NotFound)
+            };
+            return fs::read_dir(path)?
+                .map(|entry| read(entry?))
+                .filter(exists)
+                .collect();
         };
 
         let handle = sftp.call(request(Op::Opendir, path)).await?.bytes()?;
@@ -167,7 +206,12 @@ impl<'a> Files<'a> {
     }
 
     /// Creates a link with the times of `like`.
-    pub(super) async fn make_link(self, path: &Path, content: &Path, like: &Attributes) -> io::Result<()> {
+    pub(super) async fn make_link(
+        self,
+        path: &Path,
+        content: &Path,
+        like: &Attributes,
+    ) -> io::Result<()> {
         let Self::Guest(sftp) = self else {
             std::os::unix::fs::symlink(content, path)?;
             return set_local_times(path, like);
@@ -177,7 +221,13 @@ impl<'a> Files<'a> {
         let path = path.as_os_str().as_bytes();
         sftp.call(request(Op::Symlink, content).bytes(path)).await?;
         if let Some(request) = sftp.extended("lsetstat@openssh.com") {
-            sftp.call(request.bytes(path).numbers(&[HAS_TIMES]).numbers(&like.wire_times())).await?;
+            sftp.call(
+                request
+                    .bytes(path)
+                    .numbers(&[HAS_TIMES])
+                    .numbers(&like.wire_times()),
+            )
+            .await?;
         }
         Ok(())
     }
@@ -185,25 +235,30 @@ impl<'a> Files<'a> {
     pub(super) async fn make_folder(self, path: &Path) -> io::Result<()> {
         match self {
             Self::Local => fs::DirBuilder::new().mode(PRIVATE_FOLDER).create(path),
-            Self::Guest(sftp) => {
-                sftp.call(request(Op::Mkdir, path).numbers(&[HAS_MODE, PRIVATE_FOLDER])).await.map(drop)
-            }
+            Self::Guest(sftp) => sftp
+                .call(request(Op::Mkdir, path).numbers(&[HAS_MODE, PRIVATE_FOLDER]))
+                .await
+                .map(drop),
         }
     }
 
     /// Gives a folder the mode and the times of `like`.
     pub(super) async fn set_attributes(self, path: &Path, like: &Attributes) -> io::Result<()> {
         match self {
-            Self::Local => {
-                fs::set_permissions(path, fs::Permissions::from_mode(like.mode)).and(set_local_times(path, like))
-            }
-            Self::Guest(sftp) => sftp.call(like.append_mode_and_times(request(Op::Setstat, path))).await.map(drop),
+            Self::Local => fs::set_permissions(path, fs::Permissions::from_mode(like.mode))
+                .and(set_local_times(path, like)),
+            Self::Guest(sftp) => sftp
+                .call(like.append_mode_and_times(request(Op::Setstat, path)))
+                .await
+                .map(drop),
         }
     }
 
     /// Renames a file or link, and replaces one at the new path.
     pub(super) async fn replace(self, from: &Path, to: &Path) -> io::Result<()> {
-        let Self::Guest(sftp) = self else { return fs::rename(from, to) };
+        let Self::Guest(sftp) = self else {
+            return fs::rename(from, to);
+        };
         let request = match sftp.extended("posix-rename@openssh.com") {
             Some(request) => request,
             None => {
@@ -212,7 +267,13 @@ impl<'a> Files<'a> {
                 Request::new(Op::Rename)
             }
         };
-        sftp.call(request.bytes(from.as_os_str().as_bytes()).bytes(to.as_os_str().as_bytes())).await.map(drop)
+        sftp.call(
+            request
+                .bytes(from.as_os_str().as_bytes())
+                .bytes(to.as_os_str().as_bytes()),
+        )
+        .await
+        .map(drop)
     }
 
     pub(super) async fn remove(self, path: &Path) -> io::Result<()> {
@@ -225,7 +286,10 @@ impl<'a> Files<'a> {
     pub(super) async fn open(self, path: &Path, open: Open) -> io::Result<File<'a>> {
         let Self::Guest(sftp) = self else {
             let mut options = fs::File::options();
-            options.read(open == Open::Read).write(open != Open::Read).mode(PRIVATE_FILE);
+            options
+                .read(open == Open::Read)
+                .write(open != Open::Read)
+                .mode(PRIVATE_FILE);
             return options
                 .create_new(open == Open::Create)
                 .truncate(open == Open::Overwrite)
@@ -239,14 +303,23 @@ impl<'a> Files<'a> {
             Open::Create => write | create | exclusive,
             Open::Overwrite => write | truncate,
         };
-        let handle = sftp.call(request(Op::Open, path).numbers(&[flags, HAS_MODE, PRIVATE_FILE])).await?.bytes()?;
+        let handle = sftp
+            .call(request(Op::Open, path).numbers(&[flags, HAS_MODE, PRIVATE_FILE]))
+            .await?
+            .bytes()?;
         Ok(File::Guest(sftp, handle))
     }
 }
 
 fn set_local_times(path: &Path, like: &Attributes) -> io::Result<()> {
     let [accessed, modified] = like.local_times();
-    Ok(utimensat(nix::fcntl::AT_FDCWD, path, &accessed, &modified, UtimensatFlags::NoFollowSymlink)?)
+    Ok(utimensat(
+        nix::fcntl::AT_FDCWD,
+        path,
+        &accessed,
+        &modified,
+        UtimensatFlags::NoFollowSymlink,
+    )?)
 }
 
 async fn read_folder(sftp: &Sftp, handle: &[u8]) -> io::Result<Vec<(PathBuf, Attributes)>> {
@@ -257,9 +330,17 @@ async fn read_folder(sftp: &Sftp, handle: &[u8]) -> io::Result<Vec<(PathBuf, Att
             answer => answer?,
         };
         for _ in 0..fields.number()? {
-            let (name, _line_of_ls, attributes) = (fields.bytes()?, fields.bytes()?, Attributes::read(&mut fields)?);
+            let (name, _line_of_ls, attributes) = (
+                fields.bytes()?,
+                fields.bytes()?,
+                Attributes::read(&mut fields)?,
+            );
             // A hostile guest must not name files outside the folder.
-            if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(&b'/') || name.contains(&0) {
+            if name.is_empty()
+                || name.len() > NAME_BYTES_MAX
+                || name.contains(&b'/')
+                || name.contains(&0)
+            {
                 return Err(malformed());
             }
             if name != "." && name != ".." {
@@ -267,7 +348,9 @@ async fn read_folder(sftp: &Sftp, handle: &[u8]) -> io::Result<Vec<(PathBuf, Att
             }
         }
         if entries.len() > ENTRIES_MAX {
-            return Err(io::Error::other(format!("the folder has more than {ENTRIES_MAX} entries")));
+            return Err(io::Error::other(format!(
+                "the folder has more than {ENTRIES_MAX} entries"
+            )));
         }
     }
 }
@@ -285,7 +368,15 @@ impl File<'_> {
                     Bytes::from(part).slice(..read)
                 }
                 Self::Guest(sftp, handle) => {
-                    match sftp.call(Request::new(Op::Read).bytes(handle).offset(at).numbers(&[missing as u32])).await {
+                    match sftp
+                        .call(
+                            Request::new(Op::Read)
+                                .bytes(handle)
+                                .offset(at)
+                                .numbers(&[missing as u32]),
+                        )
+                        .await
+                    {
                         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Bytes::new(),
                         answer => answer?.bytes()?,
                     }
@@ -304,18 +395,29 @@ impl File<'_> {
     pub(super) async fn append(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         match self {
             Self::Local(file) => (&*file).write_all(bytes),
-            Self::Guest(sftp, handle) => {
-                sftp.call(Request::new(Op::Write).bytes(handle).offset(offset).bytes(bytes)).await.map(drop)
-            }
+            Self::Guest(sftp, handle) => sftp
+                .call(
+                    Request::new(Op::Write)
+                        .bytes(handle)
+                        .offset(offset)
+                        .bytes(bytes),
+                )
+                .await
+                .map(drop),
         }
     }
 
     pub(super) async fn set_owner(&self, [user, group]: [u32; 2]) -> io::Result<()> {
         match self {
             Self::Local(file) => std::os::unix::fs::fchown(file, Some(user), Some(group)),
-            Self::Guest(sftp, handle) => {
-                sftp.call(Request::new(Op::Fsetstat).bytes(handle).numbers(&[HAS_OWNER, user, group])).await.map(drop)
-            }
+            Self::Guest(sftp, handle) => sftp
+                .call(
+                    Request::new(Op::Fsetstat)
+                        .bytes(handle)
+                        .numbers(&[HAS_OWNER, user, group]),
+                )
+                .await
+                .map(drop),
         }
     }
 
@@ -327,16 +429,20 @@ impl File<'_> {
                 file.set_permissions(fs::Permissions::from_mode(like.mode))?;
                 Ok(futimens(file, &accessed, &modified)?)
             }
-            Self::Guest(sftp, handle) => {
-                sftp.call(like.append_mode_and_times(Request::new(Op::Fsetstat).bytes(handle))).await.map(drop)
-            }
+            Self::Guest(sftp, handle) => sftp
+                .call(like.append_mode_and_times(Request::new(Op::Fsetstat).bytes(handle)))
+                .await
+                .map(drop),
         }
     }
 
     pub(super) async fn close(self) -> io::Result<()> {
         match self {
             Self::Local(file) => Ok(nix::unistd::close(file)?),
-            Self::Guest(sftp, handle) => sftp.call(Request::new(Op::Close).bytes(&handle)).await.map(drop),
+            Self::Guest(sftp, handle) => sftp
+                .call(Request::new(Op::Close).bytes(&handle))
+                .await
+                .map(drop),
         }
     }
 }

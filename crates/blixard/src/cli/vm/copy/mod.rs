@@ -37,7 +37,12 @@ pub(in crate::cli) struct CopyArgs {
     #[arg(value_name = "PATH", required = true, num_args = 2..)]
     paths: Vec<OsString>,
     /// Copy a source that is a link as a link, like the links inside folders. Default: copy what it points to.
-    #[arg(short = 'P', long, visible_short_alias = 'a', visible_alias = "archive")]
+    #[arg(
+        short = 'P',
+        long,
+        visible_short_alias = 'a',
+        visible_alias = "archive"
+    )]
     no_dereference: bool,
     /// Copy folders. This is the default.
     #[arg(short, long, visible_short_alias = 'R')]
@@ -61,21 +66,37 @@ struct Guest {
 }
 
 impl Guest {
-    async fn connect(client: &Client, node: &NodeAddress, to: &Destination, access: &Access) -> anyhow::Result<Self> {
+    async fn connect(
+        client: &Client,
+        node: &NodeAddress,
+        to: &Destination,
+        access: &Access,
+    ) -> anyhow::Result<Self> {
         let (mut ssh, input, output) =
-            Ssh::sftp(client, node, to, access).await.map_err(|error| match exit_of(&error) {
-                Exit::NotFound => Failure::new(Exit::NotFound, error).next_step(paths::COLON_HINT).into(),
-                _ => error,
-            })?;
+            Ssh::sftp(client, node, to, access)
+                .await
+                .map_err(|error| match exit_of(&error) {
+                    Exit::NotFound => Failure::new(Exit::NotFound, error)
+                        .next_step(paths::COLON_HINT)
+                        .into(),
+                    _ => error,
+                })?;
         match Sftp::open(input, output).await {
-            Ok(sftp) => Ok(Self { to: to.clone(), prefix: format!("{}:", to.vm), sftp, ssh }),
+            Ok(sftp) => Ok(Self {
+                to: to.clone(),
+                prefix: format!("{}:", to.vm),
+                sftp,
+                ssh,
+            }),
             Err(error) => {
                 if let Ok(Err(failure)) = timeout(END_TIME, ssh.wait()).await {
                     return Err(failure);
                 }
-                let next_step =
-                    "check that the guest has OpenSSH's sftp-server, and that its shell prints nothing at a login";
-                bail!(Failure::new(Exit::Failure, format!("VM {}: {error}", to.vm)).next_step(next_step))
+                let next_step = "check that the guest has OpenSSH's sftp-server, and that its shell prints nothing at a login";
+                bail!(
+                    Failure::new(Exit::Failure, format!("VM {}: {error}", to.vm))
+                        .next_step(next_step)
+                )
             }
         }
     }
@@ -83,7 +104,10 @@ impl Guest {
     /// Ends the session. Fails with the reason if its connection was lost.
     async fn close(mut self) -> anyhow::Result<()> {
         drop(self.sftp);
-        timeout(END_TIME, self.ssh.wait()).await.unwrap_or(Ok(0)).map(drop)
+        timeout(END_TIME, self.ssh.wait())
+            .await
+            .unwrap_or(Ok(0))
+            .map(drop)
     }
 }
 
@@ -140,7 +164,10 @@ async fn until_interrupted(
         _ = timeout(END_TIME, copying) => {}
         _ = signals.next() => {}
     }
-    bail!(Failure::new(Exit::Interrupted, "interrupted: the copy is incomplete"))
+    bail!(Failure::new(
+        Exit::Interrupted,
+        "interrupted: the copy is incomplete"
+    ))
 }
 
 async fn copy_all(
@@ -150,14 +177,27 @@ async fn copy_all(
     follows_links: bool,
     outcome: &Outcome,
 ) -> anyhow::Result<()> {
-    let side = |place: &Place| match guests.iter().find(|guest| Some(&guest.to) == place.guest.as_ref()) {
-        Some(guest) => Side { files: Files::Guest(&guest.sftp), prefix: &guest.prefix },
-        None => Side { files: Files::Local, prefix: "" },
+    let side = |place: &Place| match guests
+        .iter()
+        .find(|guest| Some(&guest.to) == place.guest.as_ref())
+    {
+        Some(guest) => Side {
+            files: Files::Guest(&guest.sftp),
+            prefix: &guest.prefix,
+        },
+        None => Side {
+            files: Files::Local,
+            prefix: "",
+        },
     };
     let mut found = Vec::new();
     for source in sources {
         let paths = find(side(source), &source.path, follows_links).await?;
-        found.extend(paths.into_iter().map(|(path, attributes)| (source, path, attributes)));
+        found.extend(
+            paths
+                .into_iter()
+                .map(|(path, attributes)| (source, path, attributes)),
+        );
     }
 
     let (to, path) = (side(target), &target.path);
@@ -166,22 +206,33 @@ async fn copy_all(
         existing => Some(existing.map_err(to.failed("write", path))?.kind),
     };
     let is_one_folder = matches!(&found[..], [(_, _, only)] if only.kind == Kind::Folder);
-    let needs_folder = found.len() > 1 || (path.as_os_str().as_bytes().ends_with(b"/") && !is_one_folder);
+    let needs_folder =
+        found.len() > 1 || (path.as_os_str().as_bytes().ends_with(b"/") && !is_one_folder);
     if needs_folder && existing != Some(Kind::Folder) {
         let message = format!("the target {}{} is no folder", to.prefix, path.display());
         bail!(Failure::new(Exit::Failure, message).next_step("create the folder first"));
     }
 
     for (place, source, attributes) in found {
-        let copier = Copier { from: side(place), to, outcome };
+        let copier = Copier {
+            from: side(place),
+            to,
+            outcome,
+        };
         if place.guest.as_ref().map(|it| &it.vm) == target.guest.as_ref().map(|it| &it.vm)
             && attributes.kind == Kind::Folder
         {
             refuse_own_folder(to, &source, path).await?;
         }
         match (existing, attributes.kind, paths::name(&source)) {
-            (Some(Kind::Folder), _, Some(name)) => copier.copy(source.clone(), attributes, path.join(name)).await,
-            (Some(Kind::Folder), _, None) => outcome.record(copier.copy_content(&source, path).await),
+            (Some(Kind::Folder), _, Some(name)) => {
+                copier
+                    .copy(source.clone(), attributes, path.join(name))
+                    .await
+            }
+            (Some(Kind::Folder), _, None) => {
+                outcome.record(copier.copy_content(&source, path).await)
+            }
             (Some(Kind::Special), Kind::File, _) => {
                 outcome.record(copier.overwrite(&source, attributes.bytes, path).await)
             }
@@ -191,7 +242,11 @@ async fn copy_all(
             }
             (Some(Kind::File), Kind::File, _) => {
                 // The user has named this link, as /etc/resolv.conf often is one.
-                let file = to.files.resolve(path).await.map_err(to.failed("write", path))?;
+                let file = to
+                    .files
+                    .resolve(path)
+                    .await
+                    .map_err(to.failed("write", path))?;
                 copier.copy(source, attributes, file).await;
             }
             _ => copier.copy(source, attributes, path.clone()).await,
@@ -201,9 +256,15 @@ async fn copy_all(
 }
 
 /// Returns the files that a source names. In a guest it is a pattern, unless a file has exactly this name.
-async fn find(side: Side<'_>, path: &Path, follows_links: bool) -> io::Result<Vec<(PathBuf, Attributes)>> {
+async fn find(
+    side: Side<'_>,
+    path: &Path,
+    follows_links: bool,
+) -> io::Result<Vec<(PathBuf, Attributes)>> {
     let attributes = async |path: &Path| match side.files.lstat(path).await? {
-        link if link.kind == Kind::Link && follows_links => Ok(side.files.stat(path).await.unwrap_or(link)),
+        link if link.kind == Kind::Link && follows_links => {
+            Ok(side.files.stat(path).await.unwrap_or(link))
+        }
         other => io::Result::Ok(other),
     };
     let missing = match attributes(path).await {
@@ -213,22 +274,40 @@ async fn find(side: Side<'_>, path: &Path, follows_links: bool) -> io::Result<Ve
 
     let mut found = Vec::new();
     if missing.kind() == io::ErrorKind::NotFound && matches!(side.files, Files::Guest(_)) {
-        for path in paths::expand(side.files, path).await.map_err(side.failed("read", path))? {
+        for path in paths::expand(side.files, path)
+            .await
+            .map_err(side.failed("read", path))?
+        {
             match attributes(&path).await {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                attributes => found.push((path.clone(), attributes.map_err(side.failed("read", &path))?)),
+                attributes => found.push((
+                    path.clone(),
+                    attributes.map_err(side.failed("read", &path))?,
+                )),
             }
         }
     }
-    if found.is_empty() { Err(missing) } else { Ok(found) }
+    if found.is_empty() {
+        Err(missing)
+    } else {
+        Ok(found)
+    }
 }
 
 /// Fails if the target lies in the source, in the same guest. That copy would never end.
 async fn refuse_own_folder(side: Side<'_>, source: &Path, target: &Path) -> anyhow::Result<()> {
-    let resolve =
-        async |path: &Path| side.files.resolve(path).await.with_context(|| format!("find {}", path.display()));
+    let resolve = async |path: &Path| {
+        side.files
+            .resolve(path)
+            .await
+            .with_context(|| format!("find {}", path.display()))
+    };
     if resolve(target).await?.starts_with(resolve(source).await?) {
-        bail!(Failure::usage(format!("the target {} lies in the source {}", target.display(), source.display())));
+        bail!(Failure::usage(format!(
+            "the target {} lies in the source {}",
+            target.display(),
+            source.display()
+        )));
     }
     Ok(())
 }

@@ -103,16 +103,26 @@ impl Fields {
 
     pub(super) fn bytes(&mut self) -> io::Result<Bytes> {
         let len = self.number()? as usize;
-        if len > self.0.len() { Err(malformed()) } else { Ok(self.0.split_to(len)) }
+        if len > self.0.len() {
+            Err(malformed())
+        } else {
+            Ok(self.0.split_to(len))
+        }
     }
 }
 
 pub(super) fn malformed() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "the guest's SFTP server sent an invalid answer")
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        "the guest's SFTP server sent an invalid answer",
+    )
 }
 
 fn lost() -> io::Error {
-    io::Error::new(io::ErrorKind::NotConnected, "the guest's SFTP server has ended")
+    io::Error::new(
+        io::ErrorKind::NotConnected,
+        "the guest's SFTP server has ended",
+    )
 }
 
 /// Requests without an answer, by id; `None` when the connection has ended.
@@ -134,13 +144,18 @@ impl Sftp {
         output: impl AsyncRead + Unpin + Send + 'static,
     ) -> io::Result<Self> {
         let mut output = BufReader::with_capacity(PACKET_BYTES_MAX as usize, output);
-        input.write_all(&Request::new(Op::Init).packet(VERSION)).await.map_err(|_| lost())?;
+        input
+            .write_all(&Request::new(Op::Init).packet(VERSION))
+            .await
+            .map_err(|_| lost())?;
         let (kind, version, mut fields) = read_packet(&mut output).await?;
         if (kind, version) != (ANSWER_VERSION, VERSION) {
             return Err(malformed());
         }
         // Each extension has a name and a version.
-        let extensions = std::iter::from_fn(|| fields.bytes().ok()).step_by(2).collect();
+        let extensions = std::iter::from_fn(|| fields.bytes().ok())
+            .step_by(2)
+            .collect();
 
         let (requests, mut queue) = mpsc::channel::<Vec<u8>>(QUEUE_MAX);
         let writing = async move {
@@ -153,19 +168,33 @@ impl Sftp {
         let reading = async move {
             while let Ok((kind, id, fields)) = read_packet(&mut output).await {
                 let mut waiting = waiting.lock().unwrap_or_else(PoisonError::into_inner);
-                let Some(caller) = waiting.as_mut().and_then(|waiting| waiting.remove(&id)) else { break };
+                let Some(caller) = waiting.as_mut().and_then(|waiting| waiting.remove(&id)) else {
+                    break;
+                };
                 // The caller may have given up.
                 let _ = caller.send((kind, fields));
             }
-            waiting.lock().unwrap_or_else(PoisonError::into_inner).take();
+            waiting
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .take();
         };
         let tasks = [tokio::spawn(writing), tokio::spawn(reading)].map(AbortOnDropHandle::new);
-        Ok(Self { requests, pending, last_id: 0.into(), extensions, _tasks: tasks })
+        Ok(Self {
+            requests,
+            pending,
+            last_id: 0.into(),
+            extensions,
+            _tasks: tasks,
+        })
     }
 
     /// Begins a request of an extension, if the server has it.
     pub(super) fn extended(&self, name: &str) -> Option<Request> {
-        self.extensions.iter().any(|known| known == name).then(|| Request::new(Op::Extended).bytes(name.as_bytes()))
+        self.extensions
+            .iter()
+            .any(|known| known == name)
+            .then(|| Request::new(Op::Extended).bytes(name.as_bytes()))
     }
 
     /// Sends a request, and returns the fields of its answer. The end of a file or folder is `UnexpectedEof`, and that of
@@ -174,8 +203,16 @@ impl Sftp {
         let id = self.last_id.get().wrapping_add(1);
         self.last_id.set(id);
         let (caller, answer) = oneshot::channel();
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner).as_mut().ok_or_else(lost)?.insert(id, caller);
-        self.requests.send(request.packet(id)).await.map_err(|_| lost())?;
+        self.pending
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .as_mut()
+            .ok_or_else(lost)?
+            .insert(id, caller);
+        self.requests
+            .send(request.packet(id))
+            .await
+            .map_err(|_| lost())?;
 
         let (kind, mut fields) = answer.await.map_err(|_| lost())?;
         if kind != ANSWER_STATUS {
@@ -185,9 +222,14 @@ impl Sftp {
             // No fields follow, so a caller that expects some fails.
             STATUS_OK => Ok(Fields(Bytes::new())),
             STATUS_END => Err(io::ErrorKind::UnexpectedEof.into()),
-            STATUS_NO_FILE => Err(io::Error::new(io::ErrorKind::NotFound, "no such file or folder")),
+            STATUS_NO_FILE => Err(io::Error::new(
+                io::ErrorKind::NotFound,
+                "no such file or folder",
+            )),
             STATUS_DENIED => Err(io::ErrorKind::PermissionDenied.into()),
-            STATUS_FAILURE => Err(io::Error::other("the guest gives no reason; its disk may be full or read-only")),
+            STATUS_FAILURE => Err(io::Error::other(
+                "the guest gives no reason; its disk may be full or read-only",
+            )),
             _ => Err(io::Error::other(String::from_utf8_lossy(&fields.bytes()?))),
         }
     }

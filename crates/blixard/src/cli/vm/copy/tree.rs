@@ -33,7 +33,12 @@ pub(super) struct Side<'a> {
 impl Side<'_> {
     /// Returns a function that adds an action and its path to an error.
     pub(super) fn failed(self, action: &str, path: &Path) -> impl Fn(io::Error) -> io::Error {
-        move |error| io::Error::new(error.kind(), format!("{action} {}{}: {error}", self.prefix, path.display()))
+        move |error| {
+            io::Error::new(
+                error.kind(),
+                format!("{action} {}{}: {error}", self.prefix, path.display()),
+            )
+        }
     }
 }
 
@@ -70,16 +75,27 @@ pub(super) struct Copier<'a> {
 
 impl Copier<'_> {
     /// Copies a file, link or folder to exactly this path.
-    pub(super) fn copy(&self, source: PathBuf, attributes: Attributes, target: PathBuf) -> LocalBoxFuture<'_, ()> {
+    pub(super) fn copy(
+        &self,
+        source: PathBuf,
+        attributes: Attributes,
+        target: PathBuf,
+    ) -> LocalBoxFuture<'_, ()> {
         async move {
             if !self.outcome.is_cancelled.get() {
-                self.outcome.record(self.copy_entry(&source, attributes, &target).await);
+                self.outcome
+                    .record(self.copy_entry(&source, attributes, &target).await);
             }
         }
         .boxed_local()
     }
 
-    async fn copy_entry(&self, source: &Path, attributes: Attributes, target: &Path) -> io::Result<()> {
+    async fn copy_entry(
+        &self,
+        source: &Path,
+        attributes: Attributes,
+        target: &Path,
+    ) -> io::Result<()> {
         let existing = match self.to.files.lstat(target).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             found => Some(found.map_err(self.to.failed("write", target))?),
@@ -87,18 +103,25 @@ impl Copier<'_> {
         let refuse = |reason: &str| Err(self.to.failed("write", target)(io::Error::other(reason)));
 
         match (attributes.kind, existing.map(|existing| existing.kind)) {
-            (Kind::Special, _) => {
-                Err(self.from.failed("skipped", source)(io::Error::other("it is a device, a socket or a named pipe")))
+            (Kind::Special, _) => Err(self.from.failed("skipped", source)(io::Error::other(
+                "it is a device, a socket or a named pipe",
+            ))),
+            (Kind::Folder, None | Some(Kind::Folder)) => {
+                self.copy_folder(source, attributes, target, existing).await
             }
-            (Kind::Folder, None | Some(Kind::Folder)) => self.copy_folder(source, attributes, target, existing).await,
             (Kind::Folder, Some(Kind::Link)) => refuse("it is a link, and the source is a folder"),
             (Kind::Folder, Some(_)) => refuse("it is a file, and the source is a folder"),
             (_, Some(Kind::Folder)) => refuse("it is a folder, and the source is not"),
             (_, Some(Kind::Special)) => refuse("it is a device, a socket or a named pipe"),
             (Kind::Link, _) => self.copy_link(source, &attributes, target).await,
             (Kind::File, _) => {
-                self.copy_file(source, attributes, target, existing.filter(|existing| existing.kind == Kind::File))
-                    .await
+                self.copy_file(
+                    source,
+                    attributes,
+                    target,
+                    existing.filter(|existing| existing.kind == Kind::File),
+                )
+                .await
             }
         }
     }
@@ -112,11 +135,20 @@ impl Copier<'_> {
     ) -> io::Result<()> {
         let files = self.to.files;
         match existing {
-            None => files.make_folder(target).await.map_err(self.to.failed("create", target))?,
+            None => files
+                .make_folder(target)
+                .await
+                .map_err(self.to.failed("create", target))?,
             Some(existing) if existing.mode & PRIVATE_FOLDER != PRIVATE_FOLDER => {
                 // An earlier copy made it read-only. If this fails, so do its files.
                 let _ = files
-                    .set_attributes(target, &Attributes { mode: existing.mode | PRIVATE_FOLDER, ..existing })
+                    .set_attributes(
+                        target,
+                        &Attributes {
+                            mode: existing.mode | PRIVATE_FOLDER,
+                            ..existing
+                        },
+                    )
                     .await;
             }
             Some(_) => {}
@@ -124,27 +156,60 @@ impl Copier<'_> {
 
         let copied = self.copy_content(source, target).await;
         // Each new entry changes the folder's time.
-        files.set_attributes(target, &attributes).await.map_err(self.to.failed("set the mode of", target)).and(copied)
+        files
+            .set_attributes(target, &attributes)
+            .await
+            .map_err(self.to.failed("set the mode of", target))
+            .and(copied)
     }
 
     /// Copies the entries of a folder into another.
     pub(super) async fn copy_content(&self, source: &Path, target: &Path) -> io::Result<()> {
-        let entries = self.from.files.list(source).await.map_err(self.from.failed("read", source))?;
-        let (folders, others): (Vec<_>, Vec<_>) = entries.into_iter().partition(|(_, it)| it.kind == Kind::Folder);
-        let copy =
-            |(name, attributes): (PathBuf, Attributes)| self.copy(source.join(&name), attributes, target.join(&name));
+        let entries = self
+            .from
+            .files
+            .list(source)
+            .await
+            .map_err(self.from.failed("read", source))?;
+        let (folders, others): (Vec<_>, Vec<_>) = entries
+            .into_iter()
+            .partition(|(_, it)| it.kind == Kind::Folder);
+        let copy = |(name, attributes): (PathBuf, Attributes)| {
+            self.copy(source.join(&name), attributes, target.join(&name))
+        };
 
         // A hostile guest may list one name as a link and as a folder. The link then exists when the folder is checked.
-        futures::stream::iter(others).for_each_concurrent(FILES_MAX, copy).await;
+        futures::stream::iter(others)
+            .for_each_concurrent(FILES_MAX, copy)
+            .await;
         futures::stream::iter(folders).for_each(copy).await;
         Ok(())
     }
 
-    async fn copy_link(&self, source: &Path, attributes: &Attributes, target: &Path) -> io::Result<()> {
-        let content = self.from.files.read_link(source).await.map_err(self.from.failed("read", source))?;
+    async fn copy_link(
+        &self,
+        source: &Path,
+        attributes: &Attributes,
+        target: &Path,
+    ) -> io::Result<()> {
+        let content = self
+            .from
+            .files
+            .read_link(source)
+            .await
+            .map_err(self.from.failed("read", source))?;
         let temporary = temporary_name(target)?;
-        let made = self.to.files.make_link(&temporary, &content, attributes).await;
-        self.publish(made.map_err(self.to.failed("create", target)), &temporary, target).await
+        let made = self
+            .to
+            .files
+            .make_link(&temporary, &content, attributes)
+            .await;
+        self.publish(
+            made.map_err(self.to.failed("create", target)),
+            &temporary,
+            target,
+        )
+        .await
     }
 
     async fn copy_file(
@@ -168,7 +233,10 @@ impl Copier<'_> {
             // The folder takes no new files, as in /proc, or belongs to another user.
             Err(error)
                 if existing.is_some()
-                    && matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::NotFound) =>
+                    && matches!(
+                        error.kind(),
+                        io::ErrorKind::PermissionDenied | io::ErrorKind::NotFound
+                    ) =>
             {
                 return self.overwrite(source, attributes.bytes, target).await;
             }
@@ -181,54 +249,119 @@ impl Copier<'_> {
                 // A replaced file keeps its owner, if this user may give files away.
                 let _ = output.set_owner(owner).await;
             }
-            output.set_attributes(&attributes).await.map_err(self.to.failed("set the mode of", target))
+            output
+                .set_attributes(&attributes)
+                .await
+                .map_err(self.to.failed("set the mode of", target))
         };
         let written = written.await;
-        let closed = output.close().await.map_err(self.to.failed("write", target));
+        let closed = output
+            .close()
+            .await
+            .map_err(self.to.failed("write", target));
         self.publish(written.and(closed), &temporary, target).await
     }
 
     /// Writes the content of a file into an existing file or device, which keeps its attributes.
-    pub(super) async fn overwrite(&self, source: &Path, bytes: u64, target: &Path) -> io::Result<()> {
+    pub(super) async fn overwrite(
+        &self,
+        source: &Path,
+        bytes: u64,
+        target: &Path,
+    ) -> io::Result<()> {
         // An unreadable source must not empty the target.
-        self.from.files.open(source, Open::Read).await.map_err(self.from.failed("read", source))?.close().await?;
-        let output = self.to.files.open(target, Open::Overwrite).await.map_err(self.to.failed("write", target))?;
+        self.from
+            .files
+            .open(source, Open::Read)
+            .await
+            .map_err(self.from.failed("read", source))?
+            .close()
+            .await?;
+        let output = self
+            .to
+            .files
+            .open(target, Open::Overwrite)
+            .await
+            .map_err(self.to.failed("write", target))?;
         let written = self.fill(source, bytes, &output, target).await;
-        written.and(output.close().await.map_err(self.to.failed("write", target)))
+        written.and(
+            output
+                .close()
+                .await
+                .map_err(self.to.failed("write", target)),
+        )
     }
 
     /// Copies the content of a file. `bytes` is only a hint: files in /proc have the size 0, and logs grow.
-    async fn fill(&self, source: &Path, bytes: u64, output: &File<'_>, target: &Path) -> io::Result<()> {
-        let input = self.from.files.open(source, Open::Read).await.map_err(self.from.failed("read", source))?;
+    async fn fill(
+        &self,
+        source: &Path,
+        bytes: u64,
+        output: &File<'_>,
+        target: &Path,
+    ) -> io::Result<()> {
+        let input = self
+            .from
+            .files
+            .open(source, Open::Read)
+            .await
+            .map_err(self.from.failed("read", source))?;
         let chunks_max = (bytes / CHUNK_BYTES as u64 + 1).min(CHUNKS_MAX) as usize;
         let read = async |offset: u64| {
             if self.outcome.is_cancelled.get() {
                 return Err(io::ErrorKind::Interrupted.into());
             }
-            Ok((offset, input.read(offset, CHUNK_BYTES).await.map_err(self.from.failed("read", source))?))
+            Ok((
+                offset,
+                input
+                    .read(offset, CHUNK_BYTES)
+                    .await
+                    .map_err(self.from.failed("read", source))?,
+            ))
         };
         let write = async |(offset, chunk): (u64, Vec<u8>)| {
-            output.append(offset, &chunk).await.map_err(self.to.failed("write", target))?;
+            output
+                .append(offset, &chunk)
+                .await
+                .map_err(self.to.failed("write", target))?;
             self.outcome.bar.iter().for_each(|bar| bar.add(chunk.len()));
             io::Result::Ok(())
         };
 
-        let reads = futures::stream::iter((0..).step_by(CHUNK_BYTES)).map(&read).buffered(chunks_max);
+        let reads = futures::stream::iter((0..).step_by(CHUNK_BYTES))
+            .map(&read)
+            .buffered(chunks_max);
         // The first short chunk is the last one.
         let chunks = futures::stream::unfold(Some(Box::pin(reads)), async |reads| {
             let mut reads = reads?;
             let chunk: io::Result<(u64, Vec<u8>)> = reads.next().await?;
-            let is_full = chunk.as_ref().is_ok_and(|(_, bytes)| bytes.len() == CHUNK_BYTES);
+            let is_full = chunk
+                .as_ref()
+                .is_ok_and(|(_, bytes)| bytes.len() == CHUNK_BYTES);
             Some((chunk, is_full.then_some(reads)))
         });
-        let copied = chunks.map_ok(&write).try_buffered(chunks_max).try_collect::<()>().await;
+        let copied = chunks
+            .map_ok(&write)
+            .try_buffered(chunks_max)
+            .try_collect::<()>()
+            .await;
         copied.and(input.close().await)
     }
 
     /// Gives a complete file its name, or removes an incomplete one.
-    async fn publish(&self, written: io::Result<()>, temporary: &Path, target: &Path) -> io::Result<()> {
+    async fn publish(
+        &self,
+        written: io::Result<()>,
+        temporary: &Path,
+        target: &Path,
+    ) -> io::Result<()> {
         let published = match written {
-            Ok(()) => self.to.files.replace(temporary, target).await.map_err(self.to.failed("replace", target)),
+            Ok(()) => self
+                .to
+                .files
+                .replace(temporary, target)
+                .await
+                .map_err(self.to.failed("replace", target)),
             failed => failed,
         };
         if published.is_err() {

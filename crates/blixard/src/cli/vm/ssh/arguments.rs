@@ -27,7 +27,11 @@ impl FromStr for Destination {
     fn from_str(text: &str) -> Result<Self, String> {
         let (user, vm) = text.rsplit_once('@').unwrap_or((ssh::USER, text));
         let user = user_name(user)?;
-        let vm = vm.strip_suffix(DOMAIN).unwrap_or(vm).parse().map_err(|error| format!("{error}"))?;
+        let vm = vm
+            .strip_suffix(DOMAIN)
+            .unwrap_or(vm)
+            .parse()
+            .map_err(|error| format!("{error}"))?;
         Ok(Self { user, vm })
     }
 }
@@ -39,7 +43,12 @@ impl Destination {
 }
 
 fn user_name(text: &str) -> Result<String, String> {
-    if text.is_empty() || text.starts_with('-') || !text.chars().all(|c| c.is_alphanumeric() || "._-".contains(c)) {
+    if text.is_empty()
+        || text.starts_with('-')
+        || !text
+            .chars()
+            .all(|c| c.is_alphanumeric() || "._-".contains(c))
+    {
         return Err(format!("{text:?} is not the name of a user"));
     }
     Ok(text.to_owned())
@@ -48,8 +57,8 @@ fn user_name(text: &str) -> Result<String, String> {
 /// Parses `NAME=VALUE`, or a name whose value this process has.
 fn variable(text: &str) -> Result<OsString, String> {
     let name = text.split_once('=').map_or(text, |(name, _)| name);
-    let is_name =
-        name.starts_with(|c: char| !c.is_ascii_digit()) && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    let is_name = name.starts_with(|c: char| !c.is_ascii_digit())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     if !is_name {
         return Err("expected NAME=VALUE, with letters, digits and _ in the name".to_owned());
     }
@@ -57,7 +66,10 @@ fn variable(text: &str) -> Result<OsString, String> {
     let mut assignment = OsString::from(text);
     if name == text {
         assignment.push("=");
-        assignment.push(std::env::var_os(name).ok_or_else(|| format!("{name} is not set here: write {name}=VALUE"))?);
+        assignment.push(
+            std::env::var_os(name)
+                .ok_or_else(|| format!("{name} is not set here: write {name}=VALUE"))?,
+        );
     }
     Ok(assignment)
 }
@@ -163,10 +175,20 @@ pub(in crate::cli::vm) struct Session {
 
 impl Session {
     /// Returns the session of `blixard run`.
-    pub(in crate::cli::vm) fn as_root(vm: VmName, command: Vec<OsString>, patience: Patience) -> Self {
+    pub(in crate::cli::vm) fn as_root(
+        vm: VmName,
+        command: Vec<OsString>,
+        patience: Patience,
+    ) -> Self {
         Self {
-            to: Destination { user: ssh::USER.to_owned(), vm },
-            access: Access { identity: None, patience },
+            to: Destination {
+                user: ssh::USER.to_owned(),
+                vm,
+            },
+            access: Access {
+                identity: None,
+                patience,
+            },
             command: GuestCommand::of_words(&command),
             wants_terminal: None,
             has_no_input: false,
@@ -177,12 +199,29 @@ impl Session {
 
 impl From<SshArgs> for Session {
     fn from(arguments: SshArgs) -> Self {
-        let SshArgs { to, command, streams, login, forward_agent, access } = arguments;
+        let SshArgs {
+            to,
+            command,
+            streams,
+            login,
+            forward_agent,
+            access,
+        } = arguments;
         // clap does not tell whether `--` stands before the command.
-        let is_literal = std::env::args_os().rev().nth(command.len()).is_some_and(|word| word == "--");
-        let words = if is_literal || command.is_empty() { command } else { vec![command.join(" ".as_ref())] };
+        let is_literal = std::env::args_os()
+            .rev()
+            .nth(command.len())
+            .is_some_and(|word| word == "--");
+        let words = if is_literal || command.is_empty() {
+            command
+        } else {
+            vec![command.join(" ".as_ref())]
+        };
         Self {
-            to: Destination { user: login.unwrap_or(to.user), vm: to.vm },
+            to: Destination {
+                user: login.unwrap_or(to.user),
+                vm: to.vm,
+            },
             access,
             command: GuestCommand::of_words(&words),
             wants_terminal: streams.wants_terminal(),
@@ -194,11 +233,28 @@ impl From<SshArgs> for Session {
 
 impl From<ExecArgs> for Session {
     fn from(arguments: ExecArgs) -> Self {
-        let ExecArgs { to, command, streams, interactive: _, env, workdir, user, access } = arguments;
+        let ExecArgs {
+            to,
+            command,
+            streams,
+            interactive: _,
+            env,
+            workdir,
+            user,
+            access,
+        } = arguments;
         let user = user.filter(|user| *user != to.user);
-        let command = GuestCommand::of_words(&command).map(|command| command.with(&env, workdir.as_deref(), user));
+        let command = GuestCommand::of_words(&command)
+            .map(|command| command.with(&env, workdir.as_deref(), user));
         let (wants_terminal, has_no_input) = (streams.wants_terminal(), streams.no_stdin);
-        Self { to, access, command, wants_terminal, has_no_input, forwards_agent: false }
+        Self {
+            to,
+            access,
+            command,
+            wants_terminal,
+            has_no_input,
+            forwards_agent: false,
+        }
     }
 }
 
@@ -212,6 +268,14 @@ mod tests {
         let host = |text: &str| text.parse::<Destination>().map(|to| to.host()).ok();
         assert_eq!(host("web").unwrap(), "root@web.blixard");
         assert_eq!(host("ada@web.blixard").unwrap(), "ada@web.blixard");
-        assert_eq!([host("-oProxyCommand=x@web"), host("@web"), host("a b@web"), host("web;x")], [const { None }; 4]);
+        assert_eq!(
+            [
+                host("-oProxyCommand=x@web"),
+                host("@web"),
+                host("a b@web"),
+                host("web;x")
+            ],
+            [const { None }; 4]
+        );
     }
 }

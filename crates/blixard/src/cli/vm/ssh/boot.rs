@@ -63,7 +63,11 @@ impl Greeted {
 }
 
 /// Waits until the ssh server answers. Fails at the time limit, and as soon as the VM no longer runs.
-pub(super) async fn wait_for_ssh(client: &Client, name: &VmName, limit: Duration) -> anyhow::Result<Greeted> {
+pub(super) async fn wait_for_ssh(
+    client: &Client,
+    name: &VmName,
+    limit: Duration,
+) -> anyhow::Result<Greeted> {
     let (mut shown, missed) = (None, Notify::new());
     let (message, next_step) = tokio::select! {
         biased;
@@ -80,7 +84,10 @@ pub(super) async fn wait_for_ssh(client: &Client, name: &VmName, limit: Duration
         never = report_progress(client, name, &missed, &mut shown) => match never {},
     };
 
-    if let Some(tail) = Tail::read(client, name).await.filter(|tail| shown != Some(tail.end)) {
+    if let Some(tail) = Tail::read(client, name)
+        .await
+        .filter(|tail| shown != Some(tail.end))
+    {
         output::note(&format!("VM {name} {}", tail.text()));
     }
     bail!(Failure::new(Exit::NoLogin, message).next_step(next_step))
@@ -88,7 +95,9 @@ pub(super) async fn wait_for_ssh(client: &Client, name: &VmName, limit: Duration
 
 /// Returns the advice for a guest that does not answer.
 fn look(name: &VmName) -> String {
-    format!("`blixard vm screen {name}` shows its screen, and `blixard vm console {name}` its serial console")
+    format!(
+        "`blixard vm screen {name}` shows its screen, and `blixard vm console {name}` its serial console"
+    )
 }
 
 /// Returns the tunnel, or the state of a VM that no longer runs. Notifies `missed` of each attempt that fails.
@@ -99,8 +108,8 @@ async fn attempt_until_greeted(
 ) -> anyhow::Result<Result<Greeted, String>> {
     let (begun, mut failing_since) = (Instant::now(), None);
     loop {
-        let next_attempt =
-            Instant::now() + (begun.elapsed() / ATTEMPT_EVERY_PART).clamp(ATTEMPT_EVERY, ATTEMPT_EVERY_MAX);
+        let next_attempt = Instant::now()
+            + (begun.elapsed() / ATTEMPT_EVERY_PART).clamp(ATTEMPT_EVERY, ATTEMPT_EVERY_MAX);
         match timeout(GREETING_MAX, attempt(client, name)).await {
             Ok(Ok(Some(greeted))) => return Ok(Ok(greeted)),
             Ok(Ok(None)) | Err(_) => failing_since = None,
@@ -112,14 +121,18 @@ async fn attempt_until_greeted(
                     // The node starts the guest again by itself.
                     Some(VmPhase::Failed) if vm.retrying => failing_since = None,
                     Some(VmPhase::Running) => {
-                        let is_lasting = failing_since.get_or_insert_with(Instant::now).elapsed() > REPORT_DELAY_MAX;
+                        let is_lasting = failing_since.get_or_insert_with(Instant::now).elapsed()
+                            > REPORT_DELAY_MAX;
                         // A fault that names a restart lasts until then.
                         if is_lasting || fault.message.contains("vm restart") {
                             bail!(Failure::new(Exit::NoLogin, fault));
                         }
                     }
                     _ => {
-                        let reason = vm.reason.map(|reason| format!(" ({reason})")).unwrap_or_default();
+                        let reason = vm
+                            .reason
+                            .map(|reason| format!(" ({reason})"))
+                            .unwrap_or_default();
                         return Ok(Err(format!("it is {}{reason}", vm.phase)));
                     }
                 }
@@ -168,24 +181,43 @@ async fn has_network(client: &Client, name: &VmName) -> Result<bool, ClientError
 }
 
 /// Waits until the guest's network is up.
-pub(in crate::cli::vm) async fn wait_for_network(client: &Client, name: &VmName) -> Result<(), ClientError> {
+pub(in crate::cli::vm) async fn wait_for_network(
+    client: &Client,
+    name: &VmName,
+) -> Result<(), ClientError> {
     // Each probe may take longer than the interval, on a distant node.
     let ticks = futures::stream::repeat(()).then(|()| sleep(PROBE_EVERY));
-    let mut probes = std::pin::pin!(ticks.map(|()| has_network(client, name)).buffer_unordered(PROBES_MAX));
+    let mut probes = std::pin::pin!(
+        ticks
+            .map(|()| has_network(client, name))
+            .buffer_unordered(PROBES_MAX)
+    );
     while probes.next().await.transpose()? == Some(false) {}
     Ok(())
 }
 
 /// Says that the command waits, and shows the guest's last lines whenever it has been silent for long. `shown` gets the
 /// end of those lines in the log.
-async fn report_progress(client: &Client, name: &VmName, missed: &Notify, shown: &mut Option<u64>) -> Infallible {
-    let _ = tokio::join!(sleep(GREETING_USUAL), timeout(GREETING_SLOW, missed.notified()));
-    output::note(&format!("waiting for the ssh server of VM {name}; `blixard vm logs -f {name}` shows its boot"));
+async fn report_progress(
+    client: &Client,
+    name: &VmName,
+    missed: &Notify,
+    shown: &mut Option<u64>,
+) -> Infallible {
+    let _ = tokio::join!(
+        sleep(GREETING_USUAL),
+        timeout(GREETING_SLOW, missed.notified())
+    );
+    output::note(&format!(
+        "waiting for the ssh server of VM {name}; `blixard vm logs -f {name}` shows its boot"
+    ));
 
     let (mut end, mut since, mut silence_max) = (None, Instant::now(), SILENCE_MAX);
     loop {
         sleep(LOG_EVERY).await;
-        let Some(tail) = Tail::read(client, name).await else { continue };
+        let Some(tail) = Tail::read(client, name).await else {
+            continue;
+        };
         if end.replace(tail.end) != Some(tail.end) {
             since = Instant::now();
         } else if since.elapsed() >= silence_max && shown.replace(tail.end) != Some(tail.end) {
@@ -210,9 +242,15 @@ struct Tail {
 impl Tail {
     async fn read(client: &Client, name: &VmName) -> Option<Self> {
         let read = async {
-            let log = client.vm_logs(name, false, LogStart::Last(TAIL_BYTES)).await.ok()?;
+            let log = client
+                .vm_logs(name, false, LogStart::Last(TAIL_BYTES))
+                .await
+                .ok()?;
             let bytes = log.content.try_collect::<Vec<_>>().await.ok()?.concat();
-            Some(Self { end: log.position + bytes.len() as u64, bytes })
+            Some(Self {
+                end: log.position + bytes.len() as u64,
+                bytes,
+            })
         };
         timeout(TAIL_TIMEOUT, read).await.ok()?
     }
@@ -221,15 +259,24 @@ impl Tail {
     fn text(&self) -> String {
         // A menu that a boot loader draws is one long line with many blanks.
         let shortened = |line: &str| {
-            let line = plain_text(line).split_whitespace().collect::<Vec<_>>().join(" ");
+            let line = plain_text(line)
+                .split_whitespace()
+                .collect::<Vec<_>>()
+                .join(" ");
             line[line.ceil_char_boundary(line.len().saturating_sub(LINE_BYTES_MAX))..].to_owned()
         };
         let log = String::from_utf8_lossy(&self.bytes);
-        let lines: Vec<String> = log.lines().map(shortened).filter(|line| !line.is_empty()).collect();
+        let lines: Vec<String> = log
+            .lines()
+            .map(shortened)
+            .filter(|line| !line.is_empty())
+            .collect();
         if lines.is_empty() {
             return "has written nothing to its serial console.".to_owned();
         }
         let last = lines[lines.len().saturating_sub(TAIL_LINES)..].iter();
-        last.fold("wrote these lines last:".to_owned(), |text, line| format!("{text}\n  | {}", output::clean(line)))
+        last.fold("wrote these lines last:".to_owned(), |text, line| {
+            format!("{text}\n  | {}", output::clean(line))
+        })
     }
 }

@@ -8,11 +8,9 @@ use nix::sys::signal::Signal;
 
 /// Runs the line `$1` in the user's shell, and stays its parent. ssh reports every death by a signal as 255, but this
 /// shell turns it into 128 + N. The shell's own messages about the signal go nowhere.
-const PARENT: &str =
-    r#"trap : HUP INT QUIT TERM; exec 3>&2 2>/dev/null; (exec "${SHELL:-sh}" -c "$1" 2>&3 3>&-); exit $?"#;
+const PARENT: &str = r#"trap : HUP INT QUIT TERM; exec 3>&2 2>/dev/null; (exec "${SHELL:-sh}" -c "$1" 2>&3 3>&-); exit $?"#;
 /// Runs the line `$2` as user `$1`. `su` of util-linux would start a new session, which gets no signals.
-const AS_USER: &str =
-    r#"command -v runuser >/dev/null && exec runuser -u "$1" -- /bin/sh -c "$2"; exec su -s /bin/sh -c "$2" "$1""#;
+const AS_USER: &str = r#"command -v runuser >/dev/null && exec runuser -u "$1" -- /bin/sh -c "$2"; exec su -s /bin/sh -c "$2" "$1""#;
 /// Exit code of a shell for a command that cannot be run.
 const CANNOT_RUN: u8 = 126;
 
@@ -35,21 +33,39 @@ impl GuestCommand {
             words => join(words.iter().map(|word| word.as_bytes())),
         };
         let may_be_path = words.len() == 1 && line.contains(&b'/') && quoted_bytes(&line) != line;
-        Some(Self { line, may_be_path, setup: Vec::new(), user: None })
+        Some(Self {
+            line,
+            may_be_path,
+            setup: Vec::new(),
+            user: None,
+        })
     }
 
     /// Sets the variables, the folder and the user of the command.
-    pub(super) fn with(mut self, variables: &[OsString], folder: Option<&Path>, user: Option<String>) -> Self {
+    pub(super) fn with(
+        mut self,
+        variables: &[OsString],
+        folder: Option<&Path>,
+        user: Option<String>,
+    ) -> Self {
         if user.is_some() {
             // Other users cannot enter the home folder of root.
             self.setup.extend(b"cd 2>/dev/null || cd /; ");
         }
         if let Some(folder) = folder {
             let folder = quoted_bytes(Path::new(".").join(folder).as_os_str().as_bytes());
-            self.setup.extend([b"cd ", &folder[..], format!(" || exit {CANNOT_RUN}; ").as_bytes()].concat());
+            self.setup.extend(
+                [
+                    b"cd ",
+                    &folder[..],
+                    format!(" || exit {CANNOT_RUN}; ").as_bytes(),
+                ]
+                .concat(),
+            );
         }
         for variable in variables {
-            self.setup.extend([b"export ", &quoted_bytes(variable.as_bytes())[..], b"; "].concat());
+            self.setup
+                .extend([b"export ", &quoted_bytes(variable.as_bytes())[..], b"; "].concat());
         }
         Self { user, ..self }
     }
@@ -64,7 +80,15 @@ impl GuestCommand {
         line.extend(&self.line);
 
         if let Some(user) = &self.user {
-            line = join([&b"exec"[..], b"sh", b"-c", AS_USER.as_bytes(), b"sh", user.as_bytes(), &line]);
+            line = join([
+                &b"exec"[..],
+                b"sh",
+                b"-c",
+                AS_USER.as_bytes(),
+                b"sh",
+                user.as_bytes(),
+                &line,
+            ]);
         }
         if has_posix_shell {
             line = join([&b"exec"[..], b"sh", b"-c", PARENT.as_bytes(), b"sh", &line]);
@@ -85,16 +109,26 @@ pub(super) fn signal_others(signal: Signal) -> String {
 }
 
 fn join<'a>(words: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
-    words.into_iter().map(quoted_bytes).collect::<Vec<_>>().join(&b' ')
+    words
+        .into_iter()
+        .map(quoted_bytes)
+        .collect::<Vec<_>>()
+        .join(&b' ')
 }
 
 /// Quotes a word for a shell, unless it is plain.
 pub(super) fn quoted(word: &str) -> String {
-    OsStr::from_bytes(&quoted_bytes(word.as_bytes())).to_string_lossy().into_owned()
+    OsStr::from_bytes(&quoted_bytes(word.as_bytes()))
+        .to_string_lossy()
+        .into_owned()
 }
 
 fn quoted_bytes(word: &[u8]) -> Vec<u8> {
-    if !word.is_empty() && word.iter().all(|byte| byte.is_ascii_alphanumeric() || b"_-./:,+@".contains(byte)) {
+    if !word.is_empty()
+        && word
+            .iter()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"_-./:,+@".contains(byte))
+    {
         return word.to_vec();
     }
     let mut quoted = vec![b'\''];
@@ -117,7 +151,12 @@ mod tests {
     use super::*;
 
     fn run(command: &GuestCommand) -> Output {
-        Command::new("sh").arg("-c").arg(command.line(true)).env("SHELL", "/bin/sh").output().unwrap()
+        Command::new("sh")
+            .arg("-c")
+            .arg(command.line(true))
+            .env("SHELL", "/bin/sh")
+            .output()
+            .unwrap()
     }
 
     fn of(words: &[&str]) -> GuestCommand {
@@ -126,9 +165,24 @@ mod tests {
 
     #[test]
     fn several_words_arrive_unchanged() {
-        let words = ["plain", "", "two words", "it's", "$(false)", "a\nb", "*", "~", "A=1", "\\", "\"grüße\""];
+        let words = [
+            "plain",
+            "",
+            "two words",
+            "it's",
+            "$(false)",
+            "a\nb",
+            "*",
+            "~",
+            "A=1",
+            "\\",
+            "\"grüße\"",
+        ];
         let printed = run(&of(&[&["printf", "[%s]"], &words[..]].concat())).stdout;
-        assert_eq!(String::from_utf8(printed).unwrap(), words.map(|word| format!("[{word}]")).concat());
+        assert_eq!(
+            String::from_utf8(printed).unwrap(),
+            words.map(|word| format!("[{word}]")).concat()
+        );
     }
 
     #[test]
@@ -137,12 +191,18 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let program = folder.path().join("my echo");
         std::os::unix::fs::symlink("/bin/sh", &program).unwrap();
-        assert_eq!(run(&of(&[program.to_str().unwrap()])).status.code(), Some(0));
+        assert_eq!(
+            run(&of(&[program.to_str().unwrap()])).status.code(),
+            Some(0)
+        );
     }
 
     #[test]
     fn a_signal_becomes_an_exit_code_without_a_message() {
         let ended = run(&of(&["echo last >&2; kill -KILL $$"]));
-        assert_eq!((ended.status.code(), &ended.stderr[..]), (Some(137), &b"last\n"[..]));
+        assert_eq!(
+            (ended.status.code(), &ended.stderr[..]),
+            (Some(137), &b"last\n"[..])
+        );
     }
 }

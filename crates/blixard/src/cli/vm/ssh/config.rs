@@ -21,11 +21,20 @@ use crate::cli::connect::NodeAddress;
 use crate::cli::output;
 
 /// Options for every connection to a guest.
-pub(super) const HOST_OPTIONS: [&str; 4] =
-    ["StrictHostKeyChecking no", "UserKnownHostsFile /dev/null", "GlobalKnownHostsFile /dev/null", "LogLevel ERROR"];
+pub(super) const HOST_OPTIONS: [&str; 4] = [
+    "StrictHostKeyChecking no",
+    "UserKnownHostsFile /dev/null",
+    "GlobalKnownHostsFile /dev/null",
+    "LogLevel ERROR",
+];
 /// Options that undo general settings with which no guest could be reached.
-const OVERRIDES: [&str; 5] =
-    ["HostName %h", "Port 22", "CanonicalizeHostname no", "ProxyUseFdpass no", "ControlPath none"];
+const OVERRIDES: [&str; 5] = [
+    "HostName %h",
+    "Port 22",
+    "CanonicalizeHostname no",
+    "ProxyUseFdpass no",
+    "ControlPath none",
+];
 /// The same for the login with a certificate. Newer versions of ssh still know the old name of the last option.
 const ROOT_OVERRIDES: [&str; 3] = [
     "PubkeyAuthentication yes",
@@ -45,10 +54,16 @@ pub(in crate::cli) fn print(node: &NodeAddress) -> anyhow::Result<()> {
     // This also reserves the space for the move.
     output::print(format!("\n{section}").as_bytes())?;
 
-    let Some((file, path, earlier)) = earlier else { return Ok(()) };
+    let Some((file, path, earlier)) = earlier else {
+        return Ok(());
+    };
     let content = with_section(&earlier, &section);
-    let moved = file.write_all_at(content.as_bytes(), 0).and_then(|()| file.set_len(content.len() as u64));
-    moved.and_then(|()| file.sync_all()).with_context(|| format!("write {}", path.display()))?;
+    let moved = file
+        .write_all_at(content.as_bytes(), 0)
+        .and_then(|()| file.set_len(content.len() as u64));
+    moved
+        .and_then(|()| file.sync_all())
+        .with_context(|| format!("write {}", path.display()))?;
     output::note(&format!(
         "the section for *{DOMAIN} stands before the general settings in {}, because ssh takes the first value of an \
          option; write your settings for a guest above it",
@@ -67,12 +82,19 @@ pub(in crate::cli) fn write(node: &NodeAddress) -> anyhow::Result<String> {
 fn section(node: &NodeAddress) -> anyhow::Result<String> {
     let (own, folder, user) = (own_command(node)?, login::folder(node)?, ssh::USER);
     let indented = |own: Vec<String>, fixed: &[&str]| -> String {
-        own.iter().map(String::as_str).chain(fixed.iter().copied()).map(|option| format!("    {option}\n")).collect()
+        own.iter()
+            .map(String::as_str)
+            .chain(fixed.iter().copied())
+            .map(|option| format!("    {option}\n"))
+            .collect()
     };
 
     let all = vec![
         format!("User {user}"),
-        format!("ProxyCommand {own} vm ssh-proxy --timeout {}s %h", BOOT_TIME.as_secs()),
+        format!(
+            "ProxyCommand {own} vm ssh-proxy --timeout {}s %h",
+            BOOT_TIME.as_secs()
+        ),
         // The proxy command ends first, and says why.
         format!("ConnectTimeout {}", 2 * BOOT_TIME.as_secs()),
     ];
@@ -91,12 +113,24 @@ fn section(node: &NodeAddress) -> anyhow::Result<String> {
 /// present folder first, and then in `PATH`.
 fn own_command(node: &NodeAddress) -> anyhow::Result<String> {
     let program = lasting_path().context("find this program")?;
-    let (folder, name) = (program.parent().unwrap_or(Path::new("/")), program.file_name().unwrap_or_default());
+    let (folder, name) = (
+        program.parent().unwrap_or(Path::new("/")),
+        program.file_name().unwrap_or_default(),
+    );
     let words = [folder.as_os_str(), name].map(|word| word.to_string_lossy().into_owned());
-    let words: Vec<String> = words.into_iter().chain(node.flags()).map(|word| quoted(&word)).collect();
+    let words: Vec<String> = words
+        .into_iter()
+        .chain(node.flags())
+        .map(|word| quoted(&word))
+        .collect();
     let words = words.join(" ").replace('%', "%%");
-    ensure!(!words.contains(['"', '\n']), "ssh cannot run {words}: its configuration allows no such characters");
-    Ok(format!("/bin/sh -fc 'IFS=; PATH=$0:$PATH; exec $@' {words}"))
+    ensure!(
+        !words.contains(['"', '\n']),
+        "ssh cannot run {words}: its configuration allows no such characters"
+    );
+    Ok(format!(
+        "/bin/sh -fc 'IFS=; PATH=$0:$PATH; exec $@' {words}"
+    ))
 }
 
 /// Returns the path by which the user started this program. It may be a link that upgrades keep up to date.
@@ -104,8 +138,13 @@ fn lasting_path() -> std::io::Result<PathBuf> {
     let real = std::env::current_exe()?;
     let typed = PathBuf::from(std::env::args_os().next().unwrap_or_default());
     let path = std::env::var_os("PATH").filter(|_| typed.components().count() == 1);
-    let mut candidates = std::env::split_paths(path.as_deref().unwrap_or(OsStr::new("."))).map(|dir| dir.join(&typed));
-    let found = candidates.find(|candidate| candidate.canonicalize().is_ok_and(|resolved| resolved == real));
+    let mut candidates = std::env::split_paths(path.as_deref().unwrap_or(OsStr::new(".")))
+        .map(|dir| dir.join(&typed));
+    let found = candidates.find(|candidate| {
+        candidate
+            .canonicalize()
+            .is_ok_and(|resolved| resolved == real)
+    });
     found.map_or(Ok(real), std::path::absolute)
 }
 
@@ -116,9 +155,15 @@ fn appended_file() -> Option<(File, PathBuf, String)> {
     if !flags.contains(OFlag::O_APPEND) || !output.is_file() {
         return None;
     }
-    let content = std::fs::read(output).ok().filter(|content| !content.trim_ascii().is_empty())?;
+    let content = std::fs::read(output)
+        .ok()
+        .filter(|content| !content.trim_ascii().is_empty())?;
     // Bytes that are no UTF-8 could not be written back.
-    Some((File::options().write(true).open(output).ok()?, output.read_link().ok()?, String::from_utf8(content).ok()?))
+    Some((
+        File::options().write(true).open(output).ok()?,
+        output.read_link().ok()?,
+        String::from_utf8(content).ok()?,
+    ))
 }
 
 /// Returns a configuration with the section before its first general setting, and without earlier such sections.
@@ -130,8 +175,12 @@ fn with_section(configuration: &str, section: &str) -> String {
 
     let (mut at, mut is_in_section) = (lines.len(), false);
     for (number, line) in lines.iter().enumerate() {
-        let mut words = line.split([' ', '\t', '=', '"', '\r', '\n']).filter(|word| !word.is_empty());
-        let Some(keyword) = words.next().filter(|word| !word.starts_with('#')) else { continue };
+        let mut words = line
+            .split([' ', '\t', '=', '"', '\r', '\n'])
+            .filter(|word| !word.is_empty());
+        let Some(keyword) = words.next().filter(|word| !word.starts_with('#')) else {
+            continue;
+        };
         let is_general = match keyword.to_ascii_lowercase().as_str() {
             "host" => words.any(|pattern| pattern.ends_with('*')),
             "match" => !line.contains(DOMAIN),
@@ -139,28 +188,60 @@ fn with_section(configuration: &str, section: &str) -> String {
         };
         if is_general {
             // Comments belong to the line below them.
-            at = number - lines[..number].iter().rev().take_while(|line| line.starts_with('#')).count();
+            at = number
+                - lines[..number]
+                    .iter()
+                    .rev()
+                    .take_while(|line| line.starts_with('#'))
+                    .count();
             break;
         }
         is_in_section = true;
     }
 
     let (before, after) = (lines[..at].concat(), lines[at..].concat());
-    let parts = [before.trim_end(), section.trim_end(), after.trim_matches('\n')];
-    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("\n\n") + "\n"
+    let parts = [
+        before.trim_end(),
+        section.trim_end(),
+        after.trim_matches('\n'),
+    ];
+    parts
+        .into_iter()
+        .filter(|part| !part.is_empty())
+        .collect::<Vec<_>>()
+        .join("\n\n")
+        + "\n"
 }
 
 /// Finds a section that this command has printed. One with further lines is the user's own by now, and stays.
 fn earlier_section(lines: &[&str]) -> Option<std::ops::RangeInclusive<usize>> {
-    let printed =
-        ["Host *.blixard", "Match host *.blixard", "User root", "ProxyCommand", "ConnectTimeout", "IdentityFile"];
-    let printed =
-        [&printed[..], &["CertificateFile", "IdentitiesOnly"], &HOST_OPTIONS, &OVERRIDES, &ROOT_OVERRIDES].concat();
-    let is_printed = |line: &&&str| printed.iter().any(|start| line.trim_start().starts_with(start));
-    (0..lines.len()).filter(|first| lines[*first].starts_with(FIRST_LINE)).find_map(|first| {
-        let last = first + 1 + lines[first + 1..].iter().take_while(is_printed).count();
-        (lines.get(last)?.trim_end() == LAST_LINE).then_some(first..=last)
-    })
+    let printed = [
+        "Host *.blixard",
+        "Match host *.blixard",
+        "User root",
+        "ProxyCommand",
+        "ConnectTimeout",
+        "IdentityFile",
+    ];
+    let printed = [
+        &printed[..],
+        &["CertificateFile", "IdentitiesOnly"],
+        &HOST_OPTIONS,
+        &OVERRIDES,
+        &ROOT_OVERRIDES,
+    ]
+    .concat();
+    let is_printed = |line: &&&str| {
+        printed
+            .iter()
+            .any(|start| line.trim_start().starts_with(start))
+    };
+    (0..lines.len())
+        .filter(|first| lines[*first].starts_with(FIRST_LINE))
+        .find_map(|first| {
+            let last = first + 1 + lines[first + 1..].iter().take_while(is_printed).count();
+            (lines.get(last)?.trim_end() == LAST_LINE).then_some(first..=last)
+        })
 }
 
 #[cfg(test)]
@@ -172,8 +253,15 @@ mod tests {
     #[track_caller]
     fn check(configuration: &str, expected: &str) {
         let expected = expected.replace("SECTION\n", SECTION);
-        assert_eq!(with_section(&configuration.replace("SECTION\n", SECTION), SECTION), expected);
-        assert_eq!(with_section(&expected, SECTION), expected, "a second run changes nothing");
+        assert_eq!(
+            with_section(&configuration.replace("SECTION\n", SECTION), SECTION),
+            expected
+        );
+        assert_eq!(
+            with_section(&expected, SECTION),
+            expected,
+            "a second run changes nothing"
+        );
     }
 
     #[test]

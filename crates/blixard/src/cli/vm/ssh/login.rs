@@ -33,9 +33,14 @@ pub(super) async fn prepare(
     }
 
     if let Some(key) = &access.identity {
-        std::fs::File::open(key).map_err(|error| Failure::usage(format!("--identity {}: {error}", key.display())))?;
-        let key = in_option(key).ok_or_else(|| Failure::usage("ssh cannot use a key file with this name"))?;
-        return Ok(vec![format!("IdentityFile \"{key}\""), "IdentitiesOnly yes".to_owned()]);
+        std::fs::File::open(key)
+            .map_err(|error| Failure::usage(format!("--identity {}: {error}", key.display())))?;
+        let key = in_option(key)
+            .ok_or_else(|| Failure::usage("ssh cannot use a key file with this name"))?;
+        return Ok(vec![
+            format!("IdentityFile \"{key}\""),
+            "IdentitiesOnly yes".to_owned(),
+        ]);
     }
     if to.user != ssh::USER {
         return Ok(own_keys(to).await);
@@ -43,7 +48,11 @@ pub(super) async fn prepare(
     let folder = folder(node)?;
     fetch_certificate(client, &folder, vm).await?;
     // Few guests let root log in with a password, but many ask for one after they have refused the certificate.
-    Ok([root_options(&folder)?, vec!["NumberOfPasswordPrompts 1".to_owned()]].concat())
+    Ok([
+        root_options(&folder)?,
+        vec!["NumberOfPasswordPrompts 1".to_owned()],
+    ]
+    .concat())
 }
 
 /// Returns options for the keys that the user's configuration names, and for the default ones. Nothing else of that
@@ -51,9 +60,17 @@ pub(super) async fn prepare(
 async fn own_keys(to: &Destination) -> Vec<String> {
     let (configured, default) = tokio::join!(super::settings(to, true), super::settings(to, false));
     let mut options = Vec::new();
-    for (name, value) in configured.lines().chain(default.lines()).filter_map(|line| line.split_once(' ')) {
+    for (name, value) in configured
+        .lines()
+        .chain(default.lines())
+        .filter_map(|line| line.split_once(' '))
+    {
         let option = format!("{name} \"{value}\"");
-        if KEY_SETTINGS.contains(&name) && value != "none" && !value.contains('"') && !options.contains(&option) {
+        if KEY_SETTINGS.contains(&name)
+            && value != "none"
+            && !value.contains('"')
+            && !options.contains(&option)
+        {
             options.push(option);
         }
     }
@@ -64,17 +81,29 @@ async fn own_keys(to: &Destination) -> Vec<String> {
 /// nodes has its own. Printed configurations contain this path.
 pub(super) fn folder(node: &NodeAddress) -> anyhow::Result<PathBuf> {
     let choice = blake3::hash(node.flags().join(" ").as_bytes()).to_hex();
-    Ok(std::path::absolute(UserState::locate()?.dir())?.join("ssh").join(&choice[..16]))
+    Ok(std::path::absolute(UserState::locate()?.dir())?
+        .join("ssh")
+        .join(&choice[..16]))
 }
 
 async fn fetch_certificate(client: &Client, folder: &Path, vm: &VmName) -> anyhow::Result<()> {
     let key = ssh::Key::of_client(&UserState::locate()?.client_key()?.to_bytes());
-    let login = client.log_in(vm, &LogIn { key: key.public_key().to_string() }).await?;
+    let login = client
+        .log_in(
+            vm,
+            &LogIn {
+                key: key.public_key().to_string(),
+            },
+        )
+        .await?;
     let (path, content) = (folder.join("key"), key.private_file());
     if std::fs::read_to_string(&path).ok().as_ref() != Some(&content) {
         write_private(&path, content.as_bytes())?;
     }
-    write_private(&folder.join(format!("{vm}{DOMAIN}-cert.pub")), login.certificate.as_bytes())
+    write_private(
+        &folder.join(format!("{vm}{DOMAIN}-cert.pub")),
+        login.certificate.as_bytes(),
+    )
 }
 
 /// Fetches the certificate for plain ssh. Configurations of release 0.2.0 name no folder.
@@ -84,12 +113,14 @@ pub(in crate::cli::vm) async fn for_plain_ssh(
     named: Option<PathBuf>,
 ) -> anyhow::Result<()> {
     let folder = named.map_or_else(|| folder(node), Ok)?;
-    node.ask(async |client| fetch_certificate(client, &folder, vm).await).await
+    node.ask(async |client| fetch_certificate(client, &folder, vm).await)
+        .await
 }
 
 /// Returns the options with which ssh uses the certificates in a folder.
 pub(super) fn root_options(folder: &Path) -> anyhow::Result<Vec<String>> {
-    let folder = in_option(folder).context("ssh cannot use a state folder with this name; set BLIXARD_STATE_DIR")?;
+    let folder = in_option(folder)
+        .context("ssh cannot use a state folder with this name; set BLIXARD_STATE_DIR")?;
     Ok(vec![
         format!("IdentityFile \"{folder}/key\""),
         format!("CertificateFile \"{folder}/%h-cert.pub\""),
@@ -100,6 +131,8 @@ pub(super) fn root_options(folder: &Path) -> anyhow::Result<Vec<String>> {
 
 /// Returns a path as it stands between the quotes of an option, if ssh can read it there.
 fn in_option(path: &Path) -> Option<String> {
-    let text = path.to_str().filter(|text| !text.contains(['"', '\n', '\\']) && !text.contains("${"))?;
+    let text = path
+        .to_str()
+        .filter(|text| !text.contains(['"', '\n', '\\']) && !text.contains("${"))?;
     Some(text.replace('%', "%%"))
 }

@@ -23,16 +23,26 @@ const OWN_END_TIME: Duration = Duration::from_secs(1);
 
 /// Gives ssh a connection to a socket, as its option `ProxyUseFdpass` asks.
 pub(in crate::cli::vm) fn pass_socket(path: &Path) -> anyhow::Result<()> {
-    let socket = std::os::unix::net::UnixStream::connect(path).with_context(|| format!("open {}", path.display()))?;
+    let socket = std::os::unix::net::UnixStream::connect(path)
+        .with_context(|| format!("open {}", path.display()))?;
     let (byte, descriptors) = ([IoSlice::new(&[0])], [socket.as_raw_fd()]);
     let rights = [ControlMessage::ScmRights(&descriptors)];
-    sendmsg::<()>(io::stdout().as_raw_fd(), &byte, &rights, MsgFlags::empty(), None).context("pass a socket to ssh")?;
+    sendmsg::<()>(
+        io::stdout().as_raw_fd(),
+        &byte,
+        &rights,
+        MsgFlags::empty(),
+        None,
+    )
+    .context("pass a socket to ssh")?;
     Ok(())
 }
 
 /// Carries the one connection of a listener through a tunnel. Sets `loss` if the tunnel ends before ssh does.
 pub(super) async fn serve(listener: UnixListener, greeted: Greeted, loss: Arc<OnceLock<String>>) {
-    let Ok((mut ssh, _)) = listener.accept().await else { return };
+    let Ok((mut ssh, _)) = listener.accept().await else {
+        return;
+    };
     drop(listener);
     if let Err(error) = pass(&mut ssh, greeted).await {
         tokio::time::sleep(OWN_END_TIME).await;
@@ -41,7 +51,11 @@ pub(super) async fn serve(listener: UnixListener, greeted: Greeted, loss: Arc<On
 }
 
 /// Connects standard input and output to the guest's ssh server. Waits for a guest that still boots.
-pub(in crate::cli::vm) async fn pipe(client: &Client, name: &VmName, limit: Duration) -> anyhow::Result<()> {
+pub(in crate::cli::vm) async fn pipe(
+    client: &Client,
+    name: &VmName,
+    limit: Duration,
+) -> anyhow::Result<()> {
     let greeted = boot::wait_for_ssh(client, name, limit).await?;
     // Tokio's own standard input would pass each keystroke through another thread.
     let input = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
@@ -58,7 +72,10 @@ pub(in crate::cli::vm) async fn pipe(client: &Client, name: &VmName, limit: Dura
 struct ServerClosed;
 
 /// Carries the connection of ssh. Fails if the guest's side ends first.
-async fn pass(mut ssh: impl AsyncRead + AsyncWrite + Unpin, greeted: Greeted) -> anyhow::Result<()> {
+async fn pass(
+    mut ssh: impl AsyncRead + AsyncWrite + Unpin,
+    greeted: Greeted,
+) -> anyhow::Result<()> {
     if ssh.write_all(&greeted.greeting).await.is_err() {
         return Ok(());
     }

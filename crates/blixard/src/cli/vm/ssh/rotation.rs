@@ -55,24 +55,68 @@ struct GuestResult {
 }
 
 /// Runs the command. Fails if a guest may still trust an earlier secret.
-pub(in crate::cli) async fn run(client: &Client, node: &NodeAddress, arguments: Rotate) -> anyhow::Result<()> {
-    let view = if arguments.finish { client.login_rotation().await? } else { client.rotate_logins().await? };
-    let access = Access { identity: None, patience: Patience { time: arguments.timeout } };
-    let rotation = Rotation { client, node, access, generation: view.generation };
+pub(in crate::cli) async fn run(
+    client: &Client,
+    node: &NodeAddress,
+    arguments: Rotate,
+) -> anyhow::Result<()> {
+    let view = if arguments.finish {
+        client.login_rotation().await?
+    } else {
+        client.rotate_logins().await?
+    };
+    let access = Access {
+        identity: None,
+        patience: Patience {
+            time: arguments.timeout,
+        },
+    };
+    let rotation = Rotation {
+        client,
+        node,
+        access,
+        generation: view.generation,
+    };
     let results = futures::stream::iter(&view.unfinished).map(async |guest| {
-        let error = rotation.change(guest).await.err().map(|error| format!("{error:#}"));
-        GuestResult { name: guest.name.clone(), error }
+        let error = rotation
+            .change(guest)
+            .await
+            .err()
+            .map(|error| format!("{error:#}"));
+        GuestResult {
+            name: guest.name.clone(),
+            error,
+        }
     });
     let mut vms: Vec<GuestResult> = results.buffer_unordered(GUESTS_MAX).collect().await;
     vms.sort_by(|a, b| a.name.cmp(&b.name));
 
     let is_complete = vms.iter().all(|vm| vm.error.is_none());
-    let changed = |all: &Rotated| all.vms.iter().filter(|vm| vm.error.is_none()).map(|vm| vm.name.clone()).collect();
-    arguments.output.show(&Rotated { generation: view.generation, vms }, text, changed)?;
+    let changed = |all: &Rotated| {
+        all.vms
+            .iter()
+            .filter(|vm| vm.error.is_none())
+            .map(|vm| vm.name.clone())
+            .collect()
+    };
+    arguments.output.show(
+        &Rotated {
+            generation: view.generation,
+            vms,
+        },
+        text,
+        changed,
+    )?;
     if !is_complete {
         let next_step = "start them, and run `blixard cluster rotate-logins --finish`. For a guest without cloud-init, \
                          `blixard vm set NAME --no-login` ends these attempts";
-        bail!(Failure::new(Exit::Failure, "some guests may still trust an earlier secret").next_step(next_step));
+        bail!(
+            Failure::new(
+                Exit::Failure,
+                "some guests may still trust an earlier secret"
+            )
+            .next_step(next_step)
+        );
     }
     Ok(())
 }
@@ -80,10 +124,22 @@ pub(in crate::cli) async fn run(client: &Client, node: &NodeAddress, arguments: 
 fn text(rotated: &Rotated) -> String {
     let mut table = Table::new(&["VM", "RESULT"]);
     for vm in &rotated.vms {
-        table.row([&vm.name, &vm.error.as_ref().map_or_else(|| "changed".to_owned(), |error| output::clean(error))]);
+        table.row([
+            &vm.name,
+            &vm.error
+                .as_ref()
+                .map_or_else(|| "changed".to_owned(), |error| output::clean(error)),
+        ]);
     }
-    let guests = if rotated.vms.is_empty() { "no guest has an earlier one\n".to_owned() } else { table.render() };
-    format!("the login secret is number {}\n{guests}", rotated.generation)
+    let guests = if rotated.vms.is_empty() {
+        "no guest has an earlier one\n".to_owned()
+    } else {
+        table.render()
+    };
+    format!(
+        "the login secret is number {}\n{guests}",
+        rotated.generation
+    )
 }
 
 struct Rotation<'a> {
@@ -97,33 +153,71 @@ impl Rotation<'_> {
     async fn change(&self, guest: &UnfinishedLoginView) -> anyhow::Result<()> {
         let report = |is_exclusive| ReportLogin::new(guest.id, self.generation, is_exclusive);
         if guest.trusted != guest.current {
-            self.run_script(guest, &["add", &guest.trusted, &guest.current]).await?;
+            self.run_script(guest, &["add", &guest.trusted, &guest.current])
+                .await?;
             self.client.report_login(&report(false)).await?;
         }
 
         let first = guest.first.as_deref().unwrap_or_default();
-        self.run_script(guest, &["prune", &guest.current, ssh::AUTHORITY_COMMENT, first]).await?;
+        self.run_script(
+            guest,
+            &["prune", &guest.current, ssh::AUTHORITY_COMMENT, first],
+        )
+        .await?;
         Ok(self.client.report_login(&report(true)).await?)
     }
 
-    async fn run_script(&self, guest: &UnfinishedLoginView, arguments: &[&str]) -> anyhow::Result<()> {
-        let to = Destination { user: ssh::USER.to_owned(), vm: guest.name.clone() };
-        let words: Vec<String> = ["sh", "-c", SCRIPT, "sh"].iter().chain(arguments).map(|word| quoted(word)).collect();
+    async fn run_script(
+        &self,
+        guest: &UnfinishedLoginView,
+        arguments: &[&str],
+    ) -> anyhow::Result<()> {
+        let to = Destination {
+            user: ssh::USER.to_owned(),
+            vm: guest.name.clone(),
+        };
+        let words: Vec<String> = ["sh", "-c", SCRIPT, "sh"]
+            .iter()
+            .chain(arguments)
+            .map(|word| quoted(word))
+            .collect();
         let (identity, greeted) = reach(self.client, self.node, &to, &self.access).await?;
         let mut ssh = Ssh::start(greeted, &to, identity, |ssh| {
-            ssh.args(["-T", "-n", "-o", "BatchMode yes", "--", &to.host(), &words.join(" ")]);
+            ssh.args([
+                "-T",
+                "-n",
+                "-o",
+                "BatchMode yes",
+                "--",
+                &to.host(),
+                &words.join(" "),
+            ]);
             ssh.stdout(Stdio::null()).stderr(Stdio::piped());
         })?;
 
-        let mut errors = ssh.process.stderr.take().expect("it is piped").take(ERROR_BYTES_MAX);
+        let mut errors = ssh
+            .process
+            .stderr
+            .take()
+            .expect("it is piped")
+            .take(ERROR_BYTES_MAX);
         let ending = async {
             let mut text = Vec::new();
-            errors.read_to_end(&mut text).await.context("read the output of ssh")?;
+            errors
+                .read_to_end(&mut text)
+                .await
+                .context("read the output of ssh")?;
             let code = ssh.wait().await?;
-            ensure!(code == 0, "changing the keys ended with {code}: {}", String::from_utf8_lossy(&text).trim());
+            ensure!(
+                code == 0,
+                "changing the keys ended with {code}: {}",
+                String::from_utf8_lossy(&text).trim()
+            );
             Ok(())
         };
-        tokio::time::timeout(SCRIPT_TIMEOUT, ending).await.context("the guest has not changed its keys in time")?
+        tokio::time::timeout(SCRIPT_TIMEOUT, ending)
+            .await
+            .context("the guest has not changed its keys in time")?
     }
 }
 
@@ -139,20 +233,35 @@ mod tests {
         std::fs::write(&file, content).unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
         // A flush of all disks of a busy host takes long.
-        let script = SCRIPT.replace("/root/.ssh/authorized_keys", link.to_str().unwrap()).replace("\nsync", "\n:");
-        let ended = std::process::Command::new("sh").args(["-c", &script, "sh"]).args(arguments).output().unwrap();
+        let script = SCRIPT
+            .replace("/root/.ssh/authorized_keys", link.to_str().unwrap())
+            .replace("\nsync", "\n:");
+        let ended = std::process::Command::new("sh")
+            .args(["-c", &script, "sh"])
+            .args(arguments)
+            .output()
+            .unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
-        if ended.status.success() { Ok(text(std::fs::read(file).unwrap())) } else { Err(text(ended.stderr)) }
+        if ended.status.success() {
+            Ok(text(std::fs::read(file).unwrap()))
+        } else {
+            Err(text(ended.stderr))
+        }
     }
 
     #[test]
     fn a_new_authority_is_added_once_with_the_options_of_the_old_one() {
         let before = "ssh-ed25519 OWN a\\b \ncert-authority,from=\"x\" e A+/=";
-        let after = format!("{before} blixard-login-0\ncert-authority,from=\"x\" e B blixard-login-1\n");
+        let after =
+            format!("{before} blixard-login-0\ncert-authority,from=\"x\" e B blixard-login-1\n");
         let add = ["add", "e A+/=", "e B blixard-login-1"];
         assert_eq!(run_on(before, &add).as_ref(), Ok(&after));
         assert_eq!(run_on(&after, &add), Ok(after));
-        assert!(run_on("ssh-ed25519 OWN\n", &add).unwrap_err().contains("lacks the line of Blixard"));
+        assert!(
+            run_on("ssh-ed25519 OWN\n", &add)
+                .unwrap_err()
+                .contains("lacks the line of Blixard")
+        );
     }
 
     #[test]
@@ -160,7 +269,18 @@ mod tests {
         let kept = "cert-authority e OWN\ne KEY blixard-login-1\ncert-authority e C blixard-login-10\n\n\
                     cert-authority e D blixard-login-11\n";
         let before = format!("cert-authority e A\ncert-authority e B blixard-login-9\n{kept}");
-        let prune = |first| run_on(&before, &["prune", "e C blixard-login-10", ssh::AUTHORITY_COMMENT, first]).unwrap();
+        let prune = |first| {
+            run_on(
+                &before,
+                &[
+                    "prune",
+                    "e C blixard-login-10",
+                    ssh::AUTHORITY_COMMENT,
+                    first,
+                ],
+            )
+            .unwrap()
+        };
         assert_eq!(prune("e A"), kept);
         assert_eq!(prune(""), format!("cert-authority e A\n{kept}"));
     }
@@ -169,9 +289,20 @@ mod tests {
     fn the_authority_of_another_cluster_is_removed_whatever_its_number() {
         let current = "e NEW blixard-login-1";
         for foreign in ["e OLD", "e OLD blixard-login-1", "e OLD blixard-login-7"] {
-            let both = run_on(&format!("cert-authority {foreign}\n"), &["add", foreign, current]).unwrap();
-            let pruned = run_on(&both, &["prune", current, ssh::AUTHORITY_COMMENT, "e FIRST"]);
-            assert_eq!(pruned, Ok(format!("cert-authority {current}\n")), "{foreign}");
+            let both = run_on(
+                &format!("cert-authority {foreign}\n"),
+                &["add", foreign, current],
+            )
+            .unwrap();
+            let pruned = run_on(
+                &both,
+                &["prune", current, ssh::AUTHORITY_COMMENT, "e FIRST"],
+            );
+            assert_eq!(
+                pruned,
+                Ok(format!("cert-authority {current}\n")),
+                "{foreign}"
+            );
         }
     }
 }

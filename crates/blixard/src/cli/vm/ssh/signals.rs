@@ -24,18 +24,32 @@ impl Signals {
     pub(in crate::cli::vm) fn listen() -> anyhow::Result<Self> {
         let hangup = Some(Signal::SIGHUP).filter(|_| !runs_under_nohup());
         let mut received = SelectAll::new();
-        for kind in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGQUIT].into_iter().chain(hangup) {
-            let mut listener = signal(SignalKind::from_raw(kind as i32)).context("listen for signals")?;
-            received.push(futures::stream::poll_fn(move |cx| listener.poll_recv(cx)).map(move |()| kind).boxed());
+        for kind in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGQUIT]
+            .into_iter()
+            .chain(hangup)
+        {
+            let mut listener =
+                signal(SignalKind::from_raw(kind as i32)).context("listen for signals")?;
+            received.push(
+                futures::stream::poll_fn(move |cx| listener.poll_recv(cx))
+                    .map(move |()| kind)
+                    .boxed(),
+            );
         }
-        Ok(Self { received, last: None })
+        Ok(Self {
+            received,
+            last: None,
+        })
     }
 
     /// Waits for a signal. Returns true with it if it is a second Ctrl-C.
     pub(in crate::cli::vm) async fn next(&mut self) -> (Signal, bool) {
         loop {
             let signal = self.received.select_next_some().await;
-            let earlier = self.last.replace((signal, Instant::now())).filter(|(earlier, _)| *earlier == signal);
+            let earlier = self
+                .last
+                .replace((signal, Instant::now()))
+                .filter(|(earlier, _)| *earlier == signal);
             if earlier.is_none_or(|(_, at)| at.elapsed() > DUPLICATE_TIME) {
                 return (signal, signal == Signal::SIGINT && earlier.is_some());
             }
@@ -51,7 +65,9 @@ impl Signals {
 /// Returns true if this process ignores hangups, which is the lowest bit of the mask.
 fn runs_under_nohup() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    let mask = status
+        .lines()
+        .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
     mask.is_some_and(|mask| mask & 1 == 1)
 }
 
