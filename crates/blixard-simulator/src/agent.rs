@@ -267,7 +267,7 @@ fn carry_out(
             }
         }
         Action::DropImage { image } => {
-            drop(world.with_host(number, |host| host.guests.images.remove(&image)))
+            world.with_host(number, |host| host.guests.images.remove(&image));
         }
         // The release of a copy comes first. The next reconciliation checks whether the vm can still be launched.
         Action::Launch { .. } if !lock(agent_state).leaving.is_empty() => {}

@@ -25,7 +25,7 @@ pub(super) fn scan(data: &Path) -> io::Result<Blobs> {
         let kind = path.extension().and_then(|kind| kind.to_str());
         match (hash, kind) {
             (Some(hash), Some(kind)) => {
-                drop(files.entry(hash).or_default().insert(kind.to_owned()))
+                files.entry(hash).or_default().insert(kind.to_owned());
             }
             _ => {
                 tracing::warn!(file = %path.display(), "ignoring a file in the blob folder that is not a blob")
