@@ -24,6 +24,8 @@ use crate::tpm::TPM_FD;
 pub(super) const AGENT_CHARDEV: &str = "agent0";
 /// Name of the block node of the UEFI variables.
 pub(super) const VARIABLES_NODE: &str = "variables0";
+/// Object of the thread that serves the virtio disks.
+pub(super) const IO_THREAD: &str = "iothread,id=io0";
 /// Filter of system calls that denies all that it can.
 pub(super) const SANDBOX: &str =
     "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny";
@@ -40,6 +42,8 @@ pub(super) struct Backends<'a> {
     /// True when QEMU has an option to wait for the server of a disk at its start.
     pub(super) has_open_timeout: bool,
     pub(super) uses_io_uring: bool,
+    /// True when disks may have an I/O thread. The guest does not see the thread, so each host of a run decides.
+    pub(super) allows_io_thread: bool,
     pub(super) origin: Origin,
 }
 
@@ -421,7 +425,7 @@ mod tests {
 
     /// Compares the command line with a file in `testdata/`: one argument with its value per line, then the inherited
     /// files. If `BLIXARD_UPDATE_TESTDATA` is set, the file is written instead.
-    fn check(name: &str, launch: &Launch, host: &Host, has_open_timeout: bool) {
+    fn check(name: &str, launch: &Launch, host: &Host, is_recent_qemu: bool) {
         launch.validate().unwrap();
         let firmware = launch.uefi.then_some(Path::new("/firmware.fd"));
         let line = command_line(
@@ -430,8 +434,9 @@ mod tests {
                 launch,
                 firmware,
                 volumes: Path::new("/volumes"),
-                has_open_timeout,
-                uses_io_uring: has_open_timeout,
+                has_open_timeout: is_recent_qemu,
+                uses_io_uring: is_recent_qemu,
+                allows_io_thread: is_recent_qemu,
                 origin: Origin::Boot,
             },
         );

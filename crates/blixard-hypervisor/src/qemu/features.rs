@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::machine::{MICROVM, Q35};
 use crate::process;
 use crate::qmp::commands::{QmpCapabilities, QueryMachines, QueryQmpSchema, Quit};
+use crate::qmp::migration::QueryVersion;
 use crate::qmp::{Request, answer_in};
 
 /// Time limit for the answers. They take up to 100 ms on an idle host.
@@ -33,6 +34,8 @@ pub(super) struct Features {
     pub(super) has_vnc: bool,
     /// True when it can open a file with io_uring.
     has_io_uring: bool,
+    /// True when it survives a point of a disk that has an I/O thread.
+    pub(super) can_export_with_io_thread: bool,
 }
 
 /// Identity of the queried QEMU binary. It changes with an update.
@@ -63,6 +66,7 @@ impl Features {
         }
 
         let requests = [
+            Request::named(&QueryVersion {}),
             Request::named(&QueryMachines {}),
             Request::named(&QueryQmpSchema {}),
         ];
@@ -163,6 +167,7 @@ fn read(program: Program, output: &[u8]) -> Option<Features> {
         has_open_timeout: members.any(|member| member.name.as_deref() == Some("open-timeout")),
         has_vnc: schema.iter().any(|entry| entry.name == "query-vnc"),
         has_io_uring: false,
+        can_export_with_io_thread: answer_in::<QueryVersion>(output)?.can_export_with_io_thread(),
     })
 }
 
@@ -195,10 +200,11 @@ mod tests {
             inode: 1,
             changed_s: 2,
         };
-        let answers = |machine: &str, command: &str, member: &str| {
+        let answers = |major: u32, machine: &str, command: &str, member: &str| {
             let lines = [
                 json!({ "QMP": { "version": {} } }),
                 json!({ "return": {} }),
+                json!({ "return": { "qemu": { "major": major, "minor": 2 } }, "id": "query-version" }),
                 json!({ "return": [
                     { "name": "pc-q35-9.2" }, { "name": "pc-q35-10.0", "alias": "q35" }, { "name": machine },
                 ], "id": "query-machines" }),
@@ -214,17 +220,18 @@ mod tests {
         };
         let new = read(
             program(),
-            &answers("microvm", "blockdev-reopen", "open-timeout"),
+            &answers(9, "microvm", "blockdev-reopen", "open-timeout"),
         )
         .unwrap();
         assert!(new.has_microvm && new.can_reopen && new.has_open_timeout);
         assert_eq!(new.pc_type, "pc-q35-10.0");
         let old = read(
             program(),
-            &answers("pc", "x-blockdev-reopen", "reconnect-delay"),
+            &answers(8, "pc", "x-blockdev-reopen", "reconnect-delay"),
         )
         .unwrap();
         assert!(!old.has_microvm && !old.can_reopen && !old.has_open_timeout);
+        assert!(new.can_export_with_io_thread && !old.can_export_with_io_thread);
         assert_eq!(read(program(), br#"{"QMP": {}}"#), None);
     }
 }

@@ -114,6 +114,9 @@ impl QemuDriver {
             .transpose()?;
 
         let uses_io_uring = features.as_ref().is_some_and(Features::can_use_io_uring);
+        let allows_io_thread = features
+            .as_ref()
+            .is_some_and(|features| features.can_export_with_io_thread);
         let has_open_timeout = features.is_none_or(|features| features.has_open_timeout);
         let volumes = &place.folder(self.root.path());
         let backends = Backends {
@@ -122,6 +125,7 @@ impl QemuDriver {
             volumes,
             has_open_timeout,
             uses_io_uring,
+            allows_io_thread,
             origin,
         };
         let command_line = argv::command_line(&machine, backends);

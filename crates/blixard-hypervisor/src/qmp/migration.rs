@@ -113,6 +113,12 @@ impl Version {
     pub(crate) fn series(&self) -> String {
         format!("{}.{}", self.qemu.major, self.qemu.minor)
     }
+
+    /// Returns true if a disk with an I/O thread can be exported by NBD. QEMU before 9.0 closes the client in that
+    /// thread, and aborts. Only a crash would show this, so the version decides.
+    pub(crate) fn can_export_with_io_thread(&self) -> bool {
+        self.qemu.major >= 9
+    }
 }
 
 #[derive(Deserialize)]

@@ -4,23 +4,23 @@ use blixard_core::DiskBus;
 use blixard_core::limits::CDS_MAX;
 
 use super::super::drives::{cd_device, cd_node, disk_node};
-use super::Builder;
+use super::{Builder, IO_THREAD};
 
 /// Ports of a SATA controller. The one of the machine itself has the CD drives.
 const SATA_PORTS: usize = 6;
 
 impl Builder<'_> {
-    /// Adds the thread that serves the virtio disks. A microvm of QEMU before 8.2 can have one only with KVM.
+    /// Adds the thread that serves the virtio disks. A microvm gets one only with KVM.
     pub(super) fn io_thread(&mut self) {
         if self.has_io_thread() {
-            self.option("object", "iothread,id=io0");
+            self.option("object", IO_THREAD);
         }
     }
 
     fn has_io_thread(&self) -> bool {
         let is_possible =
             !self.machine.is_microvm() || self.machine.accelerator == crate::Accelerator::Kvm;
-        is_possible && self.machine.disk_bus.is_virtio()
+        self.backends.allows_io_thread && is_possible && self.machine.disk_bus.is_virtio()
     }
 
     /// Returns the properties for the thread and the queues of a virtio device, which has its own name for the latter.

@@ -45,6 +45,7 @@ impl PausedQemu {
             machine,
             Backends {
                 uses_io_uring: false,
+                allows_io_thread: false,
                 launch,
                 firmware: None,
                 volumes: "".as_ref(),

@@ -9,7 +9,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-use super::super::argv::VARIABLES_NODE;
+use super::super::argv::{IO_THREAD, VARIABLES_NODE};
 use super::super::drives::disk_node;
 use super::super::live::{agent, monitor};
 use super::super::machine::{Machine, PluggedVolume};
@@ -28,6 +28,7 @@ use crate::qmp::commands::{
     Action, AddFd, BlockExportDel, BlockdevAdd, BlockdevDel, NbdServerStop, QueryFdsets,
     QueryNamedBlockNodes, QueryStatus, RemoveFd, Transaction,
 };
+use crate::qmp::migration::QueryVersion;
 use crate::spec::DiskFormat;
 
 /// Name of a scratch file until it is open.
@@ -122,6 +123,24 @@ pub(in crate::qemu) fn delete_node(monitor: &mut Session, name: &str) -> io::Res
     }
 }
 
+/// Refuses a point that would abort QEMU. Release 0.3.0 gave an I/O thread to the guests of every QEMU, and a guest
+/// outlives the upgrade of its node.
+fn check_io_thread(folder: &Folder) -> Result<(), GuestError> {
+    let plan = folder.plan().map_err(io::Error::other)?;
+    let has_io_thread =
+        plan.is_some_and(|plan| plan.argv.iter().any(|argument| argument == IO_THREAD));
+    if has_io_thread
+        && !monitor(folder)?
+            .execute(&QueryVersion {})?
+            .can_export_with_io_thread()
+    {
+        return Err(GuestError::NeedsRestart(
+            "QEMU before 9.0 cannot copy the disks of a guest that release 0.3.0 has started",
+        ));
+    }
+    Ok(())
+}
+
 /// Makes a point of the guest's own disk and of some volumes. The caller holds the VM's lock, and ends the slot.
 pub(super) fn take(
     folder: &Folder,
@@ -143,6 +162,8 @@ pub(super) fn take(
     {
         return Err(io::Error::other("the guest is being moved or resumed").into());
     }
+    check_io_thread(folder)?;
+
     let nodes = monitor(folder)?.execute(&QueryNamedBlockNodes { flat: true })?;
     let size_of = |name: &str| {
         nodes
