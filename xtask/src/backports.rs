@@ -4,6 +4,7 @@
 //! `qemu-utils` from backports, apt would replace it by an older version in order to install `qemu-system-x86`.
 
 use crate::distribution::{self, Distribution};
+use crate::mirror::Archive;
 use crate::process;
 use anyhow::{Context, Result};
 use std::fs;
@@ -11,8 +12,6 @@ use std::process::Command;
 
 /// All packages of QEMU that the tasks install.
 const QEMU: [&str; 2] = ["qemu-system-x86", "qemu-utils"];
-/// Keys of Debian's archives, from the package `debian-archive-keyring` of every Debian.
-const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 /// Text in the version of every backported package.
 const BACKPORT_MARK: &str = "~bpo";
 
@@ -41,19 +40,15 @@ pub(crate) fn needed_from_backports<'a>(
 
 /// Installs packages from the archive of backports, even when apt's own lists do not contain it.
 pub(crate) fn install(packages: &[&str]) -> Result<()> {
-    let format = "--format=$(CREATED_BY) $(REPO_URI) $(RELEASE)";
-    let archives = process::text(Command::new("apt-get").args(["indextargets", format]))
-        .context("list the archives of apt")?;
     let release = distribution::codename()?;
-    let source = source(&archives, &release)
-        .with_context(|| format!("apt has no archive of Debian {release}"))?;
+    let source = Archive::Main.source(&format!("{release}-backports"))?;
     let list = tempfile::Builder::new()
         .suffix(".list")
         .tempfile()
         .context("create a list of archives")?;
     // apt reads this list instead of its main one, so the list includes the lines of that.
     let own = fs::read_to_string("/etc/apt/sources.list").unwrap_or_default();
-    fs::write(list.path(), format!("{own}\n{source}\n")).context("write a list of archives")?;
+    fs::write(list.path(), format!("{own}\n{source}")).context("write a list of archives")?;
     // apt reads the list as another user.
     fs::set_permissions(
         list.path(),
@@ -79,16 +74,6 @@ fn install_command(packages: &[&str], release: &str) -> Vec<String> {
     command
 }
 
-/// Builds the line of apt's list for the backports of a release, with the same server as the release itself.
-fn source(archives: &str, release: &str) -> Option<String> {
-    archives.lines().find_map(|line| {
-        let mut words = line.split(' ');
-        let (created_by, uri, of) = (words.next()?, words.next()?, words.next()?);
-        let is_it = created_by == "Packages" && of == release;
-        is_it.then(|| format!("deb [signed-by={KEYRING}] {uri} {release}-backports main"))
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -104,16 +89,5 @@ mod tests {
             command.ends_with("--no-remove qemu-system-x86"),
             "{command}"
         );
-    }
-
-    #[test]
-    fn backports_come_from_the_server_of_the_release() {
-        let archives = "Translations http://mirror.invalid/debian/ trixie\nPackages http://other.invalid/ nodistro\n\
-                        Packages http://mirror.invalid/debian/ trixie\n";
-        let expected = format!(
-            "deb [signed-by={KEYRING}] http://mirror.invalid/debian/ trixie-backports main"
-        );
-        assert_eq!(source(archives, "trixie"), Some(expected));
-        assert_eq!(source(archives, "bookworm"), None);
     }
 }

@@ -20,6 +20,7 @@ pub mod grafana;
 pub mod guest;
 mod interrupt;
 pub mod lint;
+mod mirror;
 mod package_cache;
 pub mod pages;
 pub mod process;

@@ -15,6 +15,7 @@ use super::limit::sent_mib;
 use super::samples::{Goal, Results, Samples};
 use super::transfer::{rsync_daemon, start_daemon};
 use crate::cluster::{self, Cluster, JoinMode};
+use crate::mirror::Archive;
 use crate::{process, workspace_root};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -24,8 +25,6 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 const RELEASE: &str = "bookworm";
-const MIRROR: &str = "http://deb.debian.org/debian";
-const SECURITY: &str = "http://deb.debian.org/debian-security";
 /// Installed packages besides the essential ones, as on a typical server.
 const PACKAGES: &str = "openssh-server,python3,nginx-light,curl,vim-tiny,git,ca-certificates,linux-image-cloud-amd64,systemd-sysv,sudo,\
                         perl,openssl";
@@ -266,12 +265,14 @@ fn versions() -> Result<(PathBuf, PathBuf)> {
     );
     let _ = fs::remove_dir_all(&root);
     fs::create_dir_all(&folder)?;
+    let mirror = Archive::Main.url()?;
+    let security = Archive::Security.url()?;
     let include = format!("--include={PACKAGES}");
     process::output(
         Command::new(debootstrap)
             .args(["--variant=minbase", &include, RELEASE])
             .arg(&root)
-            .arg(MIRROR),
+            .arg(&mirror),
     )?;
     let inside = |words: &[&str]| {
         let mut command = Command::new("chroot");
@@ -285,7 +286,7 @@ fn versions() -> Result<(PathBuf, PathBuf)> {
     inside(&["apt-get", "clean"])?;
     disk_of(&root, &old)?;
     let sources = format!(
-        "deb {MIRROR} {RELEASE} main\ndeb {MIRROR} {RELEASE}-updates main\ndeb {SECURITY} {RELEASE}-security main\n"
+        "deb {mirror} {RELEASE} main\ndeb {mirror} {RELEASE}-updates main\ndeb {security} {RELEASE}-security main\n"
     );
     fs::write(root.join("etc/apt/sources.list"), sources)?;
     fs::copy("/etc/resolv.conf", root.join("etc/resolv.conf"))?;

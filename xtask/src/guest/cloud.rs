@@ -1,6 +1,7 @@
 //! Builds a cloud image of Debian from its packages, after the recipe of Debian's own images: `files/debian-image.sh`.
 
 use super::folder;
+use crate::mirror::Archive;
 use crate::{process, setup};
 use anyhow::{Context, Result, ensure};
 use std::fs;
@@ -17,7 +18,7 @@ const RECORD: &str = "recipe.sh";
 pub(crate) struct CloudImage {
     /// Disk that boots by BIOS, and from Debian 13 on by UEFI. It has no guest agent.
     pub(crate) disk: PathBuf,
-    /// Package archive with `qemu-guest-agent` and `hello`. The image looks for it at `http://deb.debian.org/debian`.
+    /// Package archive with `qemu-guest-agent` and `hello`. The image looks for it at `http://archive.test/debian`.
     pub(crate) mirror: PathBuf,
 }
 
@@ -45,7 +46,13 @@ pub(crate) fn image(release: &str, packages: &[&str]) -> Result<CloudImage> {
     let _ = fs::remove_dir_all(&folder);
     fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
 
+    let sources = [
+        Archive::Main.source(release)?,
+        Archive::Main.source(&format!("{release}-updates"))?,
+        Archive::Security.source(&format!("{release}-security"))?,
+    ];
     let mut build = Command::new("unshare");
+    build.env("SOURCES", sources.concat());
     process::output(
         build
             .args(["--mount", "sh", "-euc", SCRIPT, "sh", release])

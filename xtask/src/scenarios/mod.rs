@@ -3,7 +3,7 @@
 //!
 //! The tests of the workspace have only tiny guests. Each scenario here is a shell script with a user's commands and
 //! their checks. It runs in namespaces of its own: its network has no way out, and its processes end with it.
-//! `prelude.sh` prepares each scenario, and `servers.sh` starts local servers under the names of Debian's.
+//! `prelude.sh` prepares each scenario, and `servers.sh` starts local servers of images and packages.
 //!
 //! [`tutorial`] needs several hosts, and takes its commands from the page that it tests.
 

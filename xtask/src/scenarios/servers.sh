@@ -1,5 +1,5 @@
-# Starts local servers under the names of Debian's. IMAGE is the path of the Debian image, and MIRROR that of its package
-# archive. PACKAGES is a folder with unpacked packages.
+# Starts local servers: one under the name of Debian's server of images, and the package archive of that image.
+# IMAGE is the path of the image, and MIRROR that of its archive. PACKAGES is a folder with unpacked packages.
 export SSL_CERT_FILE="$PWD/authority.pem"
 
 # Guests ask this host's name server, and reach its loopback interface as 10.0.2.2.
@@ -7,7 +7,7 @@ export BLIXARD_ROUTER_ALLOW=127.0.0.1:80
 echo 'nameserver 127.0.0.1' >resolv.conf
 mount --bind resolv.conf /etc/resolv.conf
 dnsmasq --conf-file=/dev/null --pid-file= --no-resolv --no-hosts --local=/#/ \
-    --host-record=cloud.debian.org,127.0.0.1 --host-record=deb.debian.org,10.0.2.2
+    --host-record=cloud.debian.org,127.0.0.1 --host-record=archive.test,10.0.2.2
 
 certificate() { openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 "$@" 2>openssl.out; }
 certificate -subj /CN=authority -keyout authority.key -out authority.pem

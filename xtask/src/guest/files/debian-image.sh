@@ -1,7 +1,7 @@
 # Builds a cloud image of Debian as Debian's cloud team does: the same partitions, boot loader and first-boot services.
 # Arguments: the release, an empty folder, and any further packages. The folder gets disk.qcow2, and in mirror/ a small
 # package archive.
-# Runs as root, in a mount namespace of its own.
+# SOURCES has the lines of a sources.list for the release. Runs as root, in a mount namespace of its own.
 release=$1
 cd "$2"
 shift 2
@@ -21,7 +21,7 @@ mmdebstrap --variant=minbase --format=directory --include="$packages" \
     --customize-hook='mkdir -p offered/partial' \
     --customize-hook="APT_CONFIG=\$MMDEBSTRAP_APT_CONFIG apt-get --yes --download-only \
         -o Dir::Cache::Archives=$PWD/offered install $offered" \
-    "$release" system
+    "$release" system "$SOURCES"
 
 mv offered/*.deb mirror/pool
 (
@@ -62,7 +62,7 @@ mkdir -p etc/default/grub.d
 printf 'GRUB_DISABLE_LINUX_UUID=true\nGRUB_DISABLE_LINUX_PARTUUID=false\n' >etc/default/grub.d/10_cloud.cfg
 # The small archive has no signature, and the tests answer for this name.
 rm -f etc/apt/sources.list etc/apt/sources.list.d/*
-echo "deb [trusted=yes] http://deb.debian.org/debian $release main" >etc/apt/sources.list
+echo "deb [trusted=yes] http://archive.test/debian $release main" >etc/apt/sources.list
 rm -f etc/ssh/ssh_host_* var/lib/dbus/machine-id
 : >etc/machine-id
 : >etc/hostname
