@@ -2,12 +2,14 @@
 
 use anyhow::{Context, Result, bail};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 /// Longest delay until a waiting task notices a signal.
 const POLL: Duration = Duration::from_millis(100);
+
+static IS_REQUESTED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 
 /// Flag for a request to end the task. From the first call of [`Interrupt::listen`] on, the signals only set this flag,
 /// so the task must check it often.
@@ -17,11 +19,16 @@ pub(crate) struct Interrupt(Arc<AtomicBool>);
 impl Interrupt {
     /// Listens for SIGINT, SIGTERM and SIGHUP.
     pub(crate) fn listen() -> Result<Self> {
-        let flag = Arc::new(AtomicBool::new(false));
+        let flag = IS_REQUESTED.clone();
         for signal in [SIGINT, SIGTERM, SIGHUP] {
             signal_hook::flag::register(signal, flag.clone()).context("listen for signals")?;
         }
         Ok(Self(flag))
+    }
+
+    /// Returns the flag without listening, for a caller of tasks that may listen.
+    pub(crate) fn of_tasks() -> Self {
+        Self(IS_REQUESTED.clone())
     }
 
     /// Returns an error once a signal has arrived.

@@ -21,6 +21,7 @@ pub mod guest;
 mod interrupt;
 pub mod lint;
 mod mirror;
+pub mod old_qemu;
 mod package_cache;
 pub mod pages;
 pub mod process;

@@ -1,12 +1,14 @@
 //! Compiles and lints in one build: cargo runs this program in place of rustc for each crate of the workspace.
 //!
-//! `cargo clippy` analyses all external packages again, only to learn their types. Here clippy reads the results of
-//! rustc. On a machine without compiled packages that saves a quarter of the time of `cargo xtask ci`.
+//! `cargo clippy` would analyse every crate and package a second time. Here clippy itself compiles the tests and the
+//! examples, since it is rustc with more lints. rustc compiles the product, as it does for users. Clippy sees that code
+//! when it compiles the unit tests.
 
 use crate::process;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use std::env;
 use std::ffi::OsString;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
@@ -21,7 +23,7 @@ static WRAPPER: OnceLock<PathBuf> = OnceLock::new();
 pub(crate) fn enable() -> Result<()> {
     let own = env::current_exe().context("find this program")?;
     let wrapper = own.with_file_name(NAME);
-    // The build replaces this program's own file, so cargo needs a copy. Renaming it into place does not disturb
+    // This program knows its role by its name, so cargo needs a copy. Renaming it into place does not disturb
     // another process that runs the existing copy.
     let fresh = own.with_file_name(format!("{NAME}.{}", std::process::id()));
     std::fs::copy(&own, &fresh).with_context(|| format!("write {}", fresh.display()))?;
@@ -44,114 +46,58 @@ pub fn as_rustc() -> Option<Result<()>> {
 }
 
 fn compile(arguments: Vec<OsString>) -> Result<()> {
-    let mut arguments = arguments.into_iter();
-    let rustc = arguments
-        .next()
+    let (rustc, rest) = arguments
+        .split_first()
         .context("cargo passes the path of rustc as the first argument")?;
-    let arguments: Vec<String> = arguments
-        .map(|argument| {
-            argument
-                .into_string()
-                .map_err(|argument| anyhow::anyhow!("{argument:?} is not UTF-8"))
-        })
-        .collect::<Result<_>>()?;
-    let Some(folder) = value_of(&arguments, "--out-dir") else {
-        // Cargo only queries the version and target of rustc.
-        return run(Command::new(rustc).args(arguments));
+    let mut command = Command::new(rustc);
+    if needs_clippy(rest) {
+        command = Command::new("clippy-driver");
+        command.arg(rustc);
+    }
+    // This returns only if the compiler does not start.
+    let error = command.args(rest).arg("-Dwarnings").exec();
+    Err(error).with_context(|| format!("start {}", process::shown(&command)))
+}
+
+/// Returns true for a crate whose code no other compilation lints.
+fn needs_clippy(arguments: &[OsString]) -> bool {
+    let has = |is_wanted: fn(&str) -> bool| {
+        arguments
+            .iter()
+            .filter_map(|argument| argument.to_str())
+            .any(is_wanted)
     };
-    run(Command::new(&rustc).args(&arguments).arg("-Dwarnings"))?;
-    if is_linted_with_its_tests(&arguments) {
-        return Ok(());
-    }
-    let folder = Path::new(folder).with_file_name("clippy");
-    std::fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
-    let folder = folder
-        .to_str()
-        .context("the target folder's name is not UTF-8")?;
-    run(Command::new("clippy-driver")
-        .arg(rustc)
-        .args(for_clippy(&arguments, folder))
-        .arg("-Dwarnings"))
-}
-
-fn run(command: &mut Command) -> Result<()> {
-    let status = command
-        .status()
-        .with_context(|| format!("start {}", process::shown(command)))?;
-    if !status.success() {
-        // The output already shows the problem, and cargo prints the command.
-        bail!("ended with {status}");
-    }
-    Ok(())
-}
-
-fn value_of<'a>(arguments: &'a [String], name: &str) -> Option<&'a str> {
-    arguments
-        .iter()
-        .skip_while(|argument| *argument != name)
-        .nth(1)
-        .map(String::as_str)
-}
-
-/// Returns true for a library that is compiled again with its unit tests, where clippy sees all of its code. In a build
-/// with a feature, only the library is compiled.
-fn is_linted_with_its_tests(arguments: &[String]) -> bool {
-    let has_feature = arguments
-        .iter()
-        .any(|argument| argument.starts_with("feature="));
-    value_of(arguments, "--crate-type") == Some("lib") && !has_feature
-}
-
-/// Changes the arguments of rustc so that clippy analyses the same crate and does not overwrite rustc's output.
-fn for_clippy(arguments: &[String], folder: &str) -> Vec<String> {
-    let mut changed = Vec::with_capacity(arguments.len());
-    let mut is_folder = false;
-    for argument in arguments {
-        changed.push(if is_folder {
-            folder.to_owned()
-        } else if argument.starts_with("--emit=") {
-            "--emit=metadata".to_owned()
-        } else if argument.starts_with("--json=") {
-            // Cargo would attribute clippy's messages about written files to rustc.
-            "--json=diagnostic-rendered-ansi".to_owned()
-        } else if let Some(incremental) = argument.strip_prefix("incremental=") {
-            format!("incremental={incremental}-clippy")
-        } else {
-            argument.clone()
-        });
-        is_folder = argument == "--out-dir";
-    }
-    changed
+    // A test without the standard harness has only `--cfg test`.
+    let is_test = has(|argument| argument == "--test")
+        || arguments.windows(2).any(|pair| pair == ["--cfg", "test"]);
+    let is_outside_src = has(|argument| argument.ends_with(".rs") && !argument.contains("src/"));
+    // A build with a feature has no tests.
+    let has_feature = has(|argument| argument.starts_with("feature="));
+    is_test || is_outside_src || has_feature
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn words(text: &str) -> Vec<String> {
-        text.split(' ').map(str::to_owned).collect()
-    }
-
     #[test]
-    fn clippy_gets_the_same_crate_and_another_output_folder() {
-        let rustc = "--crate-name a src/lib.rs --json=diagnostic-rendered-ansi,artifacts --emit=dep-info,metadata,link \
-                     --test --out-dir /t/deps -C incremental=/t/incremental --extern b=/t/deps/libb.rlib";
-        let clippy = "--crate-name a src/lib.rs --json=diagnostic-rendered-ansi --emit=metadata \
-                      --test --out-dir /t/clippy -C incremental=/t/incremental-clippy --extern b=/t/deps/libb.rlib";
-        assert_eq!(for_clippy(&words(rustc), "/t/clippy"), words(clippy));
-    }
-
-    #[test]
-    fn only_libraries_are_linted_with_their_tests() {
-        assert!(is_linted_with_its_tests(&words(
-            "--crate-name a --crate-type lib"
-        )));
-        assert!(!is_linted_with_its_tests(&words(
-            "--crate-name a --crate-type lib --cfg feature=\"b\""
-        )));
-        assert!(!is_linted_with_its_tests(&words(
-            "--crate-name a --crate-type bin"
-        )));
-        assert!(!is_linted_with_its_tests(&words("--crate-name a --test")));
+    fn clippy_compiles_all_but_the_product() {
+        let needs =
+            |line: &str| needs_clippy(&line.split(' ').map(OsString::from).collect::<Vec<_>>());
+        assert!(!needs("-vV"));
+        assert!(!needs(
+            "--crate-name a crates/a/src/lib.rs --crate-type lib --check-cfg cfg(docsrs,test)"
+        ));
+        assert!(!needs(
+            "--crate-name a crates/a/src/main.rs --crate-type bin"
+        ));
+        assert!(needs("--crate-name a crates/a/src/main.rs --test"));
+        assert!(needs("--crate-name a crates/a/src/main.rs --cfg test"));
+        assert!(needs(
+            "--crate-name b crates/a/examples/b.rs --crate-type bin"
+        ));
+        assert!(needs(
+            "--crate-name a fuzz/src/lib.rs --crate-type lib --cfg feature=\"b\""
+        ));
     }
 }

@@ -7,8 +7,8 @@ use clap::{Parser, Subcommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use xtask::{
-    bench, ci, demo, dist, fuzz, grafana, guest, lint, pages, scenarios, schema, service, setup,
-    sim, tidy, upgrade, workspace_root,
+    bench, ci, demo, dist, fuzz, grafana, guest, lint, old_qemu, pages, scenarios, schema, service,
+    setup, sim, tidy, upgrade, workspace_root,
 };
 
 #[derive(Parser)]
@@ -118,15 +118,9 @@ enum Task {
     },
     /// Install the tools that the other tasks need (QEMU and a few more). Prints each command before it runs.
     Setup,
-    /// Run all checks that a change must pass: format, tidy, clippy, the guest, all tests and the demo. Installs
+    /// Run the gate, which every change must pass: format, tidy, clippy, the guest, all tests and the demo. Installs
     /// missing tools.
-    Ci {
-        /// Also search for rare failures: hundreds of simulated clusters, all planted bugs, libFuzzer, schemathesis,
-        /// the package, the tutorial, an upgrade from each release, a Debian guest, Ansible, S3, and long series of
-        /// kills.
-        #[arg(long)]
-        deep: bool,
-    },
+    Ci(ci::Arguments),
     /// Check the rules that the compiler cannot enforce: dependencies between crates and modules, names, sizes,
     /// licences.
     Tidy,
@@ -172,12 +166,9 @@ fn main() -> ExitCode {
         Task::Service { release } => service::run(&release),
         Task::Upgrade => upgrade::run(),
         Task::Sim(arguments) => sim::run(&arguments),
-        Task::Setup => setup::install_missing(&setup::ALL_TOOLS.concat()),
-        Task::Ci { deep } => ci::run(if deep {
-            ci::Depth::Deep
-        } else {
-            ci::Depth::Usual
-        }),
+        Task::Setup => setup::install_missing(&setup::ALL_TOOLS.concat())
+            .and_then(|()| old_qemu::install().map(drop)),
+        Task::Ci(arguments) => ci::run(&arguments),
         Task::Tidy => tidy::run(&workspace_root()),
     })
 }

@@ -3,10 +3,9 @@
 use crate::{process, workspace_root};
 use anyhow::{Context, Result};
 use clap::Args;
-use std::process::Command;
 
 /// Optimisation of the simulated crate for long runs. All other crates keep their profile, so that other builds share
-/// them. A sample runs more seeds without it, because compiling takes longer than it saves.
+/// them. The sample runs without it, because compiling takes longer than it saves.
 const OPTIMISATION: &str = "profile.dev.package.blixard-consensus.opt-level=1";
 
 /// Options of the simulator.
@@ -24,44 +23,34 @@ pub struct Arguments {
     /// Plant a bug, and fail unless a run finds it; `list` prints the names.
     #[arg(long, value_name = "BUG")]
     planted: Option<String>,
-    /// Run hundreds of seeds, some of them twice, and search for every planted bug, as `ci --deep` does.
-    #[arg(long, conflicts_with_all = ["seed", "seeds", "planted"])]
+    /// Run hundreds of seeds from --seed on, some of them twice, and search for every planted bug, as `ci --deep` does.
+    #[arg(long, conflicts_with_all = ["seeds", "planted"])]
     check: bool,
-    /// Run seeds for four minutes of processor time, and search for two planted bugs. The number selects the seeds and
-    /// the bugs.
-    #[arg(long, value_name = "N", conflicts_with_all = ["seed", "seeds", "planted", "check"])]
-    sample: Option<u64>,
+    /// Run the fixed seeds and planted bugs of the gate.
+    #[arg(long, conflicts_with_all = ["seed", "seeds", "planted", "check"])]
+    sample: bool,
 }
 
 impl Arguments {
     /// Returns the options for `ci --deep`.
-    pub fn check() -> Self {
+    pub fn check(seed: u64) -> Self {
         Self {
-            seed: 1,
+            seed,
             seeds: 1,
             seconds: 30,
             planted: None,
             check: true,
-            sample: None,
+            sample: false,
         }
     }
 
-    /// Returns the options for `ci`: a sample that changes with each commit.
-    pub fn sample() -> Result<Self> {
-        let mut git = Command::new("git");
-        let commits = process::text(
-            git.args(["rev-list", "--count", "HEAD"])
-                .current_dir(workspace_root()),
-        );
-        // A tree without git history, such as an archive, always runs the first sample.
-        let number = commits
-            .map_or(Ok(0), |text| text.trim().parse())
-            .context("count the commits")?;
-        Ok(Self {
+    /// Returns the options for the gate.
+    pub fn sample() -> Self {
+        Self {
             check: false,
-            sample: Some(number),
-            ..Self::check()
-        })
+            sample: true,
+            ..Self::check(1)
+        }
     }
 }
 
@@ -82,7 +71,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         "--bin",
         "blixard-simulator",
     ]);
-    if arguments.sample.is_none() {
+    if !arguments.sample {
         cargo.args(["--config", OPTIMISATION]);
     }
     cargo.arg("--");
@@ -99,8 +88,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     if arguments.check {
         cargo.arg("--check");
     }
-    if let Some(number) = arguments.sample {
-        cargo.arg("--sample").arg(number.to_string());
+    if arguments.sample {
+        cargo.arg("--sample");
     }
     process::check(&mut cargo).context("run the simulator")
 }

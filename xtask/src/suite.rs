@@ -1,99 +1,117 @@
-//! Builds all tests of the workspace once, then runs two test programs at a time.
+//! Builds the tests of the workspace, runs them with nextest, and saves the time of each.
 //!
-//! Most tests wait for clusters and guests. Running one program after the other would leave processors idle at the end
-//! of each.
+//! `.config/nextest.toml` has the weights and the order of the tests.
 
 use crate::{process, workspace_root};
-use anyhow::{Context, Result, ensure};
-use serde_json::Value;
-use std::collections::VecDeque;
-use std::path::PathBuf;
+use anyhow::{Context, Result, bail, ensure};
+use serde::{Deserialize, Serialize};
+use std::ffi::OsString;
 use std::process::{Command, Stdio};
-use std::sync::Mutex;
-use std::thread;
-use std::time::Instant;
+use std::{fmt, fs};
+use xml::reader::{EventReader, XmlEvent};
 
-/// Number of test programs that run at the same time.
-const CONCURRENT_PROGRAMS: usize = 2;
-/// Number of concurrent tests per program. With more than four tests in total, clusters miss their elections on two
-/// slow processors.
-const THREADS_PER_PROGRAM: usize = 2;
-/// The slowest programs. They start first, because they would otherwise run alone at the end.
-const LONGEST: [&str; 4] = ["e2e", "cluster", "contract", "blixard_blobs"];
-/// A program that cargo builds like a test. It takes long, and `xtask sim` runs it with options.
-const SIMULATOR: &str = "blixard-simulator";
-/// A program that only the deep run includes.
-const DEEP: &str = "browser";
+/// Version of nextest for a machine that has none.
+const NEXTEST: &str = "cargo-nextest@0.9.143";
+/// Size of the queue. The weights of the tests count in these slots.
+const SLOTS_PER_PROCESSOR: usize = 6;
+/// Number of slow tests that are listed at the end.
+const SLOWEST: usize = 10;
 /// Longest part of a test's panic that the summary repeats.
 const PANIC_BYTES_MAX: usize = 1500;
 
-/// Duration of a test.
-#[derive(Debug, PartialEq)]
-pub(crate) struct Timed {
-    /// Name of the test program, followed by the test's name.
+/// Names of a test and of its program, as nextest has them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TestId {
+    pub(crate) program: String,
     pub(crate) name: String,
-    /// Duration in seconds.
-    pub(crate) seconds: f64,
 }
 
-/// A test program that cargo built.
-pub(crate) struct Program {
-    name: String,
-    executable: PathBuf,
-    /// Folder of its package, which is the working directory of its tests.
-    folder: PathBuf,
+/// Tests to run, and their environment.
+pub(crate) struct Selection {
+    profile: &'static str,
+    /// A filterset of nextest.
+    filter: String,
+    variables: Vec<(&'static str, OsString)>,
 }
 
-/// Runs the tests with the given environment variables, and returns the duration of each.
-pub(crate) fn run(is_deep: bool, variables: &[(&str, &str)]) -> Result<Vec<Timed>> {
-    let mut programs = build()?;
-    programs.retain(|program| is_deep || program.name != DEEP);
-    ensure!(!programs.is_empty(), "cargo built no tests");
-    let queue = Mutex::new(VecDeque::from(programs));
-    let results = thread::scope(|scope| {
-        let workers: Vec<_> = (0..CONCURRENT_PROGRAMS)
-            .map(|_| scope.spawn(|| work(&queue, variables)))
-            .collect();
-        workers
-            .into_iter()
-            .flat_map(|worker| worker.join().expect("a worker does not panic"))
-            .collect::<Vec<_>>()
-    });
-    let mut times = Vec::new();
-    let mut failed = Vec::new();
-    for (name, result) in results {
-        match result {
-            Ok(tests) => times.extend(tests),
-            Err(error) => failed.push(format!("{name}: {error:#}")),
+impl Selection {
+    pub(crate) fn gate() -> Self {
+        Self {
+            profile: "default",
+            filter: "all()".to_owned(),
+            variables: Vec::new(),
         }
     }
-    ensure!(failed.is_empty(), "{}", failed.join("\n"));
-    // Only cargo can build the examples in doc comments.
-    process::check(
-        process::cargo()
-            .args(["test", "--workspace", "--locked", "--doc", "--quiet"])
-            .current_dir(workspace_root()),
-    )?;
-    Ok(times)
+
+    /// Selects tests that may take hours.
+    pub(crate) fn deep(filter: &str) -> Self {
+        Self {
+            profile: "deep",
+            filter: filter.to_owned(),
+            variables: Vec::new(),
+        }
+    }
+
+    pub(crate) fn with(mut self, variable: &'static str, value: impl Into<OsString>) -> Self {
+        self.variables.push((variable, value.into()));
+        self
+    }
+
+    /// Selects only these tests, unless the list is empty.
+    pub(crate) fn limited_to(mut self, tests: &[TestId]) -> Self {
+        if !tests.is_empty() {
+            let filter =
+                |test: &TestId| format!("(binary_id(={}) and test(={}))", test.program, test.name);
+            self.filter = tests.iter().map(filter).collect::<Vec<_>>().join(" or ");
+        }
+        self
+    }
 }
 
-fn work(
-    queue: &Mutex<VecDeque<Program>>,
-    variables: &[(&str, &str)],
-) -> Vec<(String, Result<Vec<Timed>>)> {
-    let next = || {
-        queue
-            .lock()
-            .expect("no holder of this lock panics")
-            .pop_front()
-    };
-    std::iter::from_fn(next)
-        .map(|program| (program.name.clone(), run_one(&program, variables)))
-        .collect()
+/// Error with the tests that failed, and the message of each.
+#[derive(Debug)]
+pub(crate) struct FailedTests(pub(crate) Vec<(TestId, String)>);
+
+impl FailedTests {
+    pub(crate) fn tests(&self) -> Vec<TestId> {
+        self.0.iter().map(|(test, _)| test.clone()).collect()
+    }
 }
 
-/// Builds all tests, and thereby all crates of the workspace.
-pub(crate) fn build() -> Result<Vec<Program>> {
+impl fmt::Display for FailedTests {
+    // A log that is cut keeps its end, where this error stands.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "these tests failed:")?;
+        for (test, message) in &self.0 {
+            let panic = message
+                .split("stack backtrace:")
+                .next()
+                .unwrap_or_default()
+                .trim();
+            write!(
+                f,
+                "\n{} {}\n{}",
+                test.program,
+                test.name,
+                &panic[..panic.floor_char_boundary(PANIC_BYTES_MAX)]
+            )?;
+        }
+        Ok(())
+    }
+}
+
+impl std::error::Error for FailedTests {}
+
+/// Result of a test.
+#[derive(Debug, PartialEq)]
+struct TestResult {
+    test: TestId,
+    seconds: f64,
+    failure: Option<String>,
+}
+
+/// Builds all tests, and thereby all crates of the workspace. Returns cargo's messages about the files.
+pub(crate) fn build() -> Result<String> {
     let mut cargo = process::cargo();
     cargo.args([
         "test",
@@ -113,154 +131,173 @@ pub(crate) fn build() -> Result<Vec<Program>> {
         process::shown(&cargo),
         output.status
     );
-    let messages = String::from_utf8(output.stdout).context("read cargo's messages")?;
-    let mut programs: Vec<Program> = messages.lines().filter_map(program).collect();
-    programs.retain(|program| program.name != SIMULATOR);
-    programs.sort_by_key(|program| {
-        LONGEST
-            .iter()
-            .position(|name| *name == program.name)
-            .unwrap_or(LONGEST.len())
-    });
-    Ok(programs)
+    String::from_utf8(output.stdout).context("read cargo's messages")
 }
 
-/// Returns the test program that a message of cargo describes, if it describes one.
-fn program(message: &str) -> Option<Program> {
-    let message: Value = serde_json::from_str(message).ok()?;
-    let is_test = message["profile"]["test"].as_bool()?;
-    let folder = PathBuf::from(message["manifest_path"].as_str()?)
-        .parent()?
-        .to_owned();
-    let executable = PathBuf::from(message["executable"].as_str()?);
-    is_test.then(|| Program {
-        name: message["target"]["name"]
-            .as_str()
-            .unwrap_or_default()
-            .to_owned(),
-        executable,
-        folder,
-    })
-}
+/// Runs tests, and saves their times in `target/ci/STEP.times`, slowest first.
+///
+/// # Errors
+/// [`FailedTests`] when tests have failed, and another error when nextest has not run them all.
+pub(crate) fn run(step: &str, selection: &Selection) -> Result<()> {
+    install_nextest()?;
+    let report = workspace_root()
+        .join("target/nextest")
+        .join(selection.profile)
+        .join("junit.xml");
+    // The report of an earlier run must not count for this one.
+    let _ = fs::remove_file(&report);
 
-fn run_one(program: &Program, variables: &[(&str, &str)]) -> Result<Vec<Timed>> {
-    let started = Instant::now();
-    let mut command = Command::new(&program.executable);
-    command
-        .arg(format!("--test-threads={THREADS_PER_PROGRAM}"))
-        // Stable Rust reports the times of single tests only with this option and RUSTC_BOOTSTRAP.
-        .args(["-Zunstable-options", "--report-time"])
-        .env("RUSTC_BOOTSTRAP", "1")
-        .envs(variables.iter().copied())
-        .current_dir(&program.folder)
+    let mut cargo = process::cargo();
+    cargo.args([
+        "nextest",
+        "run",
+        "--workspace",
+        "--locked",
+        "--profile",
+        selection.profile,
+        "-E",
+        &selection.filter,
+    ]);
+    let slots = SLOTS_PER_PROCESSOR * std::thread::available_parallelism().map_or(1, usize::from);
+    cargo.arg(format!("--test-threads={slots}"));
+    cargo
+        .envs(selection.variables.iter().cloned())
+        .current_dir(workspace_root())
         .stdin(Stdio::null());
-    let output = command
-        .output()
-        .with_context(|| format!("start {}", program.executable.display()))?;
-    let output_text = String::from_utf8_lossy(&output.stdout);
-    if !output.status.success() {
-        println!("{output_text}{}", String::from_utf8_lossy(&output.stderr));
-    }
-    // A log that is cut keeps its end, where this error stands.
-    let path = program.executable.display();
-    ensure!(
-        output.status.success(),
-        "{path} ended with {}{}",
-        output.status,
-        panics(&output_text)
-    );
-    let times: Vec<Timed> = output_text
-        .lines()
-        .filter_map(|line| parse_time(&program.name, line))
-        .collect();
-    println!(
-        "tests: {} passed in {} s ({} tests)",
-        program.name,
-        started.elapsed().as_secs(),
-        times.len()
-    );
-    Ok(times)
-}
-
-/// Returns the beginning of each failed test's panic in the output of a test program.
-fn panics(output: &str) -> String {
-    let of_test = |section: &str| {
-        let (name, text) = section.split_once(" stdout ----\n")?;
-        let panic = &text[text.find(&format!("thread '{name}'")).unwrap_or(0)..];
-        let message = panic.split("stack backtrace:").next()?.trim_end();
-        Some(format!(
-            "\n{}",
-            &message[..message.floor_char_boundary(PANIC_BYTES_MAX)]
-        ))
+    let ended = process::check(&mut cargo);
+    let Ok(report) = fs::read(&report) else {
+        ended?;
+        bail!("nextest has not written {}", report.display());
     };
-    output
-        .split("\n---- ")
-        .skip(1)
-        .filter_map(of_test)
-        .collect()
+
+    let mut results = parse_report(&report).context("read the report of nextest")?;
+    results.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
+    let line = |result: &TestResult| {
+        format!(
+            "{:7.1} s  {} {}\n",
+            result.seconds, result.test.program, result.test.name
+        )
+    };
+    let lines: Vec<String> = results.iter().map(line).collect();
+    let times = workspace_root()
+        .join("target/ci")
+        .join(format!("{step}.times"));
+    fs::create_dir_all(workspace_root().join("target/ci"))?;
+    fs::write(&times, lines.concat()).with_context(|| format!("write {}", times.display()))?;
+    print!(
+        "ci: the slowest tests; {} has all\n{}",
+        times.display(),
+        lines[..lines.len().min(SLOWEST)].concat()
+    );
+
+    let failed: Vec<_> = results
+        .into_iter()
+        .filter_map(|result| Some((result.test, result.failure?)))
+        .collect();
+    if failed.is_empty() {
+        ended
+    } else {
+        Err(FailedTests(failed).into())
+    }
 }
 
-/// Parses a line such as `test crash::one ... ok <1.234s>`.
-fn parse_time(program: &str, line: &str) -> Option<Timed> {
-    let (name, rest) = line.strip_prefix("test ")?.split_once(" ... ok <")?;
-    let seconds = rest.strip_suffix("s>")?.parse().ok()?;
-    Some(Timed {
-        name: format!("{program} {name}"),
-        seconds,
-    })
+fn install_nextest() -> Result<()> {
+    if process::output(Command::new("cargo").args(["nextest", "--version"])).is_ok() {
+        return Ok(());
+    }
+    // Not `process::cargo`, which would lint it.
+    let mut command = Command::new("cargo");
+    command.args(["install", "--locked", NEXTEST]);
+    println!("running: {}", process::shown(&command));
+    process::check(&mut command).context("install nextest, which runs the tests")
 }
 
-/// Formats the slowest tests, one per line.
-pub(crate) fn slowest(mut times: Vec<Timed>, count: usize) -> String {
-    times.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
-    let shown = |test: &Timed| format!("    {:5.1} s  {}\n", test.seconds, test.name);
-    times.iter().take(count).map(shown).collect()
+/// Reads a report in the format of JUnit.
+fn parse_report(report: &[u8]) -> Result<Vec<TestResult>> {
+    let mut results: Vec<TestResult> = Vec::new();
+    let mut is_in_failure = false;
+    for event in EventReader::new(report) {
+        match event? {
+            XmlEvent::StartElement {
+                name, attributes, ..
+            } => {
+                let value = |key: &str| {
+                    let found = attributes
+                        .iter()
+                        .find(|attribute| attribute.name.local_name == key);
+                    found
+                        .map(|attribute| attribute.value.clone())
+                        .with_context(|| format!("{name} has no {key}"))
+                };
+                if name.local_name == "testcase" {
+                    let test = TestId {
+                        program: value("classname")?,
+                        name: value("name")?,
+                    };
+                    results.push(TestResult {
+                        test,
+                        seconds: value("time")?.parse()?,
+                        failure: None,
+                    });
+                }
+                is_in_failure = matches!(name.local_name.as_str(), "failure" | "error");
+                if is_in_failure {
+                    // A test that was killed has only this reason.
+                    results.last_mut().context("a failure has no test")?.failure =
+                        Some(value("type")?);
+                }
+            }
+            XmlEvent::Characters(text) if is_in_failure => {
+                results.last_mut().context("a failure has no test")?.failure = Some(text);
+            }
+            _ => {}
+        }
+    }
+    Ok(results)
 }
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
 
-    #[test]
-    fn test_durations_are_parsed() {
-        let line = "test crash::nodes_die_at_random ... ok <163.891s>";
-        let expected = Timed {
-            name: "e2e crash::nodes_die_at_random".into(),
-            seconds: 163.891,
-        };
-        assert_eq!(parse_time("e2e", line), Some(expected));
-        assert_eq!(
-            parse_time(
-                "e2e",
-                "test crash::nodes_die_at_random has been running for over 60 seconds"
-            ),
-            None
-        );
-        assert_eq!(
-            parse_time(
-                "e2e",
-                "test result: ok. 6 passed; 0 failed; 0 ignored; finished in 11.54s"
-            ),
-            None
-        );
-    }
-
-    #[test]
-    fn the_summary_repeats_panics_without_logs_and_backtraces() {
-        let output = "failures:\n\n---- a::b stdout ----\nlog\nthread 'a::b' (1) panicked at b.rs:\nlate\nstack backtrace:\n 0: x";
-        assert_eq!(
-            panics(output),
-            "\nthread 'a::b' (1) panicked at b.rs:\nlate"
-        );
-    }
-
-    #[test]
-    fn slowest_tests_come_first() {
-        let test = |name: &str, seconds| Timed {
+    fn test(name: &str) -> TestId {
+        TestId {
+            program: "blixard::e2e".into(),
             name: name.into(),
+        }
+    }
+
+    #[test]
+    fn times_and_failures_are_read_from_a_report() {
+        let report = r#"<testsuites><testsuite name="blixard::e2e">
+            <testcase name="a" classname="blixard::e2e" time="1.5"><system-out>log</system-out></testcase>
+            <testcase name="b" classname="blixard::e2e" time="2"><failure type="test failure">1 &lt; 2</failure>
+                <system-out>log</system-out></testcase>
+            <testcase name="c" classname="blixard::e2e" time="600"><failure type="test timeout"/></testcase>
+        </testsuite></testsuites>"#;
+        let expected = [
+            ("a", 1.5, None),
+            ("b", 2.0, Some("1 < 2")),
+            ("c", 600.0, Some("test timeout")),
+        ]
+        .map(|(name, seconds, failure)| TestResult {
+            test: test(name),
             seconds,
-        };
-        let shown = slowest(vec![test("a", 1.0), test("b", 12.5), test("c", 3.0)], 2);
-        assert_eq!(shown, "     12.5 s  b\n      3.0 s  c\n");
+            failure: failure.map(Into::into),
+        });
+        assert_eq!(parse_report(report.as_bytes()).unwrap(), expected);
+    }
+
+    #[test]
+    fn the_summary_repeats_panics_without_backtraces() {
+        let failed = FailedTests(vec![(
+            test("a::b"),
+            "panicked at b.rs:\nlate\nstack backtrace:\n 0: x".into(),
+        )]);
+        assert_eq!(
+            failed.to_string(),
+            "these tests failed:\nblixard::e2e a::b\npanicked at b.rs:\nlate"
+        );
     }
 }

@@ -747,6 +747,14 @@ fn link_targets_exist() {
 }
 
 #[test]
+fn steps_named_in_documents_exist() {
+    let text = "`ci --only qemu-7.2,boot`, `ci --only STEP`\nIt is tested with X (`ci --only boot,gone`).\n";
+    let found = findings(&[("README.md", text)]);
+    let lines: Vec<usize> = found.iter().map(|finding| finding.line).collect();
+    assert_eq!(lines, [2], "{found:#?}");
+}
+
+#[test]
 fn tasks_named_in_documents_exist() {
     let program = "//! Tasks.\nenum Task {\n    /// One.\n    #[command(name = \"x\")]\n    Guest { refresh: bool, check: bool },\n    BootCheck,\n}\n";
     let text = "`cargo xtask guest --check`, `cargo xtask`\n```\ncargo xtask boot-check  # x\ncargo xtask refresh\n```\n";

@@ -24,7 +24,7 @@
 //! A lab removes itself when it is dropped, even during a panic. After a process was killed, the next lab of any
 //! process removes the namespaces that it left, with the processes in them.
 //!
-//! [`browser`] has the other equipment that tests and benchmarks share.
+//! [`browser`], [`free_port`] and [`QUICK_BOOT`] are the other equipment that tests and benchmarks share.
 
 pub mod browser;
 mod firewall;
@@ -32,6 +32,7 @@ mod host;
 mod link;
 mod nat;
 mod port_mapping;
+mod ports;
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::process::Command;
@@ -42,9 +43,16 @@ use anyhow::{Context, Result, bail, ensure};
 pub use firewall::{Cut, Firewall};
 pub use link::Link;
 pub use nat::{Home, Nat};
+pub use ports::free_port;
 
 use link::EmulatedLink;
 use port_mapping::Daemon;
+
+/// Kernel arguments that shorten the boot of the test guest on an emulated processor by a third. No test needs what they
+/// turn off.
+pub const QUICK_BOOT: &str = "quiet nopti mitigations=off nokaslr ipv6.disable=1 cryptomgr.notests audit=0 rodata=off \
+    init_on_alloc=0 lsm=capability initcall_blacklist=tracer_init_tracefs,trace_eval_init,init_blk_tracer,\
+    init_kprobe_trace,slab_sysfs_init,crypto_kdf108_init,init_encrypted,init_ima";
 
 /// Folder in which `ip netns` keeps its namespaces.
 const NAMESPACES: &str = "/run/netns";

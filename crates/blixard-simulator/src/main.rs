@@ -2,24 +2,22 @@
 
 #![allow(clippy::print_stdout, reason = "a program for a person at a terminal")]
 
+use std::ops::Range;
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use blixard_simulator::{Planted, Report, run};
-use nix::sys::resource::{UsageWho, getrusage};
-use nix::sys::time::{TimeVal, TimeValLike};
 
 /// Number of seeds without a planted bug in a check.
 const CHECK_SEEDS: u64 = 200;
 /// Interval of the seeds that a check runs twice, to compare the histories.
 const CHECK_TWICE_EVERY: u64 = 20;
-/// Processor time for the seeds of a sample that have no planted bug. Each sample has its own range of `SAMPLE_SEEDS`.
-const SAMPLE_TIME: Duration = Duration::from_secs(240);
-const SAMPLE_SEEDS: u64 = 10_000;
-/// Number of planted bugs in a sample.
-const SAMPLE_PLANTED: usize = 2;
+/// Seeds of the sample. The last one runs twice.
+const SAMPLE_SEEDS: Range<u64> = 5..CHECK_TWICE_EVERY + 1;
+/// Planted bugs of the sample, which early seeds find: one in consensus, and one in leases.
+const SAMPLE_PLANTED: [Planted; 2] = [Planted::StaleRead, Planted::NoTimer];
 /// Largest number of seeds until a planted bug must be found. Some bugs need a fault at the right moment.
 const PLANTED_SEEDS_MAX: u64 = 80;
 
@@ -51,7 +49,7 @@ fn show(seed: u64, report: &Report) {
 }
 
 /// Calls `work` with each number of a range, on all processors, until a call returns false.
-fn on_all_processors(numbers: std::ops::Range<u64>, work: impl Fn(u64) -> bool + Sync) {
+fn on_all_processors(numbers: Range<u64>, work: impl Fn(u64) -> bool + Sync) {
     let next = AtomicU64::new(numbers.start);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
@@ -69,17 +67,8 @@ fn on_all_processors(numbers: std::ops::Range<u64>, work: impl Fn(u64) -> bool +
     });
 }
 
-/// Returns the processor time that this program has used.
-fn processor_time() -> Duration {
-    let usage = getrusage(UsageWho::RUSAGE_SELF).expect("a process can read its own usage");
-    let seconds = |time: TimeVal| {
-        Duration::from_micros(u64::try_from(time.num_microseconds()).unwrap_or_default())
-    };
-    seconds(usage.user_time()) + seconds(usage.system_time())
-}
-
 /// Runs seeds without a planted bug. Returns those that broke a guarantee or had two different histories.
-fn clean(seeds: std::ops::Range<u64>, seconds: u64, is_terse: bool, time: Duration) -> Vec<u64> {
+fn clean(seeds: Range<u64>, seconds: u64, is_terse: bool) -> Vec<u64> {
     let broken = Mutex::new(Vec::new());
     on_all_processors(seeds, |seed| {
         let report = run(seed, seconds, None);
@@ -94,13 +83,13 @@ fn clean(seeds: std::ops::Range<u64>, seconds: u64, is_terse: bool, time: Durati
         if !is_same || !report.violations.is_empty() {
             broken.lock().expect("no holder panics").push(seed);
         }
-        processor_time() < time
+        true
     });
     broken.into_inner().expect("no holder panics")
 }
 
 /// Returns the first seed that finds a planted bug, with the violation.
-fn find(bug: Planted, seeds: std::ops::Range<u64>, seconds: u64) -> Option<(u64, String)> {
+fn find(bug: Planted, seeds: Range<u64>, seconds: u64) -> Option<(u64, String)> {
     let found = Mutex::new(None);
     on_all_processors(seeds, |seed| {
         if let Some(violation) = run(seed, seconds, Some(bug)).violations.first() {
@@ -123,30 +112,15 @@ fn show_found(bug: Planted, found: Option<(u64, String)>) -> bool {
     found.is_some()
 }
 
-fn check(seconds: u64) -> bool {
+/// Runs seeds, which must keep all guarantees, and then searches for planted bugs.
+fn check(seeds: Range<u64>, bugs: &[Planted], seconds: u64) -> bool {
     let begun = Instant::now();
-    let broken = clean(1..CHECK_SEEDS + 1, seconds, true, Duration::MAX);
+    let broken = clean(seeds.clone(), seconds, true);
     println!(
-        "{CHECK_SEEDS} seeds without a planted bug in {} s; seeds with violations: {broken:?}",
+        "seeds {seeds:?} without a planted bug in {} s; seeds with violations: {broken:?}",
         begun.elapsed().as_secs()
     );
-    let is_all_found = find_all(&Planted::ALL, seconds);
-    broken.is_empty() && is_all_found
-}
-
-/// Runs the part of a check that `number` selects.
-fn sample(number: u64, seconds: u64) -> bool {
-    let first = number * SAMPLE_SEEDS;
-    let broken = clean(first..first + SAMPLE_SEEDS, seconds, true, SAMPLE_TIME);
-    println!(
-        "seeds without a planted bug, from {first} on, for {} s of processor time; seeds with violations: {broken:?}",
-        SAMPLE_TIME.as_secs()
-    );
-    let begin = usize::try_from(number).expect("a number of commits") * SAMPLE_PLANTED;
-    let chosen = std::array::from_fn::<_, SAMPLE_PLANTED, _>(|next| {
-        Planted::ALL[(begin + next) % Planted::ALL.len()]
-    });
-    let is_all_found = find_all(&chosen, seconds);
+    let is_all_found = find_all(bugs, seconds);
     broken.is_empty() && is_all_found
 }
 
@@ -170,6 +144,7 @@ fn main() -> ExitCode {
         let at = arguments.iter().position(|argument| argument == name)?;
         arguments.get(at + 1).cloned()
     };
+    let has = |name: &str| arguments.iter().any(|argument| argument == name);
     let number =
         |name: &str, default: u64| of(name).map_or(default, |text| text.parse().expect("a number"));
     if let Ok(filter) = std::env::var("BLIXARD_SIM_TRACE") {
@@ -186,10 +161,10 @@ fn main() -> ExitCode {
     );
     let seeds = seed..seed + seeds;
     let passed = match of("--planted") {
-        _ if arguments.iter().any(|argument| argument == "--check") => check(seconds),
-        _ if of("--sample").is_some() => sample(number("--sample", 0), seconds),
+        _ if has("--check") => check(seed..seed + CHECK_SEEDS, &Planted::ALL, seconds),
+        _ if has("--sample") => check(SAMPLE_SEEDS, &SAMPLE_PLANTED, seconds),
         None => {
-            let broken = clean(seeds, seconds, false, Duration::MAX);
+            let broken = clean(seeds, seconds, false);
             println!("seeds with violations: {broken:?}");
             broken.is_empty()
         }

@@ -6,7 +6,6 @@
 
 mod ask;
 mod build;
-mod ports;
 mod processes;
 
 pub(crate) use ask::{array, text, unsigned};
@@ -18,7 +17,6 @@ use crate::process;
 use anyhow::{Context, Result, bail, ensure};
 use blixard_lab::{Host, Lab};
 use nix::sys::signal::Signal;
-use ports::Ports;
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -71,7 +69,6 @@ pub(crate) struct Cluster {
     dir: PathBuf,
     binary: PathBuf,
     interrupt: Interrupt,
-    ports: Ports,
     nodes: BTreeMap<u64, Node>,
     /// Simulated hosts of nodes that have one.
     simulated_hosts: BTreeMap<u64, SimulatedHost>,
@@ -93,7 +90,6 @@ impl Cluster {
             dir,
             binary: binary.to_owned(),
             interrupt: interrupt.clone(),
-            ports: Ports::new(),
             nodes: BTreeMap::new(),
             simulated_hosts: BTreeMap::new(),
             settings: Vec::new(),
@@ -179,15 +175,15 @@ impl Cluster {
     }
 
     /// Returns a free TCP port for a vm.
-    pub(crate) fn free_port(&mut self) -> Result<u16> {
-        self.ports.for_tcp()
+    pub(crate) fn free_port(&self) -> Result<u16> {
+        blixard_lab::free_port(Ipv4Addr::LOCALHOST.into())
     }
 
     /// Starts a new node, without waiting for it.
     pub(crate) fn start(&mut self, id: u64, join_mode: &JoinMode) -> Result<()> {
         let bind = match self.simulated_hosts.get(&id) {
             Some(simulated) => simulated.bind,
-            None => SocketAddr::from((Ipv4Addr::LOCALHOST, self.ports.for_node()?)),
+            None => SocketAddr::from((Ipv4Addr::LOCALHOST, self.free_port()?)),
         };
         let data_dir = self.data_dir(id).display().to_string();
         let (id_text, bind_text) = (id.to_string(), bind.to_string());

@@ -10,7 +10,7 @@ const CRATES: &[(&str, &[&str])] = &[
     // Only openraft uses it.
     ("base2histogram", &[]),
     ("blixard-core", &[]),
-    ("blixard-hypervisor", &["blixard-core"]),
+    ("blixard-hypervisor", &["blixard-core", "blixard-lab"]),
     ("blixard-runtime", &["blixard-core"]),
     ("blixard-transport", &["blixard-core", "blixard-runtime"]),
     (
@@ -48,6 +48,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-repository",
             "blixard-router",
             "blixard-ui",
+            "blixard-lab",
         ],
     ),
     (
@@ -111,6 +112,16 @@ const FORBIDDEN: &[(&str, &[&str], &str)] = &[
         "the binary uses the node through its API",
     ),
     ("blixard", &["blixard-lab"], "the lab is only for tests"),
+    (
+        "blixard-hypervisor",
+        &["blixard-lab"],
+        "the lab is only for tests",
+    ),
+    (
+        "blixard-node",
+        &["blixard-lab"],
+        "the lab is only for tests",
+    ),
 ];
 
 pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {

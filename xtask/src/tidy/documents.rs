@@ -1,4 +1,5 @@
-//! Checks that names in documents exist: paths and tests in backticks, targets of links, and tasks of `cargo xtask`.
+//! Checks that names in documents exist: paths and tests in backticks, targets of links, tasks of `cargo xtask`, and
+//! steps of its gate.
 //! Another test checks the command lines of `blixard` with the binary.
 
 use super::Finding;
@@ -20,6 +21,7 @@ const ARCHITECTURE_PAGE: (&str, usize) = ("ARCHITECTURE.md", 300);
 
 pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
     let tasks = tasks(tree);
+    let steps = crate::ci::step_names();
     let mut findings = Vec::new();
     for file in tree.files.iter().filter(|file| file.path.ends_with(".md")) {
         let mut find = |line: usize, message: String| {
@@ -54,6 +56,17 @@ pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
                     format!(
                         "there is no `cargo xtask {task}`; there are: {}",
                         tasks.join(", ")
+                    ),
+                );
+            }
+        }
+        for (line, step) in named_steps(&file.text) {
+            if !steps.contains(&step) {
+                find(
+                    line,
+                    format!(
+                        "`cargo xtask ci` has no step {step}; it has: {}",
+                        steps.join(", ")
                     ),
                 );
             }
@@ -188,6 +201,22 @@ fn named_tasks(text: &str) -> Vec<(usize, &str)> {
             if end > 0 {
                 found.push((number, &rest[..end]));
             }
+        }
+    }
+    found
+}
+
+/// Returns the steps that follow `ci --only`. A word in capitals is a placeholder.
+fn named_steps(text: &str) -> Vec<(usize, &str)> {
+    let mut found = Vec::new();
+    for (number, line) in (1..).zip(text.lines()) {
+        for rest in line.split("ci --only ").skip(1) {
+            let steps = rest.split(['`', ' ']).next().unwrap_or_default().split(',');
+            found.extend(
+                steps
+                    .filter(|step| *step != "STEP")
+                    .map(|step| (number, step)),
+            );
         }
     }
     found

@@ -9,7 +9,7 @@ use std::path::Path;
 
 /// Folders without sources. Hidden folders are skipped as well, except those in [`HIDDEN_KEPT`].
 const SKIPPED: &[&str] = &["target"];
-const HIDDEN_KEPT: &[&str] = &[".cargo", ".ci", ".github"];
+const HIDDEN_KEPT: &[&str] = &[".cargo", ".ci", ".config", ".github"];
 /// Extensions of the files that are read. Files without one are read only in `.ci`.
 const TEXT_EXTENSIONS: &[&str] = &["rs", "md", "toml", "sh", "yml", "yaml", "html", "js", "css"];
 

@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use blixard_hypervisor::{
@@ -37,6 +38,8 @@ pub(crate) trait Bench {
 pub(crate) struct QemuBench {
     dir: tempfile::TempDir,
     root: PathBuf,
+    /// QEMU of this bench, in place of the one under test.
+    qemu: Option<PathBuf>,
 }
 
 impl QemuBench {
@@ -44,23 +47,45 @@ impl QemuBench {
         let dir = tempfile::tempdir().unwrap();
         // Longer than a socket address can hold, because users' data folders can be.
         let root = dir.path().join("d".repeat(150));
-        QemuBench { dir, root }
+        QemuBench {
+            dir,
+            root,
+            qemu: None,
+        }
+    }
+
+    /// Creates a bench with QEMU 7.2, the version of Debian 12 and the oldest that can read points.
+    pub(crate) fn with_qemu_7_2() -> QemuBench {
+        let link =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/qemu-7.2/qemu-system-x86_64");
+        let qemu = link
+            .canonicalize()
+            .expect("QEMU 7.2 is missing: run `cargo xtask setup` first");
+        let version = Command::new(&qemu).arg("--version").output().unwrap();
+        assert!(
+            version.stdout.starts_with(b"QEMU emulator version 7.2."),
+            "{version:?}"
+        );
+
+        let mut bench = Self::new();
+        bench.qemu = Some(qemu);
+        bench
     }
 
     pub(crate) fn driver(&self) -> QemuDriver {
-        Self::driver_on(&self.root, AcceleratorChoice::Tcg)
+        self.driver_with(AcceleratorChoice::Tcg)
     }
 
     pub(crate) fn driver_with(&self, accelerator: AcceleratorChoice) -> QemuDriver {
-        Self::driver_on(&self.root, accelerator)
+        let mut options = qemu_options(accelerator);
+        if let Some(qemu) = &self.qemu {
+            options.qemu = qemu.clone();
+        }
+        QemuDriver::new(&self.root, guard_command(), options).unwrap()
     }
 
     pub(crate) fn driver_on(root: &Path, accelerator: AcceleratorChoice) -> QemuDriver {
-        let guard: Vec<OsString> = vec![
-            std::env::current_exe().unwrap().into(),
-            GUARD_ARGUMENT.into(),
-        ];
-        QemuDriver::new(root, guard, qemu_options(accelerator)).unwrap()
+        QemuDriver::new(root, guard_command(), qemu_options(accelerator)).unwrap()
     }
 
     pub(crate) fn scratch(&self) -> &Path {
@@ -142,6 +167,13 @@ impl Bench for FakeBench {
     }
 }
 
+fn guard_command() -> Vec<OsString> {
+    vec![
+        std::env::current_exe().unwrap().into(),
+        GUARD_ARGUMENT.into(),
+    ]
+}
+
 /// Returns the settings of a driver with the QEMU under test.
 pub(crate) fn qemu_options(accelerator: AcceleratorChoice) -> QemuOptions {
     let mut options = QemuOptions {
@@ -190,15 +222,12 @@ pub(crate) fn from_disk(number: u64, base: BaseDisk) -> Launch {
 
 /// Returns the launch of the test guest whose kernel and initramfs are in this folder.
 pub(crate) fn test_guest(folder: &Path) -> Launch {
-    // These arguments disable kernel features that no test needs, which saves a quarter of the boot time.
-    let cmdline =
-        "quiet nopti mitigations=off nokaslr ipv6.disable=1 cryptomgr.notests audit=0 apparmor=0";
     from_kernel(
         1,
         Kernel::new(
             folder.join("vmlinuz"),
             Some(folder.join("initrd.gz")),
-            cmdline,
+            blixard_lab::QUICK_BOOT,
         ),
     )
 }

@@ -18,12 +18,12 @@ mod qemu;
 mod released;
 mod suite;
 
-use std::panic::AssertUnwindSafe;
 use std::process::ExitCode;
-use std::time::Instant;
+
+use libtest_mimic::{Arguments, Trial};
 
 /// Name and body of a test case.
-type Case = (String, Box<dyn Fn()>);
+type Case = (String, Box<dyn Fn() + Send>);
 
 fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();
@@ -43,11 +43,7 @@ fn main() -> ExitCode {
             arguments[3].to_str().unwrap(),
         );
     }
-    let words: Vec<String> = arguments
-        .into_iter()
-        .filter_map(|argument| argument.into_string().ok())
-        .filter(|argument| !argument.starts_with('-'))
-        .collect();
+
     let cases = suite::cases()
         .into_iter()
         .chain(qemu::cases())
@@ -57,33 +53,15 @@ fn main() -> ExitCode {
         .chain(live::cases())
         .chain(points::cases())
         .chain(released::cases());
-    let cases: Vec<Case> = cases
-        .filter(|(name, _)| {
-            words.is_empty() || words.iter().any(|word| name.contains(word.as_str()))
+    let trials = cases.map(|(name, case)| {
+        Trial::test(name, move || {
+            case();
+            Ok(())
         })
-        .collect();
-    let mut failed = vec![];
-    for (name, case) in &cases {
-        let start = Instant::now();
-        let result = std::panic::catch_unwind(AssertUnwindSafe(case));
-        let outcome = if result.is_ok() { "ok" } else { "FAILED" };
-        println!(
-            "test {name} ... {outcome} <{:.3}s>",
-            start.elapsed().as_secs_f64()
-        );
-        if result.is_err() {
-            failed.push(name.as_str());
-        }
-    }
-    println!(
-        "{} of {} cases passed",
-        cases.len() - failed.len(),
-        cases.len()
-    );
-    if failed.is_empty() {
-        ExitCode::SUCCESS
-    } else {
-        println!("failed: {}", failed.join(", "));
-        ExitCode::FAILURE
-    }
+    });
+
+    let mut options = Arguments::from_args();
+    // The cases of one process use the same ids for their VMs.
+    options.test_threads = Some(1);
+    libtest_mimic::run(&options, trials.collect()).exit_code()
 }

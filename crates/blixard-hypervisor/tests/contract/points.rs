@@ -5,10 +5,14 @@ use std::io;
 use std::path::Path;
 use std::process::Command;
 
-use blixard_hypervisor::{Disk, Driver, GuestActivity, Launch, Piece, Tracking, Volume, flatten};
+use blixard_hypervisor::{
+    Disk, Driver, GuestActivity, GuestError, Launch, Piece, Tracking, VmState, Volume, flatten,
+};
 
 use crate::Case;
-use crate::bench::{Bench, QemuBench, READY, await_log, eventually, raw_image};
+use crate::bench::{
+    Bench, QemuBench, READY, await_log, eventually, raw_image, state, with_empty_disk,
+};
 use crate::qemu::type_line;
 
 const KIB: usize = 1 << 10;
@@ -32,28 +36,41 @@ while true; do
 done
 "#;
 
+type Check = fn(&QemuBench);
+
+const CHECKS: &[(&str, Check)] = &[
+    (
+        "a_point_keeps_its_instant_and_is_restored",
+        keeps_its_instant_and_is_restored,
+    ),
+    (
+        "a_point_has_only_the_changes_since_an_earlier_one",
+        has_only_the_changes,
+    ),
+    (
+        "points_overlap_and_have_the_volumes",
+        overlap_and_have_the_volumes,
+    ),
+    ("a_point_has_the_uefi_variables", has_the_uefi_variables),
+];
+
 pub(crate) fn cases() -> Vec<Case> {
-    let case = |name: &str, run: fn(&QemuBench)| -> Case {
-        (
+    let mut cases: Vec<Case> = Vec::new();
+    for &(name, check) in CHECKS {
+        cases.push((
             format!("qemu::{name}"),
-            Box::new(move || run(&QemuBench::new())),
-        )
-    };
-    vec![
-        case(
-            "a_point_keeps_its_instant_and_is_restored",
-            keeps_its_instant_and_is_restored,
-        ),
-        case(
-            "a_point_has_only_the_changes_since_an_earlier_one",
-            has_only_the_changes,
-        ),
-        case(
-            "points_overlap_and_have_the_volumes",
-            overlap_and_have_the_volumes,
-        ),
-        case("a_point_has_the_uefi_variables", has_the_uefi_variables),
-    ]
+            Box::new(move || check(&QemuBench::new())),
+        ));
+        cases.push((
+            format!("qemu_7_2::{name}"),
+            Box::new(move || check(&QemuBench::with_qemu_7_2())),
+        ));
+    }
+    cases.push((
+        "qemu_7_2::a_point_spares_a_guest_of_release_0_3_0".to_owned(),
+        Box::new(|| spares_a_guest_with_an_io_thread(&QemuBench::with_qemu_7_2())),
+    ));
+    cases
 }
 
 /// A running guest, and what its disk must contain.
@@ -356,7 +373,7 @@ fn has_only_the_changes(bench: &QemuBench) {
             .list()
             .unwrap()
             .iter()
-            .all(|found| matches!(found.state, blixard_hypervisor::VmState::Exited { .. }))
+            .all(|found| matches!(found.state, VmState::Exited { .. }))
     };
     eventually("the shutdown", || has_ended().then_some(()));
     assert_eq!(receiver.update(&mut guest, |_| ()), Some(1));
@@ -575,6 +592,42 @@ fn cancel_job(folder: &Path) {
         .find(|line| line.as_ref().unwrap().contains("\"null\""))
         .unwrap()
         .unwrap();
+}
+
+fn spares_a_guest_with_an_io_thread(bench: &QemuBench) {
+    let mut launch = with_empty_disk(bench.unresponsive());
+    // A screen needs the PC, on which that release gave each guest the thread.
+    launch.screen = true;
+    let driver = bench.driver();
+    driver.start(&launch).unwrap();
+    driver.kill(&launch.vm).unwrap();
+
+    let features = bench.root().join("qemu.json");
+    let text = std::fs::read_to_string(&features).unwrap();
+    std::fs::write(
+        &features,
+        text.replace(r#"io_thread": false"#, r#"io_thread": true"#),
+    )
+    .unwrap();
+    let driver = bench.driver();
+    launch.run = 2;
+    driver.start(&launch).unwrap();
+    std::fs::write(&features, text).unwrap();
+
+    let driver = bench.driver();
+    let refused = driver.read_point(&launch, None, &mut |_| Ok(()));
+    assert!(
+        matches!(refused, Err(GuestError::NeedsRestart(_))),
+        "{refused:?}"
+    );
+    assert!(matches!(state(&driver, &launch.vm), VmState::Running(_)));
+
+    // The restart that the error asks for is enough.
+    driver.kill(&launch.vm).unwrap();
+    launch.run = 3;
+    driver.start(&launch).unwrap();
+    assert_eq!(read(&driver, &launch, || ()).1, GuestActivity::Running);
+    assert!(matches!(state(&driver, &launch.vm), VmState::Running(_)));
 }
 
 fn has_the_uefi_variables(bench: &QemuBench) {

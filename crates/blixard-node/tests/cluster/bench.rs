@@ -1,7 +1,6 @@
 //! Test fixtures: nodes with their own directories, and waiting for a condition with a deadline.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use blixard_core::{NodeId, VmName};
@@ -20,9 +19,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// Maximum wait of a test for a condition. It is far longer than needed, because test machines are busy.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
-/// Ports of the tests. They lie below the kernel's ephemeral ports, so that a node's port is still free when it
-/// restarts.
-const PORTS: std::ops::Range<u16> = 12_000..30_000;
 
 /// Directories, users and ports of a cluster under test.
 pub(crate) struct Bench {
@@ -413,18 +409,7 @@ pub(crate) async fn metric(config: &NodeConfig, name: &str) -> u64 {
 
 /// Returns a free UDP port. The TCP port 1000 above it is free as well.
 pub(crate) fn free_port() -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    // Test binaries that run at the same time start at different ports.
-    let start = u16::try_from(std::process::id() % 60).unwrap() * 300;
-    loop {
-        let next = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = PORTS.start + start.wrapping_add(next) % (PORTS.end - PORTS.start);
-        let udp = std::net::UdpSocket::bind(("127.0.0.1", port));
-        let tcp = std::net::TcpListener::bind(("127.0.0.1", port + 1000));
-        if udp.is_ok() && tcp.is_ok() {
-            return port;
-        }
-    }
+    blixard_lab::free_port([127, 0, 0, 1].into()).unwrap()
 }
 
 /// Waits until a condition holds, and fails the test when it does not hold within [`TIMEOUT`].

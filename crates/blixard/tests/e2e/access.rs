@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::Child;
 
 use crate::cluster::{Cluster, Plan};
-use crate::guests::{GuestPermits, run_in_guest};
+use crate::guests::run_in_guest;
 use crate::http_client;
 use crate::program::{TIMEOUT, eventually, free_port};
 
@@ -55,7 +55,6 @@ fn page(port: u16) -> Option<String> {
 
 #[test]
 fn a_running_guest_is_reached_and_changed_through_another_node() {
-    let _permits = GuestPermits::acquire(1);
     let cluster = Cluster::start(Plan::qemu(2));
     let run = |line: &str| cluster.run(1, &line.split(' ').collect::<Vec<_>>());
     cluster.import_tiny(2);

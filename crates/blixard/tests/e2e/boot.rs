@@ -6,11 +6,12 @@ use std::net::TcpListener;
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 
+use blixard_lab::QUICK_BOOT;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, Plan};
 use crate::full_disk::SmallDisk;
-use crate::guests::{GuestPermits, guest_file, is_alive, run_in_guest};
+use crate::guests::{guest_file, is_alive, run_in_guest};
 use crate::program::eventually;
 
 /// mov dx, 0xcf9; mov al, 6; out dx, al: the chipset resets the machine.
@@ -80,7 +81,6 @@ impl Cluster {
 
 #[test]
 fn grub_with_a_graphical_terminal_boots_and_a_panic_is_shown() {
-    let _permits = GuestPermits::acquire(1);
     let cluster = Cluster::start(Plan::qemu(1));
     cluster
         .run(
@@ -148,7 +148,6 @@ fn grub_with_a_graphical_terminal_boots_and_a_panic_is_shown() {
 
 #[test]
 fn only_repeated_resets_and_panics_are_failures() {
-    let _permits = GuestPermits::acquire(1);
     let cluster = Cluster::start(Plan::qemu(1));
     for (name, action) in [("resets", RESET), ("sleeps", SUSPEND)] {
         cluster.boot_code(name, &once(action));
@@ -181,7 +180,7 @@ fn only_repeated_resets_and_panics_are_failures() {
         "--kernel",
         &guest_file("vmlinuz"),
         "--cmdline",
-        "quiet",
+        QUICK_BOOT,
     ];
     cluster.run(1, &import).ends_with(0);
     cluster
@@ -200,7 +199,6 @@ fn only_repeated_resets_and_panics_are_failures() {
 
 #[test]
 fn a_guest_that_qemu_has_paused_is_not_running() {
-    let _permits = GuestPermits::acquire(1);
     let mut cluster = Cluster::planned(Plan::qemu(1));
     let disk = SmallDisk::mount(&cluster.data_dir(1).join("vms"));
     cluster.spawn(1);
@@ -247,7 +245,6 @@ fn a_guest_that_qemu_has_paused_is_not_running() {
 
 #[test]
 fn a_launch_that_the_host_prevents_is_repeated_under_any_restart_policy() {
-    let _permits = GuestPermits::acquire(1);
     let cluster = Cluster::start(Plan::qemu(1));
     cluster.env.write("idle.raw", disk_with(&[]));
     cluster.run_line("image import idle.raw").ends_with(0);

@@ -6,17 +6,16 @@ use std::path::PathBuf;
 use std::process::{Child, Stdio};
 use std::time::Instant;
 
+use blixard_core::GroupName;
 use blixard_hypervisor::PermitFile;
 use blixard_lab::{Cut, Family, Firewall, Host, Lab, Link, Segment};
-use blixard_node::api::Client;
-use blixard_node::transport::Registry;
-use blixard_node::user::UserState;
 use nix::sys::signal::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::guests;
 use crate::http_client::{self, HttpResponse};
 use crate::node_log;
+use crate::open_clients::OpenClients;
 use crate::program::{
     CommandResult, PROGRAM, TIMEOUT, TestEnv, as_text, eventually, free_port, rest_after, signal,
 };
@@ -82,6 +81,7 @@ impl Member {
 /// Nodes 1 to n. Dropping this value kills them and their guests.
 pub(crate) struct Cluster {
     pub(crate) env: TestEnv,
+    pub(crate) open_clients: OpenClients,
     plan: Plan,
     members: Vec<Member>,
     lab: Option<Lab>,
@@ -105,6 +105,7 @@ impl Cluster {
         };
         Self {
             env: TestEnv::new(),
+            open_clients: OpenClients::default(),
             plan,
             members: (0..plan.nodes).map(member).collect(),
             lab: None,
@@ -126,6 +127,7 @@ impl Cluster {
         let members = hosts.iter().map(|host| Member::on(&lab, *host)).collect();
         Self {
             env: TestEnv::new(),
+            open_clients: OpenClients::default(),
             plan,
             members,
             lab: Some(lab),
@@ -169,6 +171,7 @@ impl Cluster {
 
     /// Connects or disconnects the network cable of a node's host.
     pub(crate) fn set_link_up(&self, id: usize, is_up: bool) {
+        self.open_clients.close(id);
         let (lab, host) = self.host(id);
         lab.set_link_up(host, is_up).unwrap();
     }
@@ -181,6 +184,7 @@ impl Cluster {
 
     /// Gives the host of a node new addresses, as if it moved to another network.
     pub(crate) fn renumber(&mut self, id: usize) {
+        self.open_clients.close(id);
         let member = &mut self.members[id - 1];
         let (lab, host) = self
             .lab
@@ -315,6 +319,7 @@ impl Cluster {
         arguments: &[&str],
         environment: &[(&str, &str)],
     ) {
+        self.open_clients.close(id);
         let (number, data_dir) = (id.to_string(), self.data_dir(id));
         let log = File::options()
             .create(true)
@@ -406,7 +411,7 @@ impl Cluster {
         // Of two nodes only one votes. With two votes, the loss of either node would stop the cluster.
         let expected_voters = if self.plan.nodes < 3 { 1 } else { 3 };
         eventually("a complete cluster", || {
-            let status = self.status(1)?;
+            let status = json!(self.look(1, async |client| client.cluster(false).await)?);
             let nodes = status["nodes"].as_array()?;
             let ready = nodes.iter().filter(|node| node["state"] == "ready").count();
             let voters = nodes
@@ -444,13 +449,20 @@ impl Cluster {
 
     /// Returns the leader that this node knows.
     pub(crate) fn leader_seen_by(&self, id: usize) -> Option<usize> {
-        let status = self.ask(id, &["cluster", "status", "--stale"])?;
-        Some(status["leader"].as_u64()? as usize)
+        let status = self.look(id, async |client| client.cluster(true).await)?;
+        Some(status.leader?.0 as usize)
     }
 
-    /// Returns a vm as `vm status` shows it.
+    /// Returns a vm with the fields of `vm status`.
     pub(crate) fn vm(&self, id: usize, name: &str) -> Option<Value> {
-        self.ask(id, &["vm", "status", name])
+        self.look(id, async |client| {
+            let vm = client.vm(&name.parse().unwrap()).await?;
+            let mut view = json!(vm);
+            if !vm.options.replicas.is_empty() {
+                view["replica_status"] = json!(client.replicas(&GroupName::Vm(vm.name)).await?);
+            }
+            Ok(view)
+        })
     }
 
     /// Waits until a vm meets a condition.
@@ -477,26 +489,10 @@ impl Cluster {
         }
     }
 
-    /// Returns a client that stays connected to this node, and its runtime.
-    pub(crate) fn client(&self, id: usize) -> (tokio::runtime::Runtime, Client) {
-        let key = UserState::at(self.env.path("state")).client_key().unwrap();
-        let peer = Registry::read(self.registry(id).as_ref())
-            .unwrap()
-            .address();
-        self.on_host(id, || {
-            let runtime = tokio::runtime::Builder::new_multi_thread()
-                .worker_threads(1)
-                .enable_all()
-                .build()
-                .unwrap();
-            let client = runtime.block_on(Client::open(key, vec![peer])).unwrap();
-            (runtime, client)
-        })
-    }
-
     /// Sends a signal to a node.
     pub(crate) fn signal(&self, id: usize, what: Signal) {
         signal(self.member(id).child.as_ref().expect("it runs"), what);
+        self.open_clients.close(id);
     }
 
     /// Kills nodes without warning, all at the same time, as a power cut would.
@@ -532,9 +528,7 @@ impl Cluster {
         eventually("the same state on all nodes", || {
             let seen: Option<Vec<(u64, String)>> = (1..=self.plan.nodes)
                 .map(|id| {
-                    let (runtime, client) = self.client(id);
-                    let view = runtime.block_on(client.cluster(true)).ok();
-                    runtime.block_on(client.close());
+                    let view = self.look(id, async |client| client.cluster(true).await);
                     view.map(|view| (view.applied, view.state_digest.to_string()))
                 })
                 .collect();

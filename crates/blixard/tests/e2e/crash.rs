@@ -5,16 +5,18 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 
 use crate::cluster::{Cluster, Plan};
-use crate::guests::{self, GuestPermits, run_in_guest};
+use crate::guests::{self, run_in_guest};
 use crate::program::eventually;
 use crate::random::{Random, number_in};
 use crate::writer::{AckedWrites, Writer};
 
 /// Time limit for a failover. The cluster needs two seconds on a quiet host, but tests also run on busy ones.
 pub(crate) const FAILOVER_MAX: Duration = Duration::from_secs(10);
-/// Rounds of the random test, unless `BLIXARD_E2E_ROUNDS` is set. A round takes about ten seconds on a busy host. Each
-/// wait in it has its own time limit, and the whole test has none.
-const ROUNDS: u64 = 10;
+/// Rounds of the random test, unless `BLIXARD_E2E_ROUNDS` is set. Each wait in a round has its own time limit.
+const ROUNDS: u64 = 4;
+/// Seed whose first rounds have each kind of fault: kills of one node and of all, pauses, a second kill during a start,
+/// a join and a removal.
+const SEED: u64 = 10;
 /// Maximum number of vms in a long test. More would make later rounds slower than early ones.
 const KEPT_MAX: usize = 300;
 /// Exit codes for an object that does not exist, and for a node that was removed.
@@ -79,7 +81,7 @@ fn acknowledged_writes_survive_leader_crashes() {
 #[test]
 fn nodes_die_at_random() {
     let rounds = number_in("BLIXARD_E2E_ROUNDS").unwrap_or(ROUNDS);
-    let mut random = Random::seeded();
+    let mut random = Random::seeded(SEED);
     let mut cluster = Cluster::with_disk(Plan::fake(3));
     let mut acked = AckedWrites::default();
     for round in 0..rounds {
@@ -194,7 +196,6 @@ fn endpoints(cluster: &Cluster) -> Vec<String> {
 
 #[test]
 fn guests_survive_a_crash_of_all_nodes() {
-    let _permits = GuestPermits::acquire(2);
     let mut cluster = Cluster::start(Plan::qemu(3));
     cluster.import_tiny(1);
     let vms = [("one", 1), ("three", 3)];

@@ -212,7 +212,7 @@ fn damaged_files_are_reported_with_a_remedy() {
 #[test]
 fn flipped_bits_in_log_and_state_are_reported_or_harmless() {
     let mut node = StoppedNode::new();
-    let mut random = Random::seeded();
+    let mut random = Random::seeded(1);
     let mut reported = 0;
     for file in files(&node.data_dir(), "raft") {
         let content = fs::read(&file).unwrap();

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 
 use crate::cluster::{Cluster, Plan};
-use crate::guests::{GuestPermits, guest_file};
+use crate::guests::guest_file;
 use crate::program::as_text;
 use crate::program::dashboard::{Browser, Dashboard, ENTER};
 
@@ -66,7 +66,6 @@ impl Browser {
 
 #[test]
 fn from_an_empty_cluster_to_a_shell_a_snapshot_a_move_and_a_restore() {
-    let _permits = GuestPermits::acquire(2);
     let cluster = Cluster::start(Plan::qemu(2));
     let url = publish(std::fs::read(guest_file("disk-login.qcow2")).unwrap());
     std::fs::create_dir_all(cluster.env.path("config")).unwrap();

@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use blixard_lab::QUICK_BOOT;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, Plan};
-use crate::guests::{QUICK_BOOT, guest_file, run_in_guest};
+use crate::guests::{guest_file, run_in_guest};
 use crate::program::{CommandResult, as_text};
 
 pub(crate) const MIB: usize = 1 << 20;

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::process::{Command, Stdio};
 
 use crate::cluster::{Cluster, Plan};
-use crate::guests::{GuestPermits, guest_file};
+use crate::guests::guest_file;
 use crate::program::{CommandResult, as_text};
 
 /// Runs qemu-img, which the hypervisor needs as well.
@@ -22,7 +22,6 @@ fn qemu_img(arguments: &[&str]) {
 
 #[test]
 fn imported_disks_boot_and_are_exported_unchanged() {
-    let _permits = GuestPermits::acquire(1);
     let cluster = Cluster::start(Plan::qemu(1));
     let disk = guest_file("disk.qcow2");
     let mut command = cluster.env.command(&[

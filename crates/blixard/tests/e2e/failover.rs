@@ -9,24 +9,43 @@ use std::time::{Duration, Instant};
 use blixard_hypervisor::PermitFile;
 use blixard_lab::{Cut, Family, Link, Segment};
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, Plan};
 use crate::disk_model::files;
-use crate::guests::{GuestPermits, kill_guests, wait_for_process_end};
+use crate::guests::{Processes, kill_guests, stop_process, wait_for_process_end};
 use crate::nat::new_lab;
 use crate::observer::{Boot, Observer};
 use crate::program::{CommandResult, as_text, eventually, eventually_within};
 use crate::random::{Random, number_in};
 
-/// Gives leases of 8.5 s, in which a node restarts even while other tests take the processors.
-const LONG_LEASES: &[(&str, &str)] = &[
-    ("BLIXARD_RAFT_ELECTION_MIN_MS", "500"),
-    ("BLIXARD_RAFT_ELECTION_MAX_MS", "1500"),
-];
+/// Time limit for the protection of a VM. After the loss of the majority, a fence waits for a minute.
+const PROTECTION_TIMEOUT: Duration = Duration::from_secs(150);
 /// Gap between two reports that only a pause explains.
 const PAUSE: Duration = Duration::from_secs(3);
+
+/// A fault on the host of the guest.
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    Cut(Cut),
+    /// The guard is stopped during a cut, so only the kernel's timer can end the guest.
+    StoppedGuard,
+    StoppedNode,
+    KilledNode,
+    KilledHost,
+    CopiedDataDirectory,
+}
+
+const FAULTS: [Fault; 8] = [
+    Fault::Cut(Cut::BothWays),
+    Fault::Cut(Cut::Outgoing),
+    Fault::Cut(Cut::Incoming),
+    Fault::StoppedGuard,
+    Fault::StoppedNode,
+    Fault::KilledNode,
+    Fault::KilledHost,
+    Fault::CopiedDataDirectory,
+];
 
 /// A cluster with the VM `db`, which has a volume.
 struct Watched {
@@ -60,8 +79,7 @@ impl Watched {
     /// Waits until `db` executes and is protected.
     #[track_caller]
     fn protected(&self) -> (Boot, Value) {
-        // After the loss of the majority, a fence waits for a minute.
-        eventually_within(Duration::from_secs(150), "the protection of db", || {
+        eventually_within(PROTECTION_TIMEOUT, "the protection of db", || {
             let (view, boot) = (
                 self.cluster.vm(1, "db")?,
                 self.observer.boots_of("db").pop()?,
@@ -72,6 +90,42 @@ impl Watched {
             (is_protected && is_known && boot.last_at.elapsed() < Duration::from_millis(300))
                 .then_some((boot, view))
         })
+    }
+
+    /// Stops the guard of `db` while its guest executes.
+    fn stop_guard(&self) -> (Boot, Processes) {
+        eventually_within(
+            PROTECTION_TIMEOUT,
+            "a stopped guard whose guest executes",
+            || {
+                // An earlier fault may still pause, end or move the guest at any moment.
+                let (boot, view) = self.protected();
+                let processes =
+                    Processes::read(&self.cluster.vm_dir(boot.host, &view).join("guard.json"))?;
+                if !stop_process(processes.guard) {
+                    return None;
+                }
+
+                // A guard that has paused its guest has no timer. One report may have been on its way before that.
+                let same_boot = || {
+                    self.observer
+                        .boots_of("db")
+                        .into_iter()
+                        .find(|it| it.first_at == boot.first_at)
+                        .unwrap()
+                };
+                let count = same_boot().count;
+                let deadline = Instant::now() + Duration::from_secs(1);
+                let executes = eventually("two reports, or a pause", || {
+                    let has_reported = same_boot().count >= count + 2;
+                    (has_reported || Instant::now() > deadline).then_some(has_reported)
+                });
+                if !executes {
+                    let _ = kill(processes.guard, Signal::SIGCONT);
+                }
+                executes.then_some((boot, processes))
+            },
+        )
     }
 
     /// Waits until both replicas have a write of the guest. The first point is older than its boot.
@@ -149,7 +203,6 @@ fn other_than(host: usize) -> usize {
 
 #[test]
 fn a_vm_comes_back_with_its_data_and_its_old_host_keeps_the_rest() {
-    let _permits = GuestPermits::acquire(1);
     let programs = tempfile::tempdir().unwrap();
     let path = format!(
         "{}:{}",
@@ -297,55 +350,49 @@ fn a_host_that_shuts_down_hands_over_all_writes(watched: &mut Watched, programs:
 
 #[test]
 fn a_vm_never_runs_twice_under_random_faults() {
-    let _permits = GuestPermits::acquire(1);
     let (mut lab, lan) = new_lab(Family::V4);
     let hosts = [(); 3].map(|()| lab.host(lan, Link::default()).unwrap());
     let cluster = Cluster::on_hosts(Plan::qemu(3), lab, &hosts).started();
-    let (mut watched, mut random) = (
-        Watched::start(cluster, "--ha --replicas 2"),
-        Random::seeded(),
-    );
-    let rounds = number_in("BLIXARD_E2E_ROUNDS").map_or(3, |rounds| 2 * rounds);
+    let mut watched = Watched::start(cluster, "--ha --replicas 2");
+    let mut random = Random::seeded(1);
+    let rounds = number_in("BLIXARD_E2E_ROUNDS").map_or(FAULTS.len() as u64, |rounds| 2 * rounds);
     watched.wait_for_replicated_write();
-    for round in 0..rounds {
-        let ((boot, view), fault) = (watched.protected(), random.below(8));
-        let (host, time) = (
-            boot.host,
-            Duration::from_millis(2_500 + random.below(5_000)),
-        );
-        let processes = watched.cluster.processes(host, &view);
-        println!("round {round}: fault {fault} on host {host} for {time:?}");
+
+    for (round, fault) in random.series_of(&FAULTS, rounds).into_iter().enumerate() {
+        let host = watched.protected().0.host;
+        let time = Duration::from_millis(2_500 + random.below(5_000));
+        println!("round {round}: {fault:?} on host {host} for {time:?}");
         match fault {
-            0..=3 => {
-                let way =
-                    [Cut::BothWays, Cut::Outgoing, Cut::Incoming, Cut::BothWays][fault as usize];
+            Fault::Cut(way) => {
                 watched.cluster.cut(host, way);
-                if fault == 3 {
-                    // Only the kernel's timer can end this guest.
-                    kill(processes.guard, Signal::SIGSTOP).unwrap();
-                    wait_for_process_end(processes.hypervisor);
-                } else {
-                    watched.watch_for(time);
-                }
+                watched.watch_for(time);
                 watched.cluster.heal(host);
             }
-            4 => {
+            Fault::StoppedGuard => {
+                let (boot, processes) = watched.stop_guard();
+                watched.cluster.cut(boot.host, Cut::BothWays);
+                wait_for_process_end(processes.hypervisor);
+                watched.cluster.heal(boot.host);
+            }
+            Fault::StoppedNode => {
                 watched.cluster.signal(host, Signal::SIGSTOP);
                 watched.watch_for(time);
                 watched.cluster.signal(host, Signal::SIGCONT);
             }
-            5 | 6 => {
-                if fault == 5 {
-                    watched.cluster.kill(&[host])
-                } else {
-                    watched.kill_host(host)
-                }
+            Fault::KilledNode => {
+                watched.cluster.kill(&[host]);
                 watched.watch_for(time);
                 watched.restart(host);
             }
-            _ => run_a_copy(&mut watched, &boot, processes.hypervisor, lan),
+            Fault::KilledHost => {
+                watched.kill_host(host);
+                watched.watch_for(time);
+                watched.restart(host);
+            }
+            Fault::CopiedDataDirectory => run_a_copy(&mut watched, lan),
         }
     }
+
     watched.protected();
     let boots = watched.observer.boots_of("db");
     assert!(
@@ -356,25 +403,31 @@ fn a_vm_never_runs_twice_under_random_faults() {
 }
 
 /// Starts a node on another host with a copy of its data directory, while the guest of the original runs on.
-fn run_a_copy(watched: &mut Watched, boot: &Boot, hypervisor: Pid, lan: Segment) {
-    let (data, original) = (
-        watched.cluster.data_dir(boot.host),
-        watched.cluster.env.path("original"),
-    );
+fn run_a_copy(watched: &mut Watched, lan: Segment) {
+    // Guard and guest stand still during the copy, which would otherwise have the disks of different instants. The
+    // timer of the lease may kill both at any moment.
+    let (boot, processes) = watched.stop_guard();
+    stop_process(processes.hypervisor);
+    let data = watched.cluster.data_dir(boot.host);
+    let original = watched.cluster.env.path("original");
     let permit = PermitFile::of(&data).unwrap();
     watched.cluster.kill(&[boot.host]);
     fs::rename(&data, &original).unwrap();
-    // `cp` would otherwise copy the disks at different instants. After a slow copy, the timer has killed the guest.
-    kill(hypervisor, Signal::SIGSTOP).unwrap();
-    assert!(
+    eventually("a whole copy", || {
+        // Other children of the killed node may still remove their files, which fails `cp`.
+        let _ = fs::remove_dir_all(&data);
         Command::new("cp")
             .arg("-a")
             .args([&original, &data])
             .status()
             .unwrap()
             .success()
-    );
-    let _ = kill(hypervisor, Signal::SIGCONT);
+            .then_some(())
+    });
+    for process in [processes.hypervisor, processes.guard] {
+        let _ = kill(process, Signal::SIGCONT);
+    }
+
     // Another host has another boot id, and so does not find the processes of the original.
     let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     for record in files(&data.join("vms"))
@@ -392,10 +445,11 @@ fn run_a_copy(watched: &mut Watched, boot: &Boot, hypervisor: Pid, lan: Segment)
     watched.cluster.change_host(boot.host, lan);
     watched.observer.listen(&watched.cluster, boot.host);
     watched.restart(boot.host);
-    watched.boot_after(boot);
+    watched.boot_after(&boot);
     watched.observer.running("db");
 
     kill_guests(&original);
+    wait_for_process_end(processes.hypervisor);
     fs::remove_file(permit.path())
         .and_then(|()| fs::remove_dir_all(original))
         .unwrap();
@@ -403,7 +457,6 @@ fn run_a_copy(watched: &mut Watched, boot: &Boot, hypervisor: Pid, lan: Segment)
 
 #[test]
 fn only_the_loss_of_the_majority_pauses_a_guest_and_only_one_with_ha() {
-    let _permits = GuestPermits::acquire(2);
     let rounds = number_in("BLIXARD_E2E_ROUNDS").map(|rounds| rounds / 2);
     let (mut lab, lan) = new_lab(Family::V4);
     let link = Link {
@@ -412,11 +465,10 @@ fn only_the_loss_of_the_majority_pauses_a_guest_and_only_one_with_ha() {
         ..Link::default()
     };
     let hosts = [(); 3].map(|()| lab.host(lan, link).unwrap());
-    let plan = Plan {
-        environment: if rounds.is_some() { &[] } else { LONG_LEASES },
-        ..Plan::qemu(3)
-    };
-    let mut watched = Watched::start(Cluster::on_hosts(plan, lab, &hosts).started(), "--ha");
+    let mut watched = Watched::start(
+        Cluster::on_hosts(Plan::qemu(3), lab, &hosts).started(),
+        "--ha",
+    );
     watched.run(1, "vm create plain --image beat --memory 128M --disk 4M");
     watched.observer.running("plain");
     let (boot, _) = watched.protected();

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use crate::access::{Listening, free_tcp_port};
 use crate::cluster::{Cluster, Plan};
-use crate::guests::{GuestPermits, guest_file, kill_guests};
+use crate::guests::kill_guests;
 use crate::program::{TIMEOUT, eventually};
 
 const CD_SECTOR: usize = 2048;
@@ -51,9 +51,42 @@ pub(crate) fn installer() -> Vec<u8> {
     cd
 }
 
-/// Returns a disk without boot code, whose EFI system partition has the test guest's kernel as its boot loader.
+/// Returns a UEFI program that halts. A kernel without a root file system would keep a processor busy in its panic.
+fn uefi_program() -> Vec<u8> {
+    const HEADER: usize = 0x44;
+    const OPTIONAL: usize = HEADER + 20;
+    const SECTION: usize = OPTIONAL + 0xf0;
+    let fields: [(usize, &[u8]); 14] = [
+        (0, b"MZ"),
+        (0x3c, b"\x40\0\0\0PE"),
+        // x86-64 with one section; the length of the optional header; executable.
+        (HEADER, &[0x64, 0x86, 1]),
+        (HEADER + 16, &[0xf0, 0, 0x22]),
+        // PE32+; the entry point; alignments in memory and in the file; sizes of the image and the headers.
+        (OPTIONAL, &[0x0b, 2]),
+        (OPTIONAL + 16, &[0, 0x10]),
+        (OPTIONAL + 32, &[0, 0x10, 0, 0, 0, 2]),
+        (OPTIONAL + 56, &[0, 0x20, 0, 0, 0, 2]),
+        // An application for UEFI, with 16 empty data directories.
+        (OPTIONAL + 68, &[10]),
+        (OPTIONAL + 108, &[16]),
+        // Size and address in memory, then in the file; code.
+        (SECTION, b".text"),
+        (SECTION + 8, &[0, 2, 0, 0, 0, 0x10, 0, 0, 0, 2, 0, 0, 0, 2]),
+        (SECTION + 36, &[0x20, 0, 0, 0x60]),
+        // cli; hlt; jmp back
+        (0x200, &[0xfa, 0xf4, 0xeb, 0xfd]),
+    ];
+    let mut program = vec![0; 0x400];
+    for (at, bytes) in fields {
+        program[at..at + bytes.len()].copy_from_slice(bytes);
+    }
+    program
+}
+
+/// Returns a disk without boot code, whose EFI system partition has that program as its boot loader.
 fn uefi_disk() -> Vec<u8> {
-    let mut partition = Cursor::new(vec![0; 40 << 20]);
+    let mut partition = Cursor::new(vec![0; 4 << 20]);
     fatfs::format_volume(&mut partition, fatfs::FormatVolumeOptions::new()).unwrap();
     {
         let volume = fatfs::FileSystem::new(&mut partition, fatfs::FsOptions::new()).unwrap();
@@ -66,7 +99,7 @@ fn uefi_disk() -> Vec<u8> {
         folder
             .create_file("BOOTX64.EFI")
             .unwrap()
-            .write_all(&std::fs::read(guest_file("vmlinuz")).unwrap())
+            .write_all(&uefi_program())
             .unwrap();
     }
     let mut disk = vec![0; 1 << 20];
@@ -75,7 +108,7 @@ fn uefi_disk() -> Vec<u8> {
             [0; 4],
             [0xef, 0, 0, 0],
             2048_u32.to_le_bytes(),
-            (40_u32 << 11).to_le_bytes(),
+            (4_u32 << 11).to_le_bytes(),
         ]
         .concat(),
     );
@@ -85,7 +118,6 @@ fn uefi_disk() -> Vec<u8> {
 
 #[test]
 fn a_cd_and_a_disk_for_uefi_boot() {
-    let _permits = GuestPermits::acquire(1);
     let cluster = Cluster::start(Plan::qemu(3));
     let run = |line: &str| cluster.run(1, &line.split(' ').collect::<Vec<_>>());
     let prints =
@@ -143,7 +175,7 @@ fn a_cd_and_a_disk_for_uefi_boot() {
         "a VM that boots from a disk has a screen"
     );
 
-    // Microsoft has not signed this kernel.
+    // Microsoft has not signed this program.
     run("vm create secure --image uefi --secure-boot").ends_with(0);
     prints("secure", "Access Denied");
     run("vm delete secure").ends_with(0);

@@ -1,10 +1,11 @@
 //! Guests under QEMU: their images, their processes, and commands in their shells.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Condvar, LazyLock, Mutex};
-use std::thread::available_parallelism;
 use std::time::Instant;
 
+use blixard_lab::QUICK_BOOT;
+use blixard_node::api::LogStart;
+use futures::TryStreamExt;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -15,47 +16,6 @@ use crate::program::{TIMEOUT, as_text, eventually, rest_after};
 
 /// Output of the test guest when its shell is ready.
 pub(crate) const READY: &str = "blixard-guest: ready";
-/// Maximum number of guests that run at the same time in all tests. Each uses one processor while it boots. Some tests
-/// need two guests.
-static GUESTS_MAX: LazyLock<usize> =
-    LazyLock::new(|| available_parallelism().map_or(2, |processors| processors.get().max(2)));
-
-/// Kernel arguments that shorten the boot on an emulated processor by a quarter. The tests need none of what they turn
-/// off.
-pub(crate) const QUICK_BOOT: &str =
-    "quiet nopti mitigations=off nokaslr ipv6.disable=1 cryptomgr.notests audit=0 apparmor=0";
-
-static GUESTS_RUNNING: Mutex<usize> = Mutex::new(0);
-static GUEST_ENDED: Condvar = Condvar::new();
-
-/// Permit to run a number of guests.
-pub(crate) struct GuestPermits(usize);
-
-impl GuestPermits {
-    /// Waits until this many more guests may run.
-    pub(crate) fn acquire(count: usize) -> Self {
-        assert!(count <= 2, "a test may run at most two guests");
-        // A failed test poisons the lock, but has released its permits.
-        let running = GUESTS_RUNNING
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner);
-        let is_full = |running: &mut usize| *running + count > *GUESTS_MAX;
-        let mut running = GUEST_ENDED
-            .wait_while(running, is_full)
-            .unwrap_or_else(std::sync::PoisonError::into_inner);
-        *running += count;
-        Self(count)
-    }
-}
-
-impl Drop for GuestPermits {
-    fn drop(&mut self) {
-        *GUESTS_RUNNING
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner) -= self.0;
-        GUEST_ENDED.notify_all();
-    }
-}
 
 /// Returns the path of one of the test guest's files.
 pub(crate) fn guest_file(name: &str) -> String {
@@ -154,7 +114,19 @@ impl Cluster {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let check_started = Instant::now();
-            let log = self.vm_log(id, name);
+            let log = self.look(id, async |client| {
+                let log = client
+                    .vm_logs(&name.parse().unwrap(), false, LogStart::At(0))
+                    .await?;
+                // A log that is cut off counts as empty, and the next look gets it again.
+                Ok(log
+                    .content
+                    .try_collect::<Vec<_>>()
+                    .await
+                    .unwrap_or_default()
+                    .concat())
+            });
+            let log = String::from_utf8_lossy(&log.unwrap_or_default()).into_owned();
             if log.matches(READY).count() >= times {
                 return;
             }
@@ -221,6 +193,16 @@ pub(crate) fn wait_for_process_end(pid: Pid) {
     eventually(&format!("the end of process {pid}"), || {
         (!is_alive(pid)).then_some(())
     });
+}
+
+/// Stops a process, and waits until the signal has taken effect. Returns false if the process has ended.
+pub(crate) fn stop_process(pid: Pid) -> bool {
+    let _ = kill(pid, Signal::SIGSTOP);
+    eventually(&format!("the stop of process {pid}"), || {
+        let is_stopped = std::fs::read_to_string(format!("/proc/{pid}/stat"))
+            .is_ok_and(|stat| stat.contains(") T "));
+        (is_stopped || !is_alive(pid)).then_some(is_stopped)
+    })
 }
 
 pub(crate) fn is_alive(pid: Pid) -> bool {

@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::cluster::{Cluster, Plan};
 use crate::disk_model::{Guest, MIB};
 use crate::firmware::{installed_disk, installer};
-use crate::guests::{GuestPermits, kill_guests};
+use crate::guests::kill_guests;
 use crate::program::eventually;
 
 /// The owner, the index of four bytes in the TPM's memory, and an empty password.
@@ -56,7 +56,6 @@ impl Guest {
 
 #[test]
 fn the_state_of_a_tpm_follows_its_vm() {
-    let _permits = GuestPermits::acquire(2);
     let mut guest = Guest::start(3);
     guest.restart_with("--tpm --unset node");
     guest.ask_tpm(&format!(
@@ -116,7 +115,6 @@ fn the_state_of_a_tpm_follows_its_vm() {
 
 #[test]
 fn a_guest_returns_what_it_frees_and_keeps_its_limits() {
-    let _permits = GuestPermits::acquire(1);
     let mut guest = Guest::start(1);
     let uuid = "8f4e1c52-7a3b-4d09-9c61-2b5e0d7a4f13";
     guest.restart_with(&format!(
@@ -217,7 +215,6 @@ fn a_guest_returns_what_it_frees_and_keeps_its_limits() {
 
 #[test]
 fn imported_vms_boot_from_each_bus_and_from_their_cds() {
-    let _permits = GuestPermits::acquire(1);
     let cluster = Cluster::start(Plan::qemu(1));
     let last_boot = |vm: &str, times: usize| {
         let boots = || Vec::from_iter(cluster.vm_log(1, vm).match_indices("D!").map(|(at, _)| at));

@@ -5,7 +5,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, Plan};
-use crate::guests::{GuestPermits, guest_file, run_in_guest};
+use crate::guests::{guest_file, run_in_guest};
 use crate::program::as_text;
 
 /// Several times the amount that the guest reads during its boot.
@@ -36,7 +36,6 @@ fn is_lazy(vm: &Value) -> bool {
 
 #[test]
 fn lazy_guest_survives_crashes_of_its_source_and_its_node() {
-    let _permits = GuestPermits::acquire(1);
     let mut cluster = Cluster::start(Plan::qemu(2));
     cluster
         .run(1, &["cluster", "set", "--copies", "1"])

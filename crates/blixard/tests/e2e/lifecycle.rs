@@ -8,22 +8,11 @@ use nix::unistd::geteuid;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, Plan};
-use crate::guests::{GuestPermits, guest_file, run_in_guest, wait_for_process_end};
+use crate::guests::{guest_file, run_in_guest, wait_for_process_end};
 use crate::http_client;
 use crate::http_server::HttpServer;
-use crate::program::eventually;
 use crate::program::session::Session;
-
-/// Ports that guests publish. They are apart from those of nodes, and below the system's ephemeral ports.
-const PUBLISHED: std::ops::Range<u16> = 31_000..32_700;
-
-fn free_published_port() -> u16 {
-    let begin = std::process::id() as usize % PUBLISHED.len();
-    let mut ports = PUBLISHED.cycle().skip(begin).take(PUBLISHED.len());
-    ports
-        .find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
-        .expect("a port of this range is free")
-}
+use crate::program::{eventually, free_port};
 
 fn runs(view: &Value, restarts: u64) -> bool {
     view["phase"] == "running" && view["restarts"] == restarts
@@ -66,10 +55,9 @@ fn reasons_during(
 
 #[test]
 fn vm_is_restarted_after_each_failure_until_it_is_deleted() {
-    let _permits = GuestPermits::acquire(1);
     let cluster = Cluster::start(Plan::qemu(2));
     cluster.import_tiny(1);
-    let port = free_published_port();
+    let port = free_port("127.0.0.1");
     let (publish, user_data) = (
         format!("{port}:80"),
         cluster
@@ -269,7 +257,6 @@ fn vm_is_restarted_after_each_failure_until_it_is_deleted() {
 
 #[test]
 fn unresponsive_guests_are_forced_off_and_others_stay_stopped() {
-    let _permits = GuestPermits::acquire(2);
     let cluster = Cluster::start(Plan::qemu(1));
     cluster.import_tiny(1);
     // Without an initial ramdisk the kernel panics, and `panic=0` keeps it in that state.
@@ -335,7 +322,7 @@ fn unresponsive_guests_are_forced_off_and_others_stay_stopped() {
             ],
         )
         .ends_with(0);
-    let listener = TcpListener::bind(("127.0.0.1", free_published_port())).unwrap();
+    let listener = TcpListener::bind(("127.0.0.1", free_port("127.0.0.1"))).unwrap();
     let port = listener.local_addr().unwrap().port();
     let ran = create(
         "late",

@@ -5,7 +5,6 @@ use std::process::{Command, Stdio};
 use nix::sys::signal::Signal;
 
 use crate::cluster::{Cluster, Plan};
-use crate::guests::GuestPermits;
 use crate::program::session::Session;
 use crate::program::{CommandResult, PROGRAM, eventually, signal, with_own_mounts};
 
@@ -62,7 +61,6 @@ impl Guest {
 
 #[test]
 fn commands_and_copies_behave_as_their_users_expect() {
-    let _permits = GuestPermits::acquire(1);
     let guest = Guest(Cluster::start(Plan::qemu(2)));
     guest.0.import_guest(2, "initrd-login.gz");
     let run = [

@@ -2,8 +2,8 @@
 //! afterwards that all acknowledged changes are there.
 //!
 //! The tests print what they measured (`cargo test -p blixard --test e2e -- --nocapture`). `BLIXARD_E2E_ROUNDS` sets
-//! the number of rounds of the random kills, `BLIXARD_E2E_SEED` repeats a failed series, and `BLIXARD_E2E_SECONDS` sets
-//! the duration of writes between distant hosts.
+//! the number of rounds of a series, `BLIXARD_E2E_SEED` replaces its fixed seed, and `BLIXARD_E2E_SECONDS` sets the
+//! duration of writes between distant hosts.
 
 #![allow(
     clippy::unwrap_used,
@@ -49,6 +49,7 @@ mod node_log;
 mod notifications;
 mod observability;
 mod observer;
+mod open_clients;
 mod openmetrics;
 mod outage;
 mod outside_services;

@@ -7,7 +7,7 @@ use nix::sys::signal::Signal;
 use serde_json::json;
 
 use crate::cluster::{Cluster, Plan};
-use crate::guests::{GuestPermits, run_in_guest};
+use crate::guests::run_in_guest;
 use crate::nat::{ANY_ADDRESS, addresses, new_lab, start_cluster};
 use crate::program::eventually;
 use crate::swarm::data_file;
@@ -134,7 +134,6 @@ fn transfers_continue_after_address_changes_disconnections_and_sleep() {
 
 #[test]
 fn consoles_continue_after_address_changes_disconnections_and_sleep() {
-    let _permits = GuestPermits::acquire(1);
     let (mut lab, internet) = new_lab(Family::V4);
     let hosts = [(); 3].map(|()| lab.host(internet, Link::default()).unwrap());
     let mut cluster = start_cluster(Plan::qemu(3), ANY_ADDRESS, lab, &hosts);

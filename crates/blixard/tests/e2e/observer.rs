@@ -5,8 +5,9 @@ use std::net::TcpListener;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use blixard_lab::QUICK_BOOT;
+
 use crate::cluster::Cluster;
-use crate::guests::QUICK_BOOT;
 use crate::program::eventually;
 
 /// Address at which the observer listens. The routers of all test clusters let their guests reach it.

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::access::{Listening, free_tcp_port};
 use crate::cluster::{Cluster, Plan};
-use crate::guests::{GuestPermits, READY, run_in_guest};
+use crate::guests::{READY, run_in_guest};
 use crate::http_client;
 use crate::program::{TestEnv, eventually};
 
@@ -187,7 +187,6 @@ fn vms_of_dead_nodes_are_unknown_with_and_without_a_majority() {
 
 #[test]
 fn a_guest_is_reached_without_a_majority_also_after_a_restart() {
-    let _permits = GuestPermits::acquire(1);
     let mut cluster = with_learner(Plan::qemu(3));
     cluster.import_tiny(4);
     cluster

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::cluster::{Cluster, Plan};
 use crate::crash::FAILOVER_MAX;
-use crate::guests::{GuestPermits, is_alive};
+use crate::guests::is_alive;
 use crate::program::eventually;
 use crate::writer::{AckedWrites, Writer};
 
@@ -54,7 +54,6 @@ fn assert_reports_no_leader(cluster: &Cluster, id: usize) {
 
 #[test]
 fn partitioned_follower_does_not_disturb_writes_and_rejoins() {
-    let _permits = GuestPermits::acquire(1);
     let mut cluster = Cluster::in_lab(Plan::qemu(3));
     cluster.import_disk();
     cluster.import_tiny(1);

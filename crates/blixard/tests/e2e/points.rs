@@ -5,12 +5,11 @@ use std::path::{Path, PathBuf};
 
 use crate::cluster::{Cluster, Plan};
 use crate::disk_model::{Guest, MIB, check_file, files};
-use crate::guests::{GuestPermits, guest_file};
+use crate::guests::guest_file;
 use crate::program::{as_text, eventually};
 
 #[test]
 fn snapshots_bring_back_a_disk_and_survive_a_killed_node() {
-    let _permits = GuestPermits::acquire(1);
     let mut guest = Guest::start(2);
     guest.write(2, "over-the-image");
     guest.write(20, "good");
@@ -102,7 +101,6 @@ fn snapshots_bring_back_a_disk_and_survive_a_killed_node() {
 
 #[test]
 fn backups_restore_in_this_cluster_in_another_and_without_any() {
-    let _permits = GuestPermits::acquire(1);
     let mut guest = Guest::start(1);
     let nas = tempfile::tempdir().unwrap();
     let (folder, key) = (nas.path().join("backups"), nas.path().join("nas.key"));

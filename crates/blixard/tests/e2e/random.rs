@@ -4,9 +4,9 @@
 pub(crate) struct Random(u64);
 
 impl Random {
-    /// Uses the seed in `BLIXARD_E2E_SEED`, or a different one in each run. Prints the seed.
-    pub(crate) fn seeded() -> Self {
-        let seed = number_in("BLIXARD_E2E_SEED").unwrap_or_else(|| u64::from(std::process::id()));
+    /// Uses the seed in `BLIXARD_E2E_SEED`, or else the fixed one of the test. Prints the seed.
+    pub(crate) fn seeded(fixed: u64) -> Self {
+        let seed = number_in("BLIXARD_E2E_SEED").unwrap_or(fixed);
         println!("BLIXARD_E2E_SEED={seed} repeats this series");
         Self(seed)
     }
@@ -18,6 +18,18 @@ impl Random {
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         (z ^ (z >> 31)) % limit
+    }
+
+    /// Returns `count` items. Each item comes once, in a random order, before any comes again.
+    pub(crate) fn series_of<T: Copy>(&mut self, items: &[T], count: u64) -> Vec<T> {
+        let mut left = Vec::new();
+        let next = |_| {
+            if left.is_empty() {
+                left = items.to_vec();
+            }
+            left.swap_remove(self.below(left.len() as u64) as usize)
+        };
+        (0..count).map(next).collect()
     }
 }
 

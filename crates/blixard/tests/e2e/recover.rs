@@ -4,7 +4,7 @@ use blixard_lab::Cut;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, Plan};
-use crate::guests::{GuestPermits, is_alive};
+use crate::guests::is_alive;
 use crate::program::eventually;
 
 const REMOVED: i32 = 12;
@@ -39,7 +39,6 @@ fn recover(cluster: &Cluster) {
 
 #[test]
 fn recovery_continues_the_cluster_on_one_of_three_nodes() {
-    let _permits = GuestPermits::acquire(1);
     let mut cluster = Cluster::start(Plan::qemu(3));
     cluster.import_disk();
     cluster.import_tiny(1);

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::Plan;
 use crate::disk_model::{Guest, MIB, check_file, files};
-use crate::guests::{GuestPermits, kill_guests};
+use crate::guests::kill_guests;
 use crate::nat::{ANY_ADDRESS, new_lab, start_cluster};
 use crate::program::{as_text, eventually};
 
@@ -59,7 +59,6 @@ impl Guest {
 
 #[test]
 fn a_vm_and_its_volume_outlive_their_host() {
-    let _permits = GuestPermits::acquire(1);
     let mut guest = Guest::start(3);
     let mut volume = a_running_guest_gets_a_volume_that_grows(&guest);
     guest.write(2, "over-the-image");

@@ -7,7 +7,7 @@ use blixard_lab::{Cut, Family, Link};
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, Plan};
-use crate::guests::{GuestPermits, Processes, is_alive};
+use crate::guests::{Processes, is_alive};
 use crate::nat::new_lab;
 use crate::program::{as_text, eventually, free_address};
 
@@ -185,7 +185,6 @@ fn copied_data_directory_works_only_after_its_node_has_ended() {
 
 #[test]
 fn partitioned_node_ends_with_its_guests_when_a_copy_has_replaced_it() {
-    let _permits = GuestPermits::acquire(2);
     let (mut lab, lan) = new_lab(Family::V4);
     let hosts: Vec<_> = (0..4)
         .map(|_| lab.host(lan, Link::default()).unwrap())

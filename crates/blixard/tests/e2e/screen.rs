@@ -7,7 +7,6 @@ use des::cipher::{BlockEncrypt, KeyInit};
 
 use crate::access::{Listening, free_tcp_port};
 use crate::cluster::{Cluster, Plan};
-use crate::guests::GuestPermits;
 use crate::program::dashboard::{Browser, Dashboard};
 use crate::program::{TIMEOUT, eventually};
 
@@ -56,7 +55,6 @@ fn screen_width(port: u16, password: &str) -> Option<u16> {
 
 #[test]
 fn the_dashboard_shows_the_screen_and_passes_keys() {
-    let _permits = GuestPermits::acquire(1);
     let cluster = Cluster::start(Plan::qemu(1));
     cluster.env.write("painter.raw", painter());
     cluster

@@ -6,7 +6,6 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, Plan};
-use crate::guests::GuestPermits;
 use crate::program::{as_text, eventually};
 
 /// Size of the image. Its transfer is long enough to be interrupted.
@@ -42,7 +41,6 @@ fn bytes_done(vm: &Value) -> Option<u64> {
 
 #[test]
 fn transfer_resumes_after_its_receiver_is_killed() {
-    let _permits = GuestPermits::acquire(1);
     let mut cluster = Cluster::start(Plan::qemu(3));
     cluster
         .run(1, &["cluster", "set", "--copies", "1"])

@@ -5,7 +5,7 @@ use std::net::{Shutdown, TcpStream};
 
 use crate::access::{Listening, free_tcp_port};
 use crate::cluster::{Cluster, Plan};
-use crate::guests::{GuestPermits, run_in_guest};
+use crate::guests::run_in_guest;
 use crate::program::{TIMEOUT, eventually};
 
 /// More than a node accepts QUIC connections from one client.
@@ -27,7 +27,6 @@ fn answering(port: u16, request: &str) -> TcpStream {
 
 #[test]
 fn forwarded_connections_are_served_or_reset_with_a_reason() {
-    let _permits = GuestPermits::acquire(1);
     let mut cluster = Cluster::start(Plan::qemu(3));
     cluster.import_tiny(2);
     cluster

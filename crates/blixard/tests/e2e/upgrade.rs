@@ -3,11 +3,12 @@
 //! `cargo xtask upgrade` sets `BLIXARD_E2E_RELEASE` to the program of each earlier release. Without it, the old nodes
 //! run today's program with a label that holds them at the first feature level.
 
+use blixard_core::FeatureLevel;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, Plan};
-use crate::guests::{GuestPermits, is_alive, run_in_guest};
+use crate::guests::{is_alive, run_in_guest};
 use crate::program::{CommandResult, PROGRAM, eventually};
 use crate::writer::{AckedWrites, Writer};
 
@@ -156,15 +157,16 @@ fn three_nodes_are_upgraded_under_load_and_one_steps_back() {
             arguments: &["--label", "feature-level=1"],
         },
     };
-    let _permits = GuestPermits::acquire(1);
     let mut cluster = Cluster::planned(Plan::qemu(3));
     let version = cluster
         .env
         .command_of(old.program, &["--version"])
         .output()
         .unwrap();
-    let old_level = if CommandResult::of(version).stdout.contains(" 0.2.") {
-        2
+    let version = CommandResult::of(version).stdout;
+    // So far, the level of each release is its minor number.
+    let old_level: u64 = if release.is_some() {
+        version.split('.').nth(1).unwrap().parse().unwrap()
     } else {
         1
     };
@@ -231,7 +233,7 @@ fn three_nodes_are_upgraded_under_load_and_one_steps_back() {
         cluster.ask(1, &["cluster", "transfer-leader", "1"])
     });
     writes.add(replace(&mut cluster, 1, NEW, "leader"));
-    wait_for_level(&cluster, 3, &[]);
+    wait_for_level(&cluster, FeatureLevel::LATEST.number().into(), &[]);
     writes.add(replace(&mut cluster, 3, NEW, "risen"));
 
     writes.assert_kept_by(&cluster, 2);
@@ -287,9 +289,8 @@ fn release_is_refused(cluster: &mut Cluster, old: Version<'_>) {
     let joining = cluster.add_node();
     old.spawn(cluster, joining);
     assert_eq!(cluster.ends(joining), Some(10));
-    assert!(
-        cluster
-            .log(joining)
-            .contains("install Blixard 0.3.0 or newer")
-    );
+    assert!(cluster.log(joining).contains(&format!(
+        "install Blixard {} or newer",
+        FeatureLevel::LATEST.first_release()
+    )));
 }

@@ -3,10 +3,8 @@
 pub(crate) mod dashboard;
 pub(crate) mod session;
 
-use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
@@ -169,35 +167,17 @@ pub(crate) fn eventually_within<T>(
     }
 }
 
-/// Sleeps for as long as the last check took. Most checks start a process, which takes CPU time from the program under
+/// Sleeps three times as long as the last check took, so that a wait leaves most of a processor to the program under
 /// test.
 pub(crate) fn rest_after(check_started: Instant) {
     std::thread::sleep(
-        check_started
-            .elapsed()
-            .clamp(Duration::from_millis(20), Duration::from_millis(500)),
+        (3 * check_started.elapsed()).clamp(Duration::from_millis(40), Duration::from_millis(400)),
     );
 }
 
-/// Ports for the nodes of tests. They are below the system's ephemeral ports, so no client takes one between the check
-/// and the bind.
-const PORTS: std::ops::Range<u16> = 20_000..30_000;
-/// Distance between the first ports that different test processes try, so that parallel runs rarely collide.
-const PORTS_PER_PROCESS: u16 = 100;
-
-/// Returns a port of this host address that is free for UDP, and whose number plus 1000 is free for TCP.
+/// Returns a port of this host address that no other test gets. The TCP port 1000 above it is free as well.
 pub(crate) fn free_port(host: &str) -> u16 {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let ranges = PORTS.len() as u16 / PORTS_PER_PROCESS;
-    let first = (std::process::id() % u32::from(ranges)) as u16 * PORTS_PER_PROCESS;
-    for _ in PORTS {
-        let port =
-            PORTS.start + (first + NEXT.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u16;
-        if UdpSocket::bind((host, port)).is_ok() && TcpListener::bind((host, port + 1000)).is_ok() {
-            return port;
-        }
-    }
-    panic!("no free port");
+    blixard_lab::free_port(host.parse().unwrap()).unwrap()
 }
 
 /// Returns a loopback address with such a port.

@@ -6,10 +6,11 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use blixard_lab::QUICK_BOOT;
 use nix::unistd::Pid;
 
 use crate::cluster::Cluster;
-use crate::guests::{QUICK_BOOT, run_in_guest};
+use crate::guests::run_in_guest;
 use crate::program::session::Session;
 use crate::program::{CommandResult, TIMEOUT};
 

@@ -8,7 +8,6 @@ use blixard_lab::{Family, Link};
 use super::bench::{Guest, connect, echoes};
 use super::on_host;
 use crate::cluster::{Cluster, Plan};
-use crate::guests::GuestPermits;
 use crate::nat::new_lab;
 use crate::program::eventually;
 
@@ -26,7 +25,6 @@ impl Drop for DhcpServer {
 
 #[test]
 fn a_guest_joins_the_lan_of_its_host_and_keeps_its_private_card() {
-    let _permits = GuestPermits::acquire(1);
     let (mut lab, lan) = new_lab(Family::V4);
     let [first, second, printer] = [(); 3].map(|()| lab.host(lan, Link::default()).unwrap());
     let (own, server) = (lab.ipv4(second).unwrap(), lab.ipv4(printer).unwrap());

@@ -8,14 +8,12 @@ use nix::sys::signal::{Signal, kill};
 
 use super::bench::{Guest, connect, echoes, serve_outside};
 use crate::cluster::{Cluster, Plan};
-use crate::guests::GuestPermits;
 use crate::nat::new_lab;
 use crate::program::session::Session;
 use crate::program::{TestEnv, as_text, eventually};
 
 #[test]
 fn a_laptop_reaches_guests_through_any_node_until_it_loses_its_role() {
-    let _permits = GuestPermits::acquire(1);
     let (mut lab, internet) = new_lab(Family::V4);
     let hosts = [(); 3].map(|()| lab.host(internet, Link::default()).unwrap());
     let home = lab.home(internet, Nat::Symmetric).unwrap();

@@ -14,7 +14,7 @@ use blixard_lab::{Family, Firewall, Link, Nat};
 use nix::sys::signal::{Signal, kill};
 
 use crate::cluster::{Cluster, Plan};
-use crate::guests::{GuestPermits, is_alive, kill_guests, wait_for_process_end};
+use crate::guests::{is_alive, kill_guests, wait_for_process_end};
 use crate::nat::{ANY_ADDRESS, new_lab, start_cluster};
 use crate::partition::term;
 use crate::program::{as_text, eventually, eventually_within};
@@ -42,7 +42,6 @@ fn metric(cluster: &Cluster, node: usize, name: &str) -> u64 {
 
 #[test]
 fn a_guest_reaches_the_outside_but_not_its_host() {
-    let _permits = GuestPermits::acquire(1);
     let (mut lab, internet) = new_lab(Family::Both);
     let [host, server] = [(); 2].map(|()| lab.host(internet, Link::default()).unwrap());
     let (v4, v6, own_v6) = (
@@ -214,7 +213,6 @@ fn sends_large_packets_to_db(web: &mut Guest) {
 
 #[test]
 fn guests_talk_through_a_relay() {
-    let _permits = GuestPermits::acquire(2);
     let (mut lab, internet) = new_lab(Family::V4);
     let hosts = [(); 2].map(|()| lab.host(internet, Link::default()).unwrap());
     let relay = relay_on(&lab, hosts[0]);
@@ -249,7 +247,6 @@ fn guests_talk_through_a_relay() {
 
 #[test]
 fn guests_behind_nats_talk_by_name_within_their_rules() {
-    let _permits = GuestPermits::acquire(2);
     let (mut lab, internet) = new_lab(Family::V4);
     let mut hosts = vec![lab.host(internet, Link::default()).unwrap()];
     for _ in 0..2 {
@@ -368,7 +365,6 @@ fn guests_behind_nats_talk_by_name_within_their_rules() {
 
 #[test]
 fn address_name_and_ports_follow_a_vm_through_a_failover() {
-    let _permits = GuestPermits::acquire(1);
     let (mut lab, lan) = new_lab(Family::V4);
     let hosts = [(); 3].map(|()| lab.host(lan, Link::default()).unwrap());
     let mut cluster = Cluster::on_hosts(Plan::qemu(3), lab, &hosts).started();
@@ -419,7 +415,6 @@ fn address_name_and_ports_follow_a_vm_through_a_failover() {
 
 #[test]
 fn floods_of_one_guest_harm_neither_others_nor_the_cluster() {
-    let _permits = GuestPermits::acquire(2);
     let (mut lab, internet) = new_lab(Family::V4);
     let lossy = Link {
         delay: Duration::from_millis(12),
@@ -492,7 +487,6 @@ fn on_lab_host_without_icmp(lab: &blixard_lab::Lab, host: blixard_lab::Host) {
 
 #[test]
 fn a_host_without_a_router_falls_back_and_refuses_rules() {
-    let _permits = GuestPermits::acquire(1);
     let programs = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink("/bin/false", programs.path().join("nft")).unwrap();
     let path = format!(

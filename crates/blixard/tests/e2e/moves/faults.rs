@@ -13,8 +13,7 @@ const FAULTS: u64 = 6;
 
 #[test]
 fn an_interrupted_move_leaves_one_guest_and_nothing_else() {
-    let _permits = GuestPermits::acquire(2);
-    let (mut cluster, mut random) = (Cluster::in_lab(Plan::qemu(3)), Random::seeded());
+    let (mut cluster, mut random) = (Cluster::in_lab(Plan::qemu(3)), Random::seeded(1));
     let (mut web, client) = cluster.start_writing_guest();
     let boot = web.run(BOOT_ID);
     let duration_ms = cluster.migrate("web --to 3")["duration_ms"]
@@ -22,7 +21,7 @@ fn an_interrupted_move_leaves_one_guest_and_nothing_else() {
         .unwrap();
 
     let first = random.below(FAULTS);
-    for round in 0..number_in("BLIXARD_E2E_ROUNDS").map_or(3, |rounds| rounds.min(50)) {
+    for round in 0..number_in("BLIXARD_E2E_ROUNDS").map_or(FAULTS, |rounds| rounds.min(50)) {
         let (from, fault) = (cluster.settled_node(), (first + round) % FAULTS);
         let (to, after) = (5 - from, Duration::from_millis(random.below(duration_ms)));
         cluster
@@ -64,7 +63,6 @@ fn an_interrupted_move_leaves_one_guest_and_nothing_else() {
 
 #[test]
 fn a_guest_runs_on_when_the_new_host_rejects_its_devices() {
-    let _permits = GuestPermits::acquire(2);
     let (mut lab, lan) = new_lab(Family::V4);
     let hosts = [(); 2].map(|()| lab.host(lan, Link::default()).unwrap());
     let mut cluster = Cluster::on_hosts(Plan::qemu(2), lab, &hosts);
@@ -102,7 +100,6 @@ fn a_guest_runs_on_when_the_new_host_rejects_its_devices() {
 
 #[test]
 fn a_move_that_cannot_converge_says_so_and_ends_with_ctrl_c() {
-    let _permits = GuestPermits::acquire(2);
     let (mut lab, lan) = new_lab(Family::V4);
     let hosts = [(); 2].map(|()| {
         lab.host(

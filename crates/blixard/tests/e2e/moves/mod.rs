@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::cluster::{Cluster, Plan};
 use crate::disk_model::files;
 use crate::guest_network::bench::{Guest, connect, echoes};
-use crate::guests::{GuestPermits, wait_for_process_end};
+use crate::guests::wait_for_process_end;
 use crate::nat::{ANY_ADDRESS, new_lab, start_cluster};
 use crate::program::eventually;
 
@@ -103,7 +103,6 @@ impl Cluster {
 
 #[test]
 fn a_guest_moves_between_nats_with_its_disks_connections_and_console() {
-    let _permits = GuestPermits::acquire(2);
     let (mut lab, internet) = new_lab(Family::V4);
     let mut hosts = vec![lab.host(internet, Link::default()).unwrap()];
     for _ in 0..2 {
@@ -185,7 +184,6 @@ fn a_guest_moves_between_nats_with_its_disks_connections_and_console() {
 
 #[test]
 fn a_guest_keeps_its_memory_through_a_reboot_of_its_host() {
-    let _permits = GuestPermits::acquire(1);
     let mut cluster = Cluster::in_lab(Plan::qemu(1));
     let [mut web] = Guest::start(&cluster, ["web --disk 8M --on-host-shutdown suspend"]);
     let (boot, vm) = (web.run(BOOT_ID), cluster.vm(1, "web").unwrap());

@@ -5,7 +5,6 @@ use crate::guests::kill_guests;
 
 #[test]
 fn a_connection_lasts_while_all_hosts_are_drained_and_restarted() {
-    let _permits = GuestPermits::acquire(2);
     let mut cluster = Cluster::in_lab(Plan::qemu(3));
     let [mut client, _] = Guest::start(&cluster, ["client --node 1", "web --node 2 --disk 8M"]);
     ["client", "web"].into_iter().for_each(|vm| {
