@@ -8,9 +8,10 @@ use std::process::Command;
 use toml::Table;
 
 /// Version and commit of each release, oldest first.
-pub(crate) const RELEASES: [(&str, &str); 2] = [
+pub(crate) const RELEASES: [(&str, &str); 3] = [
     ("0.1.0", "54c693ec2a43c28ad36c2344995e30dfa223576b"),
     ("0.2.0", "736f4b23a14b5f1105ea9b21e4a0240a428de9d7"),
+    ("0.3.0", "40f192c54107bf3ff2c8fd49736e58524f33a700"),
 ];
 
 /// Runs the test.

@@ -15,7 +15,12 @@ use crate::Node;
 pub const LEVEL_LABEL: &str = "feature-level";
 
 /// First release of each level, from level 1.
-const FIRST_RELEASES: [Release; 3] = [Release([0, 1, 0]), Release([0, 2, 0]), Release([0, 3, 0])];
+const FIRST_RELEASES: [Release; 4] = [
+    Release([0, 1, 0]),
+    Release([0, 2, 0]),
+    Release([0, 3, 0]),
+    Release([0, 4, 0]),
+];
 
 /// Major, minor and patch number of a release. Later releases are greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

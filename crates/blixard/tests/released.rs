@@ -40,7 +40,7 @@ type Promises = BTreeSet<String>;
 const REQUIRED: &str = "required ";
 
 /// Versions of the releases, oldest first. When a release is recorded, it is the last one.
-const RELEASES: [&str; 2] = ["0.1.0", "0.2.0"];
+const RELEASES: [&str; 3] = ["0.1.0", "0.2.0", "0.3.0"];
 
 fn path_of(release: &str, file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -430,6 +430,16 @@ fn command_lines_have_the_same_results() {
     let env = test_env();
     env.disk("disk.raw", 0);
     env.disk("big.raw", 1);
+    env.disk("vm-100-disk-0.raw", 2);
+    env.write(
+        "100.conf",
+        "name: imported\nmemory: 64\nsata0: lvm:vm-100-disk-0\n",
+    );
+    env.write(
+        "vms.yaml",
+        "vms:\n- name: applied\n  image: disk\n  memory: 64M\n",
+    );
+    std::fs::create_dir(env.path("nas")).unwrap();
     let (first, other) = (env.node(), env.node_in("other"));
     let (second, _third) = (join(&env, "2", &first), join(&env, "3", &first));
     eventually("three nodes", || {
@@ -445,19 +455,21 @@ fn command_lines_have_the_same_results() {
         (ran.code == 0 && count(&ran.json()) == 3).then_some(())
     });
     let free = free_address();
-    let addresses = [
+    let folder = env.path("").display().to_string();
+    let placeholders = [
         ("{node}", &first.address),
         ("{node2}", &second.address),
         ("{other}", &other.address),
         ("{free}", &free),
+        ("{folder}", &folder),
     ];
 
     let mut results = Vec::new();
     let mut answer = Value::Null;
     for (line, promises) in read(&RELEASES, "output.txt") {
         let fill = |word: &str| {
-            if let Some((name, address)) = addresses.iter().find(|(name, _)| word.contains(name)) {
-                return word.replace(name, address);
+            if let Some((name, value)) = placeholders.iter().find(|(name, _)| word.contains(name)) {
+                return word.replace(name, value);
             }
             // `{/share/id}` is a field of the last answer.
             match word

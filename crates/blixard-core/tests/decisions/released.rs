@@ -71,7 +71,11 @@ fn logs_of_earlier_releases_give_the_same_outcomes_and_states() {
     if std::env::var_os("BLIXARD_BLESS").is_some() && !own.exists() {
         std::fs::write(own, record()).unwrap();
     }
-    assert!(folder.join("0.1.0.log").exists() && folder.join("0.2.0.log").exists());
+    assert!(
+        ["0.1.0.log", "0.2.0.log", "0.3.0.log"]
+            .iter()
+            .all(|file| folder.join(file).exists())
+    );
     for path in std::fs::read_dir(folder)
         .unwrap()
         .map(|file| file.unwrap().path())

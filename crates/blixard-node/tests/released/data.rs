@@ -71,7 +71,8 @@ fn has_all_of(today: &Value, released: &Value) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_and_log_give_the_digest_of_the_release() -> Result<()> {
     check_digest("0.1.0").await?;
-    check_digest("0.2.0").await
+    check_digest("0.2.0").await?;
+    check_digest("0.3.0").await
 }
 
 async fn check_digest(release: &str) -> Result<()> {
@@ -167,11 +168,49 @@ async fn a_node_has_everything_that_release_0_2_0_stored() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_has_everything_that_release_0_3_0_stored() -> Result<()> {
+    let dir = unpack("0.3.0")?;
+    let (node, client) = open_and_compare(&dir, 3).await?;
+    for (command, today) in [
+        ("notify list", json!(client.recipients().await?)),
+        ("net list", json!(client.lans().await?)),
+        ("volume list", json!(client.volumes().await?)),
+    ] {
+        assert!(
+            has_all_of(&today, &listed(dir.path(), command)?),
+            "{command}: {today}"
+        );
+    }
+    assert!(has_all_of(
+        &json!(client.cordons().await?),
+        &listed(dir.path(), "cluster status")?["cordons"]
+    ));
+
+    let db = json!(client.definition(&"db".parse()?).await?.definition);
+    let card = json!({ "network": "private", "isolate": true, "allow": ["shop:5432/tcp"], "outbound": "none" });
+    assert!(
+        has_all_of(&db, &json!({ "protect": true, "network_cards": [card] })),
+        "{db}"
+    );
+    let windows = json!(client.definition(&"windows".parse()?).await?.definition);
+    let recorded = json!({
+        "network_cards": [{ "network": "office", "model": "e1000e" }, { "network": "private", "model": "e1000e" }],
+        "placement": { "require": { "os": "windows" } },
+        "hardware": { "disk_bus": "sata", "tpm": true },
+    });
+    assert!(has_all_of(&windows, &recorded), "{windows}");
+
+    client.close().await;
+    node.shutdown().await;
+    Ok(())
+}
+
 /// Starts a node in the directory of a release with this feature level. Waits until the level has risen, and compares
 /// the content that all releases have.
 async fn open_and_compare(dir: &TempDir, level: u8) -> Result<(Node, Client)> {
     extend_share(dir.path())?;
-    let (node, client) = start_node(dir.path(), level.into()).await?;
+    let (node, client) = start_node(dir.path()).await?;
     let risen = async {
         while client.feature_level(false).await?.level <= level {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;

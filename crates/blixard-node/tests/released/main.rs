@@ -84,6 +84,7 @@ mod node;
 mod renamed;
 mod second_release;
 mod shares;
+mod third_release;
 mod transport;
 mod values;
 
@@ -112,16 +113,14 @@ async fn a_program_creates_and_lists_vms_on_its_own_node() -> anyhow::Result<()>
     Ok(())
 }
 
-/// Starts a node with the fake hypervisor. Tests of this program use different numbers, from 0 to 3.
-async fn start_node(dir: &std::path::Path, number: u16) -> anyhow::Result<(Node, Client)> {
+/// Starts a node with the fake hypervisor.
+async fn start_node(dir: &std::path::Path) -> anyhow::Result<(Node, Client)> {
     let user = UserState::at(dir.join("user"));
     let mut config = Layers::defaults().flag("--id", "id", "1")?.config()?;
-    // Each process has its own port, so that several tests can run at the same time.
-    config.bind = (
-        [127, 0, 0, 1],
-        10_000 + (std::process::id() % 500) as u16 * 4 + number,
-    )
-        .into();
+    config.bind.set_ip([127, 0, 0, 1].into());
+    config
+        .bind
+        .set_port(blixard_lab::free_port(config.bind.ip())?);
     config.data_dir = dir.join("node");
     config.hypervisor = HypervisorKind::Fake;
     let node = Node::start(config, user.clone()).await?;
@@ -136,7 +135,7 @@ async fn start_node(dir: &std::path::Path, number: u16) -> anyhow::Result<(Node,
 /// Starts a node, creates a VM from an empty disk, and lists the VMs.
 async fn create_and_list_vms() -> anyhow::Result<Vec<VmView>> {
     let dir = tempfile::tempdir()?;
-    let (node, client) = start_node(dir.path(), 0).await?;
+    let (node, client) = start_node(dir.path()).await?;
 
     let mut disk = vec![0_u8; 1 << 20];
     // Signature of a boot sector, without which the node refuses the disk.

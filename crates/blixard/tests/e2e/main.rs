@@ -64,6 +64,7 @@ mod random;
 mod reconnect;
 mod recover;
 mod relays;
+mod released_disks;
 mod replicas;
 mod restart;
 mod screen;

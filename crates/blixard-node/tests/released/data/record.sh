@@ -43,15 +43,25 @@ echo '#cloud-config' >user-data
 "$program" vm set web --memory 96M --label tier=front
 "$program" vm rename web shop
 "$program" notify add webhook http://127.0.0.1:17002/hook --on node-lost --name chat
+# Feature level 3. The fake driver has no disks: the tests of the program have a recording of those, and of backups.
+"$program" net create office --bridge br0 --vlan 7
+"$program" volume create data --size 4M
+"$program" vm create db --image disk --memory 64M --protect --isolate --allow shop:5432 --outbound none
+"$program" vm create windows --image disk --memory 64M --disk-bus sata --net office --net-model e1000e --tpm --no-start \
+    --firmware uefi --require os=windows
+"$program" cluster rotate-logins --timeout 1s || true
+"$program" cluster cordon 1
 # The state also keeps rejections.
 "$program" image delete disk && exit 1
 
 mkdir listed
 for listing in 'vm list' 'image list' 'cluster token list' 'cluster clients' 'doc ls config' \
-    'doc share config --list' 'catalog list' 'share --list' 'transfer limit' 'notify list' 'cluster status'; do
+    'doc share config --list' 'catalog list' 'share --list' 'transfer limit' 'notify list' 'net list' \
+    'volume list' 'cluster status'; do
     # shellcheck disable=SC2086
     "$program" $listing -o json >"listed/$listing"
 done
+"$program" export >listed/export
 "$program" cluster log -n 100 -o json >'listed/cluster log'
 kill -9 $node
 wait $node || true
