@@ -42,6 +42,17 @@ impl Cluster {
 
     /// Imports the tiny guest as an image, with one of its initial ramdisks.
     pub(crate) fn import_guest(&self, node: u64, name: &str, initrd: &str) -> Result<Value> {
+        self.import_guest_with(node, name, initrd, "console=ttyS0 quiet")
+    }
+
+    /// Does the same with these kernel arguments.
+    pub(crate) fn import_guest_with(
+        &self,
+        node: u64,
+        name: &str,
+        initrd: &str,
+        cmdline: &str,
+    ) -> Result<Value> {
         let [kernel, initrd] =
             [guest::KERNEL, initrd].map(|file| guest::folder().join(file).display().to_string());
         let files = [
@@ -50,7 +61,7 @@ impl Cluster {
             "--initrd",
             &initrd,
             "--cmdline",
-            "console=ttyS0 quiet",
+            cmdline,
         ];
         self.ask_json(
             node,

@@ -49,7 +49,12 @@ fn form(cluster: &mut Cluster, progress: &mut Progress) -> Result<()> {
 
 /// Imports the image, and returns a node that neither holds it nor is expected to fetch it.
 fn import(cluster: &mut Cluster, progress: &mut Progress) -> Result<u64> {
-    let image = cluster.import_guest(FIRST_NODE, IMAGE, guest::LOGIN_INITRD)?;
+    let image = cluster.import_guest_with(
+        FIRST_NODE,
+        IMAGE,
+        guest::LOGIN_INITRD,
+        blixard_lab::QUICK_BOOT,
+    )?;
     let size = mebibytes(cluster::unsigned(&image, "/bytes")?);
     let (holders, wanted) =
         cluster.wait_for("a second copy of the image being planned", |cluster| {

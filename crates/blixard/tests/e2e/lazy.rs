@@ -9,7 +9,7 @@ use crate::guests::{guest_file, run_in_guest};
 use crate::program::as_text;
 
 /// Several times the amount that the guest reads during its boot.
-const DISK_BYTES: usize = 96 << 20;
+const DISK_BYTES: usize = 64 << 20;
 
 /// Creates the test guest's disk, extended by content that no boot reads.
 fn extended_disk(cluster: &Cluster) -> String {
