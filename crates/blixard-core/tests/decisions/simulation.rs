@@ -23,7 +23,9 @@ use rng::Rng;
 
 use crate::generator::{USER, image, manifest, prelude, spec, vm_id};
 
-const SEEDS: u64 = 2_000;
+/// Seeds of the gate, and those of each round of a deep run.
+const SEEDS: u64 = 300;
+const SEEDS_PER_ROUND: u64 = 20;
 const NODES: u8 = 4;
 const VMS: u64 = 6;
 const FAULTY_TICKS: u32 = 150;
@@ -462,10 +464,10 @@ impl World {
 
 #[test]
 fn clusters_reach_the_desired_state_after_faults() {
-    let alone = std::env::var("BLIXARD_SEED")
-        .ok()
-        .map(|seed| seed.parse::<u64>().unwrap());
-    let seeds = alone.map_or(0..SEEDS, |seed| seed..seed + 1);
+    let number_in = |variable| Some(std::env::var(variable).ok()?.parse::<u64>().unwrap());
+    let first = number_in("BLIXARD_E2E_SEED").unwrap_or(0);
+    let count = number_in("BLIXARD_E2E_ROUNDS").map_or(SEEDS, |rounds| rounds * SEEDS_PER_ROUND);
+    let seeds = number_in("BLIXARD_SEED").map_or(first..first + count, |seed| seed..seed + 1);
     let mut launches = 0;
     for seed in seeds.clone() {
         let ran = std::panic::catch_unwind(|| {
