@@ -10,13 +10,15 @@ use std::num::NonZeroU16;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use blixard_runtime::backoff;
 use portmapper::{Client, Config, ProbeOutput, Protocol};
 
 use super::{Inner as Shared, Transport, is_private};
 
 /// Interval of checks whether the port is still open, and whether this host has moved to another network.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
-/// Interval of requests to a network in which no router answered. Each request is one small packet per protocol.
+/// Longest interval of requests to a network in which no router answered. Each request is one small packet per protocol.
+/// The first ones follow sooner, because a packet may be lost, or the router may still boot.
 const ASK_EVERY: Duration = Duration::from_secs(15 * 60);
 /// Time limit for a router to open a port. Some need seconds with UPnP.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -184,10 +186,12 @@ impl Transport {
     /// Keeps a port open at the router while the node runs.
     pub async fn keep_port_open(self) {
         let mut asked: Option<(SocketAddrV4, Instant)> = None;
+        let mut failures: u32 = 0;
         loop {
             let local_address = self.inner.behind_router();
             if asked.is_some_and(|(before, _)| Some(before) != local_address) {
                 asked = None;
+                failures = 0;
                 self.inner.mapping.inner().active = None;
             }
             let active_mapping = self.inner.mapping.inner().active_mapping();
@@ -196,11 +200,17 @@ impl Transport {
                 (None, None) => PortMapping::Needless,
                 (None, Some(local_address)) => {
                     let was_open = self.inner.mapping.inner().active.take().is_some();
-                    if was_open || asked.is_none_or(|(_, at)| at.elapsed() >= ASK_EVERY) {
+                    let wait = backoff::doubled(failures, CHECK_EVERY, ASK_EVERY);
+                    if was_open || asked.is_none_or(|(_, at)| at.elapsed() >= wait) {
                         asked = Some((local_address, Instant::now()));
                         let active = match NonZeroU16::new(local_address.port()) {
                             Some(port) => ask(port).await,
                             None => None,
+                        };
+                        failures = if active.is_some() {
+                            0
+                        } else {
+                            failures.saturating_add(1)
                         };
                         self.inner.mapping.inner().active = active;
                     }

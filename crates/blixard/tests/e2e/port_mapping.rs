@@ -1,5 +1,7 @@
 //! A node behind a router that maps ports on request. Each node has a host of a lab.
 
+use std::process::Command;
+
 use blixard_lab::{Family, Link, Nat};
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -23,6 +25,12 @@ fn mapping(cluster: &Cluster, id: usize) -> Option<String> {
         .into_iter()
         .find(|finding: &Value| finding["about"] == "port mapping")?;
     Some(finding["says"].as_str()?.to_owned())
+}
+
+/// Changes the packet filter of a node's host.
+fn nft(cluster: &Cluster, id: usize, rules: &str) {
+    let status = cluster.on_host(id, || Command::new("nft").arg(rules).status().unwrap());
+    assert!(status.success(), "{rules}");
 }
 
 #[test]
@@ -56,12 +64,19 @@ fn port_mapping_gives_a_direct_path_through_symmetric_nats() {
 
     cluster.signal(2, Signal::SIGTERM);
     assert_eq!(cluster.ends(2), Some(0));
+    // The first request of the node is lost.
+    let lossy = "table ip lossy { chain out { type filter hook output priority 0; udp dport { 5351, 1900 } drop; }; }";
+    nft(&cluster, 2, lossy);
     cluster.spawn_with(
         2,
         &["--bind", ANY_ADDRESS],
         &[("BLIXARD_ENABLE_PORT_MAPPING", "true")],
     );
     cluster.wait_complete();
+    eventually("the failure of the first request", || {
+        mapping(&cluster, 2).filter(|says| says.contains("no router opens a port"))
+    });
+    nft(&cluster, 2, "delete table ip lossy");
     eventually(
         "the address of the open port in the cluster's state",
         || {
