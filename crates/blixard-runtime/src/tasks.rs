@@ -1,18 +1,23 @@
 //! Tasks that end with their owner, threads for bulk transfers, and threads for work that waits for a disk.
 
+use std::any::Any;
 use std::future::Future;
 use std::io;
 use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
 use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::task::JoinHandle;
 
 /// Name of the threads of [`bulk`].
 pub const BULK_THREAD: &str = "bulk";
 
+type BoxedValue = Box<dyn Any + Send>;
+
 /// Task that is aborted when this value is dropped.
 #[derive(Debug)]
-pub struct TaskGuard(tokio::task::JoinHandle<()>);
+pub struct TaskGuard(JoinHandle<()>);
 
 // Name of release 0.2.0.
 #[doc(hidden)]
@@ -26,7 +31,7 @@ impl Drop for TaskGuard {
 
 /// Starts a task that is aborted when the returned value is dropped.
 pub fn spawn_tied(task: impl Future<Output = ()> + Send + 'static) -> TaskGuard {
-    TaskGuard(tokio::spawn(task))
+    TaskGuard(tokio::spawn(task.boxed()))
 }
 
 /// Returns the runtime for transfers of images and shares, which has one thread per processor. Consensus and the API
@@ -72,7 +77,13 @@ pub async fn pause(at_least: Duration, items: usize) {
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
+    let result = spawn_boxed(Box::new(move || Box::new(work()))).await;
+    let value = result.map_err(io::Error::other)?.downcast();
+    Ok(*value.expect("the work returns a value of this type"))
+}
+
+/// Starts blocking work of any type. tokio compiles some hundred functions for each type that it runs, and so does that
+/// only once here.
+fn spawn_boxed(work: Box<dyn FnOnce() -> BoxedValue + Send>) -> JoinHandle<BoxedValue> {
     tokio::task::spawn_blocking(work)
-        .await
-        .map_err(io::Error::other)
 }

@@ -443,15 +443,15 @@ impl Agent {
         call: impl FnOnce(&dyn Driver) -> T + Send + 'static,
     ) -> T {
         let driver = self.inner.driver.clone();
-        let call = tokio::task::spawn_blocking(move || call(&*driver));
-        match call.await {
-            Ok(answer) => answer,
-            Err(error) => match error.try_into_panic() {
-                Ok(panic) => std::panic::resume_unwind(panic),
-                // The runtime is shutting down, and this task ends with it.
-                Err(_) => std::future::pending().await,
-            },
+        let failure = match blixard_runtime::tasks::blocking(move || call(&*driver)).await {
+            Ok(answer) => return answer,
+            Err(error) => error.downcast::<tokio::task::JoinError>(),
+        };
+        if let Ok(Ok(panic)) = failure.map(|failure| failure.try_into_panic()) {
+            std::panic::resume_unwind(panic);
         }
+        // The runtime is shutting down, and this task ends with it.
+        std::future::pending().await
     }
 }
 

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::task::JoinSet;
 
 use blixard_runtime::metrics::Metrics;
@@ -36,7 +38,17 @@ impl Tasks {
         S: Clone + Send + 'static,
         Fut: Future<Output = ()> + Send + 'static,
     {
-        let (state, metrics) = (state.clone(), self.metrics.clone());
+        let state = state.clone();
+        self.keep_boxed(name, Box::new(move || start(state.clone()).boxed()));
+    }
+
+    /// Does the same for tasks of any type, so that this code is compiled only once.
+    fn keep_boxed(
+        &mut self,
+        name: &'static str,
+        start: Box<dyn Fn() -> BoxFuture<'static, ()> + Send>,
+    ) {
+        let metrics = self.metrics.clone();
         // Creates the counter at 0, so that the first restart is visible as a change.
         drop(
             metrics
@@ -48,7 +60,7 @@ impl Tasks {
             loop {
                 // The task runs in a set of its own, so that it ends when this outer task ends.
                 let mut run = JoinSet::new();
-                run.spawn(start(state.clone()));
+                run.spawn(start());
                 match run.join_next().await {
                     Some(Err(error)) if error.is_panic() => {
                         metrics.task_restarts.get_or_create(&[("task", name.into())]).inc();
