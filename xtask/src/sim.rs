@@ -4,12 +4,9 @@ use crate::{process, workspace_root};
 use anyhow::{Context, Result};
 use clap::Args;
 
-/// Optimisation of the simulated crates for long runs. All other crates keep their profile, so that other builds share
+/// Optimisation of the simulated crate for long runs. All other crates keep their profile, so that other builds share
 /// them. The sample runs without it, because compiling takes longer than it saves.
-const OPTIMISATIONS: [&str; 2] = [
-    "--config=profile.dev.package.blixard-consensus.opt-level=1",
-    "--config=profile.dev.package.blixard-core.opt-level=1",
-];
+const OPTIMISATION: &str = "profile.dev.package.blixard-consensus.opt-level=1";
 
 /// Options of the simulator.
 #[derive(Debug, Args)]
@@ -75,7 +72,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         "blixard-simulator",
     ]);
     if !arguments.sample {
-        cargo.args(OPTIMISATIONS);
+        cargo.args(["--config", OPTIMISATION]);
     }
     cargo.arg("--");
     for (name, number) in [
