@@ -10,7 +10,7 @@ use crate::cluster::{Cluster, Plan};
 use crate::disk_model::{Guest, MIB};
 use crate::firmware::{installed_disk, installer};
 use crate::guests::kill_guests;
-use crate::program::eventually;
+use crate::program::{TIMEOUT, eventually, eventually_within};
 
 /// The owner, the index of four bytes in the TPM's memory, and an empty password.
 const OWNER: &str = "40000001";
@@ -307,7 +307,8 @@ fn imported_vms_boot_from_each_bus_and_from_their_cds() {
     cluster
         .line("vm create office --os windows --cdrom tools.iso --cd none --memory 256M --disk 1G --restart never")
         .ends_with(0);
-    eventually("the firmware", || {
+    // Two emulated processors wait for each other at each entry into SMM, which is slow on a busy host.
+    eventually_within(4 * TIMEOUT, "the firmware", || {
         cluster.vm_log(1, "office").contains("BdsDxe").then_some(())
     });
     let exported = cluster.line("export office").ends_with(0).stdout;

@@ -218,7 +218,12 @@ fn backups_restore_in_this_cluster_in_another_and_without_any() {
 }
 
 fn damage_is_found_and_repaired(guest: &Guest, folder: &Path) {
-    fs::write(&files(&folder.join("chunks"))[0], "damaged").unwrap();
+    // The names of chunks depend on the random key. The largest is a part of the kernel's image, which occurs once.
+    let chunks = files(&folder.join("chunks"));
+    let largest = chunks
+        .iter()
+        .max_by_key(|chunk| chunk.metadata().unwrap().len());
+    fs::write(largest.unwrap(), "damaged").unwrap();
     assert!(
         guest
             .run("backup verify")
