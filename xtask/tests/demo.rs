@@ -2,5 +2,6 @@
 
 #[test]
 fn the_demo_passes() -> anyhow::Result<()> {
+    blixard_lab::enter_own_session();
     xtask::demo::run(false)
 }

@@ -24,7 +24,7 @@
 //! A lab removes itself when it is dropped, even during a panic. After a process was killed, the next lab of any
 //! process removes the namespaces that it left, with the processes in them.
 //!
-//! [`browser`], [`free_port`] and [`QUICK_BOOT`] are the other equipment that tests and benchmarks share.
+//! The other items are further equipment that tests and benchmarks share.
 
 pub mod browser;
 mod firewall;
@@ -33,6 +33,7 @@ mod link;
 mod nat;
 mod port_mapping;
 mod ports;
+mod session;
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::process::Command;
@@ -44,6 +45,7 @@ pub use firewall::{Cut, Firewall};
 pub use link::Link;
 pub use nat::{Home, Nat};
 pub use ports::free_port;
+pub use session::enter_own_session;
 
 use link::EmulatedLink;
 use port_mapping::Daemon;
@@ -121,6 +123,7 @@ impl Lab {
         if !nix::unistd::geteuid().is_root() {
             bail!("a lab needs network namespaces, which only root can create: run this as root");
         }
+        enter_own_session();
         host::remove_leftovers();
         let number = LABS.fetch_add(1, Ordering::Relaxed);
         let name = format!("{PREFIX}{}-{number}", std::process::id());

@@ -27,6 +27,7 @@ pub(crate) struct Bench {
 
 impl Bench {
     pub(crate) fn new() -> Self {
+        blixard_lab::enter_own_session();
         // The log is shown with the output of a failed test. BLIXARD_LOG selects the events.
         let filter = tracing_subscriber::EnvFilter::try_from_env("BLIXARD_LOG");
         let filter = filter.unwrap_or_else(|_| "blixard_=info".into());

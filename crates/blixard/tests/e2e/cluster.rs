@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Instant;
 
 use blixard_core::GroupName;
@@ -326,7 +326,7 @@ impl Cluster {
             .append(true)
             .open(self.log_path(id))
             .unwrap();
-        let mut command = self.node_command(program);
+        let mut command = self.env.command_of(program, &["node"]);
         let defaults = [
             ("--id", number.as_str()),
             ("--bind", self.address(id)),
@@ -352,20 +352,6 @@ impl Cluster {
         command.stdout(Stdio::null()).stderr(log);
         let child = self.on_host(id, || command.spawn().unwrap());
         self.members[id - 1].child = Some(child);
-    }
-
-    /// Returns the command of a node in a session of its own, as a service has it. Linux shares processors between
-    /// sessions first, and each guest has one. In the session of the tests, all nodes together would get as little
-    /// processor time as one guest.
-    fn node_command(&self, program: &str) -> Command {
-        if self.lab.is_some() {
-            // If this test is killed, the next lab ends the node.
-            return self.env.command_of("setsid", &[program, "node"]);
-        }
-        self.env.command_of(
-            "setpriv",
-            &["--pdeathsig", "KILL", "setsid", program, "node"],
-        )
     }
 
     /// Starts a relay on the host of a node, instead of the node.

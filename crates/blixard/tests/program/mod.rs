@@ -90,6 +90,7 @@ impl TestEnv {
 
     /// Creates an environment whose commands and nodes are those of another build of the program.
     pub(crate) fn with_program(program: &str) -> Self {
+        blixard_lab::enter_own_session();
         Self {
             dir: tempfile::tempdir().unwrap(),
             program: program.to_owned(),
