@@ -6,8 +6,9 @@
 //! state      postcard                     the same postcard, then sections: each a name, a length and JSON
 //! ```
 //!
-//! From level 3 on, the state begins with the number 3. Its layout is that of format 2, but its events, answers and
-//! rejections have variants for which an older release would report a damaged file.
+//! At level 3, the state begins with the number 3. Its layout is that of format 2, but its events, answers and
+//! rejections have variants for which an older release would report a damaged file. From level 4 on, it begins with the
+//! number 4, for the same reason: the event of the rise names a level that release 0.3.0 cannot decode.
 //!
 //! postcard has no names, so format 1 cannot gain fields. Format 2 can: writers leave out fields and sections that have
 //! their default value, and readers fill them in. Readers never skip what they do not know, because their replica would
@@ -21,6 +22,7 @@ use crate::{Command, FeatureLevel, State};
 const POSTCARD: u8 = 1;
 const EXTENSIBLE: u8 = 2;
 const STATE_OF_LEVEL_3: u8 = 3;
+const STATE_OF_LEVEL_4: u8 = 4;
 const ALWAYS_ENCODES: &str = "plain data always encodes into memory";
 
 /// A field of the state that was added after format 1.
@@ -179,7 +181,7 @@ impl State {
     /// # Errors
     /// When it was written by a newer version, or is damaged.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let (format, body) = split_format(bytes, STATE_OF_LEVEL_3)?;
+        let (format, body) = split_format(bytes, STATE_OF_LEVEL_4)?;
         let (mut state, sections): (Self, Vec<(&str, &[u8])>) = if format == POSTCARD {
             (from_postcard(body)?, Vec::new())
         } else {
@@ -234,7 +236,9 @@ fn format_of(level: FeatureLevel) -> u8 {
 }
 
 fn state_format_of(level: FeatureLevel) -> u8 {
-    if level >= FeatureLevel::THIRD {
+    if level > FeatureLevel::THIRD {
+        STATE_OF_LEVEL_4
+    } else if level == FeatureLevel::THIRD {
         STATE_OF_LEVEL_3
     } else {
         format_of(level)

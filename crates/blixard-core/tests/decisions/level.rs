@@ -205,6 +205,23 @@ fn sections_follow_the_state_of_format_1() {
     }
 }
 
+/// An older release then asks for the newer version, and does not report a damaged file.
+#[test]
+fn the_state_of_each_level_has_a_format_of_its_own() {
+    let mut state = cluster(1);
+    state
+        .apply(&update(&state, 1, env!("CARGO_PKG_VERSION")))
+        .unwrap();
+    while let Some(level) = state.plan_level() {
+        state
+            .apply(&by_node(1, Change::RaiseLevel { level }))
+            .unwrap();
+        assert_eq!(state.encode()[0], level.number());
+        assert_eq!(State::decode(&state.encode()).as_ref(), Ok(&state));
+    }
+    assert_eq!(state.level, FeatureLevel::LATEST);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 32, failure_persistence: None, ..ProptestConfig::default() })]
 
