@@ -99,7 +99,10 @@ impl Bench for QemuBench {
     }
 
     fn responsive(&self) -> Launch {
-        test_guest(&guest_dir())
+        let mut launch = test_guest(&guest_dir());
+        // A screen needs the PC. Without KVM, only that machine gets the I/O thread that an old QEMU cannot bear.
+        launch.screen = self.qemu.is_some();
+        launch
     }
 
     fn unresponsive(&self) -> Launch {
