@@ -16,12 +16,15 @@ use nix::poll::{PollFd, PollFlags, PollTimeout};
 use nix::sys::signal::{SigEvent, SigevNotify, Signal};
 use nix::sys::timer::{Expiration, Timer, TimerSetTimeFlags};
 use nix::time::ClockId;
+use rustix::mm::{MlockAllFlags, mlockall};
 
 use crate::permit::{LeaseTerms, PermitFile, boot_time_ms};
 use crate::qmp::PauseMonitor;
 
 /// Time limit for the thread's answer to an order.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Nice value of the thread while it enforces a lease. It gets about 25 times the share of a virtual processor.
+const NICE: i32 = -15;
 
 /// The run whose guest the thread controls.
 pub(super) struct Run {
@@ -130,6 +133,14 @@ impl LeaseThread {
     }
 }
 
+/// Lets this thread pause the guest in time on a busy host: it runs before the hypervisor, which has been started with
+/// the normal priority, and does not wait for pages of the program. Without the rights for that, the timer kills a late
+/// guard more often, which is safe.
+fn prefer_this_thread() {
+    let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICE);
+    let _ = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::ONFAULT);
+}
+
 struct Control {
     run: Run,
     enforcer: Enforcer,
@@ -232,7 +243,10 @@ impl Control {
         });
         let timer = match &mut self.timer {
             Some(timer) => timer,
-            none => none.insert(Timer::new(ClockId::CLOCK_BOOTTIME, kill)?),
+            none => {
+                prefer_this_thread();
+                none.insert(Timer::new(ClockId::CLOCK_BOOTTIME, kill)?)
+            }
         };
         timer.set(
             Expiration::OneShot(Duration::from_millis(end_ms).into()),
