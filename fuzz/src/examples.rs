@@ -810,6 +810,24 @@ pub(crate) fn requests() -> Examples {
                 json!({ "to": 2, "is_confirmed": true }),
             ),
         ),
+        ("trash", head("GET /v1/trash", "")),
+        (
+            "trash_restore",
+            with_body(
+                "POST /v1/trash/restore",
+                json!({ "entry": "web", "name": "old", "is_confirmed": true }),
+            ),
+        ),
+        (
+            "trash_empty",
+            with_body(
+                "POST /v1/trash/empty",
+                json!({ "entry": "web", "is_confirmed": true }),
+            ),
+        ),
+        ("vm_purge", head("POST /v1/vms/web/purge", "")),
+        ("volume_purge", head("POST /v1/volumes/data/purge", "")),
+        ("losses", head("GET /v1/nodes/3/losses", "")),
         ("what_if", head("GET /v1/cluster/what-if?lose=2,paris", "")),
         (
             "vm_move",

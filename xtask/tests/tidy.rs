@@ -813,3 +813,16 @@ fn changed_formats_are_found() {
         );
     }
 }
+
+#[test]
+fn only_the_trash_removes_disks() {
+    let removals =
+        "//! Acts.\nfn f() {\n    files.driver.remove(vm);\n    fs::remove_dir_all(folder);\n}\n";
+    assert_found(
+        "crates/blixard-node/src/agent/mod.rs",
+        removals,
+        "trash",
+        &[3, 4],
+    );
+    assert_allowed("crates/blixard-node/src/trash/mod.rs", removals);
+}

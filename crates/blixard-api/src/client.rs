@@ -23,6 +23,7 @@ mod shares;
 mod stale;
 mod storage;
 mod transfers;
+mod trash;
 mod uploads;
 
 use std::sync::{Arc, Mutex};

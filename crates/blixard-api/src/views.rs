@@ -42,6 +42,7 @@ mod shares;
 mod storage;
 mod tokens;
 mod transfers;
+mod trash;
 pub use availability::*;
 pub use cache::*;
 pub use catalogs::*;
@@ -72,6 +73,7 @@ pub use shares::*;
 pub use storage::*;
 pub use tokens::*;
 pub use transfers::*;
+pub use trash::*;
 
 /// The cluster as one node sees it.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]

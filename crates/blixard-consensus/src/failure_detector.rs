@@ -10,7 +10,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use blixard_core::LeaderContacts;
+use blixard_core::{LeaderContacts, NodeId};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 use tokio::sync::Notify;
@@ -150,6 +150,9 @@ impl FailureDetector {
         silences.confirmed = Some(now);
         let mut contacts = LeaderContacts::default();
         contacts.last_ms = silences.leader.map(|(_, last)| ms_at(last));
+        contacts.leader = silences
+            .leader
+            .map(|(vote, _)| NodeId(vote.leader_id.voted_for));
         contacts.gap_ms = silences.gap.map(|(start, end)| (ms_at(start), ms_at(end)));
         contacts
     }

@@ -26,6 +26,7 @@ mod released;
 mod replicas;
 mod salvage;
 mod tokens;
+mod trash;
 mod vms;
 mod volumes;
 
@@ -280,6 +281,18 @@ impl State {
                 self.name_host(*node, name)
             }
             Change::CancelJobs(id) => self.cancel_points(*id, at),
+            Change::ReportHalt {
+                id,
+                node,
+                observed,
+                halt,
+            } => {
+                check_reporter(by, *node)?;
+                let answer = self.report_vm(*id, *node, observed, at)?;
+                self.halts.insert(*id, *halt);
+                Ok(answer)
+            }
+            Change::Trash(change) => self.change_trash(change, at),
         }
     }
 

@@ -209,6 +209,8 @@ impl AuditEntry {
             ["cordon", ..] => Some("cordon node"),
             ["drain", ..] => Some("drain node"),
             ["uncordon", ..] => Some("uncordon node"),
+            ["trash", "restore", ..] => Some("restore from trash"),
+            ["trash", "empty", ..] => Some("empty trash"),
             ["restore", ..] => Some("restore vm"),
             _ => None,
         };

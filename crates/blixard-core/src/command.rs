@@ -409,6 +409,19 @@ pub enum Change {
     },
     /// Ends the snapshots and backups of a VM that are not complete.
     CancelJobs(VmId),
+    /// Reports the state of a VM like [`Change::ReportVm`], and that its guest is halted.
+    ReportHalt {
+        /// The VM.
+        id: VmId,
+        /// The node that reports.
+        node: NodeId,
+        /// The state, as observed by that node.
+        observed: Observed,
+        /// Condition of the guest.
+        halt: crate::GuestHalt,
+    },
+    /// Deletes a VM or volume without the trash, or restores one from it.
+    Trash(crate::TrashChange),
 }
 
 impl Change {

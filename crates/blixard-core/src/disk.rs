@@ -6,7 +6,7 @@
 //!            PlaceVm            ReportVmDisk            ReportVmDisk, not present
 //!  (nothing) -------> not made --------------> held <=============================> missing
 //!
-//!  ForgetVm, or RemoveNode with force for the VM's node: back to (nothing)
+//!  ForgetVm, or RemoveNode with force for the VM's node: back to (nothing), unless another node may have a copy
 //! ```
 
 use std::collections::BTreeSet;
@@ -25,6 +25,20 @@ pub struct Disk {
     pub holders: BTreeSet<NodeId>,
     /// True once a node has had its file. From then on, no node creates the disk.
     pub is_made: bool,
+    /// True once a replica of it was dropped, from feature level 4 on. A trash may still have that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_had_replica: bool,
+}
+
+impl Disk {
+    pub(crate) fn new(vm: VmId, holders: BTreeSet<NodeId>, is_made: bool) -> Self {
+        Self {
+            vm,
+            holders,
+            is_made,
+            has_had_replica: false,
+        }
+    }
 }
 
 impl DiskId {

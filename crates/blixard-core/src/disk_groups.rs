@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    BlobHash, DiskId, GroupName, Mebibytes, NodeId, PointId, Promotion, Rejection, Replica, Rpo,
-    Salvage, State, Vm, VmId, Volume, VolumeName,
+    DiskId, FeatureLevel, GroupName, Mebibytes, NodeId, PointId, Promotion, Rejection, Replica,
+    Rpo, Salvage, State, Vm, VmId, Volume, VolumeName,
 };
 
 /// Disks of which points are made together.
@@ -156,10 +156,25 @@ impl State {
             .map(|(_, volume)| volume)
     }
 
-    /// Returns true if the node of a VM was removed, and another one has a whole replica of its disk. The scheduler does
+    /// Returns true if the node of a VM was removed, and another one has a copy of its disk. The scheduler does
     /// not place such a VM, because it would begin from its image.
     pub fn awaits_failover(&self, vm: &Vm) -> bool {
-        vm.placement.is_none() && self.has_whole_replica(DiskId::of_vm(vm.id))
+        vm.placement.is_none() && self.has_copy_for_failover(vm.id)
+    }
+
+    /// Returns true if a node has a whole replica of a VM's disk, or old files that will become one.
+    pub(crate) fn has_copy_for_failover(&self, vm: VmId) -> bool {
+        self.has_whole_replica(DiskId::of_vm(vm)) || self.nodes_with_old_disks(vm).next().is_some()
+    }
+
+    /// Returns the nodes that still have the disks from which a VM has failed over.
+    pub(crate) fn nodes_with_old_disks(&self, vm: VmId) -> impl Iterator<Item = NodeId> {
+        // Below level 4, those disks become a replica without a point.
+        let are_usable = self.level >= FeatureLevel::FOURTH;
+        let salvages = self.storage.salvages.values();
+        salvages
+            .filter(move |it| are_usable && it.vm == vm && it.saved.is_none())
+            .map(|it| it.at.node)
     }
 
     /// Returns true if a node has a complete point of a disk.
@@ -296,39 +311,6 @@ impl State {
             .copied()
     }
 
-    /// Returns a value while nothing writes to the disks of a group. Equal values mean equal content.
-    pub fn version_at_rest(&self, group: &DiskGroup) -> Option<BlobHash> {
-        let mut facts = format!("{:?}", group.node);
-        if let Some(vm) = group.vm().and_then(|vm| self.vms.get(&vm)) {
-            let points = self.points_of(vm.id);
-            let stopped = self
-                .moves
-                .active
-                .get(&vm.id)
-                .filter(|it| it.stage == crate::MoveStage::Stopped)
-                .map(|it| it.id);
-            facts.extend(stopped.map(|id| format!(" {id}")));
-            if !vm.is_run_over() && stopped.is_none() || points.is_restoring() {
-                return None;
-            }
-            facts += &format!(
-                " {} {} {:?}",
-                vm.epoch,
-                vm.desired.run,
-                points.ended.back().map(|job| job.id)
-            );
-        }
-        for disk in &group.disks {
-            let releases = self
-                .storage
-                .volumes
-                .get(&disk.id)
-                .map(|volume| volume.releases);
-            facts += &format!(" {} {} {releases:?}", disk.id, disk.size);
-        }
-        Some(BlobHash(*blake3::hash(facts.as_bytes()).as_bytes()))
-    }
-
     /// Returns the VMs whose image a node needs for a replica of their disk, or for their move.
     pub fn vms_copied_to(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
         let here = self
@@ -366,10 +348,7 @@ impl State {
             .filter_map(|disk| self.storage.replicas.get_key_value(disk))
         {
             let (group, own) = (self.group_id_of(*disk), replicas.get(&me));
-            let node = match self.storage.volumes.get(disk) {
-                Some(volume) => volume.node,
-                None => self.vms.get(&VmId(disk.0)).and_then(node_of),
-            };
+            let node = self.node_of_disk(*disk);
             duties.extend(match own {
                 Some(replica) if !replica.is_wanted() => Some(DiskDuty::Delete(*disk)),
                 _ if node != Some(me) => own.map(|_| DiskDuty::Replicate(group)),
@@ -427,12 +406,13 @@ impl State {
             .and_then(node_of)
     }
 
-    /// Returns the snapshots of a VM that only this node has so far, and that the state does not list yet.
+    /// Returns the snapshots of a VM that a node has to keep, although the state may not list them: the VM's node has
+    /// yet to get them.
     pub fn uncollected_snapshots(&self, vm: VmId, node: NodeId) -> Vec<PointId> {
         self.storage
             .salvages
             .iter()
-            .filter(|(_, it)| (it.vm, it.at.node) == (vm, node))
+            .filter(|(_, it)| it.vm == vm && (it.at.node == node || it.name.is_some()))
             .map(|(id, _)| *id)
             .collect()
     }

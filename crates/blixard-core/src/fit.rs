@@ -286,10 +286,19 @@ impl State {
     /// Checks that a node with a replica of a VM can run it. The replica has reserved the disk space, and an operator's
     /// failover overrides the placement rules.
     pub(crate) fn can_take_over(&self, node: &Node, vm: &Vm) -> Result<(), RefusalReason> {
-        let definition = self.definition(vm);
-        self.check_devices(node.id, &definition)?;
+        self.can_take_over_as(node, vm, &self.definition(vm))
+    }
+
+    /// Checks the same for a VM whose definition the state may not have yet.
+    pub(crate) fn can_take_over_as(
+        &self,
+        node: &Node,
+        vm: &Vm,
+        definition: &VmDefinition,
+    ) -> Result<(), RefusalReason> {
+        self.check_devices(node.id, definition)?;
         self.neighbours(node, vm)
-            .try_for_each(|other| check_ports(&definition, &other))?;
+            .try_for_each(|other| check_ports(definition, &other))?;
         check_resources(
             node.capacity.allocatable(),
             self.used_on(node.id),

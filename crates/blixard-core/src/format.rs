@@ -114,6 +114,21 @@ const SECTIONS: &[Section] = &[
         encode: |state| unless_default(&state.host_names),
         decode: |state, json| from_json(json).map(|value| state.host_names = value),
     },
+    Section {
+        name: "halts",
+        encode: |state| unless_default(&state.halts),
+        decode: |state, json| from_json(json).map(|value| state.halts = value),
+    },
+    Section {
+        name: "deletions",
+        encode: |state| unless_default(&state.deletions),
+        decode: |state, json| from_json(json).map(|value| state.deletions = value),
+    },
+    Section {
+        name: "last_removed",
+        encode: |state| unless_default(&state.last_removed),
+        decode: |state, json| from_json(json).map(|value| state.last_removed = value),
+    },
 ];
 
 /// Error for an encoded command or state that cannot be decoded.
@@ -236,7 +251,7 @@ fn format_of(level: FeatureLevel) -> u8 {
 }
 
 fn state_format_of(level: FeatureLevel) -> u8 {
-    if level > FeatureLevel::THIRD {
+    if level >= FeatureLevel::FOURTH {
         STATE_OF_LEVEL_4
     } else if level == FeatureLevel::THIRD {
         STATE_OF_LEVEL_3

@@ -70,6 +70,8 @@ impl FeatureLevel {
     pub const SECOND: Self = Self(2);
     /// Level of release 0.3.0, which brings definitions of VMs.
     pub const THIRD: Self = Self(3);
+    /// Level of release 0.4.0, which brings the trash, and keeps more copies through failovers.
+    pub const FOURTH: Self = Self(4);
     /// Highest level that this release can read.
     pub const LATEST: Self = Self(FIRST_RELEASES.len() as u8);
 

@@ -24,8 +24,11 @@ mod definition;
 mod definition_store;
 mod disk;
 mod disk_groups;
+mod disk_owners;
+mod disk_version;
 mod document;
 mod encoding;
+mod failover_plan;
 mod fit;
 mod format;
 mod handover;
@@ -35,6 +38,7 @@ mod image;
 mod index;
 mod index_tables;
 mod lan;
+mod last_copies;
 mod level;
 pub mod limits;
 mod log;
@@ -58,6 +62,7 @@ mod replica_plan;
 mod schedule;
 mod state;
 mod storage;
+mod trash;
 mod vm;
 mod vm_options;
 mod zones;
@@ -89,6 +94,7 @@ pub use document::{
     DocumentsSecret, GuestPath, GuestPathError,
 };
 pub use encoding::decode_text;
+pub use failover_plan::{FailoverPlan, ReplicaAnswer, ReplicaPoint};
 pub use fit::{Fit, RefusalReason, Resource};
 pub use format::DecodeError;
 pub use handover::RoundTrips;
@@ -104,6 +110,7 @@ pub use image::{
 #[doc(hidden)]
 pub use index_tables::VmIndex;
 pub use lan::{BRIDGE_PATTERN, LanDefinition, Lans};
+pub use last_copies::Original;
 pub use level::{FeatureLevel, LEVEL_LABEL, LevelObstacle, Release};
 pub use log::{Generation, LogPosition, elections};
 pub use login::{LoginGeneration, LoginSecret, Logins};
@@ -143,8 +150,9 @@ pub use storage::{
     Failover, GroupName, Promotion, Replica, Salvage, Storage, StorageEvent, StorageEventKind,
     StorageReport, Volume,
 };
+pub use trash::{Deletion, DiskOwner, OwningVm, Restoration, TrashChange};
 pub use vm::{
-    Desired, LAZY_BYTES_MIN, Observed, Phase, Placement, Power, Protocol, PublishedPort,
+    Desired, GuestHalt, LAZY_BYTES_MIN, Observed, Phase, Placement, Power, Protocol, PublishedPort,
     RestartPolicy, Seed, Strategy, Vm, VmName, VmPhase,
 };
 pub use vm_options::{

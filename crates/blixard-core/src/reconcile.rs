@@ -47,6 +47,10 @@ pub struct LocalView {
     pub halted: BTreeMap<VmId, Halted>,
     /// VMs whose launch has failed for a reason of the host, with the number of such failures in a row.
     pub host_failures: BTreeMap<VmId, u32>,
+    /// VMs whose last run has ended with the death of its guard.
+    pub lost_guards: BTreeSet<VmId>,
+    /// VMs whose replica this host cannot turn into their disk, with the reason.
+    pub promotion_failures: BTreeMap<VmId, String>,
     /// Disks whose file is on the host.
     pub disks: BTreeSet<DiskId>,
     /// Holder of the lease in the last permit of this host.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::fit::check_labels;
 use crate::index_tables::VmSet;
-use crate::{DiskGroup, DiskId, Node, NodeId, Replica, State, VmId};
+use crate::{DiskGroup, DiskId, Node, NodeId, Original, Replica, State, VmId};
 
 /// Nodes as the leader sees them, and the space that each has left in MiB.
 struct Choice<'a> {
@@ -19,7 +19,7 @@ impl State {
     ///
     /// A replica counts while its node is `present`, as in [`plan_copies`](Self::plan_copies). New ones go to `reachable`
     /// nodes: first to those in zones without a copy, then to those with the most space. A replica that is too many is
-    /// dropped only when all that stay are whole.
+    /// dropped only when all that stay are whole, and the group's own node is reachable and has the disks.
     pub fn plan_replicas(
         &self,
         present: &BTreeSet<NodeId>,
@@ -44,6 +44,10 @@ impl State {
             return Vec::new();
         }
 
+        let is_in_reach = |group: &DiskGroup| {
+            let original = self.original_of(group.disks[0].id);
+            matches!(original, Original::On(node) if reachable.contains(&node))
+        };
         // A node that is being drained keeps a replica until another one has it.
         let present = &present
             .iter()
@@ -65,7 +69,10 @@ impl State {
         let settled =
             groups.filter(|group| group.node.is_some() && self.promotion_of(group).is_none());
         let change = |group: DiskGroup| {
-            let nodes = self.replica_nodes(&group, &mut choice);
+            let mut nodes = self.replica_nodes(&group, &mut choice);
+            let is_needed =
+                |node: &NodeId| !is_in_reach(&group) || self.is_collected_from(&group, *node);
+            nodes.extend(self.replicas_of(&group).into_keys().filter(is_needed));
             // A node first deletes a dropped replica, and gets a new one afterwards.
             let is_listed = |node: &NodeId| {
                 group
@@ -78,6 +85,14 @@ impl State {
             (!is_done).then_some((group.id, nodes))
         };
         settled.filter_map(change).collect()
+    }
+
+    /// Returns true if the replica on a node has a snapshot that the group's node has yet to get. The node would neither
+    /// delete it nor offer it for a failover.
+    fn is_collected_from(&self, group: &DiskGroup, node: NodeId) -> bool {
+        let mut salvages = self.storage.salvages.values();
+        salvages.any(|it| Some(it.vm) == group.vm() && it.at.node == node && it.saved.is_some())
+            && self.replica(group.id, node).is_some_and(Replica::is_whole)
     }
 
     fn free_disk_mib(&self) -> BTreeMap<NodeId, u64> {
@@ -125,6 +140,7 @@ impl State {
             (
                 !existing[node].is_whole(),
                 !has_first_disk(*node),
+                !choice.reachable.contains(node),
                 existing[node].is_behind(),
             )
         });

@@ -94,6 +94,15 @@ pub struct State {
     /// Names of the nodes' hosts.
     #[serde(skip)]
     pub host_names: BTreeMap<NodeId, String>,
+    /// Guests that were halted at their last report.
+    #[serde(skip)]
+    pub halts: BTreeMap<VmId, crate::GuestHalt>,
+    /// Deleted VMs and volumes whose files are not all in a trash yet.
+    #[serde(skip)]
+    pub deletions: BTreeMap<DiskId, crate::Deletion>,
+    /// Highest number of a node that was removed, from feature level 4 on.
+    #[serde(skip)]
+    pub last_removed: Option<NodeId>,
     /// See [`State::build_index`]. No snapshot has it.
     #[serde(skip)]
     #[doc(hidden)]

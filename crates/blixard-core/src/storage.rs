@@ -19,8 +19,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    DiskId, NodeId, Placement, Point, PointId, PointLogin, PointVolume, UnixMs, VmId, VmName,
-    VolumeDefinition, VolumeName,
+    DiskId, NodeId, Placement, Point, PointId, PointLogin, PointVolume, SnapshotName, UnixMs, VmId,
+    VmName, VolumeDefinition, VolumeName,
 };
 
 /// Volumes, and the replicas of all disks.
@@ -44,6 +44,7 @@ pub struct Storage {
 /// Disks of a VM on the node from which it has failed over.
 ///
 /// That node saves them as a snapshot, and turns them into a replica. Then the VM's node collects the snapshot.
+/// From feature level 4 on, each earlier snapshot that the new node may lack has such a record too, with its name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Salvage {
@@ -57,6 +58,12 @@ pub struct Salvage {
     pub volumes: BTreeMap<DiskId, PointVolume>,
     /// The snapshot, once the old node has it.
     pub saved: Option<Point>,
+    /// Name of a snapshot that the VM had before the failover.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<SnapshotName>,
+    /// Authority that the guest trusted at the failover, from feature level 4 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub login: Option<PointLogin>,
 }
 
 /// A volume.
@@ -75,7 +82,8 @@ pub struct Volume {
     pub is_made: bool,
     /// VM that lists the volume, or whose guest may still use it.
     pub vm: Option<VmId>,
-    /// Number of times that a VM has released it. Its content changes only while a VM has it.
+    /// Number of times that a VM has released it, or that a copy has replaced it. Otherwise, its content changes only
+    /// while a VM has it.
     pub releases: u64,
     /// Image that its file begins as a copy of, until the file is made.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -180,6 +188,8 @@ pub enum StorageReport {
     NotSalvaged(PointId, String),
     /// The node of a VM has the snapshot from its old node.
     Collected(PointId),
+    /// The node keeps a complete replica that it was to delete, because the disk itself is out of reach.
+    Kept(DiskId),
 }
 
 /// Owner of disks that are copied together.

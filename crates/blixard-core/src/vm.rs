@@ -331,6 +331,17 @@ pub enum Phase {
     },
 }
 
+/// Condition of a guest whose hypervisor runs, but which does not seem to execute. Its run is not over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum GuestHalt {
+    /// The guest continues by itself, for example when its node has a lease again.
+    Paused,
+    /// The guest needs a restart, for example after a panic.
+    Failed,
+}
+
 /// Phase of a vm, as users see it. It follows from the whole state of the vm: see [`Vm::phase`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VmPhase {

@@ -176,8 +176,8 @@ pub trait Driver: Send + Sync {
         Err(GuestError::Unsupported)
     }
 
-    /// Turns the folder of a volume, or that of a VM whose guest has ended, into that of a replica. It replaces the folder
-    /// of an earlier replica, and does nothing if the disk has no folder.
+    /// Turns the folder of a volume, or that of a VM whose guest has ended, into that of a replica. The folder of an
+    /// earlier replica is set aside. It does nothing if the disk has no folder.
     fn demote(&self, _id: &str, _is_vm: bool) -> Result<(), GuestError> {
         Err(GuestError::Unsupported)
     }
@@ -194,7 +194,7 @@ pub trait Driver: Send + Sync {
 
     /// Replaces the disks and the firmware files of a stopped VM by a point. Changes nothing before it has all pieces, and
     /// never a volume that the point lacks. A VM without files on this host then counts as stopped in the epoch and run
-    /// of `launch`.
+    /// of `launch`. The replaced files go to [`Place::SetAside`](crate::Place::SetAside).
     fn restore_point(
         &self,
         _launch: &Launch,
@@ -231,6 +231,11 @@ pub trait Driver: Send + Sync {
 
     /// Kills the vm if it runs and deletes all its files, including its disk. Succeeds for an unknown vm.
     fn remove(&self, vm: &str) -> Result<(), RemoveError>;
+
+    /// Removes a VM like [`remove`](Driver::remove), but moves its folder to a new path of the same file system.
+    fn remove_to(&self, _vm: &str, _to: &Path) -> Result<(), RemoveError> {
+        Err(RemoveError::Files(io::ErrorKind::Unsupported.into()))
+    }
 
     /// Blocks until a vm that the last [`list`](Driver::list) returned as running has ended, or another change is
     /// possible. Returns true then, and false after the timeout.

@@ -178,6 +178,32 @@ impl Shared {
         Some(seen)
     }
 
+    /// Ends a VM, and moves its folder to `to` or deletes it.
+    fn remove(&self, vm: &str, to: Option<&Path>) -> io::Result<()> {
+        self.write_disk_file(vm)?;
+        let mut guests = self.lock();
+        self.end_run(&mut guests, vm, ExitReason::Killed)?;
+        match self.folder(vm) {
+            Some(_) => self.root.remove(vm, to),
+            None => Ok(()),
+        }
+    }
+
+    /// Gives the disk of a VM a file, by which it is known outside the folders of VMs.
+    fn write_disk_file(&self, vm: &str) -> io::Result<()> {
+        match self.folder(vm) {
+            Some(folder) if self.has_disk(&self.lock(), vm) => {
+                let path = folder.path().join(DISK_FILE);
+                std::fs::File::options()
+                    .create(true)
+                    .append(true)
+                    .open(path)
+                    .map(drop)
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn has_disk(&self, guests: &Guests, vm: &str) -> bool {
         if let Some((_, has_disk)) = guests.steady.get(vm) {
             return *has_disk;
@@ -455,6 +481,7 @@ impl Driver for FakeDriver {
     }
 
     fn demote(&self, id: &str, is_vm: bool) -> Result<(), GuestError> {
+        self.shared.write_disk_file(id)?;
         Ok(self
             .shared
             .change(id, || self.shared.root.demote(id, is_vm))?)
@@ -574,15 +601,11 @@ impl Driver for FakeDriver {
     }
 
     fn remove(&self, vm: &str) -> Result<(), RemoveError> {
-        let shared = &self.shared;
-        let mut guests = shared.lock();
-        shared
-            .end_run(&mut guests, vm, ExitReason::Killed)
-            .map_err(RemoveError::Files)?;
-        match shared.folder(vm) {
-            Some(_) => shared.root.delete(vm).map_err(RemoveError::Files),
-            None => Ok(()),
-        }
+        self.shared.remove(vm, None).map_err(RemoveError::Files)
+    }
+
+    fn remove_to(&self, vm: &str, to: &Path) -> Result<(), RemoveError> {
+        self.shared.remove(vm, Some(to)).map_err(RemoveError::Files)
     }
 
     fn wait_change(&self, timeout: Duration) -> bool {

@@ -114,6 +114,7 @@ mod process;
 mod qemu;
 mod qmp;
 mod released;
+mod restore;
 mod root;
 #[doc(hidden)]
 pub mod router;
@@ -147,6 +148,8 @@ pub use point::{
 };
 pub use process::reexec;
 pub use qemu::{AcceleratorChoice, QemuDriver, QemuOptions};
+pub use restore::REPLACED_PREFIX;
+pub use root::image_below;
 pub use spec::{
     BaseDisk, CMDLINE_BYTES_MAX, DISK_BYTES_MAX, DiskFormat, LAZY_SOCKET, LazyBase, MEMORY_MIB_MIN,
     PORTS_MAX, PortForward, Protocol, SEED_FILES_BYTES_MAX, SSH_KEYS_BYTES_MAX, Seed, SeedFile,

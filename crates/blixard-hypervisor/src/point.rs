@@ -129,7 +129,7 @@ pub enum Place {
     Volumes,
     /// A replica of a volume, or of a VM's own disk. The latter has the other files of the VM's folder as well.
     Replicas,
-    /// A folder of an earlier placement that was in the way of a promotion. Only a person deletes it.
+    /// Folders that were in the way of a replica, and disks that a restore has replaced. No driver deletes them.
     SetAside,
 }
 

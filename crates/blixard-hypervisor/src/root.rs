@@ -24,7 +24,7 @@ pub(crate) struct Root {
 }
 
 impl Root {
-    /// Opens the folder, creates it if needed, and completes interrupted deletions.
+    /// Opens the folder, creates it if needed, and completes interrupted deletions and restores.
     pub(crate) fn open(path: &Path) -> io::Result<Root> {
         DirBuilder::new().recursive(true).mode(0o700).create(path)?;
         // Guards and hypervisors have other working directories, so the path must be absolute.
@@ -39,10 +39,15 @@ impl Root {
                 fs::remove_dir_all(entry.path())?;
             }
         }
-        Ok(Root {
+        let root = Root {
             path,
             locks: Mutex::new(HashMap::new()),
-        })
+        };
+        for vm in root.vms()? {
+            // One damaged folder must not keep the others from running. The next use of the VM reports the error.
+            let _ = root.finish_restore(&vm);
+        }
+        Ok(root)
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -96,14 +101,7 @@ impl Root {
             write_as_stopped(&replica, launch)?;
             replica.mark_disk()?;
         }
-        if target.exists() {
-            rename(
-                target.path(),
-                &Place::SetAside
-                    .folder(&self.path)
-                    .join(format!("{id}-{}", now_ms())),
-            )?;
-        }
+        self.set_aside(id, &target)?;
         rename(replica.path(), target.path())
     }
 
@@ -119,10 +117,30 @@ impl Root {
             return Ok(());
         }
         crate::migration::SavedGuest::discard(&source)?;
-        if replica.exists() {
-            fs::remove_dir_all(replica.path())?;
-        }
+        self.set_aside(id, &replica)?;
         rename(source.path(), replica.path())
+    }
+
+    /// Moves a folder out of the way, if it exists.
+    fn set_aside(&self, id: &str, folder: &Folder) -> io::Result<()> {
+        if !folder.exists() {
+            return Ok(());
+        }
+        let name = format!("{id}-{}", now_ms());
+        rename(
+            folder.path(),
+            &Place::SetAside.folder(&self.path).join(name),
+        )
+    }
+
+    /// Moves a VM's folder to another path of its file system, or deletes it without one.
+    pub(crate) fn remove(&self, vm: &str, to: Option<&Path>) -> io::Result<()> {
+        let Some(to) = to else {
+            return self.delete(vm);
+        };
+        // A damaged record must not keep a user from deleting the VM. It moves with the folder.
+        let _ = self.finish_restore(vm);
+        rename(&self.path.join(vm), to)
     }
 
     /// Returns the folder of a volume, or that of a VM without a guard. It need not exist.
@@ -139,7 +157,7 @@ impl Root {
     }
 
     /// Deletes a vm's folder with its content.
-    pub(crate) fn delete(&self, vm: &str) -> io::Result<()> {
+    fn delete(&self, vm: &str) -> io::Result<()> {
         let removed = self.path.join(format!("{REMOVED_PREFIX}{vm}"));
         match fs::rename(self.path.join(vm), &removed) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -148,6 +166,12 @@ impl Root {
         File::open(&self.path)?.sync_all()?;
         fs::remove_dir_all(&removed)
     }
+}
+
+/// Returns the file of the image on which the VM in a folder has last run.
+pub fn image_below(folder: &Path) -> Option<PathBuf> {
+    let launch = Folder::new(folder.to_owned()).launch().ok()??;
+    Some(launch.disks.first()?.base.as_ref()?.path.clone())
 }
 
 /// Renames durably, and creates the folder that gets the new name.

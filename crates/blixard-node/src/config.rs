@@ -9,6 +9,7 @@ mod shown;
 mod syntax;
 mod text;
 mod traces;
+mod trash;
 mod ui;
 mod witness;
 
@@ -35,6 +36,7 @@ pub use router::RouterSettings;
 pub use syntax::describe_syntax_error;
 use text::{Kind, expand_home, parse};
 pub use traces::TracingConfig;
+pub use trash::TrashConfig;
 pub use ui::UiConfig;
 
 pub use blixard_api::bootstrap::HTTP_PORT_OFFSET;
@@ -157,6 +159,9 @@ pub struct NodeConfig {
     /// Limits on the images of the node.
     #[serde(default)]
     pub cache: CacheConfig,
+    /// Limits on the trash of the node.
+    #[serde(default)]
+    pub trash: TrashConfig,
     /// Stored log of the node.
     #[serde(default)]
     pub logs: LogsConfig,
@@ -238,6 +243,7 @@ const SETTINGS: &[(&str, Kind, &str)] = &[
     // hung task.
     ("lazy.patience_s", Kind::Number, "120"),
     ("cache.max", Kind::Text, "'50%'"),
+    ("trash.keep_hours", Kind::Number, "24"),
     ("logs.max_mib", Kind::Number, "128"),
     ("logs.forward", Kind::Text, ""),
     ("logs.authorization_file", Kind::Text, ""),

@@ -29,6 +29,7 @@ mod points;
 mod replicas;
 pub mod shares;
 mod transfers;
+mod trash;
 
 pub use api::join::JoinRefusal;
 pub use blixard_api::{Role, user};

@@ -20,12 +20,13 @@ pub(crate) fn key(login: LoginGeneration, vm: VmId) -> ssh::Key {
 
 /// Returns the authority of a VM's guest in the form that a point stores.
 pub(crate) fn for_point(state: &State, vm: &Vm) -> Option<PointLogin> {
-    let login = trusted(state, vm)?;
-    let is_exclusive = !state.logins.unfinished.contains_key(&vm.id);
-    Some(PointLogin::new(
-        login.with_key_of_vm(key(login, vm.id).to_private()),
-        is_exclusive,
-    ))
+    Some(in_form_of_point(state.login_of_guest(vm.id)?, vm.id))
+}
+
+/// Converts an authority to the form that a point stores, which reveals nothing about other VMs.
+pub(crate) fn in_form_of_point(login: PointLogin, vm: VmId) -> PointLogin {
+    let own_key = key(login.trusted, vm).to_private();
+    PointLogin::new(login.trusted.with_key_of_vm(own_key), login.is_exclusive)
 }
 
 /// Returns the authority of a point as the cluster's current secret, if it follows from that.

@@ -1,6 +1,6 @@
 // Actions of the user: buttons, forms, confirmations and their results. Each shows the command that does the same.
 
-import { failureOf } from "./api.js";
+import { failureOf, request } from "./api.js";
 import { element, h, patch } from "./dom.js";
 import { quote, sentence } from "./format.js";
 import { icon } from "./icons.js";
@@ -46,11 +46,17 @@ export function commandLine(text) {
 /** @param {Failure | { message: string } | null | undefined} error */
 export const problem = (error) => error && h("p.banner.bad", { role: "alert" }, sentence(error.message));
 
-/** Shows the result of an action in a corner of the page. @type {(text: string, line: string, isError: boolean) => void} */
-export function notify(text, line, isError) {
+/**
+ * Shows the result of an action in a corner of the page, with a button for the action that undoes it.
+ * @type {(text: string, line: string, isError: boolean, undo?: Action) => void}
+ */
+export function notify(text, line, isError, undo) {
   const close = h("button.close", { "aria-label": "Close", onclick: () => notice.remove() }, "×");
+  const undoButton =
+    undo &&
+    actionButton("Undo", "", { ...undo, run: (say) => undo.run(say).then(() => notice.remove()) });
   const attributes = { class: isError && "bad", role: isError && "alert" };
-  const notice = element(h("div.notice", attributes, h("p", text), close, commandLine(line)));
+  const notice = element(h("div.notice", attributes, h("p", text), close, undoButton, commandLine(line)));
   const notices = /** @type {HTMLElement} */ (document.getElementById("notices"));
   notices.append(notice);
   if (notices.children.length > NOTICES_MAX) notices.firstChild?.remove();
@@ -130,6 +136,13 @@ addEventListener("click", ({ target }) => {
   }
 });
 
+/** Returns the action that brings a deleted VM or volume back from the trash. @type {(id: string, name: string) => Action} */
+export const restoreFromTrash = (id, name) => ({
+  command: command("trash", "restore", name),
+  run: () => request("POST /v1/trash/restore", {}, { entry: id, is_confirmed: true }),
+  done: `${name} is back from the trash.`,
+});
+
 /** Opens a dialog, and returns its element. @param {string} [kind] */
 export function openDialog(kind) {
   const attributes = { class: kind, "aria-labelledby": "dialog-title", onclose: () => dialog.remove() };
@@ -207,7 +220,7 @@ export function openForm({ title, text, fields, submit, isDestructive, plan, onI
         dialog.querySelector("button")?.focus();
       } else {
         dialog.close();
-        notify(action.done ?? "Done.", action.command, false);
+        notify(action.done ?? "Done.", action.command, false, action.undo);
       }
     } catch (error) {
       isBusy = false;

@@ -57,6 +57,8 @@ declare global {
     run: (say: (content: Content) => void) => Promise<T>;
     /** Text for a success. */
     done?: string;
+    /** Action that the notice of a success offers. */
+    undo?: Action;
     /** Content that replaces the form after a success. */
     result?: (answer: T) => Content;
     /** Asks the node what the action would do. */

@@ -129,6 +129,11 @@ pub(super) const DEEP: &[Step] = &[
         advice: SERIES_ADVICE,
     },
     Step {
+        name: "copies",
+        run: |inputs| series(inputs, "binary(e2e) and test(/^lost_copies::series::/)"),
+        advice: SERIES_ADVICE,
+    },
+    Step {
         name: "routers",
         run: |inputs| series(inputs, "binary(e2e) and test(/^guest_network::/)"),
         advice: SERIES_ADVICE,

@@ -1,5 +1,5 @@
-//! Checks that each effect has one module: the endpoint, consensus, the blob store, other programs, and the terminal.
-//! It also checks that simulated code does not depend on chance.
+//! Checks that each effect has one module: the endpoint, consensus, the blob store, other programs, the terminal,
+//! and the removal of disks. It also checks that simulated code does not depend on chance.
 
 use super::Finding;
 use super::paths::NamedPath;
@@ -13,6 +13,11 @@ const SIMULATED: &[&str] = &[
     "crates/blixard-consensus/src/",
     "crates/blixard-simulator/src/",
 ];
+const NODE: &str = "crates/blixard-node/src/";
+/// Modules of the node that work in the folders of disks.
+const MODULES_WITH_DISKS: &[&str] = &["agent/", "points/", "replicas/"];
+/// Methods of a driver that remove or replace a disk.
+const DRIVER_REMOVALS: &[&str] = &["remove", "remove_to", "restore_point", "promote", "demote"];
 const PRINTS: &[&str] = &["print", "println", "eprint", "eprintln", "dbg"];
 
 /// An effect and the folders that may use it.
@@ -124,6 +129,7 @@ pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
     }
     findings.extend(check_spawning_files(tree));
     findings.extend(find_random_selects(tree));
+    findings.extend(find_removals_of_disks(tree));
     Ok(findings)
 }
 
@@ -157,6 +163,35 @@ fn check_spawning_files(tree: &Tree) -> Vec<Finding> {
         message: message.clone(),
     };
     files.iter().map(finding).collect()
+}
+
+/// Finds code of the node, outside its trash, that has a driver remove or replace a disk, or deletes the folder of one.
+fn find_removals_of_disks(tree: &Tree) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let is_trash = |file: &&TextFile| file.path.starts_with(&format!("{NODE}trash/"));
+    for file in tree
+        .rust_below(NODE)
+        .filter(|file| !file.is_test && !is_trash(file))
+    {
+        let has_disks = MODULES_WITH_DISKS
+            .iter()
+            .any(|it| file.path.starts_with(&format!("{NODE}{it}")));
+        for window in file.tokens.windows(3).filter(|window| !window[2].is_test) {
+            let is_of_driver = window[0].is_word("driver")
+                && window[1].is_mark('.')
+                && DRIVER_REMOVALS.iter().any(|name| window[2].is_word(name));
+            if is_of_driver || has_disks && window[2].is_word("remove_dir_all") {
+                findings.push(Finding {
+                    file: file.path.clone(),
+                    line: window[2].line,
+                    rule: "trash",
+                    message: "only trash/ removes or replaces a disk: call the method of `Trash`"
+                        .to_owned(),
+                });
+            }
+        }
+    }
+    findings
 }
 
 /// Finds uses of tokio's `select!` without `biased`, which polls its branches in random order.

@@ -6,7 +6,7 @@ use http::Method;
 use super::{Client, ClientError};
 use crate::views::{FailOver, FailoverView, MountsView, PutVolume, ReplicaView, VolumeView};
 
-fn path_of(group: &GroupName) -> String {
+pub(super) fn path_of(group: &GroupName) -> String {
     match group.vm() {
         Some(vm) => format!("/v1/vms/{vm}"),
         None => format!("/v1/volumes/{}", group.as_str()),

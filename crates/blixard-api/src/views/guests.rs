@@ -58,6 +58,12 @@ pub struct VmOptionsView {
     /// True if its next start continues a saved guest.
     #[serde(default)]
     pub is_suspended: bool,
+    /// True if its guest is paused, and continues by itself. Its phase is then `failed` or `stopped`.
+    #[serde(default)]
+    pub is_paused: bool,
+    /// Next step for a user, if its disks are out of reach and another node has a copy.
+    #[serde(default)]
+    pub recovery: Option<String>,
 }
 
 /// Result of applying the changes of a vm to its running guest, which then has its ports and its disk size.

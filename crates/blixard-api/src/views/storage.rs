@@ -1,7 +1,7 @@
 //! Volumes, replicas and failovers.
 
 use blixard_core::{
-    DiskId, Mebibytes, NodeId, Replica, UnixMs, VmName, VolumeDefinition, VolumeName,
+    DiskId, Mebibytes, NodeId, Replica, SnapshotName, UnixMs, VmName, VolumeDefinition, VolumeName,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -109,6 +109,9 @@ pub struct ReplicaView {
     pub bytes_total: u64,
     /// Reason why it makes no progress.
     pub delay: Option<String>,
+    /// Number of the VM's snapshots that it is known to lack.
+    #[serde(default)]
+    pub lacking_snapshots: usize,
 }
 
 /// Request to continue a VM or volume from one of its replicas.
@@ -140,6 +143,12 @@ pub struct FailoverView {
     /// True if the guest certainly does not execute on that node, because its lease has ended.
     #[serde(default)]
     pub is_fenced: bool,
+    /// Snapshots that the replica lacks. They come back if the old node does.
+    #[serde(default)]
+    pub lacking_snapshots: Vec<SnapshotName>,
+    /// True if the saved memory of a suspended guest is lost.
+    #[serde(default)]
+    pub loses_memory: bool,
 }
 
 impl VolumeView {
@@ -204,6 +213,7 @@ impl ReplicaView {
             bytes_done: 0,
             bytes_total: 0,
             delay: None,
+            lacking_snapshots: 0,
         }
     }
 }
@@ -218,6 +228,8 @@ impl FailoverView {
             point_at,
             is_current: false,
             is_fenced: false,
+            lacking_snapshots: Vec::new(),
+            loses_memory: false,
         }
     }
 }

@@ -260,6 +260,7 @@ impl State {
             Change::Move(change) if matches!(command.by, Actor::Client(_)) => {
                 (AuditOperation::ChangeSettings, self.move_object(change)?)
             }
+            Change::Trash(change) => self.trash_operation(change),
             // An operation that needs other nodes is audited with its own command, not by a report of one node.
             Change::RecordDeed { deed, .. } if !deed.is_of_one_node() => return None,
             Change::RecordDeed { deed, object, .. } => (*deed, object.clone()),
@@ -288,6 +289,7 @@ impl State {
             | Change::Move(_)
             | Change::ReportNetworks { .. }
             | Change::ReportHostName { .. }
+            | Change::ReportHalt { .. }
             | Change::RaiseLevel { .. } => return None,
         })
     }

@@ -10,11 +10,9 @@ impl State {
     /// Adds the record of a placed VM's own disk, if the feature level has such records.
     pub(super) fn add_disk_of(&mut self, vm: VmId) {
         if self.level >= FeatureLevel::THIRD {
-            self.disks.entry(DiskId::of_vm(vm)).or_insert(Disk {
-                vm,
-                holders: BTreeSet::new(),
-                is_made: false,
-            });
+            self.disks
+                .entry(DiskId::of_vm(vm))
+                .or_insert(Disk::new(vm, BTreeSet::new(), false));
         }
     }
 
@@ -38,14 +36,8 @@ impl State {
 
             let is_made = is_running && has_base;
             let holders = is_made.then_some(placement.node).into_iter().collect();
-            self.disks.insert(
-                DiskId::of_vm(vm.id),
-                Disk {
-                    vm: vm.id,
-                    holders,
-                    is_made,
-                },
-            );
+            self.disks
+                .insert(DiskId::of_vm(vm.id), Disk::new(vm.id, holders, is_made));
         }
     }
 

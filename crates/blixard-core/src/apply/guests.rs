@@ -28,6 +28,7 @@ impl State {
     pub(super) fn forget_details(&mut self, id: VmId) {
         self.forget_definition(id);
         self.guests.remove(&id);
+        self.halts.remove(&id);
         self.forget_disk_of(id);
         self.logins.unfinished.remove(&id);
         self.points.vms.remove(&id);
@@ -43,6 +44,7 @@ impl State {
         self.availability.protections.remove(&id);
         self.storage.salvages.retain(|_, salvage| salvage.vm != id);
         self.drop_replicas_of(DiskId::of_vm(id));
+        self.finish_deletions();
         for volume in self.storage.by_vm.get(&id).cloned().unwrap_or_default() {
             self.release(volume);
         }

@@ -2,7 +2,7 @@
 
 use crate::limits::{self, ADOPTED_MAX, EVENT_REASON_BYTES_MAX, EVENTS_MAX, NODES_MAX, at_most};
 use crate::{
-    Actor, Answer, Change, Command, Difference, DiskId, Event, EventKind, FeatureLevel, ImageId,
+    Actor, Answer, Change, Command, Difference, Event, EventKind, FeatureLevel, GuestHalt, ImageId,
     ImageName, JobResult, JobTask, NodeId, Note, Observed, Outcome, Phase, PointId, Power,
     PrefetchReason, Rejection, State, Vm, VmId, VmName, VmOrder,
 };
@@ -130,6 +130,19 @@ impl State {
                 .report_event(*id, *node, observed)
                 .into_iter()
                 .collect(),
+            Change::ReportHalt {
+                id,
+                node,
+                observed,
+                halt,
+            } => {
+                let mut event = self.report_event(*id, *node, observed);
+                if let Some(EventKind::VmFailed { retrying, .. }) = &mut event {
+                    *retrying = *halt == GuestHalt::Paused;
+                }
+                event.into_iter().collect()
+            }
+            Change::Trash(change) => self.trash_events(change),
             Change::ForgetVm { id, .. } => self
                 .vm_name(*id)
                 .map(|vm| EventKind::VmDeleted { vm })
@@ -337,7 +350,7 @@ impl State {
     }
 
     fn removal_events(&self, node: NodeId, force: bool) -> Vec<EventKind> {
-        let is_lost = |vm: &&Vm| !self.has_whole_replica(DiskId::of_vm(vm.id));
+        let is_lost = |vm: &&Vm| !self.has_copy_for_failover(vm.id);
         let lost = self
             .vms_on(node)
             .filter(is_lost)
@@ -386,12 +399,12 @@ impl State {
             .collect()
     }
 
-    fn order_events(&self, id: VmId, order: VmOrder) -> Vec<EventKind> {
+    pub(super) fn order_events(&self, id: VmId, order: VmOrder) -> Vec<EventKind> {
         let Some(vm) = self.vms.get(&id) else {
             return Vec::new();
         };
         let changes = match order {
-            VmOrder::Start => vm.desired.power == Power::Off || vm.is_run_over(),
+            VmOrder::Start => self.needs_new_run(vm),
             VmOrder::Stop => vm.desired.power == Power::On,
             VmOrder::Restart => true,
             VmOrder::Delete => !vm.desired.deleting,

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use crate::limits::{self, NODES_MAX, RECOVERIES_MAX, REMOVED_MAX, check_limit, listed};
 use crate::{
-    Answer, DiskId, ImageId, LogPosition, Node, NodeId, Outcome, Power, Rejection, SecretHash,
-    State, TokenId, UnixMs, VmId,
+    Answer, DiskId, FeatureLevel, ImageId, LogPosition, Node, NodeId, Outcome, Power, Rejection,
+    SecretHash, State, TokenId, UnixMs, VmId,
 };
 
 impl State {
@@ -115,6 +115,10 @@ impl State {
         self.remove_storage_of(id);
         self.detach_vms_of(id);
         self.remove_copies_of(id);
+        self.finish_deletions();
+        if self.level >= FeatureLevel::FOURTH {
+            self.last_removed = self.last_removed.max(Some(id));
+        }
         Ok(Answer::Done)
     }
 
@@ -158,6 +162,9 @@ impl State {
                 "node {id} has the volumes {volumes}: run `blixard cluster drain {id}`, delete them, or add --force"
             )));
         }
+        if self.level >= FeatureLevel::FOURTH {
+            self.check_last_copies(id, &self.nodes_in_reach())?;
+        }
         let last = || {
             self.images
                 .values()
@@ -177,6 +184,11 @@ impl State {
     /// once, because no files are left to delete. A VM with a whole replica keeps its records, and waits for a failover.
     fn detach_vms_of(&mut self, id: NodeId) {
         let detached: Vec<_> = self.vms_on(id).map(|vm| vm.id).collect();
+        for vm in &detached {
+            if self.vms[vm].desired.deleting {
+                self.record_deletion(DiskId::of_vm(*vm));
+            }
+        }
         self.vms.retain(|_, vm| {
             if vm.placement.is_none_or(|placement| placement.node != id) {
                 return true;
@@ -189,6 +201,7 @@ impl State {
         detached.iter().for_each(|vm| self.reindex(*vm));
         for vm in detached {
             self.guests.remove(&vm);
+            self.halts.remove(&vm);
             self.availability.protections.remove(&vm);
             self.cancel_jobs(vm, "the VM's node was removed");
             self.abandon_run(vm, "its node was removed");
@@ -196,7 +209,7 @@ impl State {
             self.disks
                 .entry(DiskId::of_vm(vm))
                 .and_modify(|disk| disk.holders.clear());
-            if !self.has_whole_replica(DiskId::of_vm(vm)) {
+            if !self.has_copy_for_failover(vm) {
                 self.forget_own_disk(vm);
             }
             self.finish_resize(vm);
@@ -208,7 +221,15 @@ impl State {
 
     /// Forgets what belongs to a VM's disk of which no whole copy is left.
     pub(super) fn forget_own_disk(&mut self, vm: VmId) {
-        self.forget_disk_of(vm);
+        // A trash may have a copy of a VM that has had replicas or another node. Without the record, the VM would start on
+        // an empty disk.
+        let has_moved = self.vms.get(&vm).is_some_and(|vm| vm.epoch > 1);
+        let record = self.disks.get(&DiskId::of_vm(vm));
+        let may_have_copy = self.level >= FeatureLevel::FOURTH
+            && record.is_some_and(|it| it.is_made && (has_moved || it.has_had_replica));
+        if !may_have_copy {
+            self.forget_disk_of(vm);
+        }
         self.leave_salvages_of(vm);
         self.drop_replicas_of(DiskId::of_vm(vm));
         self.points

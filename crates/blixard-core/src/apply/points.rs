@@ -393,14 +393,8 @@ impl State {
             self.network = network;
             return Err(rejection);
         }
-        self.disks.insert(
-            DiskId::of_vm(id),
-            Disk {
-                vm: id,
-                holders: BTreeSet::new(),
-                is_made: true,
-            },
-        );
+        self.disks
+            .insert(DiskId::of_vm(id), Disk::new(id, BTreeSet::new(), true));
         self.points
             .vms
             .entry(id)
@@ -503,14 +497,10 @@ impl State {
     }
 
     pub(super) fn record_restore(&mut self, id: VmId, node: NodeId, login: Option<PointLogin>) {
-        self.disks.insert(
-            DiskId::of_vm(id),
-            Disk {
-                vm: id,
-                holders: [node].into(),
-                is_made: true,
-            },
-        );
+        let mut record = Disk::new(id, [node].into(), true);
+        let before = self.disks.get(&DiskId::of_vm(id));
+        record.has_had_replica = before.is_some_and(|it| it.has_had_replica);
+        self.disks.insert(DiskId::of_vm(id), record);
         match login {
             Some(login) if login.is_exclusive && Some(login.trusted) == self.current_login() => {
                 self.logins.unfinished.remove(&id);

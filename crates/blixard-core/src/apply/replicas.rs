@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use crate::limits::{self, Checked};
 use crate::{
-    Answer, Change, DiskGroup, DiskId, EventKind, Failover, GroupName, NodeId, Outcome, Phase,
-    Placement, PointId, PointLogin, Power, Promotion, Rejection, Replica, Salvage, State,
-    StorageEvent, StorageEventKind, StorageReport, Vm, VmId,
+    Answer, Change, DiskGroup, DiskId, EventKind, Failover, FeatureLevel, GroupName, NodeId,
+    Original, Outcome, Phase, Placement, PointId, PointLogin, Power, Promotion, Rejection, Replica,
+    Salvage, State, StorageEvent, StorageEventKind, StorageReport, Vm, VmId,
 };
 
 impl State {
@@ -88,6 +88,10 @@ impl State {
                     .into_iter()
                     .for_each(|replica| *replica = Replica::Dropped);
             }
+            if let Some(record) = self.disks.get_mut(&disk.id) {
+                let drops_any = existing.keys().any(|node| !nodes.contains(node));
+                record.has_had_replica |= drops_any && self.level >= FeatureLevel::FOURTH;
+            }
             self.reindex_disk(disk.id);
             nodes
                 .iter()
@@ -126,9 +130,7 @@ impl State {
         self.storage
             .promotions
             .retain(|_, promotion| promotion.node != node);
-        self.storage
-            .salvages
-            .retain(|_, salvage| salvage.at.node != node);
+        self.remove_salvages_on(node);
         self.storage
             .volumes
             .values_mut()
@@ -136,7 +138,7 @@ impl State {
             .for_each(|volume| volume.node = None);
         disks.into_iter().for_each(|disk| self.reindex_disk(disk));
         for vm in waiting {
-            if !self.has_whole_replica(DiskId::of_vm(vm)) {
+            if !self.has_copy_for_failover(vm) {
                 self.forget_own_disk(vm);
             }
         }
@@ -178,6 +180,20 @@ impl State {
                     )));
                 }
                 self.forget_replica(*disk, node);
+                self.finish_deletions();
+            }
+            StorageReport::Kept(disk) => {
+                let is_of_use = match self.original_of(*disk) {
+                    Original::On(own) | Original::Promoting(own) => own != node,
+                    Original::Missing(own) => own != Some(node) && self.may_use_replica(*disk),
+                    Original::Deleted => false,
+                };
+                if !is_of_use || self.replica(*disk, node) != Some(Replica::Dropped) {
+                    return Err(Rejection::Impossible(format!(
+                        "node {node} has no replica of disk {disk} that is still of use"
+                    )));
+                }
+                self.set_replica(*disk, node, Replica::Lagging);
             }
             StorageReport::Promoted {
                 id,
@@ -267,7 +283,19 @@ impl State {
                 group.name
             )));
         }
-        let id = failover.to.id;
+        self.check_promotion_id(failover.to.id)?;
+        self.check_failover(&group, failover.to.node)?;
+
+        self.add_salvage(&group, failover);
+        for disk in &group.disks {
+            self.replace_by_copy(disk.id, failover.to);
+        }
+        Ok(group
+            .vm()
+            .map_or(Answer::Done, |vm| self.place_anew(vm, failover.to.node)))
+    }
+
+    pub(super) fn check_promotion_id(&self, id: PointId) -> Checked {
         if self
             .storage
             .promotions
@@ -277,16 +305,18 @@ impl State {
         {
             return limits::invalid(format!("a promotion with the id {id} exists already"));
         }
-        self.check_failover(&group, failover.to.node)?;
+        Ok(())
+    }
 
-        self.add_salvage(&group, failover);
-        group
-            .disks
-            .iter()
-            .for_each(|disk| self.begin_promotion(disk.id, failover.to));
-        Ok(group
-            .vm()
-            .map_or(Answer::Done, |vm| self.place_anew(vm, failover.to.node)))
+    /// Begins the promotion of a copy that may lack writes.
+    pub(super) fn replace_by_copy(&mut self, disk: DiskId, promotion: Promotion) {
+        // No other replica may count as having all data because it had the earlier content.
+        if let Some(volume) = self.storage.volumes.get_mut(&disk)
+            && self.level >= FeatureLevel::FOURTH
+        {
+            volume.releases += 1;
+        }
+        self.begin_promotion(disk, promotion);
     }
 
     /// Gives a VM to another node, without its files.
@@ -313,6 +343,7 @@ impl State {
         let run = vm.desired.run;
         self.reindex(id);
         self.guests.remove(&id);
+        self.halts.remove(&id);
         self.disks
             .entry(DiskId::of_vm(id))
             .and_modify(|disk| disk.holders.clear());
@@ -357,10 +388,7 @@ impl State {
             let vm = VmId(disk.0);
             if self.vms.contains_key(&vm) {
                 self.record_restore(vm, promotion.node, login);
-                self.points
-                    .vms
-                    .entry(vm)
-                    .and_modify(|it| it.snapshots.retain(|it| snapshots.contains(&it.point.id)));
+                self.keep_snapshots(vm, snapshots);
             }
         }
         Ok(())

@@ -1,10 +1,12 @@
 //! The files that a failover leaves on the old node of a VM: they become a snapshot, and then a replica.
 
+use std::collections::BTreeMap;
+
 use crate::limits::{self, EVENT_REASON_BYTES_MAX, SALVAGES_PER_VM_MAX, SNAPSHOTS_PER_VM_MAX};
 use crate::{
-    Answer, AvailabilityEventKind, DiskGroup, DiskId, EventKind, Failover, JobTask, NodeId,
-    Outcome, Point, PointId, PointVolume, Rejection, Replica, Salvage, Snapshot, SnapshotName,
-    State, StorageReport, VmId,
+    Answer, AvailabilityEventKind, DiskGroup, DiskId, EventKind, Failover, FeatureLevel, JobTask,
+    NodeId, Outcome, Placement, Point, PointId, PointVolume, Rejection, Replica, Salvage, Snapshot,
+    SnapshotName, State, StorageReport, VmId,
 };
 
 fn unknown(id: PointId) -> Rejection {
@@ -24,14 +26,19 @@ impl State {
         let may_have_written =
             self.promotion_of(group).is_none() || self.moves.active.contains_key(&vm);
         let has_own_disk = group.disks.iter().any(|disk| disk.id == group.id) && may_have_written;
-        if !has_own_disk
-            || self
-                .storage
-                .salvages
-                .values()
-                .filter(|it| it.vm == vm)
-                .count()
-                >= SALVAGES_PER_VM_MAX
+        if !has_own_disk {
+            return;
+        }
+        let is_fourth_level = self.level >= FeatureLevel::FOURTH;
+        if is_fourth_level {
+            self.salvage_snapshots(vm, at, failover);
+        }
+
+        let salvages = self.storage.salvages.values();
+        if salvages
+            .filter(|it| it.vm == vm && it.name.is_none())
+            .count()
+            >= SALVAGES_PER_VM_MAX
         {
             return;
         }
@@ -45,8 +52,55 @@ impl State {
             point_at: failover.point_at,
             volumes: volumes.collect(),
             saved: None,
+            name: None,
+            login: self.login_of_guest(vm).filter(|_| is_fourth_level),
         };
         self.storage.salvages.insert(failover.to.id, salvage);
+    }
+
+    /// Records the snapshots of a VM as being on its old node. The promotion shows which of them the new node has.
+    fn salvage_snapshots(&mut self, vm: VmId, at: Placement, failover: &Failover) {
+        for Snapshot { name, point } in self.points_of(vm).snapshots.clone() {
+            self.storage.salvages.entry(point.id).or_insert(Salvage {
+                vm,
+                at,
+                point_at: failover.point_at,
+                volumes: BTreeMap::new(),
+                saved: Some(point),
+                name: Some(name),
+                login: None,
+            });
+        }
+    }
+
+    /// Lists only those snapshots of a VM that its new node has. The others come back when they are collected.
+    pub(super) fn keep_snapshots(&mut self, vm: VmId, present: &[PointId]) {
+        if let Some(points) = self.points.vms.get_mut(&vm) {
+            points.snapshots.retain(|it| present.contains(&it.point.id));
+            for snapshot in &points.snapshots {
+                self.storage.salvages.remove(&snapshot.point.id);
+            }
+        }
+    }
+
+    /// Forgets the old files on a removed node. A snapshot that a replica may have as well is expected from there.
+    pub(super) fn remove_salvages_on(&mut self, node: NodeId) {
+        let left: Vec<_> = self
+            .storage
+            .salvages
+            .extract_if(.., |_, salvage| salvage.at.node == node)
+            .collect();
+        for (id, mut salvage) in left.into_iter().filter(|(_, it)| it.name.is_some()) {
+            let replicas = self.storage.replicas.get(&DiskId::of_vm(salvage.vm));
+            let mut whole = replicas
+                .into_iter()
+                .flatten()
+                .filter(|(_, it)| it.is_whole());
+            if let Some((other, _)) = whole.next() {
+                salvage.at.node = *other;
+                self.storage.salvages.insert(id, salvage);
+            }
+        }
     }
 
     pub(super) fn report_salvaged(
@@ -75,6 +129,11 @@ impl State {
             let replica = match self.storage.volumes.get(&disk) {
                 Some(volume) if volume.node == Some(node) => continue,
                 None if disk != DiskId::of_vm(vm) => Replica::Dropped,
+                // The disks are intact, so the VM can return to them if its new node is lost as well.
+                _ if self.level >= FeatureLevel::FOURTH => {
+                    self.set_replica(disk, node, Replica::Lagging);
+                    continue;
+                }
                 _ => Replica::Copying,
             };
             self.add_replica(disk, node, replica);
@@ -89,12 +148,16 @@ impl State {
         reason: &str,
     ) -> Outcome {
         limits::at_most("bytes in a reason", reason.len(), EVENT_REASON_BYTES_MAX)?;
-        self.storage
-            .salvages
-            .get(&id)
+        let salvage = self.storage.salvages.get(&id);
+        let vm = salvage
             .filter(|salvage| salvage.at.node == node)
-            .ok_or_else(|| unknown(id))?;
+            .ok_or_else(|| unknown(id))?
+            .vm;
+        let was_waiting = self.awaits_failover(&self.vms[&vm]);
         self.storage.salvages.remove(&id);
+        if was_waiting && !self.has_copy_for_failover(vm) {
+            self.forget_own_disk(vm);
+        }
         Ok(Answer::Done)
     }
 
@@ -131,7 +194,10 @@ impl State {
             .chain(queued)
             .collect();
         let names = [
-            format!("before-failover-{}", salvage.at.epoch),
+            match &salvage.name {
+                Some(name) => name.to_string(),
+                None => format!("before-failover-{}", salvage.at.epoch),
+            },
             format!("before-failover-{id}"),
         ];
         let name = names
@@ -151,13 +217,16 @@ impl State {
 
     pub(super) fn report_collected(&mut self, id: PointId, node: NodeId) -> Outcome {
         let (vm, snapshot) = self.snapshot_to_collect(id, node)?;
-        self.storage.salvages.remove(&id);
-        self.points
-            .vms
-            .entry(vm)
-            .or_default()
-            .snapshots
-            .push(snapshot);
+        let is_earlier = self
+            .storage
+            .salvages
+            .remove(&id)
+            .is_some_and(|it| it.name.is_some());
+        let snapshots = &mut self.points.vms.entry(vm).or_default().snapshots;
+        let position = snapshots
+            .iter()
+            .position(|other| is_earlier && other.point.created_at > snapshot.point.created_at);
+        snapshots.insert(position.unwrap_or(snapshots.len()), snapshot);
         Ok(Answer::Done)
     }
 
@@ -186,6 +255,13 @@ impl State {
             _ => return None,
         };
         let salvage = self.storage.salvages.get(id)?;
+        let what = match (&salvage.name, what) {
+            (Some(_), AvailabilityEventKind::Salvaged(_)) => return None,
+            (Some(name), _) => {
+                AvailabilityEventKind::NotSalvaged(format!("snapshot {name} is lost"))
+            }
+            (None, what) => what,
+        };
         self.vm_event(salvage.vm, salvage.at.node, what)
     }
 }

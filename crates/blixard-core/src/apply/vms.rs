@@ -2,8 +2,8 @@
 
 use super::definitions::check_revision;
 use crate::{
-    Answer, DiskId, NodeId, Observed, Outcome, Phase, Placement, Power, Rejection, Revision, State,
-    UnixMs, Vm, VmId, limits,
+    Answer, DiskId, GuestHalt, NodeId, Observed, Outcome, Phase, Placement, Power, Rejection,
+    Revision, State, UnixMs, Vm, VmId, limits,
 };
 
 impl Vm {
@@ -59,14 +59,22 @@ impl State {
     /// Starts a vm. A vm that runs, or is about to run, keeps its run.
     pub(super) fn start_vm(&mut self, id: VmId) -> Outcome {
         self.check_not_restoring(id)?;
-        if self.vms.get(&id).is_some_and(|vm| !vm.should_run()) {
+        let needs_run = self.vms.get(&id).is_some_and(|vm| self.needs_new_run(vm));
+        if needs_run {
             self.check_not_moving(id)?;
         }
         let vm = self.vm_not_deleting(id)?;
-        if vm.desired.power == Power::Off || vm.is_run_over() {
+        if needs_run {
             vm.begin_run();
         }
         vm.answer()
+    }
+
+    /// Returns true if a start of the VM begins another run.
+    pub(super) fn needs_new_run(&self, vm: &Vm) -> bool {
+        let is_reported = vm.observed.as_ref().map(|it| it.run) == Some(vm.desired.run);
+        let has_failed = is_reported && self.halts.get(&vm.id) == Some(&GuestHalt::Failed);
+        has_failed || !vm.should_run()
     }
 
     /// Stops a vm. A second stop can shorten the time that the guest has to shut down, but not extend it.
@@ -121,8 +129,7 @@ impl State {
             vm.desired.power = Power::Off;
             self.abandon_run(id, "it was deleted");
         } else {
-            self.vms.remove(&id);
-            self.forget_details(id);
+            self.remove_deleted_vm(id);
         }
         answer
     }
@@ -223,6 +230,7 @@ impl State {
             .is_some_and(|before| before.is_same_phase_as(observed));
         let image = vm.image();
         vm.observed = Some(observed.clone());
+        self.halts.remove(&id);
         if observed.phase == Phase::Running && is_new_phase {
             self.count_start(image, node, at);
         }
@@ -247,8 +255,13 @@ impl State {
         if !vm.desired.deleting {
             return limits::invalid(format!("vm {} is not being deleted", vm.name));
         }
+        self.remove_deleted_vm(id);
+        Ok(Answer::Done)
+    }
+
+    fn remove_deleted_vm(&mut self, id: VmId) {
+        self.record_deletion(DiskId::of_vm(id));
         self.vms.remove(&id);
         self.forget_details(id);
-        Ok(Answer::Done)
     }
 }

@@ -15,7 +15,7 @@ fn impossible<T>(text: String) -> Result<T, Rejection> {
     Err(Rejection::Impossible(text))
 }
 
-fn check_definition(definition: &VolumeDefinition) -> Checked {
+pub(super) fn check_definition(definition: &VolumeDefinition) -> Checked {
     if !(1..=DISK_MIB_MAX).contains(&definition.size.0) {
         return limits::invalid(format!(
             "a volume of {} is not possible: choose 1 to {DISK_MIB_MAX} MiB",
@@ -103,7 +103,7 @@ impl State {
         Ok(Some(image.id))
     }
 
-    fn add_volume(
+    pub(super) fn add_volume(
         &mut self,
         id: DiskId,
         definition: VolumeDefinition,
@@ -135,9 +135,11 @@ impl State {
         let volume = self.volume(id)?;
         self.check_unused(volume)?;
         let node = volume.node;
+        self.record_deletion(id);
         self.storage.volumes.remove(&id);
         self.drop_replicas_of(id);
         self.retire(id, node);
+        self.finish_deletions();
         Ok(Answer::Done)
     }
 
@@ -148,7 +150,7 @@ impl State {
         }
     }
 
-    fn check_unused(&self, volume: &Volume) -> Checked {
+    pub(super) fn check_unused(&self, volume: &Volume) -> Checked {
         let (name, Some(vm)) = (
             &volume.definition.name,
             volume.vm.and_then(|vm| self.vms.get(&vm)),

@@ -1,6 +1,6 @@
 //! Feature level and role that each kind of change needs.
 
-use crate::{Change, ClientRole, FeatureLevel, Job, JobTask, MoveChange, MoveStep};
+use crate::{Change, ClientRole, FeatureLevel, Job, JobTask, MoveChange, MoveStep, StorageReport};
 
 impl Change {
     /// Returns the lowest feature level whose releases can read this change.
@@ -43,6 +43,12 @@ impl Change {
             | Self::RemoveRecipient(_)
             | Self::ReportDelivery { .. }
             | Self::ReportDisk { .. } => FeatureLevel::SECOND,
+            Self::ReportHalt { .. }
+            | Self::Trash(_)
+            | Self::ReportStorage {
+                report: StorageReport::Kept(_),
+                ..
+            } => FeatureLevel::FOURTH,
             Self::DefineVm(_)
             | Self::DeleteVmAt { .. }
             | Self::ReportVmDisk { .. }
@@ -118,6 +124,7 @@ impl Change {
                 | MoveChange::Suspend(_),
             )
             | Self::CancelJobs(_)
+            | Self::Trash(_)
             | Self::DeleteVm(_) => Some(ClientRole::Operator),
             Self::InitCluster { .. }
             | Self::AdmitNode { .. }
@@ -146,6 +153,7 @@ impl Change {
             | Self::ReportNetworks { .. }
             | Self::ReportHostName { .. }
             | Self::Move(_)
+            | Self::ReportHalt { .. }
             | Self::RaiseLevel { .. } => None,
         }
     }

@@ -11,6 +11,10 @@ use crate::{AvailabilityChange, Lease, LeaseRequest, NodeId, State};
 /// Length of a lease without the time for elections, and the step by which lengths grow. Each new length is a write.
 const BASE_MS: u64 = 2_500;
 const STEP_MS: u64 = 500;
+/// Time between two confirmations of a leader beyond which it had no majority. It asks for one twice a second.
+const STALL_MS: u64 = 1_000;
+/// Time by which a lease outlasts the loss of a leader and an election. A longer time without a leader is an outage.
+const ELECTION_MARGIN_MS: u64 = 1_500;
 /// Time for which no node is fenced after the majority was lost. Hosts return one by one after a common outage.
 const GRACE_MS: u64 = 60_000;
 /// Time for which a request for a longer lease keeps it from getting shorter again.
@@ -36,6 +40,8 @@ fn wait_ms(length_ms: u64) -> u64 {
 pub struct LeaderContacts {
     /// Time of the last request of a leader.
     pub last_ms: Option<u64>,
+    /// That leader.
+    pub leader: Option<NodeId>,
     /// Start and end of the last long time without any leader.
     pub gap_ms: Option<(u64, u64)>,
 }
@@ -43,10 +49,10 @@ pub struct LeaderContacts {
 impl LeaderContacts {
     /// Returns the last contact that could have renewed a lease of this length. A short one after a gap does not count:
     /// at the end of an outage, the old leader is often heard just before an election replaces it.
-    fn last_lasting_ms(self, lease_ms: u64) -> Option<u64> {
+    fn last_lasting_ms(self, gap_ms_max: u64, lease_ms: u64) -> Option<u64> {
         let last_ms = self.last_ms?;
         let outage = self.gap_ms.filter(|(start_ms, end_ms)| {
-            *end_ms > start_ms + lease_ms && last_ms < end_ms + lease_ms
+            *end_ms > start_ms + gap_ms_max && last_ms < end_ms + lease_ms
         });
         Some(outage.map_or(last_ms, |(start_ms, _)| start_ms))
     }
@@ -59,7 +65,7 @@ pub struct Grantor {
     nodes: BTreeMap<NodeId, Grants>,
     /// Last time at which a majority has confirmed this node as its leader.
     confirmed_ms: Option<u64>,
-    /// Last time at which that followed a time without a leader that was longer than the node's lease.
+    /// For each node: the end of the last time without a majority.
     outage_ends_ms: BTreeMap<NodeId, u64>,
 }
 
@@ -71,6 +77,8 @@ struct Grants {
     ended_ms: u64,
     /// Arrival of the last request that was granted. The answer may have waited for a majority during a whole outage.
     granted_ms: Option<u64>,
+    /// Time without a majority since that request, by which a fence is put off.
+    stalled_ms: u64,
     /// Time since which the node has had protected VMs without interruption.
     needed_since_ms: Option<u64>,
     /// Change of the holder that was decided. No grant follows it, whether or not its write succeeds.
@@ -89,6 +97,7 @@ impl Grants {
             epoch: lease.epoch,
             ended_ms: now_ms + wait_ms(lease.length_ms),
             granted_ms: None,
+            stalled_ms: 0,
             needed_since_ms: None,
             closing: None,
             candidate: None,
@@ -113,7 +122,8 @@ impl Grants {
         } else {
             first_grant_ms
         };
-        Some(self.ended_ms.max(earliest_ms).max(grace_ms.unwrap_or(0)))
+        let due_ms = self.ended_ms.max(earliest_ms) + self.stalled_ms.min(GRACE_MS);
+        Some(due_ms.max(grace_ms.unwrap_or(0)))
     }
 
     /// A lease gets shorter only when no longer grant is left, so a new leader can rely on the length in the state.
@@ -143,26 +153,40 @@ impl Grantor {
         if term > self.term {
             (self.term, self.nodes) = (term, BTreeMap::new());
         }
-        // No lease is shorter, so most calls look at none.
-        if self
+        let gap_ms = self
             .confirmed_ms
-            .is_none_or(|last_ms| now_ms > last_ms + BASE_MS)
-        {
-            self.outage_ends_ms
-                .retain(|_, end_ms| now_ms < *end_ms + GRACE_MS);
-            for (node, lease) in &state.availability.leases {
-                let lease_ms = lease.length_ms.min(usual_ms);
-                if self
-                    .confirmed_ms
-                    .max(heard.last_lasting_ms(lease_ms))
-                    .is_none_or(|ms| now_ms > ms + lease_ms)
-                {
-                    self.outage_ends_ms.insert(*node, now_ms);
-                }
+            .map(|last_ms| now_ms.saturating_sub(last_ms));
+        // Most calls follow the last one at once, and look at no lease.
+        if gap_ms.is_none_or(|gap_ms| gap_ms > STALL_MS) {
+            for grants in self.nodes.values_mut() {
+                grants.stalled_ms += gap_ms.unwrap_or(0);
             }
+            self.note_outage(state, now_ms, heard, usual_ms);
         }
         self.confirmed_ms = Some(now_ms);
         term == self.term
+    }
+
+    /// Begins the grace of the nodes for which the time since the last leader was an outage.
+    fn note_outage(&mut self, state: &State, now_ms: u64, heard: LeaderContacts, usual_ms: u64) {
+        self.outage_ends_ms
+            .retain(|_, end_ms| now_ms < *end_ms + GRACE_MS);
+        let last_leader = heard.leader.filter(|_| heard.last_ms > self.confirmed_ms);
+        for (node, lease) in &state.availability.leases {
+            let lease_ms = lease.length_ms.min(usual_ms);
+            // The loss of a leader explains a slow election, and must not delay the failover of its own VMs.
+            let gap_ms_max = if last_leader == Some(*node) {
+                lease_ms
+            } else {
+                lease_ms.saturating_sub(ELECTION_MARGIN_MS)
+            };
+            let last_ms = self
+                .confirmed_ms
+                .max(heard.last_lasting_ms(gap_ms_max, lease_ms));
+            if last_ms.is_none_or(|ms| now_ms > ms + gap_ms_max) {
+                self.outage_ends_ms.insert(*node, now_ms);
+            }
+        }
     }
 
     fn grants(&mut self, node: NodeId, lease: &Lease, now_ms: u64) -> &mut Grants {
@@ -208,6 +232,10 @@ impl Grantor {
         let length_ms = request.length_ms.min(grants.length_ms(lease));
         grants.ended_ms = grants.ended_ms.max(arrived_ms + wait_ms(length_ms));
         grants.granted_ms = grants.granted_ms.max(Some(arrived_ms));
+        // The request may have waited for the majority.
+        if now_ms <= arrived_ms + STALL_MS {
+            grants.stalled_ms = 0;
+        }
         Some(length_ms)
     }
 
@@ -221,6 +249,9 @@ impl Grantor {
         for (&node, lease) in &state.availability.leases {
             let outage_end_ms = self.outage_ends_ms.get(&node).copied();
             let (grants, epoch) = (self.grants(node, lease, now_ms), lease.epoch);
+            if grants.needed_since_ms.is_none() {
+                grants.stalled_ms = 0;
+            }
             grants.needed_since_ms = needing
                 .contains(&node)
                 .then(|| grants.needed_since_ms.unwrap_or(now_ms));

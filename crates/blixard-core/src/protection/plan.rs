@@ -310,6 +310,16 @@ impl State {
                     copy,
                 ))
             };
+            // A user has asked for the saved guest, and only a user may give its memory up.
+            let choice = |node: NodeId| {
+                if self.moves.suspended.contains_key(&vm.id) {
+                    let name = &vm.name;
+                    return Err(format!(
+                        "it lacks the saved memory; `blixard vm failover {name}` accepts that"
+                    ));
+                }
+                choice(node)
+            };
             let choices: Vec<_> = nodes
                 .into_iter()
                 .filter(|it| *it != from.node)

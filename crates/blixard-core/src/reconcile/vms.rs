@@ -8,9 +8,9 @@ use super::{
 };
 use crate::limits::REASON_BYTES_MAX;
 use crate::{
-    Change, DiskId, ImageId, ImageName, Migration, MoveChange, MoveStage, MoveStep, NodeId,
-    Observed, Phase, Placement, Power, RestartPolicy, State, UnixMs, Vm, VmDefinition, VmId,
-    Volume,
+    Change, DiskId, FeatureLevel, GuestHalt, ImageId, ImageName, Migration, MoveChange, MoveStage,
+    MoveStep, NodeId, Observed, Phase, Placement, Power, RestartPolicy, State, UnixMs, Vm,
+    VmDefinition, VmId, Volume,
 };
 
 /// Advice that follows the reason why a vm's folder cannot be used. Only a person can judge whether its disk is intact.
@@ -140,6 +140,8 @@ pub(super) fn reconcile(
                     reads_lazily,
                     awaited_volume: state.awaited_volume(id),
                     halted: local.halted.get(&id),
+                    state,
+                    has_lost_guard: local.lost_guards.contains(&id),
                     host_failures: local.host_failures.get(&id).copied(),
                     boot_slots: &mut boot_slots,
                     now,
@@ -147,7 +149,9 @@ pub(super) fn reconcile(
                 };
                 match (earlier, vm.desired.power) {
                     _ if is_promoting => {
-                        context.await_promotion(earlier, migration.is_some_and(|it| it.is_live))
+                        let has_guest = migration.is_some_and(|it| it.is_live);
+                        let failure = local.promotion_failures.get(&id);
+                        context.await_promotion(earlier, has_guest, failure)
                     }
                     (Some(earlier), _) => context.blocked_by(earlier),
                     _ if let Some((it, reason)) =
@@ -234,6 +238,9 @@ struct VmContext<'a> {
     /// A CD of the VM that is not complete on this host.
     awaited_cd: Option<(&'a ImageName, Option<&'a LocalImage>)>,
     halted: Option<&'a Halted>,
+    state: &'a State,
+    /// True if the last run has ended with the death of its guard.
+    has_lost_guard: bool,
     /// Launches in a row that have failed for a reason of the host, if the last one did.
     host_failures: Option<u32>,
     /// Number of guests that this plan may still resume.
@@ -275,6 +282,16 @@ impl VmContext<'_> {
                 LocalVmState::Exited {
                     requested: true, ..
                 } => self.resume(found),
+                // The timer of the lease kills a guard that cannot pause its guest. The guest has not failed.
+                LocalVmState::Exited { .. } if self.may_be_killed_by_lease() => {
+                    match due(found.for_ms, BACKOFF_FIRST_MS, self.now) {
+                        None => self.resume(found),
+                        Some(restart) => {
+                            self.plan.look_again(restart);
+                            self.report(found.run, found.restarts, Phase::Preparing, None);
+                        }
+                    }
+                }
                 LocalVmState::Exited {
                     clean,
                     reason,
@@ -311,6 +328,11 @@ impl VmContext<'_> {
         }
     }
 
+    fn may_be_killed_by_lease(&self) -> bool {
+        let protections = &self.state.availability.protections;
+        self.has_lost_guard && protections.contains_key(&self.vm.id) && !self.vm.is_run_over()
+    }
+
     fn off(&mut self, found: Option<&LocalVm>) {
         let desired = self.vm.desired.run;
         let Some(found) = found else {
@@ -333,13 +355,24 @@ impl VmContext<'_> {
     }
 
     /// Waits until this host's replica has become the VM's disk. That sets the files of an earlier placement aside.
-    fn await_promotion(&mut self, earlier: Option<&LocalVm>, has_guest: bool) {
+    fn await_promotion(
+        &mut self,
+        earlier: Option<&LocalVm>,
+        has_guest: bool,
+        failure: Option<&String>,
+    ) {
         earlier
             .into_iter()
             .for_each(|earlier| disks::keep(self.vm.id, earlier, self.plan));
-        if !has_guest {
-            self.report(self.vm.desired.run, 0, Phase::Preparing, None);
-        }
+        let phase = match failure {
+            Some(reason) => Phase::Failed {
+                reason: cut(&format!("its replica cannot become its disk: {reason}")),
+                retrying: true,
+            },
+            None if has_guest => return,
+            None => Phase::Preparing,
+        };
+        self.report(self.vm.desired.run, 0, phase, None);
     }
 
     /// Shuts the guest down for a cold move, and starts no other. `waiting` is the move if it has to learn of the end.
@@ -405,6 +438,10 @@ impl VmContext<'_> {
     /// Launches the desired run, or reports that its image is not ready.
     fn launch(&mut self, restarts: u32) {
         let run = self.vm.desired.run;
+        // The cluster takes the disks of an ended run for unchanged, so it must learn of another guest first.
+        if self.vm.is_run_over() {
+            return self.report(run, restarts, Phase::Preparing, None);
+        }
         if let Some(lost) = self.awaited_volume.filter(|volume| volume.node.is_none()) {
             let name = &lost.definition.name;
             let reason = format!(
@@ -551,18 +588,50 @@ impl VmContext<'_> {
         if self.reads_lazily && self.image == Some(&LocalImage::Complete) {
             self.plan.push(Action::Settle { vm: self.vm.id });
         }
-        let (phase, since) = match self.halted {
-            _ if stopping => (Phase::Stopping, Some(since)),
-            Some(halted) => (
-                Phase::Failed {
-                    reason: cut(&halted.reason),
-                    retrying: halted.is_temporary,
-                },
-                None,
-            ),
-            None => (Phase::Running, Some(since)),
+        match self.halted {
+            _ if stopping => self.report(found.run, found.restarts, Phase::Stopping, Some(since)),
+            Some(halted) => self.report_halted(found, halted),
+            None => self.report(found.run, found.restarts, Phase::Running, Some(since)),
+        }
+    }
+
+    /// Reports a guest that does not seem to execute. The report never ends the run, because the guest can still write.
+    fn report_halted(&mut self, found: &LocalVm, halted: &Halted) {
+        let phase = Phase::Failed {
+            reason: cut(&halted.reason),
+            retrying: true,
         };
-        self.report(found.run, found.restarts, phase, since);
+        if self.state.level < FeatureLevel::FOURTH {
+            return self.report(found.run, found.restarts, phase, None);
+        }
+
+        let halt = if halted.is_temporary {
+            GuestHalt::Paused
+        } else {
+            GuestHalt::Failed
+        };
+        let is_known = self.state.halts.get(&self.vm.id) == Some(&halt)
+            && self
+                .vm
+                .observed
+                .as_ref()
+                .is_some_and(|known| known.run == found.run && known.phase == phase);
+        if is_known {
+            return;
+        }
+        let observed = Observed {
+            epoch: self.at.epoch,
+            run: found.run,
+            phase,
+            since: self.now,
+            restarts: found.restarts,
+        };
+        self.plan.push(Action::Propose(Change::ReportHalt {
+            id: self.vm.id,
+            node: self.me,
+            observed,
+            halt,
+        }));
     }
 
     fn report_damaged(&mut self, reason: &str, restarts: u32) {

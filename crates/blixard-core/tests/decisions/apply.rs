@@ -907,6 +907,7 @@ fn each_change_requires_its_role() {
             "ConnectClient",
             "Move",
             "CancelJobs",
+            "Trash",
         ],
     ]
     .concat();
@@ -927,6 +928,7 @@ fn each_change_requires_its_role() {
             "Availability",
             "ReportNetworks",
             "ReportHostName",
+            "ReportHalt",
         ],
     ]
     .concat();

@@ -189,7 +189,7 @@ proptest! {
                 | Change::RaiseLevel { .. } | Change::ReportGuest { .. } | Change::ReportDelivery { .. }
                 | Change::ReportDisk { .. } | Change::ReportVmDisk { .. } | Change::EndJob { .. }
                 | Change::SetReplicas { .. } | Change::ReportStorage { .. } | Change::Availability(_)
-                | Change::ReportHostName { .. } | Change::ReportNetworks { .. } => false,
+                | Change::ReportHostName { .. } | Change::ReportNetworks { .. } | Change::ReportHalt { .. } => false,
                 Change::Move(change) => matches!(command.by, Actor::Client(_)) && crate::moves::least_role(change).is_some(),
                 Change::RotateLogins(_) | Change::AddJob { .. } => matches!(command.by, Actor::Client(_)),
                 Change::AdmitNode { .. } => before.nodes.len() < state.nodes.len(),
@@ -299,7 +299,7 @@ fn variant(value: &impl std::fmt::Debug) -> String {
 fn generated_logs_cover_all_changes_and_rejections() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let mut reached: BTreeMap<String, u32> = BTreeMap::new();
-    for _ in 0..400 {
+    for _ in 0..600 {
         let steps = steps(150).new_tree(&mut runner).unwrap().current();
         let mut state = State::default();
         for command in log(&steps) {

@@ -288,9 +288,9 @@ fn no_node_is_fenced_for_a_minute_after_the_majority_is_back() {
         "the contact has lasted for a lease"
     );
     assert_eq!(
-        next_fence(heard(99_000, Some((95_000, 98_000)))),
+        next_fence(heard(99_000, Some((96_000, 98_000)))),
         104_576,
-        "the gap was shorter than a lease"
+        "an election explains the gap"
     );
 }
 
@@ -444,4 +444,33 @@ fn a_node_that_was_lost_three_times_is_set_aside_for_ten_minutes() {
         );
     }
     assert!(world.state.nodes_set_aside(UnixMs(1_600_001)).is_empty());
+}
+
+#[test]
+fn time_without_a_majority_does_not_count_against_a_node() {
+    let world = World::protected();
+    let fence_after_stall = |stall_ms: u64| {
+        let mut grantor = leader(&world);
+        for now_ms in [500, 1_000, 1_000 + stall_ms] {
+            grantor.confirm(&world.state, 5, now_ms, heard(0, None), 3_500);
+        }
+        grantor.decide(&world.state, 1_000 + stall_ms).1.unwrap()
+    };
+    assert_eq!(fence_after_stall(500), 5_575);
+    assert_eq!(fence_after_stall(1_800), 5_575 + 1_800);
+    assert_eq!(fence_after_stall(3_000), 4_000 + 60_000);
+}
+
+#[test]
+fn a_slow_election_gives_a_minute_to_all_nodes_but_the_lost_leader() {
+    let world = World::protected();
+    let fence_after_leader = |leader: NodeId| {
+        let mut contacts = heard(1_000, None);
+        contacts.leader = Some(leader);
+        let mut grantor = Grantor::default();
+        grantor.confirm(&world.state, 6, 4_000, contacts, 3_500);
+        grantor.decide(&world.state, 4_000).1.unwrap()
+    };
+    assert_eq!(fence_after_leader(HOST), 4_000 + 4_575);
+    assert_eq!(fence_after_leader(NodeId(3)), 4_000 + 60_000);
 }

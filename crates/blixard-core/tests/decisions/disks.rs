@@ -44,7 +44,7 @@ pub(crate) fn raise_to(state: &mut State, level: FeatureLevel) {
             .apply(&by_node(
                 node.id.0,
                 Change::UpdateNode(Node {
-                    version: "0.3.0".into(),
+                    version: level.max(FeatureLevel::THIRD).first_release().to_string(),
                     ..node
                 }),
             ))
@@ -390,6 +390,11 @@ fn files_of_an_earlier_placement_are_neither_used_nor_deleted() {
         },
     )));
     blank.disks.clear();
+    // The state takes the run for over, and has to learn of the launch first.
+    let [Action::Propose(report)] = &actions(&state, &blank)[..] else {
+        panic!("the guest would write to disks that count as at rest")
+    };
+    state.apply(&by_node(ME.0, report.clone())).unwrap();
     assert_eq!(
         actions(&state, &blank),
         [Action::Launch {

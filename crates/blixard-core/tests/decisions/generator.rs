@@ -309,7 +309,10 @@ fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
             *epoch = state.vms.get(id).map_or(1, |vm| vm.epoch + 1);
             *by = Actor::Node(*node);
         }
-        Change::ReportVm { id, node, observed } => {
+        Change::ReportVm { id, node, observed }
+        | Change::ReportHalt {
+            id, node, observed, ..
+        } => {
             known_vm(id);
             // Some reports are late: from an earlier node of the vm, or under an earlier epoch.
             let is_late = observed.restarts == 2;

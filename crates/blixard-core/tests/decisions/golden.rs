@@ -329,6 +329,8 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
             name: "attic".to_owned(),
         },
         Change::CancelJobs(crate::generator::vm_id(1)),
+        crate::trash::report_halt(id, member),
+        crate::trash::restore_volume(1, member, true),
     ];
     all.into_iter()
         .map(|change| (file_of(&change), change))
@@ -406,6 +408,8 @@ fn file_of(change: &Change) -> &'static str {
         Change::Move(_) => "move",
         Change::ReportHostName { .. } => "report_host_name",
         Change::CancelJobs(_) => "cancel_jobs",
+        Change::ReportHalt { .. } => "report_halt",
+        Change::Trash(_) => "trash",
     }
 }
 

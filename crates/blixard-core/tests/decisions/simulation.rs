@@ -9,7 +9,6 @@
 //! `BLIXARD_SEED=n` runs one seed alone.
 
 mod host;
-mod rng;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,9 +18,9 @@ use blixard_core::{
 };
 
 use host::Host;
-use rng::Rng;
 
 use crate::generator::{USER, image, manifest, prelude, spec, vm_id};
+use crate::rng::Rng;
 
 /// Seeds of the gate, and those of each round of a deep run.
 const SEEDS: u64 = 300;

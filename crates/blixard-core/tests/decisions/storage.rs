@@ -750,3 +750,26 @@ proptest! {
         play(&steps);
     }
 }
+
+#[test]
+fn old_disks_keep_the_login_authority_that_they_had_at_the_failover() {
+    let mut world = World::with_replica();
+    raise_to(&mut world.state, FeatureLevel::FOURTH);
+    let rotate = |world: &mut World, byte| {
+        let secret = blixard_core::LoginSecret([byte; 32]);
+        world.ask(Change::RotateLogins(secret)).unwrap();
+        let generation = world.state.current_login().unwrap().number;
+        let report = Change::ReportLogin {
+            id: vm_id(1),
+            generation,
+            is_exclusive: true,
+        };
+        world.ask(report).unwrap();
+    };
+    rotate(&mut world, 1);
+    world.fail_over(DB, 2).unwrap();
+    rotate(&mut world, 2);
+
+    let salvage = world.state.storage.salvages.values().next().unwrap();
+    assert_eq!(salvage.login.unwrap().trusted.secret.0, [1; 32]);
+}

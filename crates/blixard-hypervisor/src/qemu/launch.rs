@@ -60,6 +60,9 @@ impl QemuDriver {
                 source,
             }
         };
+        self.root
+            .finish_restore(&launch.vm)
+            .map_err(context("finish the last restore"))?;
         let folder = self
             .root
             .folder(&launch.vm)

@@ -183,6 +183,25 @@ impl QemuDriver {
         self.root.folder(vm).filter(Folder::exists)
     }
 
+    /// Ends a VM, and moves its folder to `to` or deletes it.
+    fn remove_folder(&self, vm: &str, to: Option<&Path>) -> Result<(), RemoveError> {
+        let vm_lock = self.root.vm_lock(vm);
+        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(folder) = self.folder(vm) else {
+            return Ok(());
+        };
+        self.kill_locked(vm)?;
+        self.reap();
+        if let Ok(Some(plan)) = folder.plan()
+            && let Ok(group) = plan.group
+        {
+            cgroup::remove(&group).map_err(RemoveError::Files)?;
+        }
+        self.root.remove(vm, to).map_err(RemoveError::Files)?;
+        self.wake();
+        Ok(())
+    }
+
     fn observe(&self, vm: &str) -> Option<Observation> {
         self.reap();
         let vm_lock = self.root.vm_lock(vm);
@@ -452,21 +471,11 @@ impl Driver for QemuDriver {
     }
 
     fn remove(&self, vm: &str) -> Result<(), RemoveError> {
-        let vm_lock = self.root.vm_lock(vm);
-        let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(folder) = self.folder(vm) else {
-            return Ok(());
-        };
-        self.kill_locked(vm)?;
-        self.reap();
-        if let Ok(Some(plan)) = folder.plan()
-            && let Ok(group) = plan.group
-        {
-            cgroup::remove(&group).map_err(RemoveError::Files)?;
-        }
-        self.root.delete(vm).map_err(RemoveError::Files)?;
-        self.wake();
-        Ok(())
+        self.remove_folder(vm, None)
+    }
+
+    fn remove_to(&self, vm: &str, to: &Path) -> Result<(), RemoveError> {
+        self.remove_folder(vm, Some(to))
     }
 
     fn wait_change(&self, timeout: Duration) -> bool {

@@ -91,6 +91,15 @@ impl Agent {
         files.map(|files| files.disk).map_err(|_| NO_IMAGE)
     }
 
+    /// Records why a replica cannot become the disk of its VM, or that nothing prevents it. The VM's status shows that.
+    pub(crate) fn note_promotion(&self, vm: VmId, failure: Option<String>) {
+        let failures = &mut self.agent_state().promotion_failures;
+        match failure {
+            Some(reason) => failures.insert(vm, reason),
+            None => failures.remove(&vm),
+        };
+    }
+
     /// Returns true if an order for a VM would have to wait while its stopped disk is open.
     pub(crate) fn needs_disk(&self, vm: VmId) -> bool {
         let order = self

@@ -171,7 +171,8 @@ impl Agent {
                 return Ok(());
             };
             if !std::mem::replace(&mut has_collected, true) {
-                // Garbage is removed before any image that a vm might use.
+                // Garbage and the trash are removed before any image that a vm might use.
+                self.make_room_in_trash(needed_bytes).await;
                 self.inner.images.collect().await;
                 continue;
             }
@@ -196,6 +197,12 @@ impl Agent {
             refused.insert(image);
             self.release(image).await?;
         }
+    }
+
+    async fn make_room_in_trash(&self, needed_bytes: u64) {
+        let trash = self.inner.trash.clone();
+        // The task of the trash meets the same failure, and logs it.
+        let _ = blixard_runtime::tasks::blocking(move || trash.make_room(needed_bytes)).await;
     }
 
     /// Removes the partial image whose fetch was abandoned longest ago, if it [can be
@@ -391,6 +398,9 @@ impl Agent {
                 .fold(0, u64::saturating_add)
         };
         let mut needed_bytes = missing(&needed);
+        if needed_bytes > 0 {
+            self.make_room_in_trash(needed_bytes).await;
+        }
         if usage.room_for(needed_bytes).is_err() {
             // Transfers that would not fit even after all evictions are left out, because nothing should be evicted for
             // them.

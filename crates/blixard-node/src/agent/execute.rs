@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use blixard_api::TrashReason;
 use blixard_core::{Action, Actor, Change, Command, ImageId, Need, Order, VmId};
 use blixard_hypervisor::LaunchError;
 use tracing::{Instrument, info_span};
@@ -107,9 +108,9 @@ impl Agent {
                 Action::Remove { vm } => self.order(vm, Order::Remove, None, async move |agent| {
                     tracing::info!(%vm, "removing all files of a vm");
                     agent.agent_state().launch_failures.remove(&vm);
-                    Ok(agent
-                        .blocking(move |driver| driver.remove(&vm.to_string()))
-                        .await?)
+                    let trash = agent.inner.trash.clone();
+                    let discard = move || trash.discard_vm(vm, TrashReason::Deleted);
+                    Ok(blixard_runtime::tasks::blocking(discard).await??)
                 }),
                 Action::Propose(change) => reports.push(change),
             }

@@ -45,6 +45,7 @@ use tokio::sync::Notify;
 use crate::lazy::LazyDisks;
 use crate::network::GuestNetwork;
 use crate::transfers::{TransferStatus, Transfers};
+use crate::trash::Trash;
 use blixard_blobs::{Holder, Images};
 use blixard_consensus::Raft;
 use blixard_runtime::clock;
@@ -74,6 +75,7 @@ struct Inner {
     transfers: Transfers,
     disks: LazyDisks,
     driver: Arc<dyn Driver>,
+    trash: Trash,
     permit: PermitFile,
     network: GuestNetwork,
     metrics: Arc<Metrics>,
@@ -113,6 +115,8 @@ struct AgentState {
     has_strays: bool,
     /// VMs with files here that were not placed here at the last round.
     stray_vms: Vec<VmId>,
+    /// VMs whose promotion keeps failing, with the reason.
+    promotion_failures: BTreeMap<VmId, String>,
     /// Time of the last check of the disk usage of images.
     cache_checked_at: Option<Instant>,
     /// Last verification of each image.
@@ -146,6 +150,7 @@ pub(crate) struct AgentServices {
     pub(crate) transfers: Transfers,
     pub(crate) disks: LazyDisks,
     pub(crate) driver: Arc<dyn Driver>,
+    pub(crate) trash: Trash,
     /// File with the lease under which protected guests run.
     pub(crate) permit: PermitFile,
     pub(crate) network: GuestNetwork,
@@ -172,6 +177,7 @@ impl Agent {
             transfers,
             disks,
             driver,
+            trash,
             permit,
             network,
         } = agent_services;
@@ -182,6 +188,7 @@ impl Agent {
             transfers,
             disks,
             driver,
+            trash,
             permit,
             network,
             metrics,
@@ -516,7 +523,16 @@ pub(crate) mod tests {
             folder: node.dir.join("router"),
             vms: node.dir.join("vms"),
         });
+        let vms = node.dir.join("vms");
+        let trash = Trash::new(
+            testing::NODE,
+            raft.clone(),
+            driver.clone(),
+            vms,
+            Default::default(),
+        );
         let services = AgentServices {
+            trash,
             images,
             transfers,
             disks,

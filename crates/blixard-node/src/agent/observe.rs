@@ -169,6 +169,13 @@ impl Agent {
                     }
                     view.halted
                         .extend(halt.map(|halt| (id, Halted::new(halt.reason, halt.is_temporary))));
+                    if let VmState::Exited {
+                        reason: ExitReason::GuardDied,
+                        ..
+                    } = state
+                    {
+                        view.lost_guards.insert(id);
+                    }
                     let state = local_state(state, stopping_since);
                     if matches!(state, LocalVmState::LaunchFailed { .. }) {
                         // The record has no cause. If this process made the launch, it corrects that below.
@@ -195,6 +202,7 @@ impl Agent {
             .context("check the images on this host")?;
         view.boots = self.new_boot_records();
         let mut agent_state = self.agent_state();
+        view.promotion_failures = agent_state.promotion_failures.clone();
         // A failed launch counts until the vm has a newer state.
         agent_state.launch_failures.retain(|id, failure| {
             let is_outdated = view

@@ -68,6 +68,9 @@ pub(crate) struct JoinRequest {
     pub(crate) is_rehearsal: bool,
 }
 
+/// Label of a rehearsal by which a new node looks for a number. Members of earlier releases ignore it.
+pub(crate) const CHOOSING_LABEL: &str = "choosing-number";
+
 impl JoinRequest {
     pub(crate) fn decode(bytes: &[u8]) -> anyhow::Result<Self> {
         postcard::from_bytes(bytes).context("decode the request")
@@ -311,6 +314,12 @@ async fn decide(
             "the earlier node {} is still being removed from the Raft group",
             request.node.id
         ));
+    }
+    let was_used = raft.read(|state| Some(request.node.id) <= state.last_removed);
+    if was_used && request.is_rehearsal && request.node.labels.contains_key(CHOOSING_LABEL) {
+        // Events, logs and users would take a new node with this number for the removed one.
+        let taken = Rejection::NodeIdTaken(request.node.id);
+        return JoinAnswer::Refused(JoinRefusal::Rejected(taken));
     }
     let token = request.secret.map(|secret| (secret.token, secret.hash()));
     match raft.read(|state| state.may_admit(&request.node, token.as_ref(), clock::now())) {

@@ -1,7 +1,6 @@
 //! Checks of the disks on a node: those that are missing or lack copies, and files that the cluster has no record of.
 
-use std::path::PathBuf;
-
+use blixard_api::{TrashEntry, TrashReason};
 use blixard_core::{GroupName, NodeId, VmId, VmName};
 
 use super::Finding;
@@ -11,8 +10,10 @@ use super::Finding;
 pub(crate) struct Disks {
     /// VMs of this node whose disk was made, and is no longer there.
     pub(crate) missing: Vec<(VmName, VmId)>,
-    /// Folders below `vms/` of disks that are not placed here.
-    pub(crate) strays: Vec<PathBuf>,
+    /// Entries of this node's trash that only a user deletes.
+    pub(crate) kept_in_trash: Vec<TrashEntry>,
+    /// VMs and volumes of any node whose disks are out of reach, with the way to use another copy.
+    pub(crate) stranded: Vec<(GroupName, String)>,
     /// VMs and volumes of this node that have neither a backup nor a whole replica.
     pub(crate) single_copies: Vec<GroupName>,
     /// Those for which no node takes a replica.
@@ -32,7 +33,7 @@ impl Disks {
             Finding::failure(
                 "disks",
                 format!("the disk of VM {name} is missing from vms/{id} in the data directory"),
-                format!("restore its file disk.qcow2 there, or give it up with `blixard vm delete {name}`"),
+                format!("restore its file disk.qcow2 there, look into `blixard trash list`, or give it up with `blixard vm delete {name}`"),
             )
         });
         let duties = self.failed_duties.iter().map(|reason| {
@@ -42,14 +43,27 @@ impl Disks {
                 "remove the cause; the node tries again",
             )
         });
-        let strays = self.strays.iter().map(|folder| {
+        let kept = self.kept_in_trash.iter().filter_map(|entry| {
+            let (id, disk) = (entry.id, entry.disks.first()?);
+            let problem = match entry.reason {
+                TrashReason::Forgotten => "belongs to no VM of this node",
+                _ => "may be the last copy",
+            };
+            let take = match disk.name {
+                Some(_) => format!("run `blixard trash restore {id}`"),
+                None => "copy what you need".to_owned(),
+            };
+            Some(Finding::warning(
+                "disks",
+                format!("vms/trash/{id} in the data directory has {disk}, and {problem}"),
+                format!("{take}, or delete it with `blixard trash empty {id}`"),
+            ))
+        });
+        let stranded = self.stranded.iter().map(|(name, way)| {
             Finding::warning(
                 "disks",
-                format!(
-                    "vms/{} in the data directory belongs to no VM of this node, and may hold a disk",
-                    folder.display()
-                ),
-                "copy what you need, then delete the folder; until then, the node may keep images that it does not use",
+                format!("the disks of {name} are out of reach"),
+                way,
             )
         });
         let failed = self.failed_backups.iter().map(|(name, reason)| {
@@ -94,7 +108,8 @@ impl Disks {
         });
         missing
             .chain(duties)
-            .chain(strays)
+            .chain(stranded)
+            .chain(kept)
             .chain(failed)
             .chain(few)
             .chain(behind)

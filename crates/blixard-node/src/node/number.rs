@@ -1,6 +1,7 @@
 //! Finds the number of a node whose settings have none.
 //!
-//! A new node asks with dry runs of joining, which members of every release answer. Two nodes may find the same number;
+//! A new node asks with dry runs of joining, which members of every release answer. The numbers up to that of a removed
+//! node count as taken. Two nodes may find the same number;
 //! the cluster then refuses the second, which asks again.
 
 use std::time::Duration;
@@ -13,7 +14,7 @@ use blixard_transport::{Ticket, Transport};
 
 use super::join_targets::{self, JoinTarget};
 use super::{data_dir, enter, explain};
-use crate::api::join::{JoinAnswer, JoinRefusal};
+use crate::api::join::{CHOOSING_LABEL, JoinAnswer, JoinRefusal};
 use crate::config::NodeConfig;
 
 /// Limits of the delay between attempts.
@@ -82,6 +83,7 @@ async fn is_taken(
         transport,
         &NodeConfig {
             id: NodeId(id),
+            labels: [(CHOOSING_LABEL.to_owned(), "true".to_owned())].into(),
             ..config.clone()
         },
         target,

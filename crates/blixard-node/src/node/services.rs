@@ -40,6 +40,7 @@ use crate::points::{PointServices, PointWorker};
 use crate::replicas::{ReplicaServices, Replicas};
 use crate::shares::Shares;
 use crate::transfers::Transfers;
+use crate::trash::Trash;
 use blixard_blobs::Direction;
 use blixard_transport::Protocol;
 
@@ -67,6 +68,7 @@ pub(super) struct Services {
     pub(super) transfers: Transfers,
     shares: Shares,
     driver: Arc<dyn Driver>,
+    trash: Trash,
     agent: Agent,
     points: PointWorker,
     replicas: Replicas,
@@ -125,7 +127,15 @@ impl Services {
             folder: data.join(ROUTER_DIR),
             vms: data.join(VMS_DIR),
         })?;
+        let trash = Trash::new(
+            config.id,
+            raft.clone(),
+            driver.clone(),
+            data.join(VMS_DIR),
+            config.trash,
+        );
         let agent_services = AgentServices {
+            trash: trash.clone(),
             network: network.clone(),
             images: images.clone(),
             transfers: transfers.clone(),
@@ -139,6 +149,7 @@ impl Services {
             raft: raft.clone(),
             images: images.clone(),
             agent: agent.clone(),
+            trash: trash.clone(),
             driver: driver.clone(),
             vms: data.join(VMS_DIR),
         });
@@ -149,6 +160,7 @@ impl Services {
             transfers: transfers.clone(),
             agent: agent.clone(),
             points: points.clone(),
+            trash: trash.clone(),
             driver: driver.clone(),
             vms: data.join(VMS_DIR),
         });
@@ -208,6 +220,7 @@ impl Services {
             transfers,
             shares,
             driver,
+            trash,
             agent,
             points,
             replicas,
@@ -313,6 +326,12 @@ impl Services {
         });
         tasks.keep("replicas", self, |s| {
             may_start(s.signals.begin.subscribe()).then(|()| s.replicas.run())
+        });
+        tasks.keep("trash", self, |s| {
+            may_start(s.signals.begin.subscribe()).then(|()| s.trash.run())
+        });
+        tasks.keep("strays", self, |s| {
+            may_start(s.signals.begin.subscribe()).then(|()| s.replicas.discard_strays())
         });
         tasks.keep("moves", self, |s| {
             may_start(s.signals.begin.subscribe()).then(|()| s.replicas.run_moves())

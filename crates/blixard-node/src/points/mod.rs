@@ -52,6 +52,7 @@ pub(crate) struct PointServices {
     pub(crate) raft: Raft,
     pub(crate) images: Images,
     pub(crate) agent: Agent,
+    pub(crate) trash: crate::trash::Trash,
     pub(crate) driver: Arc<dyn Driver>,
     /// Folder with the folders of the VMs.
     pub(crate) vms: PathBuf,

@@ -269,7 +269,7 @@ impl Work<'_> {
         let manifest = store.manifest(point)?;
         let mut pieces = store.pieces(&manifest, &|_| true, self.progress)?;
         self.services
-            .driver
+            .trash
             .restore_point(self.launch_of(self.vm)?, &mut pieces)
             .map_err(driver_error)?;
 
@@ -306,7 +306,8 @@ impl Work<'_> {
                     .flatten()
                     .transpose()
             };
-            driver
+            self.services
+                .trash
                 .restore_point(to, &mut std::iter::from_fn(next))
                 .map_err(driver_error)
         })?;

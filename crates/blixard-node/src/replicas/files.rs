@@ -3,7 +3,7 @@
 //! ```text
 //! vms/replicas/DISK/disk.qcow2       the content; for a VM's own disk also uefi-vars.fd and snapshots/
 //! vms/replicas/DISK/replica.json     its point; a replica without one is incomplete
-//! vms/replicas/journals/MARK.ready   a complete point that has to be applied
+//! vms/replicas/journals/DISK.MARK.ready   a complete point that has to be applied, named after its first disk
 //! vms/replicas/journals/ID.partial   a point that is arriving
 //! ```
 //!
@@ -12,10 +12,12 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use blixard_api::TrashReason;
 use blixard_core::{DiskId, PointId};
 use blixard_hypervisor::{BaseDisk, Driver, FirmwareFile, Piece, Place, StoredDisk};
 use blixard_repository::stream;
@@ -24,6 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use super::wire::{PointInfo, counted, read_message};
 use crate::points::driver_error;
+use crate::trash::{Disposal, Trash};
 
 const RECORD_FILE: &str = "replica.json";
 
@@ -79,6 +82,9 @@ pub(super) struct ReplicaFiles {
     /// Root folder of the driver.
     pub(super) root: PathBuf,
     pub(super) driver: Arc<dyn Driver>,
+    pub(super) trash: Trash,
+    /// Space that the journals need which are being applied.
+    pub(super) promised_bytes: AtomicU64,
     /// Held while the journal of an earlier attempt is applied. It may have disks of what is another group by now.
     pub(super) recovery: Mutex<()>,
 }
@@ -105,6 +111,11 @@ pub(super) fn record_in(folder: &Path) -> io::Result<Option<Record>> {
     Ok(json.and_then(|json| serde_json::from_slice(&json).ok()))
 }
 
+pub(super) fn write_record_in(folder: &Path, record: Record) -> io::Result<()> {
+    write_private(&folder.join(RECORD_FILE), &serde_json::to_vec(&record)?)
+        .map_err(io::Error::other)
+}
+
 fn remove_record_in(folder: &Path) -> io::Result<()> {
     let path = folder.join(RECORD_FILE);
     unless_missing(fs::remove_file(&path))?.map_or(Ok(()), |()| sync_parent(&path))
@@ -124,11 +135,29 @@ impl ReplicaFiles {
     }
 
     pub(super) fn write_record(&self, disk: DiskId, record: Record) -> io::Result<()> {
-        write_private(
-            &self.folder(Place::Replicas, disk).join(RECORD_FILE),
-            &serde_json::to_vec(&record)?,
-        )
-        .map_err(io::Error::other)
+        write_record_in(&self.folder(Place::Replicas, disk), record)
+    }
+
+    /// Returns the space that the file of a replica takes.
+    pub(super) fn allocated_bytes(&self, disk: &StoredDisk) -> u64 {
+        let file = disk.place.folder(&self.root).join(&disk.id).join(DISK_FILE);
+        file.metadata().map_or(0, |facts| facts.blocks() * 512)
+    }
+
+    /// Returns the volumes and replicas that have a file.
+    pub(super) fn stored_disks(&self) -> Vec<(Place, DiskId)> {
+        let mut found = Vec::new();
+        for place in [Place::Volumes, Place::Replicas] {
+            let entries = fs::read_dir(place.folder(&self.root)).into_iter().flatten();
+            for entry in entries.flatten() {
+                if let Ok(disk) = entry.file_name().to_string_lossy().parse()
+                    && entry.path().join(DISK_FILE).exists()
+                {
+                    found.push((place, disk));
+                }
+            }
+        }
+        found
     }
 
     /// Removes the record of a disk whose file is gone. It must not describe the next file.
@@ -136,17 +165,32 @@ impl ReplicaFiles {
         remove_record_in(&self.folder(Place::Replicas, disk))
     }
 
-    /// Turns a volume, or the own disk of a VM, into a replica without a point.
-    pub(super) fn demote(&self, disk: DiskId, is_vm: bool) -> io::Result<()> {
+    /// Turns a volume, or the own disk of a VM, into a replica with this point.
+    pub(super) fn demote(
+        &self,
+        disk: DiskId,
+        is_vm: bool,
+        point: Option<PointInfo>,
+    ) -> io::Result<()> {
         let folder = if is_vm {
             self.root.join(disk.to_string())
         } else {
             self.folder(Place::Volumes, disk)
         };
-        remove_record_in(&folder)?;
-        self.driver
-            .demote(&disk.to_string(), is_vm)
-            .map_err(driver_error)
+        // The record moves with the folder, so no crash leaves the disk without its point.
+        match point {
+            Some(point) if folder.exists() => {
+                write_record_in(
+                    &folder,
+                    Record {
+                        point,
+                        promotion: None,
+                    },
+                )?;
+            }
+            _ => remove_record_in(&folder)?,
+        }
+        self.trash.demote(disk, is_vm).map_err(driver_error)
     }
 
     fn journals(&self, ending: &str) -> io::Result<Vec<PathBuf>> {
@@ -164,23 +208,40 @@ impl ReplicaFiles {
             .collect())
     }
 
-    /// Returns the complete journals that have one of these disks.
+    /// Returns the complete journals that have one of these disks. A damaged one fails only the disk that it is named after.
     fn ready_journals(&self, disks: &[DiskId]) -> io::Result<Vec<(PathBuf, JournalHead)>> {
         let mut found = Vec::new();
         for path in self.journals(READY)? {
             let Some(mut file) = unless_missing(File::open(&path))? else {
                 continue;
             };
-            let head: JournalHead =
-                read_message(&mut file).map_err(|error| damaged_journal(&path, &error))?;
-            found.extend(
-                head.disks
-                    .iter()
-                    .any(|(disk, _)| disks.contains(disk))
-                    .then_some((path, head)),
-            );
+            match read_message::<JournalHead>(&mut file) {
+                Ok(head) if head.disks.iter().any(|(disk, _)| disks.contains(disk)) => {
+                    found.push((path, head));
+                }
+                Err(error) if first_disk_of(&path).is_none_or(|disk| disks.contains(&disk)) => {
+                    return Err(damaged_journal(&path, &error));
+                }
+                _ => {}
+            }
         }
         Ok(found)
+    }
+
+    /// Deletes the damaged journals of these disks. One may have been applied in part, so the disks lose their point.
+    pub(super) fn give_up_damaged_journals(&self, disks: &[DiskId]) -> io::Result<()> {
+        for path in self.journals(READY)? {
+            if first_disk_of(&path).is_some_and(|disk| disks.contains(&disk))
+                && let Err(error) = read_to_end(&path)
+            {
+                tracing::warn!(path = %path.display(), %error, "a journal is damaged; comparing its replica anew");
+                disks
+                    .iter()
+                    .try_for_each(|disk| self.remove_record(*disk))?;
+                fs::remove_file(&path).and_then(|()| sync_parent(&path))?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the point that all these disks have, or will have once their journals are applied. It needs no lock.
@@ -215,9 +276,10 @@ impl ReplicaFiles {
                 .create(&folder)?;
             sync_parent(&folder)?;
         }
+        let first = head.disks.first().map_or(group, |(disk, _)| *disk);
         let (path, ready) = (
             folder.join(format!("{group}.{PARTIAL}")),
-            folder.join(format!("{}.{READY}", head.point.mark)),
+            folder.join(format!("{first}.{}.{READY}", head.point.mark)),
         );
         let file = File::options()
             .create(true)
@@ -325,12 +387,19 @@ impl ReplicaFiles {
         }
     }
 
-    /// Deletes the folder of a disk. The record goes first, so that a part of the folder never counts as a replica.
-    pub(super) fn delete(&self, place: Place, disk: DiskId) -> io::Result<()> {
+    /// Gives the replica of a disk to the trash.
+    pub(super) fn discard(&self, disk: DiskId, reason: TrashReason) -> io::Result<()> {
         let _recovery = self.recovery.lock().unwrap_or_else(PoisonError::into_inner);
-        self.remove_record(disk)?;
-        let folder = self.folder(place, disk);
-        unless_missing(fs::remove_dir_all(&folder))?.map_or(Ok(()), |()| sync_parent(&folder))?;
+        self.give_up_damaged_journals(&[disk])?;
+        // A disk with a journal may have a part of it.
+        let is_at_rest = self.ready_journals(&[disk])?.is_empty();
+        let point = self.record(disk)?.filter(|_| is_at_rest).map(|it| it.point);
+        let disposal = Disposal {
+            reason,
+            occasion: point.map(|point| point.mark),
+            point: point.map(|point| (point.at, point.login)),
+        };
+        self.trash.discard_stored(Place::Replicas, disk, disposal)?;
 
         let unused = self
             .ready_journals(&[disk])?
@@ -352,6 +421,25 @@ pub(super) fn content_until_next_disk<'a>(
         other => Some(other),
     };
     std::iter::from_fn(content).fuse()
+}
+
+/// Returns the disk that a journal is named after. Those of release 0.3.0 have only their mark.
+fn first_disk_of(journal: &Path) -> Option<DiskId> {
+    journal
+        .file_name()?
+        .to_str()?
+        .split('.')
+        .next()?
+        .parse()
+        .ok()
+}
+
+/// Reads a whole journal, to find damage.
+fn read_to_end(journal: &Path) -> io::Result<()> {
+    let mut file = BufReader::new(File::open(journal)?);
+    read_message::<JournalHead>(&mut file)?;
+    while stream::decode(&mut |buffer| file.read_exact(buffer))?.is_some() {}
+    Ok(())
 }
 
 fn damaged_journal(path: &Path, error: &io::Error) -> io::Error {

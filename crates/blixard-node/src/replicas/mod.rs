@@ -4,7 +4,9 @@
 //! lists it, and can be repeated after a crash.
 //!
 //! ```text
-//! mod.rs       runs the duties; creates, releases, promotes and deletes disks
+//! mod.rs       runs the duties; creates and releases volumes
+//! promote.rs   turns replicas, and entries of the trash, into disks
+//! discard.rs   gives dropped replicas and stray folders to the trash; asks other nodes about theirs
 //! pull.rs      keeps a replica up to date
 //! source.rs    serves the replicas of this node's disks, and reports those that fall behind
 //! salvage.rs   saves the disks that a failover has left behind
@@ -14,9 +16,11 @@
 //! flow.rs      the streams of long answers
 //! ```
 
+mod discard;
 mod files;
 mod flow;
 mod moves;
+mod promote;
 mod pull;
 mod salvage;
 mod source;
@@ -30,10 +34,10 @@ use std::time::Duration;
 
 use blixard_consensus::Raft;
 use blixard_core::{
-    Actor, Change, Command, CopyAge, DiskDuty, DiskGroup, DiskId, EndpointId, NodeId, PointId,
-    Replica, StorageReport, VmId,
+    Actor, Change, Command, CopyAge, DiskDuty, DiskGroup, DiskId, EndpointId, NodeId,
+    StorageReport, VmId,
 };
-use blixard_hypervisor::{BaseDisk, Driver, Launch, Place, Volume};
+use blixard_hypervisor::{BaseDisk, Driver, Place, Volume};
 use blixard_repository::{Progress, VmStore};
 use blixard_runtime::tasks::{self, TaskGuard};
 use blixard_runtime::{backoff, clock};
@@ -43,10 +47,10 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedMutexGuard, Semaphore};
 
 use crate::agent::Agent;
-use crate::login_authority;
 use crate::points::{PointWorker, driver_error};
 use crate::transfers::Transfers;
-use files::{Record, ReplicaFiles};
+use crate::trash::Trash;
+use files::ReplicaFiles;
 use flow::Link;
 use wire::{PointInfo, Request, Status};
 
@@ -58,8 +62,6 @@ const UPDATES_MAX: usize = 8;
 const LOOK_WAIT_MIN: Duration = Duration::from_millis(50);
 /// Shortest and longest wait before a duty is repeated.
 const RETRY_WAITS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
-/// Longest wait for a duty whose attempts each read a whole disk.
-const COLLECT_WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// Modules that the duties use.
 pub(crate) struct ReplicaServices {
@@ -69,6 +71,7 @@ pub(crate) struct ReplicaServices {
     pub(crate) transfers: Transfers,
     pub(crate) agent: Agent,
     pub(crate) points: PointWorker,
+    pub(crate) trash: Trash,
     pub(crate) driver: Arc<dyn Driver>,
     /// Root folder of the driver.
     pub(crate) vms: PathBuf,
@@ -112,13 +115,16 @@ impl Replicas {
             transfers,
             agent,
             points,
+            trash,
             driver,
             vms,
         } = services;
         let files = ReplicaFiles {
             root: vms,
             driver,
+            trash,
             recovery: Mutex::default(),
+            promised_bytes: Default::default(),
         };
         let (whole_copies, updates) = (
             Semaphore::new(WHOLE_COPIES_MAX),
@@ -198,10 +204,7 @@ impl Replicas {
                 DiskDuty::Watch(group) => return self.watch(group).await,
                 DiskDuty::Create(volume) => self.create(volume).await,
                 DiskDuty::Release(volume, vm) => self.release(volume, vm).await,
-                DiskDuty::Promote(group) => self
-                    .promote(group)
-                    .await
-                    .map(|done| done.map(|(report, _)| report)),
+                DiskDuty::Promote(group) => self.try_promotion(group, tries).await,
                 DiskDuty::Vacate(id) => self.vacate(id).await.map(|()| None),
                 DiskDuty::Delete(disk) => self.delete(disk).await,
                 DiskDuty::Salvage(id) => self.salvage(id).await,
@@ -223,12 +226,10 @@ impl Replicas {
                     }
                 }
             }
-            let wait_max = if matches!(duty, DiskDuty::Collect(_)) {
-                COLLECT_WAIT_MAX
-            } else {
-                RETRY_WAITS.1
-            };
-            tokio::time::sleep(backoff::after(tries, RETRY_WAITS.0, wait_max)).await;
+            match duty {
+                DiskDuty::Collect(id) => self.wait_to_collect(id, tries).await,
+                _ => tokio::time::sleep(backoff::after(tries, RETRY_WAITS.0, RETRY_WAITS.1)).await,
+            }
         }
     }
 
@@ -305,169 +306,6 @@ impl Replicas {
         Ok(is_released.then_some(StorageReport::VolumeReleased(volume, vm)))
     }
 
-    async fn delete(&self, disk: DiskId) -> io::Result<Option<StorageReport>> {
-        let replicas = self.clone();
-        let delete = move || {
-            let Inner {
-                raft, me, files, ..
-            } = &*replicas.inner;
-            let Some(order) = raft
-                .read(|state| state.replica(disk, *me))
-                .filter(|it| !it.is_wanted())
-            else {
-                return Ok(None);
-            };
-            files
-                .driver
-                .migrator()
-                .map(|migrator| migrator.abandon(&disk.to_string()))
-                .transpose()?;
-            files.delete(Place::Replicas, disk)?;
-            if order == Replica::Retired {
-                files.delete(Place::Volumes, disk)?;
-            }
-            Ok(Some(StorageReport::Deleted(disk, order)))
-        };
-        self.with_locks(&[disk], delete).await
-    }
-
-    /// Returns the report of a promotion, and the mark of its point.
-    async fn promote(&self, id: DiskId) -> io::Result<Option<(StorageReport, PointId)>> {
-        let found = self.inner.raft.read(|state| {
-            let group = state.disk_group(id)?;
-            let promotion = state
-                .promotion_of(&group)
-                .filter(|promotion| promotion.node == self.inner.me)?;
-            let waiting = state
-                .storage
-                .promotions
-                .iter()
-                .filter(|(_, known)| **known == promotion);
-            Some((
-                group.vm(),
-                promotion.id,
-                waiting.map(|(disk, _)| *disk).collect::<Vec<_>>(),
-            ))
-        });
-        let Some((vm, promotion, disks)) = found else {
-            return Ok(None);
-        };
-        let vm = vm.filter(|_| disks.contains(&id));
-        let mut launch = match vm {
-            Some(vm) => Some(
-                self.inner
-                    .agent
-                    .describe_disks(vm)
-                    .await
-                    .map_err(io::Error::other)?,
-            ),
-            None => None,
-        };
-        launch
-            .iter_mut()
-            .for_each(|launch| launch.arrival = Some(promotion.to_string()));
-
-        let (replicas, runtime, own) = (self.clone(), Handle::current(), disks.clone());
-        let point = self
-            .with_locks(&disks, move || {
-                replicas.promote_disks(&runtime, promotion, &own, launch.as_ref())
-            })
-            .await?;
-        let Some(vm) = vm else {
-            return Ok(Some((
-                StorageReport::Promoted {
-                    id: promotion,
-                    snapshots: Vec::new(),
-                    login: None,
-                },
-                point.mark,
-            )));
-        };
-
-        let store = VmStore::of_snapshots(&self.inner.files.root.join(vm.to_string()));
-        let (listed, uncollected, login) = self.inner.raft.read(|state| {
-            let listed: Vec<PointId> = state
-                .points_of(vm)
-                .snapshots
-                .iter()
-                .map(|it| it.point.id)
-                .collect();
-            let uncollected = state.uncollected_snapshots(vm, self.inner.me);
-            (
-                listed,
-                uncollected,
-                point
-                    .login
-                    .map(|login| login_authority::from_point(state, vm, login)),
-            )
-        });
-        let snapshots = tasks::blocking(move || {
-            let (kept, deleted): (Vec<_>, Vec<_>) = store
-                .points()?
-                .into_iter()
-                .filter(|id| !uncollected.contains(id))
-                .partition(|id| listed.contains(id));
-            // The next deletion of a snapshot frees their chunks.
-            store.delete(&deleted).map(|()| kept)
-        });
-        Ok(Some((
-            StorageReport::Promoted {
-                id: promotion,
-                snapshots: snapshots.await??,
-                login,
-            },
-            point.mark,
-        )))
-    }
-
-    /// Moves the folders of replicas to those of their disks, the VM's own last. Returns their point.
-    fn promote_disks(
-        &self,
-        runtime: &Handle,
-        id: PointId,
-        disks: &[DiskId],
-        vm: Option<&Launch>,
-    ) -> io::Result<PointInfo> {
-        let files = &self.inner.files;
-        files.recover(disks, &|disk| self.base_of(runtime, disk))?;
-        let launch_of = |disk: &DiskId| vm.filter(|launch| launch.vm == disk.to_string());
-
-        let (mut points, mut pending) = (Vec::new(), Vec::new());
-        for disk in disks {
-            let target = launch_of(disk).map_or_else(
-                || files.folder(Place::Volumes, *disk),
-                |vm| files.root.join(&vm.vm),
-            );
-            let promoted = files::record_in(&target)?.filter(|record| record.promotion == Some(id));
-            pending.extend(promoted.is_none().then_some(*disk));
-            points.push(promoted.or(files.record(*disk)?).map(|record| record.point));
-        }
-        let point = points
-            .first()
-            .copied()
-            .flatten()
-            .filter(|first| points.iter().all(|point| *point == Some(*first)));
-        let point = point.ok_or_else(|| {
-            io::Error::other("the replica has lost its point: fail over to another one")
-        })?;
-
-        pending.sort_by_key(|disk| launch_of(disk).is_some());
-        for disk in pending {
-            files.write_record(
-                disk,
-                Record {
-                    point,
-                    promotion: Some(id),
-                },
-            )?;
-            files
-                .driver
-                .promote(&disk.to_string(), launch_of(&disk))
-                .map_err(driver_error)?;
-        }
-        Ok(point)
-    }
-
     /// Takes the locks of the replicas of some disks.
     async fn lock(&self, disks: &[DiskId]) -> Vec<OwnedMutexGuard<()>> {
         let (mut sorted, mut guards) = (disks.to_vec(), Vec::new());
@@ -521,6 +359,12 @@ impl Replicas {
             .await
             .ok()?
             .ok()?
+    }
+
+    /// Returns the snapshots that this node's replica of a group has, unless they cannot be listed.
+    async fn own_snapshots(&self, group: DiskId) -> Option<Vec<blixard_core::PointId>> {
+        let store = VmStore::of_snapshots(&self.inner.files.folder(Place::Replicas, group));
+        tasks::blocking(move || store.points()).await.ok()?.ok()
     }
 
     fn link(&self, peer: EndpointId, progress: Progress) -> Link {
@@ -591,65 +435,5 @@ impl Replicas {
     ) -> Option<CopyAge> {
         let status = self.status_at(node, DiskId::of_vm(vm), limit).await?;
         Some(CopyAge::new(status.point?.at, status.age_ms?))
-    }
-
-    /// Returns the folders with disks that the state does not place on this node, as paths below the driver's root.
-    pub(crate) async fn leftovers(&self) -> Vec<PathBuf> {
-        let Inner {
-            raft, me, files, ..
-        } = &*self.inner;
-        let (root, places) = (
-            files.root.clone(),
-            [Place::Volumes, Place::Replicas, Place::SetAside],
-        );
-        let list = move |place: Place| {
-            let entries = std::fs::read_dir(place.folder(&root))
-                .into_iter()
-                .flatten()
-                .flatten();
-            let disks = entries.filter(|entry| entry.path().join("disk.qcow2").exists());
-            disks
-                .map(|entry| (place, entry.file_name().to_string_lossy().into_owned()))
-                .collect::<Vec<_>>()
-        };
-        let found = tasks::blocking(move || places.map(list).concat())
-            .await
-            .unwrap_or_default();
-
-        let is_known = |(place, name): &(Place, String)| {
-            let Ok(disk) = name.parse::<DiskId>() else {
-                return false;
-            };
-            raft.read(|state| match (place, state.replica(disk, *me)) {
-                _ if state
-                    .storage
-                    .salvages
-                    .values()
-                    .any(|it| it.at.node == *me && it.disks().any(|it| it == disk)) =>
-                {
-                    true
-                }
-                _ if state
-                    .moves
-                    .departures
-                    .values()
-                    .any(|it| it.at.node == *me && it.disks.contains(&disk)) =>
-                {
-                    true
-                }
-                (Place::Replicas, replica) => replica.is_some(),
-                (_, Some(Replica::Retired)) => true,
-                _ => state
-                    .storage
-                    .volumes
-                    .get(&disk)
-                    .is_some_and(|volume| volume.node == Some(*me)),
-            })
-        };
-        found
-            .into_iter()
-            .filter(|it| !is_known(it))
-            .map(|(place, name)| place.folder("".as_ref()).join(name))
-            .collect()
     }
 }

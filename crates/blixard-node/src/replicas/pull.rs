@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
+use std::sync::atomic::Ordering;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -25,6 +26,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 const HEARTBEAT_EVERY: Duration = Duration::from_secs(5);
 /// Wait after each MiB of a whole copy while the node fetches an urgent image. A longer one could end the point.
 const YIELD_FOR: Duration = Duration::from_secs(1);
+/// Kind of the error with which the copy of a snapshot makes way for the next point.
+const TIME_IS_OVER: io::ErrorKind = io::ErrorKind::WouldBlock;
 /// Shortest and longest wait after a failure.
 const RETRY_WAITS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
 
@@ -166,6 +169,7 @@ impl Replicas {
             point: self.own_point(&wanted.group).await,
             delay,
             has_failed,
+            snapshots: self.own_snapshots(wanted.group.id).await,
         };
         let _ = self
             .ask::<()>(
@@ -212,7 +216,7 @@ impl Replicas {
             let pull = move |replicas: &Self, wanted: &Wanted, session: &Session| {
                 replicas.pull(&wanted.group, session, compares)
             };
-            match self.with_source(wanted, None, pull).await? {
+            match self.with_source(wanted, pull).await? {
                 Some(new) => {
                     point = Some(new);
                     break;
@@ -241,7 +245,7 @@ impl Replicas {
 
         let until = (started + wanted.period()).max(Instant::now() + wanted.period() / 2);
         match self.copy_snapshots(wanted, until).await {
-            Err(_) if Instant::now() >= until => Ok(()),
+            Err(error) if error.kind() == TIME_IS_OVER => Ok(()),
             copied => copied
                 .map_err(|error| io::Error::new(error.kind(), format!("copy a snapshot: {error}"))),
         }
@@ -252,16 +256,15 @@ impl Replicas {
         let pull = |replicas: &Self, wanted: &Wanted, session: &Session| {
             replicas.pull(&wanted.group, session, false)
         };
-        self.with_source(wanted, None, pull)
+        self.with_source(wanted, pull)
             .await?
             .ok_or_else(|| io::Error::other("the record of its last writes is lost"))
     }
 
     /// Returns true if the replica has all snapshots of its VM.
     pub(super) async fn has_snapshots(&self, wanted: &Wanted) -> io::Result<bool> {
-        let store =
-            VmStore::of_snapshots(&self.inner.files.folder(Place::Replicas, wanted.group.id));
-        let present = tasks::blocking(move || store.points()).await??;
+        let present = self.own_snapshots(wanted.group.id).await;
+        let present = present.ok_or_else(|| io::Error::other("cannot list the snapshots"))?;
         Ok(wanted.snapshots.iter().all(|id| present.contains(id)))
     }
 
@@ -292,7 +295,6 @@ impl Replicas {
     async fn with_source<T: Send + 'static>(
         &self,
         wanted: &Wanted,
-        until: Option<Instant>,
         work: impl FnOnce(&Self, &Wanted, &Session) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let locks = self.lock(&ids_of(&wanted.group)).await;
@@ -303,9 +305,7 @@ impl Replicas {
             self.inner.files.root.clone(),
         );
         let _cancel_on_drop = cancel.clone().drop_guard();
-        let check = move || match cancel.is_cancelled()
-            || until.is_some_and(|until| Instant::now() >= until)
-        {
+        let check = move || match cancel.is_cancelled() {
             true => Err(io::Error::other("it was interrupted")),
             false => check_space(me, &root, RESERVE_BYTES),
         };
@@ -331,7 +331,11 @@ impl Replicas {
     ) -> io::Result<Option<PointInfo>> {
         let (files, progress) = (&self.inner.files, &session.link.progress);
         let base_of = |disk| self.base_of(&session.link.runtime, disk);
-        files.recover(&ids_of(group), &base_of)?;
+        if files.recover(&ids_of(group), &base_of).is_err() {
+            // The group's node answers, so it can replace what a damaged journal had.
+            files.give_up_damaged_journals(&ids_of(group))?;
+            files.recover(&ids_of(group), &base_of)?;
+        }
 
         let (mut held, mut stored) = (BTreeMap::new(), Vec::new());
         for disk in &group.disks {
@@ -368,30 +372,44 @@ impl Replicas {
             .map(|(disk, (file, ..))| (disk.id, file.volume.clone()))
             .collect();
         let mut journal = files.begin_journal(group.id, &JournalHead { point, disks })?;
-        if !self.receive(&mut incoming, stored, &mut journal.file, progress)? {
+        let Some(growth_bytes) =
+            self.receive(&mut incoming, stored, &mut journal.file, progress)?
+        else {
             return Ok(None);
-        }
+        };
 
         // A journal that cannot be applied would leave the replica without any usable point until space is freed.
-        check_space(
-            self.inner.me,
-            &files.root,
-            RESERVE_BYTES + journal.file.get_ref().metadata()?.len(),
-        )?;
+        let others_bytes = files
+            .promised_bytes
+            .fetch_add(growth_bytes, Ordering::Relaxed);
+        let applied = self
+            .check_room_for(growth_bytes, others_bytes)
+            .and_then(|()| files.apply(&journal.commit()?, &base_of));
         files
-            .apply(&journal.commit()?, &base_of)
-            .map(|()| Some(point))
+            .promised_bytes
+            .fetch_sub(growth_bytes, Ordering::Relaxed);
+        applied.map(|()| Some(point))
+    }
+
+    /// Checks that the disks of a replica can grow by some bytes, beside those of others, and still leave the reserve.
+    fn check_room_for(&self, growth_bytes: u64, others_bytes: u64) -> io::Result<()> {
+        let files = &self.inner.files;
+        let needed_bytes = growth_bytes + others_bytes;
+        files.trash.make_room(needed_bytes)?;
+        check_space(self.inner.me, &files.root, RESERVE_BYTES + needed_bytes)
     }
 
     /// Writes the frames of a point: those of disks that have a point to the journal, and the others to their files. Each
-    /// disk comes with whether it has a point, and whether its hashes were sent. Returns false if hashes are missing.
+    /// disk comes with whether it has a point, and whether its hashes were sent. Returns the bytes by which the
+    /// journal may let the files grow, or none if hashes are missing.
     fn receive(
         &self,
         incoming: &mut Incoming,
         mut disks: Vec<(StoredDisk, bool, bool)>,
         journal: &mut dyn Write,
         progress: &Progress,
-    ) -> io::Result<bool> {
+    ) -> io::Result<Option<u64>> {
+        let mut growth_bytes = 0;
         let frame = std::cell::RefCell::new(Vec::new());
         let mut next = || {
             let mut frame = frame.borrow_mut();
@@ -434,7 +452,7 @@ impl Replicas {
                 .ok_or_else(unexpected)?;
             let (mut disk, has_point, has_hashes) = disks.swap_remove(position);
             if has_point && !has_hashes && !is_incremental {
-                return Ok(false);
+                return Ok(None);
             }
 
             // An empty part stands for a chunk that the replica has.
@@ -451,8 +469,17 @@ impl Replicas {
             });
             if has_point {
                 journal.write_all(&frame.borrow())?;
-                content
-                    .try_for_each(|piece| piece.and_then(|_| journal.write_all(&frame.borrow())))?;
+                // The frames are compressed, so the size of the journal says nothing about that of its content.
+                let mut content_bytes = 0;
+                for piece in content {
+                    if let Piece::Data(_, data) | Piece::Part(_, data) = piece? {
+                        content_bytes += data.len() as u64;
+                    }
+                    journal.write_all(&frame.borrow())?;
+                }
+                let unallocated_bytes =
+                    bytes.saturating_sub(self.inner.files.allocated_bytes(&disk));
+                growth_bytes += content_bytes.min(unallocated_bytes);
             } else {
                 disk.bytes = bytes;
                 self.inner
@@ -463,7 +490,7 @@ impl Replicas {
             }
         }
         if disks.is_empty() {
-            Ok(true)
+            Ok(Some(growth_bytes))
         } else {
             Err(unexpected())
         }
@@ -516,11 +543,30 @@ impl Replicas {
                 .iter()
                 .rev()
                 .filter(|id| !present.contains(id));
-            missing.try_for_each(|id| {
-                store.copy_point(*id, &mut |objects, each| session.fetch(vm, objects, each))
-            })
+            // Each round stores at least one chunk, and asks only for what it will store. So a snapshot arrives also over a
+            // link on which a chunk takes longer than a round.
+            let mut fetched = 0;
+            let mut fetch =
+                |mut objects: &[Object], each: &mut dyn FnMut(Vec<u8>) -> io::Result<()>| {
+                    if !matches!(objects.first(), Some(Object::Chunk(_))) {
+                        return session.fetch(vm, objects, each);
+                    }
+                    while !objects.is_empty() {
+                        if fetched > 0 && Instant::now() >= until {
+                            return Err(TIME_IS_OVER.into());
+                        }
+                        let (batch, rest) = objects.split_at(objects.len().min(fetched.max(1)));
+                        session.fetch(vm, batch, each)?;
+                        fetched += batch.len();
+                        objects = rest;
+                    }
+                    Ok(())
+                };
+            missing.try_for_each(|id| store.copy_point(*id, &mut fetch))
         };
-        self.with_source(wanted, Some(until), copy).await
+        self.with_source(wanted, copy).await?;
+        self.confirm(wanted, None, false).await;
+        Ok(())
     }
 }
 

@@ -4,16 +4,20 @@
 //! Both steps move only the chunks that differ.
 
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blixard_core::limits::EVENT_REASON_BYTES_MAX;
-use blixard_core::{Consistency, DiskId, Point, PointId, Salvage, StorageReport, UnixMs};
+use blixard_core::{
+    Consistency, DiskId, FeatureLevel, NodeId, Point, PointId, PointLogin, Salvage, State,
+    StorageReport, UnixMs, VmId,
+};
 use blixard_hypervisor::{Disk, ExitReason, Launch, MEMORY_MIB_MIN, Place, VmState, Volume};
 use blixard_repository::{PointManifest, Progress, Subject, VmStore};
-use blixard_runtime::{clock, tasks};
+use blixard_runtime::{backoff, clock, tasks};
 use tokio_util::sync::CancellationToken;
 
 use super::pull::Session;
+use super::wire::PointInfo;
 use super::{Inner, Replicas};
 use crate::login_authority;
 use crate::points::{RESERVE_BYTES, check_space, driver_error, random_id};
@@ -25,12 +29,23 @@ const RETRY_WAITS: [Duration; 3] = [
     Duration::from_secs(15),
 ];
 
+/// Shortest and longest wait between two tries to collect a snapshot. Each may read a whole disk.
+const COLLECT_WAITS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(600));
+/// Interval at which such a wait looks at the snapshot's old node.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
 fn not_salvaged(id: PointId, mut reason: String) -> Option<StorageReport> {
     reason.truncate(reason.floor_char_boundary(EVENT_REASON_BYTES_MAX));
     Some(StorageReport::NotSalvaged(
         id,
         reason.replace(char::is_control, " "),
     ))
+}
+
+/// Returns the authority that the guest of the old disks trusts. Later rotations have reached only the VM's new disks.
+fn login_of(state: &State, salvage: &Salvage) -> Option<PointLogin> {
+    let login = salvage.login.or_else(|| state.login_of_guest(salvage.vm))?;
+    Some(login_authority::in_form_of_point(login, salvage.vm))
 }
 
 impl Replicas {
@@ -121,13 +136,29 @@ impl Replicas {
         let (replicas, disks) = (self.clone(), self.disks_left(&salvage));
         // The VM's own folder goes last, because it shows that work is left.
         let order = disks.clone().into_iter().rev();
+        let own_point = self.point_of_old_disks(id, &salvage);
         let demote = move || {
-            order
-                .into_iter()
-                .try_for_each(|disk| replicas.inner.files.demote(disk, disk == DiskId::of_vm(vm)))
+            for disk in order {
+                let is_vm = disk == DiskId::of_vm(vm);
+                replicas.inner.files.demote(disk, is_vm, own_point)?;
+            }
+            Ok(())
         };
         self.with_locks(&disks, demote).await?;
         Ok(Some(StorageReport::Salvaged(id, point)))
+    }
+
+    /// Returns the point that the old disks have as a replica. They lack all that the VM has written since its failover.
+    fn point_of_old_disks(&self, id: PointId, salvage: &Salvage) -> Option<PointInfo> {
+        self.inner.raft.read(|state| {
+            (state.level >= FeatureLevel::FOURTH).then(|| PointInfo {
+                mark: id,
+                at: salvage.point_at,
+                version: None,
+                login: login_of(state, salvage),
+                asked_at: None,
+            })
+        })
     }
 
     /// Returns the VM's own disk, and then those of its old volumes that this node has not got back.
@@ -161,7 +192,7 @@ impl Replicas {
         let subject = raft.read(|state| {
             let vm = state.vms.get(&salvage.vm)?;
             let mut subject = Subject::of(state, vm)?;
-            subject.login = login_authority::for_point(state, vm);
+            subject.login = login_of(state, salvage);
             Some(subject)
         });
         let subject = subject.ok_or_else(|| io::Error::other("the VM was deleted"))?;
@@ -221,26 +252,55 @@ impl Replicas {
     }
 
     pub(super) async fn collect(&self, id: PointId) -> io::Result<Option<StorageReport>> {
-        let Inner {
-            raft, me, points, ..
-        } = &*self.inner;
+        let Inner { raft, me, .. } = &*self.inner;
         let Some(old) = self.salvage_of(id).map(|salvage| salvage.at.node) else {
             return Ok(None);
         };
         let (vm, _) = raft
             .read(|state| state.snapshot_to_collect(id, *me))
             .map_err(io::Error::other)?;
-        if old != *me {
-            let (replicas, (peer, connection)) = (self.clone(), self.connect(old).await?);
-            let copy = move |store: &VmStore, progress: &Progress| {
-                let session = Session {
-                    link: replicas.link(peer, progress.clone()),
-                    connection,
-                };
-                store.copy_point(id, &mut |objects, each| session.fetch(vm, objects, each))
-            };
-            points.add_snapshot(vm, id, copy).await?;
+        let store = VmStore::of_snapshots(&self.inner.files.root.join(vm.to_string()));
+        if !tasks::blocking(move || store.manifest(id).is_ok()).await? {
+            // A replica may have a snapshot whose old node is away.
+            let mut result = self.collect_from(old, vm, id).await;
+            let replicas = raft.read(|state| state.vms.get(&vm).map(|it| state.whole_replicas(it)));
+            for node in replicas.into_iter().flatten().filter(|node| *node != old) {
+                if result.is_err() && self.collect_from(node, vm, id).await.is_ok() {
+                    result = Ok(());
+                }
+            }
+            result?;
         }
         Ok(Some(StorageReport::Collected(id)))
+    }
+
+    /// Waits before another try to collect a snapshot, but not beyond the moment at which its old node is ready.
+    pub(super) async fn wait_to_collect(&self, id: PointId, tries: u32) {
+        let old_node = || {
+            self.inner.raft.read(|state| {
+                let salvage = state.storage.salvages.get(&id)?;
+                let node = salvage.at.node;
+                let replica = state.replica(DiskId::of_vm(salvage.vm), node);
+                Some((state.history.lost.contains(&node), replica))
+            })
+        };
+        let before = old_node();
+        let end = Instant::now() + backoff::after(tries, COLLECT_WAITS.0, COLLECT_WAITS.1);
+        while Instant::now() < end && old_node() == before {
+            tokio::time::sleep_until(end.min(Instant::now() + LOOK_EVERY).into()).await;
+        }
+    }
+
+    async fn collect_from(&self, node: NodeId, vm: VmId, id: PointId) -> io::Result<()> {
+        let (peer, connection) = self.connect(node).await?;
+        let replicas = self.clone();
+        let copy = move |store: &VmStore, progress: &Progress| {
+            let session = Session {
+                link: replicas.link(peer, progress.clone()),
+                connection,
+            };
+            store.copy_point(id, &mut |objects, each| session.fetch(vm, objects, each))
+        };
+        self.inner.points.add_snapshot(vm, id, copy).await
     }
 }

@@ -183,6 +183,13 @@ impl Replicas {
             Request::Complete { vm, id } => {
                 wire::answer(self.complete(vm, id, node).await.as_ref())
             }
+            Request::Trash {} => wire::answer(self.trash_at(self.inner.me).await.as_ref()),
+            Request::ChooseEntry { entry } => {
+                wire::answer(self.choose_at(self.inner.me, entry).await.as_ref())
+            }
+            Request::EmptyTrash { items } => {
+                wire::answer(self.empty_at(self.inner.me, items).await.as_ref())
+            }
             Request::Objects { vm, objects } => match self.folder_for(vm, node) {
                 Ok(folder) => {
                     return self
@@ -237,7 +244,14 @@ impl Replicas {
                 .and_then(|vm| vm.placement)
                 .is_some_and(|at| at.node == node);
             if has_vm && !state.uncollected_snapshots(vm, *me).is_empty() {
-                return Ok(files.folder(Place::Replicas, id));
+                // The folder of a VM whose last writes could not be saved has not become a replica.
+                let own = files.root.join(vm.to_string());
+                let is_left = state.replica(id, *me).is_none_or(|it| !it.is_whole());
+                return Ok(if is_left && own.exists() {
+                    own
+                } else {
+                    files.folder(Place::Replicas, id)
+                });
             }
             self.group_for(state, id, node)
                 .map(|_| files.root.join(vm.to_string()))
@@ -535,18 +549,23 @@ impl Replicas {
                 point,
                 age_ms,
                 replicas: Vec::new(),
+                snapshots: self.own_snapshots(id).await,
             };
         }
 
         let mut views = Vec::new();
         for (node, state) in replicas {
             let mut view = ReplicaView::new(node, state);
-            let point = self.with_receiver(id, node, |receiver| {
+            let (point, snapshots) = self.with_receiver(id, node, |receiver| {
                 (view.age_ms, view.delay) = (receiver.age_ms(version), receiver.news.delay.clone());
                 (view.bytes_done, view.bytes_total) =
                     receiver.progress.as_ref().map_or((0, 0), Progress::bytes);
-                receiver.news.point
+                (receiver.news.point, receiver.news.snapshots.clone())
             });
+            view.lacking_snapshots = self
+                .inner
+                .raft
+                .read(|state| state.snapshots_lacked(&group, snapshots.as_deref()).len());
             view.bytes_at_risk = match point {
                 Some(point) if point.is_current(version) => Some(0),
                 Some(point) => {

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::io::{self, Read};
 
 use blixard_api::ReplicaView;
-use blixard_core::{BlobHash, DiskId, PointId, PointLogin, UnixMs, VmId};
+use blixard_core::{
+    BlobHash, DiskId, PointId, PointLogin, ReplicaAnswer, ReplicaPoint, UnixMs, VmId,
+};
 use blixard_repository::Object;
 use blixard_transport::{Connection, RecvStream, SendStream};
 use serde::de::DeserializeOwned;
@@ -48,6 +50,12 @@ pub(super) enum Request {
     Departure { vm: VmId, id: PointId },
     /// Asks it for the rest of its paused guest. The answer has the durations of the pause and of this step.
     Complete { vm: VmId, id: PointId },
+    /// Asks a node for the entries of its trash.
+    Trash {},
+    /// Asks it for the records of one entry, which it then keeps for a restore.
+    ChooseEntry { entry: PointId },
+    /// Asks it to delete disks of its trash, each named with its entry. The answer is `null`.
+    EmptyTrash { items: Vec<(PointId, DiskId)> },
 }
 
 /// Content that a replica has of a disk.
@@ -89,6 +97,18 @@ impl PointInfo {
     }
 }
 
+impl Status {
+    /// Returns what the node has said about its own replica.
+    pub(crate) fn into_answer(self) -> ReplicaAnswer {
+        match self.point {
+            Some(it) => {
+                ReplicaAnswer::Complete(ReplicaPoint::new(it.at, it.version, self.snapshots))
+            }
+            None => ReplicaAnswer::Incomplete,
+        }
+    }
+}
+
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct News {
     /// The point that all its disks have.
@@ -96,6 +116,9 @@ pub(super) struct News {
     /// Reason why it waits, or why its last attempt has failed.
     pub(super) delay: Option<String>,
     pub(super) has_failed: bool,
+    /// The snapshots that it has.
+    #[serde(default)]
+    pub(super) snapshots: Option<Vec<PointId>>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -107,6 +130,9 @@ pub(crate) struct Status {
     pub(super) age_ms: Option<u64>,
     /// The replicas, if the node has the group itself.
     pub(crate) replicas: Vec<ReplicaView>,
+    /// The snapshots of the node's own replica.
+    #[serde(default)]
+    pub(crate) snapshots: Option<Vec<PointId>>,
 }
 
 /// Encodes bytes with their length.

@@ -61,7 +61,9 @@ async fn a_lost_folder_is_not_replaced_and_an_unknown_one_is_kept() {
     // The advice in the error works.
     node.shutdown().await;
     std::fs::remove_dir_all(&own).unwrap();
-    std::fs::rename(&other, &own).unwrap();
+    let mut entries = std::fs::read_dir(config.data_dir.join("vms/trash")).unwrap();
+    let entry = entries.next().unwrap().unwrap().path();
+    std::fs::rename(entry.join(&other_id), &own).unwrap();
     let node = bench.start(&config).await;
     let client = bench.client(&node).await;
     client.start_vm(&web.name).await.unwrap();

@@ -1,6 +1,6 @@
 // Volumes: disks that outlive their VMs.
 
-import { button, checkbox, choice, command, confirmButton, field, flag, openForm } from "../actions.js";
+import { button, checkbox, choice, command, confirmButton, field, flag, openForm, restoreFromTrash } from "../actions.js";
 import { request } from "../api.js";
 import { h } from "../dom.js";
 import { mebibytes } from "../format.js";
@@ -142,11 +142,12 @@ function buttons(view) {
       confirmButton(
         "Delete",
         volume,
-        `This erases ${mebibytes(view.size_mib)}, and its replicas. It cannot be undone.`,
+        `This deletes ${mebibytes(view.size_mib)}, and its replicas. The trash keeps it for a limited time.`,
         {
           command: command("volume", "delete", volume),
           run: () => request("DELETE /v1/volumes/{volume}", { volume }),
           done: `Volume ${volume} is deleted.`,
+          undo: view.node == null ? undefined : restoreFromTrash(view.id, volume),
         },
       ),
   ];

@@ -11,6 +11,7 @@ import {
   flag,
   menu,
   openForm,
+  restoreFromTrash,
 } from "../actions.js";
 import { failureOf, request } from "../api.js";
 import { h } from "../dom.js";
@@ -106,8 +107,12 @@ function openMoveForm({ name, node }) {
 }
 
 /** Describes what a failover would lose. @param {Api["FailoverView"]} plan */
-export function failoverText({ to, from, point_at, is_current, is_fenced }) {
-  const loss = is_current ? "No data is lost." : `Writes after ${time(point_at)} (${ago(point_at)}) are lost.`;
+export function failoverText({ to, from, point_at, is_current, is_fenced, lacking_snapshots, loses_memory }) {
+  const loss = [
+    is_current ? "No write is lost." : `Writes after ${time(point_at)} (${ago(point_at)}) are lost.`,
+    lacking_snapshots?.length ? ` Only its old host has the snapshots ${lacking_snapshots.join(", ")}.` : "",
+    loses_memory ? " Its saved memory is lost." : "",
+  ].join("");
   const twice =
     from != null &&
     !is_current &&
@@ -167,6 +172,7 @@ export function vmButtons(vm) {
   const remove = {
     ...action(vm, "delete", "is being deleted"),
     run: () => VERBS.delete(name).then(() => (location.hash = "#/vms")),
+    undo: vm.disk_mib > 0 ? restoreFromTrash(vm.id, name) : undefined,
   };
   return [
     powerButton(vm),
@@ -199,7 +205,7 @@ export function vmButtons(vm) {
           run: () => request("POST /v1/vms/{name}/stop", { name }, { timeout_ms: 0 }),
           done: `VM ${name} is forced off.`,
         }),
-      confirmButton("Delete", name, `${loss} It cannot be undone.`, remove),
+      confirmButton("Delete", name, `${loss} The trash keeps its disk for a limited time.`, remove),
     ),
   ];
 }
@@ -243,7 +249,7 @@ export function bulkButtons(vms) {
     bulk("Back up", "", (name) => request("POST /v1/vms/{name}/backups", { name }, {}), ["backup", "create"], true),
     bulk(
       "Delete",
-      `This deletes their snapshots, and disks of ${disks}. It cannot be undone.`,
+      `This deletes their snapshots, and disks of ${disks}. The trash keeps them for a limited time.`,
       VERBS.delete,
       ["vm", "delete"],
       false,

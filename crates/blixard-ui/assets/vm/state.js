@@ -7,6 +7,7 @@ import { ago } from "../widgets.js";
 export function phase({ phase, desired, observed_run, options }) {
   if (desired.deleting) return "deleting";
   if (options?.moving_to != null) return "moving";
+  if (options?.is_paused) return "paused";
   if (desired.power === "on")
     return observed_run < desired.run && !["pending", "preparing"].includes(phase) ? "starting" : phase;
   if (phase === "stopped" && options?.is_suspended) return "suspended";
@@ -18,7 +19,8 @@ export const vmState = (vm) => (vm.unknown_since != null || state.error ? "unkno
 
 /** Returns true if a VM needs a start to run. @param {Vm} vm */
 export const isOff = (vm) =>
-  vm.desired.power === "off" || vm.phase === "stopped" || (vm.phase === "failed" && !vm.retrying);
+  vm.desired.power === "off" ||
+  (!vm.options?.is_paused && (vm.phase === "stopped" || (vm.phase === "failed" && !vm.retrying)));
 
 /** Describes the last report about a VM whose node does not answer. @param {Vm} vm */
 export const lastReport = (vm) => (vm.unknown_since == null ? null : `${vm.phase}, ${ago(vm.unknown_since)}`);

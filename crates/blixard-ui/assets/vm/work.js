@@ -40,6 +40,13 @@ export function announce(work, done, line) {
   work.then(() => notify(done, line, false), failed).finally(reloadAll);
 }
 
+/** Returns a VM whose host answers. A restore that waited for the host would replace its disk much later. @param {string} name */
+async function reachable(name) {
+  const vm = await request("GET /v1/vms/{name}", { name });
+  if (vm.unknown_since == null) return vm;
+  throw new Error(`the host of VM ${name} does not answer: start that host, fail the VM over, or restore a new VM`);
+}
+
 /**
  * Replaces the disk of a VM. A running guest is shut down before, and started again after a success.
  * @type {(vm: Vm | undefined, begin: () => Promise<Api["JobView"]>, say: (content: Content) => void) => Promise<void>}
@@ -47,9 +54,10 @@ export function announce(work, done, line) {
 export async function restore(vm, begin, say) {
   const name = vm?.desired.power === "on" ? vm.name : null;
   if (name) {
+    await reachable(name);
     say(progress("shutting the guest down"));
     await request("POST /v1/vms/{name}/stop", { name }, {});
-    await until(async () => ["stopped", "failed"].includes((await request("GET /v1/vms/{name}", { name })).phase));
+    await until(async () => ["stopped", "failed"].includes((await reachable(name)).phase));
   }
   await awaitJob(await begin(), "the restore", say);
   if (name) await request("POST /v1/vms/{name}/start", { name });

@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 
 use super::audit;
 use super::client;
+use super::confirmation::Confirmation;
 use super::connect::NodeAddress;
 use super::dns;
 use super::output::{self, Output, Table};
@@ -113,6 +114,8 @@ The cluster continues the drain after Ctrl-C, until `blixard cluster uncordon`."
         #[arg(long)]
         force: bool,
         #[command(flatten)]
+        confirmation: Confirmation,
+        #[command(flatten)]
         output: Output,
     },
     /// Remove a node from the cluster, whether it runs or not.
@@ -126,6 +129,8 @@ The cluster continues the drain after Ctrl-C, until `blixard cluster uncordon`."
         /// Remove the node even if it has vms or the last copy of an image. Both are lost.
         #[arg(long)]
         force: bool,
+        #[command(flatten)]
+        confirmation: Confirmation,
         #[command(flatten)]
         output: Output,
     },
@@ -302,8 +307,12 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Leave {
             drain,
             force,
+            confirmation,
             output,
         } => {
+            if force && confirmation.will_ask() {
+                ask_about_losses(client, client.own_node().await?, confirmation).await?;
+            }
             if drain {
                 super::drain::drain(client, client.own_node().await?, false).await?;
             }
@@ -318,8 +327,12 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Remove {
             node,
             force,
+            confirmation,
             output,
         } => {
+            if force && confirmation.will_ask() {
+                ask_about_losses(client, node, confirmation).await?;
+            }
             client.remove_node(node, force).await?;
             let answer = serde_json::json!({ "removed": node });
             output.show(
@@ -410,4 +423,25 @@ fn tokens_text(tokens: &[TokenView]) -> String {
         ]);
     }
     table.render()
+}
+
+/// Names what the forced removal of a node gives up, and asks if that is anything.
+async fn ask_about_losses(
+    client: &Client,
+    node: NodeId,
+    confirmation: Confirmation,
+) -> anyhow::Result<()> {
+    let losses = match client.losses_of_removal(node).await {
+        Err(error) if error.needs_upgrade() => {
+            vec![format!("All that only node {node} has is lost.")]
+        }
+        losses => losses?,
+    };
+    if losses.is_empty() {
+        return Ok(());
+    }
+    for loss in &losses {
+        super::output::note(&super::output::clean(loss));
+    }
+    confirmation.ask(&format!("Remove node {node}?")).await
 }

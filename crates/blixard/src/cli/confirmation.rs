@@ -32,9 +32,14 @@ impl Confirmation {
         self.ask(question).await
     }
 
+    /// Returns true if [`Self::ask`] would ask. Otherwise, a command need not find out what it gives up.
+    pub(super) fn will_ask(self) -> bool {
+        !self.yes && has_terminal()
+    }
+
     /// Fails when the user is asked and does not agree.
     pub(super) async fn ask(self, question: &str) -> anyhow::Result<()> {
-        if self.yes || !has_terminal() {
+        if !self.will_ask() {
             return Ok(());
         }
         output::note(&format!("{} [y/N]", output::clean(question)));

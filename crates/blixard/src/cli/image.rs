@@ -158,6 +158,8 @@ The exit code is 13 while a copy is damaged and no other node has the content.")
         #[arg(value_name = "NAME")]
         name: ImageName,
         #[command(flatten)]
+        confirmation: Confirmation,
+        #[command(flatten)]
         output: Output,
     },
     /// Write a part of an image to a file.
@@ -253,8 +255,10 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Gc { node: target, output } => {
             node.ask(async |client| cache::collect(client, target, output).await).await
         }
-        Verb::Delete { name, output } => {
+        Verb::Delete { name, confirmation, output } => {
             node.ask(async |client| {
+                let question = format!("This erases image {name} on all nodes. A VM in the trash needs its image. Delete?");
+                confirmation.ask(&question).await?;
                 client.delete_image(&name).await?;
                 let answer = serde_json::json!({ "deleted": name });
                 output.show(&answer, |_| format!("image {name} is deleted\n"), |_| vec![name.clone()])

@@ -47,6 +47,7 @@ mod times;
 mod top;
 mod traces;
 mod transfer;
+mod trash;
 mod ui;
 mod upgrade;
 mod usage;
@@ -172,6 +173,9 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
     /// Create disks for data that outlive VMs, and attach them.
     #[command(subcommand)]
     Volume(volume::Verb),
+    /// Bring back deleted VMs and volumes, replaced disks and dropped replicas.
+    #[command(subcommand)]
+    Trash(trash::Verb),
     /// Make, list, verify and restore backups of VMs, in an S3 bucket or a folder.
     #[command(subcommand)]
     Backup(backup::Verb),
@@ -302,6 +306,7 @@ impl Verb {
             | Self::Peer(_)
             | Self::Transfer(_) => false,
             Self::Vm(_)
+            | Self::Trash(_)
             | Self::Events(_)
             | Self::Share(_)
             | Self::Relay(_)
@@ -437,6 +442,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Verb::Peer(verb) => ask(&full_name, peer::run(node, verb)),
         Verb::Transfer(verb) => ask(&full_name, transfer::run(node, verb)),
         Verb::Vm(verb) => ask(&full_name, vm::run(node, verb)),
+        Verb::Trash(verb) => ask(&full_name, trash::run(node, verb)),
         Verb::Volume(verb) => ask(&full_name, volume::run(node, verb)),
         Verb::Backup(verb) => ask(&full_name, backup::run(node, verb)),
         Verb::Apply(arguments) => ask(&full_name, apply::run(node, arguments)),

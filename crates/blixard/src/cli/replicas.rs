@@ -47,10 +47,28 @@ impl FailoverArgs {
 
 fn loss(of: &GroupName, failover: &FailoverView) -> String {
     let (to, age) = (failover.to, output::age(failover.point_at));
-    match failover.is_current {
-        true => format!("The replica on node {to} has all data of {of}."),
-        false => format!("The replica on node {to} lacks what {of} has written in the last {age}."),
+    let snapshots = &failover.lacking_snapshots;
+    let mut text = if !failover.is_current {
+        format!("The replica on node {to} lacks what {of} has written in the last {age}.")
+    } else if failover.loses_memory || !snapshots.is_empty() {
+        format!("The replica on node {to} has all writes of {of}.")
+    } else {
+        format!("The replica on node {to} has all data of {of}.")
+    };
+    if !snapshots.is_empty() {
+        let fate = match failover.from {
+            Some(node) => format!("which only node {node} can bring back"),
+            None => "which are lost".to_owned(),
+        };
+        text += &format!(
+            " It lacks the snapshots {}, {fate}.",
+            output::list(snapshots)
+        );
     }
+    if failover.loses_memory {
+        text += " The saved memory of the suspended guest is lost.";
+    }
+    text
 }
 
 /// Describes the replicas that the state knows in one line.
@@ -69,11 +87,19 @@ pub(super) fn add_rows(table: &mut Table, replicas: &[ReplicaView]) {
     for replica in replicas {
         let mut parts = vec![format!("node {}: {}", replica.node, replica.state)];
         match (replica.age_ms, replica.bytes_at_risk) {
+            (Some(0), Some(0)) if replica.lacking_snapshots > 0 => {
+                parts.push("has all writes".to_owned());
+            }
             (Some(0), Some(0)) => parts.push("has all data".to_owned()),
             (age_ms, bytes) => {
                 parts.extend(age_ms.map(|ms| format!("{} old", output::span(ms))));
                 parts.extend(bytes.map(|bytes| format!("lacks {}", output::bytes(bytes))));
             }
+        }
+        match replica.lacking_snapshots {
+            0 => {}
+            1 => parts.push("lacks 1 snapshot".to_owned()),
+            count => parts.push(format!("lacks {count} snapshots")),
         }
         if replica.bytes_total > 0 {
             parts.push(format!(

@@ -91,12 +91,15 @@ A Linux guest finds it as /dev/disk/by-id/scsi-0QEMU_QEMU_HARDDISK_data.")]
         #[arg(long, value_name = "N", value_parser = values::replicas, group = "change")]
         replicas: Option<u8>,
     },
-    /// Delete a volume that no VM has, with its replicas.
+    /// Delete a volume that no VM has. Its file and its replicas go to the trash.
     #[command(after_help = "Examples:
   blixard volume delete data")]
     Delete {
         #[command(flatten)]
         volume: Named,
+        /// Erase the volume and its replicas at once, and its entries in the trash.
+        #[arg(long)]
+        purge: bool,
         #[command(flatten)]
         confirmation: Confirmation,
     },
@@ -185,6 +188,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         }
         Verb::Delete {
             volume,
+            purge,
             confirmation,
         } => {
             let view = client.volume(&volume.name).await?;
@@ -193,14 +197,19 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
                     output::mebibytes(view.size_mib),
                     output::age(view.created_at),
                 );
-                confirmation
-                    .ask(&format!(
-                        "This erases volume {} ({size}, {age} old). Delete?",
-                        view.name
-                    ))
-                    .await?;
+                let what = format!("volume {} ({size}, {age} old)", view.name);
+                let question = if purge {
+                    format!("This erases {what}. Delete?")
+                } else {
+                    format!("This deletes {what}. The trash keeps it for a limited time. Delete?")
+                };
+                confirmation.ask(&question).await?;
             }
-            client.delete_volume(&volume.name).await?;
+            if purge {
+                client.purge(&volume.group()).await?;
+            } else {
+                client.delete_volume(&volume.name).await?;
+            }
             volume.show(&view, "is deleted")
         }
         Verb::Failover { volume, failover } => {

@@ -487,10 +487,18 @@ fn operate_a_vm(browser: &Browser) {
     browser.sees("h1 .badge", "stopped");
     browser.press("[aria-label='Start web']");
     browser.sees("h1 .badge", "running");
-    browser.click("More");
-    browser.press("[aria-label='Delete web']");
-    browser.sees("dialog", "cannot be undone");
-    browser.submit();
+    let delete = || {
+        browser.click("More");
+        browser.press("[aria-label='Delete web']");
+        browser.sees("dialog", "The trash keeps its disk");
+        browser.submit();
+    };
+    delete();
+    browser.click("Undo");
+    browser.sees("#notices", "is back from the trash");
+    browser.press("a[href='#/vms/web']");
+    browser.sees("h1 .badge", "stopped");
+    delete();
 }
 
 fn find_and_delete_many(browser: &Browser) {

@@ -68,7 +68,8 @@ fn every_command_shows_examples() {
                     net check|net connect|net create|net delete|net explain|net list|net restart|\
                     node|notify add|notify list|notify remove|notify test|peer list|peer path|peer ping|\
                     peer trace|relay|run|share|ssh-config|top|transfer cancel|transfer limit|transfer list|\
-                    transfer pause|transfer resume|transfer stats|transfer watch|ui|version|vm cancel|vm cd eject|vm cd insert|\
+                    transfer pause|transfer resume|transfer stats|transfer watch|trash empty|trash list|\
+                    trash restore|ui|version|vm cancel|vm cd eject|vm cd insert|\
                     vm clone|vm console|\
                     vm cp|vm create|vm delete|vm exec|vm explain|vm export-disk|vm failover|vm forward|vm import|\
                     vm list|vm logs|vm migrate|vm rename|vm restart|vm resume|\

@@ -336,9 +336,10 @@ fn a_host_that_shuts_down_hands_over_all_writes(watched: &mut Watched, programs:
             .parse::<u64>()
             .unwrap()
     };
-    let left = files(&watched.cluster.data_dir(before.host).join("vms")).into_iter();
-    let mut left: Vec<u64> = left
-        .filter(|file| file.ends_with("disk.qcow2"))
+    let folder = watched.cluster.data_dir(before.host).join("vms");
+    let mut left: Vec<u64> = files(&folder)
+        .into_iter()
+        .filter(|file| file.ends_with("disk.qcow2") && !file.starts_with(folder.join("trash")))
         .map(counter_in)
         .collect();
     left.sort_by(|a, b| b.cmp(a));

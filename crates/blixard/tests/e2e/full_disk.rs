@@ -19,8 +19,12 @@ pub(crate) struct SmallDisk(PathBuf);
 
 impl SmallDisk {
     pub(crate) fn mount(at: &Path) -> Self {
+        Self::of_mib(at, DISK_MIB)
+    }
+
+    pub(crate) fn of_mib(at: &Path, mib: u64) -> Self {
         fs::create_dir_all(at).unwrap();
-        let size = format!("size={DISK_MIB}m,mode=700");
+        let size = format!("size={mib}m,mode=700");
         mount(
             Some("blixard-test"),
             at,

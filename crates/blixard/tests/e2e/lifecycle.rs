@@ -347,7 +347,9 @@ fn unresponsive_guests_are_forced_off_and_others_stay_stopped() {
         (&"vm-failed".into(), &"late".into())
     );
     for name in ["mule", "lamb", "late"] {
-        cluster.run(1, &["vm", "delete", name]).ends_with(0);
+        cluster
+            .run(1, &["vm", "delete", name, "--purge"])
+            .ends_with(0);
     }
     let entries = std::fs::read_dir(cluster.data_dir(1).join("vms"))
         .unwrap()

@@ -40,6 +40,7 @@ mod lifecycle;
 mod local_discovery;
 mod logins;
 mod logs;
+mod lost_copies;
 mod mail_server;
 mod mobility;
 mod moves;

@@ -10,6 +10,7 @@ use nix::sys::stat::Mode;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, Plan};
+use crate::program::session::Session;
 use crate::program::{CommandResult, as_text, eventually};
 
 fn run(cluster: &Cluster, node: usize, line: &str) -> CommandResult {
@@ -120,7 +121,7 @@ fn two_hosts_and_a_witness_restart_by_priority_what_fits() {
 }
 
 #[test]
-fn a_forced_removal_waits_for_the_failover() {
+fn a_forced_removal_waits_for_the_failover_and_frees_no_number() {
     let mut cluster = Cluster::with_disk(Plan::fake(3));
     run(
         &cluster,
@@ -143,6 +144,14 @@ fn a_forced_removal_waits_for_the_failover() {
     cluster.wait_for_vm(1, "db", "running elsewhere", |vm| {
         vm["phase"] == "running" && vm["epoch"] == 2
     });
+
+    // Events and logs would take a new node 3 for the old one.
+    let data = cluster.env.path("new");
+    let mut node = cluster.env.command(&["node", "--hypervisor", "fake"]);
+    node.args(["--bind", cluster.address(3), "--peers", cluster.address(1)]);
+    node.args(["--data-dir", as_text(&data)]);
+    node.env("BLIXARD_ENABLE_PORT_MAPPING", "false");
+    Session::start_command(node).sees("Node 4 is ready");
 }
 
 #[test]

@@ -244,11 +244,11 @@ fn volumes_are_cloned_and_move_between_nodes(guest: &Guest, volume: &[u8], saved
     );
     assert_eq!(guest.json("volume attach data other")["node"], 3);
     guest.check_export("other --volume data", volume);
-    assert_eq!(
-        fs::read_dir(guest.cluster.data_dir(3).join("vms/set-aside"))
-            .unwrap()
-            .count(),
-        1
+    let trashed = files(&guest.cluster.data_dir(3).join("vms/trash"));
+    assert!(
+        trashed
+            .iter()
+            .any(|file| fs::read(file).is_ok_and(|it| it == b"unknown"))
     );
     eventually("the deletion of the moved file", || {
         (guest.stored_files(2, "volumes") == 0).then_some(())

@@ -7,7 +7,7 @@ use blixard_core::{
     State, UnixMs, VmId, reconcile,
 };
 
-use super::rng::Rng;
+use crate::rng::Rng;
 
 /// A vm on the host, with the order that is being carried out and its state before that order.
 #[derive(Clone)]

@@ -10,14 +10,13 @@ use super::stopped::{OpenDisk, create_if_missing, grow_to};
 use super::{Pieces, base_of};
 use crate::Migrator;
 use crate::disk::overlay;
-use crate::folder::{DISK_FILE, Folder, remove_file, replace_file};
+use crate::folder::{DISK_FILE, Folder};
 use crate::launch::Launch;
 use crate::migration::{SavedGuest, has_arrived};
 use crate::point::{FirmwareFile, FirmwareFiles, Piece, Place, StoredDisk};
-use crate::root::{rename, write_as_stopped};
+use crate::restore::RESTORED_FILE;
+use crate::root::write_as_stopped;
 
-/// File in which a restore builds a new disk.
-const RESTORED_FILE: &str = "restored.qcow2";
 /// Time between two flushes. A killed QEMU loses what it has not flushed, which a first copy would have to send again.
 const REPLICA_FLUSH_EVERY: Duration = Duration::from_secs(1);
 
@@ -44,35 +43,24 @@ impl QemuDriver {
         if folder.lock()?.is_none() {
             return Err(io::Error::other("its guest still runs"));
         }
+        self.root.finish_restore(&launch.vm)?;
         record_as_stopped(&folder, launch)?;
         SavedGuest::discard(&folder)?;
 
         let mut built = Vec::new();
-        let replaced = self
-            .build_disks(&folder, launch, pieces, &mut built)
-            .and_then(|firmware| {
-                for file in FirmwareFile::ALL {
-                    let path = folder.path().join(file.name());
-                    firmware.get(file).map_or_else(
-                        || remove_file(&path).map(drop),
-                        |content| replace_file(&path, content),
-                    )?;
-                }
-                built.iter().try_for_each(|folder| {
-                    rename(
-                        &folder.path().join(RESTORED_FILE),
-                        &folder.path().join(DISK_FILE),
-                    )
-                })?;
-                folder.mark_disk()
-            });
-        if replaced.is_err() {
+        let firmware = self.build_disks(&folder, launch, pieces, &mut built);
+        let firmware = firmware.inspect_err(|_| {
             // The next restore replaces a file that remains.
-            built
-                .iter()
-                .for_each(|folder| drop(fs::remove_file(folder.path().join(RESTORED_FILE))));
-        }
-        replaced
+            for folder in &built {
+                let _ = fs::remove_file(folder.path().join(RESTORED_FILE));
+            }
+        })?;
+
+        let names = built.iter().skip(1).filter_map(|it| it.path().file_name());
+        let volumes = names.map(|name| name.to_string_lossy().into_owned());
+        self.root
+            .commit_restore(&folder, volumes.collect(), &firmware)?;
+        self.root.finish_restore(&launch.vm)
     }
 
     /// Writes each disk of a point to [`RESTORED_FILE`] in its folder, which it adds to `built`. Returns the point's

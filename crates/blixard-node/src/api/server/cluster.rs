@@ -87,6 +87,30 @@ pub(super) async fn remove(
         .map(Json)
 }
 
+pub(super) async fn losses(
+    State(server): State<Server>,
+    Path(node): Path<NodeId>,
+) -> Result<Json<Vec<String>>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let reachable = reachable_nodes(&server).await;
+    server.inner.raft.read(|state| {
+        state
+            .nodes
+            .get(&node)
+            .ok_or(blixard_core::Rejection::UnknownNode(node))?;
+        Ok(Json(state.losses_of_removal(node, &reachable)))
+    })
+}
+
+/// Returns the nodes that the leader hears, or without its view, those that the state knows of no loss of.
+async fn reachable_nodes(server: &Server) -> std::collections::BTreeSet<NodeId> {
+    let seen = server.group_status().await;
+    if seen.by_leader {
+        return seen.reachable;
+    }
+    server.inner.raft.read(blixard_core::State::nodes_in_reach)
+}
+
 /// Waits until the protected VMs of another node have moved, or cannot move.
 async fn await_failover(server: &Server, node: NodeId) {
     let is_due = |state: &blixard_core::State| {
@@ -113,6 +137,14 @@ async fn remove_node(
     node: NodeId,
     force: bool,
 ) -> Result<(), Fault> {
+    if !force && server.earlier_answer(context).is_none() {
+        // The state learns only after seconds that a node is lost.
+        let reachable = reachable_nodes(server).await;
+        server
+            .inner
+            .raft
+            .read(|state| state.check_last_copies(node, &reachable))?;
+    }
     let own_departure = async {
         tokio::time::sleep(ASK_MEMBERS_AFTER).await;
         server.inner.departure.confirmed().await;

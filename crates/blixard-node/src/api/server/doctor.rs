@@ -138,22 +138,11 @@ async fn router(server: &Server) -> Router {
 }
 
 async fn disks(server: &Server) -> Disks {
-    let (me, mut strays, leftovers) = (
-        server.inner.me,
-        server.inner.agent.stray_vms(),
-        server.inner.replicas.leftovers().await,
-    );
-    strays.retain(|vm| {
-        server
-            .inner
-            .raft
-            .read(|state| state.uncollected_snapshots(*vm, me).is_empty())
-    });
-    let strays = strays
-        .iter()
-        .map(|id| id.to_string().into())
-        .chain(leftovers)
-        .collect();
+    let me = server.inner.me;
+    // The task of the trash logs why it cannot read the entries.
+    let mut kept_in_trash = server.inner.replicas.trash_at(me).await.unwrap_or_default();
+    kept_in_trash.retain(|entry| entry.expires_at.is_none());
+    let seen = server.group_status().await;
     let failed_duties = server
         .inner
         .replicas
@@ -174,12 +163,15 @@ async fn disks(server: &Server) -> Disks {
         });
         let mut disks = Disks {
             missing,
-            strays,
+            kept_in_trash,
             failed_duties,
             failed_backups: failed.collect(),
             ..Disks::default()
         };
 
+        if seen.by_leader {
+            disks.stranded = state.ways_to_recover(&seen.reachable);
+        }
         for group in state.groups_on(me) {
             let replicas = state.replicas_of(&group);
             let has_backup = group

@@ -1,8 +1,8 @@
 //! Proposes the jobs that clients request for VMs.
 
-use blixard_api::{Fault, JobView};
+use blixard_api::{Fault, FaultKind, JobView};
 use blixard_core::{
-    Answer, Change, ConfigFile, DefineVm, Job, JobTask, PointId, PointVolume, Rejection,
+    Answer, Change, ConfigFile, DefineVm, DiskId, Job, JobTask, PointId, PointVolume, Rejection,
     RestoreSource, State, Vm, VmDefinition, VmId, VmName,
 };
 
@@ -37,6 +37,9 @@ impl Server {
         id: VmId,
         task: JobTask,
     ) -> Result<JobView, Fault> {
+        if matches!(task, JobTask::Restore(_)) && self.earlier_answer(context).is_none() {
+            self.check_can_restore(id).await?;
+        }
         let job = PointId(new_id(context)?);
         self.change(
             context,
@@ -47,6 +50,26 @@ impl Server {
         )
         .await?;
         self.job_view(job, id)
+    }
+
+    /// Checks that the node of a VM answers. Otherwise, a restore would replace its disk whenever the host returns.
+    async fn check_can_restore(&self, id: VmId) -> Result<(), Fault> {
+        let found = self.inner.raft.read(|state| {
+            let vm = state.vms.get(&id)?;
+            Some((vm.name.clone(), vm.placement?.node))
+        });
+        match found {
+            Some((name, node)) if !self.answers_for(node, DiskId::of_vm(id)).await => {
+                Err(Fault::new(
+                    FaultKind::Conflict,
+                    format!(
+                        "node {node} does not answer, and has the disk of VM {name}: start that node, run `blixard vm \
+                         failover {name}`, or restore a backup as a new VM, with --name"
+                    ),
+                ))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Returns the job of the first try, if this request has already created a VM.

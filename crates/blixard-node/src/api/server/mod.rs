@@ -66,6 +66,7 @@ mod departure;
 mod liveness;
 mod open_consoles;
 mod state;
+mod trash;
 mod tunnels;
 mod uploads;
 mod vm_versions;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use axum::extract::State;
 use blixard_api::{FailOver, FailoverView, Fault, FaultKind, ReplicaView};
 use blixard_core::{
-    Change, DiskGroup, DiskId, EventKind, Failover, NodeId, PointId, Promotion, StorageEventKind,
-    VmName, VolumeName,
+    Change, DiskGroup, DiskId, EventKind, Failover, NodeId, PointId, Promotion, ReplicaAnswer,
+    StorageEventKind, VmName, VolumeName,
 };
 use blixard_runtime::clock;
 use futures::future::join_all;
@@ -21,6 +21,14 @@ use super::{vm_lookup, volumes};
 /// Time in which a node has to answer for a status, and for a failover.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Server {
+    /// Returns true if a node answers a question about a VM or volume now.
+    pub(super) async fn answers_for(&self, node: NodeId, group: DiskId) -> bool {
+        let status = self.inner.replicas.status_at(node, group, FAILOVER_TIMEOUT);
+        status.await.is_some()
+    }
+}
 
 fn conflict(text: String) -> Fault {
     Fault::new(FaultKind::Conflict, text)
@@ -62,9 +70,11 @@ pub(super) async fn replicas(server: &Server, id: DiskId) -> Vec<ReplicaView> {
             group.node,
             state.replicas_of(&group),
             state.version_at_rest(&group),
+            group,
         ))
     });
-    let Some((own, replicas, version)) = found.filter(|(_, replicas, _)| !replicas.is_empty())
+    let Some((own, replicas, version, group)) =
+        found.filter(|(_, replicas, ..)| !replicas.is_empty())
     else {
         return Vec::new();
     };
@@ -72,7 +82,14 @@ pub(super) async fn replicas(server: &Server, id: DiskId) -> Vec<ReplicaView> {
 
     let from_replicas = join_all(replicas.into_iter().map(async |(node, state)| {
         let mut view = ReplicaView::new(node, state);
-        match status_at(node).await.map(|status| status.point) {
+        let status = status_at(node).await;
+        let snapshots = status.as_ref().and_then(|it| it.snapshots.as_deref());
+        let lacked = server
+            .inner
+            .raft
+            .read(|state| state.snapshots_lacked(&group, snapshots));
+        view.lacking_snapshots = lacked.len();
+        match status.map(|status| status.point) {
             Some(Some(point)) if point.is_current(version) => {
                 (view.age_ms, view.bytes_at_risk) = (Some(0), Some(0))
             }
@@ -179,68 +196,36 @@ async fn choose(
     group: &DiskGroup,
     only: Option<NodeId>,
 ) -> Result<FailoverView, Fault> {
-    let (name, raft) = (&group.name, &server.inner.raft);
-    let (nodes, version, may_be_in_use) = raft.read(|state| {
-        let nodes: Vec<NodeId> = only.map_or_else(
-            || state.replicas_of(group).into_keys().collect(),
-            |node| vec![node],
-        );
-        let version = state.version_at_rest(group);
-        (
-            nodes,
-            version,
-            version.is_none() && state.promotion_of(group).is_none(),
-        )
-    });
-    if nodes.is_empty() {
-        return Err(conflict(format!(
-            "{name} has no replica: restore a backup instead, see `blixard backup list`"
-        )));
-    }
-
+    let raft = &server.inner.raft;
+    let nodes: Vec<NodeId> = match only {
+        Some(node) => vec![node],
+        None => raft.read(|state| state.replicas_of(group).into_keys().collect()),
+    };
     let status_at = |node| {
         server
             .inner
             .replicas
             .status_at(node, group.id, FAILOVER_TIMEOUT)
     };
+    let asked_own = group.node.filter(|_| !nodes.is_empty());
     let (own, statuses) = tokio::join!(
-        join_all(group.node.map(status_at)),
+        join_all(asked_own.map(status_at)),
         join_all(nodes.iter().copied().map(status_at))
     );
     let from_answers = own.iter().any(Option::is_some);
-    if let Some(node) = group.node.filter(|_| from_answers && may_be_in_use) {
-        return Err(conflict(format!(
-            "node {node} answers, and {name} may run there: stop it first"
-        )));
-    }
-
-    let (mut points, mut refusals) = (Vec::new(), Vec::new());
-    for (node, status) in nodes.into_iter().zip(statuses) {
-        match (
-            raft.read(|state| state.check_failover(group, node)),
-            status.map(|status| status.point),
-        ) {
-            (Err(rejection), _) => refusals.push(rejection.to_string()),
-            (Ok(()), None) => refusals.push(format!("node {node} does not answer")),
-            (Ok(()), Some(None)) => refusals.push(format!(
-                "node {node} does not have all disks from one instant"
-            )),
-            (Ok(()), Some(Some(point))) => points.push((node, point)),
-        }
-    }
-    let newest = points
+    let answers = statuses
         .into_iter()
-        .max_by_key(|(_, point)| (point.is_current(version), point.at));
-    let (to, point) = newest.ok_or_else(|| {
-        conflict(format!(
-            "no replica can take over {name}: {}",
-            refusals.join("; ")
-        ))
-    })?;
+        .map(|status| status.map_or(ReplicaAnswer::Silent, |it| it.into_answer()));
+    let answers = nodes.into_iter().zip(answers).collect();
+    let plan = raft
+        .read(|state| state.plan_failover(group, from_answers, &answers))
+        .map_err(conflict)?;
 
-    let mut view = FailoverView::new(group.node, to, point.at);
-    (view.from_answers, view.is_current) = (from_answers, point.is_current(version));
+    let mut view = FailoverView::new(group.node, plan.to, plan.point_at);
+    view.from_answers = from_answers;
+    view.is_current = plan.is_current;
+    view.lacking_snapshots = plan.lacking_snapshots;
+    view.loses_memory = plan.loses_memory;
     view.is_fenced = raft.read(|state| {
         let protection = group
             .vm()

@@ -20,7 +20,7 @@ use super::{
     audit, backups, cache, catalogs, changes, clients, cluster, compare, console, definitions,
     doctor, documents, events, guests, images, leadership, logins, logs, monitoring, moves,
     network, notifications, peers, points, queue, rate_limits, reach, recovery, relays, replicas,
-    restores, shares, tokens, vms, volumes, what_if,
+    restores, shares, tokens, trash, vms, volumes, what_if,
 };
 use crate::doctor::Checkup;
 use blixard_api::{
@@ -30,8 +30,9 @@ use blixard_api::{
     DrainView, EntryView, EventView, ExplainView, FailoverView, HistoryView, ImageView, JobView,
     LanView, LevelView, LimitsView, LogPage, LoginView, MountsView, MovePlan, MoveView,
     NodeCacheView, NodeSharesView, NodeTransfersView, PathsView, PeerView, PingView, PointsView,
-    ProgressView, PullView, RecipientView, RecoveryView, RelayedView, ReplicaView, RotationView,
-    TargetView, TokenView, VerificationView, VmView, VolumeView, WhatIfView,
+    ProgressView, PullView, RecipientView, RecoveryView, RelayedView, ReplicaView, RestoredView,
+    RotationView, TargetView, TokenView, TrashView, VerificationView, VmView, VolumeView,
+    WhatIfView,
 };
 
 pub(super) fn table() -> Vec<Route> {
@@ -700,6 +701,33 @@ pub(super) fn table() -> Vec<Route> {
             restores::restore,
             "Begin to restore a backup whose image the cluster has.",
             json::<JobView>,
+        ),
+        route(Viewer, Method::GET, "/v1/trash", trash::list, "List the trash of all nodes.", json::<TrashView>),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/trash/restore",
+            trash::restore,
+            "Restore a VM or volume from the trash.",
+            json::<RestoredView>,
+        ),
+        route(Operator, Method::POST, "/v1/trash/empty", trash::empty, "Delete entries of the trash.", json::<TrashView>),
+        route(Operator, Method::POST, "/v1/vms/{name}/purge", trash::purge_vm, "Delete a VM without the trash.", json::<()>),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/volumes/{volume}/purge",
+            trash::purge_volume,
+            "Delete a volume that no VM has, without the trash.",
+            json::<()>,
+        ),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/nodes/{node}/losses",
+            cluster::losses,
+            "Say what the forced removal of a node would give up.",
+            json::<Vec<String>>,
         ),
         route(Viewer, Method::GET, "/v1/volumes", volumes::list, "List the volumes.", json::<Vec<VolumeView>>),
         route(Viewer, Method::GET, "/v1/volumes/{volume}", volumes::show, "Show a volume.", json::<VolumeView>),

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use blixard_core::{
-    ConfigFile, ConfigSource, DiskId, HEALTHY_WITHIN_MS, NodeId, NodeVerdict, Phase, ProtectionGap,
-    State, UnixMs, Verdict, Vm, VmId, VmPhase, Volume,
+    ConfigFile, ConfigSource, DiskId, GuestHalt, HEALTHY_WITHIN_MS, NodeId, NodeVerdict, Phase,
+    ProtectionGap, State, UnixMs, Verdict, Vm, VmId, VmPhase, Volume,
 };
 
 use super::liveness::NodeContacts;
@@ -282,6 +282,9 @@ fn vm_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option<Str
     let observed = vm.observed.as_ref();
 
     let mut reason = match observed.map(|observed| &observed.phase) {
+        _ if state.awaits_failover(vm) => {
+            Some("its node was removed, and it waits for a failover".to_owned())
+        }
         _ if phase == VmPhase::Pending => waits,
         _ if !is_recorded && state.runs_under_lease(vm) => Some(format!(
             "last recorded as {}; a protected guest pauses while its node reaches no majority",
@@ -313,6 +316,18 @@ fn vm_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option<Str
     }
 
     let recorded = observed.filter(|_| is_recorded);
+    let halt = state.halts.get(&vm.id).filter(|_| is_recorded);
+    let mut options = options_view(state, vm);
+    // Without a majority, no node can report the pause that its lease has caused.
+    options.is_paused = halt == Some(&GuestHalt::Paused)
+        || vm.phase() == VmPhase::Running && !is_recorded && state.runs_under_lease(vm);
+    // A protected VM fails over by itself within seconds.
+    if let Some(seen) = seen.filter(|seen| seen.by_leader && !state.runs_under_lease(vm))
+        && (unknown_since.is_some() || vm.phase() != VmPhase::Running)
+    {
+        options.recovery = state.way_to_recover(DiskId::of_vm(vm.id), &seen.reachable);
+    }
+
     let definition = state.definition(vm);
     VmView {
         id: vm.id,
@@ -331,8 +346,8 @@ fn vm_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option<Str
         unknown_since,
         observed_run: observed.map_or(0, |observed| observed.run),
         reason,
-        retrying: recorded
-            .is_some_and(|observed| matches!(observed.phase, Phase::Failed { retrying: true, .. })),
+        retrying: halt != Some(&GuestHalt::Failed)
+            && recorded.is_some_and(|it| matches!(it.phase, Phase::Failed { retrying: true, .. })),
         restarts: observed.map_or(0, |observed| observed.restarts),
         since: recorded.map(|observed| observed.since),
         created_at: vm.created_at,
@@ -343,7 +358,7 @@ fn vm_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option<Str
             .map(unchecked_file)
             .collect(),
         live: None,
-        options: options_view(state, vm),
+        options,
         guest: state.guests.get(&vm.id).cloned(),
     }
 }

@@ -4,6 +4,7 @@ use std::future::pending;
 use std::io;
 use std::time::{Duration, Instant};
 
+use blixard_api::TrashReason;
 use blixard_api::{MoveActivity, MoveProgress};
 use blixard_core::{DiskId, Migration, MoveStage, MoveStep, NodeId, State, VmId};
 use blixard_hypervisor::{GuestError, Place};
@@ -14,6 +15,7 @@ use super::super::wire::{PointInfo, Request};
 use super::super::{LOOK_WAIT_MIN, RETRY_WAITS, Replicas, ids_of};
 use super::{ASK_EVERY, SILENCE_MAX, cancellation, lock};
 use crate::points::{driver_error, replica_receiver};
+use crate::trash::Disposal;
 
 /// Time for which the copy of the disks may fail again and again.
 const FAILING_MAX: Duration = Duration::from_secs(30);
@@ -259,10 +261,10 @@ impl Replicas {
                     .await
                     .map_err(io::Error::other)?;
                 launch.arrival = Some(migration.id.to_string());
-                let driver = files.driver.clone();
+                let trash = files.trash.clone();
                 self.with_locks(&[id], move || {
-                    driver
-                        .promote(&launch.vm, Some(&launch))
+                    trash
+                        .promote(id, Some(&launch), Disposal::new(TrashReason::Forgotten))
                         .map_err(driver_error)
                 })
                 .await?;

@@ -6,6 +6,7 @@ use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
+use blixard_api::TrashReason;
 use blixard_core::{
     DiskId, EndpointId, Migration, MoveChange, NodeId, PointId, RunHardware, State, VmId,
 };
@@ -15,7 +16,6 @@ use blixard_runtime::tasks;
 use blixard_transport::{RecvStream, SendStream};
 
 use super::super::Replicas;
-use super::super::files::Record;
 use super::super::flow::{Channels, Outgoing};
 use super::super::wire::{self, PointInfo, Request};
 use super::{ASK_EVERY, SILENCE_MAX, blocks, cancellation, lock};
@@ -283,29 +283,23 @@ impl Replicas {
                 .raft
                 .read(|state| login_authority::for_point(state, state.vms.get(&left.vm)?));
             // A disk that has come back is promoted only after this.
+            let point = left.point.map(|(mark, at)| PointInfo {
+                mark,
+                at,
+                version: None,
+                login,
+                asked_at: None,
+            });
             for disk in left.disks.iter().rev() {
                 if *disk != own || found.is_some() {
-                    inner.files.demote(*disk, *disk == own)?;
-                }
-                if let Some((mark, at)) = left.point.filter(|_| inner.files.has_content(*disk)) {
-                    let point = PointInfo {
-                        mark,
-                        at,
-                        version: None,
-                        login,
-                        asked_at: None,
-                    };
-                    inner.files.write_record(
-                        *disk,
-                        Record {
-                            point,
-                            promotion: None,
-                        },
-                    )?;
+                    inner.files.demote(*disk, *disk == own, point)?;
                 }
             }
             if found.is_some() && !left.disks.contains(&own) {
-                inner.files.driver.remove(&name).map_err(io::Error::other)?;
+                inner
+                    .files
+                    .trash
+                    .discard_vm(left.vm, TrashReason::Forgotten)?;
             }
             Ok(true)
         };

@@ -94,7 +94,7 @@ pub(super) async fn run(node: NodeAddress, apply: Apply) -> anyhow::Result<()> {
         if let Some(names) = plan.erased_names() {
             apply
                 .confirmation
-                .ask(&format!("This erases the disk of {names}. Continue?"))
+                .ask(&format!("This deletes the disk of {names}. The trash keeps it for a limited time. Continue?"))
                 .await?;
         }
         if !plan.images.is_empty() || !plan.networks.is_empty() || !plan.volumes.is_empty() {

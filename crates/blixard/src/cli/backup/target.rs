@@ -10,6 +10,7 @@ use serde_json::json;
 
 use super::super::output::{self, Output, Table};
 use super::location::{Access, create_key, read_key};
+use crate::cli::confirmation::Confirmation;
 use crate::failure::Failure;
 
 /// Commands of `blixard backup target`.
@@ -40,6 +41,8 @@ The credentials of a bucket come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KE
         /// The name of the target.
         #[arg(value_name = "TARGET")]
         name: TargetName,
+        #[command(flatten)]
+        confirmation: Confirmation,
         #[command(flatten)]
         output: Output,
     },
@@ -72,7 +75,21 @@ pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
             };
             output.show(&client.targets().await?, |targets| table(targets), names)
         }
-        Verb::Remove { name, output } => {
+        Verb::Remove {
+            name,
+            confirmation,
+            output,
+        } => {
+            if confirmation.will_ask() {
+                let targets = client.targets().await?;
+                if targets.iter().any(|it| it.name == name && it.is_encrypted) {
+                    let question = format!(
+                        "This erases the cluster's key of target {name}. Without your key file, its backups can never \
+                         be read again. Remove?"
+                    );
+                    confirmation.ask(&question).await?;
+                }
+            }
             client.remove_target(&name).await?;
             output.show(
                 &json!({ "removed": name }),

@@ -387,7 +387,7 @@ fn action(dashboard: &Dashboard, width: usize) -> Vec<Line<'static>> {
             let question = match action {
                 Action::Stop => format!("Stop vm {name}? Its guest is asked to shut down. [y/N]"),
                 Action::Delete => {
-                    format!("Delete vm {name}? This erases its disk and its snapshots. [y/N]")
+                    format!("Delete vm {name}? Its disk and snapshots go to the trash. [y/N]")
                 }
                 Action::Migrate => format!("Move vm {name} to the best other node? [y/N]"),
             };

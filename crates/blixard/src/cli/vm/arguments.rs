@@ -223,6 +223,8 @@ Make sure first that the lost host is off. Without a terminal, the command needs
         #[command(flatten)]
         stopping: Stopping,
         #[command(flatten)]
+        confirmation: Confirmation,
+        #[command(flatten)]
         output: Output,
     },
     /// Restart a vm: stop it, and start it again on its node.
@@ -235,15 +237,21 @@ Make sure first that the lost host is off. Without a terminal, the command needs
         #[command(flatten)]
         stopping: Stopping,
         #[command(flatten)]
+        confirmation: Confirmation,
+        #[command(flatten)]
         output: Output,
     },
-    /// Delete a vm with its disk and all its files, whether it runs or not.
+    /// Delete a vm, whether it runs or not. Its disk and snapshots go to the trash.
     #[command(after_help = "Examples:
   blixard vm delete web
-  blixard vm delete web db --yes")]
+  blixard vm delete web db --yes
+  blixard vm delete web --purge")]
     Delete {
         #[command(flatten)]
         vms: Names,
+        /// Erase its disk, snapshots and replicas at once, and its entries in the trash.
+        #[arg(long)]
+        purge: bool,
         #[command(flatten)]
         confirmation: Confirmation,
         #[command(flatten)]

@@ -179,9 +179,11 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Stop {
             vms,
             stopping,
+            confirmation,
             output,
         } => {
             node.ask(async |client| {
+                ask_about_memory(client, &vms.names, confirmation).await?;
                 let stop = async |name| Ok(client.stop_vm(name, &stopping.request()).await?);
                 change_all(&vms.names, stop, async |view| {
                     outcome(client, view, stopping.limit(), output).await
@@ -193,9 +195,11 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Restart {
             vm,
             stopping,
+            confirmation,
             output,
         } => {
             node.ask(async |client| {
+                ask_about_memory(client, std::slice::from_ref(&vm.name), confirmation).await?;
                 let view = client.restart_vm(&vm.name, &stopping.request()).await?;
                 outcome(client, view, stopping.limit(), output).await
             })
@@ -203,12 +207,15 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         }
         Verb::Delete {
             vms,
+            purge,
             confirmation,
             waiting,
             output,
         } => {
-            node.ask(async |client| delete(client, &vms.names, confirmation, waiting, output).await)
-                .await
+            node.ask(async |client| {
+                delete(client, &vms.names, purge, confirmation, waiting, output).await
+            })
+            .await
         }
         Verb::Status { vm, output } => {
             node.ask(async |client| status(client, &vm.name, output).await)
@@ -357,10 +364,33 @@ async fn change_all<'a, Vm, Accepted>(
     last.map_or(Ok(()), Err)
 }
 
+/// Asks before a command discards the memory of suspended guests.
+async fn ask_about_memory(
+    client: &Client,
+    names: &[VmName],
+    confirmation: Confirmation,
+) -> anyhow::Result<()> {
+    if !confirmation.will_ask() {
+        return Ok(());
+    }
+    let mut vms = client.vms(true).await?;
+    vms.retain(|vm| vm.options.is_suspended && names.contains(&vm.name));
+    if vms.is_empty() {
+        return Ok(());
+    }
+    let names = output::list(vms.iter().map(|vm| &vm.name));
+    confirmation
+        .ask(&format!(
+            "This discards the saved memory of the suspended VM {names}. Continue?"
+        ))
+        .await
+}
+
 /// Deletes vms. Deletes none if a name is unknown.
 async fn delete(
     client: &Client,
     names: &[VmName],
+    purge: bool,
     confirmation: Confirmation,
     waiting: Waiting,
     output: Output,
@@ -388,18 +418,23 @@ async fn delete(
         .map(describe)
         .collect();
     if !disks.is_empty() {
-        confirmation
-            .ask(&format!(
-                "This erases the disk of {}. Delete?",
-                disks.join(", ")
-            ))
-            .await?;
+        let disks = disks.join(", ");
+        let question = if purge {
+            format!("This erases the disk of {disks}. Delete?")
+        } else {
+            format!(
+                "This deletes the disk of {disks}. The trash keeps it for a limited time. Delete?"
+            )
+        };
+        confirmation.ask(&question).await?;
     }
     let request = async |vm: &VmView| {
-        Ok(client
-            .delete_vm(&vm.name)
-            .await
-            .map(|_| (vm.name.clone(), vm.id))?)
+        if purge {
+            client.purge(&GroupName::Vm(vm.name.clone())).await?;
+        } else {
+            client.delete_vm(&vm.name).await?;
+        }
+        Ok((vm.name.clone(), vm.id))
     };
     change_all(&vms, request, async |(name, id)| {
         deleted(client, &name, id, waiting, output).await

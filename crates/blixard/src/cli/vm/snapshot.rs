@@ -124,7 +124,7 @@ pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
             let age = age_of(client, &vm, &name).await?;
             confirmation
                 .ask(&format!(
-                    "This erases what VM {vm} has written in the last {age}. Restore?"
+                    "This takes back what VM {vm} has written in the last {age}. Restore?"
                 ))
                 .await?;
             let job = client.restore_snapshot(&vm, &name).await?;

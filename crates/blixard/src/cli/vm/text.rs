@@ -35,6 +35,7 @@ pub(in crate::cli) fn state(view: &VmView) -> &str {
         {
             "suspended"
         }
+        None if view.options.is_paused => "paused",
         None => &view.phase,
     }
 }
@@ -53,6 +54,7 @@ fn reason(view: &VmView) -> Option<String> {
         .into_iter()
         .chain(reason)
         .chain(moving)
+        .chain(view.options.recovery.clone())
         .reduce(|report, reason| format!("{report}; {reason}"))
 }
 
@@ -68,7 +70,7 @@ pub(in crate::cli) fn progress(view: &VmView, speed: Option<u64>) -> String {
     if let Some(reason) = reason(view) {
         text.push_str(&format!(": {reason}"));
     }
-    if view.retrying {
+    if view.retrying && !view.options.is_paused {
         text.push_str(" (will be retried)");
     }
     text

@@ -71,7 +71,8 @@ impl Cluster {
         let found =
             folders.filter(|folder| folder.to_string_lossy().contains(id) && *folder != own);
         let has_data = |file: &PathBuf| {
-            file.extension().is_some_and(|it| it == "qcow2") || file.to_string_lossy().contains(id)
+            let path = file.to_string_lossy();
+            (path.ends_with(".qcow2") || path.contains(id)) && !path.contains("/vms/trash/")
         };
         let found = found.chain(
             others

@@ -1,0 +1,157 @@
+//! A model of what users may expect of the copies of their disks, checked against random sequences.
+//!
+//! A sequence mixes all commands that touch a VM, volume, snapshot, replica, suspended guest or node with hosts that die,
+//! return, fill up and are removed. The product's own functions take each decision. The model keeps the files of the
+//! hosts, and knows from those alone where the newest content of each disk is.
+//!
+//! ```text
+//! steps.rs    the steps of a sequence, and the commands of users
+//! hosts.rs    the files and guests of hosts, and the work of agents and of the leader
+//! duties.rs   the work of nodes on volumes, replicas, moves and the trash
+//! oracle.rs   the expectations
+//! ```
+//!
+//! `BLIXARD_SEED=n` runs one seed alone. A failure prints the shortest sequence that was found for each finding.
+
+mod duties;
+mod hosts;
+mod oracle;
+mod steps;
+
+use std::collections::BTreeMap;
+
+use blixard_core::{Change, Command, FeatureLevel, NodeId, Outcome, State, UnixMs};
+
+use crate::disks::raise_to;
+use crate::generator::{by_node, by_user, cluster};
+use crate::rng::Rng;
+use hosts::Host;
+use oracle::{Finding, Oracle};
+use steps::Step;
+
+/// Seeds of the gate, and those of each round of a deep run.
+const SEEDS: u64 = 1_000;
+const SEEDS_PER_ROUND: u64 = 500;
+const NODES: u8 = 3;
+const STEPS: usize = 24;
+
+struct World {
+    state: State,
+    hosts: BTreeMap<NodeId, Host>,
+    oracle: Oracle,
+    /// The time. Each write has its own, which also names the content that it leaves.
+    now_ms: u64,
+    /// Number of accepted commands and other progress. Work has settled when it stands still.
+    changes: u64,
+    /// True if the dead hosts have been silent for so long that their replicas are replaced.
+    has_long_silence: bool,
+}
+
+impl World {
+    fn new() -> Self {
+        let mut state = cluster(NODES);
+        raise_to(&mut state, FeatureLevel::LATEST);
+        state.build_index();
+        let hosts = state.nodes.keys().map(|id| (*id, Host::default()));
+        Self {
+            hosts: hosts.collect(),
+            state,
+            oracle: Oracle::default(),
+            now_ms: 10_000,
+            changes: 0,
+            has_long_silence: false,
+        }
+    }
+
+    fn tick(&mut self) -> u64 {
+        self.now_ms += 1;
+        self.now_ms
+    }
+
+    fn apply(&mut self, command: Command) -> Outcome {
+        let command = Command {
+            at: UnixMs(self.tick()),
+            ..command
+        };
+        let outcome = self.state.apply(&command);
+        self.changes += u64::from(outcome.is_ok());
+        outcome
+    }
+
+    fn ask(&mut self, change: Change) -> bool {
+        self.apply(by_user(0, change)).is_ok()
+    }
+
+    fn propose(&mut self, node: NodeId, change: Change) -> bool {
+        self.apply(by_node(node.0, change)).is_ok()
+    }
+}
+
+/// Runs a sequence, and returns the first expectation that it breaks.
+fn run(steps: &[Step]) -> Option<Finding> {
+    let mut world = World::new();
+    for step in steps {
+        world.take(*step);
+        world.check_claims();
+        if let Err(broken) = world.state.check() {
+            world.oracle.report("a broken state", broken);
+        }
+        if world.oracle.finding.is_some() {
+            return world.oracle.finding;
+        }
+    }
+    world.check_recovery();
+    world.oracle.finding
+}
+
+/// Leaves out each step that a finding of this kind does not need.
+fn shrink(mut steps: Vec<Step>, kind: &str) -> Vec<Step> {
+    loop {
+        let length = steps.len();
+        for position in (0..length).rev() {
+            let mut shorter = steps.clone();
+            shorter.remove(position);
+            if run(&shorter).is_some_and(|finding| finding.kind == kind) {
+                steps = shorter;
+            }
+        }
+        if steps.len() == length {
+            return steps;
+        }
+    }
+}
+
+fn number_in(variable: &str) -> Option<u64> {
+    let text = std::env::var(variable).ok()?;
+    Some(text.parse().unwrap())
+}
+
+#[test]
+fn no_sequence_of_commands_and_faults_loses_a_copy() {
+    let seeds = match (number_in("BLIXARD_SEED"), number_in("BLIXARD_E2E_ROUNDS")) {
+        (Some(seed), _) => seed..seed + 1,
+        (None, Some(rounds)) => 0..rounds * SEEDS_PER_ROUND,
+        (None, None) => 0..SEEDS,
+    };
+
+    let mut failures: BTreeMap<&str, Vec<(u64, Vec<Step>)>> = BTreeMap::new();
+    for seed in seeds {
+        let steps = Step::sequence(&mut Rng::new(seed), STEPS);
+        if let Some(finding) = run(&steps) {
+            failures
+                .entry(finding.kind)
+                .or_default()
+                .push((seed, steps));
+        }
+    }
+
+    for (kind, sequences) in &failures {
+        println!("{kind}, in {} sequences", sequences.len());
+        for (seed, steps) in sequences.iter().take(3) {
+            let steps = shrink(steps.clone(), kind);
+            let detail = run(&steps).unwrap().detail;
+            println!("  seed {seed}: {detail}\n    {steps:?}");
+        }
+    }
+    assert!(failures.is_empty(), "{:?}", failures.keys());
+}

@@ -1,0 +1,377 @@
+//! What users may expect. The expectations come from the files of the hosts and from what users have asked for, and never
+//! from the state, which is only compared with them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use blixard_core::{Change, DiskGroup, DiskId, MoveChange, MoveStep, NodeId, PointId, Power, VmId};
+
+use super::World;
+use super::hosts::{Content, File, Host, is_running};
+
+/// A broken expectation.
+#[derive(Debug)]
+pub(super) struct Finding {
+    pub(super) kind: &'static str,
+    pub(super) detail: String,
+}
+
+#[derive(Default)]
+pub(super) struct Oracle {
+    /// The first broken expectation.
+    pub(super) finding: Option<Finding>,
+    /// For each disk that must not be lost: all contents that have led to its newest, which comes last.
+    branches: BTreeMap<DiskId, Vec<Content>>,
+    /// Content before each write.
+    parents: BTreeMap<Content, Content>,
+    /// Time of the last restore of each disk from the trash, which counts as a write.
+    restored_ms: BTreeMap<DiskId, u64>,
+    /// Files of detached volumes that a user has left behind in a failover. They count as part of the trash.
+    left_volumes: BTreeSet<(NodeId, DiskId)>,
+    /// Disks that a user has deleted.
+    given_up: BTreeSet<DiskId>,
+    /// Snapshots and saved guests that must not be lost.
+    pub(super) snapshots: BTreeMap<PointId, VmId>,
+    pub(super) memories: BTreeMap<VmId, NodeId>,
+}
+
+impl Oracle {
+    pub(super) fn report(&mut self, kind: &'static str, detail: String) {
+        self.finding.get_or_insert(Finding { kind, detail });
+    }
+
+    pub(super) fn give_up(&mut self, disk: DiskId) {
+        self.given_up.insert(disk);
+        self.forget(disk);
+    }
+
+    fn forget(&mut self, disk: DiskId) {
+        self.branches.remove(&disk);
+        self.snapshots.retain(|_, vm| DiskId::of_vm(*vm) != disk);
+        self.memories.remove(&VmId(disk.0));
+    }
+
+    pub(super) fn is_given_up(&self, disk: DiskId) -> bool {
+        self.given_up.contains(&disk)
+    }
+
+    pub(super) fn expect_snapshot(&mut self, id: PointId, vm: VmId) {
+        if !self.is_given_up(DiskId::of_vm(vm)) {
+            self.snapshots.insert(id, vm);
+        }
+    }
+
+    pub(super) fn newest(&self, disk: DiskId) -> Option<Content> {
+        self.branches.get(&disk)?.last().copied()
+    }
+
+    pub(super) fn is_on_present_branch(&self, disk: DiskId, content: Content) -> bool {
+        let branch = self.branches.get(&disk);
+        branch.is_some_and(|branch| branch.contains(&content))
+    }
+
+    pub(super) fn record_write(&mut self, disk: DiskId, before: Content, after: Content) {
+        if self.is_given_up(disk) {
+            return;
+        }
+        if let Some(newest) = self.newest(disk).filter(|newest| *newest != before) {
+            let detail = format!("disk {disk} has {before} in place of {newest}");
+            self.report("a guest with another content", detail);
+        }
+        self.parents.insert(after, before);
+        self.branches.entry(disk).or_default().push(after);
+    }
+
+    /// Makes an earlier content of a disk its newest.
+    fn continue_from(&mut self, disk: DiskId, content: Content) {
+        let ancestors = std::iter::successors(Some(content), |it| self.parents.get(it).copied());
+        let mut branch: Vec<Content> = ancestors.collect();
+        branch.reverse();
+        self.branches.insert(disk, branch);
+    }
+}
+
+impl Host {
+    /// Returns the contents of the intact copies of a disk, also those in the trash.
+    fn copies(&self, disk: DiskId) -> impl Iterator<Item = Content> {
+        let trashed = self.trash.values().filter(move |it| it.disk == disk);
+        self.copies_in_use(disk)
+            .chain(trashed.map(|it| it.file.content))
+    }
+
+    fn copies_in_use(&self, disk: DiskId) -> impl Iterator<Item = Content> {
+        let files = [&self.disks, &self.replicas].into_iter();
+        files.filter_map(move |files| Some(files.get(&disk)?.content))
+    }
+
+    fn has_snapshot(&self, id: PointId) -> bool {
+        let mut trashed = self.trash.values();
+        self.has_snapshot_in_use(id) || trashed.any(|it| it.file.snapshots.contains_key(&id))
+    }
+
+    fn has_snapshot_in_use(&self, id: PointId) -> bool {
+        let mut files = self.disks.values().chain(self.replicas.values());
+        files.any(|file| file.snapshots.contains_key(&id))
+    }
+}
+
+impl World {
+    fn live_hosts(&self) -> impl Iterator<Item = &Host> {
+        self.hosts.values().filter(|host| !host.is_dead)
+    }
+
+    /// Returns true if a host that is up has the newest content of a disk, or if that does not matter.
+    fn has_newest_in_reach(&self, disk: DiskId) -> bool {
+        self.oracle.newest(disk).is_none_or(|newest| {
+            self.live_hosts()
+                .any(|host| host.copies(disk).any(|content| content == newest))
+        })
+    }
+
+    /// Notes that a node is about to give up a whole replica.
+    pub(super) fn expect_drop(&mut self, node: NodeId, disk: DiskId) {
+        let newest = self.oracle.newest(disk);
+        let has_newest = |host: &Host| host.copies(disk).any(|it| Some(it) == newest);
+        // A forced removal has given the original up. The trash then keeps the replica.
+        if !self.has_newest_in_reach(disk) && self.hosts.values().any(has_newest) {
+            let detail = format!("node {node} drops disk {disk}");
+            self.oracle
+                .report("a replica goes while its original is away", detail);
+        }
+    }
+
+    /// Notes that a user has got a disk back from the trash.
+    pub(super) fn expect_restore(&mut self, disk: DiskId, content: Content) {
+        self.oracle.given_up.remove(&disk);
+        self.oracle.restored_ms.insert(disk, self.now_ms);
+        self.oracle.continue_from(disk, content);
+    }
+
+    /// Notes that a node has deleted a file for good.
+    pub(super) fn expect_deletion(&mut self, node: NodeId, disk: DiskId, file: &File) {
+        let is_as_new = |host: &Host| host.copies(disk).any(|content| content >= file.content);
+        if !self.has_newest_in_reach(disk) && !self.live_hosts().any(is_as_new) {
+            let detail = format!("node {node} has deleted disk {disk}");
+            self.oracle
+                .report("the best living copy is deleted", detail);
+        }
+    }
+
+    /// Notes that a new point has replaced a content of a replica.
+    pub(super) fn expect_overwrite(&mut self, node: NodeId, disk: DiskId, before: Content) {
+        if before != 0 && !self.has_newest_in_reach(disk) {
+            let detail = format!("node {node} has overwritten disk {disk}");
+            self.oracle.report("a copy is overwritten", detail);
+        }
+    }
+
+    /// Notes that a node is about to create a disk.
+    pub(super) fn expect_empty_disk(&mut self, disk: DiskId) {
+        let has_copy = |host: &Host| host.copies(disk).next().is_some();
+        if self.oracle.newest(disk).is_some() && self.hosts.values().any(has_copy) {
+            let detail = format!("a host has a copy of disk {disk}");
+            self.oracle.report("a start on an empty disk", detail);
+        }
+        self.oracle.forget(disk);
+    }
+
+    /// Notes that a group continues from the copy on a node.
+    pub(super) fn expect_failover(&mut self, group: &DiskGroup, to: NodeId) {
+        if let Some(from) = group.node.filter(|_| group.vm().is_none()) {
+            self.oracle.left_volumes.insert((from, group.id));
+            self.oracle.left_volumes.remove(&(to, group.id));
+        }
+        for disk in &group.disks {
+            let content = self.hosts[&to].replicas[&disk.id].content;
+            self.oracle.continue_from(disk.id, content);
+        }
+    }
+
+    /// Notes the removal of a host. A forced removal gives up all that only this host had.
+    pub(super) fn expect_removal(&mut self, node: NodeId, removed: Host, is_forced: bool) {
+        for disk in Vec::from_iter(self.oracle.branches.keys().copied()) {
+            let has_copy = |host: &Host| host.copies(disk).next().is_some();
+            let had_copy = removed.copies_in_use(disk).next().is_some()
+                && !self.oracle.left_volumes.contains(&(node, disk));
+            if !is_forced && had_copy && !self.live_hosts().any(has_copy) {
+                let detail = format!("no host that is up has disk {disk}");
+                self.oracle
+                    .report("the last living copy is removed", detail);
+            }
+            if !self.hosts.values().any(has_copy) {
+                self.oracle.forget(disk);
+            }
+        }
+        // The cluster cannot ask a host that is dead, and its user knows that it is gone.
+        if is_forced || removed.is_dead {
+            let hosts = &self.hosts;
+            let is_left = |id: PointId| hosts.values().any(|host| host.has_snapshot_in_use(id));
+            self.oracle.snapshots.retain(|id, _| is_left(*id));
+            self.oracle
+                .memories
+                .retain(|_, node| hosts.contains_key(node));
+        }
+    }
+
+    /// Checks what holds at each moment: nothing has disappeared, and what the status claims is true.
+    pub(super) fn check_claims(&mut self) {
+        let mut findings = Vec::new();
+        for id in self.oracle.snapshots.keys() {
+            if !self.hosts.values().any(|host| host.has_snapshot(*id)) {
+                findings.push(("a snapshot is gone", format!("snapshot {id}")));
+            }
+        }
+        for vm in self.oracle.memories.keys() {
+            if !self.state.moves.suspended.contains_key(vm) {
+                findings.push(("saved memory is gone", format!("VM {vm}")));
+            }
+        }
+
+        for id in self.oracle.branches.keys() {
+            let Some(group) = self.state.disk_group(*id) else {
+                continue;
+            };
+            for node in self.state.replicas_of(&group).into_keys() {
+                findings.extend(self.false_claim(&group, node));
+            }
+        }
+        for (vm, gap) in self.state.protection_gaps(|_| true) {
+            let is_wanted = self.state.vms[&vm].desired.power == Power::On;
+            if gap.is_none() && is_wanted && self.runs(vm) && !self.would_fail_over(vm) {
+                findings.push(("a false \"protected\"", format!("VM {vm}")));
+            }
+        }
+
+        for (kind, detail) in findings {
+            self.oracle.report(kind, detail);
+        }
+    }
+
+    /// Compares the age of a replica, and its claim to have all data, with its content.
+    fn false_claim(&self, group: &DiskGroup, node: NodeId) -> Option<(&'static str, String)> {
+        let (at, version) = self.point_on(node, group)?;
+        let has_all_data = version.is_some() && version == self.state.version_at_rest(group);
+        for disk in &group.disks {
+            let content = self.hosts[&node].replicas[&disk.id].content;
+            let detail = || format!("disk {} on node {node}", disk.id);
+            if has_all_data && self.oracle.newest(disk.id) != Some(content) {
+                return Some(("a false \"has all data\"", detail()));
+            }
+        }
+
+        // A copy from another branch has its own writes, of which the age says nothing.
+        let own = group.disks[0].id;
+        let content = self.hosts[&node].replicas[&own].content;
+        let branch = self.oracle.branches.get(&own)?;
+        let lacked = branch.iter().find(|write| **write > content)?;
+        let lacked_ms = self
+            .oracle
+            .restored_ms
+            .get(&own)
+            .unwrap_or(lacked)
+            .max(lacked);
+        (*lacked_ms < at.0 && branch.contains(&content))
+            .then(|| ("a false age", format!("disk {own} on node {node}")))
+    }
+
+    fn runs(&self, vm: VmId) -> bool {
+        let host = self.node_of(vm).map(|node| &self.hosts[&node]);
+        host.is_some_and(|host| host.vms.get(&vm).is_some_and(is_running))
+    }
+
+    fn would_fail_over(&self, vm: VmId) -> bool {
+        let lost = self.node_of(vm).into_iter().collect();
+        self.state.movable_vms(&lost).iter().any(|it| it.id == vm)
+    }
+
+    /// Ends the faults, and checks that each VM and volume with a living copy can be used again. The hosts that are dead
+    /// now stay so at first. Then they return, and must bring back their snapshots.
+    pub(super) fn check_recovery(&mut self) {
+        for host in self.hosts.values_mut() {
+            host.is_full = false;
+        }
+        self.settle();
+        // Volumes come first, because a VM waits for them.
+        for disk in Vec::from_iter(self.oracle.branches.keys().rev().copied()) {
+            self.recover(disk);
+        }
+
+        for host in self.hosts.values_mut() {
+            host.is_dead = false;
+        }
+        self.settle();
+        for disk in Vec::from_iter(self.oracle.branches.keys().rev().copied()) {
+            self.recover(disk);
+        }
+        for (id, vm) in self.oracle.snapshots.clone() {
+            let is_kept = |host: &Host| {
+                let mut forgotten = host.trash.values().filter(|it| it.is_forgotten);
+                forgotten.any(|it| it.file.snapshots.contains_key(&id))
+            };
+            if !self.listed_snapshots(vm).contains(&id) && !self.hosts.values().any(is_kept) {
+                let detail = format!("snapshot {id} of VM {vm}");
+                self.oracle.report("a snapshot is not listed", detail);
+            }
+        }
+    }
+
+    /// Runs the commands that the status, `doctor` and the refusals name for a disk that is out of reach.
+    fn follow_advice(&mut self, disk: DiskId) -> Result<(), String> {
+        let up = self.up_nodes();
+        let vm = VmId(disk.0);
+        if let Some(migration) = self.state.moves.active.get(&vm) {
+            let cancel = MoveStep::Cancel("a user has cancelled it".to_owned());
+            self.ask(Change::Move(MoveChange::Step(vm, migration.id, cancel)));
+        }
+        let advice = self.state.way_to_recover(disk, &up);
+        if !advice.is_some_and(|advice| advice.contains("continues from")) {
+            // `doctor` names the entries of the trash that may be last copies.
+            self.state
+                .needs_its_copies(disk)
+                .then_some(())
+                .ok_or("nothing names a copy")?;
+            self.detach_everywhere(disk);
+            return self.restore_from_trash(disk);
+        }
+        match self.fail_over(disk) {
+            Err(refusal) if refusal.contains("volume detach") => {
+                self.detach_from(VmId(disk.0));
+                self.fail_over(disk)
+            }
+            result => result,
+        }
+    }
+
+    /// Brings a disk to a node that is up, if such a node has a copy.
+    fn recover(&mut self, disk: DiskId) {
+        let is_usable = |world: &Self| {
+            let group = world.state.disk_group(world.state.group_id_of(disk));
+            let node = group.and_then(|group| group.node);
+            node.is_some_and(|it| world.is_up(it) && world.hosts[&it].disks.contains_key(&disk))
+        };
+        let has_copy = |host: &Host| host.copies(disk).next().is_some();
+        // A volume is of no use without the VM that has it.
+        let group = self.state.group_id_of(disk);
+        if group != disk || !self.live_hosts().any(has_copy) {
+            return;
+        }
+
+        if !is_usable(self) {
+            let refusal = self.follow_advice(disk).err();
+            self.settle();
+            if !is_usable(self) {
+                let detail = format!("disk {disk}: {refusal:?}");
+                return self.oracle.report("no command uses a living copy", detail);
+            }
+        }
+
+        let vm = VmId(disk.0);
+        if self.state.vms.contains_key(&vm) && self.state.awaited_volume(vm).is_none() {
+            self.ask(Change::StartVm(vm));
+            self.settle();
+            if !self.runs(vm) {
+                let detail = format!("{:?}", self.state.vms[&vm].observed);
+                self.oracle.report("a VM does not start", detail);
+            }
+        }
+    }
+}

@@ -1,0 +1,430 @@
+//! The steps of a sequence: commands of users, faults of hosts and guests, and work of the cluster.
+
+use std::collections::BTreeMap;
+
+use blixard_core::{
+    Change, DefineVm, DiskId, DiskOwner, Failover, Job, JobTask, Migration, MoveChange, NodeId,
+    Original, PointId, Promotion, ReplicaAnswer, RestartPolicy, Restoration, RestoreSource,
+    TrashChange, UnixMs, VmDefinition, VmId, VmSpec,
+};
+
+use super::{NODES, World};
+use crate::generator::{spec, vm_id};
+use crate::rng::Rng;
+use crate::storage::{define, disk, name};
+
+/// The first VM gets most commands, so that they meet.
+const VMS: u8 = 2;
+const VOLUME: u8 = 1;
+/// Number of kinds of random steps. Frequent steps have several.
+const KINDS: u64 = 56;
+
+/// A step. Numbers name a VM or a host.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Step {
+    Create(u8),
+    SetHa(u8, bool),
+    SetReplicas(u8, u8),
+    SetRestart(u8, RestartPolicy),
+    Start(u8),
+    Stop(u8),
+    Restart(u8),
+    Suspend(u8),
+    Delete(u8),
+    Snapshot(u8),
+    DeleteSnapshot(u8),
+    RestoreSnapshot(u8),
+    /// Makes the second VM a copy of the first.
+    Clone,
+    Migrate(u8, u8),
+    FailOver(u8),
+    DefineVolume(u8),
+    Attach(u8),
+    Detach(u8),
+    DeleteVolume,
+    FailOverVolume,
+    Purge(u8),
+    RestoreFromTrash(u8),
+    RestoreVolume,
+    Drain(u8),
+    Uncordon(u8),
+    Remove(u8),
+    ForceRemove(u8),
+
+    GuestEnds(u8),
+    /// The guest prints the last line of a panic, and writes on.
+    GuestPrintsPanic(u8),
+    Dies(u8),
+    /// The host of this VM dies.
+    HostOfDies(u8),
+    Returns(u8),
+    Fills(u8),
+    Frees(u8),
+    /// The dead hosts stay away for more than ten minutes.
+    TimePasses,
+    TrashExpires,
+
+    Lead,
+    Work(u8),
+    /// The cluster finishes all its work.
+    Settle,
+}
+
+impl Step {
+    /// Returns a random sequence, which begins with a VM that has a replica.
+    pub(super) fn sequence(rng: &mut Rng, length: usize) -> Vec<Self> {
+        let mut steps = vec![Self::Create(1), Self::DefineVolume(0)];
+        if rng.one_in(2) {
+            steps.push(Self::Attach(1));
+        }
+        steps.push(match rng.up_to(4) {
+            0 => Self::SetReplicas(1, 1),
+            1 => Self::SetReplicas(1, 2),
+            _ => Self::SetHa(1, true),
+        });
+        steps.push(Self::Settle);
+
+        // Faults that need several rare steps are found only if some sequences have few kinds of steps.
+        let kinds: Vec<u64> = match rng.up_to(3) {
+            0 => (0..KINDS).collect(),
+            _ => (0..KINDS)
+                .filter(|_| rng.one_in(4))
+                .chain([KINDS - 1])
+                .collect(),
+        };
+        for _ in 0..length {
+            let kind = kinds[rng.up_to(kinds.len() as u64) as usize];
+            steps.push(Self::of_kind(kind, rng));
+            // Most faults need a step that comes before the cluster has finished its work.
+            match rng.up_to(6) {
+                0..=2 => steps.push(Self::Settle),
+                3 => steps.extend([Self::Lead, Self::Work(1 + rng.below_three())]),
+                _ => {}
+            }
+        }
+        steps
+    }
+
+    fn of_kind(kind: u64, rng: &mut Rng) -> Self {
+        let vm = if rng.one_in(5) { VMS } else { 1 };
+        let host = 1 + rng.up_to(NODES.into()) as u8;
+        match kind {
+            0 => Self::Create(vm),
+            1 | 2 => Self::SetHa(vm, rng.one_in(2)),
+            3 | 4 => Self::SetReplicas(vm, rng.below_three()),
+            5 | 6 => Self::SetRestart(vm, RestartPolicy::Always),
+            7 => Self::SetRestart(vm, RestartPolicy::Never),
+            8 | 9 => Self::Start(vm),
+            10..=12 => Self::Stop(vm),
+            13 => Self::Restart(vm),
+            14 => Self::Suspend(vm),
+            15 if rng.one_in(2) => Self::Delete(vm),
+            15 => Self::Clone,
+            16 | 17 => Self::Snapshot(vm),
+            18 => Self::DeleteSnapshot(vm),
+            19 => Self::RestoreSnapshot(vm),
+            20 | 21 => Self::Migrate(vm, host),
+            22..=25 => Self::FailOver(vm),
+            26 => Self::DefineVolume(rng.below_three()),
+            27 => Self::Attach(vm),
+            28 => Self::Detach(vm),
+            29 => Self::DeleteVolume,
+            30 => Self::FailOverVolume,
+            31 if rng.one_in(2) => Self::Drain(host),
+            31 => Self::Uncordon(host),
+            32 => Self::Remove(host),
+            33 => Self::ForceRemove(host),
+            34 | 35 => Self::GuestEnds(vm),
+            36 => Self::GuestPrintsPanic(vm),
+            37 | 38 => Self::Dies(host),
+            39..=41 => Self::HostOfDies(vm),
+            42 => Self::Fills(host),
+            43 => Self::Frees(host),
+            44 => Self::TimePasses,
+            45 => Self::TrashExpires,
+            46 | 47 => Self::RestoreFromTrash(vm),
+            48 if rng.one_in(4) => Self::Purge(vm),
+            48 => Self::RestoreVolume,
+            _ => Self::Returns(host),
+        }
+    }
+}
+
+fn node(host: u8) -> NodeId {
+    NodeId(host.into())
+}
+
+impl World {
+    pub(super) fn take(&mut self, step: Step) {
+        match step {
+            Step::Create(vm) => self.create(vm),
+            Step::SetHa(vm, is_on) => self.edit(vm, |it| it.ha = is_on),
+            Step::SetReplicas(vm, count) => self.edit(vm, |it| it.replicas = count),
+            Step::SetRestart(vm, policy) => self.edit(vm, |it| it.restart = policy),
+            Step::Start(vm) => drop(self.ask(Change::StartVm(vm_id(vm)))),
+            Step::Stop(vm) => {
+                let id = vm_id(vm);
+                self.discard_memory(id, Change::StopVm { id, timeout_ms: 0 });
+            }
+            Step::Restart(vm) => {
+                let id = vm_id(vm);
+                self.discard_memory(id, Change::RestartVm { id, timeout_ms: 0 });
+            }
+            Step::Suspend(vm) => drop(self.ask(Change::Move(MoveChange::Suspend(vm_id(vm))))),
+            Step::Delete(vm) => {
+                if self.ask(Change::DeleteVm(vm_id(vm))) {
+                    self.oracle.give_up(DiskId::of_vm(vm_id(vm)));
+                }
+            }
+            Step::Snapshot(vm) => {
+                let name = format!("s{}", self.now_ms).parse().unwrap();
+                self.add_job(vm_id(vm), JobTask::Snapshot(name));
+            }
+            Step::DeleteSnapshot(vm) => {
+                if let Some(id) = self.last_snapshot(vm_id(vm))
+                    && self.add_job(vm_id(vm), JobTask::DeleteSnapshot(id))
+                {
+                    self.oracle.snapshots.remove(&id);
+                }
+            }
+            Step::RestoreSnapshot(vm) => {
+                if let Some(id) = self.last_snapshot(vm_id(vm)) {
+                    let source = RestoreSource::Snapshot(vm_id(vm), id);
+                    self.add_job(vm_id(vm), JobTask::Restore(source));
+                }
+            }
+            Step::Clone => self.clone_vm(),
+            Step::Migrate(vm, host) => self.migrate(vm_id(vm), node(host)),
+            Step::FailOver(vm) => drop(self.fail_over(DiskId::of_vm(vm_id(vm)))),
+            Step::DefineVolume(replicas) => {
+                if !self.oracle.is_given_up(disk(VOLUME)) {
+                    self.ask(define(VOLUME, 100, replicas));
+                }
+            }
+            Step::Attach(vm) => self.edit(vm, |it| it.volumes = vec![name(VOLUME)]),
+            Step::Detach(vm) => self.edit(vm, |it| it.volumes.clear()),
+            Step::DeleteVolume => {
+                if self.ask(Change::DeleteVolume(disk(VOLUME))) {
+                    self.oracle.give_up(disk(VOLUME));
+                }
+            }
+            Step::FailOverVolume => drop(self.fail_over(disk(VOLUME))),
+            Step::Purge(vm) => {
+                let disk = DiskId::of_vm(vm_id(vm));
+                if self.ask(Change::Trash(TrashChange::PurgeVm(vm_id(vm), None))) {
+                    self.oracle.give_up(disk);
+                    for host in self.hosts.values_mut() {
+                        host.trash.retain(|_, entry| entry.disk != disk);
+                    }
+                }
+            }
+            Step::RestoreFromTrash(vm) => drop(self.restore_from_trash(DiskId::of_vm(vm_id(vm)))),
+            Step::RestoreVolume => drop(self.restore_from_trash(disk(VOLUME))),
+            Step::Drain(host) => drop(self.ask(Change::Move(MoveChange::Drain(node(host), true)))),
+            Step::Uncordon(host) => drop(self.ask(Change::Move(MoveChange::Uncordon(node(host))))),
+            Step::Remove(host) => self.remove(node(host), false),
+            Step::ForceRemove(host) => self.remove(node(host), true),
+
+            Step::GuestEnds(vm) => self.end_guest(vm_id(vm)),
+            Step::GuestPrintsPanic(vm) => self.print_panic(vm_id(vm)),
+            Step::Dies(host) => self.kill(node(host)),
+            Step::HostOfDies(vm) => {
+                if let Some(node) = self.node_of(vm_id(vm)) {
+                    self.kill(node);
+                }
+            }
+            Step::Returns(host) => self.change_host(node(host), |it| it.is_dead = false),
+            Step::Fills(host) => self.change_host(node(host), |it| it.is_full = true),
+            Step::Frees(host) => self.change_host(node(host), |it| it.is_full = false),
+            Step::TrashExpires => self.expire_trash(),
+            Step::TimePasses => self.has_long_silence = true,
+
+            Step::Lead => self.lead(),
+            Step::Work(host) => self.work(node(host)),
+            Step::Settle => self.settle(),
+        }
+    }
+
+    pub(super) fn node_of(&self, vm: VmId) -> Option<NodeId> {
+        Some(self.state.vms.get(&vm)?.placement?.node)
+    }
+
+    pub(super) fn new_id(&mut self) -> PointId {
+        PointId(self.tick().to_le_bytes())
+    }
+
+    fn create(&mut self, number: u8) {
+        let id = vm_id(number);
+        // A real VM never gets the id of an earlier one.
+        if self.oracle.is_given_up(DiskId::of_vm(id)) {
+            return;
+        }
+        self.ask(Change::CreateVm {
+            id,
+            name: format!("vm{number}").parse().unwrap(),
+            spec: VmSpec {
+                image_name: "image-0".parse().unwrap(),
+                ..spec(0)
+            },
+            start: true,
+        });
+    }
+
+    fn clone_vm(&mut self) {
+        let Some(original) = self.state.vms.get(&vm_id(1)) else {
+            return;
+        };
+        if self.oracle.is_given_up(DiskId::of_vm(vm_id(VMS))) {
+            return;
+        }
+        let mut definition = self.state.definition(original).into_owned();
+        definition.name = format!("vm{VMS}").parse().unwrap();
+        definition.volumes.clear();
+        let job = self.new_id();
+        self.ask(Change::DefineVmFrom {
+            vm: Box::new(DefineVm::create(vm_id(VMS), definition)),
+            job,
+            source: RestoreSource::Vm(vm_id(1)),
+            volumes: Vec::new(),
+        });
+    }
+
+    fn edit(&mut self, number: u8, change: impl FnOnce(&mut VmDefinition)) {
+        let Some(vm) = self.state.vms.get(&vm_id(number)) else {
+            return;
+        };
+        let mut definition = self.state.definition(vm).into_owned();
+        change(&mut definition);
+        let command = DefineVm::change(vm.id, definition);
+        self.ask(Change::DefineVm(Box::new(command)));
+    }
+
+    /// Asks for a change whose purpose includes the end of a suspended guest.
+    fn discard_memory(&mut self, vm: VmId, change: Change) {
+        if self.ask(change) {
+            self.oracle.memories.remove(&vm);
+        }
+    }
+
+    fn last_snapshot(&self, vm: VmId) -> Option<PointId> {
+        Some(self.state.points_of(vm).snapshots.last()?.point.id)
+    }
+
+    fn add_job(&mut self, id: VmId, task: JobTask) -> bool {
+        let job = Job::new(self.new_id(), task);
+        self.ask(Change::AddJob { id, job })
+    }
+
+    fn migrate(&mut self, id: VmId, to: NodeId) {
+        let Some(vm) = self.state.vms.get(&id) else {
+            return;
+        };
+        let is_live = vm.should_run();
+        if let Some(from) = vm.placement {
+            let migration = Migration::new(self.new_id(), from, to, is_live);
+            self.ask(Change::Move(MoveChange::Begin(id, migration)));
+        }
+    }
+
+    /// Fails over as a user does who accepts each loss that the command names.
+    pub(super) fn fail_over(&mut self, id: DiskId) -> Result<(), String> {
+        let group = self.state.group_for_failover(id).ok_or("it has no disk")?;
+        let answers: BTreeMap<NodeId, ReplicaAnswer> = self
+            .state
+            .replicas_of(&group)
+            .into_keys()
+            .map(|node| (node, self.replica_answer(node, &group)))
+            .collect();
+        let from_answers = group.node.is_some_and(|node| self.is_up(node));
+        let plan = self.state.plan_failover(&group, from_answers, &answers)?;
+
+        let to = Promotion::new(self.new_id(), plan.to);
+        let failover = Failover::new(id, group.node, to, plan.point_at);
+        let command = crate::generator::by_user(0, Change::FailOver(failover));
+        let snapshots = group
+            .vm()
+            .map(|vm| self.state.points_of(vm).snapshots.clone());
+        self.apply(command).map_err(|it| it.to_string())?;
+
+        self.expect_failover(&group, plan.to);
+        if let Some(vm) = group.vm().filter(|_| plan.loses_memory) {
+            self.oracle.memories.remove(&vm);
+        }
+        // With an old node, the snapshots are to come back.
+        for snapshot in snapshots.into_iter().flatten() {
+            if group.node.is_none() && plan.lacking_snapshots.contains(&snapshot.name) {
+                self.oracle.snapshots.remove(&snapshot.point.id);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn detach_from(&mut self, vm: VmId) {
+        self.edit(vm.0[0], |it| it.volumes.clear());
+    }
+
+    pub(super) fn detach_everywhere(&mut self, volume: DiskId) {
+        if let Some(vm) = self.state.storage.volumes.get(&volume).and_then(|it| it.vm) {
+            self.detach_from(vm);
+            self.settle();
+        }
+    }
+
+    /// Restores the newest content of a disk that the trash of a host that is up has.
+    pub(super) fn restore_from_trash(&mut self, disk: DiskId) -> Result<(), String> {
+        let hosts = self.hosts.iter().filter(|(_, host)| !host.is_dead);
+        let entries = hosts.flat_map(|(node, host)| host.trash.iter().map(move |it| (*node, it)));
+        let (node, (id, entry)) = entries
+            .filter(|(_, (_, entry))| entry.disk == disk)
+            .max_by_key(|(_, (_, entry))| entry.file.content)
+            .ok_or("the trash has nothing")?;
+
+        let content = entry.file.content;
+        let mut restoration = Restoration::new(disk, Promotion::new(*id, node), UnixMs(content));
+        restoration.from = self.state.node_of_disk(disk);
+        if self.state.original_of(disk) == Original::Deleted {
+            let mut owner = entry.owner.clone().ok_or("the entry has no owner")?;
+            if let DiskOwner::Vm(vm) = &mut owner {
+                vm.definition.volumes.clear();
+            }
+            restoration.owner = Some(owner);
+        } else if let Some(group) = self.state.disk_group(disk)
+            && restoration.from.is_some_and(|node| self.is_up(node))
+        {
+            self.state.check_at_rest(&group)?;
+        }
+
+        let has_no_node = restoration.from.is_none();
+        let change = Change::Trash(TrashChange::Restore(Box::new(restoration)));
+        self.apply(crate::generator::by_user(0, change))
+            .map_err(|it| it.to_string())?;
+        self.expect_restore(disk, content);
+        // The question names the loss of all that came after the entry.
+        self.oracle.memories.remove(&VmId(disk.0));
+        if has_no_node {
+            self.oracle
+                .snapshots
+                .retain(|_, vm| DiskId::of_vm(*vm) != disk);
+        }
+        Ok(())
+    }
+
+    fn remove(&mut self, node: NodeId, force: bool) {
+        // The last node that is up has to accept the commands.
+        if self.up_nodes().iter().all(|other| *other == node) {
+            return;
+        }
+        if !force
+            && self
+                .state
+                .check_last_copies(node, &self.up_nodes())
+                .is_err()
+        {
+            return;
+        }
+        if self.ask(Change::RemoveNode { node, force }) {
+            let host = self.hosts.remove(&node).unwrap();
+            self.expect_removal(node, host, force);
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Disks that come back from the trash.
+
+use std::fs;
+
+use serde_json::Value;
+
+use super::bench::{Bench, FIRST_COUNT};
+use crate::disk_model::files;
+use crate::full_disk::SmallDisk;
+use crate::program::eventually;
+
+impl Bench {
+    fn trash(&self) -> Vec<Value> {
+        let view = self.run("trash list -o json").ends_with(0).json();
+        view["entries"].as_array().unwrap().clone()
+    }
+
+    /// Waits until the trash has entries with these reasons, in any order.
+    #[track_caller]
+    fn await_trash(&self, reasons: &[&str]) -> Vec<Value> {
+        eventually(&format!("{reasons:?} in the trash"), || {
+            let mut entries = self.trash();
+            entries.sort_by_key(|entry| entry["reason"].to_string());
+            let found = entries.iter().map(|it| it["reason"].as_str().unwrap());
+            found.eq(reasons.iter().copied()).then_some(entries)
+        })
+    }
+}
+
+#[test]
+fn a_replaced_disk_a_deleted_vm_and_a_dropped_replica_come_back() {
+    let mut bench = Bench::start();
+    bench.create("db", "");
+    bench.ok("vm snapshot create db early");
+    let early = bench.count("db");
+    eventually("later writes", || (bench.count("db") > early).then_some(()));
+    bench.ok("vm stop db --force");
+    let last = bench.count("db");
+
+    bench.ok("vm snapshot restore db early");
+    assert!(bench.count("db") <= early);
+    assert!(
+        bench
+            .run("trash restore db")
+            .ends_with(2)
+            .stderr
+            .contains("--yes")
+    );
+    bench.ok("trash restore db --yes");
+    assert_eq!(bench.count("db"), last);
+    bench.await_trash(&["replaced"]);
+    bench.ok("trash empty db");
+    assert!(
+        bench
+            .run("trash restore db")
+            .ends_with(5)
+            .stderr
+            .contains("nothing named")
+    );
+
+    // Another VM takes its name. It keeps its id, its snapshot and its replica.
+    bench.ok("vm set db --replicas 1");
+    bench.await_output("vm status db", "has all data");
+    let id = bench.id("db");
+    bench.ok("vm delete db");
+    bench.await_trash(&["deleted", "dropped"]);
+    bench.ok("vm create db --image counter --no-start");
+    assert!(bench.refusal("trash restore db").contains("--name"));
+    bench.ok("vm delete db");
+    bench.ok("trash restore db --name old");
+    bench.ok("vm rename old db");
+    assert_eq!((bench.id("db"), bench.count("db")), (id, last));
+    assert!(bench.ok("vm snapshot list db").contains("early"));
+    bench.ok("trash empty");
+
+    bench.ok("vm start db");
+    bench.await_output("vm status db", "node 2: whole");
+    bench.ok("vm set db --replicas 0");
+    assert!(bench.await_trash(&["dropped"])[0]["expires_at"].is_u64());
+    assert!(
+        bench
+            .refusal("trash restore db --yes")
+            .contains("stop it first")
+    );
+    bench.kill_host(1);
+    eventually("a last copy", || {
+        bench.trash()[0]["expires_at"].is_null().then_some(())
+    });
+    bench.follow_manual("Only the trash has a copy");
+    assert!(bench.count("db") >= last.max(FIRST_COUNT));
+
+    bench.start_host(1);
+    bench.await_output("vm snapshot list db", "before-failover");
+    bench.await_trash(&["dropped"]);
+    bench.ok("vm delete db --purge");
+    for host in [1, 2] {
+        let found = files(&bench.cluster.data_dir(host).join("vms"));
+        assert!(
+            !found.iter().any(|file| file.ends_with("disk.qcow2")),
+            "{found:?}"
+        );
+    }
+}
+
+#[test]
+fn the_trash_makes_way_for_guests_but_keeps_what_no_user_has_deleted() {
+    let mut bench = Bench::planned();
+    let vms = bench.cluster.data_dir(1).join("vms");
+    let disk = SmallDisk::of_mib(&vms, 1100);
+    bench.start_hosts();
+    bench.ok("volume create data --size 4M");
+    bench.ok("vm create db --image counter --node 1 --no-start");
+    bench.ok("volume attach data db");
+    bench.ok("volume detach data");
+    let id = bench.run("volume status data -o json").json()["id"].clone();
+    let file = vms
+        .join("volumes")
+        .join(id.as_str().unwrap())
+        .join("disk.qcow2");
+    let content = fs::read(&file).unwrap();
+
+    bench.ok("volume delete data");
+    bench.await_trash(&["deleted"]);
+    bench.ok("trash restore data");
+    assert_eq!(fs::read(&file).unwrap(), content);
+
+    let stray = vms.join("ab".repeat(16));
+    let arriving = vms.join("arriving");
+    fs::create_dir(&arriving).unwrap();
+    fs::write(arriving.join("disk.qcow2"), "stray").unwrap();
+    fs::rename(arriving, &stray).unwrap();
+    bench.ok("volume delete data");
+    bench.await_trash(&["deleted", "forgotten"]);
+    disk.fill(1000 << 20);
+    bench.await_trash(&["forgotten"]);
+    let findings = bench.cluster.run(1, &["doctor"]).stdout;
+    assert!(
+        findings.contains("belongs to no VM of this node"),
+        "{findings}"
+    );
+
+    bench.cluster.kill(&[2]);
+    bench
+        .cluster
+        .spawn_with(2, &[], &[("BLIXARD_TRASH_KEEP_HOURS", "0")]);
+    bench.cluster.wait_complete();
+    bench.ok("vm create brief --image counter --memory 64M --node 2");
+    bench.ok("vm delete brief");
+    bench.await_trash(&["forgotten"]);
+}
