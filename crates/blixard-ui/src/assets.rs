@@ -144,6 +144,9 @@ mod tests {
             "POST /v1/net/join",
             "it needs a network device on the user's computer",
         ),
+        ("POST /v1/trash/empty", FINAL),
+        ("POST /v1/vms/{name}/purge", FINAL),
+        ("POST /v1/volumes/{volume}/purge", FINAL),
         ("PUT /v1/catalogs/catalog/images/{name}", SHARING),
         ("DELETE /v1/catalogs/catalog/images/{name}", SHARING),
         ("POST /v1/catalogs/{document}/images/{name}/pull", SHARING),
@@ -154,6 +157,7 @@ mod tests {
         ("POST /v1/shares", SHARING),
         ("DELETE /v1/shares/{share}", SHARING),
     ];
+    const FINAL: &str = "each deletion in the dashboard can be undone";
     const SHARING: &str = "the dashboard manages one cluster, and this shares with others";
     /// Most bytes that a browser loads before a console is opened.
     const FIRST_BYTES_MAX: usize = 300 << 10;

@@ -145,13 +145,14 @@ fn no_sequence_of_commands_and_faults_loses_a_copy() {
         }
     }
 
+    let mut report = String::new();
     for (kind, sequences) in &failures {
-        println!("{kind}, in {} sequences", sequences.len());
+        report += &format!("{kind}, in {} sequences\n", sequences.len());
         for (seed, steps) in sequences.iter().take(3) {
             let steps = shrink(steps.clone(), kind);
             let detail = run(&steps).unwrap().detail;
-            println!("  seed {seed}: {detail}\n    {steps:?}");
+            report += &format!("  seed {seed}: {detail}\n    {steps:?}\n");
         }
     }
-    assert!(failures.is_empty(), "{:?}", failures.keys());
+    assert!(failures.is_empty(), "{report}");
 }

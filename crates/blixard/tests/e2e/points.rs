@@ -3,6 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use nix::sys::stat::Mode;
+use nix::unistd::mkfifo;
+
 use crate::cluster::{Cluster, Plan};
 use crate::disk_model::{Guest, MIB, check_file, files};
 use crate::guests::guest_file;
@@ -56,17 +59,25 @@ fn snapshots_bring_back_a_disk_and_survive_a_killed_node() {
         .ends_with(0);
     check_file(&root, &good);
 
-    // The job is accepted while its node is down. That node must carry it out once, and never again.
+    // The node dies while the job waits for a chunk. It must then carry the job out once, and never again.
     assert!(
         guest
             .refusal("vm snapshot restore db good", 6)
             .contains("blixard vm stop db")
     );
     guest.run("vm stop db").ends_with(0);
-    guest.cluster.kill(&[2]);
+    let chunks = files(&guest.folder().join("snapshots/chunks"));
+    for chunk in &chunks {
+        fs::rename(chunk, chunk.with_extension("held")).unwrap();
+        mkfifo(chunk, Mode::S_IRWXU).unwrap();
+    }
     guest
         .run("vm snapshot restore db good --no-wait")
         .ends_with(0);
+    guest.cluster.kill(&[2]);
+    for chunk in &chunks {
+        fs::rename(chunk.with_extension("held"), chunk).unwrap();
+    }
     assert!(guest.refusal("vm start db", 6).contains("being restored"));
     guest.cluster.spawn(2);
     guest.cluster.wait_for_vm(1, "db", "restored", |vm| {
