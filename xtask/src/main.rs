@@ -100,6 +100,8 @@ enum Task {
     Backups,
     /// Test replicas and failovers with killed processes and full disks. Needs root.
     Replicas,
+    /// Test replicas and restores on a host that loses its power. Needs root.
+    Power,
     /// Test imported VMs, CDs, Secure Boot and the TPM with Debian guests. Needs root.
     Hardware,
     /// Check the JavaScript of the web dashboard with ESLint and tsc.
@@ -162,6 +164,7 @@ fn main() -> ExitCode {
         Task::Pages => pages::run(),
         Task::Hardware => scenarios::hardware(),
         Task::Replicas => scenarios::replicas(),
+        Task::Power => scenarios::power(),
         Task::Tutorial { program } => scenarios::tutorial::run(program),
         Task::Service { release } => service::run(&release),
         Task::Upgrade => upgrade::run(),

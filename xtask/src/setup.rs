@@ -189,6 +189,17 @@ pub const BACKUPS: &[Tool] = &[
     Tool::Zstd,
     Tool::Age,
 ];
+/// Tools for the task `power`.
+pub const POWER: &[Tool] = &[
+    Tool::Qemu,
+    Tool::Nft,
+    Tool::QemuImg,
+    Tool::Ssh,
+    Tool::Ip,
+    Tool::Gzip,
+    Tool::Mke2fs,
+    Tool::Binutils,
+];
 /// Tools for the task `tutorial`.
 pub const TUTORIAL: &[Tool] = &[
     Tool::Qemu,
@@ -211,6 +222,7 @@ pub const ALL_TOOLS: &[&[Tool]] = &[
     HARDWARE,
     ANSIBLE,
     BACKUPS,
+    POWER,
     TUTORIAL,
 ];
 

@@ -194,6 +194,11 @@ pub(super) const DEEP: &[Step] = &[
         advice: "run `cargo xtask replicas`; it shows the check that fails, and the logs of the nodes",
     },
     Step {
+        name: "power",
+        run: |_| scenarios::power(),
+        advice: "run `cargo xtask power`; it shows the moment of each cut, and the logs of the nodes",
+    },
+    Step {
         name: "fuzz",
         run: |_| {
             fuzz::run(&fuzz::Request {

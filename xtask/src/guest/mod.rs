@@ -112,6 +112,11 @@ pub(crate) fn folder() -> PathBuf {
     workspace_root().join("target/guest")
 }
 
+/// Returns the static busybox of the guest.
+pub(crate) fn busybox() -> Result<PathBuf> {
+    static_busybox(&packages::fetch(packages::for_booting, &folder(), false)?.root)
+}
+
 /// Returns a folder with the unpacked packages of systems that boot by themselves, and of a web server.
 pub(crate) fn bootable_packages() -> Result<PathBuf> {
     Ok(packages::fetch(packages::for_scenarios, &folder().join("bootable"), false)?.root)

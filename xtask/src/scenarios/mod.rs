@@ -1,5 +1,5 @@
-//! `cargo xtask boot`, `access`, `networks`, `hardware`, `ansible`, `backups` and `replicas`: use guests and tools that
-//! others have built, as a new user would.
+//! `cargo xtask boot`, `access`, `networks`, `hardware`, `ansible`, `backups`, `replicas` and `power`: use guests and
+//! tools that others have built, as a new user would.
 //!
 //! The tests of the workspace have only tiny guests. Each scenario here is a shell script with a user's commands and
 //! their checks. It runs in namespaces of its own: its network has no way out, and its processes end with it.
@@ -19,6 +19,7 @@ use std::time::Instant;
 
 const PRELUDE: &str = include_str!("prelude.sh");
 const DISKS: &str = include_str!("disks.sh");
+const NODES: &str = include_str!("nodes.sh");
 const SERVERS: &str = include_str!("servers.sh");
 
 /// Boots Debian's cloud image by BIOS and UEFI, and the systems that Debian ships as packages. Imports a disk on XFS.
@@ -75,7 +76,18 @@ pub fn replicas() -> Result<()> {
     let paths = [&tiny_guest()?[..], &[("RCLONE", rclone()?)]].concat();
     run(
         "replicas",
-        &[DISKS, include_str!("replicas.sh")].concat(),
+        &[DISKS, NODES, include_str!("replicas.sh")].concat(),
+        &paths,
+    )
+}
+
+/// Tests replicas, a failover and restores on a host that loses its power. That host is a VM.
+pub fn power() -> Result<()> {
+    prepare(setup::POWER)?;
+    let paths = [&tiny_guest()?[..], &[("BUSYBOX", guest::busybox()?)]].concat();
+    run(
+        "power",
+        &[DISKS, NODES, include_str!("power.sh")].concat(),
         &paths,
     )
 }

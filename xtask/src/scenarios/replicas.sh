@@ -1,14 +1,4 @@
 # Tests a replica under faults. Node 1 has no room for it, and db begins on node 2, so its replica is on node 3.
-export BLIXARD_NODE_ADDR="$PWD/node1/node-1-registry.json"
-start() {
-    number=$1 && shift
-    "$PROGRAM" node --id "$number" --bind "127.0.0.1:700$number" --data-dir "node$number" "$@" >>"node$number.log" 2>&1 &
-    echo $! >"node$number.pid"
-    until blixard vm list --addr "$PWD/node$number/node-$number-registry.json" >/dev/null 2>&1; do kill -0 $! && sleep 0.1; done
-}
-kill_node() { kill -KILL "$(cat "node$1.pid")" && { wait "$(cat "node$1.pid")" || true; } 2>/dev/null; }
-soon() { for _ in $(seq 900); do "$@" && return; sleep 0.2; done; echo "timeout: $*" >&2; exit 1; }
-status_has() { blixard vm status db 2>/dev/null | grep -q "^replica  .*$1"; }
 lacks_nothing() { status_has 'whole, \(.* lacks 0 B\|has all data\)'; }
 replica_is() { qemu-img compare -q -U -F raw "node$1/vms/replicas/$id/disk.qcow2" "$2"; }
 is_copied() { soon lacks_nothing && replica_is "${1:-3}" model; }
