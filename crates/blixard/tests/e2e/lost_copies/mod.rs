@@ -233,11 +233,12 @@ fn a_replica_keeps_its_point_and_its_reserve_and_fails_alone() {
 #[test]
 fn a_short_loss_of_the_majority_costs_no_failover() {
     let mut bench = Bench::start();
-    bench.create("db", "--ha");
-    bench.await_protection("db");
+    // The last leader gets its grace only after a longer stall, so node 2 has to lead for a while.
     eventually("another leader than the node of db", || {
         (bench.run("cluster transfer-leader 2").code == 0).then_some(())
     });
+    bench.create("db", "--ha");
+    bench.await_protection("db");
 
     // The guest's own node returns long after the majority.
     let lasts = |seconds| {
