@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::cluster::Cluster;
 use crate::program::session::Session;
-use crate::program::{TIMEOUT, as_text, eventually, rest_after};
+use crate::program::{GUEST_TIMEOUT, as_text, eventually, rest_after};
 
 /// Output of the test guest when its shell is ready.
 pub(crate) const READY: &str = "blixard-guest: ready";
@@ -111,7 +111,7 @@ impl Cluster {
     /// Waits until the guest has booted this many times.
     #[track_caller]
     pub(crate) fn wait_for_boots(&self, id: usize, name: &str, times: usize) {
-        let deadline = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + GUEST_TIMEOUT;
         loop {
             let check_started = Instant::now();
             let log = self.look(id, async |client| {

@@ -2,16 +2,13 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 pub(crate) use blixard_lab::browser::BrowserResponse;
 use blixard_lab::browser::{self, Chromium};
 use serde_json::{Value, json};
 
-use super::{TIMEOUT, free_port, rest_after};
-
-/// Time limit for a page to show something. One click may download an image, import it and boot a guest.
-const PAGE_TIMEOUT: Duration = TIMEOUT.saturating_mul(3);
+use super::{GUEST_TIMEOUT, free_port, rest_after};
 
 /// The key Enter in WebDriver.
 pub(crate) const ENTER: char = '\u{e007}';
@@ -87,7 +84,7 @@ impl Browser {
     /// Repeats an attempt until it succeeds. A failure shows the page and its errors.
     #[track_caller]
     pub(crate) fn until(&self, what: &str, attempt: impl Fn() -> Result<(), String>) {
-        let deadline = Instant::now() + PAGE_TIMEOUT;
+        let deadline = Instant::now() + GUEST_TIMEOUT;
         loop {
             let started = Instant::now();
             let Err(error) = attempt() else { return };

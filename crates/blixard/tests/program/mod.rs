@@ -11,6 +11,8 @@ use tempfile::TempDir;
 
 /// Default time limit for a condition. Far longer than needed, because test machines are busy.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+/// Time limit for a wait that includes work of an emulated guest. On a busy host, it gets less than a tenth of a processor.
+pub(crate) const GUEST_TIMEOUT: Duration = TIMEOUT.saturating_mul(3);
 
 /// Path of the program under test.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_blixard");

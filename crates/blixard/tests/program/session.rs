@@ -10,7 +10,7 @@ use std::time::Instant;
 use nix::pty::openpty;
 use nix::sys::termios::{LocalFlags, tcgetattr};
 
-use super::{TIMEOUT, TestEnv, eventually};
+use super::{GUEST_TIMEOUT, TestEnv, eventually};
 
 /// Command with a pseudo-terminal of its own.
 pub(crate) struct Session {
@@ -107,7 +107,7 @@ impl Session {
 
     #[track_caller]
     fn reads_until<T>(&mut self, what: &str, mut search: impl FnMut(&Self) -> Option<T>) -> T {
-        let deadline = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + GUEST_TIMEOUT;
         loop {
             if let Some(found) = search(self) {
                 return found;
