@@ -228,6 +228,8 @@ fn a_replica_keeps_its_point_and_its_reserve_and_fails_alone() {
         vm["node"] == 2 && vm["phase"] == "running"
     });
     assert!(bench.count("db") >= FIRST_COUNT);
+    // The cluster would not find the guest once the small disk is unmounted.
+    bench.kill_host(2);
 }
 
 #[test]
