@@ -14,12 +14,14 @@ power_on() {
     host=$!
     soon host_is_ready
 }
-# Cuts the power once a path exists on the host. Before every second cut, the host commits the journal of its file system.
+# Prints a command that waits for a path.
+until_exists() { echo "until [ -e $1 ]; do usleep 2000; done"; }
+# Cuts the power after a command on the host. Before every second cut, the host commits the journal of its file system.
 # New names and lengths of files then outlast the cut, and data that nothing has flushed does not.
-cut_power_at() {
+cut_power_after() {
     cuts=$((${cuts:-0} + 1))
     commit=$([ $((cuts % 2)) = 0 ] && echo 'date >/other && sync /other' || echo true)
-    same "$(on_host "until [ -e $1 ]; do usleep 2000; done; $commit; echo reached")" reached
+    same "$(on_host "$1; $commit; echo reached")" reached
     kill -KILL "$host"
     { wait "$host" || true; } 2>/dev/null
 }
@@ -65,20 +67,25 @@ write_snapshot() {
     cat model volume-model | md5sum >"$1.sums"
     blixard vm snapshot create db "$1" >/dev/null
 }
-# Prints the snapshot whose content both disks have.
-content() {
+export_disks() {
     rm -f disk.qcow2 volume.qcow2
-    blixard vm export-disk db disk.qcow2 >/dev/null
-    blixard vm export-disk db volume.qcow2 --volume data >/dev/null
+    blixard vm export-disk db disk.qcow2 && blixard vm export-disk db volume.qcow2 --volume data
+}
+# Prints the snapshot whose content both disks have. The other nodes may not have found the host again yet.
+content() {
+    soon export_disks >>export.log 2>&1
     qemu-img convert disk.qcow2 disk.raw
     qemu-img convert volume.qcow2 volume.raw
     grep -lxF "$(cat disk.raw volume.raw | md5sum)" first.sums second.sums | cut -d . -f 1
 }
 choose_target() { if [ "$current" = first ]; then target=second; else target=first; fi; }
-# Checks that the disks have the earlier content or the target's, and the target's after a confirmation.
+# Checks that the disks have the earlier content or the target's, and the target's once the node has committed to it.
 check_content() {
     found=$(content)
-    [ "$found" = "$current" ] && [ "$moment" != confirmed ] || same "$found" "$target"
+    case $moment in
+    applied | replaced | confirmed) same "$found" "$target" ;;
+    *) [ "$found" = "$current" ] || same "$found" "$target" ;;
+    esac
     echo "cut at $moment, between $current and $target: $found"
     current=$found
 }
@@ -107,15 +114,16 @@ power_on
 blixard vm set db --replicas 1 --unset node
 
 step "a replica has one instant of both disks after a power loss, and the confirmed one"
-for moment in partial ready ready applied applied confirmed; do
+journal='/data/vms/replicas/journals/*'
+for moment in partial ready ready applying applied confirmed; do
     soon status_has 'node 3: whole, has all data'
     choose_target
-    on_host 'touch /tmp/before; sleep 1'
     blixard vm snapshot restore db $target --yes >/dev/null
     case $moment in
-    confirmed) soon status_has 'node 3: whole, has all data' && cut_power_at / ;;
-    applied) cut_power_at "\"\$(find /data/vms/replicas/$id/disk.qcow2 -newer /tmp/before)\"" ;;
-    *) cut_power_at "/data/vms/replicas/journals/*.$moment" ;;
+    confirmed) soon status_has 'node 3: whole, has all data' && cut_power_after true ;;
+    applying) cut_power_after "$(until_exists "$journal.ready"); until pidof qemu-system-x86_64; do usleep 50000; done >/dev/null; sleep 1" ;;
+    applied) cut_power_after "$(until_exists "$journal.ready"); while [ -e $journal.ready ]; do usleep 2000; done" ;;
+    *) cut_power_after "$(until_exists "$journal.$moment")" ;;
     esac
 
     # Without its source, the replica has only what was on its disk.
@@ -132,7 +140,7 @@ done
 step "a failover outlasts a power loss"
 soon status_has 'node 3: whole, has all data'
 fail_over_to 3
-cut_power_at /
+cut_power_after true
 power_on
 same "$(content)" "$current"
 blixard vm set db --replicas 0
@@ -142,10 +150,10 @@ for moment in restored.qcow2 restore.json restore.json replaced replaced confirm
     choose_target
     if [ $moment = confirmed ]; then
         blixard vm snapshot restore db $target --yes >/dev/null
-        cut_power_at /
+        cut_power_after true
     else
         blixard vm snapshot restore db $target --yes --no-wait >/dev/null &
-        cut_power_at "/data/vms/$id/$moment"
+        cut_power_after "$(until_exists "/data/vms/$id/$moment")"
     fi
     power_on
     await_jobs
