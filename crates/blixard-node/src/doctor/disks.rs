@@ -44,7 +44,8 @@ impl Disks {
             )
         });
         let kept = self.kept_in_trash.iter().filter_map(|entry| {
-            let (id, disk) = (entry.id, entry.disks.first()?);
+            let id = entry.id;
+            let disk = entry.disks.first()?;
             let problem = match entry.reason {
                 TrashReason::Forgotten => "belongs to no VM of this node",
                 _ => "may be the last copy",

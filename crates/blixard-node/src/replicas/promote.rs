@@ -70,7 +70,9 @@ impl Replicas {
             .iter_mut()
             .for_each(|launch| launch.arrival = Some(promotion.to_string()));
 
-        let (replicas, runtime, own) = (self.clone(), Handle::current(), disks.clone());
+        let replicas = self.clone();
+        let runtime = Handle::current();
+        let own = disks.clone();
         let point = self
             .with_locks(&disks, move || {
                 replicas.promote_disks(&runtime, promotion, &own, launch.as_ref())
@@ -144,7 +146,8 @@ impl Replicas {
         };
         let launch_of = |disk: &DiskId| vm.filter(|launch| launch.vm == disk.to_string());
 
-        let (mut points, mut pending) = (Vec::new(), Vec::new());
+        let mut points = Vec::new();
+        let mut pending = Vec::new();
         for disk in disks {
             let target = launch_of(disk).map_or_else(
                 || files.folder(Place::Volumes, *disk),

@@ -11,7 +11,8 @@ use super::hosts::{File, Trashed, ids_of, is_running};
 impl World {
     /// Takes the next step of a move to a node.
     pub(super) fn take_move_step(&mut self, vm: VmId, migration: Migration) {
-        let (to, from) = (migration.to, migration.from.node);
+        let to = migration.to;
+        let from = migration.from.node;
         let own = DiskId::of_vm(vm);
         let step = match migration.stage {
             MoveStage::Committed => {
