@@ -311,6 +311,29 @@ impl State {
             .copied()
     }
 
+    /// Checks that the files on the node of a group are its present disks, so that a replica may get a point of them.
+    ///
+    /// # Errors
+    /// The reason why not.
+    pub fn check_source(&self, group: &DiskGroup) -> Result<(), Rejection> {
+        let name = &group.name;
+        let is_restoring = group
+            .vm()
+            .is_some_and(|vm| self.points_of(vm).is_restoring());
+        if is_restoring || self.promotion_of(group).is_some() {
+            return Err(Rejection::Impossible(format!(
+                "the disks of {name} are being changed"
+            )));
+        }
+        let own = self.disks.get(&group.id);
+        if own.is_some_and(|disk| disk.is_made && disk.holders.is_empty()) {
+            return Err(Rejection::Impossible(format!(
+                "the disk of {name} is missing"
+            )));
+        }
+        Ok(())
+    }
+
     /// Returns the VMs whose image a node needs for a replica of their disk, or for their move.
     pub fn vms_copied_to(&self, node: NodeId) -> impl Iterator<Item = &Vm> {
         let here = self

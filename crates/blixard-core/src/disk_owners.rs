@@ -1,6 +1,9 @@
 //! Says to whom a disk belongs, and whether the state has a use for a node's folder of it.
 
-use crate::{Deletion, DiskId, DiskOwner, NodeId, OwningVm, Replica, State, VmId};
+use crate::{
+    Deletion, DiskId, DiskOwner, FeatureLevel, NodeId, Original, OwningVm, Placement, Replica,
+    State, Vm, VmId,
+};
 
 impl State {
     /// Returns the owner of a disk that exists, or that was deleted and is on its way to the trash.
@@ -42,6 +45,25 @@ impl State {
         self.node_of_disk(disk) == Some(node)
             || self.replica(disk, node) == Some(Replica::Retired)
             || self.has_left_files(disk, node)
+    }
+
+    /// Returns true if the state has a use for the folder that a node has from one placement of a VM.
+    pub fn knows_vm_folder(&self, vm: VmId, made_for: Placement) -> bool {
+        self.knows_folder(DiskId::of_vm(vm), made_for.node) && !self.is_superseded(vm, made_for)
+    }
+
+    /// Returns true if a VM has lost its disk, and is back on a node that has its folder from an earlier placement. From
+    /// the trash, a user can restore that folder.
+    pub(crate) fn is_superseded(&self, id: VmId, made_for: Placement) -> bool {
+        let disk = DiskId::of_vm(id);
+        // A folder without a readable record has the epoch 0, and may belong to the present placement.
+        let is_earlier = |vm: &Vm| (1..vm.epoch).contains(&made_for.epoch);
+        self.vms.get(&id).is_some_and(is_earlier)
+            && self.level >= FeatureLevel::FOURTH
+            && self.is_disk_made(id)
+            && self.original_of(disk) == Original::Missing(Some(made_for.node))
+            && !self.points_of(id).is_restoring()
+            && !self.has_left_files(disk, made_for.node)
     }
 
     /// Returns true if the state has a use for a node's folder of a replica.

@@ -156,8 +156,14 @@ impl State {
             .disks
             .iter()
             .filter_map(|it| self.storage.volumes.get(&it.id));
+        // The saved memory keeps a suspended VM from giving up a volume.
+        let stop = if self.is_suspended(group) {
+            format!("{} and ", group.name.command("stop"))
+        } else {
+            String::new()
+        };
         Some(format!(
-            "if a replica lacks one of the volumes {}, run `blixard volume detach NAME --force` to go on without it",
+            "if a replica lacks one of the volumes {}, run {stop}`blixard volume detach NAME --force` to go on without it",
             listed(volumes.map(|volume| &volume.definition.name))
         ))
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::limits::{Checked, listed};
-use crate::{DiskGroup, DiskId, GroupName, NodeId, Rejection, State, VmId};
+use crate::{DiskGroup, DiskId, FeatureLevel, GroupName, NodeId, Rejection, State, VmId};
 
 /// Place of a disk itself, as opposed to its replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,6 +17,33 @@ pub enum Original {
     Missing(Option<NodeId>),
     /// A user has deleted it.
     Deleted,
+}
+
+/// Copy of a disk that is out of reach, on a node that is about to be removed.
+struct NeededCopy {
+    of: GroupName,
+    /// True if no other node within reach has a replica.
+    is_only: bool,
+    /// False for a copy in the trash.
+    is_replica: bool,
+}
+
+impl NeededCopy {
+    fn description(&self) -> &'static str {
+        match (self.is_replica, self.is_only) {
+            (true, true) => "the only copy within reach",
+            (true, false) => "what may be the newest copy",
+            (false, _) => "in its trash what may be the newest copy",
+        }
+    }
+
+    /// Returns the command that brings the disk back within reach.
+    fn command(&self) -> String {
+        if self.is_only && !self.is_replica {
+            return format!("`blixard trash restore {}`", self.of.as_str());
+        }
+        self.of.command("failover")
+    }
 }
 
 impl GroupName {
@@ -91,26 +118,47 @@ impl State {
         }
     }
 
-    /// Returns the VMs and volumes of other nodes of which a node has a copy, while no other `reachable` node has one.
-    fn last_copies_on(&self, node: NodeId, reachable: &BTreeSet<NodeId>) -> Vec<GroupName> {
+    /// Returns the copies on a node that may be the best ones left, because no `reachable` node has the disk itself.
+    fn needed_copies_on(
+        &self,
+        node: NodeId,
+        reachable: &BTreeSet<NodeId>,
+        in_trash: &BTreeSet<DiskId>,
+    ) -> Vec<NeededCopy> {
         let is_at_hand = |other: &NodeId| *other != node && reachable.contains(other);
-        let is_last = |disk: &DiskId| {
-            let copies = self.nodes_with_copy(*disk);
-            let is_needed = match self.original_of(*disk) {
+        let salvages = self.storage.salvages.values();
+        let mut disks = self.disks_on(node);
+        disks.extend(salvages.flat_map(|salvage| salvage.disks()));
+        disks.extend(in_trash);
+
+        let mut needed = Vec::new();
+        for disk in disks {
+            let is_out_of_reach = match self.original_of(disk) {
                 Original::On(own) | Original::Promoting(own) => own != node && !is_at_hand(&own),
                 Original::Missing(_) => true,
                 Original::Deleted => false,
             };
-            is_needed && copies.contains(&node) && !copies.iter().any(is_at_hand)
-        };
-        let salvages = self.storage.salvages.values();
-        let mut disks = self.disks_on(node);
-        disks.extend(salvages.flat_map(|salvage| salvage.disks()));
-        disks
-            .into_iter()
-            .filter(is_last)
-            .filter_map(|disk| self.name_of_disk(disk))
-            .collect()
+            let copies = self.nodes_with_copy(disk);
+            let is_only = !copies.iter().any(is_at_hand);
+            // The state does not know which copy is the newest, so each copy within reach counts.
+            if !is_out_of_reach || !(is_only || reachable.contains(&node)) {
+                continue;
+            }
+
+            // A replica that is to be deleted is intact until its node reports the deletion.
+            let is_dropped = self.replica(disk, node).is_some_and(|it| !it.is_wanted());
+            let is_replica = copies.contains(&node) || is_dropped;
+            if let Some(of) = self.name_of_disk(disk)
+                && (is_replica || in_trash.contains(&disk))
+            {
+                needed.push(NeededCopy {
+                    of,
+                    is_only,
+                    is_replica,
+                });
+            }
+        }
+        needed
     }
 
     /// Returns the VMs for which a node keeps last writes or snapshots from before a failover.
@@ -122,17 +170,25 @@ impl State {
             .collect()
     }
 
-    /// Checks that the removal of a node takes no last copy of another node's disk with it.
+    /// Checks that the removal of a node does not take the best copy of another node's disk. `in_trash` lists the disks in
+    /// the node's trash, which the state does not know.
     ///
     /// # Errors
     /// The copies, with the next step.
-    pub fn check_last_copies(&self, node: NodeId, reachable: &BTreeSet<NodeId>) -> Checked {
-        let last = self.last_copies_on(node, reachable);
-        if let Some(first) = last.first() {
+    pub fn check_last_copies(
+        &self,
+        node: NodeId,
+        reachable: &BTreeSet<NodeId>,
+        in_trash: &BTreeSet<DiskId>,
+    ) -> Checked {
+        let needed = self.needed_copies_on(node, reachable, in_trash);
+        if let Some(first) = needed.first() {
+            let description = first.description();
+            let alike = needed.iter().filter(|it| it.description() == description);
             return Err(Rejection::Impossible(format!(
-                "node {node} has the only copy within reach of {}: run {} first, or add --force",
-                listed(last.iter()),
-                first.command("failover")
+                "node {node} has {description} of {}: run {} first, or add --force",
+                listed(alike.map(|it| &it.of)),
+                first.command()
             )));
         }
         // A node that is lost cannot hand them over, and its removal is the usual end of a failover.
@@ -147,13 +203,19 @@ impl State {
     }
 
     /// Returns a sentence for each thing that the forced removal of a node gives up.
-    pub fn losses_of_removal(&self, node: NodeId, reachable: &BTreeSet<NodeId>) -> Vec<String> {
+    pub fn losses_of_removal(
+        &self,
+        node: NodeId,
+        reachable: &BTreeSet<NodeId>,
+        in_trash: &BTreeSet<DiskId>,
+    ) -> Vec<String> {
         let mut losses = Vec::new();
         for group in self.groups_on(node) {
             losses.extend(self.losses_of_group(&group, node));
         }
-        for name in self.last_copies_on(node, reachable) {
-            losses.push(format!("{name} loses its only copy within reach."));
+        for copy in self.needed_copies_on(node, reachable, in_trash) {
+            let description = copy.description();
+            losses.push(format!("Node {node} has {description} of {}.", copy.of));
         }
         for name in self.vms_with_files_left_on(node) {
             losses.push(format!(
@@ -209,13 +271,15 @@ impl State {
             .collect()
     }
 
-    /// Returns the next step for a group whose disks no `reachable` node has, if another node has a copy.
+    /// Returns the next step for a group with a disk that no `reachable` node has.
     pub fn way_to_recover(&self, id: DiskId, reachable: &BTreeSet<NodeId>) -> Option<String> {
-        let group = self.group_for_failover(id)?;
+        let Some(group) = self.group_for_failover(id) else {
+            return self.way_to_awaited_volume(VmId(id.0), reachable);
+        };
         let first = group.disks[0].id;
         match self.original_of(first) {
             Original::On(node) | Original::Promoting(node) if reachable.contains(&node) => {
-                return None;
+                return self.way_to_awaited_volume(group.vm()?, reachable);
             }
             Original::Deleted => return None,
             _ => {}
@@ -224,14 +288,41 @@ impl State {
         let mut copies = self.nodes_with_copy(first);
         copies.retain(|node| Some(*node) != group.node);
         let command = group.name.command("failover");
-        match copies.intersection(reachable).next() {
-            Some(node) => Some(format!("{command} continues from the copy on node {node}")),
-            None => {
-                let node = copies.first()?;
-                Some(format!(
-                    "node {node} has a copy: start it, then run {command}"
-                ))
-            }
+        if let Some(node) = copies.intersection(reachable).next() {
+            return Some(format!("{command} continues from the copy on node {node}"));
         }
+        if let Some(node) = copies.first() {
+            return Some(format!(
+                "node {node} has a copy: start it, then run {command}"
+            ));
+        }
+
+        let vm = group.vm()?;
+        if !self.may_have_copy_in_trash(vm) || self.points_of(vm).is_restoring() {
+            return None;
+        }
+        let name = group.name.as_str();
+        Some(format!(
+            "the trash may have a copy: run `blixard trash restore {name}`"
+        ))
+    }
+
+    /// Returns the next step for a VM that waits for a volume whose node is not `reachable`.
+    fn way_to_awaited_volume(&self, vm: VmId, reachable: &BTreeSet<NodeId>) -> Option<String> {
+        let volume = self.awaited_volume(vm).filter(|volume| volume.is_made)?;
+        let node = volume.node.filter(|node| !reachable.contains(node))?;
+        let name = &volume.definition.name;
+        Some(format!(
+            "volume {name} is on node {node}, which does not answer: start that node, run `blixard volume failover \
+             {name}`, or go on with `blixard volume detach {name}`"
+        ))
+    }
+
+    /// Returns true if a VM has had replicas or another node, whose files go to the trash.
+    pub(crate) fn may_have_copy_in_trash(&self, vm: VmId) -> bool {
+        let has_moved = self.vms.get(&vm).is_some_and(|vm| vm.epoch > 1);
+        let record = self.disks.get(&DiskId::of_vm(vm));
+        self.level >= FeatureLevel::FOURTH
+            && record.is_some_and(|it| it.is_made && (has_moved || it.has_had_replica))
     }
 }

@@ -312,7 +312,7 @@ impl LaunchError {
     pub(crate) fn missing_disk(path: &Path) -> Self {
         let detail = format!(
             "the vm's disk {} is missing, and is never replaced by an empty one; restore the file and start the vm \
-             again, or delete the vm",
+             again, look into `blixard trash list`, or delete the vm",
             path.display()
         );
         Self::Unsuitable { detail }

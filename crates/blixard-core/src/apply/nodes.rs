@@ -163,7 +163,7 @@ impl State {
             )));
         }
         if self.level >= FeatureLevel::FOURTH {
-            self.check_last_copies(id, &self.nodes_in_reach())?;
+            self.check_last_copies(id, &self.nodes_in_reach(), &BTreeSet::new())?;
         }
         let last = || {
             self.images
@@ -221,13 +221,8 @@ impl State {
 
     /// Forgets what belongs to a VM's disk of which no whole copy is left.
     pub(super) fn forget_own_disk(&mut self, vm: VmId) {
-        // A trash may have a copy of a VM that has had replicas or another node. Without the record, the VM would start on
-        // an empty disk.
-        let has_moved = self.vms.get(&vm).is_some_and(|vm| vm.epoch > 1);
-        let record = self.disks.get(&DiskId::of_vm(vm));
-        let may_have_copy = self.level >= FeatureLevel::FOURTH
-            && record.is_some_and(|it| it.is_made && (has_moved || it.has_had_replica));
-        if !may_have_copy {
+        // Without the record, the VM would start on an empty disk.
+        if !self.may_have_copy_in_trash(vm) {
             self.forget_disk_of(vm);
         }
         self.leave_salvages_of(vm);

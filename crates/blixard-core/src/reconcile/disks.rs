@@ -31,14 +31,18 @@ impl State {
 }
 
 impl LocalView {
-    /// Returns the VMs that have files on this host, although the state does not place them here. They stay until an
-    /// operator removes them.
+    /// Returns the VMs that have files on this host, although the state does not place them here, or has placed them
+    /// here anew.
     pub fn stray_vms<'a>(&'a self, me: NodeId, state: &'a State) -> impl Iterator<Item = VmId> {
-        let node_of = |id: &VmId| Some(state.vms.get(id)?.placement?.node);
-        self.vms
-            .keys()
-            .copied()
-            .filter(move |id| node_of(id) != Some(me))
+        let is_stray = move |(id, found): &(&VmId, &LocalVm)| {
+            let made_for = Placement {
+                node: me,
+                epoch: found.epoch,
+            };
+            state.node_of_disk(DiskId::of_vm(**id)) != Some(me)
+                || state.is_superseded(**id, made_for)
+        };
+        self.vms.iter().filter(is_stray).map(|(id, _)| *id)
     }
 }
 

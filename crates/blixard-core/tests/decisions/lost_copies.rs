@@ -9,23 +9,28 @@
 //! hosts.rs    the files and guests of hosts, and the work of agents and of the leader
 //! duties.rs   the work of nodes on volumes, replicas, moves and the trash
 //! oracle.rs   the expectations
+//! found.rs    fixed sequences
 //! ```
 //!
 //! `BLIXARD_SEED=n` runs one seed alone. A failure prints the shortest sequence that was found for each finding.
 
 mod duties;
+mod found;
 mod hosts;
 mod oracle;
 mod steps;
 
 use std::collections::BTreeMap;
 
-use blixard_core::{Change, Command, FeatureLevel, NodeId, Outcome, State, UnixMs};
+use blixard_core::{
+    Change, Command, DiskId, FeatureLevel, NodeId, Outcome, PointId, State, UnixMs,
+};
 
 use crate::disks::raise_to;
 use crate::generator::{by_node, by_user, cluster};
+use crate::points::add_nas;
 use crate::rng::Rng;
-use hosts::Host;
+use hosts::{Content, Host};
 use oracle::{Finding, Oracle};
 use steps::Step;
 
@@ -38,6 +43,10 @@ const STEPS: usize = 24;
 struct World {
     state: State,
     hosts: BTreeMap<NodeId, Host>,
+    /// The node that each number of a step means.
+    places: [NodeId; NODES as usize],
+    /// The backups on the target, each with the content of all its disks.
+    backups: BTreeMap<PointId, BTreeMap<DiskId, Content>>,
     oracle: Oracle,
     /// The time. Each write has its own, which also names the content that it leaves.
     now_ms: u64,
@@ -51,10 +60,13 @@ impl World {
     fn new() -> Self {
         let mut state = cluster(NODES);
         raise_to(&mut state, FeatureLevel::LATEST);
+        state.apply(&by_user(0, add_nas())).unwrap();
         state.build_index();
         let hosts = state.nodes.keys().map(|id| (*id, Host::default()));
         Self {
             hosts: hosts.collect(),
+            places: [1, 2, 3].map(NodeId),
+            backups: BTreeMap::new(),
             state,
             oracle: Oracle::default(),
             now_ms: 10_000,
@@ -130,7 +142,10 @@ fn number_in(variable: &str) -> Option<u64> {
 fn no_sequence_of_commands_and_faults_loses_a_copy() {
     let seeds = match (number_in("BLIXARD_SEED"), number_in("BLIXARD_E2E_ROUNDS")) {
         (Some(seed), _) => seed..seed + 1,
-        (None, Some(rounds)) => 0..rounds * SEEDS_PER_ROUND,
+        (None, Some(rounds)) => {
+            let first = number_in("BLIXARD_E2E_SEED").unwrap_or(0);
+            first..first + rounds * SEEDS_PER_ROUND
+        }
         (None, None) => 0..SEEDS,
     };
 

@@ -114,7 +114,7 @@ struct AgentState {
     /// evicted.
     has_strays: bool,
     /// VMs with files here that were not placed here at the last round.
-    stray_vms: Vec<VmId>,
+    stray_vms: Vec<(VmId, u64)>,
     /// VMs whose promotion keeps failing, with the reason.
     promotion_failures: BTreeMap<VmId, String>,
     /// Time of the last check of the disk usage of images.
@@ -314,10 +314,10 @@ impl Agent {
             .inner
             .raft
             .read(|state| blixard_core::reconcile(self.inner.me, state, &local, clock::now()));
-        let stray_vms = self
-            .inner
-            .raft
-            .read(|state| local.stray_vms(self.inner.me, state).collect());
+        let stray_vms = self.inner.raft.read(|state| {
+            let strays = local.stray_vms(self.inner.me, state);
+            strays.map(|id| (id, local.vms[&id].epoch)).collect()
+        });
         self.agent_state().stray_vms = stray_vms;
         self.execute(plan.actions).await;
         self.report_failed_fetches(&local);
@@ -417,8 +417,8 @@ impl Agent {
         }
     }
 
-    /// Returns the VMs whose files this node keeps although they are not placed here.
-    pub(crate) fn stray_vms(&self) -> Vec<VmId> {
+    /// Returns the VMs whose folder on this node is not that of their placement, each with the epoch of the folder.
+    pub(crate) fn stray_vms(&self) -> Vec<(VmId, u64)> {
         self.agent_state().stray_vms.clone()
     }
 

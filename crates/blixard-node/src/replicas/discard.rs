@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use blixard_api::{TrashEntry, TrashReason};
 use blixard_core::{
-    DiskId, FeatureLevel, NodeId, Original, PointId, Replica, State, StorageReport,
+    DiskId, FeatureLevel, NodeId, Original, Placement, PointId, Replica, State, StorageReport,
 };
 use blixard_hypervisor::{Place, VmState};
 use blixard_runtime::tasks;
@@ -107,9 +107,10 @@ impl Replicas {
         }
         self.on_trash(Trash::take_set_aside).await?;
 
-        for vm in self.inner.agent.stray_vms() {
+        for (vm, epoch) in self.inner.agent.stray_vms() {
             let disk = DiskId::of_vm(vm);
-            let is_known = move |state: &State| state.knows_folder(disk, me);
+            let made_for = Placement { node: me, epoch };
+            let is_known = move |state: &State| state.knows_vm_folder(vm, made_for);
             self.discard_stray(disk, is_known, move |replicas| {
                 let files = &replicas.inner.files;
                 let found = files.driver.list().map_err(io::Error::other)?;

@@ -371,10 +371,8 @@ impl Replicas {
         let mark = random_id()?;
         let (group, info, receivers) = self.inner.raft.read(|state| {
             let group = self.group_for(state, id, node)?;
-            let is_restoring = group
-                .vm()
-                .is_some_and(|vm| state.points_of(vm).is_restoring());
-            if is_restoring || state.promotion_of(&group).is_some() || ids_of(&group) != disks {
+            state.check_source(&group).map_err(io::Error::other)?;
+            if ids_of(&group) != disks {
                 return Err(io::Error::other(format!(
                     "the disks of {} are being changed",
                     group.name

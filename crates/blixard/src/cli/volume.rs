@@ -415,7 +415,7 @@ async fn detach(
         let unplugged = client.unplug(vm, name).await;
         unplugged.map_err(|error| {
             anyhow::Error::from(error).context(format!(
-                "VM {vm} no longer lists volume {name}, but still has it"
+                "VM {vm} no longer lists volume {name}, but still has it until its node answers or it fails over"
             ))
         })?;
     }

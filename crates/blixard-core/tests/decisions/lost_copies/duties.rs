@@ -2,7 +2,7 @@
 
 use blixard_core::{
     BlobHash, Change, DiskDuty, DiskGroup, DiskId, Migration, MoveChange, MoveStage, MoveStep,
-    NodeId, Original, PointId, Replica, StorageReport, UnixMs, VmId,
+    NodeId, Original, Placement, PointId, Replica, StorageReport, UnixMs, VmId,
 };
 
 use super::World;
@@ -98,10 +98,8 @@ impl World {
                 .is_some_and(Replica::is_wanted)
                 && self.hosts[&source].disks.contains_key(disk)
         };
-        let is_restoring = self.state.points_of(VmId(id.0)).is_restoring();
         let can_serve = source != node
-            && self.state.promotion_of(&group).is_none()
-            && !is_restoring
+            && self.state.check_source(&group).is_ok()
             && !self.hosts[&node].is_full
             && ids_of(&group).iter().all(is_ready);
         can_serve.then_some((group, source))
@@ -200,7 +198,8 @@ impl World {
         let host = &self.hosts[&node];
         let has_point =
             |disk: &DiskId| host.replicas.get(disk).is_some_and(|it| it.point.is_some());
-        if !disks.iter().all(has_point) || host.vms.get(&vm).is_some_and(is_running) {
+        let has_earlier_guest = disks.contains(&id) && host.vms.get(&vm).is_some_and(is_running);
+        if !disks.iter().all(has_point) || has_earlier_guest {
             return;
         }
 
@@ -296,8 +295,14 @@ impl World {
     pub(super) fn discard_strays(&mut self, node: NodeId) {
         for disk in Vec::from_iter(self.hosts[&node].disks.keys().copied()) {
             let vm = VmId(disk.0);
-            let has_guest = self.hosts[&node].vms.get(&vm).is_some_and(is_running);
-            if !has_guest && !self.state.knows_folder(disk, node) {
+            let is_known = match self.hosts[&node].vms.get(&vm) {
+                Some(found) => {
+                    let epoch = found.epoch;
+                    is_running(found) || self.state.knows_vm_folder(vm, Placement { node, epoch })
+                }
+                None => self.state.knows_folder(disk, node),
+            };
+            if !is_known {
                 self.host(node).vms.remove(&vm);
                 let file = self.host(node).disks.remove(&disk);
                 self.discard(node, disk, file, true);

@@ -71,6 +71,11 @@ pub(super) fn ids_of(group: &DiskGroup) -> Vec<DiskId> {
 }
 
 impl Host {
+    fn contents_of(&self, disks: &[DiskId]) -> BTreeMap<DiskId, Content> {
+        let content_of = |disk: &DiskId| Some((*disk, self.disks.get(disk)?.content));
+        disks.iter().filter_map(content_of).collect()
+    }
+
     pub(super) fn end_guest(&mut self, vm: VmId, is_requested: bool, at_ms: u64) {
         if let Some(found) = self.vms.get_mut(&vm).filter(|found| is_running(found)) {
             found.state = exited(is_requested, at_ms);
@@ -430,12 +435,19 @@ impl World {
                 self.oracle.expect_snapshot(id, vm);
                 JobResult::Made(self.save_snapshot(node, vm, id, &disks))
             }
+            JobTask::Backup(_) if host.disks.contains_key(&own) => {
+                let disks = self.state.ready_volumes(vm).map(|(disk, _)| disk);
+                let contents = host.contents_of(&Vec::from_iter(disks.chain([own])));
+                self.backups.insert(id, contents);
+                JobResult::Made(Point::new(id, UnixMs(self.now_ms), Consistency::Crash))
+            }
             JobTask::Restore(source) => {
                 let contents = match source {
                     RestoreSource::Snapshot(_, point) => host
                         .disks
                         .get(&own)
                         .and_then(|file| file.snapshots.get(point).cloned()),
+                    RestoreSource::Backup(_, point) => self.backups.get(point).cloned(),
                     RestoreSource::Vm(original) => host
                         .disks
                         .get(&DiskId::of_vm(*original))
@@ -459,8 +471,7 @@ impl World {
         disks: &[DiskId],
     ) -> Point {
         let host = self.host(node);
-        let content_of = |disk: &DiskId| Some((*disk, host.disks.get(disk)?.content));
-        let contents = disks.iter().filter_map(content_of).collect();
+        let contents = host.contents_of(disks);
         let own = host.disks.get_mut(&DiskId::of_vm(vm)).unwrap();
         own.snapshots.insert(id, contents);
         Point::new(id, UnixMs(self.now_ms), Consistency::Crash)

@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use blixard_core::{Change, DiskGroup, DiskId, MoveChange, MoveStep, NodeId, PointId, Power, VmId};
+use blixard_core::{Change, DiskGroup, DiskId, NodeId, PointId, Power, VmId};
 
 use super::World;
-use super::hosts::{Content, File, Host, is_running};
+use super::hosts::{Content, File, Host, Trashed, is_running};
 
 /// A broken expectation.
 #[derive(Debug)]
@@ -69,6 +69,12 @@ impl Oracle {
         branch.is_some_and(|branch| branch.contains(&content))
     }
 
+    /// Returns the last write that has led both to a content and to the newest one.
+    fn last_common_write(&self, disk: DiskId, content: Content) -> Option<Content> {
+        std::iter::successors(Some(content), |it| self.parents.get(it).copied())
+            .find(|it| self.is_on_present_branch(disk, *it))
+    }
+
     pub(super) fn record_write(&mut self, disk: DiskId, before: Content, after: Content) {
         if self.is_given_up(disk) {
             return;
@@ -127,6 +133,34 @@ impl World {
         })
     }
 
+    /// Returns the newest content that a host has of a disk. Writes that a failover has given up do not count.
+    fn best_copy(&self, host: &Host, disk: DiskId) -> Option<Content> {
+        let is_present = |content: &Content| self.oracle.is_on_present_branch(disk, *content);
+        host.copies(disk).filter(is_present).max()
+    }
+
+    /// Notes that a user has emptied the trash of the hosts that are up, after a question that names each entry.
+    pub(super) fn expect_empty_trash(&mut self, deleted: &[Trashed]) {
+        for Trashed { disk, file, .. } in deleted {
+            for id in file.snapshots.keys() {
+                if !self
+                    .hosts
+                    .values()
+                    .any(|host| host.has_snapshot_in_use(*id))
+                {
+                    self.oracle.snapshots.remove(id);
+                }
+            }
+            if self
+                .hosts
+                .values()
+                .all(|host| host.copies(*disk).next().is_none())
+            {
+                self.oracle.forget(*disk);
+            }
+        }
+    }
+
     /// Notes that a node is about to give up a whole replica.
     pub(super) fn expect_drop(&mut self, node: NodeId, disk: DiskId) {
         let newest = self.oracle.newest(disk);
@@ -180,9 +214,30 @@ impl World {
             self.oracle.left_volumes.insert((from, group.id));
             self.oracle.left_volumes.remove(&(to, group.id));
         }
+        self.check_choice(group, to);
         for disk in &group.disks {
             let content = self.hosts[&to].replicas[&disk.id].content;
             self.oracle.continue_from(disk.id, content);
+        }
+    }
+
+    /// Checks that no replica that could have taken over has more writes than the chosen one.
+    fn check_choice(&mut self, group: &DiskGroup, chosen: NodeId) {
+        let disk = group.disks[0].id;
+        let content_on = |node: NodeId| {
+            self.point_on(node, group)?;
+            let content = self.hosts[&node].replicas[&disk].content;
+            self.oracle.last_common_write(disk, content)
+        };
+        let mut others = self.state.replicas_of(group);
+        others
+            .retain(|node, it| it.is_whole() && self.is_up(*node) && !self.state.is_fenced(*node));
+        if let Some(better) = others
+            .keys()
+            .find(|it| content_on(**it) > content_on(chosen))
+        {
+            let detail = format!("disk {disk} goes to node {chosen}, and not to node {better}");
+            self.oracle.report("a failover to an older copy", detail);
         }
     }
 
@@ -190,12 +245,18 @@ impl World {
     pub(super) fn expect_removal(&mut self, node: NodeId, removed: Host, is_forced: bool) {
         for disk in Vec::from_iter(self.oracle.branches.keys().copied()) {
             let has_copy = |host: &Host| host.copies(disk).next().is_some();
-            let had_copy = removed.copies_in_use(disk).next().is_some()
-                && !self.oracle.left_volumes.contains(&(node, disk));
-            if !is_forced && had_copy && !self.live_hosts().any(has_copy) {
-                let detail = format!("no host that is up has disk {disk}");
+            let is_left = self.oracle.left_volumes.contains(&(node, disk));
+            let had_copy = removed.copies_in_use(disk).next().is_some();
+            let is_last = had_copy && !self.live_hosts().any(has_copy);
+            let best_left = self
+                .live_hosts()
+                .filter_map(|it| self.best_copy(it, disk))
+                .max();
+            let is_newest = !removed.is_dead && self.best_copy(&removed, disk) > best_left;
+            if !is_forced && !is_left && (is_last || is_newest) {
+                let detail = format!("node {node} had disk {disk}");
                 self.oracle
-                    .report("the last living copy is removed", detail);
+                    .report("the best living copy is removed", detail);
             }
             if !self.hosts.values().any(has_copy) {
                 self.oracle.forget(disk);
@@ -318,10 +379,7 @@ impl World {
     fn follow_advice(&mut self, disk: DiskId) -> Result<(), String> {
         let up = self.up_nodes();
         let vm = VmId(disk.0);
-        if let Some(migration) = self.state.moves.active.get(&vm) {
-            let cancel = MoveStep::Cancel("a user has cancelled it".to_owned());
-            self.ask(Change::Move(MoveChange::Step(vm, migration.id, cancel)));
-        }
+        self.cancel_move(vm);
         let advice = self.state.way_to_recover(disk, &up);
         if !advice.is_some_and(|advice| advice.contains("continues from")) {
             // `doctor` names the entries of the trash that may be last copies.
@@ -334,7 +392,10 @@ impl World {
         }
         match self.fail_over(disk) {
             Err(refusal) if refusal.contains("volume detach") => {
-                self.detach_from(VmId(disk.0));
+                if refusal.contains("vm stop") {
+                    self.stop(vm);
+                }
+                self.detach_from(vm);
                 self.fail_over(disk)
             }
             result => result,
@@ -365,7 +426,18 @@ impl World {
         }
 
         let vm = VmId(disk.0);
-        if self.state.vms.contains_key(&vm) && self.state.awaited_volume(vm).is_none() {
+        if let Some(volume) = self.state.awaited_volume(vm) {
+            // The failure of a start names the commands for a volume whose node was removed.
+            let advice = self.state.way_to_recover(disk, &self.up_nodes());
+            if volume.node.is_some() && !advice.is_some_and(|it| it.contains("volume detach")) {
+                return self
+                    .oracle
+                    .report("a wait without a reason", format!("{volume:?}"));
+            }
+            self.stop(vm);
+            self.detach_from(vm);
+        }
+        if self.state.vms.contains_key(&vm) {
             self.ask(Change::StartVm(vm));
             self.settle();
             if !self.runs(vm) {

@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 
 use blixard_core::{
-    Change, DefineVm, DiskId, DiskOwner, Failover, Job, JobTask, Migration, MoveChange, NodeId,
-    Original, PointId, Promotion, ReplicaAnswer, RestartPolicy, Restoration, RestoreSource,
-    TrashChange, UnixMs, VmDefinition, VmId, VmSpec,
+    Change, DefineVm, DiskId, DiskOwner, Failover, Job, JobTask, Migration, MoveChange, MoveStep,
+    NodeId, Original, PointId, Promotion, ReplicaAnswer, RestartPolicy, Restoration, RestoreSource,
+    SecretHash, TokenId, TrashChange, UnixMs, VmDefinition, VmId, VmSpec,
 };
 
+use super::hosts::Host;
 use super::{NODES, World};
 use crate::generator::{spec, vm_id};
+use crate::points::nas;
 use crate::rng::Rng;
 use crate::storage::{define, disk, name};
 
@@ -17,7 +19,7 @@ use crate::storage::{define, disk, name};
 const VMS: u8 = 2;
 const VOLUME: u8 = 1;
 /// Number of kinds of random steps. Frequent steps have several.
-const KINDS: u64 = 56;
+const KINDS: u64 = 65;
 
 /// A step. Numbers name a VM or a host.
 #[derive(Debug, Clone, Copy)]
@@ -34,18 +36,27 @@ pub(super) enum Step {
     Snapshot(u8),
     DeleteSnapshot(u8),
     RestoreSnapshot(u8),
+    BackUp(u8),
+    RestoreBackup(u8),
+    CancelJobs(u8),
+    Grow(u8),
     /// Makes the second VM a copy of the first.
     Clone,
     Migrate(u8, u8),
+    CancelMove(u8),
     FailOver(u8),
     DefineVolume(u8),
     Attach(u8),
     Detach(u8),
+    ForceDetach(u8),
     DeleteVolume,
     FailOverVolume,
     Purge(u8),
     RestoreFromTrash(u8),
     RestoreVolume,
+    EmptyTrash,
+    /// A new host takes the place of a removed one.
+    Join,
     Drain(u8),
     Uncordon(u8),
     Remove(u8),
@@ -55,6 +66,8 @@ pub(super) enum Step {
     /// The guest prints the last line of a panic, and writes on.
     GuestPrintsPanic(u8),
     Dies(u8),
+    /// All hosts but this one die at once.
+    OthersDie(u8),
     /// The host of this VM dies.
     HostOfDies(u8),
     Returns(u8),
@@ -145,27 +158,31 @@ impl Step {
             46 | 47 => Self::RestoreFromTrash(vm),
             48 if rng.one_in(4) => Self::Purge(vm),
             48 => Self::RestoreVolume,
+            49 => Self::BackUp(vm),
+            50 => Self::RestoreBackup(vm),
+            51 => Self::CancelJobs(vm),
+            52 => Self::Grow(vm),
+            53 => Self::CancelMove(vm),
+            54 => Self::ForceDetach(vm),
+            55 => Self::EmptyTrash,
+            56 => Self::Join,
+            57 => Self::OthersDie(host),
             _ => Self::Returns(host),
         }
     }
 }
 
-fn node(host: u8) -> NodeId {
-    NodeId(host.into())
-}
-
 impl World {
     pub(super) fn take(&mut self, step: Step) {
+        let places = self.places;
+        let node = |host: u8| places[usize::from(host) - 1];
         match step {
             Step::Create(vm) => self.create(vm),
             Step::SetHa(vm, is_on) => self.edit(vm, |it| it.ha = is_on),
             Step::SetReplicas(vm, count) => self.edit(vm, |it| it.replicas = count),
             Step::SetRestart(vm, policy) => self.edit(vm, |it| it.restart = policy),
             Step::Start(vm) => drop(self.ask(Change::StartVm(vm_id(vm)))),
-            Step::Stop(vm) => {
-                let id = vm_id(vm);
-                self.discard_memory(id, Change::StopVm { id, timeout_ms: 0 });
-            }
+            Step::Stop(vm) => self.stop(vm_id(vm)),
             Step::Restart(vm) => {
                 let id = vm_id(vm);
                 self.discard_memory(id, Change::RestartVm { id, timeout_ms: 0 });
@@ -189,10 +206,18 @@ impl World {
             }
             Step::RestoreSnapshot(vm) => {
                 if let Some(id) = self.last_snapshot(vm_id(vm)) {
-                    let source = RestoreSource::Snapshot(vm_id(vm), id);
-                    self.add_job(vm_id(vm), JobTask::Restore(source));
+                    self.ask_for_restore(vm_id(vm), RestoreSource::Snapshot(vm_id(vm), id));
                 }
             }
+            Step::BackUp(vm) => drop(self.add_job(vm_id(vm), JobTask::Backup(nas()))),
+            Step::RestoreBackup(vm) => {
+                if let Some(last) = &self.state.points_of(vm_id(vm)).last_backup {
+                    self.ask_for_restore(vm_id(vm), RestoreSource::Backup(nas(), last.point.id));
+                }
+            }
+            Step::CancelJobs(vm) => drop(self.ask(Change::CancelJobs(vm_id(vm)))),
+            Step::Grow(vm) => self.edit(vm, |it| it.disks[0].size.0 += 1),
+            Step::CancelMove(vm) => self.cancel_move(vm_id(vm)),
             Step::Clone => self.clone_vm(),
             Step::Migrate(vm, host) => self.migrate(vm_id(vm), node(host)),
             Step::FailOver(vm) => drop(self.fail_over(DiskId::of_vm(vm_id(vm)))),
@@ -203,6 +228,7 @@ impl World {
             }
             Step::Attach(vm) => self.edit(vm, |it| it.volumes = vec![name(VOLUME)]),
             Step::Detach(vm) => self.edit(vm, |it| it.volumes.clear()),
+            Step::ForceDetach(vm) => self.force_detach(vm_id(vm)),
             Step::DeleteVolume => {
                 if self.ask(Change::DeleteVolume(disk(VOLUME))) {
                     self.oracle.give_up(disk(VOLUME));
@@ -220,6 +246,8 @@ impl World {
             }
             Step::RestoreFromTrash(vm) => drop(self.restore_from_trash(DiskId::of_vm(vm_id(vm)))),
             Step::RestoreVolume => drop(self.restore_from_trash(disk(VOLUME))),
+            Step::EmptyTrash => self.empty_trash(),
+            Step::Join => self.join(),
             Step::Drain(host) => drop(self.ask(Change::Move(MoveChange::Drain(node(host), true)))),
             Step::Uncordon(host) => drop(self.ask(Change::Move(MoveChange::Uncordon(node(host))))),
             Step::Remove(host) => self.remove(node(host), false),
@@ -228,6 +256,11 @@ impl World {
             Step::GuestEnds(vm) => self.end_guest(vm_id(vm)),
             Step::GuestPrintsPanic(vm) => self.print_panic(vm_id(vm)),
             Step::Dies(host) => self.kill(node(host)),
+            Step::OthersDie(host) => {
+                for other in places.into_iter().filter(|other| *other != node(host)) {
+                    self.kill(other);
+                }
+            }
             Step::HostOfDies(vm) => {
                 if let Some(node) = self.node_of(vm_id(vm)) {
                     self.kill(node);
@@ -304,6 +337,68 @@ impl World {
         if self.ask(change) {
             self.oracle.memories.remove(&vm);
         }
+    }
+
+    pub(super) fn stop(&mut self, id: VmId) {
+        self.discard_memory(id, Change::StopVm { id, timeout_ms: 0 });
+    }
+
+    /// The API refuses a restore on a node that does not answer.
+    fn ask_for_restore(&mut self, vm: VmId, source: RestoreSource) {
+        if self.node_of(vm).is_none_or(|node| self.is_up(node)) {
+            self.add_job(vm, JobTask::Restore(source));
+        }
+    }
+
+    pub(super) fn cancel_move(&mut self, vm: VmId) {
+        if let Some(migration) = self.state.moves.active.get(&vm) {
+            let cancel = MoveStep::Cancel("a user has cancelled it".to_owned());
+            self.ask(Change::Move(MoveChange::Step(vm, migration.id, cancel)));
+        }
+    }
+
+    fn force_detach(&mut self, vm: VmId) {
+        self.detach_from(vm);
+        let is_detaching = self
+            .state
+            .volumes_of(vm)
+            .any(|(_, it)| self.state.is_detaching(it));
+        if let Some(node) = self.node_of(vm)
+            && is_detaching
+        {
+            self.host(node).plugged.remove(&vm);
+        }
+    }
+
+    fn empty_trash(&mut self) {
+        let mut deleted = Vec::new();
+        for node in self.up_nodes() {
+            let restored = Vec::from_iter(self.state.storage.promotions.values().map(|it| it.id));
+            let entries = self
+                .host(node)
+                .trash
+                .extract_if(.., |id, _| !restored.contains(id));
+            deleted.extend(entries.map(|(_, entry)| entry));
+        }
+        self.expect_empty_trash(&deleted);
+    }
+
+    fn join(&mut self) {
+        let Some(place) = self
+            .places
+            .iter()
+            .position(|it| !self.hosts.contains_key(it))
+        else {
+            return;
+        };
+        let number = self.places.iter().max().unwrap().0 + 1;
+        let mut node = crate::generator::node(number, number as u8);
+        node.version = self.state.level.first_release().to_string();
+        let token = Some((TokenId([1; 8]), SecretHash([1; 32])));
+        let leader = *self.up_nodes().first().unwrap();
+        assert!(self.propose(leader, Change::AdmitNode { node, token }));
+        self.places[place] = NodeId(number);
+        self.hosts.insert(NodeId(number), Host::default());
     }
 
     fn last_snapshot(&self, vm: VmId) -> Option<PointId> {
@@ -414,12 +509,13 @@ impl World {
         if self.up_nodes().iter().all(|other| *other == node) {
             return;
         }
-        if !force
-            && self
-                .state
-                .check_last_copies(node, &self.up_nodes())
-                .is_err()
-        {
+        let answering = self.hosts.get(&node).filter(|host| !host.is_dead);
+        let entries = answering.into_iter().flat_map(|host| host.trash.values());
+        let in_trash = entries.map(|entry| entry.disk).collect();
+        let check = self
+            .state
+            .check_last_copies(node, &self.up_nodes(), &in_trash);
+        if !force && check.is_err() {
             return;
         }
         if self.ask(Change::RemoveNode { node, force }) {

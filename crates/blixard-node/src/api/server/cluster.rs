@@ -1,9 +1,10 @@
 //! Requests about the cluster and its nodes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::extract::State;
-use blixard_core::{BlobHash, Change, NodeId, Settings, elections};
+use blixard_core::{BlobHash, Change, DiskId, NodeId, Settings, elections};
 
 use super::body::Body;
 use super::peer_client::STATUS_TIMEOUT;
@@ -93,22 +94,37 @@ pub(super) async fn losses(
 ) -> Result<Json<Vec<String>>, Fault> {
     server.read_barrier(Freshness::default()).await?;
     let reachable = reachable_nodes(&server).await;
+    let in_trash = disks_in_trash(&server, node, &reachable).await;
     server.inner.raft.read(|state| {
         state
             .nodes
             .get(&node)
             .ok_or(blixard_core::Rejection::UnknownNode(node))?;
-        Ok(Json(state.losses_of_removal(node, &reachable)))
+        Ok(Json(state.losses_of_removal(node, &reachable, &in_trash)))
     })
 }
 
 /// Returns the nodes that the leader hears, or without its view, those that the state knows of no loss of.
-async fn reachable_nodes(server: &Server) -> std::collections::BTreeSet<NodeId> {
+async fn reachable_nodes(server: &Server) -> BTreeSet<NodeId> {
     let seen = server.group_status().await;
     if seen.by_leader {
         return seen.reachable;
     }
     server.inner.raft.read(blixard_core::State::nodes_in_reach)
+}
+
+/// Returns the disks in the trash of a node. A node that is lost, or whose release has no trash, names none.
+async fn disks_in_trash(
+    server: &Server,
+    node: NodeId,
+    reachable: &BTreeSet<NodeId>,
+) -> BTreeSet<DiskId> {
+    if !reachable.contains(&node) {
+        return BTreeSet::new();
+    }
+    let entries = server.inner.replicas.trash_at(node).await;
+    let disks = entries.into_iter().flatten().flat_map(|entry| entry.disks);
+    disks.map(|disk| disk.id).collect()
 }
 
 /// Waits until the protected VMs of another node have moved, or cannot move.
@@ -140,10 +156,11 @@ async fn remove_node(
     if !force && server.earlier_answer(context).is_none() {
         // The state learns only after seconds that a node is lost.
         let reachable = reachable_nodes(server).await;
+        let in_trash = disks_in_trash(server, node, &reachable).await;
         server
             .inner
             .raft
-            .read(|state| state.check_last_copies(node, &reachable))?;
+            .read(|state| state.check_last_copies(node, &reachable, &in_trash))?;
     }
     let own_departure = async {
         tokio::time::sleep(ASK_MEMBERS_AFTER).await;

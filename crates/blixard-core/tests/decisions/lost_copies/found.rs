@@ -1,0 +1,73 @@
+//! Sequences in which long runs have found faults. They are too rare for the seeds of the gate.
+
+use super::steps::Step::{self, *};
+
+#[track_caller]
+fn check(steps: &[Step]) {
+    let finding = super::run(&[&[Create(1), DefineVolume(0)], steps].concat());
+    assert!(finding.is_none(), "{finding:?}");
+}
+
+#[test]
+fn a_removal_spares_a_dropped_replica_that_is_the_last_copy() {
+    check(&[
+        SetHa(1, true),
+        Settle,
+        Dies(2),
+        SetHa(1, false),
+        Settle,
+        HostOfDies(1),
+        Remove(2),
+    ]);
+}
+
+#[test]
+fn a_removal_spares_the_last_copy_in_a_trash() {
+    check(&[
+        SetHa(1, true),
+        Settle,
+        SetHa(1, false),
+        Settle,
+        HostOfDies(1),
+        Remove(2),
+    ]);
+}
+
+#[test]
+fn a_removal_spares_the_newer_of_two_replicas() {
+    check(&[
+        SetReplicas(1, 2),
+        Settle,
+        Fills(3),
+        Settle,
+        HostOfDies(1),
+        Remove(2),
+    ]);
+}
+
+#[test]
+fn no_replica_is_made_from_the_folder_of_an_earlier_placement() {
+    check(&[
+        SetHa(1, true),
+        Settle,
+        Fills(3),
+        HostOfDies(1),
+        Settle,
+        Fills(1),
+        ForceRemove(2),
+        Returns(1),
+        Settle,
+    ]);
+}
+
+#[test]
+fn a_suspended_vm_fails_over_without_its_new_volume() {
+    check(&[
+        SetReplicas(1, 2),
+        Settle,
+        Attach(1),
+        Work(1),
+        Suspend(1),
+        HostOfDies(1),
+    ]);
+}
