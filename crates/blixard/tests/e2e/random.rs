@@ -4,6 +4,10 @@
 pub(crate) struct Random(u64);
 
 impl Random {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self(seed)
+    }
+
     /// Uses the seed in `BLIXARD_E2E_SEED`, or else the fixed one of the test. Prints the seed.
     pub(crate) fn seeded(fixed: u64) -> Self {
         let seed = number_in("BLIXARD_E2E_SEED").unwrap_or(fixed);

@@ -13,11 +13,13 @@ use crate::program::{CommandResult, as_text, eventually};
 
 /// Count with which the disk of a VM begins. A guest on an empty disk does not get that far.
 pub(super) const FIRST_COUNT: u32 = 0x0101_0101;
-const WITNESS: usize = 3;
+pub(super) const WITNESS: usize = 3;
 const SECTOR_BYTES: usize = 512;
 const TEXT_AT: usize = 0x100;
 
-/// Prints the text at [`TEXT_AT`], and then adds 1 to the number in sector 1, nine times a second.
+/// Prints the text at [`TEXT_AT`], and then adds 1 to the number in sector 1, once a second.
+///
+/// The BIOS spins while it waits for the disk. On a busy host, more writes would take the processor from the nodes.
 const BOOT_CODE: &[&[u8]] = &[
     &[0x31, 0xc0],                   // xor ax, ax
     &[0x8e, 0xd8, 0x8e, 0xc0],       // mov ds, ax; mov es, ax
@@ -29,11 +31,13 @@ const BOOT_CODE: &[&[u8]] = &[
     &[0xac, 0x84, 0xc0, 0x74, 0x03], // print: lodsb; test al, al; jz count
     &[0xee, 0xeb, 0xf8], // out dx, al; jmp print
     &[0xb8, 0x01, 0x02], // count: mov ax, read one sector
-    &[0xe8, 0x0f, 0x00], // call disk
+    &[0xe8, 0x13, 0x00], // call disk
     &[0x66, 0xff, 0x06, 0x00, 0x7e], // inc dword [0x7e00]
     &[0xb8, 0x01, 0x03], // mov ax, write one sector
-    &[0xe8, 0x04, 0x00], // call disk
-    &[0xf4, 0xf4, 0xeb, 0xeb], // hlt; hlt; jmp count
+    &[0xe8, 0x08, 0x00], // call disk
+    &[0xb9, 0x12, 0x00], // mov cx, 18 ticks
+    &[0xf4, 0xe2, 0xfd], // rest: hlt; loop rest
+    &[0xeb, 0xe7], // jmp count
     &[0xbb, 0x00, 0x7e], // disk: mov bx, 0x7e00
     &[0xb9, 0x02, 0x00], // mov cx, sector 1
     &[0xba, 0x80, 0x00], // mov dx, first disk
@@ -42,12 +46,6 @@ const BOOT_CODE: &[&[u8]] = &[
 
 pub(super) struct Bench {
     pub(super) cluster: Cluster,
-}
-
-#[track_caller]
-fn succeeds(program: &str, arguments: &[&str]) {
-    let output = Command::new(program).args(arguments).output().unwrap();
-    assert!(output.status.success(), "{output:?}");
 }
 
 impl Bench {
@@ -93,7 +91,12 @@ impl Bench {
         ));
         self.ok(&format!("vm stop {name} --force"));
         self.qemu_io(name, "write -P 1 512 4");
-        self.ok(&format!("vm set {name} --unset node --rpo 2s {flags}"));
+        let rpo = if flags.contains("--rpo") {
+            ""
+        } else {
+            "--rpo 2s"
+        };
+        self.ok(&format!("vm set {name} --unset node {rpo} {flags}"));
         self.ok(&format!("vm start {name} --no-wait"));
         eventually("the first writes", || {
             (self.try_count(name)? > FIRST_COUNT).then_some(())
@@ -171,16 +174,12 @@ impl Bench {
     }
 
     pub(super) fn id(&self, name: &str) -> String {
-        let vm = eventually("the VM", || self.ask_stale(name));
-        vm["id"].as_str().unwrap().to_owned()
-    }
-
-    fn ask_stale(&self, name: &str) -> Option<Value> {
-        let vms = self.cluster.ask(WITNESS, &["vm", "list", "--stale"])?;
-        vms.as_array()?
-            .iter()
-            .find(|vm| vm["name"] == name)
-            .cloned()
+        let name = name.parse().unwrap();
+        let look = || {
+            self.cluster
+                .look(WITNESS, async |client| client.vm(&name).await)
+        };
+        eventually("the VM", look).id.to_string()
     }
 
     /// Changes the disk of a VM that is stopped on node 1.
@@ -209,14 +208,18 @@ impl Bench {
         self.qemu_io(name, &format!("write -s {file} 1M {mib}M"));
     }
 
-    fn count_in(&self, disk: &Path) -> u32 {
-        let raw = self.cluster.env.path("count.raw");
-        succeeds(
-            "qemu-img",
-            &["convert", "-U", "-O", "raw", as_text(disk), as_text(&raw)],
-        );
+    /// Returns the count in a file of a VM, unless the file is gone.
+    pub(super) fn count_in(&self, disk: &Path, name: &str) -> Option<u32> {
+        let raw = self.cluster.env.path(&format!("{name}.raw"));
+        let mut convert = Command::new("qemu-img");
+        convert.args(["convert", "-U", "-O", "raw", as_text(disk), as_text(&raw)]);
+        let output = convert.output().unwrap();
+        if !output.status.success() {
+            assert!(!disk.exists(), "{output:?}");
+            return None;
+        }
         let content = fs::read(raw).unwrap();
-        u32::from_le_bytes(*content[SECTOR_BYTES..].first_chunk().unwrap())
+        Some(u32::from_le_bytes(*content[SECTOR_BYTES..].first_chunk()?))
     }
 
     /// Returns the count in the disk or replica that a host has of a VM. Nothing may write to it.
@@ -225,14 +228,14 @@ impl Bench {
         let id = self.id(name);
         let folders = [vms.join(&id), vms.join("replicas").join(&id)];
         let folder = folders.iter().find(|folder| folder.exists()).unwrap();
-        self.count_in(&folder.join("disk.qcow2"))
+        self.count_in(&folder.join("disk.qcow2"), name).unwrap()
     }
 
     pub(super) fn try_count(&self, name: &str) -> Option<u32> {
-        let file = self.cluster.env.path("export.qcow2");
+        let file = self.cluster.env.path(&format!("{name}.qcow2"));
         let _ = fs::remove_file(&file);
         let export = self.run(&format!("vm export-disk {name} {}", as_text(&file)));
-        (export.code == 0).then(|| self.count_in(&file))
+        (export.code == 0).then(|| self.count_in(&file, name).unwrap())
     }
 
     /// Returns the count in the present disk of a VM.

@@ -1,6 +1,7 @@
 //! Sequences of commands and lost hosts after which no copy of a disk may be gone. The guests are boot sectors that count.
 
 mod bench;
+mod sequence;
 mod series;
 mod trash;
 
@@ -93,6 +94,37 @@ fn the_last_replica_outlasts_all_commands_during_an_outage() {
     bench.ok("vm failover other --yes");
     bench.ok("vm start other");
     assert!(bench.count("other") >= FIRST_COUNT);
+}
+
+#[test]
+fn a_volume_that_is_being_detached_outlasts_its_host() {
+    let mut bench = Bench::start();
+    bench.ok("volume create data --size 4M");
+    bench.create("db", "--replicas 1 --volume data");
+
+    // A guest without an agent keeps its volume.
+    let without_volume = "vms: [{name: db, image: counter, memory: 64M, replicas: 1}]";
+    let file = bench.cluster.env.write("db.yaml", without_volume);
+    bench.ok(&format!("apply -f {file}"));
+    bench.await_output("volume status data", "detaching");
+    bench.kill_host(1);
+    bench.await_output("vm status db", "`blixard vm failover db`");
+    bench.ok("vm failover db --yes");
+    bench.await_output("doctor", "`blixard volume failover data`");
+
+    bench.ok("vm stop db --force");
+    bench.ok("volume attach data db --no-wait");
+    bench.await_output(
+        "vm status db",
+        "volume data is on node 1, which does not answer",
+    );
+    bench.ok("volume failover data --yes");
+    bench.ok("vm start db");
+    let volume = bench.run("volume status data -o json").json();
+    assert!(
+        volume["node"] == 2 && volume["state"] == "attached",
+        "{volume}"
+    );
 }
 
 #[test]

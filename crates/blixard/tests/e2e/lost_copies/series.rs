@@ -1,126 +1,119 @@
-//! Random sequences of commands and lost hosts. Afterwards, the commands that the status names must bring the VM back.
+//! Random sequences of commands and lost hosts. Afterwards, the commands that the status names must bring each VM back.
+//!
+//! Most of the time goes into waits for lost hosts. So each cluster has several VMs, which share its faults, and each of
+//! which gets its own commands. A cluster that fails prints the seed that repeats it.
 
-use std::time::Duration;
+use std::sync::Mutex;
+use std::thread;
 
-use super::bench::{Bench, FIRST_COUNT};
+use super::bench::Bench;
+use super::sequence::{RECOVERY_TIMEOUT, Sequence};
 use crate::program::eventually_within;
 use crate::random::{Random, number_in};
 
-const STEPS: usize = 8;
-/// Sequences for each round of a deep run.
-const SEQUENCES_PER_ROUND: u64 = 5;
-/// Time limit for a recovery. After the loss of the majority, a fence waits for a minute.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
+const STEPS: usize = 10;
+/// VMs of the one cluster in the gate, and of each cluster of a deep run, which has one cluster for each round.
+const VMS_IN_GATE: usize = 2;
+const VMS_PER_ROUND: usize = 5;
+const CLUSTERS_AT_ONCE: usize = 3;
 
-/// Commands that may be refused at any time, but must never cost the disk.
-const COMMANDS: &[&str] = &[
-    "vm set db --ha",
-    "vm set db --ha=off",
-    "vm set db --replicas 1",
-    "vm set db --ha=off --replicas 0",
-    "vm start db --no-wait",
-    "vm stop db --force --no-wait",
-    "vm restart db --force --no-wait",
-    "vm suspend db --no-wait",
-    "vm migrate db --no-wait",
-    "vm failover db --yes",
-    "vm failover db --yes",
-    "trash restore db --yes",
-];
-
-struct Sequence<'a> {
-    bench: &'a mut Bench,
-    dead: Option<usize>,
-    /// Snapshots that a command has confirmed.
-    snapshots: Vec<String>,
+/// Runs work for all VMs at once.
+fn for_each(sequences: &mut [Sequence], work: impl Fn(&mut Sequence) + Sync) {
+    thread::scope(|scope| {
+        for sequence in sequences {
+            scope.spawn(|| work(sequence));
+        }
+    });
 }
 
-impl Sequence<'_> {
-    fn take_step(&mut self, random: &mut Random) {
-        let kind = random.below(COMMANDS.len() as u64 + 6) as usize;
-        match (COMMANDS.get(kind), kind % 3, self.dead) {
-            (Some(line), ..) => {
-                let code = self.bench.run(line).code;
-                println!("{line}: {code}");
-                assert!(matches!(code, 0 | 5..=8), "`{line}` has ended with {code}");
-            }
-            (None, 0, None) => {
-                let name = format!("s{}", self.snapshots.len());
-                let code = self
-                    .bench
-                    .run(&format!("vm snapshot create db {name}"))
-                    .code;
-                println!("snapshot {name}: {code}");
-                self.snapshots.extend((code == 0).then_some(name));
-            }
-            (None, 0 | 1, Some(dead)) => {
-                println!("host {dead} returns");
-                self.bench.start_host(dead);
-                self.dead = None;
-            }
-            (None, _, Some(dead)) => {
-                println!("host {} dies too, and host {dead} returns", 3 - dead);
-                self.bench.kill_host(3 - dead);
-                self.bench.start_host(dead);
-                self.dead = Some(3 - dead);
-            }
-            (None, _, None) => {
-                let host = 1 + random.below(2) as usize;
-                println!("host {host} dies");
-                self.bench.kill_host(host);
-                self.dead = Some(host);
-            }
+/// Kills or starts hosts. Returns the host that is dead afterwards, and a description.
+fn change_hosts(
+    bench: &mut Bench,
+    dead: Option<usize>,
+    random: &mut Random,
+) -> (Option<usize>, String) {
+    let Some(dead) = dead else {
+        let host = 1 + random.below(2) as usize;
+        bench.kill_host(host);
+        return (Some(host), format!("host {host} dies"));
+    };
+    if random.below(2) == 0 {
+        bench.start_host(dead);
+        return (None, format!("host {dead} returns"));
+    }
+    let other = 3 - dead;
+    bench.kill_host(other);
+    bench.start_host(dead);
+    (
+        Some(other),
+        format!("host {other} dies too, and host {dead} returns"),
+    )
+}
+
+fn run_cluster(seed: u64, vms: usize) {
+    let mut random = Random::new(seed);
+    let mut bench = Bench::start();
+    let new = |number| Sequence::new(format!("db{seed}-{number}"), random.below(u64::MAX));
+    let mut sequences: Vec<Sequence> = (0..vms).map(new).collect();
+    for_each(&mut sequences, |it| it.create(&bench));
+
+    let mut dead = None;
+    for _ in 0..STEPS {
+        if random.below(3) > 0 {
+            for_each(&mut sequences, |it| it.take_step(&bench, dead));
+            continue;
         }
+        let fault;
+        (dead, fault) = change_hosts(&mut bench, dead, &mut random);
+        sequences.iter_mut().for_each(|it| it.note(&fault));
     }
 
-    /// Follows the advice of the status, or else the trash, until the guest runs on a host that is up.
-    fn recover(&self) {
-        let bench = &*self.bench;
-        eventually_within(RECOVERY_TIMEOUT, "a guest from a living copy", || {
-            let vm = bench.cluster.vm(3, "db")?;
-            if self.dead.is_none_or(|dead| vm["node"] != dead) {
-                bench.run("vm start db --no-wait");
-                let is_running = vm["phase"] == "running" && vm["live"]["accelerator"].is_string();
-                return is_running.then_some(());
-            }
-            bench.run("vm migrate db --cancel");
-            if vm["options"]["recovery"].is_string() {
-                bench.run("vm failover db --yes");
-            } else if vm["options"]["replicas"][0]["state"] != "whole" {
-                bench.run("trash restore db --yes");
-            }
-            None
+    let removed = dead.filter(|_| random.below(4) == 0);
+    if let Some(host) = removed {
+        let line = format!("cluster remove {host} --force");
+        eventually_within(RECOVERY_TIMEOUT, "the removal", || {
+            matches!(bench.run(&line).code, 0 | 5).then_some(())
         });
-        let count = bench.count("db");
-        assert!(count >= FIRST_COUNT, "the guest has an empty disk: {count}");
+        sequences.iter_mut().for_each(|it| it.note(&line));
+    }
+    for_each(&mut sequences, |it| it.recover(&bench, dead));
+
+    // A removed host has taken its snapshots with it.
+    if removed.is_none() {
+        if let Some(host) = dead {
+            bench.start_host(host);
+        }
+        for_each(&mut sequences, |it| it.await_snapshots(&bench));
     }
 }
 
 #[test]
 fn a_vm_comes_back_after_random_commands_and_lost_hosts() {
-    let mut random = Random::seeded(1);
-    let sequences = number_in("BLIXARD_E2E_ROUNDS").map_or(1, |it| it * SEQUENCES_PER_ROUND);
-    let mut bench = Bench::start();
-    for number in 0..sequences {
-        println!("sequence {number}");
-        bench.create("db", ["--ha", "--replicas 1"][random.below(2) as usize]);
-        let mut sequence = Sequence {
-            bench: &mut bench,
-            dead: None,
-            snapshots: Vec::new(),
-        };
-        for _ in 0..STEPS {
-            sequence.take_step(&mut random);
-        }
+    let first = number_in("BLIXARD_E2E_SEED").unwrap_or(1);
+    let Some(rounds) = number_in("BLIXARD_E2E_ROUNDS") else {
+        return run_cluster(first, VMS_IN_GATE);
+    };
 
-        sequence.recover();
-        if let Some(dead) = sequence.dead {
-            sequence.bench.start_host(dead);
+    let seeds = Mutex::new(first..first + rounds);
+    let next_seed = || seeds.lock().unwrap().next();
+    let failed = Mutex::new(Vec::new());
+    let run_clusters = || {
+        while let Some(seed) = next_seed() {
+            match std::panic::catch_unwind(|| run_cluster(seed, VMS_PER_ROUND)) {
+                Ok(()) => println!("the cluster with the seed {seed} has passed"),
+                Err(_) => failed.lock().unwrap().push(seed),
+            }
         }
-        for name in sequence.snapshots {
-            bench.await_output("vm snapshot list db", &format!("\n{name} "));
+    };
+    thread::scope(|scope| {
+        for _ in 0..CLUSTERS_AT_ONCE {
+            scope.spawn(run_clusters);
         }
-        bench.ok("vm delete db --purge");
-        bench.ok("trash empty");
-    }
+    });
+
+    let failed = failed.into_inner().unwrap();
+    assert!(
+        failed.is_empty(),
+        "repeat these with BLIXARD_E2E_SEED and BLIXARD_E2E_ROUNDS=1: {failed:?}"
+    );
 }

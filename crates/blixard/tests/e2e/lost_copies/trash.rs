@@ -86,6 +86,12 @@ fn a_replaced_disk_a_deleted_vm_and_a_dropped_replica_come_back() {
     eventually("a last copy", || {
         bench.trash()[0]["expires_at"].is_null().then_some(())
     });
+    bench.await_output("vm status db", "`blixard trash restore db`");
+    assert!(
+        bench
+            .refusal("cluster remove 2")
+            .contains("in its trash what may be the newest copy of VM db")
+    );
     bench.follow_manual("Only the trash has a copy");
     assert!(bench.count("db") >= last.max(FIRST_COUNT));
 
@@ -147,4 +153,29 @@ fn the_trash_makes_way_for_guests_but_keeps_what_no_user_has_deleted() {
     bench.ok("vm create brief --image counter --memory 64M --node 2");
     bench.ok("vm delete brief");
     bench.await_trash(&["forgotten"]);
+}
+
+#[test]
+fn the_disk_of_a_full_first_host_comes_back_after_the_second_is_removed() {
+    let mut bench = Bench::planned();
+    let disk = SmallDisk::of_mib(&bench.cluster.data_dir(1).join("vms"), 300);
+    bench.start_hosts();
+    bench.create("db", "--replicas 1");
+    bench.kill_host(1);
+    let left = bench.count_on(1, "db");
+    bench.await_output("vm failover db --yes", "The replica on node 2");
+    bench.await_vm("db", "on node 2", |vm| {
+        vm["node"] == 2 && vm["phase"] == "running"
+    });
+
+    // Host 1 has no space for the snapshot of its last writes, and is the only place that is left for the VM.
+    disk.fill(100 << 20);
+    bench.kill_host(2);
+    bench.start_host(1);
+    bench.await_output("cluster remove 2 --force", "removed");
+    bench.await_vm("db", "on node 1", |vm| vm["node"] == 1);
+    bench.await_output("vm status db", "`blixard trash restore db`");
+    bench.await_trash(&["forgotten"]);
+    bench.ok("trash restore db --yes");
+    assert_eq!(bench.count_on(1, "db"), left);
 }
