@@ -23,7 +23,8 @@ pub(super) struct Oracle {
     branches: BTreeMap<DiskId, Vec<Content>>,
     /// Content before each write.
     parents: BTreeMap<Content, Content>,
-    /// Time of the last restore of each disk from the trash, which counts as a write.
+    /// Time at which each disk last got back content that it had given up, by a restore from the trash or a failover. That
+    /// counts as a write.
     restored_ms: BTreeMap<DiskId, u64>,
     /// Files of detached volumes that a user has left behind in a failover. They count as part of the trash.
     left_volumes: BTreeSet<(NodeId, DiskId)>,
@@ -217,6 +218,9 @@ impl World {
         self.check_choice(group, to);
         for disk in &group.disks {
             let content = self.hosts[&to].replicas[&disk.id].content;
+            if !self.oracle.is_on_present_branch(disk.id, content) {
+                self.oracle.restored_ms.insert(disk.id, self.now_ms);
+            }
             self.oracle.continue_from(disk.id, content);
         }
     }

@@ -166,6 +166,8 @@ impl Sequence {
             "vm failover VM --yes"
         } else if advice.contains("blixard trash restore") {
             "trash restore VM --yes"
+        } else if advice.contains("blixard vm restart") {
+            "vm restart VM --no-wait"
         } else if advice.contains("blixard volume failover") {
             "volume detach VM-data --no-wait"
         } else {

@@ -58,14 +58,15 @@ fn run_cluster(seed: u64, vms: usize) {
     for_each(&mut sequences, |it| it.create(&bench));
 
     let mut dead = None;
-    for _ in 0..STEPS {
+    for step in 0..STEPS {
         if random.below(3) > 0 {
             for_each(&mut sequences, |it| it.take_step(&bench, dead));
             continue;
         }
         let fault;
         (dead, fault) = change_hosts(&mut bench, dead, &mut random);
-        sequences.iter_mut().for_each(|it| it.note(&fault));
+        let note = format!("step {step}: {fault}");
+        sequences.iter_mut().for_each(|it| it.note(&note));
     }
 
     let removed = dead.filter(|_| random.below(4) == 0);
