@@ -89,7 +89,7 @@ impl State {
 
     /// Returns true if the replica on a node has a snapshot that the group's node has yet to get. The node would neither
     /// delete it nor offer it for a failover.
-    fn is_collected_from(&self, group: &DiskGroup, node: NodeId) -> bool {
+    pub(crate) fn is_collected_from(&self, group: &DiskGroup, node: NodeId) -> bool {
         let mut salvages = self.storage.salvages.values();
         salvages.any(|it| Some(it.vm) == group.vm() && it.at.node == node && it.saved.is_some())
             && self.replica(group.id, node).is_some_and(Replica::is_whole)

@@ -247,6 +247,13 @@ impl State {
             self.check_no_work_on(*disk, node)?;
         }
         if let Some(mut group) = self.disk_group(own).filter(|_| !is_here) {
+            // The entry would take the place of the replica, and the trash would delete those snapshots after a day.
+            if self.is_collected_from(&group, node) {
+                return impossible(format!(
+                    "the replica on node {node} has snapshots that VM {name} has yet to get back: wait, or run \
+                     `blixard vm failover {name} --to {node}` first"
+                ));
+            }
             group.disks.retain(|disk| disks.contains(&disk.id));
             let Restoration {
                 from,

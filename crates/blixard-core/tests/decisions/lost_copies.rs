@@ -44,7 +44,7 @@ struct World {
     state: State,
     hosts: BTreeMap<NodeId, Host>,
     /// The node that each number of a step means.
-    places: [NodeId; NODES as usize],
+    slots: [NodeId; NODES as usize],
     /// The backups on the target, each with the content of all its disks.
     backups: BTreeMap<PointId, BTreeMap<DiskId, Content>>,
     oracle: Oracle,
@@ -65,7 +65,7 @@ impl World {
         let hosts = state.nodes.keys().map(|id| (*id, Host::default()));
         Self {
             hosts: hosts.collect(),
-            places: [1, 2, 3].map(NodeId),
+            slots: [1, 2, 3].map(NodeId),
             backups: BTreeMap::new(),
             state,
             oracle: Oracle::default(),

@@ -71,3 +71,20 @@ fn a_suspended_vm_fails_over_without_its_new_volume() {
         HostOfDies(1),
     ]);
 }
+
+#[test]
+fn a_restore_from_the_trash_spares_snapshots_that_only_a_replica_has() {
+    check(&[
+        SetHa(1, true),
+        Settle,
+        Fills(2),
+        Snapshot(1),
+        GuestEnds(1),
+        Settle,
+        RestoreSnapshot(1),
+        Settle,
+        FailOver(1),
+        Settle,
+        RestoreFromTrash(1),
+    ]);
+}

@@ -174,8 +174,8 @@ impl Step {
 
 impl World {
     pub(super) fn take(&mut self, step: Step) {
-        let places = self.places;
-        let node = |host: u8| places[usize::from(host) - 1];
+        let slots = self.slots;
+        let node = |host: u8| slots[usize::from(host) - 1];
         match step {
             Step::Create(vm) => self.create(vm),
             Step::SetHa(vm, is_on) => self.edit(vm, |it| it.ha = is_on),
@@ -257,7 +257,7 @@ impl World {
             Step::GuestPrintsPanic(vm) => self.print_panic(vm_id(vm)),
             Step::Dies(host) => self.kill(node(host)),
             Step::OthersDie(host) => {
-                for other in places.into_iter().filter(|other| *other != node(host)) {
+                for other in slots.into_iter().filter(|other| *other != node(host)) {
                     self.kill(other);
                 }
             }
@@ -384,20 +384,20 @@ impl World {
     }
 
     fn join(&mut self) {
-        let Some(place) = self
-            .places
+        let Some(slot) = self
+            .slots
             .iter()
             .position(|it| !self.hosts.contains_key(it))
         else {
             return;
         };
-        let number = self.places.iter().max().unwrap().0 + 1;
+        let number = self.slots.iter().max().unwrap().0 + 1;
         let mut node = crate::generator::node(number, number as u8);
         node.version = self.state.level.first_release().to_string();
         let token = Some((TokenId([1; 8]), SecretHash([1; 32])));
         let leader = *self.up_nodes().first().unwrap();
         assert!(self.propose(leader, Change::AdmitNode { node, token }));
-        self.places[place] = NodeId(number);
+        self.slots[slot] = NodeId(number);
         self.hosts.insert(NodeId(number), Host::default());
     }
 
