@@ -141,6 +141,14 @@ impl State {
             && (volume.node.is_some() || self.awaits_failover(vm))
     }
 
+    /// Returns the node of the VM that lists a volume.
+    pub(crate) fn node_awaiting(&self, volume: &Volume) -> Option<NodeId> {
+        if self.is_detaching(volume) {
+            return None;
+        }
+        node_of(self.vms.get(&volume.vm?)?)
+    }
+
     /// Returns the volumes whose files the guest of a VM can use.
     pub fn ready_volumes(&self, vm: VmId) -> impl Iterator<Item = (DiskId, &Volume)> {
         self.volumes_of(vm).filter(|(id, volume)| {
@@ -188,10 +196,6 @@ impl State {
     /// Returns the group with this id. A VM that is being deleted is none, and no group has a disk that was never made.
     pub fn disk_group(&self, id: DiskId) -> Option<DiskGroup> {
         if let Some(volume) = self.storage.volumes.get(&id) {
-            let vm = volume
-                .vm
-                .and_then(|vm| self.vms.get(&vm))
-                .filter(|_| !self.is_detaching(volume));
             return (volume.is_made && !self.is_with_vm(volume)).then(|| DiskGroup {
                 id,
                 name: GroupName::Volume(volume.definition.name.clone()),
@@ -199,8 +203,8 @@ impl State {
                 disks: vec![GroupDisk::of_volume(id, volume)],
                 replicas: volume.definition.replicas,
                 rpo: Rpo::default(),
-                destination: vm
-                    .and_then(node_of)
+                destination: self
+                    .node_awaiting(volume)
                     .or_else(|| self.moves.drain_of(volume.node?)?.volumes.get(&id).copied()),
             });
         }

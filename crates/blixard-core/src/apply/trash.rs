@@ -86,7 +86,9 @@ impl State {
         // The VM stays off, and counts as started, because its disk has the data of a guest.
         record.desired.power = Power::Off;
         record.desired.run = record.desired.run.max(1);
-        let record = Disk::new(vm, BTreeSet::new(), true);
+        let mut record = Disk::new(vm, BTreeSet::new(), true);
+        // The state has forgotten the replicas of a deleted VM, but the trash of their nodes has not.
+        record.has_had_replica = true;
         self.disks.insert(disk, record);
         let answer = self.place_anew(vm, node);
         self.finish_resize(vm);

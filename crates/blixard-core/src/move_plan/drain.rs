@@ -185,10 +185,16 @@ impl State {
         open: &BTreeSet<NodeId>,
     ) -> Line {
         let line = |to| PlannedMove::new(MoveKind::Volume, volume.name.as_str(), node, to);
-        if let Some(to) = volume
+        // A volume goes to the node of its VM. An order to send it elsewhere would have no effect, and be repeated.
+        let awaited_on = self.node_awaiting(&self.storage.volumes[&volume.id]);
+        if let Some(to) = awaited_on.filter(|to| !open.contains(to)) {
+            let reason = format!("its VM is on node {to}, which does not answer");
+            return (line(Err(Obstacle::lasting(reason))), None);
+        }
+        let chosen = volume
             .destination
-            .filter(|to| open.contains(to) && self.moves.drain_of(*to).is_none())
-        {
+            .filter(|to| open.contains(to) && self.moves.drain_of(*to).is_none());
+        if let Some(to) = awaited_on.or(chosen) {
             return (
                 PlannedMove {
                     is_active: true,

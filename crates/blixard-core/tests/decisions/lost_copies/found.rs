@@ -88,3 +88,32 @@ fn a_restore_from_the_trash_spares_snapshots_that_only_a_replica_has() {
         RestoreFromTrash(1),
     ]);
 }
+
+#[test]
+fn a_restored_vm_does_not_start_empty_while_a_trash_has_its_replica() {
+    check(&[
+        SetHa(1, true),
+        Settle,
+        Delete(1),
+        Settle,
+        RestoreFromTrash(1),
+        ForceRemove(2),
+        Start(1),
+    ]);
+}
+
+#[test]
+fn a_drain_does_not_repeat_an_order_for_a_volume_whose_vm_is_lost() {
+    check(&[
+        Attach(1),
+        SetReplicas(1, 2),
+        Settle,
+        SetReplicas(1, 1),
+        Settle,
+        Drain(1),
+        HostOfDies(1),
+        RestoreFromTrash(1),
+        Returns(1),
+        HostOfDies(1),
+    ]);
+}

@@ -518,7 +518,16 @@ impl World {
         if !force && check.is_err() {
             return;
         }
+        let losses = self
+            .state
+            .losses_of_removal(node, &self.up_nodes(), &in_trash);
         if self.ask(Change::RemoveNode { node, force }) {
+            // The user has accepted these losses, even if a dropped replica turns up later.
+            let is_named =
+                |vm: &VmId| losses.contains(&format!("VM vm{} loses all its data.", vm.0[0]));
+            self.oracle
+                .snapshots
+                .retain(|_, vm| !(force && is_named(vm)));
             let host = self.hosts.remove(&node).unwrap();
             self.expect_removal(node, host, force);
         }
