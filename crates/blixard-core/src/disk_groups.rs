@@ -390,8 +390,13 @@ impl State {
             if salvage.at.node != me {
                 continue;
             }
+            // The node would report a snapshot in its trash as lost, although the VM may yet be restored from there.
+            let may_come_back =
+                salvage.name.is_some() && self.needs_its_copies(DiskId::of_vm(salvage.vm));
+            if !may_come_back {
+                duties.insert(DiskDuty::Salvage(*id));
+            }
             // Nothing may delete the snapshot before it is collected, or use the folders that the disks will get.
-            duties.insert(DiskDuty::Salvage(*id));
             duties.remove(&DiskDuty::Delete(DiskId::of_vm(salvage.vm)));
             for disk in salvage.disks().filter(|_| salvage.saved.is_none()) {
                 duties.remove(&DiskDuty::Delete(disk));

@@ -22,16 +22,19 @@ impl State {
         else {
             return;
         };
-        // The guest of a move writes before its node reports the promotion.
-        let may_have_written =
-            self.promotion_of(group).is_none() || self.moves.active.contains_key(&vm);
-        let has_own_disk = group.disks.iter().any(|disk| disk.id == group.id) && may_have_written;
-        if !has_own_disk {
+        if !group.disks.iter().any(|disk| disk.id == group.id) {
             return;
         }
+        // A node that has yet to promote its replica may have the last copy of a snapshot, too.
         let is_fourth_level = self.level >= FeatureLevel::FOURTH;
         if is_fourth_level {
             self.salvage_snapshots(vm, at, failover);
+        }
+        // The guest of a move writes before its node reports the promotion.
+        let may_have_written =
+            self.promotion_of(group).is_none() || self.moves.active.contains_key(&vm);
+        if !may_have_written {
+            return;
         }
 
         let salvages = self.storage.salvages.values();

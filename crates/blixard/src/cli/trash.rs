@@ -98,8 +98,13 @@ async fn restore(
             }
             _ => String::new(),
         };
+        let snapshots = if disk.is_volume {
+            ""
+        } else {
+            " Snapshots in the entry that the VM no longer has are deleted."
+        };
         let question = format!(
-            "This gives {disk} its content of {} ago, on node {}.{twice} Restore?",
+            "This gives {disk} its content of {} ago, on node {}.{snapshots}{twice} Restore?",
             output::age(plan.content_at),
             plan.node
         );

@@ -117,3 +117,39 @@ fn a_drain_does_not_repeat_an_order_for_a_volume_whose_vm_is_lost() {
         HostOfDies(1),
     ]);
 }
+
+#[test]
+fn a_snapshot_comes_back_from_a_node_that_was_lost_before_its_promotion() {
+    check(&[
+        SetReplicas(1, 2),
+        Settle,
+        Dies(3),
+        Snapshot(1),
+        Settle,
+        Returns(3),
+        ForceRemove(1),
+        FailOver(1),
+        HostOfDies(1),
+        SetReplicas(1, 0),
+    ]);
+}
+
+#[test]
+fn a_snapshot_comes_back_with_the_folder_that_a_full_node_has_put_into_its_trash() {
+    check(&[
+        SetHa(1, true),
+        Settle,
+        HostOfDies(1),
+        Settle,
+        Snapshot(1),
+        Work(2),
+        OthersDie(3),
+        Settle,
+        Fills(1),
+        Returns(1),
+        Dies(3),
+        Fills(2),
+        Returns(2),
+        Settle,
+    ]);
+}
