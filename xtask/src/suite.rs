@@ -13,7 +13,7 @@ use xml::reader::{EventReader, XmlEvent};
 /// Version of nextest for a machine that has none.
 const NEXTEST: &str = "cargo-nextest@0.9.143";
 /// Size of the queue. The weights of the tests count in these slots.
-const SLOTS_PER_PROCESSOR: usize = 5;
+const SLOTS_PER_PROCESSOR: usize = 4;
 /// Number of slow tests that are listed at the end.
 const SLOWEST: usize = 10;
 /// Longest part of a test's panic that the summary repeats.

@@ -15,8 +15,10 @@ const LAZY: &str = "lazy";
 const IMAGE_BYTES: u64 = 96 << 20;
 /// Number of the node that joins for this part.
 const NEW_NODE: u64 = 4;
-/// Receive limit of the vm's node until its guest has booted. Fetching the whole image takes longer than the boot.
+/// Receive limit of the vm's node while its guest boots.
 const BOOT_LIMIT: &str = "2MiB/s";
+/// That limit once the node has half of the image. So a part is left for the next step, however long the boot takes.
+const LATE_BOOT_LIMIT: &str = "128KiB/s";
 /// Send limit of the image's only holder. It is low enough to observe all receivers fetching at once.
 const SOURCE_LIMIT: &str = "6MiB/s";
 const RECEIVERS: usize = 3;
@@ -77,10 +79,7 @@ fn add_node(cluster: &mut Cluster, progress: &mut Progress) -> Result<()> {
 /// Boots a vm on a node that has no part of the image.
 fn boot(cluster: &mut Cluster, progress: &mut Progress) -> Result<Vm> {
     let node = NEW_NODE.to_string();
-    cluster.ask(
-        FIRST_NODE,
-        &["transfer", "limit", "--node", &node, "--down", BOOT_LIMIT],
-    )?;
+    limit_new_node(cluster, BOOT_LIMIT)?;
     let started = Instant::now();
     let create = [
         "vm", "create", LAZY, "--image", IMAGE, "--memory", MEMORY, "--node", &node, "--lazy",
@@ -92,6 +91,13 @@ fn boot(cluster: &mut Cluster, progress: &mut Progress) -> Result<Vm> {
         fetched < IMAGE_BYTES,
         "the image was complete before vm {LAZY} ran"
     );
+    cluster.wait_for("the guest's boot, or half of the image", |cluster| {
+        if fetched_bytes(cluster)? < IMAGE_BYTES / 2 {
+            vm.console_line(cluster, FIRST_NODE, guest::READY)?;
+        }
+        Ok(())
+    })?;
+    limit_new_node(cluster, LATE_BOOT_LIMIT)?;
     cluster.wait_for("the guest's boot", |cluster| {
         vm.console_line(cluster, FIRST_NODE, guest::READY)
     })?;
@@ -107,6 +113,15 @@ fn boot(cluster: &mut Cluster, progress: &mut Progress) -> Result<Vm> {
     Ok(vm)
 }
 
+fn limit_new_node(cluster: &Cluster, rate: &str) -> Result<()> {
+    let node = NEW_NODE.to_string();
+    cluster.ask(
+        FIRST_NODE,
+        &["transfer", "limit", "--node", &node, "--down", rate],
+    )?;
+    Ok(())
+}
+
 /// Returns the number of bytes of the image on the vm's node.
 fn fetched_bytes(cluster: &Cluster) -> Result<u64> {
     let view = cluster.ask_json(FIRST_NODE, &["vm", "status", LAZY])?;
@@ -116,7 +131,7 @@ fn fetched_bytes(cluster: &Cluster) -> Result<u64> {
 
 /// Replicates the image to all other nodes at once, which also fetch parts from each other.
 fn replicate(cluster: &mut Cluster, progress: &mut Progress, sent_before: u64) -> Result<()> {
-    let (first_node, new_node) = (FIRST_NODE.to_string(), NEW_NODE.to_string());
+    let first_node = FIRST_NODE.to_string();
     cluster.ask(
         FIRST_NODE,
         &[
@@ -128,12 +143,9 @@ fn replicate(cluster: &mut Cluster, progress: &mut Progress, sent_before: u64) -
             SOURCE_LIMIT,
         ],
     )?;
-    cluster.ask(
-        FIRST_NODE,
-        &["transfer", "limit", "--node", &new_node, "--down", "none"],
-    )?;
     let started = Instant::now();
     cluster.ask(FIRST_NODE, &["cluster", "set", "--copies", "4"])?;
+    limit_new_node(cluster, "none")?;
     let shown = cluster.wait_for("three receivers, each with several sources", |cluster| {
         let views = cluster.ask_json(FIRST_NODE, &["transfer", "list"])?;
         let views = cluster::array(&views, "")?;

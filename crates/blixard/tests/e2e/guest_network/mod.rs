@@ -17,7 +17,7 @@ use crate::cluster::{Cluster, Plan};
 use crate::guests::{is_alive, kill_guests, wait_for_process_end};
 use crate::nat::{ANY_ADDRESS, new_lab, start_cluster};
 use crate::partition::term;
-use crate::program::{as_text, eventually, eventually_within};
+use crate::program::{GUEST_TIMEOUT, as_text, eventually, eventually_within};
 use crate::random::number_in;
 use crate::relays::{relay_of, relay_on};
 use bench::{Guest, RESOLVED, connect, echoes, serve_outside};
@@ -376,7 +376,8 @@ fn address_name_and_ports_follow_a_vm_through_a_failover() {
         vm["options"]["protection"]["is_protected"] == true
     });
     let answers = |cluster: &Cluster, node| {
-        let seen = eventually("an answer", || {
+        // After the failover, the guest boots first.
+        let seen = eventually_within(GUEST_TIMEOUT, "an answer", || {
             cluster
                 .on_host(1, || connect(SocketAddr::new(cluster.ip(node), 7007)))
                 .ok()
