@@ -392,7 +392,14 @@ impl World {
                 .then_some(())
                 .ok_or("nothing names a copy")?;
             self.detach_everywhere(disk);
-            return self.restore_from_trash(disk);
+            return match self.restore_from_trash(disk) {
+                Err(refusal) if refusal.contains("stop it first") => {
+                    self.stop(vm);
+                    self.settle();
+                    self.restore_from_trash(disk)
+                }
+                result => result,
+            };
         }
         match self.fail_over(disk) {
             Err(refusal) if refusal.contains("volume detach") => {

@@ -460,6 +460,10 @@ impl World {
 
     pub(super) fn detach_everywhere(&mut self, volume: DiskId) {
         if let Some(vm) = self.state.storage.volumes.get(&volume).and_then(|it| it.vm) {
+            // The refusal to change a suspended VM names this command.
+            if self.state.moves.suspended.contains_key(&vm) {
+                self.stop(vm);
+            }
             self.detach_from(vm);
             self.settle();
         }
