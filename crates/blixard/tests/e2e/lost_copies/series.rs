@@ -15,7 +15,8 @@ const STEPS: usize = 10;
 /// VMs of the one cluster in the gate, and of each cluster of a deep run, which has one cluster for each round.
 const VMS_IN_GATE: usize = 2;
 const VMS_PER_ROUND: usize = 5;
-const CLUSTERS_AT_ONCE: usize = 3;
+/// With more clusters, their guests can keep a node on two slow processors from answering in time.
+const CLUSTERS_AT_ONCE: usize = 2;
 
 /// Runs work for all VMs at once.
 fn for_each(sequences: &mut [Sequence], work: impl Fn(&mut Sequence) + Sync) {
