@@ -237,8 +237,8 @@ pub trait Driver: Send + Sync {
         Err(RemoveError::Files(io::ErrorKind::Unsupported.into()))
     }
 
-    /// Blocks until a vm that the last [`list`](Driver::list) returned as running has ended, or another change is
-    /// possible. Returns true then, and false after the timeout.
+    /// Blocks until a vm that a [`list`](Driver::list) returned as running has ended, or another change is
+    /// possible. An end counts even if a later `list` has shown it. Returns true then, and false after the timeout.
     fn wait_change(&self, timeout: Duration) -> bool;
 
     /// Connects to the serial console. The stream carries raw bytes both ways, and several viewers can be connected at

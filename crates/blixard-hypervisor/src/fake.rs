@@ -16,6 +16,7 @@ use std::io;
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -65,6 +66,8 @@ struct Shared {
     guests: Mutex<Guests>,
     /// Vms that the last `list` returned as running, with epoch and run.
     watched: Mutex<Arc<[(String, u64, u64)]>>,
+    /// True if a `list` has changed `watched` since the last `wait_change`.
+    is_watch_outdated: AtomicBool,
 }
 
 struct Guests {
@@ -104,6 +107,7 @@ impl FakeDriver {
                 root,
                 guests,
                 watched: Mutex::default(),
+                is_watch_outdated: AtomicBool::new(false),
             }),
         })
     }
@@ -593,10 +597,14 @@ impl Driver for FakeDriver {
         let running = running
             .map(|seen| (seen.vm.clone(), seen.epoch, seen.run))
             .collect();
-        *shared
+        let mut watched = shared
             .watched
             .lock()
-            .unwrap_or_else(PoisonError::into_inner) = running;
+            .unwrap_or_else(PoisonError::into_inner);
+        if *watched != running {
+            *watched = running;
+            shared.is_watch_outdated.store(true, Ordering::Relaxed);
+        }
         Ok(seen)
     }
 
@@ -625,7 +633,7 @@ impl Driver for FakeDriver {
                 })
             });
             drop(guests);
-            if has_ended {
+            if self.shared.is_watch_outdated.swap(false, Ordering::Relaxed) || has_ended {
                 return true;
             }
             if deadline.is_some_and(|deadline| Instant::now() >= deadline) {

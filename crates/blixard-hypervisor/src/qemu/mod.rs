@@ -121,7 +121,7 @@ pub struct QemuDriver {
     watched: Mutex<Vec<ProcessIdentity>>,
     /// Points of running guests that are being read.
     point_slots: point::Slots,
-    /// Socket pair that ends `wait_change` after a launch or a removal in this process: one byte is enough.
+    /// Socket pair that ends `wait_change` after a change that this process has made or seen: one byte is enough.
     wake: (UnixStream, UnixStream),
 }
 
@@ -224,6 +224,16 @@ impl QemuDriver {
             .flatten()
             .and_then(|plan| plan.group.ok())
             .inspect(|group| _ = cgroup::remove(group));
+    }
+
+    /// Replaces the guards that `wait_change` watches. A difference ends the wait, because the waiting thread has the
+    /// earlier ones, and has not seen the list of another caller.
+    fn watch(&self, alive: Vec<ProcessIdentity>) {
+        let mut watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
+        if *watched != alive {
+            *watched = alive;
+            self.wake();
+        }
     }
 
     fn wake(&self) {
@@ -466,7 +476,7 @@ impl Driver for QemuDriver {
             .iter()
             .filter_map(|seen| seen.guard.as_ref())
             .map(|record| record.guard.clone());
-        *self.watched.lock().unwrap_or_else(PoisonError::into_inner) = alive.collect();
+        self.watch(alive.collect());
         Ok(seen.into_iter().map(|seen| seen.vm).collect())
     }
 

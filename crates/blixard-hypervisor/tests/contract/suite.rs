@@ -30,6 +30,10 @@ const CHECKS: &[(&str, Check)] = &[
     ),
     ("a_kill_ends_at_once", a_kill_ends_at_once),
     ("a_guest_can_shut_itself_down", a_guest_can_shut_itself_down),
+    (
+        "an_end_is_reported_after_another_caller_has_listed_it",
+        an_end_is_reported_after_another_caller_has_listed_it,
+    ),
     ("old_orders_are_refused", old_orders_are_refused),
     (
         "a_failed_launch_has_a_reason_and_can_be_repeated",
@@ -202,6 +206,8 @@ fn a_guest_can_shut_itself_down(bench: &dyn Bench) {
     driver.start(&launch).unwrap();
     await_log(&*driver, &launch.vm, READY);
     assert!(is_running(&state(&*driver, &launch.vm)));
+    // The launch is a change too.
+    driver.wait_change(Duration::ZERO);
     driver
         .console(&launch.vm)
         .unwrap()
@@ -209,6 +215,27 @@ fn a_guest_can_shut_itself_down(bench: &dyn Bench) {
         .unwrap();
     assert!(driver.wait_change(WAIT_TIMEOUT), "the end was not reported");
     assert_eq!(await_exit(&*driver, &launch.vm), ExitReason::GuestShutdown);
+}
+
+fn an_end_is_reported_after_another_caller_has_listed_it(bench: &dyn Bench) {
+    let driver = bench.open();
+    let launch = bench.unresponsive();
+    driver.start(&launch).unwrap();
+    assert!(is_running(&state(&*driver, &launch.vm)));
+    // The launch is a change too.
+    driver.wait_change(Duration::ZERO);
+    assert!(!driver.wait_change(Duration::ZERO));
+
+    driver.kill(&launch.vm).unwrap();
+    assert!(!is_running(&state(&*driver, &launch.vm)));
+    assert!(
+        driver.wait_change(Duration::ZERO),
+        "the end was not reported"
+    );
+    assert!(
+        !driver.wait_change(Duration::ZERO),
+        "the end was reported twice"
+    );
 }
 
 fn old_orders_are_refused(bench: &dyn Bench) {
