@@ -5,7 +5,8 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::response::Response;
 use blixard_core::{
-    Answer, Change, DefineVm, FirstBoot, Verdict, Vm, VmChange, VmId, VmName, VmPhase, limits,
+    Answer, Change, DefineVm, DiskId, FirstBoot, MoveChange, Placement, Verdict, Vm, VmChange,
+    VmId, VmName, VmPhase, limits,
 };
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -179,13 +180,25 @@ pub(super) async fn suspend(
     context: RequestContext,
     Path(name): Path<VmName>,
 ) -> Result<Json<VmView>, Fault> {
-    changed(
-        &server,
-        change(&server, context, &name, |id| {
-            Change::Move(blixard_core::MoveChange::Suspend(id))
-        })
-        .await?,
-    )
+    server.read_barrier(Freshness::default()).await?;
+    if let Some(answer) = server.earlier_answer(context) {
+        return changed(&server, answer?);
+    }
+
+    let vm = find(&server, &name).await?.1;
+    // A suspended VM does not fail over, and a lost host has no guest to save.
+    if let Some(Placement { node, .. }) = vm.placement.filter(|_| vm.should_run())
+        && !server.answers_for(node, DiskId::of_vm(vm.id)).await
+    {
+        return Err(Fault::new(
+            FaultKind::Conflict,
+            format!(
+                "node {node} does not answer, so it cannot save the guest of VM {name}: see `blixard vm status {name}`"
+            ),
+        ));
+    }
+    let suspend = Change::Move(MoveChange::Suspend(vm.id));
+    changed(&server, server.change(context, suspend).await?)
 }
 
 /// Changes a VM by the request of release 0.2.0.

@@ -77,6 +77,8 @@ fn the_last_replica_outlasts_all_commands_during_an_outage() {
     bench.ok("vm set db --replicas 0");
     bench.await_output("vm status db", "`blixard vm failover db`");
     bench.ok("vm set other --replicas 0");
+    let refusal = bench.refusal("vm suspend db --no-wait");
+    assert!(refusal.contains("node 1 does not answer"), "{refusal}");
     bench.follow_manual("One host is lost");
     assert!(bench.count("db") >= FIRST_COUNT);
 
