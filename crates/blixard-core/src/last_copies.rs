@@ -118,6 +118,42 @@ impl State {
         }
     }
 
+    /// Returns true if a disk exists, and neither this node nor a `reachable` one has the disk itself.
+    fn is_out_of_reach(&self, disk: DiskId, node: NodeId, reachable: &BTreeSet<NodeId>) -> bool {
+        match self.original_of(disk) {
+            Original::On(own) | Original::Promoting(own) => {
+                own != node && !reachable.contains(&own)
+            }
+            Original::Missing(_) => true,
+            Original::Deleted => false,
+        }
+    }
+
+    /// Describes what the removal of a node may give up if the content of its trash is unknown.
+    pub fn risk_of_unlisted_trash(
+        &self,
+        node: NodeId,
+        reachable: &BTreeSet<NodeId>,
+    ) -> Option<String> {
+        // An earlier release has no trash to list.
+        if self.level < FeatureLevel::FOURTH {
+            return None;
+        }
+
+        let vms = self
+            .vms
+            .keys()
+            .filter(|vm| self.may_have_copy_in_trash(**vm));
+        let volumes = self.storage.volumes.iter().filter(|(_, it)| it.is_made);
+        let names: Vec<GroupName> = vms
+            .map(|vm| DiskId::of_vm(*vm))
+            .chain(volumes.map(|(id, _)| *id))
+            .filter(|disk| self.is_out_of_reach(*disk, node, reachable))
+            .filter_map(|disk| self.name_of_disk(disk))
+            .collect();
+        (!names.is_empty()).then(|| format!("the last copy of {}", listed(names.iter())))
+    }
+
     /// Returns the copies on a node that may be the best ones left, because no `reachable` node has the disk itself.
     fn needed_copies_on(
         &self,
@@ -133,11 +169,7 @@ impl State {
 
         let mut needed = Vec::new();
         for disk in disks {
-            let is_out_of_reach = match self.original_of(disk) {
-                Original::On(own) | Original::Promoting(own) => own != node && !is_at_hand(&own),
-                Original::Missing(_) => true,
-                Original::Deleted => false,
-            };
+            let is_out_of_reach = self.is_out_of_reach(disk, node, reachable);
             let copies = self.nodes_with_copy(disk);
             let is_only = !copies.iter().any(is_at_hand);
             // The state does not know which copy is the newest, so each copy within reach counts.

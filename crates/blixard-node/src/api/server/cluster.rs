@@ -100,7 +100,14 @@ pub(super) async fn losses(
             .nodes
             .get(&node)
             .ok_or(blixard_core::Rejection::UnknownNode(node))?;
-        Ok(Json(state.losses_of_removal(node, &reachable, &in_trash)))
+        let listed = in_trash.clone().unwrap_or_default();
+        let mut losses = state.losses_of_removal(node, &reachable, &listed);
+        if let Err(risk) = &in_trash {
+            losses.push(format!(
+                "Node {node} does not list its trash, which may have {risk}."
+            ));
+        }
+        Ok(Json(losses))
     })
 }
 
@@ -113,18 +120,25 @@ async fn reachable_nodes(server: &Server) -> BTreeSet<NodeId> {
     server.inner.raft.read(blixard_core::State::nodes_in_reach)
 }
 
-/// Returns the disks in the trash of a node. A node that is lost, or whose release has no trash, names none.
+/// Returns the disks in the trash of a node. A node that is lost names none.
+///
+/// # Errors
+/// What the trash may have, if the node does not list it while a disk is out of reach.
 async fn disks_in_trash(
     server: &Server,
     node: NodeId,
     reachable: &BTreeSet<NodeId>,
-) -> BTreeSet<DiskId> {
+) -> Result<BTreeSet<DiskId>, String> {
     if !reachable.contains(&node) {
-        return BTreeSet::new();
+        return Ok(BTreeSet::new());
     }
-    let entries = server.inner.replicas.trash_at(node).await;
-    let disks = entries.into_iter().flatten().flat_map(|entry| entry.disks);
-    disks.map(|disk| disk.id).collect()
+    let Ok(entries) = server.inner.replicas.trash_at(node).await else {
+        let raft = &server.inner.raft;
+        let risk = raft.read(|state| state.risk_of_unlisted_trash(node, reachable));
+        return risk.map_or(Ok(BTreeSet::new()), Err);
+    };
+    let disks = entries.into_iter().flat_map(|entry| entry.disks);
+    Ok(disks.map(|disk| disk.id).collect())
 }
 
 /// Waits until the protected VMs of another node have moved, or cannot move.
@@ -157,6 +171,11 @@ async fn remove_node(
         // The state learns only after seconds that a node is lost.
         let reachable = reachable_nodes(server).await;
         let in_trash = disks_in_trash(server, node, &reachable).await;
+        let in_trash = in_trash.map_err(|risk| {
+            blixard_core::Rejection::Impossible(format!(
+                "node {node} does not list its trash, which may have {risk}: try again, or add --force"
+            ))
+        })?;
         server
             .inner
             .raft

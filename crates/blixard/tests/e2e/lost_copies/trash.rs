@@ -92,6 +92,7 @@ fn a_replaced_disk_a_deleted_vm_and_a_dropped_replica_come_back() {
             .refusal("cluster remove 2")
             .contains("in its trash what may be the newest copy of VM db")
     );
+    check_removal_with_an_unreadable_trash(&bench);
     bench.follow_manual("Only the trash has a copy");
     assert!(bench.count("db") >= last.max(FIRST_COUNT));
 
@@ -106,6 +107,20 @@ fn a_replaced_disk_a_deleted_vm_and_a_dropped_replica_come_back() {
             "{found:?}"
         );
     }
+}
+
+fn check_removal_with_an_unreadable_trash(bench: &Bench) {
+    let trash = bench.cluster.data_dir(2).join("vms/trash");
+    let aside = bench.cluster.env.path("trash");
+    std::fs::rename(&trash, &aside).unwrap();
+    std::fs::write(&trash, "no folder").unwrap();
+
+    let refusal = bench.refusal("cluster remove 2");
+    let expected = "node 2 does not list its trash, which may have the last copy of VM db";
+    assert!(refusal.contains(expected), "{refusal}");
+
+    std::fs::remove_file(&trash).unwrap();
+    std::fs::rename(&aside, &trash).unwrap();
 }
 
 #[test]
