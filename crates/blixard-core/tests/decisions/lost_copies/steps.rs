@@ -79,6 +79,8 @@ pub(super) enum Step {
 
     Lead,
     Work(u8),
+    /// The host of this VM takes a round of its work.
+    HostOfWorks(u8),
     /// The cluster finishes all its work.
     Settle,
 }
@@ -96,6 +98,7 @@ impl Step {
             _ => Self::SetHa(1, true),
         });
         steps.push(Self::Settle);
+        let first = steps.len();
 
         // Faults that need several rare steps are found only if some sequences have few kinds of steps.
         let kinds: Vec<u64> = match rng.up_to(3) {
@@ -113,6 +116,33 @@ impl Step {
                 0..=2 => steps.push(Self::Settle),
                 3 => steps.extend([Self::Lead, Self::Work(1 + rng.below_three())]),
                 _ => {}
+            }
+        }
+
+        if rng.one_in(4) {
+            let position = first + rng.up_to(length as u64) as usize;
+            steps.splice(position..position, Self::starts_and_ends(rng, length));
+        }
+        steps
+    }
+
+    /// Returns starts and ends of the first VM's guest, of which its replicas miss some.
+    fn starts_and_ends(rng: &mut Rng, length: usize) -> Vec<Self> {
+        let choices = [
+            Self::Start(1),
+            Self::Stop(1),
+            Self::GuestEnds(1),
+            Self::SetRestart(1, RestartPolicy::Always),
+            Self::SetRestart(1, RestartPolicy::Never),
+        ];
+        let mut steps = Vec::new();
+        for _ in 0..length {
+            steps.push(choices[rng.up_to(choices.len() as u64) as usize]);
+            if rng.one_in(2) {
+                steps.push(Self::Settle);
+            } else {
+                // The node reports that it prepares a guest before it starts one.
+                steps.extend([Self::HostOfWorks(1); 2]);
             }
         }
         steps
@@ -274,6 +304,11 @@ impl World {
 
             Step::Lead => self.lead(),
             Step::Work(host) => self.work(node(host)),
+            Step::HostOfWorks(vm) => {
+                if let Some(node) = self.node_of(vm_id(vm)) {
+                    self.work(node);
+                }
+            }
             Step::Settle => self.settle(),
         }
     }
