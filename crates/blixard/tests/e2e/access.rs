@@ -8,7 +8,7 @@ use std::process::Child;
 use crate::cluster::{Cluster, Plan};
 use crate::guests::run_in_guest;
 use crate::http_client;
-use crate::program::{TIMEOUT, eventually, free_port};
+use crate::program::{GUEST_TIMEOUT, TIMEOUT, eventually, eventually_within, free_port};
 
 /// Command that listens on this host until this value is dropped.
 pub(crate) struct Listening(Child, PathBuf);
@@ -154,7 +154,7 @@ fn a_running_guest_is_reached_and_changed_through_another_node() {
             .find(|it| it.cpu_permille > 0 && it.memory_bytes > 32 << 20 && it.disk_bytes > 0)
     });
     runtime.block_on(client.close());
-    eventually("both boots in the log", || {
+    eventually_within(GUEST_TIMEOUT, "both boots in the log", || {
         let lines = run("logs --vm shop --grep blixard-guest:").stdout;
         (lines.contains("vm web | blixard-guest: ready")
             && lines.contains("vm shop | blixard-guest: ready"))

@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::cluster::{Cluster, Plan};
 use crate::full_disk::SmallDisk;
 use crate::guests::{guest_file, is_alive, run_in_guest};
-use crate::program::eventually;
+use crate::program::{GUEST_TIMEOUT, eventually_within};
 
 /// mov dx, 0xcf9; mov al, 6; out dx, al: the chipset resets the machine.
 const RESET: &[u8] = &[0xba, 0xf9, 0x0c, 0xb0, 0x06, 0xee];
@@ -151,7 +151,7 @@ fn only_repeated_resets_and_panics_are_failures() {
     let cluster = Cluster::start(Plan::qemu(1));
     for (name, action) in [("resets", RESET), ("sleeps", SUSPEND)] {
         cluster.boot_code(name, &once(action));
-        eventually("the second boot", || {
+        eventually_within(GUEST_TIMEOUT, "the second boot", || {
             cluster.vm_log(1, name).contains("AGAIN").then_some(())
         });
         assert_eq!(cluster.wait_for_phase(name, "running")["restarts"], 0);

@@ -16,7 +16,7 @@ use crate::disk_model::files;
 use crate::guests::{Processes, kill_guests, stop_process, wait_for_process_end};
 use crate::nat::new_lab;
 use crate::observer::{Boot, Observer};
-use crate::program::{CommandResult, as_text, eventually, eventually_within};
+use crate::program::{CommandResult, GUEST_TIMEOUT, as_text, eventually, eventually_within};
 use crate::random::{Random, number_in};
 
 /// Time limit for the protection of a VM. After the loss of the majority, a fence waits for a minute.
@@ -170,7 +170,7 @@ impl Watched {
     }
 
     fn boot_after(&self, before: &Boot) -> Boot {
-        eventually("the next boot", || {
+        eventually_within(GUEST_TIMEOUT, "the next boot", || {
             self.observer
                 .boots_of("db")
                 .pop()

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use crate::access::{Listening, free_tcp_port};
 use crate::cluster::{Cluster, Plan};
 use crate::guests::kill_guests;
-use crate::program::{TIMEOUT, eventually};
+use crate::program::{GUEST_TIMEOUT, TIMEOUT, eventually, eventually_within};
 
 const CD_SECTOR: usize = 2048;
 
@@ -242,7 +242,7 @@ fn boots_after_a_failover(mut cluster: Cluster) {
     cluster.wait_for_vm(1, "modern", "running elsewhere", |vm| {
         vm["node"] == spare && vm["phase"] == "running"
     });
-    eventually("the boot", || {
+    eventually_within(GUEST_TIMEOUT, "the boot", || {
         cluster
             .vm_log(1, "modern")
             .contains("BdsDxe: starting Boot")

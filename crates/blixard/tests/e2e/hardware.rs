@@ -10,7 +10,7 @@ use crate::cluster::{Cluster, Plan};
 use crate::disk_model::{Guest, MIB};
 use crate::firmware::{installed_disk, installer};
 use crate::guests::kill_guests;
-use crate::program::{TIMEOUT, eventually, eventually_within};
+use crate::program::{GUEST_TIMEOUT, TIMEOUT, eventually, eventually_within};
 
 /// The owner, the index of four bytes in the TPM's memory, and an empty password.
 const OWNER: &str = "40000001";
@@ -218,7 +218,9 @@ fn imported_vms_boot_from_each_bus_and_from_their_cds() {
     let cluster = Cluster::start(Plan::qemu(1));
     let last_boot = |vm: &str, times: usize| {
         let boots = || Vec::from_iter(cluster.vm_log(1, vm).match_indices("D!").map(|(at, _)| at));
-        let at = eventually("the boot", || boots().get(times - 1).copied());
+        let at = eventually_within(GUEST_TIMEOUT, "the boot", || {
+            boots().get(times - 1).copied()
+        });
         cluster.vm_log(1, vm)[at - 1..at + 2].to_owned()
     };
     cluster.env.write("vm-100-disk-0", installed_disk());

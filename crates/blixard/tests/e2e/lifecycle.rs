@@ -12,7 +12,7 @@ use crate::guests::{guest_file, run_in_guest, wait_for_process_end};
 use crate::http_client;
 use crate::http_server::HttpServer;
 use crate::program::session::Session;
-use crate::program::{eventually, free_port};
+use crate::program::{GUEST_TIMEOUT, eventually, eventually_within, free_port};
 
 fn runs(view: &Value, restarts: u64) -> bool {
     view["phase"] == "running" && view["restarts"] == restarts
@@ -110,7 +110,7 @@ fn vm_is_restarted_after_each_failure_until_it_is_deleted() {
     logs.sees(crate::guests::READY);
 
     // The guest has its published port and its seed, and two consoles at the same time.
-    let answer = eventually("the guest's web page", || {
+    let answer = eventually_within(GUEST_TIMEOUT, "the guest's web page", || {
         http_client::get(&format!("127.0.0.1:{port}"), "/")
     });
     assert_eq!(
@@ -192,7 +192,7 @@ fn vm_is_restarted_after_each_failure_until_it_is_deleted() {
     assert!(last.ends_with("the guard died"), "{status}");
 
     // The guest obeys a shutdown request. A new start resets the count of restarts.
-    eventually("the last boot", || {
+    eventually_within(GUEST_TIMEOUT, "the last boot", || {
         (cluster
             .vm_log(1, "web")
             .matches(crate::guests::READY)

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use blixard_lab::QUICK_BOOT;
 
 use crate::cluster::Cluster;
-use crate::program::eventually;
+use crate::program::{GUEST_TIMEOUT, eventually_within};
 
 /// Address at which the observer listens. The routers of all test clusters let their guests reach it.
 pub(crate) const OBSERVER: &str = "127.0.0.1:7777";
@@ -140,7 +140,7 @@ impl Observer {
     #[track_caller]
     pub(crate) fn running(&self, vm: &str) -> Boot {
         let now = Instant::now();
-        eventually(&format!("a report of {vm}"), || {
+        eventually_within(GUEST_TIMEOUT, &format!("a report of {vm}"), || {
             self.boots_of(vm)
                 .pop()
                 .filter(|it| it.last_at > now && it.count > 0)
