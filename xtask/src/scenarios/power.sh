@@ -14,8 +14,9 @@ power_on() {
     host=$!
     soon host_is_ready
 }
-# Prints a command that waits for a path.
-until_exists() { echo "until [ -e $1 ]; do usleep 2000; done"; }
+# Prints a command that waits for a path. A new process for each look would take the host's processor from the node.
+pause='read -t 0.005 <>/run/never'
+until_exists() { echo "until [ -e $1 ]; do $pause; done"; }
 # Cuts the power after a command on the host. Before every second cut, the host commits the journal of its file system.
 # New names and lengths of files then outlast the cut, and data that nothing has flushed does not.
 cut_power_after() {
@@ -38,6 +39,7 @@ build_host() {
     cat >root/start <<START
 export PATH=/usr/bin:/bin HOME=/tmp
 mount -t proc proc /proc; mount -t sysfs sys /sys; mount -t devtmpfs dev /dev; mount -t tmpfs tmp /tmp; mount -t tmpfs run /run
+mkfifo /run/never
 echo 0 >/proc/sys/vm/dirty_writeback_centisecs
 ip link set lo up; ip link set eth0 up; ip address add 10.9.0.3/24 dev eth0
 blixard node --id 3 --bind 10.9.0.3:7003 --data-dir /data --join $(blixard cluster token create) >/tmp/node.log 2>&1 &
@@ -122,7 +124,7 @@ for moment in partial ready ready applying applied confirmed; do
     case $moment in
     confirmed) soon status_has 'node 3: whole, has all data' && cut_power_after true ;;
     applying) cut_power_after "$(until_exists "$journal.ready"); until pidof qemu-system-x86_64; do usleep 50000; done >/dev/null; sleep 1" ;;
-    applied) cut_power_after "$(until_exists "$journal.ready"); while [ -e $journal.ready ]; do usleep 2000; done" ;;
+    applied) cut_power_after "$(until_exists "$journal.ready"); while [ -e $journal.ready ]; do $pause; done" ;;
     *) cut_power_after "$(until_exists "$journal.$moment")" ;;
     esac
 
