@@ -129,14 +129,15 @@ impl State {
         }
     }
 
-    /// Describes what the removal of a node may give up if the content of its trash is unknown.
+    /// Describes what the removal of a node may give up if the content of its trash is unknown. The files of a lost
+    /// node matter only for a disk that has no copy within reach.
     pub fn risk_of_unlisted_trash(
         &self,
         node: NodeId,
         reachable: &BTreeSet<NodeId>,
     ) -> Option<String> {
         // An earlier release has no trash to list.
-        if self.level < FeatureLevel::FOURTH {
+        if self.level < FeatureLevel::FOURTH || !self.nodes.contains_key(&node) {
             return None;
         }
 
@@ -149,6 +150,9 @@ impl State {
             .map(|vm| DiskId::of_vm(*vm))
             .chain(volumes.map(|(id, _)| *id))
             .filter(|disk| self.is_out_of_reach(*disk, node, reachable))
+            .filter(|disk| {
+                reachable.contains(&node) || self.nodes_with_copy(*disk).is_disjoint(reachable)
+            })
             .filter_map(|disk| self.name_of_disk(disk))
             .collect();
         (!names.is_empty()).then(|| format!("the last copy of {}", listed(names.iter())))

@@ -157,6 +157,17 @@ impl State {
         ) else {
             return Ok(());
         };
+        // A VM that is being deleted cannot be changed.
+        if let Some(node) = vm.placement.map(|at| at.node)
+            && vm.desired.deleting
+            && self.level >= crate::FeatureLevel::FOURTH
+        {
+            return impossible(format!(
+                "VM {} has volume {name} until node {node} has deleted the VM: wait, start that node, or run \
+                 `blixard cluster remove {node} --force` if it is gone for good",
+                vm.name
+            ));
+        }
         impossible(format!(
             "VM {} has volume {name}: run `blixard volume detach {name}` first",
             vm.name

@@ -153,3 +153,34 @@ fn a_snapshot_comes_back_with_the_folder_that_a_full_node_has_put_into_its_trash
         Settle,
     ]);
 }
+
+#[test]
+fn a_removal_spares_a_lost_node_with_the_old_volume_of_a_deleted_vm() {
+    check(&[
+        Attach(1),
+        SetHa(1, true),
+        Settle,
+        HostOfDies(1),
+        Settle,
+        Delete(1),
+        Settle,
+        OthersDie(1),
+        EmptyTrash,
+        Remove(1),
+    ]);
+}
+
+#[test]
+fn a_volume_comes_back_while_its_vm_is_being_deleted_on_a_lost_node() {
+    check(&[
+        Attach(1),
+        SetReplicas(1, 2),
+        Settle,
+        SetReplicas(1, 0),
+        Settle,
+        Dies(1),
+        RestoreFromTrash(1),
+        HostOfDies(1),
+        Delete(1),
+    ]);
+}

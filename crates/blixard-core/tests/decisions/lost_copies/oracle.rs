@@ -236,6 +236,11 @@ impl World {
         let mut others = self.state.replicas_of(group);
         others
             .retain(|node, it| it.is_whole() && self.is_up(*node) && !self.state.is_fenced(*node));
+        // A failover undoes a restore that has not reached the replica. The latest point before the restore is right then.
+        let instant_on = |node: NodeId| self.point_on(node, group).map(|(at, _)| at.0);
+        if instant_on(chosen) < self.oracle.restored_ms.get(&disk).copied() {
+            others.retain(|node, _| instant_on(*node) >= instant_on(chosen));
+        }
         if let Some(better) = others
             .keys()
             .find(|it| content_on(**it) > content_on(chosen))
@@ -395,6 +400,12 @@ impl World {
             return match self.restore_from_trash(disk) {
                 Err(refusal) if refusal.contains("stop it first") => {
                     self.stop(vm);
+                    self.settle();
+                    self.restore_from_trash(disk)
+                }
+                Err(ref refusal) if let Some((_, rest)) = refusal.split_once("cluster remove ") => {
+                    let node = rest.split(' ').next().unwrap().parse().unwrap();
+                    self.remove(NodeId(node), true);
                     self.settle();
                     self.restore_from_trash(disk)
                 }

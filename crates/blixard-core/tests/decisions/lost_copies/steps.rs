@@ -543,7 +543,7 @@ impl World {
         Ok(())
     }
 
-    fn remove(&mut self, node: NodeId, force: bool) {
+    pub(super) fn remove(&mut self, node: NodeId, force: bool) {
         // The last node that is up has to accept the commands.
         if self.up_nodes().iter().all(|other| *other == node) {
             return;
@@ -554,7 +554,9 @@ impl World {
         let check = self
             .state
             .check_last_copies(node, &self.up_nodes(), &in_trash);
-        if !force && check.is_err() {
+        let risk = self.state.risk_of_unlisted_trash(node, &self.up_nodes());
+        let is_risky = answering.is_none() && risk.is_some();
+        if !force && (check.is_err() || is_risky) {
             return;
         }
         let losses = self

@@ -120,7 +120,7 @@ async fn reachable_nodes(server: &Server) -> BTreeSet<NodeId> {
     server.inner.raft.read(blixard_core::State::nodes_in_reach)
 }
 
-/// Returns the disks in the trash of a node. A node that is lost names none.
+/// Returns the disks in the trash of a node.
 ///
 /// # Errors
 /// What the trash may have, if the node does not list it while a disk is out of reach.
@@ -129,16 +129,15 @@ async fn disks_in_trash(
     node: NodeId,
     reachable: &BTreeSet<NodeId>,
 ) -> Result<BTreeSet<DiskId>, String> {
-    if !reachable.contains(&node) {
-        return Ok(BTreeSet::new());
+    if reachable.contains(&node)
+        && let Ok(entries) = server.inner.replicas.trash_at(node).await
+    {
+        let disks = entries.into_iter().flat_map(|entry| entry.disks);
+        return Ok(disks.map(|disk| disk.id).collect());
     }
-    let Ok(entries) = server.inner.replicas.trash_at(node).await else {
-        let raft = &server.inner.raft;
-        let risk = raft.read(|state| state.risk_of_unlisted_trash(node, reachable));
-        return risk.map_or(Ok(BTreeSet::new()), Err);
-    };
-    let disks = entries.into_iter().flat_map(|entry| entry.disks);
-    Ok(disks.map(|disk| disk.id).collect())
+    let raft = &server.inner.raft;
+    let risk = raft.read(|state| state.risk_of_unlisted_trash(node, reachable));
+    risk.map_or(Ok(BTreeSet::new()), Err)
 }
 
 /// Waits until the protected VMs of another node have moved, or cannot move.
@@ -171,15 +170,14 @@ async fn remove_node(
         // The state learns only after seconds that a node is lost.
         let reachable = reachable_nodes(server).await;
         let in_trash = disks_in_trash(server, node, &reachable).await;
-        let in_trash = in_trash.map_err(|risk| {
+        let listed = in_trash.clone().unwrap_or_default();
+        let raft = &server.inner.raft;
+        raft.read(|state| state.check_last_copies(node, &reachable, &listed))?;
+        in_trash.map_err(|risk| {
             blixard_core::Rejection::Impossible(format!(
-                "node {node} does not list its trash, which may have {risk}: try again, or add --force"
+                "node {node} does not list its trash, which may have {risk}: try again when it answers, or add --force"
             ))
         })?;
-        server
-            .inner
-            .raft
-            .read(|state| state.check_last_copies(node, &reachable, &in_trash))?;
     }
     let own_departure = async {
         tokio::time::sleep(ASK_MEMBERS_AFTER).await;
