@@ -119,6 +119,8 @@ step "a replica has one instant of both disks after a power loss, and the confir
 journal='/data/vms/replicas/journals/*'
 for moment in partial ready ready applying applied confirmed; do
     soon status_has 'node 3: whole, has all data'
+    # A complete journal counts before it is applied. The cut must not take it for that of the next point.
+    same "$(on_host "while [ -e $journal.ready ]; do $pause; done; echo applied")" applied
     choose_target
     blixard vm snapshot restore db $target --yes >/dev/null
     case $moment in
