@@ -812,6 +812,25 @@ pub(crate) fn requests() -> Examples {
         ),
         ("trash", head("GET /v1/trash", "")),
         (
+            "operation_begin",
+            with_body(
+                "POST /v1/operations",
+                json!({ "restore_snapshot": { "vm": "db", "snapshot": "good", "restart": true } }),
+            ),
+        ),
+        (
+            "operation_list",
+            head("GET /v1/operations?vm=db&running=true&last=5", ""),
+        ),
+        (
+            "operation_show",
+            head("GET /v1/operations/6a1f0c9d2e4b8a37", ""),
+        ),
+        (
+            "operation_cancel",
+            head("POST /v1/operations/6a1f0c9d2e4b8a37/cancel", ""),
+        ),
+        (
             "trash_restore",
             with_body(
                 "POST /v1/trash/restore",

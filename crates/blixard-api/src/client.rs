@@ -15,6 +15,7 @@ mod monitoring;
 mod moves;
 mod networks;
 mod notifications;
+mod operations;
 mod points;
 mod reach;
 mod recovery;
@@ -31,7 +32,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
 use axum::body::Body;
-use blixard_core::{EndpointId, ImageName, NodeId, RequestId, VmName};
+use blixard_core::{EndpointId, ErrorCode, ImageName, NodeId, RequestId, VmName};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
@@ -109,6 +110,25 @@ pub enum ClientError {
     Ambiguous(usize),
 }
 
+impl ClientError {
+    /// Returns the code of the error.
+    pub fn code(&self) -> ErrorCode {
+        match self {
+            Self::Fault(fault) => fault.code,
+            Self::Refused(..) => ErrorCode::NotPermitted,
+            Self::Unreachable(_) => ErrorCode::Unavailable,
+            Self::Lost(_) => ErrorCode::OutcomeUnknown,
+            Self::Unreadable(_) => ErrorCode::Internal,
+            Self::Ambiguous(_) => ErrorCode::InvalidRequest,
+        }
+    }
+
+    /// Returns true if the node's release does not know the request, or the feature level does not allow it yet.
+    pub fn needs_upgrade(&self) -> bool {
+        self.code() == ErrorCode::NeedsUpgrade
+    }
+}
+
 /// Formats the filter as the rest of a query string.
 fn filter_query(filter: &EventFilter) -> String {
     let vm = filter
@@ -148,16 +168,11 @@ async fn answer_of(answer: Response<Incoming>) -> Result<Response<Incoming>, Cli
     let body = body
         .map_err(|error| ClientError::Lost(anyhow!("read the response: {error}")))?
         .to_bytes();
-    Err(serde_json::from_slice(&body).map_or_else(
-        |_| {
-            Fault::new(
-                FaultKind::Internal,
-                format!("{status}: {}", String::from_utf8_lossy(&body)),
-            )
-            .into()
-        },
-        ClientError::Fault,
-    ))
+    let fault = Fault::decode(&body).unwrap_or_else(|| {
+        let text = format!("{status}: {}", String::from_utf8_lossy(&body));
+        Fault::new(FaultKind::Internal, text)
+    });
+    Err(fault.into())
 }
 
 /// Returns the body of a response as a stream.
@@ -331,7 +346,7 @@ impl Client {
             match self.retry_while_busy(in_time).await {
                 Err(ClientError::Lost(_)) if tries < TRIES_MAX => *was_lost = true,
                 Err(ClientError::Fault(fault))
-                    if fault.is_from_stopping_node() && tries < TRIES_MAX =>
+                    if fault.code == ErrorCode::NodeStopping && tries < TRIES_MAX =>
                 {
                     *was_lost = true;
                     if fault.kind != FaultKind::NoLeader {

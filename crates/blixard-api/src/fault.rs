@@ -1,10 +1,12 @@
-//! Errors of the control API, with a kind for programs and a message for people.
+//! Errors of the control API: a kind and a code for programs, a message and a next step for people.
+
+mod message;
 
 use std::fmt;
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
-use blixard_core::{ConsensusError, RecoveryRefusal, Rejection};
+use blixard_core::{ConsensusError, ErrorCode, RecoveryRefusal, Rejection};
 use http::StatusCode;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -65,6 +67,20 @@ impl FaultKind {
         (Self::Internal, "The node had an internal error."),
     ];
 
+    /// Returns the code of a fault of this kind about which no more is known.
+    fn general_code(self) -> ErrorCode {
+        match self {
+            Self::BadRequest => ErrorCode::InvalidRequest,
+            Self::Forbidden => ErrorCode::NotPermitted,
+            Self::NotFound => ErrorCode::NotFound,
+            Self::Conflict => ErrorCode::Conflict,
+            Self::Unavailable => ErrorCode::Unavailable,
+            Self::NoLeader => ErrorCode::NoLeader,
+            Self::Unknown => ErrorCode::OutcomeUnknown,
+            Self::Internal => ErrorCode::Internal,
+        }
+    }
+
     /// Returns the HTTP status of responses with this kind of fault.
     pub fn status(self) -> StatusCode {
         match self {
@@ -83,19 +99,91 @@ impl FaultKind {
 /// Error response of the control API.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
 pub struct Fault {
-    /// Kind of the fault, for programs.
+    /// Kind of the fault, which decides the HTTP status.
     pub kind: FaultKind,
-    /// Description of the problem and of what to do, for people.
+    /// Description of the problem, for people. It often ends with the next step.
     pub message: String,
+    /// Cause of the fault, for programs. Nodes before release 0.4.0 send none.
+    #[serde(default)]
+    pub code: ErrorCode,
+    /// Action that resolves the fault, for people.
+    #[serde(default)]
+    pub next_step: Option<String>,
+    /// Path of the field or name of the parameter that is wrong, such as `definition.vcpus`.
+    #[serde(default)]
+    pub field: Option<String>,
+}
+
+/// Returns the next step that fits all errors with a code.
+pub fn next_step_for(code: ErrorCode) -> Option<&'static str> {
+    Some(match code {
+        ErrorCode::NeedsUpgrade => {
+            "a node runs an older release: `blixard cluster upgrade` shows how to upgrade it"
+        }
+        ErrorCode::VmNotFound => "`blixard vm list` shows the VMs",
+        ErrorCode::ImageNotFound => "`blixard image list` shows the images",
+        ErrorCode::NameTaken => "choose another name",
+        ErrorCode::LimitReached => "delete those that are no longer needed",
+        ErrorCode::DoesNotFit => "`blixard vm explain NAME` shows what each node lacks",
+        ErrorCode::NodeHasVms => {
+            "`blixard cluster drain NODE` or `blixard cluster leave --drain` moves them to other nodes"
+        }
+        ErrorCode::Unavailable => "`blixard cluster status` shows which nodes answer",
+        ErrorCode::NoLeader => {
+            "start more voters: `blixard cluster status --stale` shows the missing ones"
+        }
+        ErrorCode::NodeStopping | ErrorCode::OutcomeUnknown => {
+            "check whether the request took effect before you retry it"
+        }
+        ErrorCode::Internal => "`blixard logs --level warn` shows the cause",
+        _ => return None,
+    })
 }
 
 impl Fault {
-    /// Creates a fault.
+    /// Creates a fault with the general code of its kind.
     pub fn new(kind: FaultKind, message: impl fmt::Display) -> Self {
+        Self::with_code(kind, kind.general_code(), message)
+    }
+
+    /// Creates a fault with a code of its own.
+    pub fn with_code(kind: FaultKind, code: ErrorCode, message: impl fmt::Display) -> Self {
+        let message = message.to_string();
+        let next_step = match code {
+            // The released advice of this rejection is older than the drain.
+            ErrorCode::NodeHasVms => next_step_for(code),
+            _ => message::advice_in(&message).or(next_step_for(code)),
+        };
         Self {
             kind,
-            message: message.to_string(),
+            code,
+            next_step: next_step.map(str::to_owned),
+            field: None,
+            message,
         }
+    }
+
+    /// Creates a fault about one field or parameter of a request.
+    pub fn invalid_field(field: impl fmt::Display, message: impl fmt::Display) -> Self {
+        let mut fault = Self::with_code(FaultKind::BadRequest, ErrorCode::InvalidField, message);
+        let correction = || format!("correct `{field}`");
+        fault.next_step.get_or_insert_with(correction);
+        fault.field = Some(field.to_string());
+        fault
+    }
+
+    /// Reads the body of a response. The fault of a node before release 0.4.0 gets its code here.
+    pub fn decode(body: &[u8]) -> Option<Self> {
+        let fault: Self = serde_json::from_slice(body).ok()?;
+        if fault.code != ErrorCode::Unknown || fault.next_step.is_some() {
+            return Some(fault);
+        }
+        Some(Self::from_released_text(fault.kind, fault.message))
+    }
+
+    fn from_released_text(kind: FaultKind, message: String) -> Self {
+        let code = message::released_code(kind, &message);
+        Self::with_code(kind, code.unwrap_or(kind.general_code()), message)
     }
 
     /// Creates a fault about an object that does not exist.
@@ -109,15 +197,6 @@ impl Fault {
             FaultKind::Internal,
             "the result of the command has the wrong type",
         )
-    }
-
-    /// Returns true if the node stopped while it worked on the request, as it does for an upgrade. Only the message
-    /// shows this, because clients of release 0.1.0 cannot decode a new kind.
-    pub(super) fn is_from_stopping_node(&self) -> bool {
-        matches!(
-            self.kind,
-            FaultKind::Unknown | FaultKind::NoLeader | FaultKind::Internal
-        ) && self.message.contains("this node's consensus has stopped")
     }
 
     /// Creates a fault about a request that is malformed or exceeds a limit.
@@ -136,21 +215,37 @@ impl std::error::Error for Fault {}
 
 impl From<Rejection> for Fault {
     fn from(rejection: Rejection) -> Self {
-        let kind = match &rejection {
-            Rejection::Invalid(_) => FaultKind::BadRequest,
+        use FaultKind::{BadRequest, Conflict, Forbidden, NotFound};
+
+        let (kind, code) = match &rejection {
+            // These two have one variant for many causes.
+            Rejection::NotAllowed(text) => {
+                return Self::from_released_text(Forbidden, text.clone());
+            }
+            Rejection::Impossible(text) => return Self::from_released_text(Conflict, text.clone()),
+            Rejection::Invalid(_) => (BadRequest, ErrorCode::InvalidRequest),
+            Rejection::UnknownVm => (NotFound, ErrorCode::VmNotFound),
+            Rejection::UnknownImage => (NotFound, ErrorCode::ImageNotFound),
             Rejection::UnknownToken(_)
             | Rejection::UnknownNode(_)
             | Rejection::UnknownClient
-            | Rejection::UnknownImage
             | Rejection::UnknownRecipient(_)
             | Rejection::UnknownTarget(_)
             | Rejection::UnknownVolume(_)
-            | Rejection::UnknownSnapshot { .. }
-            | Rejection::UnknownVm => FaultKind::NotFound,
-            Rejection::NotAllowed(_) => FaultKind::Forbidden,
-            _ => FaultKind::Conflict,
+            | Rejection::UnknownSnapshot { .. } => (NotFound, ErrorCode::NotFound),
+            Rejection::VmNameTaken(_)
+            | Rejection::ImageNameTaken(_)
+            | Rejection::RecipientNameTaken(_) => (Conflict, ErrorCode::NameTaken),
+            Rejection::RequestIdTaken => (Conflict, ErrorCode::RequestIdTaken),
+            Rejection::StaleRevision { .. } => (Conflict, ErrorCode::StaleRevision),
+            Rejection::LimitReached { .. } => (Conflict, ErrorCode::LimitReached),
+            Rejection::DoesNotFit { .. } => (Conflict, ErrorCode::DoesNotFit),
+            Rejection::ImageInUse { .. } => (Conflict, ErrorCode::InUse),
+            Rejection::NodeHasVms { .. } => (Conflict, ErrorCode::NodeHasVms),
+            Rejection::VmProtected(_) => (Conflict, ErrorCode::Protected),
+            _ => (Conflict, ErrorCode::Conflict),
         };
-        Self::new(kind, rejection)
+        Self::with_code(kind, code, rejection)
     }
 }
 
@@ -161,7 +256,7 @@ impl From<ConsensusError> for Fault {
             ConsensusError::Unknown { .. } => FaultKind::Unknown,
             ConsensusError::Stopped { .. } => FaultKind::Internal,
         };
-        Self::new(kind, error)
+        Self::with_code(kind, error.code(), error)
     }
 }
 
@@ -187,5 +282,73 @@ impl IntoResponse for Fault {
             tracing::error!(error = %self.message, "request failed");
         }
         (self.kind.status(), Json(self)).into_response()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use blixard_core::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn a_rejection_has_a_code_and_a_next_step() {
+        let name = || "web".parse().unwrap();
+        let has_vms = Rejection::NodeHasVms {
+            node: NodeId(2),
+            vms: "web".to_owned(),
+        };
+        let not_stopped = "VM web is not stopped: run `blixard vm stop web` first";
+        for (rejection, code, next_step) in [
+            (
+                Rejection::VmNameTaken(name()),
+                ErrorCode::NameTaken,
+                "choose another name",
+            ),
+            (
+                Rejection::VmProtected(name()),
+                ErrorCode::Protected,
+                "`blixard vm set web --protect=off` allows",
+            ),
+            (has_vms, ErrorCode::NodeHasVms, "`blixard cluster drain"),
+            (
+                Rejection::Impossible(not_stopped.to_owned()),
+                ErrorCode::Conflict,
+                "run `blixard vm stop web` first",
+            ),
+        ] {
+            let fault = Fault::from(rejection);
+            assert_eq!(fault.code, code);
+            assert!(fault.next_step.unwrap().starts_with(next_step), "{code:?}");
+        }
+    }
+
+    #[test]
+    fn faults_of_earlier_and_later_releases_are_read() {
+        for (body, code) in [
+            (
+                r#"{"kind":"not_found","message":"there is no such request in this API"}"#,
+                ErrorCode::NeedsUpgrade,
+            ),
+            (
+                r#"{"kind":"forbidden","message":"this needs feature level 3, and the cluster has level 2"}"#,
+                ErrorCode::NeedsUpgrade,
+            ),
+            (
+                r#"{"kind":"internal","message":"this node's consensus has stopped: shutdown"}"#,
+                ErrorCode::NodeStopping,
+            ),
+            (
+                r#"{"kind":"not_found","message":"there is no token 7"}"#,
+                ErrorCode::NotFound,
+            ),
+            (
+                r#"{"kind":"conflict","message":"full","code":"quota","next_step":"pay"}"#,
+                ErrorCode::Unknown,
+            ),
+        ] {
+            assert_eq!(Fault::decode(body.as_bytes()).unwrap().code, code, "{body}");
+        }
     }
 }

@@ -28,10 +28,10 @@ mod target;
 pub mod user;
 mod views;
 
-pub use blixard_core::Role;
+pub use blixard_core::{ErrorCode, Role};
 pub use blixard_transport::PathKind;
 pub use client::{Client, ClientError, Console, LocalApi, LogStart, Tunnel, VmLog};
-pub use fault::{Fault, FaultKind};
+pub use fault::{Fault, FaultKind, next_step_for};
 pub use file_offer::{FileOffer, FileProgress};
 pub use proxy::Proxy;
 pub use target::Target;

@@ -134,7 +134,7 @@ impl<E: Environment> Raft<E> {
         };
         match E::timeout(ANSWER_TIMEOUT, applied).await {
             Ok(true) => Ok(()),
-            Ok(false) => Err("this node's consensus has stopped".to_owned()),
+            Ok(false) => Err(ConsensusError::STOPPING.to_owned()),
             Err(_) => Err(format!(
                 "this node has not applied log index {index} in time"
             )),

@@ -22,6 +22,7 @@ mod moves;
 mod networks;
 mod nodes;
 mod notifications;
+mod operations;
 mod points;
 mod released;
 mod replicas;
@@ -50,12 +51,14 @@ impl State {
         }
         // This comes before the change, because the name of a removed item is known only until then.
         let entry = self.audit_entry(command);
-        let events = self.events_of(command);
+        let mut events = self.events_of(command);
+        let begun = self.operations_begun_by(command);
         let outcome = self.execute(command);
         if let Some(entry) = entry {
             self.keep_entry(entry, &outcome);
         }
         if outcome.is_ok() {
+            events.extend(self.update_operations(command, begun));
             self.record_events(command, &events);
             self.notify(&events, command.at);
         }
@@ -286,7 +289,7 @@ impl State {
                 check_reporter(by, *node)?;
                 self.report_run(*id, *node, report)
             }
-            Change::CancelJobs(id) => self.cancel_points(*id, at),
+            Change::CancelJobs(id) => self.cancel_points(*id, None, at),
             Change::ReportHalt {
                 id,
                 node,
@@ -298,6 +301,7 @@ impl State {
                 self.halts.insert(*id, *halt);
                 Ok(answer)
             }
+            Change::Operation(id, change) => self.change_operation(*id, change, command),
             Change::Trash(change) => self.change_trash(change, at),
             Change::RecordAccess { node, .. } => check_reporter(by, *node).map(|()| Answer::Done),
         }

@@ -141,6 +141,7 @@ impl State {
         self.check_storage()?;
         self.check_availability()?;
         self.check_moves()?;
+        self.check_operations()?;
         self.check_neighbours()
     }
 

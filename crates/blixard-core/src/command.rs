@@ -442,6 +442,8 @@ pub enum Change {
     },
     /// Chooses the subnet of the private network, while no guest has an address in it.
     SetSubnet(crate::Subnet),
+    /// Begins, advances or ends the operation with this id.
+    Operation(crate::OperationId, crate::OperationChange),
 }
 
 impl Change {

@@ -1,5 +1,6 @@
 //! Errors of proposals and reads.
 
+use crate::ErrorCode;
 use crate::limits::CONSENSUS_TIMEOUT_S;
 
 /// Error of a proposal or a read.
@@ -31,6 +32,23 @@ pub enum ConsensusError {
 }
 
 impl ConsensusError {
+    /// Reason of a proposal or read that has ended because this node stops.
+    pub const STOPPING: &str = "this node's consensus has stopped";
+
+    /// Returns the code of the error.
+    pub fn code(&self) -> ErrorCode {
+        match self {
+            Self::Stopped { .. } => ErrorCode::NodeStopping,
+            Self::NoLeader { reason } | Self::Unknown { reason }
+                if reason.contains(Self::STOPPING) =>
+            {
+                ErrorCode::NodeStopping
+            }
+            Self::NoLeader { .. } => ErrorCode::NoLeader,
+            Self::Unknown { .. } => ErrorCode::OutcomeUnknown,
+        }
+    }
+
     /// Converts the error of a read. A read writes nothing, so its outcome is never unknown.
     pub fn of_read(self) -> Self {
         if let Self::Unknown { reason } = self {

@@ -134,6 +134,11 @@ const SECTIONS: &[Section] = &[
         encode: |state| unless_default(&state.runs),
         decode: |state, json| from_json(json).map(|value| state.runs = value),
     },
+    Section {
+        name: "operations",
+        encode: |state| unless_default(&state.operations),
+        decode: |state, json| from_json(json).map(|value| state.operations = value),
+    },
 ];
 
 /// Error for an encoded command or state that cannot be decoded.

@@ -130,6 +130,24 @@ bytes_id!(
     PointId, 8, "the id of a backup or snapshot"
 );
 bytes_id!(
+    /// Identifies an operation.
+    OperationId, 8, "the id of an operation"
+);
+
+// Released formats have jobs and moves, each with the id of its operation in this type.
+impl From<PointId> for OperationId {
+    fn from(id: PointId) -> Self {
+        Self(id.0)
+    }
+}
+
+impl From<OperationId> for PointId {
+    fn from(id: OperationId) -> Self {
+        Self(id.0)
+    }
+}
+
+bytes_id!(
     /// Identifies one request of one user. A command that arrives twice under the same id is applied once.
     RequestId, 16, "a request id"
 );

@@ -29,6 +29,7 @@ mod disk_owners;
 mod disk_version;
 mod document;
 mod encoding;
+mod error_code;
 mod failover_plan;
 mod fit;
 mod format;
@@ -53,6 +54,8 @@ mod network;
 mod node;
 mod notes;
 mod notification;
+mod operation;
+mod operation_plan;
 mod point;
 mod prefetch;
 mod protection;
@@ -98,6 +101,7 @@ pub use document::{
     DocumentsSecret, GuestPath, GuestPathError,
 };
 pub use encoding::decode_text;
+pub use error_code::ErrorCode;
 pub use failover_plan::{FailoverPlan, ReplicaAnswer, ReplicaPoint};
 pub use fit::{Fit, RefusalReason, Resource};
 pub use format::DecodeError;
@@ -105,8 +109,8 @@ pub use handover::RoundTrips;
 pub use history::{Event, EventKind, History, Note, VmOrder};
 pub use hosts::RunHardware;
 pub use ids::{
-    BlobHash, ClusterId, ContentHash, DiskId, EndpointId, HolderId, ImageId, NodeId, ParseIdError,
-    PointId, RequestId, Revision, SecretHash, ShareId, TokenId, UnixMs, VmId,
+    BlobHash, ClusterId, ContentHash, DiskId, EndpointId, HolderId, ImageId, NodeId, OperationId,
+    ParseIdError, PointId, RequestId, Revision, SecretHash, ShareId, TokenId, UnixMs, VmId,
 };
 pub use image::{
     DiskFormat, DiskPart, Image, ImageKind, ImageName, Manifest, Part, Prefetch, PrefetchReason,
@@ -133,6 +137,10 @@ pub use node::{Capacity, Node, Resources, SITE_LABEL, Settings, ZONE_LABEL};
 pub use notes::SILENT_AFTER_MS;
 pub use notification::{
     Notification, Notifications, Recipient, RecipientKind, RecipientName, Topic,
+};
+pub use operation::{
+    BackupRestore, Detach, Operation, OperationChange, OperationEnd, OperationFailure,
+    OperationTask, OperationVm, Operations, Rebalance, Restore, RestoreStep,
 };
 pub use point::{
     Backup, BackupFailure, Consistency, EndedJob, Job, JobResult, JobTask, LastBackup, Point,

@@ -66,6 +66,18 @@ pub const LEASE_MS_MAX: u64 = 600_000;
 pub const JOBS_PER_VM_MAX: usize = 8;
 /// Results of jobs that are kept for one VM, so that each client that waits finds its own.
 pub const ENDED_JOBS_MAX: usize = JOBS_PER_VM_MAX;
+/// Ended operations that are kept for one VM. Each takes about 300 bytes of the state.
+pub const ENDED_OPERATIONS_PER_VM_MAX: usize = 16;
+/// The same for all VMs together. A VM of a cluster with more than 2,000 keeps fewer, but at least two.
+pub const ENDED_OPERATIONS_MAX: usize = 32_000;
+/// Ended operations that are kept apart from those of VMs.
+pub const ENDED_OTHER_OPERATIONS_MAX: usize = 256;
+/// Restores that import an image at the same time.
+pub const IMPORTS_MAX: usize = 16;
+/// Moves of one rebalancing.
+pub const REBALANCE_MOVES_MAX: usize = 1000;
+/// Longest wait between two moves of a rebalancing, in milliseconds: a day.
+pub const PACE_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 /// Volumes of one VM, and of the cluster.
 pub const VOLUMES_PER_VM_MAX: usize = 8;
 /// See [`VOLUMES_PER_VM_MAX`].

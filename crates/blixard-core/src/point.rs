@@ -361,6 +361,11 @@ impl JobTask {
         }
     }
 
+    /// Returns true for a job that a user can end. A restore or deletion may already have changed data.
+    pub fn can_be_cancelled(&self) -> bool {
+        self.is_backup() || self.is_verification() || matches!(self, Self::Snapshot(_))
+    }
+
     pub(crate) fn is_verification(&self) -> bool {
         matches!(self, Self::VerifyBackups(_))
     }

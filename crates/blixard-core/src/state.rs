@@ -106,6 +106,9 @@ pub struct State {
     /// Hardware that guests have got from their hosts.
     #[serde(skip)]
     pub runs: crate::Runs,
+    /// Operations, and their history.
+    #[serde(skip)]
+    pub operations: crate::Operations,
     /// See [`State::build_index`]. No snapshot has it.
     #[serde(skip)]
     #[doc(hidden)]

@@ -20,7 +20,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::names::{TEXT_PATTERN, name_type};
-use crate::{ConfigFile, ImageId, ImageName, Manifest, NodeId, Resources, UnixMs, VmId};
+use crate::{ConfigFile, ErrorCode, ImageId, ImageName, Manifest, NodeId, Resources, UnixMs, VmId};
 
 name_type!(
     /// Name of a vm, which is also its guest's host name: lower-case letters, digits and `-`, at most 63.
@@ -329,6 +329,18 @@ pub enum Phase {
         /// True if the node will try again without a request of a user.
         retrying: bool,
     },
+}
+
+impl Phase {
+    /// Returns the code of a failure that has one. Format 1 has no field for it, and all releases write these words.
+    pub fn error_code(&self) -> Option<ErrorCode> {
+        match self {
+            Self::Failed { reason, .. } if reason.contains("cannot be published") => {
+                Some(ErrorCode::PortTaken)
+            }
+            _ => None,
+        }
+    }
 }
 
 /// Condition of a guest whose hypervisor runs, but which does not seem to execute. Its run is not over.

@@ -27,7 +27,8 @@ const TOO_SLOW: u32 = 408;
 #[error("the request body arrives too slowly: send at least {BODY_BYTES_PER_SECOND_MIN} bytes per second, and do not pause for {} s", STALL_MAX.as_secs())]
 struct TooSlow;
 
-/// The body of a request. It ends with an error when it arrives too slowly. Only time spent waiting for data counts.
+/// The body of a request. It ends with an I/O error of the kind `TimedOut` when it arrives too slowly. Only time spent
+/// waiting for data counts.
 pub(super) struct TimedBody {
     inner: Incoming,
     received: u64,
@@ -81,7 +82,8 @@ impl Body for TimedBody {
             self.timer.as_mut().reset(until);
         }
         ready!(self.timer.as_mut().poll(cx));
-        Poll::Ready(Some(Err(TooSlow.into())))
+        let error = std::io::Error::new(std::io::ErrorKind::TimedOut, TooSlow);
+        Poll::Ready(Some(Err(error.into())))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -10,14 +10,17 @@ const UNAUTHORIZED = 401;
 /** Aborts when the server no longer knows this browser. Its reason is the server's fault. */
 export const login = new AbortController();
 
-/** @type {(fault: { kind?: string, message: string }) => Failure} */
-const failure = ({ kind, message }) => Object.assign(new Error(message), { kind });
+/** @type {(fault: { kind?: string, code?: Api["ErrorCode"], message: string }) => Failure} */
+export const failure = ({ kind, code, message }) => Object.assign(new Error(message), { kind, code });
 const unreachable = () =>
   failure({ kind: "unavailable", message: `the dashboard's server does not answer: check that ${SERVER} runs` });
 const csrf = () => localStorage.getItem("csrf") ?? "none";
 
 /** Returns what was thrown, with its type. @param {unknown} thrown */
 export const failureOf = (thrown) => /** @type {Failure} */ (thrown);
+
+/** Returns true if the node's release or the feature level does not allow a request. @param {unknown} thrown */
+export const needsUpgrade = (thrown) => failureOf(thrown).code === "needs_upgrade";
 
 /**
  * Builds the address of a request. Parameters that the path does not name go into the query.

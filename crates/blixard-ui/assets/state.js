@@ -2,7 +2,7 @@
 //
 // Events and notices of changes drive most loads. A hidden tab loads nothing.
 
-import { failureOf, followLines, login, request, url } from "./api.js";
+import { failureOf, followLines, login, needsUpgrade, request, url } from "./api.js";
 
 /** Most events and audit entries that a page keeps. */
 export const ENTRIES_MAX = 1000;
@@ -33,6 +33,8 @@ export const state = {
   vms: nothing(),
   /** @type {Resource<Api["CordonView"][]>} */
   cordons: nothing(),
+  /** Operations that have not ended. @type {Resource<Api["OperationView"][]>} */
+  operations: nothing(),
   /** The user. @type {Resource<Api["ClientView"]>} */
   caller: nothing(),
 };
@@ -160,6 +162,10 @@ function vmLoader() {
   };
 }
 
+/** Loads the newest operations. A cluster that is not upgraded yet has none. @param {boolean} running */
+export const loadOperations = (running) =>
+  request("GET /v1/operations", { running }).catch((error) => (needsUpgrade(error) ? [] : Promise.reject(error)));
+
 /** Starts to follow the cluster. @param {() => void} onChange Is called whenever the page may have to change. */
 export function start(onChange) {
   const { signal } = login;
@@ -179,6 +185,7 @@ export function start(onChange) {
   state.cluster = resource(loadCluster, signal, { follows: changesOf("cluster"), afterMs });
   state.vms = resource(vmLoader(), signal, { on: /^state$/ });
   state.cordons = resource(() => request("GET /v1/cluster/cordons"), signal, { on: /^state$/ });
+  state.operations = resource(() => loadOperations(true), signal, { on: /^state$/ });
   state.caller = resource(() => request("GET /v1/caller"), signal, { on: /^state$/ });
   followLines(url("GET /v1/events/watch", { stale: true, last: ENTRIES_MAX }), signal, {
     onOpen() {

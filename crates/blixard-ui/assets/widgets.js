@@ -7,7 +7,7 @@ import { icon } from "./icons.js";
 import { hostName, nodes, withHostNames } from "./state.js";
 
 const TONES = {
-  good: ["ready", "running", "valid", "done", "live", "protected", "attached", "whole"],
+  good: ["ready", "running", "valid", "done", "succeeded", "live", "protected", "attached", "whole"],
   warn: `joining pending preparing starting stopping deleting queued paused unknown moving cordoned draining attaching
     detaching copying lagging warn warning`.split(/\s+/),
   bad: ["unreachable", "failed", "rejected", "offline", "lost", "stalled", "error", "failure", "damaged", "at risk"],

@@ -41,7 +41,7 @@ declare global {
   /** Description of an element, from `h`. */
   type Described = { tag: string; key: unknown; attributes: Record<string, unknown>; children: Content[] };
   type Content = Described | Node | string | number | false | null | undefined | Content[];
-  type Failure = Error & { kind?: string };
+  type Failure = Error & { kind?: string; code?: Api["ErrorCode"] };
   type Resource<T> = { value: T | undefined; error: Failure | null };
   /** Starts the loads of a page, and returns a function that describes its content. */
   type Page = (signal: AbortSignal, ...parts: string[]) => () => Content;

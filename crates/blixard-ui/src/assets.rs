@@ -33,6 +33,7 @@ const FILES: &[(&str, &str)] = embed![
     "icon.svg",
     "icons.js",
     "imports.js",
+    "operations.js",
     "pages/backup-key.js",
     "pages/backups.js",
     "pages/documents.js",
@@ -148,6 +149,21 @@ mod tests {
             "PUT /v1/subnet",
             "it is rare, and `doctor` names the command when a host needs it",
         ),
+        ("DELETE /v1/vms/{name}/jobs", OPERATION),
+        ("DELETE /v1/vms/{name}/move", OPERATION),
+        ("POST /v1/vms/{name}/unplug", OPERATION),
+        (
+            "POST /v1/vms/{name}/snapshots/{snapshot}/restore",
+            OPERATION,
+        ),
+        (
+            "POST /v1/targets/{target}/backups/{backup}/image",
+            OPERATION,
+        ),
+        (
+            "POST /v1/targets/{target}/backups/{backup}/restore",
+            OPERATION,
+        ),
         ("POST /v1/trash/empty", FINAL),
         ("POST /v1/vms/{name}/purge", FINAL),
         ("POST /v1/volumes/{volume}/purge", FINAL),
@@ -161,6 +177,7 @@ mod tests {
         ("POST /v1/shares", SHARING),
         ("DELETE /v1/shares/{share}", SHARING),
     ];
+    const OPERATION: &str = "the routes of operations do the same";
     const FINAL: &str = "each deletion in the dashboard can be undone";
     const SHARING: &str = "the dashboard manages one cluster, and this shares with others";
     /// Most bytes that a browser loads before a console is opened.

@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::response::Response;
 use blixard_api::{Client, ClientError, Fault, FaultKind, LocalApi, Proxy};
 use blixard_core::{EndpointId, VmName};
-use http::header::CONTENT_TYPE;
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{Method, Request};
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -39,10 +39,24 @@ pub(crate) fn unavailable(error: impl Into<anyhow::Error>) -> Fault {
     Fault::new(FaultKind::Unavailable, format!("{:#}", error.into()))
 }
 
+/// Gives the fault of a node before release 0.4.0 its code, so that no page reads its message.
+async fn with_code(response: Response) -> Response {
+    if !response.status().is_client_error() && !response.status().is_server_error() {
+        return response;
+    }
+    let (mut head, body) = response.into_parts();
+    let sent = axum::body::to_bytes(body, ANSWER_BYTES_MAX).await;
+    let sent = sent.unwrap_or_default();
+    let completed = Fault::decode(&sent).and_then(|fault| serde_json::to_vec(&fault).ok());
+    let body = completed.unwrap_or_else(|| sent.to_vec());
+    head.headers.insert(CONTENT_LENGTH, body.len().into());
+    Response::from_parts(head, body.into())
+}
+
 impl Cluster {
     pub(crate) async fn forward(&self, user: EndpointId, request: Request<Body>) -> Response {
         match self {
-            Self::Remote(_, proxy) => proxy.forward(request).await,
+            Self::Remote(_, proxy) => with_code(proxy.forward(request).await).await,
             Self::Local(api) => api.forward(user, request).await,
         }
     }

@@ -1,11 +1,12 @@
-//! Failures of the program: the exit code of an error, and the next step for the user.
+//! Failures of the program: the exit code and the code of an error, and the next step for the user.
 
 use std::process::ExitCode;
 
 use blixard_api::user::UserState;
-use blixard_api::{ClientError, FaultKind};
+use blixard_api::{ClientError, ErrorCode, FaultKind, next_step_for};
 use blixard_node::Damage;
 use blixard_node::transport::TicketError;
+use serde::Serialize;
 
 /// Exit codes and their meanings. The program's help prints this table, and scripts may rely on it.
 pub(crate) const EXIT_CODES: &[(Exit, &str)] = &[
@@ -89,6 +90,24 @@ pub(crate) enum Exit {
     NoLogin = 255,
 }
 
+impl Exit {
+    /// Returns the code of an error with this exit code about which no more is known.
+    fn general_code(self) -> ErrorCode {
+        match self {
+            Self::Usage => ErrorCode::InvalidRequest,
+            Self::Unreachable => ErrorCode::Unavailable,
+            Self::Refused | Self::JoinRefused | Self::Removed => ErrorCode::NotPermitted,
+            Self::NotFound => ErrorCode::NotFound,
+            Self::Conflict | Self::ForeignData => ErrorCode::Conflict,
+            Self::NoLeader => ErrorCode::NoLeader,
+            Self::WaitEnded => ErrorCode::TimedOut,
+            Self::Damaged => ErrorCode::Damaged,
+            Self::Interrupted => ErrorCode::Cancelled,
+            Self::Success | Self::Failure | Self::WaitFailed | Self::NoLogin => ErrorCode::Failed,
+        }
+    }
+}
+
 impl From<Exit> for ExitCode {
     fn from(exit: Exit) -> Self {
         Self::from(exit as u8)
@@ -100,6 +119,7 @@ impl From<Exit> for ExitCode {
 #[error("{message}")]
 pub(crate) struct Failure {
     exit: Exit,
+    code: ErrorCode,
     message: String,
     next_step: Option<String>,
 }
@@ -109,6 +129,7 @@ impl Failure {
     pub(crate) fn new(exit: Exit, message: impl ToString) -> Self {
         Self {
             exit,
+            code: exit.general_code(),
             message: message.to_string(),
             next_step: None,
         }
@@ -117,6 +138,12 @@ impl Failure {
     /// Creates a failure for wrong input of the user.
     pub(crate) fn usage(message: impl ToString) -> Self {
         Self::new(Exit::Usage, message)
+    }
+
+    /// Replaces the general code of the exit code.
+    pub(crate) fn code(mut self, code: ErrorCode) -> Self {
+        self.code = code;
+        self
     }
 
     /// Adds advice for the user.
@@ -178,16 +205,16 @@ pub(crate) fn next_step_of(error: &anyhow::Error) -> Option<String> {
         }
         if let Some(error) = cause.downcast_ref::<ClientError>() {
             return match error {
-                ClientError::Unreachable(_) => {
-                    Some("check that the node runs, and that its UDP port is reachable from this host".to_owned())
-                }
-                // Replicas store the text of this rejection, so it stays as it was released.
-                ClientError::Fault(fault) if fault.message.contains("has vms placed on it") => Some(
-                    "`blixard cluster drain NODE` or `blixard cluster leave --drain` moves them to other nodes"
+                ClientError::Unreachable(_) => Some(
+                    "check that the node runs, and that its UDP port is reachable from this host"
                         .to_owned(),
                 ),
-                ClientError::Lost(_) => Some("check whether the request took effect before you retry it".to_owned()),
-                ClientError::Unreadable(_) => Some("use the same version of Blixard as the node".to_owned()),
+                ClientError::Lost(_) => {
+                    Some("check whether the request took effect before you retry it".to_owned())
+                }
+                ClientError::Unreadable(_) => {
+                    Some("use the same version of Blixard as the node".to_owned())
+                }
                 ClientError::Ambiguous(_) => {
                     Some("name the node with --addr HOST:PORT, or run this on its host".to_owned())
                 }
@@ -202,20 +229,62 @@ pub(crate) fn next_step_of(error: &anyhow::Error) -> Option<String> {
                          folder"
                     ))
                 }
-                ClientError::Fault(fault) => match fault.kind {
-                    FaultKind::NotFound if error.needs_upgrade() => {
-                        Some("the node runs an older release: `blixard cluster upgrade` shows how to upgrade it".into())
-                    }
-                    FaultKind::NoLeader => {
-                        Some("start more voters: `blixard cluster status --stale` shows the missing ones".into())
-                    }
-                    FaultKind::Unknown => Some("check whether the request took effect before you retry it".into()),
-                    _ => None,
-                },
+                ClientError::Fault(fault) => fault.next_step.clone(),
             };
         }
     }
     None
+}
+
+/// An error, as `-o json` and `-o yaml` print it.
+#[derive(Debug, Serialize)]
+pub(crate) struct ErrorView {
+    code: ErrorCode,
+    pub(crate) message: String,
+    pub(crate) next_step: Option<String>,
+    field: Option<String>,
+    exit_code: u8,
+}
+
+impl ErrorView {
+    pub(crate) fn of(error: &anyhow::Error) -> Self {
+        let exit = exit_of(error);
+        let mut view = Self {
+            code: exit.general_code(),
+            message: format!("{error:#}"),
+            next_step: next_step_of(error),
+            field: None,
+            exit_code: exit as u8,
+        };
+        for cause in error.chain() {
+            if let Some(failure) = cause.downcast_ref::<Failure>() {
+                view.code = failure.code;
+                break;
+            }
+            if let Some(error) = cause.downcast_ref::<ClientError>() {
+                view.code = error.code();
+                if let ClientError::Fault(fault) = error {
+                    view.field.clone_from(&fault.field);
+                }
+                break;
+            }
+        }
+
+        // Without a leader, the advice of the message alone does not help.
+        if exit == Exit::NoLeader
+            && let Some(general) = next_step_for(view.code)
+            && view.repeats_next_step()
+        {
+            view.next_step = Some(general.to_owned());
+        }
+        view
+    }
+
+    /// Returns true if the message has the next step already.
+    pub(crate) fn repeats_next_step(&self) -> bool {
+        let next_step = self.next_step.as_ref();
+        next_step.is_some_and(|step| self.message.ends_with(step))
+    }
 }
 
 #[cfg(test)]

@@ -7,18 +7,20 @@ mod failure;
 
 use std::process::ExitCode;
 
-use failure::Exit;
+use failure::{ErrorView, Exit};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    match cli::run(cli::parse()) {
+    let cli = cli::parse();
+    let output = cli.output;
+    match cli::run(cli) {
         Ok(code) => code,
         Err(error) => {
             let exit = failure::exit_of(&error);
             if exit != Exit::Success {
-                cli::report(&error, failure::next_step_of(&error).as_deref());
+                output.show_error(&ErrorView::of(&error));
             }
             exit.into()
         }

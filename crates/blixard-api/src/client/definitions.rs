@@ -5,16 +5,9 @@ use http::Method;
 
 use super::documents::escaped;
 use super::{Client, ClientError};
-use crate::fault::FaultKind;
 use crate::views::{
     DefinedView, DefinitionView, DeleteDefinition, LabelFilter, PutDefinition, VmView,
 };
-
-/// Messages with which releases 0.1.0 and 0.2.0 answer a request for a path that they do not know.
-const UNKNOWN_PATH: [&str; 2] = [
-    "there is no such request in this API",
-    "the API has no such path",
-];
 
 /// Number of VMs in one page of a list.
 const PAGE_VMS: usize = 5000;
@@ -122,22 +115,6 @@ impl Client {
             if is_last {
                 return Ok(all);
             }
-        }
-    }
-}
-
-impl ClientError {
-    /// Returns true if the node's release does not know the request, or the feature level does not allow it yet. Only
-    /// the message shows this, because older releases have no kind for it.
-    pub fn needs_upgrade(&self) -> bool {
-        match self {
-            Self::Fault(fault) if fault.kind == FaultKind::NotFound => {
-                UNKNOWN_PATH.contains(&fault.message.as_str())
-            }
-            Self::Fault(fault) if fault.kind == FaultKind::Forbidden => {
-                fault.message.contains("needs feature level")
-            }
-            _ => false,
         }
     }
 }

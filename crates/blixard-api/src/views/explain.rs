@@ -35,4 +35,7 @@ pub struct VerdictView {
     /// True if the node's host cannot give the VM its virtual hardware.
     #[serde(default)]
     pub lacks_hardware: bool,
+    /// True if only a change of the VM or of the node ends the refusal.
+    #[serde(default)]
+    pub is_lasting: bool,
 }

@@ -82,6 +82,9 @@ pub struct VmOptionsView {
     /// True if its guest belongs in the private network, but runs in the user-mode network.
     #[serde(default)]
     pub lacks_private_network: bool,
+    /// Code of its `reason`, if that tells why it does not start.
+    #[serde(default)]
+    pub reason_code: Option<blixard_core::ErrorCode>,
 }
 
 /// Result of applying the changes of a vm to its running guest, which then has its ports and its disk size.

@@ -106,6 +106,9 @@ pub struct DrainView {
     pub is_draining: bool,
     /// The moves, and what cannot move.
     pub moves: Vec<PlannedMove>,
+    /// The operation of the node's last drain; `null` below feature level 4.
+    #[serde(default)]
+    pub operation: Option<blixard_core::OperationId>,
 }
 
 /// A node that gets no more VMs and replicas.

@@ -233,3 +233,23 @@ impl FailoverView {
         }
     }
 }
+
+impl MountsView {
+    /// Checks that the guest of a VM is known not to have a volume mounted.
+    ///
+    /// # Errors
+    /// When it has, or may have.
+    pub fn check_unmounted(&self, vm: &VmName, volume: &VolumeName) -> Result<(), crate::Fault> {
+        let problem = match &self.mounts {
+            Some(paths) if paths.is_empty() => return Ok(()),
+            Some(paths) => format!("has volume {volume} mounted at {}", paths.join(", ")),
+            None => format!("may have volume {volume} mounted: no guest agent answers"),
+        };
+        let kind = crate::FaultKind::Conflict;
+        let message = format!("the guest of VM {vm} {problem}");
+        let mut fault = crate::Fault::with_code(kind, crate::ErrorCode::InUse, message);
+        let next_step = "unmount it or stop the VM; --force detaches it in any case";
+        fault.next_step = Some(next_step.to_owned());
+        Err(fault)
+    }
+}

@@ -204,9 +204,13 @@ async fn run_round<E: Environment>(
                 node,
                 reason,
             });
-            let drains: Vec<_> = open
+            let steps: Vec<_> = open
                 .iter()
-                .flat_map(|open| state.plan_drains(open, E::wall_clock()))
+                .flat_map(|open| {
+                    let mut changes = state.plan_operations(open, &steady, E::wall_clock());
+                    changes.extend(state.plan_drains(open, E::wall_clock()));
+                    changes
+                })
                 .collect();
             let copies = state.plan_copies(&present);
 
@@ -218,7 +222,7 @@ async fn run_round<E: Environment>(
                 present,
             };
             let placements = leader_term.planner.placements(&facts, state);
-            let ahead: Vec<Change> = drains.into_iter().chain(ends).chain(begins).collect();
+            let ahead: Vec<Change> = steps.into_iter().chain(ends).chain(begins).collect();
             (
                 state.plan_membership(&raft_view),
                 placements,

@@ -3,8 +3,8 @@
 use crate::audit::OBJECT_CHARS_MAX;
 use crate::limits::listed;
 use crate::{
-    AUDIT_MAX, Actor, AuditEntry, AuditOperation, Change, Command, JobTask, Outcome, RestoreSource,
-    State, VmDefinition, VmId,
+    AUDIT_MAX, Actor, AuditEntry, AuditOperation, Change, Command, JobTask, OperationChange,
+    OperationId, Outcome, RestoreSource, State, VmDefinition, VmId,
 };
 
 impl State {
@@ -263,6 +263,10 @@ impl State {
             Change::Move(change) if matches!(command.by, Actor::Client(_)) => {
                 (AuditOperation::ChangeSettings, self.move_object(change)?)
             }
+            Change::Operation(id, change) if matches!(command.by, Actor::Client(_)) => (
+                AuditOperation::ChangeSettings,
+                self.operation_object(*id, change)?,
+            ),
             Change::Trash(change) => self.trash_operation(change),
             // An operation that needs other nodes is audited with its own command, not by a report of one node.
             Change::RecordDeed { deed, .. } if !deed.is_of_one_node() => return None,
@@ -297,11 +301,42 @@ impl State {
             | Change::ReportStorage { .. }
             | Change::Availability(_)
             | Change::Move(_)
+            | Change::Operation(..)
             | Change::ReportNetworks { .. }
             | Change::ReportHostName { .. }
             | Change::ReportRun { .. }
             | Change::ReportHalt { .. }
             | Change::RaiseLevel { .. } => return None,
+        })
+    }
+
+    /// Returns the object of the audit entry for a request of a client.
+    fn operation_object(&self, id: OperationId, change: &OperationChange) -> Option<String> {
+        Some(match change {
+            OperationChange::Restore(vm, source, restart) => {
+                let job = self.job_object(*vm, &JobTask::Restore(source.clone()));
+                let name = self.vms.get(vm).map(|it| it.name.to_string());
+                let restart = if *restart { " restart" } else { "" };
+                format!("{job} vm={}{restart}", name.unwrap_or(vm.to_string()))
+            }
+            OperationChange::Import(_, request) => {
+                format!(
+                    "restore backup {} target={}",
+                    request.backup, request.target
+                )
+            }
+            OperationChange::Rebalance(rebalance) => format!("rebalance moves={}", rebalance.total),
+            OperationChange::Detach(disk, is_forced) => {
+                let volume = self.storage.volumes.get(disk);
+                let name = volume.map(|it| it.definition.name.to_string());
+                let force = if *is_forced { " force" } else { "" };
+                format!("detach volume {}{force}", name.unwrap_or(disk.to_string()))
+            }
+            OperationChange::Cancel => format!("cancel operation {id}"),
+            OperationChange::Assign(_)
+            | OperationChange::Move(..)
+            | OperationChange::Expire
+            | OperationChange::End(_) => return None,
         })
     }
 

@@ -49,6 +49,14 @@ impl State {
         })
     }
 
+    /// Returns the path of the first property in a command that exceeds its limits.
+    pub fn invalid_field(&self, command: &DefineVm) -> Option<&'static str> {
+        let before = self.vms.get(&command.id);
+        let (image, definition, files) = self.completed(command, before).ok()?;
+        let invalid = check::definition(&definition, &files, image).err()?;
+        Some(invalid.field)
+    }
+
     /// Returns the change that carries out a command. Below feature level 3, a VM that release 0.1.0 can describe is
     /// created by the command of that release.
     ///

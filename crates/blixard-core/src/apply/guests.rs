@@ -35,6 +35,7 @@ impl State {
         self.logins.unfinished.remove(&id);
         self.points.vms.remove(&id);
         self.moves.ended.remove(&id);
+        self.operations.ended_of_vms.remove(&id);
         for drain in self
             .moves
             .cordons

@@ -213,6 +213,7 @@ impl State {
             | Change::ReportStorage { .. } => {
                 self.storage_event(&command.change).into_iter().collect()
             }
+            Change::Operation(id, change) => self.operation_events(*id, change),
             Change::Move(change) => self.move_event(change).into_iter().collect(),
             Change::Availability(change) => self.availability_event(change).into_iter().collect(),
             Change::ChangeSettings(_)
@@ -318,7 +319,12 @@ impl State {
     }
 
     /// Returns the events of a change, after which the VM has the name `vm`.
-    fn change_events(&self, id: VmId, vm: &VmName, differences: &[Difference]) -> Vec<EventKind> {
+    pub(super) fn change_events(
+        &self,
+        id: VmId,
+        vm: &VmName,
+        differences: &[Difference],
+    ) -> Vec<EventKind> {
         let old_name = self.vm_name(id).filter(|old| old != vm);
         let renamed = old_name.map(|from| EventKind::VmRenamed {
             vm: vm.clone(),

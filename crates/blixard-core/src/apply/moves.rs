@@ -77,7 +77,7 @@ impl State {
         Ok(Answer::Done)
     }
 
-    fn set_cordon(&mut self, node: NodeId, cordon: Option<Cordon>) -> Checked {
+    pub(super) fn set_cordon(&mut self, node: NodeId, cordon: Option<Cordon>) -> Checked {
         self.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
         match cordon {
             Some(cordon) => self.moves.cordons.insert(node, cordon),
@@ -86,7 +86,7 @@ impl State {
         Ok(())
     }
 
-    fn begin_move(&mut self, id: VmId, migration: Migration) -> Checked {
+    pub(super) fn begin_move(&mut self, id: VmId, migration: Migration) -> Checked {
         let (vm, to) = (self.vms.get(&id).ok_or(Rejection::UnknownVm)?, migration.to);
         let refusal =
             |reason: String| Rejection::Impossible(format!("VM {} cannot move: {reason}", vm.name));
@@ -140,7 +140,13 @@ impl State {
                 .any(|promotion| promotion.id == id)
     }
 
-    fn step_move(&mut self, vm: VmId, id: PointId, step: &MoveStep, by: Actor) -> Checked {
+    pub(super) fn step_move(
+        &mut self,
+        vm: VmId,
+        id: PointId,
+        step: &MoveStep,
+        by: Actor,
+    ) -> Checked {
         let migration = self.migration(vm, id).ok_or_else(outdated)?;
         let stage = match (step, migration.stage, migration.is_live) {
             (MoveStep::Cancel(_), MoveStage::Committed, _) => return Err(outdated()),

@@ -28,11 +28,11 @@ impl VmPoints {
     }
 
     /// Ends jobs without a report of their node.
-    fn cancel(&mut self, is_affected: impl Fn(&JobTask) -> bool, reason: &str) {
+    fn cancel(&mut self, is_affected: impl Fn(&Job) -> bool, reason: &str) {
         let affected: Vec<PointId> = self
             .jobs
             .iter()
-            .filter(|job| is_affected(&job.task))
+            .filter(|job| is_affected(job))
             .map(|job| job.id)
             .collect();
         affected
@@ -44,7 +44,7 @@ impl VmPoints {
     fn end_late_verification(&mut self, at: UnixMs) {
         if self.jobs.iter().any(|job| job.task.is_verification()) {
             let reason = "it has not ended before the next backup: run `blixard backup verify`";
-            self.cancel(JobTask::is_verification, reason);
+            self.cancel(|job| job.task.is_verification(), reason);
             let failure = Some(reason.to_owned());
             self.last_verification = Some(Verification { at, failure });
         }
@@ -165,7 +165,10 @@ impl State {
 
         self.points.targets.remove(name);
         for points in self.points.vms.values_mut() {
-            points.cancel(|task| task.target() == Some(name), "its target was removed");
+            points.cancel(
+                |job| job.task.target() == Some(name),
+                "its target was removed",
+            );
             points.last_backup.take_if(|last| last.target == *name);
         }
         Ok(Answer::Done)
@@ -235,7 +238,7 @@ impl State {
 
     pub(super) fn add_job(&mut self, id: VmId, job: &Job, at: UnixMs) -> Outcome {
         let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
-        self.check_job(vm, job)?;
+        self.check_job(vm, job, false)?;
 
         let points = self.points.vms.entry(id).or_default();
         points.jobs.push(job.clone());
@@ -253,23 +256,18 @@ impl State {
         Ok(Answer::Done)
     }
 
-    pub(super) fn cancel_points(&mut self, id: VmId, at: UnixMs) -> Outcome {
+    /// Cancels the snapshots, backups and verifications of a VM: all, or only the one with this id.
+    pub(super) fn cancel_points(&mut self, id: VmId, only: Option<PointId>, at: UnixMs) -> Outcome {
         let name = &self.vms.get(&id).ok_or(Rejection::UnknownVm)?.name;
-        let can_end = |task: &JobTask| {
-            task.is_backup() || task.is_verification() || matches!(task, JobTask::Snapshot(_))
-        };
-        let jobs = Vec::from_iter(
-            self.points_of(id)
-                .jobs
-                .iter()
-                .filter(|job| can_end(&job.task))
-                .cloned(),
-        );
+        let can_end = |job: &Job| job.task.can_be_cancelled() && only.is_none_or(|id| id == job.id);
+        let mut jobs = self.points_of(id).jobs.clone();
+        jobs.retain(can_end);
         if jobs.is_empty() {
             return impossible(format!("VM {name} has no snapshot or backup in progress"));
         }
 
-        let (points, reason) = (self.points.vms.entry(id).or_default(), "it was cancelled");
+        let points = self.points.vms.entry(id).or_default();
+        let reason = "it was cancelled";
         points.cancel(can_end, reason);
         for Job { id, task, .. } in jobs {
             match task {
@@ -306,7 +304,8 @@ impl State {
         vm.desired.run = vm.desired.run.max(1);
     }
 
-    fn check_job(&self, vm: &Vm, job: &Job) -> Checked {
+    /// Checks that a VM can get a job. With `will_stop`, a restore is possible although the VM runs.
+    pub(super) fn check_job(&self, vm: &Vm, job: &Job, will_stop: bool) -> Checked {
         let (name, points) = (&vm.name, self.points_of(vm.id));
         if vm.desired.deleting {
             return Err(Rejection::VmDeleting(name.clone()));
@@ -391,9 +390,7 @@ impl State {
             JobTask::Restore(source) => {
                 self.check_not_restoring(vm.id)
                     .and(self.check_not_suspended(vm.id))?;
-                let is_off =
-                    vm.is_run_over() || vm.desired.power == Power::Off && !vm.has_been_started();
-                if !is_off {
+                if !vm.is_off() && !will_stop {
                     return impossible(format!(
                         "VM {name} is not stopped: run `blixard vm stop {name}` first"
                     ));
@@ -435,6 +432,7 @@ impl State {
                 "a VM that is created from a point must be new, off and without volumes".to_owned(),
             );
         }
+        self.check_import_goes_on(job.into(), at)?;
         let mut command = command.clone();
         command.definition.volumes =
             self.add_volumes_for(&command.definition.name, job, volumes, at)?;

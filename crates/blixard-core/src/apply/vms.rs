@@ -29,6 +29,11 @@ impl Vm {
         })
     }
 
+    /// Returns true if the VM has no guest, and gets none until a user starts it.
+    pub(super) fn is_off(&self) -> bool {
+        self.is_run_over() || self.desired.power == Power::Off && !self.has_been_started()
+    }
+
     pub(super) fn begin_run(&mut self) {
         self.desired.power = Power::On;
         self.desired.run = self.desired.run.saturating_add(1);

@@ -50,6 +50,7 @@ impl Change {
             | Self::ReportRun { .. }
             | Self::Trash(_)
             | Self::SetSubnet(_)
+            | Self::Operation(..)
             | Self::RecordAccess { .. }
             | Self::AddJob {
                 job:
@@ -160,7 +161,9 @@ impl Change {
             | Self::CancelJobs(_)
             | Self::Trash(_)
             | Self::DeleteVm(_) => Some(ClientRole::Operator),
+            Self::Operation(_, change) if change.is_request() => Some(ClientRole::Operator),
             Self::InitCluster { .. }
+            | Self::Operation(..)
             | Self::AdmitNode { .. }
             | Self::UpdateNode(_)
             | Self::WantCopy { .. }

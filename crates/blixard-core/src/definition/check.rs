@@ -7,10 +7,29 @@ use crate::limits::{
     SEED_BYTES_MAX, SSH_KEYS_MAX, VCPUS_MAX, VOLUMES_PER_VM_MAX, WORD_CHARS_MAX, at_most, invalid,
     labels, text, word,
 };
-use crate::{ConfigFile, DiskBus, Firmware, Image, ImageKind, OnHostShutdown};
+use crate::{ConfigFile, DiskBus, Firmware, Image, ImageKind, OnHostShutdown, Rejection};
 
 /// Highest limit of the disks' bandwidth.
 const BANDWIDTH_MIB_MAX: u64 = 1 << 20;
+
+/// Rejection of one property of a definition.
+#[derive(Debug, thiserror::Error)]
+#[error("{rejection}")]
+pub(crate) struct InvalidField {
+    /// Path of the property, such as `placement.require`.
+    pub(crate) field: &'static str,
+    rejection: Rejection,
+}
+
+impl From<InvalidField> for Rejection {
+    fn from(invalid: InvalidField) -> Self {
+        invalid.rejection
+    }
+}
+
+fn in_field(field: &'static str, checked: Checked) -> Result<(), InvalidField> {
+    checked.map_err(|rejection| InvalidField { field, rejection })
+}
 
 impl VmDefinition {
     /// Checks the limits that depend neither on a cluster nor on an image. A node checks these and all others.
@@ -18,7 +37,9 @@ impl VmDefinition {
     /// # Errors
     /// The first limit that the definition exceeds.
     pub fn check_limits(&self) -> Checked {
-        sizes(self, 0)?;
+        vcpus(self)?;
+        memory(self)?;
+        disks(self, 0)?;
         at_most("network cards", self.network_cards.len(), NETWORK_CARDS_MAX)?;
         at_most("volumes", self.volumes.len(), VOLUMES_PER_VM_MAX)?;
         at_most("replicas", self.replicas.into(), REPLICAS_MAX)?;
@@ -28,21 +49,62 @@ impl VmDefinition {
     }
 }
 
-/// Checks processors, memory and disk. A disk smaller than `base_mib` would cut off the end of its image.
-fn sizes(definition: &VmDefinition, base_mib: u64) -> Checked {
+/// Checks a complete definition, with the content of its files and its image. The state stores the first rejection, so
+/// the order of the checks must stay as well.
+pub(crate) fn definition(
+    definition: &VmDefinition,
+    files: &[ConfigFile],
+    image: &Image,
+) -> Result<(), InvalidField> {
+    let base = image.manifest.disk();
+    let base_mib = base.map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20));
+    in_field("vcpus", vcpus(definition))?;
+    in_field("memory", memory(definition))?;
+    in_field("disks", disks(definition, base_mib))?;
+    in_field("network_cards", cards(&definition.network_cards))?;
+
+    in_field("first_boot.files", config_files(files))?;
+    in_field("first_boot", first_boot(&definition.first_boot, files))?;
+    in_field("placement.require", labels(&definition.placement.require))?;
+    if let Some(group) = &definition.placement.anti_affinity {
+        let checked = word("the anti-affinity group", group, WORD_CHARS_MAX);
+        in_field("placement.anti_affinity", checked)?;
+    }
+
+    in_field("firmware", firmware(definition, image))?;
+    let volumes = at_most("volumes", definition.volumes.len(), VOLUMES_PER_VM_MAX);
+    in_field("volumes", volumes)?;
+    let replicas = at_most("replicas", definition.replicas.into(), REPLICAS_MAX);
+    in_field("replicas", replicas)?;
+    in_field("on_host_shutdown", host_shutdown(definition))?;
+    in_field("hardware", hardware(definition))?;
+    in_field("first_boot", seed_disk(definition))?;
+    in_field("labels", labels(&definition.labels))?;
+    in_field("description", description(&definition.description))
+}
+
+fn vcpus(definition: &VmDefinition) -> Checked {
     if !(1..=VCPUS_MAX).contains(&definition.vcpus) {
         return invalid(format!(
             "{} vcpus are not possible: choose 1 to {VCPUS_MAX}",
             definition.vcpus
         ));
     }
+    Ok(())
+}
+
+fn memory(definition: &VmDefinition) -> Checked {
     let mib = definition.memory.0;
     if !(MEMORY_MIB_MIN..=MEMORY_MIB_MAX).contains(&mib) {
         return invalid(format!(
             "{mib} MiB of memory are not possible: choose {MEMORY_MIB_MIN} to {MEMORY_MIB_MAX}"
         ));
     }
+    Ok(())
+}
 
+/// Checks the disks. A disk smaller than `base_mib` would cut off the end of its image.
+fn disks(definition: &VmDefinition, base_mib: u64) -> Checked {
     at_most("disks", definition.disks.len(), DISKS_MAX)?;
     let mib = definition.disk_mib();
     if !(base_mib..=DISK_MIB_MAX).contains(&mib) {
@@ -53,50 +115,21 @@ fn sizes(definition: &VmDefinition, base_mib: u64) -> Checked {
     Ok(())
 }
 
-/// Checks a complete definition, with the content of its files and its image.
-pub(crate) fn definition(
-    definition: &VmDefinition,
-    files: &[ConfigFile],
-    image: &Image,
-) -> Checked {
-    let base = image.manifest.disk();
-    let base_mib = base.map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20));
-    sizes(definition, base_mib)?;
-
-    at_most(
-        "network cards",
-        definition.network_cards.len(),
-        NETWORK_CARDS_MAX,
-    )?;
-    if definition.network_cards.is_empty() {
-        return invalid(
-            "a VM needs a network card: leave out `network_cards` for the default one".into(),
-        );
-    }
-    cards(&definition.network_cards)?;
-
-    config_files(files)?;
-    first_boot(&definition.first_boot, files)?;
-    labels(&definition.placement.require)?;
-    if let Some(group) = &definition.placement.anti_affinity {
-        word("the anti-affinity group", group, WORD_CHARS_MAX)?;
-    }
-
+fn firmware(definition: &VmDefinition, image: &Image) -> Checked {
     let needs_firmware = definition.firmware.is_some() || definition.hardware.secure_boot.is_some();
     if (needs_firmware || definition.cdrom) && image.manifest.kind() != ImageKind::Disk {
         return invalid(kernel_has_no_firmware(image));
     }
-    at_most("volumes", definition.volumes.len(), VOLUMES_PER_VM_MAX)?;
-    at_most("replicas", definition.replicas.into(), REPLICAS_MAX)?;
+    Ok(())
+}
+
+fn host_shutdown(definition: &VmDefinition) -> Checked {
     if definition.ha && definition.on_host_shutdown == OnHostShutdown::Suspend {
         return invalid(
             "a VM with --ha leaves a host that shuts down, so it cannot be suspended there: choose one".into(),
         );
     }
-    hardware(definition)?;
-    seed_disk(definition)?;
-    labels(&definition.labels)?;
-    description(&definition.description)
+    Ok(())
 }
 
 fn hardware(definition: &VmDefinition) -> Checked {
@@ -170,6 +203,13 @@ pub(crate) fn description(text: &str) -> Checked {
 }
 
 fn cards(cards: &[CardDefinition]) -> Checked {
+    at_most("network cards", cards.len(), NETWORK_CARDS_MAX)?;
+    if cards.is_empty() {
+        return invalid(
+            "a VM needs a network card: leave out `network_cards` for the default one".into(),
+        );
+    }
+
     for (index, card) in cards.iter().enumerate() {
         match (
             card.lan(),

@@ -113,6 +113,15 @@ impl RefusalReason {
         matches!(self, Self::LabelMissing { key, wanted, .. } if key == HOST_LABEL && wanted == UNREPORTED)
     }
 
+    /// Returns true if only a change of the VM or of the node ends the refusal.
+    pub fn is_lasting(&self) -> bool {
+        match self {
+            Self::PinnedElsewhere { .. } | Self::PortTaken { .. } => true,
+            Self::TooLittle { needs, offered, .. } => needs > offered,
+            _ => self.lacks_hardware(),
+        }
+    }
+
     /// Returns true if the node's host cannot give the VM its virtual hardware.
     pub fn lacks_hardware(&self) -> bool {
         let is_about_host =

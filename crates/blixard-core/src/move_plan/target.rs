@@ -201,6 +201,7 @@ impl State {
             .ok_or_else(|| Obstacle::lasting("it has no node"))?;
         let reads_it = |task: &JobTask| matches!(task, JobTask::Restore(RestoreSource::Vm(of) | RestoreSource::Snapshot(of, _)) if *of == id);
         let has_job = !self.points_of(id).jobs.is_empty()
+            || self.operations.is_stopping_for_restore(id)
             || self
                 .points
                 .vms

@@ -908,6 +908,7 @@ fn each_change_requires_its_role() {
             "Move",
             "CancelJobs",
             "Trash",
+            "Operation",
         ],
     ]
     .concat();
@@ -945,6 +946,7 @@ fn each_change_requires_its_role() {
             .to_owned();
         let least = match &change {
             Change::Move(change) => crate::moves::least_role(change),
+            Change::Operation(_, change) => crate::operations::least_role(change),
             _ if operator.contains(&word.as_str()) => Some(ClientRole::Operator),
             _ => (!nodes_only.contains(&word.as_str())).then_some(ClientRole::Admin),
         };

@@ -192,6 +192,7 @@ proptest! {
                 | Change::ReportHostName { .. } | Change::ReportNetworks { .. } | Change::ReportHalt { .. }
                 | Change::ReportRun { .. } => false,
                 Change::Move(change) => matches!(command.by, Actor::Client(_)) && crate::moves::least_role(change).is_some(),
+                Change::Operation(_, change) => matches!(command.by, Actor::Client(_)) && crate::operations::least_role(change).is_some(),
                 Change::RotateLogins(_) | Change::AddJob { .. } => matches!(command.by, Actor::Client(_)),
                 Change::AdmitNode { .. } => before.nodes.len() < state.nodes.len(),
                 Change::RecordDeed { .. } => outcome.is_ok(),

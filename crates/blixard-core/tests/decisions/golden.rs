@@ -334,6 +334,7 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
         crate::hosts::report_run(id, member),
         crate::backups::record_access(member),
         Change::SetSubnet("10.77.0.0/16".parse().unwrap()),
+        crate::operations::restore(id, true),
     ];
     all.into_iter()
         .map(|change| (file_of(&change), change))
@@ -416,6 +417,7 @@ fn file_of(change: &Change) -> &'static str {
         Change::ReportRun { .. } => "report_run",
         Change::RecordAccess { .. } => "record_access",
         Change::SetSubnet(_) => "set_subnet",
+        Change::Operation(..) => "operation",
     }
 }
 

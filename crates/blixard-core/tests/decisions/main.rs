@@ -30,6 +30,7 @@ mod membership;
 mod moves;
 mod network;
 mod notifications;
+mod operations;
 mod phase;
 mod points;
 mod prefetch;

@@ -337,6 +337,7 @@ impl Services {
         tasks.keep("replicas", self, |s| {
             may_start(s.signals.begin.subscribe()).then(|()| s.replicas.run())
         });
+        tasks.keep("imports", self, |s| s.server.run_restore_imports());
         tasks.keep("trash", self, |s| {
             may_start(s.signals.begin.subscribe()).then(|()| s.trash.run())
         });

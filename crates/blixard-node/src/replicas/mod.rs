@@ -297,10 +297,15 @@ impl Replicas {
     }
 
     async fn release(&self, volume: DiskId, vm: VmId) -> io::Result<Option<StorageReport>> {
+        let raft = &self.inner.raft;
+        let is_forced = |state: &blixard_core::State| state.operations.is_detach_forced(volume);
+        // An older state may have a forced detachment that has expired.
+        let is_forced =
+            raft.read(is_forced) && raft.barrier().await.is_ok() && raft.read(is_forced);
         let is_released = self
             .inner
             .agent
-            .release_volume(vm, volume, false)
+            .release_volume(vm, volume, is_forced)
             .await
             .map_err(driver_error)?;
         Ok(is_released.then_some(StorageReport::VolumeReleased(volume, vm)))

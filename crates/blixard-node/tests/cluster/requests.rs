@@ -135,6 +135,34 @@ async fn a_repeated_request_has_one_effect_and_one_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_fault_has_a_code_and_names_its_field() {
+    let bench = Bench::new();
+    let (_, nodes, client) = bench.cluster(1, &[], 1).await;
+    import(&client, "base", kernel(1, 4096)).await;
+    let (_transport, connections) = connections(&bench, &nodes).await;
+    let define = "PUT /v1/definitions/web";
+    let with = |property: &str| {
+        format!(r#"{{"definition": {{"name": "web", "image": "base", {property}}}}}"#)
+    };
+    let cases = [
+        (define, with(r#""vcpus": "2""#), "definition.vcpus"),
+        (define, with(r#""replicas": 9"#), "definition.replicas"),
+        (define, with(r#""labels": {"=": ""}"#), "definition.labels"),
+        ("GET /v1/vms?stale=maybe", String::new(), "stale"),
+        ("GET /v1/vms/No_Name", String::new(), "name"),
+        ("GET /v1/nodes/first/losses", String::new(), "node"),
+    ];
+    for (number, (line, body, field)) in (1..).zip(cases) {
+        let (_, answer) = send(&connections[0], &id(number), line, &body).await;
+        let fault: serde_json::Value = serde_json::from_str(&answer).unwrap();
+        assert_eq!(fault["code"], "invalid_field", "{answer}");
+        assert_eq!(fault["field"], field, "{answer}");
+        assert!(fault["next_step"].is_string(), "{answer}");
+        assert!(!answer.contains("deserialize"), "{answer}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn reusing_a_request_id_for_another_request_is_rejected() {
     let bench = Bench::new();
     let (_, nodes, client) = bench.cluster(2, &[], 1).await;

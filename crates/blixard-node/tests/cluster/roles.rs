@@ -156,6 +156,10 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
         "/v1/targets/{target}/backups/{backup}/restore",
         Operator,
     ),
+    ("GET", "/v1/operations", Viewer),
+    ("POST", "/v1/operations", Operator),
+    ("GET", "/v1/operations/{operation}", Viewer),
+    ("POST", "/v1/operations/{operation}/cancel", Operator),
     ("GET", "/v1/trash", Viewer),
     ("POST", "/v1/trash/restore", Operator),
     ("POST", "/v1/trash/empty", Operator),
@@ -259,6 +263,7 @@ fn filled(path: &str) -> String {
         .replace("{target}", "nothing")
         .replace("{volume}", "nothing")
         .replace("{backup}", &"0".repeat(16))
+        .replace("{operation}", &"0".repeat(16))
         .replace("{part}", "disk")
         .replace("{document}", "nothing")
         .replace("{share}", &"0".repeat(16))

@@ -4,10 +4,10 @@ import { button, checkbox, choice, command, confirmButton, field, flag, notify, 
 import { request, requestBackups } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, count, time } from "../format.js";
+import { announce, awaitOperation, runOperation } from "../operations.js";
 import { resource, vms } from "../state.js";
 import { table } from "../table.js";
 import { NAME } from "../vm/form.js";
-import { announce, awaitJob, restore, restoreCommand } from "../vm/work.js";
 import { badge, card, header, hint, loaded, moment, nothingYet, progress, someVms, vmLink } from "../widgets.js";
 import { newKey } from "./backup-key.js";
 
@@ -120,12 +120,10 @@ export function backUpButton(name) {
       submit: "Back up",
       plan({ target }) {
         const line = command("backup", "create", name, "--target", target);
-        const run = async () =>
-          announce(
-            awaitJob(await request("POST /v1/vms/{name}/backups", { name }, { target }), "the backup"),
-            `VM ${name} is backed up.`,
-            line,
-          );
+        async function run() {
+          const { job } = await request("POST /v1/vms/{name}/backups", { name }, { target });
+          announce(job, `VM ${name} is backed up.`, line);
+        }
         return { command: line, run, done: "The backup has begun. The tasks show its progress." };
       },
     });
@@ -147,27 +145,12 @@ function openRestoreForm({ id: backup, target, vm_id, vm: oldName, point }) {
     isDestructive: Boolean(own),
     plan({ name }) {
       const replaced = name ? undefined : own;
-      const loss = `VM ${own?.name} loses all that it has written since.${own?.desired.power === "on" ? " Its guest is shut down first, and boots again afterwards." : ""}`;
-      /** @param {(content: Content) => void} say */
-      async function run(say) {
-        await requestBackups("POST /v1/targets/{target}/backups/{backup}/image", { target, backup }, (it) =>
-          say(progress("importing its image", it.bytes_done, it.bytes_total)),
-        );
-        await restore(
-          replaced,
-          () =>
-            request("POST /v1/targets/{target}/backups/{backup}/restore", { target, backup }, { name: name || null }),
-          say,
-        );
-      }
-      const line = restoreCommand(
-        replaced,
-        command("backup", "restore", backup, "--target", target, flag("--name", name)),
-      );
+      const restart = replaced?.desired.power === "on";
+      const loss = `VM ${own?.name} loses all that it has written since.${restart ? " Its guest is shut down first, and boots again afterwards." : ""}`;
       return {
-        command: line,
+        command: command("backup", "restore", backup, "--target", target, flag("--name", name), restart && "--restart"),
         check: async () => replaced && h("p.banner.warn", loss),
-        run,
+        run: (say) => runOperation({ restore_backup: { target, backup, name: name || null, restart } }, say),
         done: `VM ${name || own?.name || oldName} has the disks of the backup.`,
       };
     },
@@ -210,7 +193,7 @@ function buttons(view) {
       command: command("backup", "delete", backup, "--target", target),
       async run(say) {
         const job = await request("DELETE /v1/targets/{target}/backups/{backup}", { target, backup });
-        if (job) await awaitJob(job, "the deletion", say);
+        if (job) await awaitOperation(job.job, say);
       },
       done: "The backup is deleted.",
       role: "admin",

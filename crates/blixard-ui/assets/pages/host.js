@@ -116,7 +116,7 @@ function openJoinForm() {
 export const joinButton = () => button("Add host", openJoinForm, { role: "admin", picture: "host" });
 
 /** @type {(node: number) => Action} */
-export const uncordon = (node) => ({
+const uncordon = (node) => ({
   command: command("cluster", "uncordon", node),
   run: () => request("DELETE /v1/nodes/{node}/cordon", { node }),
   done: `Host ${hostName(node)} gets VMs again.`,

@@ -5,10 +5,10 @@ import { request } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, count } from "../format.js";
 import { imports, openImportForm } from "../imports.js";
+import { until } from "../operations.js";
 import { hostName, resource, state } from "../state.js";
 import { table } from "../table.js";
 import { openCreateForm } from "../vm/form.js";
-import { until } from "../vm/work.js";
 import { card, header, hint, hostChoices, loaded, moment, nothingYet, progress, someVms } from "../widgets.js";
 
 /** @typedef {Api["ImageView"]} Image */

@@ -4,9 +4,10 @@ import { command, confirmButton } from "../actions.js";
 import { request } from "../api.js";
 import { h } from "../dom.js";
 import { MIB, count, duration, labels, sentence, sum } from "../format.js";
+import { runOperation } from "../operations.js";
 import { hostName, may, nodes, resource, state, usageOfVms, vms } from "../state.js";
 import { table } from "../table.js";
-import { awaitMove, failoverButton } from "../vm/actions.js";
+import { failoverButton } from "../vm/actions.js";
 import { hasReplica, protection, vmState } from "../vm/state.js";
 import {
   ago,
@@ -187,17 +188,11 @@ const rebalanceButton = () =>
   confirmButton(
     "Rebalance",
     "the hosts",
-    "VMs move live, one after the other, while this page is open.",
+    "VMs move live, one after the other.",
     {
       command: command("cluster", "rebalance"),
       check: async () => moveList(await request("GET /v1/cluster/rebalance")),
-      async run(say) {
-        const moves = (await request("GET /v1/cluster/rebalance")).filter((move) => move.to != null && !move.obstacle);
-        for (const [index, { name, to }] of moves.entries()) {
-          say(meter("Moves", index, moves.length, `Moving ${name}`));
-          await awaitMove(name, await request("POST /v1/vms/{name}/move", { name }, { to }));
-        }
-      },
+      run: (say) => runOperation({ rebalance: {} }, say),
       done: "The hosts are rebalanced.",
     },
     true,

@@ -3,21 +3,21 @@
 import { actionButton, command } from "../actions.js";
 import { request } from "../api.js";
 import { h } from "../dom.js";
-import { sentence } from "../format.js";
+import { duration, sentence } from "../format.js";
 import { cancelImport, imports } from "../imports.js";
-import { changesOf, hostName, resource, state, vms } from "../state.js";
+import { cancellation, progressOf } from "../operations.js";
+import { changesOf, hostName, loadOperations, resource, state, vms, withHostNames } from "../state.js";
 import { table } from "../table.js";
-import { card, header, hint, latestEvents, nodeLink, nothingYet, progress, vmLink } from "../widgets.js";
-import { uncordon } from "./host.js";
+import { badge, card, header, hint, loaded, moment, nothingYet, progress, vmLink } from "../widgets.js";
 
 const PROGRESS_EVERY_MS = 1000;
 /** Tasks whose progress is asked for. Each takes a request. */
 const ASKED_MAX = 20;
-const ENDED = /snapshot|backup|restore|clone|move|migrat|drain|failover|image (added|fetched)/;
 
 /**
  * @typedef {object} Task
  * @property {string} title
+ * @property {string} [id] Tells two tasks with one title apart.
  * @property {Content} about
  * @property {Content} [progress]
  * @property {() => Promise<Content>} [ask] Loads the progress.
@@ -25,62 +25,29 @@ const ENDED = /snapshot|backup|restore|clone|move|migrat|drain|failover|image (a
  * @property {boolean} [hasFailed]
  */
 
+const titleOf = (/** @type {Api["OperationView"]} */ { description }) => withHostNames(sentence(description));
+
+/** @type {(operation: Api["OperationView"]) => Task} */
+const running = (operation) => ({
+  title: titleOf(operation),
+  id: operation.id,
+  about: operation.vm ? vmLink(operation.vm) : h("a", { href: "#/" }, "Overview"),
+  ask: async () => progressOf(await request("GET /v1/operations/{operation}", { operation: operation.id })),
+  cancel: operation.can_cancel && cancellation(operation),
+});
+
 /** @type {(vm: Vm) => Task[]} */
-function tasksOfVm({ name, options }) {
-  const about = vmLink(name);
-  /** @type {Task[]} */
-  const tasks = (options?.jobs ?? []).map((job) => ({
-    title: `${sentence(job)} of ${name}`,
-    about,
+function firstReplicas({ name, options }) {
+  const copying = options?.replicas?.filter(({ node, state }) => state === "copying" && node !== options.moving_to);
+  return (copying ?? []).map(({ node }) => ({
+    title: `First replica of ${name} on ${hostName(node)}`,
+    about: vmLink(name),
     async ask() {
-      const now = await request("GET /v1/vms/{name}/progress", { name });
-      return progress(now.delay ?? (now.job ? "working" : "waiting"), now.bytes_done, now.bytes_total);
-    },
-    cancel: /^(snapshot|backup) /.test(job) && {
-      command: command("vm", "cancel", name),
-      run: () => request("DELETE /v1/vms/{name}/jobs", { name }),
-      done: "It is cancelled.",
-    },
-  }));
-  if (options?.moving_to != null) {
-    tasks.push({
-      title: `Move of ${name} to ${hostName(options.moving_to)}`,
-      about,
-      async ask() {
-        const now = (await request("GET /v1/vms/{name}/move", { name })).progress;
-        return [
-          progress(now?.activity ?? "starting", now?.bytes_done, now?.bytes_total),
-          now?.warning && hint(now.warning),
-        ];
-      },
-      cancel: {
-        command: command("vm", "migrate", name, "--cancel"),
-        run: () => request("DELETE /v1/vms/{name}/move", { name }),
-        done: `VM ${name} stays on its host.`,
-      },
-    });
-  }
-  for (const { node } of options?.replicas?.filter((copy) => copy.state === "copying") ?? []) {
-    const ask = async () => {
       const copy = (await request("GET /v1/vms/{name}/replicas", { name })).find((it) => it.node === node);
       return progress(copy?.delay ?? "copying", copy?.bytes_done, copy?.bytes_total);
-    };
-    if (node !== options?.moving_to) tasks.push({ title: `First replica of ${name} on ${hostName(node)}`, about, ask });
-  }
-  return tasks;
+    },
+  }));
 }
-
-/** @type {(node: number) => Task} */
-const drain = (node) => ({
-  title: `Drain of ${hostName(node)}`,
-  about: nodeLink(node),
-  async ask() {
-    const { moves } = await request("GET /v1/nodes/{node}/drain", { node });
-    const stuck = moves.flatMap(({ name, obstacle }) => (obstacle ? [hint(`${name}: ${obstacle.reason}`)] : []));
-    return moves.length ? [progress(`${moves.length} still to move`), stuck.slice(0, 3)] : "The host is empty.";
-  },
-  cancel: uncordon(node),
-});
 
 /** @type {(running: import("../imports.js").Import) => Task} */
 const imported = ({ name, status }) => ({
@@ -109,16 +76,27 @@ const transfer = (node, { image: name, state, priority, bytes_done, bytes_total 
 });
 
 /** Returns the tasks that follow from the data which all pages have. */
-function knownTasks() {
-  const isBusy = (/** @type {Vm} */ { options }) =>
-    options?.jobs?.length || options?.moving_to != null || options?.replicas?.length;
-  const drains = state.cordons.value?.filter((cordon) => cordon.is_draining) ?? [];
-  return [
-    ...(imports.value ?? []).map(imported),
-    ...drains.map(({ node }) => drain(node)),
-    ...vms().filter(isBusy).flatMap(tasksOfVm),
-  ];
-}
+const knownTasks = () => [
+  ...(imports.value ?? []).map(imported),
+  ...(state.operations.value ?? []).map(running),
+  ...vms().flatMap(firstReplicas),
+];
+
+const keyOf = (/** @type {Task} */ task) => task.id ?? task.title;
+
+const endedTable = () =>
+  table({
+    name: "operations",
+    key: (/** @type {Api["OperationView"]} */ operation) => operation.id,
+    empty: () => "No operation has ended yet.",
+    columns: [
+      ["Operation", titleOf, (it) => [titleOf(it), it.failure && hint(sentence(it.failure.message))]],
+      ["Result", (it) => it.state, (it) => badge(it.state)],
+      ["By", (it) => withHostNames(it.by)],
+      ["Begun", (it) => it.begun_at, (it) => moment(it.begun_at)],
+      ["Took", (it) => (it.ended_at ?? 0) - it.begun_at, (it) => duration((it.ended_at ?? 0) - it.begun_at)],
+    ],
+  });
 
 export const taskCount = () => knownTasks().length;
 
@@ -132,15 +110,17 @@ export function tasksPage(signal) {
     return new Map(
       await Promise.all(
         asked.map(
-          async ({ title, ask }) => /** @type {const} */ ([title, await ask?.().catch((error) => hint(error.message))]),
+          async (task) => /** @type {const} */ ([keyOf(task), await task.ask?.().catch((error) => hint(error.message))]),
         ),
       ),
     );
   }
   const answers = resource(askAll, signal, { afterMs: () => PROGRESS_EVERY_MS });
+  const recent = resource(() => loadOperations(false), signal, { on: /^state$/ });
+  const ended = endedTable();
   const list = table({
     name: "tasks",
-    key: (/** @type {Task} */ task) => task.title,
+    key: keyOf,
     empty: () => nothingYet("good", "Nothing is in progress."),
     columns: [
       ["Task", (task) => task.title],
@@ -148,7 +128,7 @@ export function tasksPage(signal) {
       [
         "Progress",
         (task) => task.title,
-        (task) => task.progress ?? answers.value?.get(task.title) ?? progress("in progress"),
+        (task) => task.progress ?? answers.value?.get(keyOf(task)) ?? progress("in progress"),
       ],
       [
         "Actions",
@@ -158,7 +138,7 @@ export function tasksPage(signal) {
     ],
   });
   return () => [
-    header("Tasks", command("events", "-f")),
+    header("Tasks", command("operation", "list")),
     card(
       "In progress",
       list([
@@ -168,10 +148,7 @@ export function tasksPage(signal) {
     ),
     card(
       "Recently",
-      latestEvents(
-        state.events.filter((event) => ENDED.test(event.kind)),
-        15,
-      ),
+      loaded(recent, (all) => ended(all.filter(({ state }) => state !== "running").toReversed())),
     ),
   ];
 }

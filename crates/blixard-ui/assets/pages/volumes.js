@@ -4,6 +4,7 @@ import { button, checkbox, choice, command, confirmButton, field, flag, openForm
 import { request } from "../api.js";
 import { h } from "../dom.js";
 import { mebibytes } from "../format.js";
+import { runOperation } from "../operations.js";
 import { resource, vms } from "../state.js";
 import { natural, table } from "../table.js";
 import { failoverText } from "../vm/actions.js";
@@ -90,36 +91,17 @@ function openAttachForm({ name: volume }) {
 }
 
 /** @type {(view: Volume, vm: string) => void} */
-function openDetachForm({ name: volume, state }, name) {
-  const isInGuest = state === "attached" || state === "detaching";
+function openDetachForm({ name: volume }, name) {
   openForm({
     title: `Detach ${volume} from ${name}?`,
     text: "Its data stays.",
     fields: checkbox("Even if the guest has it mounted, and loses what it has not written", "force"),
     submit: "Detach",
-    plan({ force }) {
-      async function check() {
-        const { mounts } =
-          isInGuest && !force ? await request("GET /v1/vms/{name}/mounts", { name, volume }) : { mounts: [] };
-        if (!mounts) throw new Error("the guest may have it mounted: no guest agent answers. Stop the VM first");
-        if (mounts.length) throw new Error(`the guest has it mounted at ${mounts.join(", ")}: unmount it first`);
-        return null;
-      }
-      async function run() {
-        await check();
-        await redefine(
-          name,
-          (definition) => (definition.volumes = definition.volumes?.filter((own) => own !== volume)),
-        );
-        if (isInGuest && force) await request("POST /v1/vms/{name}/unplug", { name, volume });
-      }
-      return {
-        command: command("volume", "detach", volume, force && "--force"),
-        check,
-        run,
-        done: `Volume ${volume} is being detached.`,
-      };
-    },
+    plan: ({ force }) => ({
+      command: command("volume", "detach", volume, force && "--force"),
+      run: (say) => runOperation({ detach: { volume, force: Boolean(force) } }, say),
+      done: `Volume ${volume} is detached.`,
+    }),
   });
 }
 

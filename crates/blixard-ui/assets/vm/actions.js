@@ -16,11 +16,11 @@ import {
 import { failureOf, request } from "../api.js";
 import { h } from "../dom.js";
 import { count, mebibytes, sentence, sum, time } from "../format.js";
+import { announce } from "../operations.js";
 import { hostName } from "../state.js";
 import { ago, hostChoices, meter } from "../widgets.js";
 import { NAME, openEditForm } from "./form.js";
 import { hasReplica, isOff } from "./state.js";
-import { announce, awaitJob, until } from "./work.js";
 
 /** Requests of one action on many VMs that wait at the same time. A browser has six connections. */
 const PARALLEL_MAX = 4;
@@ -74,15 +74,6 @@ function moveText({ to, mode, disk_mib, expected_pause_ms: pauseMs, notes }) {
   );
 }
 
-/** @type {(name: string, plan: Api["MovePlan"]) => Promise<void>} */
-export async function awaitMove(name, { id }) {
-  const ended = await until(async () => {
-    const { active, ended } = await request("GET /v1/vms/{name}/move", { name });
-    return active !== id && (ended?.id === id ? ended : { failure: null });
-  });
-  if (ended?.failure) throw new Error(`the move of ${name} has failed: ${ended.failure}`);
-}
-
 /** @param {Vm} vm */
 function openMoveForm({ name, node }) {
   openForm({
@@ -97,7 +88,7 @@ function openMoveForm({ name, node }) {
       const line = command("vm", "migrate", name, flag("--to", to), cold && "--cold");
       async function run() {
         const plan = await request("POST /v1/vms/{name}/move", { name }, body);
-        announce(awaitMove(name, plan), `VM ${name} is on ${hostName(plan.to)}.`, line);
+        announce(plan.id ?? "", `VM ${name} is on ${hostName(plan.to)}.`, line);
       }
       const check = async () =>
         moveText(await request("POST /v1/vms/{name}/move", { name }, { ...body, dry_run: true }));
@@ -141,7 +132,7 @@ export function openCloneForm(name, snapshot) {
       const line = command("vm", "clone", name, clone, flag("--snapshot", snapshot));
       async function run() {
         const job = await request("POST /v1/vms/{name}/clone", { name }, { name: clone, snapshot });
-        announce(awaitJob(job, "the copy"), `VM ${clone} is ready.`, line);
+        announce(job.job, `VM ${clone} is ready.`, line);
       }
       return { command: line, run, done: `VM ${clone} is being copied. The tasks show the progress.` };
     },

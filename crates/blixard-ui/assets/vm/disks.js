@@ -6,12 +6,13 @@ import { backUpButton, backupList, loadBackups } from "../pages/backups.js";
 import { openVolumeForm, volumeTable } from "../pages/volumes.js";
 import { h } from "../dom.js";
 import { bytes, duration, time } from "../format.js";
+import { announce, runOperation } from "../operations.js";
 import { resource } from "../state.js";
 import { table } from "../table.js";
 import { badge, facts, hint, loaded, moment, nodeLink, nothingYet, progress, toolCard } from "../widgets.js";
 import { openCloneForm } from "./actions.js";
 import { editButton } from "./details.js";
-import { adjust, announce, awaitJob, redefine, restore, restoreCommand } from "./work.js";
+import { adjust, redefine } from "./work.js";
 
 const REPLICAS_EVERY_MS = 3000;
 const CONSISTENCY = {
@@ -118,7 +119,7 @@ function openSnapshotForm(name) {
       const line = command("vm", "snapshot", "create", name, snapshot);
       async function run() {
         const job = await request("PUT /v1/vms/{name}/snapshots/{snapshot}", { name, snapshot });
-        announce(awaitJob(job, "the snapshot"), `VM ${name} has the snapshot ${snapshot}.`, line);
+        announce(job.job, `VM ${name} has the snapshot ${snapshot}.`, line);
       }
       return { command: line, run, done: "The snapshot has begun. The tasks show its progress." };
     },
@@ -128,16 +129,16 @@ function openSnapshotForm(name) {
 /** @type {(vm: Vm, snapshot: Api["Snapshot"]) => Content} */
 function snapshotButtons(vm, { name: snapshot, point }) {
   const { name } = vm;
+  const restart = vm.desired.power === "on";
   const loss = `The VM loses all that it has written since ${time(point.created_at)}.`;
   return [
     confirmButton(
       "Restore",
       snapshot,
-      [loss, vm.desired.power === "on" && " Its guest is shut down first, and boots again afterwards."],
+      [loss, restart && " Its guest is shut down first, and boots again afterwards."],
       {
-        command: restoreCommand(vm, command("vm", "snapshot", "restore", name, snapshot)),
-        run: (say) =>
-          restore(vm, () => request("POST /v1/vms/{name}/snapshots/{snapshot}/restore", { name, snapshot }), say),
+        command: command("vm", "snapshot", "restore", name, snapshot, restart && "--restart"),
+        run: (say) => runOperation({ restore_snapshot: { vm: name, snapshot, restart } }, say),
         done: `VM ${name} has the disks of snapshot ${snapshot}.`,
       },
     ),

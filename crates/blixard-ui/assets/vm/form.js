@@ -1,13 +1,13 @@
 // The forms that create and change a VM. The node checks them while the user types.
 
 import { checkbox, choice, command, field, flag, openForm, textField } from "../actions.js";
-import { failureOf, request } from "../api.js";
+import { failureOf, needsUpgrade, request } from "../api.js";
 import { h } from "../dom.js";
 import { quote, sentence } from "../format.js";
 import { importImage, loadCatalog, openImportForm } from "../imports.js";
 import { hint, hostChoices } from "../widgets.js";
 import { PROPERTIES, SECTIONS, WINDOWS, itemsOf, valuesOf, withValues } from "./properties.js";
-import { createAsReleased, needsUpgrade } from "./released.js";
+import { createAsReleased } from "./released.js";
 import { adjust } from "./work.js";
 
 /** @typedef {import("./properties.js").Property} Property */
@@ -183,7 +183,7 @@ export async function openCreateForm(wanted) {
         try {
           await request("PUT /v1/definitions/{name}", { name }, body);
         } catch (error) {
-          if (!needsUpgrade(failureOf(error))) throw error;
+          if (!needsUpgrade(error)) throw error;
           await createAsReleased(definition, body.start, changed(empty, values), failureOf(error));
         }
         const tab = isCd(image) || values.cdrom || !values.login ? "screen" : "shell";

@@ -6,10 +6,6 @@ const PORT = /^(?:\[?(.+?)\]?:)?(\d+):(\d+)(?:\/(tcp|udp))?$/;
 /** Fields of the form that these requests have. */
 const FLAGS = ["vcpus", "memory", "disk", "node", "publish", "ssh-key", "user-data", "screen"];
 
-/** Returns true for the fault of a node or a cluster without definitions. Older releases have no kind for it. @param {Failure} error */
-export const needsUpgrade = (error) =>
-  /no such request in this API|the API has no such path|needs feature level/.test(error.message);
-
 /** @param {string | undefined} text */
 function mebibytes(text) {
   if (text && !/^\d+[MGT]$/.test(text)) throw new Error(`${text} is no size: write it as 512M or 4G`);

@@ -18,8 +18,8 @@ use tokio_util::io::StreamReader;
 use super::files;
 use super::image::download_part;
 use super::interrupt;
-use super::jobs::ProgressBar;
 use super::output::{self, Output};
+use super::progress::NodeBar;
 use crate::failure::{Exit, Failure};
 
 /// Arguments of `blixard vm export-disk`.
@@ -134,7 +134,7 @@ pub(super) async fn export(
         tokio::runtime::Handle::current(),
         file.as_file().try_clone()?,
     );
-    let (bar, progress) = (ProgressBar::start("disk"), Progress::new(|| Ok(())));
+    let (bar, progress) = (NodeBar::start("disk"), Progress::new(|| Ok(())));
     let write = move || {
         let mut read_exact = |buffer: &mut [u8]| {
             let read = runtime.block_on(frames.read_exact(buffer));

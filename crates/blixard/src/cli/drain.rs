@@ -1,20 +1,18 @@
 //! `blixard cluster drain`, `cordon`, `uncordon` and `rebalance`: move the VMs of whole nodes.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::bail;
-use blixard_api::{Client, DrainView, Migrate, PutCordon};
-use blixard_core::{NodeId, PlannedMove};
+use blixard_api::{BeginOperation, BeginRebalance, Client, DrainView, ErrorCode, PutCordon};
+use blixard_core::{NodeId, PlannedMove, VmName};
 use clap::Args;
 
 use super::confirmation::Confirmation;
+use super::operation::follow::{Followed, Follower};
+use super::operation::released::{self, ReleasedWork};
 use super::output::{self, Output, Table};
-use super::progress::StatusLine;
-use super::vm::migrate::{SILENCE_MAX, move_and_wait};
-use super::{interrupt, values};
+use super::values;
 use crate::failure::{Exit, Failure};
-
-const POLL: Duration = Duration::from_millis(250);
 
 /// Node of a command.
 #[derive(Debug, Args)]
@@ -51,6 +49,9 @@ pub(super) struct Rebalance {
     /// Wait this long between two moves.
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = values::duration)]
     pace: Duration,
+    /// Return as soon as the rebalancing has begun, and print its operation.
+    #[arg(long, conflicts_with = "dry_run")]
+    no_wait: bool,
     #[command(flatten)]
     confirmation: Confirmation,
     #[command(flatten)]
@@ -114,7 +115,8 @@ impl Drain {
 
 async fn begin(client: &Client, node: NodeId, allows_cold: bool) -> anyhow::Result<DrainView> {
     let mut request = PutCordon::default();
-    (request.drains, request.allows_cold) = (true, allows_cold);
+    request.drains = true;
+    request.allows_cold = allows_cold;
     client.cordon(node, &request).await?;
     Ok(client.drain_plan(node, allows_cold).await?)
 }
@@ -125,147 +127,66 @@ pub(super) async fn drain(
     node: NodeId,
     allows_cold: bool,
 ) -> anyhow::Result<DrainView> {
-    let interrupted = interrupt::listen()?;
-    let (view, client) = (
-        begin(client, node, allows_cold).await?,
-        &client.with_members().await?,
-    );
-    if !view.moves.is_empty() {
-        output::note(table(&view.moves).trim_end());
+    let mut follower = Follower::start(client).await?;
+    let begun = begin(client, node, allows_cold).await?;
+    if !begun.moves.is_empty() {
+        output::note(table(&begun.moves).trim_end());
     }
 
-    let continues = format!(
-        "the drain continues; `blixard cluster drain {node}` waits for it, and `cluster uncordon {node}` ends it"
-    );
-    let view = tokio::select! {
-        view = wait(client, node, allows_cold, view, &continues) => view?,
-        () = interrupted => bail!(Failure::new(Exit::Interrupted, "interrupted").next_step(continues)),
-    };
-    if !view.is_draining {
-        bail!(Failure::new(
-            Exit::WaitFailed,
-            format!("another request has ended the drain of node {node}")
-        ));
-    }
-    if !view.moves.is_empty() {
+    let followed = Followed::Released(begun.operation, ReleasedWork::Drain(node, allows_cold));
+    let operation = follower.until(&followed, |_| false).await?;
+    let view = follower.client().drain_plan(node, allows_cold).await?;
+    if view.is_draining && !view.moves.is_empty() {
         output::note(table(&view.moves).trim_end());
-        let failure = Failure::new(
-            Exit::WaitFailed,
-            format!("node {node} still has {}", output::list(names(&view.moves))),
-        );
+        let message = format!("node {node} still has {}", output::list(names(&view.moves)));
+        let failure = Failure::new(Exit::WaitFailed, message).code(ErrorCode::Conflict);
         bail!(failure.next_step(format!(
             "remove the reasons above, and run `blixard cluster drain {node}` again"
         )));
     }
-    Ok(view)
-}
-
-async fn wait(
-    client: &Client,
-    node: NodeId,
-    allows_cold: bool,
-    mut last: DrainView,
-    continues: &str,
-) -> anyhow::Result<DrainView> {
-    let (line, mut heard_at, mut blocked_since) = (StatusLine::start(), Instant::now(), None);
-    // A new leader counts nodes as silent until they have answered it.
-    while last.is_draining
-        && !last.moves.is_empty()
-        && blocked_since.is_none_or(|since: Instant| since.elapsed() < POLL * 12)
-    {
-        tokio::time::sleep(POLL).await;
-        let view = match client.drain_plan(node, allows_cold).await {
-            Ok(view) => view,
-            Err(error) if !error.is_passing() => return Err(error.into()),
-            Err(error) if heard_at.elapsed() > SILENCE_MAX => {
-                bail!(Failure::new(Exit::WaitFailed, error).next_step(continues))
-            }
-            Err(_) => continue,
-        };
-
-        let is_left = |old: &PlannedMove| {
-            view.moves
-                .iter()
-                .any(|new| (new.kind, &new.name) == (old.kind, &old.name))
-        };
-        for (gone, to) in last
-            .moves
-            .iter()
-            .filter(|old| !is_left(old))
-            .filter_map(|old| Some((old, old.to?)))
-        {
-            output::note(&output::clean(&format!(
-                "{} {} is on node {to}",
-                gone.kind, gone.name
-            )));
-        }
-        let active = output::list(
-            view.moves
-                .iter()
-                .filter(|it| it.is_active)
-                .map(|it| &it.name),
-        );
-        line.set(&format!(
-            "node {node}: {} left; moving: {active}",
-            view.moves.len()
-        ));
-        blocked_since = view
-            .moves
-            .iter()
-            .all(PlannedMove::is_blocked)
-            .then(|| blocked_since.unwrap_or_else(Instant::now));
-        (last, heard_at) = (view, Instant::now());
+    if operation.failure.is_some() {
+        follower.check(&operation)?;
     }
-    Ok(last)
+    Ok(view)
 }
 
 impl Rebalance {
     pub(super) async fn run(self, client: &Client) -> anyhow::Result<()> {
         let plan = client.rebalancing().await?;
-        let moves: Vec<&PlannedMove> = plan.iter().filter(|line| line.to.is_some()).collect();
-        if self.dry_run || plan.is_empty() {
-            let text = |plan: &Vec<_>| {
-                if plan.is_empty() {
-                    "no move would improve the balance\n".to_owned()
-                } else {
-                    table(plan)
-                }
-            };
-            return self.output.show(&plan, text, |plan| names(plan));
+        if plan.is_empty() {
+            let text = "no move would improve the balance\n".to_owned();
+            return self.output.show(&plan, |_| text, |plan| names(plan));
+        }
+        if self.dry_run {
+            return self.output.show(&plan, |it| table(it), |it| names(it));
         }
 
         output::note(table(&plan).trim_end());
-        if !moves.is_empty() {
+        let moving = plan.iter().filter(|line| line.to.is_some());
+        let vms: Vec<VmName> = moving.filter_map(|line| line.name.parse().ok()).collect();
+        if !vms.is_empty() {
             self.confirmation.ask("Move them?").await?;
         }
-        for (index, line) in moves.iter().enumerate() {
-            tokio::select! {
-                () = tokio::time::sleep(self.pace * u32::from(index > 0)) => {}
-                () = interrupt::listen()? => bail!(Failure::new(Exit::Interrupted, format!("interrupted after {index} moves"))),
-            }
-            let mut request = Migrate::default();
-            request.to = line.to;
-            output::note(
-                &move_and_wait(client, &line.name.parse()?, &request, false)
-                    .await?
-                    .text(),
-            );
-        }
+        let mut request = BeginRebalance::default();
+        request.pace_ms = Some(u64::try_from(self.pace.as_millis()).unwrap_or(u64::MAX));
+        request.vms = Some(vms);
 
-        let staying: Vec<&String> = plan
-            .iter()
-            .filter(|line| line.to.is_none())
-            .map(|line| &line.name)
-            .collect();
-        if !staying.is_empty() {
-            let failure = Failure::new(
-                Exit::WaitFailed,
-                format!(
-                    "placement rules are still broken by {}",
-                    output::list(staying)
-                ),
-            );
-            bail!(failure.next_step("remove the reasons above, and run the command again"));
+        let mut follower = Follower::start(client).await?;
+        follower.cancels = true;
+        let request = BeginOperation::Rebalance(request);
+        match client.begin_operation(&request).await {
+            Ok(begun) if self.no_wait => {
+                let id = begun.id;
+                let text = format!(
+                    "the rebalancing has begun; `blixard operation wait {id}` follows it\n"
+                );
+                return self.output.show(&begun, |_| text, |_| vec![id]);
+            }
+            Ok(begun) => drop(follower.until_success(&begun.id.into()).await?),
+            Err(error) if error.needs_upgrade() && !self.no_wait => {
+                released::rebalance(&mut follower, &plan, self.pace).await?;
+            }
+            Err(error) => return Err(error.into()),
         }
         self.output.show(
             &plan,

@@ -27,13 +27,13 @@ mod files;
 mod image;
 mod interrupt;
 mod inventory;
-mod jobs;
 mod level;
 mod log;
 mod logs;
 mod net;
 mod node;
 mod notify;
+mod operation;
 mod output;
 mod peer;
 mod progress;
@@ -66,7 +66,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::failure::{EXIT_CODES, Exit, Failure};
 use connect::NodeAddress;
-pub(crate) use output::report;
+use output::Output;
 use traces::Traces;
 use tracing::Instrument;
 use usage::{exit_with, with_other_groups, without_harmful_tips};
@@ -87,6 +87,9 @@ pub(crate) struct Cli {
     /// Full name of the command, as in `blixard vm create`.
     #[arg(skip)]
     full_name: String,
+    /// Format that the command's flag selects, which its error has too.
+    #[arg(skip)]
+    pub(crate) output: Output,
 }
 
 #[derive(Debug, Subcommand)]
@@ -180,6 +183,9 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
     /// Make, list, verify and restore backups of VMs, in an S3 bucket or a folder.
     #[command(subcommand)]
     Backup(backup::Verb),
+    /// List, follow and cancel work that takes time: snapshots, backups, restores, moves and drains.
+    #[command(subcommand)]
+    Operation(operation::Verb),
     /// Create and change the VMs that a file describes, and import their images.
     #[command(after_help = "Examples:
   blixard apply -f cluster.yaml --dry-run     show what would change, and when it would apply
@@ -307,6 +313,7 @@ impl Verb {
             | Self::Peer(_)
             | Self::Transfer(_) => false,
             Self::Vm(_)
+            | Self::Operation(_)
             | Self::Trash(_)
             | Self::Events(_)
             | Self::Share(_)
@@ -388,6 +395,9 @@ pub(crate) fn parse() -> Cli {
     let mut cli = Cli::from_arg_matches(&matches)
         .unwrap_or_else(|error| exit_with(error.format(&mut command)));
     let verbs = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
+    if let Some((_, arguments)) = verbs.clone().last() {
+        cli.output = Output::of(arguments);
+    }
     cli.full_name = ["blixard"]
         .into_iter()
         .chain(verbs.map(|(verb, _)| verb))
@@ -411,6 +421,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         node,
         verb,
         full_name,
+        ..
     } = cli;
     let done = match verb {
         // The hypervisor dies with the thread that started it. So the guard runs on this thread, and starts no other.
@@ -446,6 +457,7 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Verb::Trash(verb) => ask(&full_name, trash::run(node, verb)),
         Verb::Volume(verb) => ask(&full_name, volume::run(node, verb)),
         Verb::Backup(verb) => ask(&full_name, backup::run(node, verb)),
+        Verb::Operation(verb) => ask(&full_name, operation::run(node, verb)),
         Verb::Apply(arguments) => ask(&full_name, apply::run(node, arguments)),
         Verb::Export(arguments) => ask(&full_name, apply::export(node, arguments)),
         Verb::Inventory(arguments) => ask(&full_name, inventory::run(node, arguments)),

@@ -16,7 +16,7 @@ use blixard_node::without_tickets;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
-use crate::failure::OutputClosed;
+use crate::failure::{ErrorView, OutputClosed};
 pub(super) use units::{age, bytes, mebibytes, now, span, unix_ms};
 
 /// Space between two columns.
@@ -28,15 +28,18 @@ const BOLD: Style = Style::new().bold();
 
 /// True once a result is shown on a terminal that takes colours. Until then, tables have no colours.
 static IS_COLOURED: AtomicBool = AtomicBool::new(false);
+/// True once the command has written to standard output.
+static HAS_PRINTED: AtomicBool = AtomicBool::new(false);
 /// Width of the terminal in characters; 0 when the result does not go to a terminal.
 static WIDTH: AtomicUsize = AtomicUsize::new(0);
 /// Minimum width of the last column, in characters, when a table is cut to fit.
 const LAST_WIDTH_MIN: usize = 12;
 
 /// Format of a command's result.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub(super) enum OutputFormat {
     /// A table for people.
+    #[default]
     Table,
     /// JSON for programs, with the fields of the control API.
     Json,
@@ -47,14 +50,41 @@ pub(super) enum OutputFormat {
 }
 
 /// Flag that selects the format of a result.
-#[derive(Debug, Clone, Copy, Args)]
-pub(super) struct Output {
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub(crate) struct Output {
     /// Select the output format: a table for people, JSON or YAML for programs, or only names, one per line.
     #[arg(short = 'o', long = "output", value_name = "FORMAT", value_enum, default_value_t = OutputFormat::Table)]
     format: OutputFormat,
 }
 
 impl Output {
+    /// Returns the format that the arguments of a command select. Some commands have no such flag.
+    pub(super) fn of(arguments: &clap::ArgMatches) -> Self {
+        let format = arguments.try_get_one("format").ok().flatten();
+        Self {
+            format: format.copied().unwrap_or_default(),
+        }
+    }
+
+    /// Prints the error that ends a command as text. With JSON or YAML, the error is also the command's result, unless
+    /// it has printed another one.
+    pub(crate) fn show_error(self, error: &ErrorView) {
+        let next_step = error.next_step.as_deref();
+        report(
+            &error.message,
+            next_step.filter(|_| !error.repeats_next_step()),
+        );
+
+        let is_for_programs = matches!(self.format, OutputFormat::Json | OutputFormat::Yaml);
+        if !is_for_programs || HAS_PRINTED.load(Ordering::Relaxed) {
+            return;
+        }
+        let mut result = serde_json::json!({ "error": error });
+        result["error"]["message"] = without_tickets(&error.message).into();
+        // The exit code and standard error still tell of the failure.
+        let _ = self.show(&result, |_| String::new(), |_| Vec::<String>::new());
+    }
+
     /// Returns true if the result is shown to people.
     pub(super) fn is_table(self) -> bool {
         self.format == OutputFormat::Table
@@ -161,6 +191,7 @@ pub(super) fn style_of_state(state: &str) -> Option<Style> {
 /// # Errors
 /// Returns [`OutputClosed`] when the reader has closed the stream.
 pub(super) fn print(bytes: &[u8]) -> anyhow::Result<()> {
+    HAS_PRINTED.store(true, Ordering::Relaxed);
     let mut stdout = io::stdout().lock();
     output_result(stdout.write_all(bytes).and_then(|()| stdout.flush()))
 }
@@ -178,9 +209,8 @@ pub(super) fn note(text: &str) {
     let _ = writeln!(io::stderr().lock(), "{}", without_tickets(text));
 }
 
-/// Prints an error and the next step to standard error. The format is always text, even if results are JSON or YAML:
-/// people read it in logs, and programs use the exit code.
-pub(crate) fn report(error: &anyhow::Error, next_step: Option<&str>) {
+/// Prints an error and the next step to standard error, as text.
+pub(super) fn report(error: &dyn std::fmt::Display, next_step: Option<&str>) {
     let is_coloured = wants_colour(&io::stderr());
     let label = |word, colour: AnsiColor| styled(word, colour.on_default().bold(), is_coloured);
     note(&format!(

@@ -143,6 +143,44 @@ impl ByteBar {
     }
 }
 
+/// Shows the progress that a node reports in a bar, which disappears when this is dropped.
+pub(super) struct NodeBar {
+    bar: ByteBar,
+    label: String,
+}
+
+impl NodeBar {
+    pub(super) fn start(label: &str) -> Self {
+        Self {
+            bar: ByteBar::start(label, Some(0)),
+            label: label.to_owned(),
+        }
+    }
+
+    pub(super) fn show(&self, progress: &blixard_api::ProgressView) {
+        match &progress.delay {
+            Some(delay) => self.bar.set_label(&format!("{}: {delay}", self.label)),
+            None => self.bar.set_label(&self.label),
+        }
+        self.set(progress.bytes_done, progress.bytes_total);
+    }
+
+    pub(super) fn set_label(&self, label: &str) {
+        self.bar.set_label(label);
+    }
+
+    pub(super) fn set(&self, bytes_done: u64, bytes_total: u64) {
+        self.bar.set_total(bytes_total);
+        self.bar.set(bytes_done, 0);
+    }
+}
+
+impl Drop for NodeBar {
+    fn drop(&mut self) {
+        self.bar.remove();
+    }
+}
+
 /// Rate of a transfer whose progress arrives at irregular times.
 #[derive(Debug, Default)]
 pub(super) struct Rate {

@@ -3,7 +3,10 @@
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use blixard_api::{Client, ClientError, PutVolume, ReplicaView, VolumeState, VolumeView};
+use blixard_api::{
+    BeginDetach, BeginOperation, Client, ClientError, PutVolume, ReplicaView, VolumeState,
+    VolumeView,
+};
 use blixard_core::{GroupName, ImageName, Mebibytes, VmName, VmPhase, VolumeName};
 use clap::{ArgGroup, Args, Subcommand};
 use serde::Serialize;
@@ -11,8 +14,10 @@ use serde::Serialize;
 use super::confirmation::Confirmation;
 use super::connect::NodeAddress;
 use super::disk_export::until_interrupted;
-use super::jobs::ProgressBar;
+use super::operation::follow::Follower;
+use super::operation::released;
 use super::output::{self, Output, Table};
+use super::progress::NodeBar;
 use super::replicas::{self, FailoverArgs};
 use super::values;
 use super::vm::Waiting;
@@ -355,10 +360,7 @@ async fn attach(
         );
     }
 
-    let view = wait(client, volume, waiting, |view| {
-        !matches!(view.state, VolumeState::Attaching | VolumeState::Moving)
-    })
-    .await?;
+    let view = wait_for_arrival(client, volume, waiting).await?;
     if view.state == VolumeState::Lost {
         let failure = Failure::new(
             Exit::WaitFailed,
@@ -384,45 +386,27 @@ async fn detach(
     force: bool,
     waiting: Waiting,
 ) -> anyhow::Result<()> {
-    let (name, before) = (&volume.name, client.volume(&volume.name).await?);
+    let name = &volume.name;
+    let before = client.volume(name).await?;
     let Some(vm) = &before.vm else {
         return volume.show(&before, "is detached");
     };
-    let is_in_guest = matches!(before.state, VolumeState::Attached | VolumeState::Detaching);
-    if is_in_guest && !force {
-        let problem = match client.mounts(vm, name).await?.mounts {
-            Some(paths) if paths.is_empty() => None,
-            Some(paths) => Some(format!(
-                "has volume {name} mounted at {}",
-                output::clean(&paths.join(", "))
-            )),
-            None => Some(format!(
-                "may have volume {name} mounted: no guest agent answers"
-            )),
-        };
-        if let Some(problem) = problem {
-            let failure = Failure::new(Exit::Conflict, format!("the guest of VM {vm} {problem}"));
-            bail!(failure.next_step("unmount it or stop the VM; --force detaches it in any case"));
+
+    let request = BeginDetach::new(name.clone(), force);
+    let operation = BeginOperation::Detach(request.clone());
+    let followed = match client.begin_operation(&operation).await {
+        Err(error) if error.needs_upgrade() => {
+            released::begin_detach(client, &request, &before, vm).await?
         }
+        begun => begun?.id.into(),
+    };
+    if let Some(limit) = waiting.limit() {
+        let mut follower = Follower::start(client).await?;
+        follower.limit = Some(limit);
+        follower.until_success(&followed).await?;
     }
 
-    edit(client, vm, |definition| {
-        definition.volumes.retain(|listed| listed != name);
-        Ok(())
-    })
-    .await?;
-    if is_in_guest && force {
-        let unplugged = client.unplug(vm, name).await;
-        unplugged.map_err(|error| {
-            anyhow::Error::from(error).context(format!(
-                "VM {vm} no longer lists volume {name}, but still has it until its node answers or it fails over"
-            ))
-        })?;
-    }
-    let view = wait(client, volume, waiting, |view| {
-        view.state != VolumeState::Detaching
-    })
-    .await?;
+    let view = client.volume(name).await?;
     let copies = if view.replicas == 0 && !before.copies.is_empty() {
         "; it keeps no replica without `--replicas`"
     } else {
@@ -431,20 +415,22 @@ async fn detach(
     volume.show(&view, &format!("is {}{copies}", view.state))
 }
 
-/// Waits until a volume has a state, unless the user has declined that. A move shows its progress, and has no time limit
-/// while it makes some.
-async fn wait(
+/// Waits until a volume is on the node of its VM, unless the user has declined that. A move shows its progress, and has
+/// no time limit while it makes some.
+async fn wait_for_arrival(
     client: &Client,
     volume: &Named,
     waiting: Waiting,
-    is_done: fn(&VolumeView) -> bool,
 ) -> anyhow::Result<VolumeView> {
-    let (name, mut bar) = (&volume.name, None);
-    let (mut changed_at, mut last) = (Instant::now(), None);
+    let name = &volume.name;
+    let mut bar = None;
+    let mut changed_at = Instant::now();
+    let mut last = None;
     until_interrupted(async {
         loop {
             let view = client.volume(name).await?;
-            let Some(limit) = waiting.limit().filter(|_| !is_done(&view)) else {
+            let is_under_way = matches!(view.state, VolumeState::Attaching | VolumeState::Moving);
+            let Some(limit) = waiting.limit().filter(|_| is_under_way) else {
                 return Ok(view);
             };
 
@@ -454,7 +440,7 @@ async fn wait(
                 Vec::new()
             };
             if let Some(copy) = replicas.iter().find(|replica| replica.bytes_total > 0) {
-                bar.get_or_insert_with(|| ProgressBar::start("moving"))
+                bar.get_or_insert_with(|| NodeBar::start("moving"))
                     .set(copy.bytes_done, copy.bytes_total);
                 if last.replace(copy.bytes_done) != Some(copy.bytes_done) {
                     changed_at = Instant::now();

@@ -67,7 +67,8 @@ fn every_command_shows_examples() {
                     image cache|image delete|image explain|image export|image fetch|image gc|image import|\
                     image list|image pin|image search|image show|image unpin|image verify|inventory|logs export|\
                     net check|net connect|net create|net delete|net explain|net list|net restart|net subnet|\
-                    node|notify add|notify list|notify remove|notify test|peer list|peer path|peer ping|\
+                    node|notify add|notify list|notify remove|notify test|\
+                    operation cancel|operation list|operation show|operation wait|peer list|peer path|peer ping|\
                     peer trace|relay|run|share|ssh-config|top|transfer cancel|transfer limit|transfer list|\
                     transfer pause|transfer resume|transfer stats|transfer watch|trash empty|trash list|\
                     trash restore|ui|version|vm cancel|vm cd eject|vm cd insert|\
@@ -110,6 +111,10 @@ fn the_examples_are_valid_commands() {
         "backup target add",
         "backup target list",
         "backup target remove",
+        "operation cancel",
+        "operation list",
+        "operation show",
+        "operation wait",
         "vm clone",
         "vm export-disk",
         "vm failover",

@@ -134,3 +134,23 @@ fn errors_are_coloured_on_terminals_that_allow_it() {
     assert!(error(&[]).contains("\x1b[1m\x1b[31merror:\x1b[0m "));
     assert!(error(&[("NO_COLOR", "1")]).starts_with("error: "));
 }
+
+#[test]
+fn an_error_is_the_result_of_a_command_for_programs() {
+    let env = TestEnv::new();
+    let _node = env.node();
+    let ran = env.run(&["vm", "status", "web", "-o", "json"]);
+    let expected = serde_json::json!({
+        "code": "vm_not_found",
+        "message": "there is no vm named web",
+        "next_step": "`blixard vm list` shows the VMs",
+        "field": null,
+        "exit_code": 5,
+    });
+    let ran = ran.ends_with(5);
+    assert_eq!(ran.json()["error"], expected);
+    assert!(ran.stderr.contains("next:  `blixard vm list`"), "{ran:?}");
+
+    let ran = env.run(&["vm", "status", "web"]);
+    assert_eq!(ran.ends_with(5).stdout, "");
+}

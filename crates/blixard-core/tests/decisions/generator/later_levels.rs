@@ -41,6 +41,7 @@ pub(super) fn change() -> impl Strategy<Value = Change> {
         1 => node_id().prop_map(crate::backups::record_access),
         4 => crate::trash::any_change(any_vm(), node_id()),
         14 => crate::points::any_change(),
+        8 => crate::operations::any_change(any_vm(), node_id()),
         16 => storage::change(),
         10 => crate::moves::any_change(any_vm(), node_id()),
         6 => crate::availability::any_change(any_vm(), node_id()),
@@ -114,6 +115,7 @@ pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
             crate::availability::adapt(change, state);
             *by = Actor::Node(first);
         }
+        Change::Operation(id, change) => crate::operations::adapt(id, change, by, state),
         Change::Move(change) => crate::moves::adapt(change, by, state),
         _ => crate::points::adapt(change, by, state),
     }

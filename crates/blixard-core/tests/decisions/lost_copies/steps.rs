@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use blixard_core::{
     Change, DefineVm, DiskId, DiskOwner, Failover, Job, JobTask, Migration, MoveChange, MoveStep,
-    NodeId, Original, PointId, Promotion, ReplicaAnswer, RestartPolicy, Restoration, RestoreSource,
-    SecretHash, TokenId, TrashChange, UnixMs, VmDefinition, VmId, VmSpec,
+    NodeId, OperationChange, Original, PointId, Promotion, ReplicaAnswer, RestartPolicy,
+    Restoration, RestoreSource, SecretHash, TokenId, TrashChange, UnixMs, VmDefinition, VmId,
+    VmSpec,
 };
 
 use super::hosts::Host;
@@ -19,7 +20,7 @@ use crate::storage::{define, disk, name};
 const VMS: u8 = 2;
 const VOLUME: u8 = 1;
 /// Number of kinds of random steps. Frequent steps have several.
-const KINDS: u64 = 65;
+const KINDS: u64 = 67;
 
 /// A step. Numbers name a VM or a host.
 #[derive(Debug, Clone, Copy)]
@@ -38,6 +39,10 @@ pub(super) enum Step {
     RestoreSnapshot(u8),
     BackUp(u8),
     RestoreBackup(u8),
+    /// Restores the last snapshot, and restarts a guest that runs.
+    RestoreWithRestart(u8),
+    /// Cancels the oldest operation.
+    CancelOperation,
     CancelJobs(u8),
     Grow(u8),
     /// Makes the second VM a copy of the first.
@@ -197,6 +202,8 @@ impl Step {
             55 => Self::EmptyTrash,
             56 => Self::Join,
             57 => Self::OthersDie(host),
+            58 => Self::RestoreWithRestart(vm),
+            59 => Self::CancelOperation,
             _ => Self::Returns(host),
         }
     }
@@ -243,6 +250,13 @@ impl World {
             Step::RestoreBackup(vm) => {
                 if let Some(last) = &self.state.points_of(vm_id(vm)).last_backup {
                     self.ask_for_restore(vm_id(vm), RestoreSource::Backup(nas(), last.point.id));
+                }
+            }
+            Step::RestoreWithRestart(vm) => self.restore_with_restart(vm_id(vm)),
+            Step::CancelOperation => {
+                let oldest = self.state.operations.running().min_by_key(|it| it.number);
+                if let Some(id) = oldest.map(|operation| operation.id) {
+                    self.ask(Change::Operation(id, OperationChange::Cancel));
                 }
             }
             Step::CancelJobs(vm) => drop(self.ask(Change::CancelJobs(vm_id(vm)))),
@@ -383,6 +397,16 @@ impl World {
     fn ask_for_restore(&mut self, vm: VmId, source: RestoreSource) {
         if self.node_of(vm).is_none_or(|node| self.is_up(node)) {
             self.add_job(vm, JobTask::Restore(source));
+        }
+    }
+
+    fn restore_with_restart(&mut self, vm: VmId) {
+        if let Some(point) = self.last_snapshot(vm)
+            && self.node_of(vm).is_none_or(|node| self.is_up(node))
+        {
+            let restore = OperationChange::Restore(vm, RestoreSource::Snapshot(vm, point), true);
+            let id = self.new_id().into();
+            self.ask(Change::Operation(id, restore));
         }
     }
 

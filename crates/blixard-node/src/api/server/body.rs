@@ -1,13 +1,19 @@
 //! JSON bodies of requests, parsed as their schemas say. The decoder alone deviates from the schemas: it rejects `2.0`
 //! as a whole number, and accepts a list in place of an object.
 
+use std::error::Error;
+use std::io;
+
+use axum::extract::rejection::BytesRejection;
 use axum::extract::{FromRequest, Request};
 use bytes::Bytes;
+use http::StatusCode;
 use http::request::Parts;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Number, Value};
 
+use super::decode;
 use super::request::RequestContext;
 use blixard_api::Fault;
 
@@ -22,10 +28,22 @@ pub(super) fn body_limit() -> axum::extract::DefaultBodyLimit {
 pub(super) async fn read_whole(request: Request) -> Result<(Parts, Bytes), Fault> {
     let (parts, body) = request.into_parts();
     let bytes = Bytes::from_request(Request::from_parts(parts.clone(), body), &()).await;
-    let bytes = bytes.map_err(|error| {
-        Fault::bad_request(format!("{error}; the limit is {BODY_BYTES_MAX} bytes"))
-    })?;
-    Ok((parts, bytes))
+    Ok((parts, bytes.map_err(|rejection| unread(&rejection))?))
+}
+
+/// Returns the fault for a body that could not be read.
+fn unread(rejection: &BytesRejection) -> Fault {
+    if rejection.status() == StatusCode::PAYLOAD_TOO_LARGE {
+        return Fault::bad_request(format!(
+            "the body is too long; the limit is {BODY_BYTES_MAX} bytes"
+        ));
+    }
+    let causes = std::iter::successors(rejection.source(), |&error| error.source());
+    let mut io_errors = causes.filter_map(|error| error.downcast_ref::<io::Error>());
+    match io_errors.find(|error| error.kind() == io::ErrorKind::TimedOut) {
+        Some(too_slow) => Fault::bad_request(too_slow),
+        None => Fault::bad_request("the body is incomplete: send the request again"),
+    }
 }
 
 /// JSON body and its sender. A malformed body gives a [`Fault`].
@@ -33,9 +51,14 @@ pub(super) struct Body<T>(pub(super) RequestContext, pub(super) T);
 
 impl<S: Send + Sync, T: DeserializeOwned + Serialize> FromRequest<S> for Body<T> {
     type Rejection = Fault;
-    async fn from_request(request: Request, state: &S) -> Result<Self, Fault> {
+    async fn from_request(request: Request, _: &S) -> Result<Self, Fault> {
         let (parts, bytes) = read_whole(request).await?;
         let context = RequestContext::of(&parts, &bytes)?;
+        if !is_json(&parts) {
+            let text = "the body is not declared as JSON: send `content-type: application/json`";
+            return Err(Fault::bad_request(text));
+        }
+
         // Invalid JSON is reported below.
         let mut sent: Value = serde_json::from_slice(&bytes).unwrap_or_default();
         let bytes = match normalize_integers(&mut sent) {
@@ -44,9 +67,7 @@ impl<S: Send + Sync, T: DeserializeOwned + Serialize> FromRequest<S> for Body<T>
                 .into(),
             false => bytes,
         };
-        let read =
-            axum::Json::<T>::from_request(Request::from_parts(parts, bytes.into()), state).await;
-        let axum::Json(value) = read.map_err(|error| Fault::bad_request(error.body_text()))?;
+        let value: T = decode::json(&bytes)?;
         let decoded = serde_json::to_value(&value).map_err(anyhow::Error::from)?;
         if is_list_of_fields(&sent, &decoded) {
             return Err(Fault::bad_request(
@@ -55,6 +76,15 @@ impl<S: Send + Sync, T: DeserializeOwned + Serialize> FromRequest<S> for Body<T>
         }
         Ok(Self(context, value))
     }
+}
+
+fn is_json(parts: &Parts) -> bool {
+    let Some(content_type) = parts.headers.get(http::header::CONTENT_TYPE) else {
+        return false;
+    };
+    let content_type = String::from_utf8_lossy(content_type.as_bytes()).to_ascii_lowercase();
+    let name = content_type.split(';').next().unwrap_or_default().trim();
+    name == "application/json" || name.starts_with("application/") && name.ends_with("+json")
 }
 
 /// Converts numbers such as `2.0` to integers, and returns whether there were any. JSON does not distinguish them, and

@@ -72,8 +72,7 @@ pub(super) async fn publish(
         .inner
         .raft
         .read(|state| state.image_named(&name).map(|image| image.manifest.clone()));
-    let manifest =
-        manifest.ok_or_else(|| Fault::not_found(format!("there is no image named {name}")))?;
+    let manifest = manifest.ok_or_else(|| super::faults::no_image(&name))?;
     server
         .inner
         .catalogs

@@ -51,8 +51,7 @@ async fn index_of(
             .map(|node| node.endpoint);
         Some((image.manifest.disk(), holders.collect::<Vec<_>>()))
     });
-    let (disk, holders) =
-        found.ok_or_else(|| Fault::not_found(format!("there is no image named {name}")))?;
+    let (disk, holders) = found.ok_or_else(|| super::faults::no_image(name))?;
     let Some(disk) = disk else {
         return Err(Fault::new(
             FaultKind::Conflict,

@@ -83,10 +83,11 @@ pub(super) async fn put(
         &old,
         !request.unchecked_user_data,
     );
-    let warning = warning.map_err(Fault::bad_request)?;
+    let warning = warning.map_err(|error| Fault::invalid_field("definition.first_boot", error))?;
 
     let mut command = server.define_command(id, request.definition, &old).await?;
-    (command.revision, command.start) = (request.revision, request.start && id.is_none());
+    command.revision = request.revision;
+    command.start = request.start && id.is_none();
     let planned = server.check_definition(&command)?.map(|plan| {
         DefinedView::new(
             command.is_new,
@@ -95,6 +96,16 @@ pub(super) async fn put(
         )
     });
     let id = command.id;
+    let field = server
+        .inner
+        .raft
+        .read(|state| state.invalid_field(&command));
+    let with_field = |fault: Fault| match field {
+        Some(field) if fault.kind == FaultKind::BadRequest => {
+            Fault::invalid_field(format!("definition.{field}"), fault)
+        }
+        _ => fault,
+    };
     let change = server.inner.raft.read(|state| state.change_for(command))?;
 
     let mut defined = match planned {
@@ -104,10 +115,13 @@ pub(super) async fn put(
         }
         planned if request.dry_run => {
             server.inner.raft.read(|state| state.check_level(&change))?;
-            planned?
+            planned.map_err(Fault::from).map_err(with_field)?
         }
         // Apply repeats a rejection, and records it in the audit trail.
-        _ => written(&server, server.change(context, change).await?)?,
+        _ => {
+            let answer = server.change(context, change).await;
+            written(&server, answer.map_err(with_field)?)?
+        }
     };
     defined.warnings.extend(warning.map(str::to_owned));
     Ok(Json(defined))

@@ -2,7 +2,7 @@
 
 use axum::extract::State;
 use axum::response::Response;
-use blixard_core::{Actor, Event, NodeId, State as ClusterState, VmName};
+use blixard_core::{Event, NodeId, State as ClusterState, VmName};
 use bytes::Bytes;
 use serde::Deserialize;
 use tokio::sync::mpsc;
@@ -51,13 +51,7 @@ impl EventQuery {
 }
 
 fn view(state: &ClusterState, event: &Event) -> EventView {
-    let by = match event.by {
-        Actor::Node(node) => format!("node {node}"),
-        Actor::Client(key) => state
-            .clients
-            .get(&key)
-            .map_or_else(|| key.short(), |client| client.name.clone()),
-    };
+    let by = super::operation_view::name_of_actor(state, event.by);
     EventView {
         number: event.number,
         at: event.at,
@@ -172,7 +166,7 @@ mod tests {
             Event {
                 number,
                 at: UnixMs(number),
-                by: Actor::Node(NodeId(1)),
+                by: blixard_core::Actor::Node(NodeId(1)),
                 what,
             }
         };

@@ -2,7 +2,13 @@
 
 use crate::catalogs::PullError;
 use crate::documents::DocumentError;
-use blixard_api::{Fault, FaultKind};
+use blixard_api::{ErrorCode, Fault, FaultKind};
+use blixard_core::ImageName;
+
+pub(super) fn no_image(name: &ImageName) -> Fault {
+    let text = format!("there is no image named {name}");
+    Fault::with_code(FaultKind::NotFound, ErrorCode::ImageNotFound, text)
+}
 
 impl From<DocumentError> for Fault {
     fn from(error: DocumentError) -> Self {

@@ -4,7 +4,7 @@ use std::num::NonZeroU16;
 
 use axum::extract::{Request, State};
 use axum::response::Response;
-use blixard_api::{AdjustedView, Fault, FaultKind, LogIn, LoginView};
+use blixard_api::{AdjustedView, ErrorCode, Fault, FaultKind, LogIn, LoginView};
 use blixard_core::{DataAccess, VmId, VmName};
 use blixard_hypervisor::{GuestError, TunnelEnd};
 
@@ -100,14 +100,18 @@ pub(super) fn fault(server: &Server, vm: VmId, error: GuestError) -> Fault {
             .get(&vm)
             .map_or_else(|| vm.to_string(), |vm| vm.name.to_string())
     });
-    let text = match error {
-        GuestError::NotRunning => {
-            format!("vm {name} does not run: `blixard vm start {name}` starts it")
-        }
-        GuestError::NeedsRestart(reason) => format!("{reason}: run `blixard vm restart {name}`"),
-        error => format!("vm {name}: {error}"),
+    let (code, text) = match error {
+        GuestError::NotRunning => (
+            ErrorCode::NotRunning,
+            format!("vm {name} does not run: `blixard vm start {name}` starts it"),
+        ),
+        GuestError::NeedsRestart(reason) => (
+            ErrorCode::NeedsRestart,
+            format!("{reason}: run `blixard vm restart {name}`"),
+        ),
+        error => (ErrorCode::Conflict, format!("vm {name}: {error}")),
     };
-    Fault::new(FaultKind::Conflict, text)
+    Fault::with_code(FaultKind::Conflict, code, text)
 }
 
 pub(super) async fn log_in(
@@ -118,7 +122,7 @@ pub(super) async fn log_in(
     let key = request
         .key
         .parse()
-        .map_err(|error| Fault::bad_request(format!("key: {error}")))?;
+        .map_err(|error| Fault::invalid_field("key", format!("key: {error}")))?;
     let ((source, vm), client) = (vm_lookup::find(&server, &name).await?, context.caller.0);
     let login = server.inner.raft.read(|state| login_authority::trusted(state, &vm)).ok_or_else(|| {
         let text = format!("vm {name} was created with --no-login: log in with a key of your own, as USER@{name}");

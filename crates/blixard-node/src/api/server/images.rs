@@ -18,6 +18,7 @@ use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http_body_util::BodyExt;
 
 use super::body::Body;
+use super::faults::no_image;
 use super::request::{Freshness, Path, Query, RequestContext};
 use super::response::{BYTES, Json};
 use super::state::Server;
@@ -403,10 +404,6 @@ fn prefetch((node, prefetch): (NodeId, &Prefetch)) -> PrefetchView {
     }
 }
 
-fn no_such(name: &ImageName) -> Fault {
-    Fault::not_found(format!("there is no image named {name}"))
-}
-
 pub(super) async fn list(
     State(server): State<Server>,
     Query(freshness): Query<Freshness>,
@@ -436,7 +433,7 @@ pub(super) async fn show(
             .image_named(&name)
             .map(|image| view(state, image, Some(&seen)))
     });
-    found.map(Json).ok_or_else(|| no_such(&name))
+    found.map(Json).ok_or_else(|| no_image(&name))
 }
 
 pub(super) async fn delete(
@@ -455,7 +452,7 @@ pub(super) async fn delete(
     server
         .change(
             context,
-            Change::DeleteImage(id.ok_or_else(|| no_such(&name))?),
+            Change::DeleteImage(id.ok_or_else(|| no_image(&name))?),
         )
         .await?;
     Ok(Json(()))
@@ -481,7 +478,7 @@ pub(super) async fn export(
         .inner
         .raft
         .read(|state| state.image_named(&name).map(|image| image.manifest.clone()));
-    let manifest = manifest.ok_or_else(|| no_such(&name))?;
+    let manifest = manifest.ok_or_else(|| no_image(&name))?;
     let part = match (&manifest, wanted.as_str()) {
         (Manifest::Disk(disk), "disk") => Some(disk.part),
         (Manifest::Kernel { kernel, .. }, "kernel") => Some(*kernel),

@@ -2,13 +2,24 @@
 
 use blixard_api::{Fault, FaultKind, JobView};
 use blixard_core::{
-    Answer, Change, ConfigFile, DefineVm, DiskId, Job, JobTask, PointId, PointVolume, Rejection,
-    RestoreSource, State, Vm, VmDefinition, VmId, VmName,
+    Answer, Change, ConfigFile, DefineVm, DiskId, FeatureLevel, Job, JobTask, OperationChange,
+    OperationId, PointId, PointVolume, Rejection, RestoreSource, State, Vm, VmDefinition, VmId,
+    VmName,
 };
 
 use super::request::{Freshness, RequestContext, new_id};
 use super::state::Server;
 use super::vm_lookup::{deleted, no_such};
+
+/// New VM whose disk comes from a point.
+pub(super) struct VmFromPoint {
+    /// Without an id, the VM gets a new one.
+    pub(super) id: Option<VmId>,
+    pub(super) definition: VmDefinition,
+    pub(super) files: Vec<ConfigFile>,
+    pub(super) source: RestoreSource,
+    pub(super) volumes: Vec<PointVolume>,
+}
 
 impl Server {
     /// Queues the job that `task` chooses for the VM with this name.
@@ -37,9 +48,6 @@ impl Server {
         id: VmId,
         task: JobTask,
     ) -> Result<JobView, Fault> {
-        if matches!(task, JobTask::Restore(_)) && self.earlier_answer(context).is_none() {
-            self.check_can_restore(id).await?;
-        }
         let job = PointId(new_id(context)?);
         self.change(
             context,
@@ -50,6 +58,29 @@ impl Server {
         )
         .await?;
         self.job_view(job, id)
+    }
+
+    /// Begins to replace the disks of a VM.
+    pub(super) async fn restore(
+        &self,
+        context: RequestContext,
+        id: OperationId,
+        vm: VmId,
+        source: RestoreSource,
+        restart: bool,
+    ) -> Result<JobView, Fault> {
+        if self.earlier_answer(context).is_none() {
+            self.check_can_restore(vm).await?;
+        }
+        let has_records = self.inner.raft.read(|state| state.level) >= FeatureLevel::FOURTH;
+        let change = if has_records || restart {
+            Change::Operation(id, OperationChange::Restore(vm, source, restart))
+        } else {
+            let job = Job::new(id.into(), JobTask::Restore(source));
+            Change::AddJob { id: vm, job }
+        };
+        self.change(context, change).await?;
+        self.job_view(id.into(), vm)
     }
 
     /// Checks that the node of a VM answers. Otherwise, a restore would replace its disk whenever the host returns.
@@ -80,23 +111,29 @@ impl Server {
         self.job_view(PointId(new_id(context)?), id).map(Some)
     }
 
-    /// Creates a VM whose disk comes from a point. Without an id, it gets a new one.
     pub(super) async fn create_vm_from(
         &self,
         context: RequestContext,
-        id: Option<VmId>,
-        (mut definition, files): (VmDefinition, Vec<ConfigFile>),
-        (source, volumes): (RestoreSource, Vec<PointVolume>),
+        operation: OperationId,
+        vm: VmFromPoint,
     ) -> Result<JobView, Fault> {
+        let VmFromPoint {
+            id,
+            mut definition,
+            files,
+            source,
+            volumes,
+        } = vm;
         definition.volumes.clear();
         // The files keep the values that the original has, so none is read from a document.
         let known = definition.first_boot.clone();
         let mut command: DefineVm = self.define_command(None, definition, &known).await?;
-        (command.id, command.files) = (id.unwrap_or(command.id), files);
+        command.id = id.unwrap_or(command.id);
+        command.files = files;
         // Apply gives the other rejections, and records them in the audit trail.
         let _ = self.check_definition(&command)?;
 
-        let job = PointId(new_id(context)?);
+        let job = operation.into();
         match self
             .change(
                 context,

@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use axum::extract::State;
 use blixard_api::{
-    CordonView, DrainView, Fault, FaultKind, Migrate, MoveActivity, MovePlan, MoveView, PutCordon,
+    BeginRebalance, CordonView, DrainView, ErrorCode, Fault, FaultKind, Migrate, MoveActivity,
+    MovePlan, MoveProgress, MoveView, PutCordon,
 };
 use blixard_core::{
     Change, DiskId, Migration, MoveChange, MoveMode, MoveStep, Network, NodeId, Obstacle,
-    PlannedMove, PointId, Rejection, RunHardware, Vm, VmDefinition, VmName,
+    OperationChange, OperationId, PlannedMove, PointId, Rejection, RunHardware, Vm, VmDefinition,
+    VmId, VmName,
 };
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -26,6 +28,8 @@ use super::{replicas, vm_lookup};
 const PAUSE_MS_MIN: u64 = 150;
 const PAUSE_ROUND_TRIPS: u64 = 5;
 const PROGRESS_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Wait between two moves of a rebalancing, in which the load of the last one settles.
+const PACE_MS_DEFAULT: u64 = 5000;
 /// Longest wait for a node to report that it can run a router.
 const ROUTER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -207,23 +211,25 @@ pub(super) async fn show(
     };
 
     view.active = Some(migration.id);
-    view.progress = server
+    view.progress = progress(&server, vm, migration.to).await;
+    Ok(Json(view))
+}
+
+/// Asks the new node of a move for its progress.
+pub(super) async fn progress(server: &Server, vm: VmId, to: NodeId) -> Option<MoveProgress> {
+    let answer = server
         .inner
         .replicas
-        .move_progress(vm, migration.to, PROGRESS_TIMEOUT)
-        .await
-        .ok();
-    if let Some(progress) = view
-        .progress
-        .as_mut()
-        .filter(|progress| progress.activity == MoveActivity::Disks)
-    {
-        let copies = replicas::replicas(&server, DiskId::of_vm(vm)).await;
-        if let Some(copy) = copies.iter().find(|copy| copy.node == migration.to) {
-            (progress.bytes_done, progress.bytes_total) = (copy.bytes_done, copy.bytes_total);
+        .move_progress(vm, to, PROGRESS_TIMEOUT);
+    let mut progress = answer.await.ok()?;
+    if progress.activity == MoveActivity::Disks {
+        let copies = replicas::replicas(server, DiskId::of_vm(vm)).await;
+        if let Some(copy) = copies.iter().find(|copy| copy.node == to) {
+            progress.bytes_done = copy.bytes_done;
+            progress.bytes_total = copy.bytes_total;
         }
     }
-    Ok(Json(view))
+    Some(progress)
 }
 
 pub(super) async fn cancel(
@@ -302,13 +308,13 @@ pub(super) async fn drain_plan(
     Query(query): Query<DrainQuery>,
 ) -> Result<Json<DrainView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    let (open, mut view) = (server.group_status().await.reachable, DrainView::default());
+    let open = server.group_status().await.reachable;
+    let mut view = DrainView::default();
     server.inner.raft.read(|state| {
         state.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
-        (view.is_draining, view.moves) = (
-            state.moves.drain_of(node).is_some(),
-            state.plan_drain(node, query.allows_cold, &open),
-        );
+        view.is_draining = state.moves.drain_of(node).is_some();
+        view.moves = state.plan_drain(node, query.allows_cold, &open);
+        view.operation = state.operations.last_drain(node).map(|drain| drain.id);
         Ok(Json(view))
     })
 }
@@ -324,4 +330,31 @@ pub(super) async fn rebalancing(
             .raft
             .read(|state| state.plan_rebalancing(&open)),
     ))
+}
+
+pub(super) async fn begin_rebalance(
+    server: &Server,
+    context: RequestContext,
+    id: OperationId,
+    request: &BeginRebalance,
+) -> Result<(), Fault> {
+    let open = server.group_status().await.reachable;
+    let rebalance = server.inner.raft.read(|state| {
+        let plan = state.plan_rebalancing(&open);
+        if let Some(agreed) = &request.vms {
+            let agreed = BTreeSet::from_iter(agreed.iter().map(VmName::as_str));
+            let mut moves = plan.iter().filter(|line| line.to.is_some());
+            if let Some(other) = moves.find(|line| !agreed.contains(line.name.as_str())) {
+                let text = format!(
+                    "the plan has changed, and now moves VM {}: read it again",
+                    other.name
+                );
+                let code = ErrorCode::StaleRevision;
+                return Err(Fault::with_code(FaultKind::Conflict, code, text));
+            }
+        }
+        Ok(state.rebalance_for(&plan, request.pace_ms.unwrap_or(PACE_MS_DEFAULT)))
+    })?;
+    let change = Change::Operation(id, OperationChange::Rebalance(rebalance));
+    server.change(context, change).await.map(drop)
 }

@@ -23,7 +23,7 @@ use super::request::{Path, Query};
 use super::response::Json;
 use super::route::MemberRoute;
 use super::state::Server;
-use super::{cache, changes, monitoring, queue, recovery, shares};
+use super::{cache, changes, monitoring, operations, queue, recovery, shares};
 use blixard_api::headers::CLIENT_HEADER;
 use blixard_api::{Fault, LiveView};
 use blixard_runtime::clock;
@@ -78,6 +78,12 @@ fn table() -> impl Iterator<Item = MemberRoute> {
             GET,
             "/usage",
             async |State(server): State<Server>| Json(monitoring::local_usage(&server).await),
+        ),
+        route(
+            Some(Viewer),
+            GET,
+            "/operations/{id}/progress",
+            operations::progress_here,
         ),
         route(Some(Viewer), GET, "/changes", changes::watch_here),
         route(None, GET, "/clock", async |State(_): State<Server>| {

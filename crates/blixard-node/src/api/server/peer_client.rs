@@ -79,9 +79,9 @@ async fn answer_or_fault(
         return Ok(Ok(answer));
     }
     let status = answer.status();
-    match serde_json::from_slice::<Fault>(&read(answer).await?) {
-        Ok(fault) => Ok(Err(fault)),
-        Err(_) => Err(unavailable(anyhow::anyhow!("the node answered {status}"))),
+    match Fault::decode(&read(answer).await?) {
+        Some(fault) => Ok(Err(fault)),
+        None => Err(unavailable(anyhow::anyhow!("the node answered {status}"))),
     }
 }
 

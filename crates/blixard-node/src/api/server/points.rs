@@ -2,16 +2,17 @@
 
 use axum::extract::State;
 use axum::response::Response;
-use blixard_api::{CloneVm, Fault, JobView, PointsView, ProgressView};
+use blixard_api::{CloneVm, Fault, JobView, PointsView, ProgressView, SnapshotRestore};
 use blixard_core::{
-    DataAccess, FeatureLevel, JobTask, Point, PointVolume, Rejection, RestoreSource, SnapshotName,
-    Vm, VmId, VmName, VolumeName,
+    DataAccess, FeatureLevel, JobTask, OperationId, Point, PointVolume, Rejection, RestoreSource,
+    SnapshotName, Vm, VmId, VmName, VolumeName,
 };
 
 use super::body::Body;
 use super::forward::ById;
+use super::jobs::VmFromPoint;
 use super::outage::Source;
-use super::request::{Freshness, Path, Query, RequestContext};
+use super::request::{Freshness, Path, Query, RequestContext, new_id};
 use super::response::{BYTES, Json, streamed};
 use super::state::Server;
 use super::vm_lookup::{deleted, look_up};
@@ -100,13 +101,26 @@ pub(super) async fn restore(
     context: RequestContext,
     Path((vm, name)): Path<(VmName, SnapshotName)>,
 ) -> Result<Json<JobView>, Fault> {
-    let task = |state: &blixard_core::State, vm: &Vm| {
-        Ok(JobTask::Restore(RestoreSource::Snapshot(
-            vm.id,
-            snapshot_of(state, vm, &name)?.id,
-        )))
-    };
-    server.add_job_by_name(context, &vm, task).await.map(Json)
+    server.read_barrier(Freshness::default()).await?;
+    let id = OperationId(new_id(context)?);
+    let request = SnapshotRestore::new(vm, name);
+    begin_restore(&server, context, id, &request)
+        .await
+        .map(Json)
+}
+
+pub(super) async fn begin_restore(
+    server: &Server,
+    context: RequestContext,
+    id: OperationId,
+    request: &SnapshotRestore,
+) -> Result<JobView, Fault> {
+    let vm = look_up(server, &request.vm, Source::AsRequested)?;
+    let raft = &server.inner.raft;
+    let point = raft.read(|state| snapshot_of(state, &vm, &request.snapshot).map(|it| it.id))?;
+    let source = RestoreSource::Snapshot(vm.id, point);
+    let restored = server.restore(context, id, vm.id, source, request.restart);
+    restored.await
 }
 
 pub(super) async fn clone(
@@ -128,15 +142,16 @@ pub(super) async fn clone(
         };
         (state.definition(&vm).cloned_as(request.name), origin)
     });
-    server
-        .create_vm_from(
-            context,
-            None,
-            (definition, vm.config_files().to_vec()),
-            origin?,
-        )
-        .await
-        .map(Json)
+    let (source, volumes) = origin?;
+    let clone = VmFromPoint {
+        id: None,
+        definition,
+        files: vm.config_files().to_vec(),
+        source,
+        volumes,
+    };
+    let id = OperationId(new_id(context)?);
+    server.create_vm_from(context, id, clone).await.map(Json)
 }
 
 /// Returns the volumes that a point of a VM would have now.

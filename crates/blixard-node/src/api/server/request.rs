@@ -4,6 +4,7 @@ use axum::extract::FromRequestParts;
 use blixard_core::{ContentHash, NodeId, RequestId};
 use http::request::Parts;
 
+use super::decode;
 use blixard_api::headers::REQUEST_HEADER;
 use blixard_api::{Fault, FaultKind};
 use blixard_transport::http::Caller;
@@ -102,9 +103,13 @@ pub(super) struct Path<T>(pub(super) T);
 impl<S: Send + Sync, T: serde::de::DeserializeOwned + Send> FromRequestParts<S> for Path<T> {
     type Rejection = Fault;
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Fault> {
-        let path = axum::extract::Path::<T>::from_request_parts(parts, state).await;
-        path.map(|axum::extract::Path(value)| Self(value))
-            .map_err(|rejection| Fault::bad_request(rejection.body_text()))
+        let rejection = match axum::extract::Path::<T>::from_request_parts(parts, state).await {
+            Ok(axum::extract::Path(value)) => return Ok(Self(value)),
+            Err(rejection) => rejection,
+        };
+        let raw = axum::extract::RawPathParams::from_request_parts(parts, state).await;
+        let parameters: Vec<(&str, &str)> = raw.iter().flatten().collect();
+        Err(decode::path_fault(&rejection, &parameters))
     }
 }
 
@@ -112,10 +117,7 @@ pub(super) struct Query<T>(pub(super) T);
 
 impl<S: Send + Sync, T: serde::de::DeserializeOwned> FromRequestParts<S> for Query<T> {
     type Rejection = Fault;
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Fault> {
-        let query = axum::extract::Query::<T>::from_request_parts(parts, state).await;
-        query
-            .map(|axum::extract::Query(value)| Self(value))
-            .map_err(|rejection| Fault::bad_request(rejection.body_text()))
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Fault> {
+        decode::query(parts.uri.query().unwrap_or_default()).map(Self)
     }
 }

@@ -1,11 +1,12 @@
-//! Requests that restore a backup: first its image, if the cluster lacks that, then its VM.
+//! Restores a backup: first its image, if the cluster lacks that, then its VM. Release 0.3.0 has a route for each of the
+//! two steps.
 
 use axum::extract::State;
 use axum::response::Response;
 use blixard_api::{AddImage, Fault, FaultKind, ImageSource, JobView, RestoreBackup};
 use blixard_core::{
-    Image, ImageName, JobTask, Manifest, PointId, RestoreSource, TargetName, Vm, VmDefinition,
-    VmName,
+    BackupRestore, Change, ErrorCode, Image, ImageName, Manifest, OperationChange, OperationId,
+    PointId, TargetName, Vm, VmDefinition, VmName,
 };
 use blixard_repository::{ImageFile, PointManifest, Progress, Subject, VmStore};
 use bytes::Bytes;
@@ -13,8 +14,8 @@ use tokio::sync::mpsc;
 
 use super::body::Body;
 use super::images;
-use super::request::Query;
-use super::request::{Path, RequestContext};
+use super::jobs::VmFromPoint;
+use super::request::{Path, Query, RequestContext, new_id};
 use super::response::Json;
 use super::state::Server;
 use super::targets::respond_with;
@@ -28,17 +29,66 @@ fn conflict(text: impl std::fmt::Display) -> Fault {
     Fault::new(FaultKind::Conflict, text)
 }
 
-async fn read_manifest(
-    server: &Server,
-    target: &TargetName,
-    id: PointId,
-) -> Result<(VmStore, PointManifest), Fault> {
+/// Backup whose manifest was read.
+#[derive(Clone)]
+struct OpenBackup {
+    target: TargetName,
+    store: VmStore,
+    manifest: PointManifest,
+}
+
+async fn open(server: &Server, target: &TargetName, id: PointId) -> Result<OpenBackup, Fault> {
     let store = server.find_backup(target, id).await?.store;
-    server
-        .call_target(target, move || {
-            store.manifest(id).map(|manifest| (store, manifest))
+    let name = target.clone();
+    let read = move || {
+        Ok(OpenBackup {
+            target: name,
+            manifest: store.manifest(id)?,
+            store,
         })
-        .await
+    };
+    server.call_target(target, read).await
+}
+
+/// Begins the operation that restores a backup.
+pub(super) async fn begin(
+    server: &Server,
+    context: RequestContext,
+    id: OperationId,
+    request: BackupRestore,
+) -> Result<(), Fault> {
+    let backup = open(server, &request.target, request.backup).await?;
+    if missing_image(server, &backup)?.is_none() {
+        let restored = restore_vm(server, context, id, &request, backup.manifest);
+        return restored.await.map(drop);
+    }
+
+    // The import may take hours, so a name that is taken is reported now.
+    let subject = &backup.manifest.vm;
+    server.inner.raft.read(|state| match &request.name {
+        Some(name) => check_name(state, name),
+        None if state.vms.contains_key(&subject.id) => Ok(()),
+        None => check_name(state, &subject.name),
+    })?;
+    let import = OperationChange::Import(server.inner.me, request);
+    let change = Change::Operation(id, import);
+    server.change(context, change).await.map(drop)
+}
+
+/// Carries out the import of a restore, and begins its next step.
+pub(super) async fn import_and_restore(
+    server: &Server,
+    context: RequestContext,
+    id: OperationId,
+    request: &BackupRestore,
+    progress: Progress,
+) -> Result<(), Fault> {
+    let backup = open(server, &request.target, request.backup).await?;
+    if let Some(name) = missing_image(server, &backup)? {
+        import(server, context, &backup, name, progress).await?;
+    }
+    let restored = restore_vm(server, context, id, request, backup.manifest);
+    restored.await.map(drop)
 }
 
 /// Returns the image of the cluster with the content that a backup needs.
@@ -49,50 +99,53 @@ fn image_for<'a>(state: &'a blixard_core::State, subject: &Subject) -> Option<&'
         .find(|image| subject.has_image(&image.manifest))
 }
 
+/// Returns the name under which the image of a backup has to be imported, unless the cluster has a copy.
+fn missing_image(server: &Server, backup: &OpenBackup) -> Result<Option<ImageName>, Fault> {
+    let subject = &backup.manifest.vm;
+    let wanted = subject.definition().map_err(conflict)?.image;
+    let name_in = |state: &blixard_core::State| match image_for(state, subject) {
+        Some(image) if !image.holders.is_empty() => None,
+        // The last copy was lost with a node. The import brings it back.
+        Some(image) => Some(image.name.clone()),
+        None if state.image_named(&wanted).is_none() => Some(wanted),
+        None => Some(with_suffix(&wanted, &subject.image)),
+    };
+    Ok(server.inner.raft.read(name_in))
+}
+
 pub(super) async fn import_image(
     State(server): State<Server>,
     context: RequestContext,
     Path((target, id)): Path<(TargetName, PointId)>,
 ) -> Result<Response, Fault> {
-    let (store, manifest) = read_manifest(&server, &target, id).await?;
-    let wanted = manifest.vm.definition().map_err(conflict)?.image;
-    let name = server
-        .inner
-        .raft
-        .read(|state| match image_for(state, &manifest.vm) {
-            Some(image) if !image.holders.is_empty() => None,
-            // The last copy was lost with a node. The import brings it back.
-            Some(image) => Some(image.name.clone()),
-            None if state.image_named(&wanted).is_none() => Some(wanted),
-            None => Some(with_suffix(&wanted, &manifest.vm.image)),
-        });
-
+    let backup = open(&server, &target, id).await?;
+    let name = missing_image(&server, &backup)?;
     Ok(respond_with(|_, progress| async move {
         let Some(name) = name else { return Ok(()) };
-        store.pace(server.pacing(&progress));
-        for file in manifest.vm.image_files() {
-            import_file(
-                &server,
-                &target,
-                (store.clone(), manifest.clone()),
-                file,
-                progress.clone(),
-            )
-            .await?;
-        }
-        let request = AddImage {
-            name,
-            source: source_of(&manifest.vm.image),
-        };
-        // The image has served the VM before, so it need not prove that it boots.
-        images::add(
-            State(server),
-            Query(images::Purpose { data: true }),
-            Body(context, request),
-        )
-        .await
-        .map(drop)
+        import(&server, context, &backup, name, progress).await
     }))
+}
+
+async fn import(
+    server: &Server,
+    context: RequestContext,
+    backup: &OpenBackup,
+    name: ImageName,
+    progress: Progress,
+) -> Result<(), Fault> {
+    backup.store.pace(server.pacing(&progress));
+    for file in backup.manifest.vm.image_files() {
+        import_file(server, backup.clone(), file, progress.clone()).await?;
+    }
+
+    let request = AddImage {
+        name,
+        source: source_of(&backup.manifest.vm.image),
+    };
+    // The image has served the VM before, so it need not prove that it boots.
+    let purpose = Query(images::Purpose { data: true });
+    let added = images::add(State(server.clone()), purpose, Body(context, request));
+    added.await.map(drop)
 }
 
 /// Returns the name for an image whose own name belongs to other content.
@@ -125,13 +178,17 @@ fn source_of(image: &Manifest) -> ImageSource {
 /// Stores a file of a backup's image like an upload, so that it gets the same checks.
 async fn import_file(
     server: &Server,
-    target: &TargetName,
-    (store, manifest): (VmStore, PointManifest),
+    backup: OpenBackup,
     file: ImageFile,
     progress: Progress,
 ) -> Result<(), Fault> {
+    let OpenBackup {
+        target,
+        store,
+        manifest,
+    } = backup;
     let (send, chunks) = mpsc::channel(CHUNKS_WAITING_MAX);
-    let read = server.on_target(target, move || {
+    let read = server.on_target(&target, move || {
         for chunk in store.image_file(&manifest, &file, &progress)? {
             if send.blocking_send(Bytes::from(chunk?)).is_err() {
                 // The blob store has failed, and reports why.
@@ -169,52 +226,62 @@ pub(super) async fn restore(
     Path((target, id)): Path<(TargetName, PointId)>,
     Body(context, request): Body<RestoreBackup>,
 ) -> Result<Json<JobView>, Fault> {
-    let (
-        _,
-        PointManifest {
-            vm: subject, point, ..
-        },
-    ) = read_manifest(&server, &target, id).await?;
+    let backup = open(&server, &target, id).await?;
     if let Some(job) = server.earlier_new_vm(context)? {
         return Ok(Json(job));
     }
 
-    let present = server
-        .inner
-        .raft
-        .read(|state| state.vms.get(&subject.id).cloned());
-    let source = RestoreSource::Backup(target.clone(), id);
-    if let Some(vm) = present.as_ref().filter(|_| request.name.is_none()) {
-        server
-            .inner
-            .raft
-            .read(|state| check_image(state, vm, &subject))?;
-        server
-            .inner
-            .raft
-            .read(|state| state.check_volumes_of_point(vm, &point.volumes))?;
-        return server
-            .add_job(context, vm.id, JobTask::Restore(source))
-            .await
-            .map(Json);
+    let mut restore = BackupRestore::new(target, id);
+    restore.name = request.name;
+    let operation = OperationId(new_id(context)?);
+    let restored = restore_vm(&server, context, operation, &restore, backup.manifest);
+    restored.await.map(Json)
+}
+
+/// Begins to write a backup whose image the cluster has, to its VM or to a new one.
+async fn restore_vm(
+    server: &Server,
+    context: RequestContext,
+    id: OperationId,
+    request: &BackupRestore,
+    manifest: PointManifest,
+) -> Result<JobView, Fault> {
+    let raft = &server.inner.raft;
+    let subject = manifest.vm;
+    let volumes = manifest.point.volumes;
+    let present = raft.read(|state| state.vms.get(&subject.id).cloned());
+    if let Some(vm) = &present
+        && request.name.is_none()
+    {
+        raft.read(|state| check_image(state, vm, &subject))?;
+        raft.read(|state| state.check_volumes_of_point(vm, &volumes))?;
+        let restored = server.restore(context, id, vm.id, request.source(), request.restart);
+        return restored.await;
     }
 
-    let name = request.name.unwrap_or_else(|| subject.name.clone());
-    let definition = server
-        .inner
-        .raft
-        .read(|state| definition_for(state, &subject, name, &target))?;
-    // A missing VM keeps its id, and so its MAC address and its identity for cloud-init.
-    let id = present.is_none().then_some(subject.id);
-    server
-        .create_vm_from(
-            context,
-            id,
-            (definition, subject.files),
-            (source, point.volumes),
-        )
-        .await
-        .map(Json)
+    let name = request.name.as_ref().unwrap_or(&subject.name).clone();
+    let definition = raft.read(|state| definition_for(state, &subject, name, &request.target))?;
+    let vm = VmFromPoint {
+        // A missing VM keeps its id, and so its MAC address and its identity for cloud-init.
+        id: present.is_none().then_some(subject.id),
+        definition,
+        files: subject.files,
+        source: request.source(),
+        volumes,
+    };
+    server.create_vm_from(context, id, vm).await
+}
+
+fn check_name(state: &blixard_core::State, name: &VmName) -> Result<(), Fault> {
+    if state.vm_named(name).is_none() {
+        return Ok(());
+    }
+    let text = format!("another VM has the name {name}: choose a free one with --name");
+    Err(Fault::with_code(
+        FaultKind::Conflict,
+        ErrorCode::NameTaken,
+        text,
+    ))
 }
 
 fn check_image(state: &blixard_core::State, vm: &Vm, subject: &Subject) -> Result<(), Fault> {
@@ -238,18 +305,15 @@ fn definition_for(
     name: VmName,
     target: &TargetName,
 ) -> Result<VmDefinition, Fault> {
-    if state.vm_named(&name).is_some() {
-        return Err(conflict(format!(
-            "another VM has the name {name}: choose a free one with --name"
-        )));
-    }
+    check_name(state, &name)?;
     let image = image_for(state, subject)
         .ok_or_else(|| conflict("the cluster lacks the image of the backup: import it first"))?;
     let mut definition = subject.definition().map_err(conflict)?;
     if state.vms.contains_key(&subject.id) {
         definition = definition.cloned_as(name.clone());
     }
-    (definition.name, definition.image) = (name, image.name.clone());
+    definition.name = name;
+    definition.image = image.name.clone();
 
     // The image may boot in another way in this cluster.
     let mode = state.boot_mode_of_image(image.id);

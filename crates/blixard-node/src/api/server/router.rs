@@ -14,7 +14,7 @@ use super::body::body_limit;
 use super::response::Json;
 use super::state::Server;
 use super::{from_routes, peer};
-use blixard_api::{Fault, LocalApi};
+use blixard_api::{ErrorCode, Fault, FaultKind, LocalApi};
 use blixard_runtime::metrics::{Metrics, observe};
 use blixard_runtime::trace;
 use blixard_transport::Handler;
@@ -55,7 +55,11 @@ impl Server {
         from_routes::all(self)
             // Applies to bodies that are read whole. An upload is a stream that goes straight into the blob store.
             .layer(body_limit())
-            .fallback(async || Fault::not_found("the API has no such path"))
+            // A client of a later release asks for it. Those of release 0.3.0 recognize the text.
+            .fallback(async || {
+                let text = "the API has no such path";
+                Fault::with_code(FaultKind::NotFound, ErrorCode::NeedsUpgrade, text)
+            })
             .method_not_allowed_fallback(async || {
                 (
                     StatusCode::METHOD_NOT_ALLOWED,

@@ -19,8 +19,8 @@ use super::route::{Route, route};
 use super::{
     audit, backups, cache, catalogs, changes, clients, cluster, compare, console, definitions,
     doctor, documents, events, guests, images, leadership, logins, logs, monitoring, moves,
-    network, notifications, peers, points, queue, rate_limits, reach, recovery, relays, replicas,
-    restores, shares, tokens, trash, vms, volumes, what_if,
+    network, notifications, operations, peers, points, queue, rate_limits, reach, recovery, relays,
+    replicas, restores, shares, tokens, trash, vms, volumes, what_if,
 };
 use crate::doctor::Checkup;
 use blixard_api::{
@@ -29,10 +29,10 @@ use blixard_api::{
     CreatedToken, DashboardLinkView, DefinedView, DefinitionView, DocumentShareView, DocumentView,
     DrainView, EntryView, EventView, ExplainView, FailoverView, HistoryView, ImageView, JobView,
     LanView, LevelView, LimitsView, LogPage, LoginView, MountsView, MovePlan, MoveView,
-    NodeCacheView, NodeSharesView, NodeTransfersView, PathsView, PeerView, PingView, PointsView,
-    ProbeView, ProgressView, PullView, RecipientView, RecoveryView, RelayedView, ReplicaView,
-    RestoredView, RotationView, TargetKeyView, TargetView, TokenView, TrashView, VerificationView,
-    VmView, VolumeView, WhatIfView,
+    NodeCacheView, NodeSharesView, NodeTransfersView, OperationView, PathsView, PeerView, PingView,
+    PointsView, ProbeView, ProgressView, PullView, RecipientView, RecoveryView, RelayedView,
+    ReplicaView, RestoredView, RotationView, TargetKeyView, TargetView, TokenView, TrashView,
+    VerificationView, VmView, VolumeView, WhatIfView,
 };
 
 pub(super) fn table() -> Vec<Route> {
@@ -717,6 +717,31 @@ pub(super) fn table() -> Vec<Route> {
             restores::restore,
             "Begin to restore a backup whose image the cluster has.",
             json::<JobView>,
+        ),
+        route(Viewer, Method::GET, "/v1/operations", operations::list, "List operations.", json::<Vec<OperationView>>),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/operations",
+            operations::begin,
+            "Begin a restore, a rebalancing or the detachment of a volume.",
+            json::<OperationView>,
+        ),
+        route(
+            Viewer,
+            Method::GET,
+            "/v1/operations/{operation}",
+            operations::show,
+            "Show an operation with its progress.",
+            json::<OperationView>,
+        ),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/operations/{operation}/cancel",
+            operations::cancel,
+            "Cancel an operation. That of a drain needs the role admin.",
+            json::<OperationView>,
         ),
         route(Viewer, Method::GET, "/v1/trash", trash::list, "List the trash of all nodes.", json::<TrashView>),
         route(

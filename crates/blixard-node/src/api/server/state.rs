@@ -12,6 +12,7 @@ use tokio::sync::Semaphore;
 
 use super::audit_queue::AuditQueue;
 use super::departure::Departure;
+use super::import_progress::ImportProgress;
 use super::liveness::Liveness;
 use super::open_consoles::Consoles;
 use super::request::{Freshness, RequestContext};
@@ -90,6 +91,7 @@ pub(super) struct Inner {
     pub(super) uploads: Uploads,
     /// Actions for clients that wait to be recorded in the audit trail.
     audit_queue: AuditQueue,
+    pub(super) image_imports: ImportProgress,
     pub(super) consoles: Consoles,
     pub(super) tunnels: Tunnels,
     /// Locked from a look at the state until it is recorded, so that no older list follows a newer one.
@@ -114,6 +116,7 @@ impl Server {
                 services,
                 uploads: Uploads::default(),
                 audit_queue,
+                image_imports: ImportProgress::default(),
                 consoles: Consoles::default(),
                 tunnels: Tunnels::default(),
                 vm_versions: Arc::default(),

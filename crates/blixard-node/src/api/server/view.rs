@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use blixard_core::{
-    ConfigFile, ConfigSource, DiskId, GuestHalt, HEALTHY_WITHIN_MS, NodeId, NodeVerdict, Phase,
-    ProtectionGap, RunReport, State, UnixMs, Verdict, Vm, VmId, VmPhase, Volume,
+    ConfigFile, ConfigSource, DiskId, ErrorCode, GuestHalt, HEALTHY_WITHIN_MS, NodeId, NodeVerdict,
+    Phase, ProtectionGap, RunReport, State, UnixMs, Verdict, Vm, VmId, VmPhase, Volume,
 };
 
 use super::liveness::NodeContacts;
@@ -243,7 +243,7 @@ pub(super) fn vm_views(state: &State, seen: &GroupStatus, vms: &[&Vm]) -> Vec<Vm
     let view = |vm: &&Vm| {
         let later = || {
             (is_cut && vm.placement.is_none())
-                .then(|| format!("see `blixard vm explain {}`", vm.name))
+                .then(|| WaitReason::passing(&format!("see `blixard vm explain {}`", vm.name)))
         };
         let mut view = vm_view(state, vm, Some(seen), reasons.remove(&vm.id).or_else(later));
         view.options.protection = gaps
@@ -258,7 +258,7 @@ fn single_view(
     state: &State,
     vm: &Vm,
     seen: Option<&GroupStatus>,
-    waits: Option<String>,
+    waits: Option<WaitReason>,
 ) -> VmView {
     let mut view = vm_view(state, vm, seen, waits);
     if state.definition(vm).ha {
@@ -278,16 +278,25 @@ fn protection_view(gap: Option<ProtectionGap>, seen: Option<&GroupStatus>) -> Pr
 
 /// Converts a vm of the replicated state. `waits` has the reason if the vm waits for a placement. With `seen`, the
 /// result shows that the vm's node does not respond.
-fn vm_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option<String>) -> VmView {
+fn vm_view(
+    state: &State,
+    vm: &Vm,
+    seen: Option<&GroupStatus>,
+    waits: Option<WaitReason>,
+) -> VmView {
     let phase = seen.map_or(vm.phase(), |seen| seen.contacts.phase(vm));
     let is_recorded = phase == vm.phase();
     let observed = vm.observed.as_ref();
 
+    let reason_code = match &waits {
+        Some(waits) => waits.code,
+        None => observed.and_then(|observed| observed.phase.error_code()),
+    };
     let mut reason = match observed.map(|observed| &observed.phase) {
         _ if state.awaits_failover(vm) => {
             Some("its node was removed, and it waits for a failover".to_owned())
         }
-        _ if phase == VmPhase::Pending => waits,
+        _ if phase == VmPhase::Pending => waits.map(|waits| waits.text),
         _ if !is_recorded && state.runs_under_lease(vm) => Some(format!(
             "last recorded as {}; a protected guest pauses while its node reaches no majority",
             vm.phase().word()
@@ -320,6 +329,7 @@ fn vm_view(state: &State, vm: &Vm, seen: Option<&GroupStatus>, waits: Option<Str
     let recorded = observed.filter(|_| is_recorded);
     let halt = state.halts.get(&vm.id).filter(|_| is_recorded);
     let mut options = options_view(state, vm);
+    options.reason_code = reason_code.filter(|_| is_recorded && !state.awaits_failover(vm));
     // Without a majority, no node can report the pause that its lease has caused.
     options.is_paused = halt == Some(&GuestHalt::Paused)
         || vm.phase() == VmPhase::Running && !is_recorded && state.runs_under_lease(vm);
@@ -486,17 +496,39 @@ fn unchecked_file(source: &ConfigSource) -> ConfigFileView {
     }
 }
 
-fn why_unplaced(verdicts: &[NodeVerdict], seen: &GroupStatus) -> String {
+/// Reason why a VM has no node.
+struct WaitReason {
+    text: String,
+    code: Option<ErrorCode>,
+}
+
+impl WaitReason {
+    fn passing(text: &str) -> Self {
+        Self {
+            text: text.to_owned(),
+            code: None,
+        }
+    }
+}
+
+fn why_unplaced(verdicts: &[NodeVerdict], seen: &GroupStatus) -> WaitReason {
     if !seen.by_leader {
-        return "there is no leader to place it".to_owned();
+        return WaitReason::passing("there is no leader to place it");
     }
     let may_fit = |node: &NodeVerdict| match &node.verdict {
         Verdict::Refused(reason) => reason.is_passing(),
         _ => true,
     };
     if verdicts.iter().any(may_fit) {
-        return "about to be placed".to_owned();
+        return WaitReason::passing("about to be placed");
     }
+    WaitReason {
+        text: refusals_text(verdicts),
+        code: Some(ErrorCode::DoesNotFit),
+    }
+}
+
+fn refusals_text(verdicts: &[NodeVerdict]) -> String {
     if verdicts.len() <= NODES_NAMED_MAX {
         let words = verdicts
             .iter()

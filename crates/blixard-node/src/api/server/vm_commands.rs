@@ -18,7 +18,8 @@ impl Server {
         old: &FirstBoot,
     ) -> Result<DefineVm, Fault> {
         if let Some(policy) = &definition.backup {
-            policy.check_zones().map_err(Fault::bad_request)?;
+            let invalid = |error| Fault::invalid_field("definition.backup", error);
+            policy.check_zones().map_err(invalid)?;
         }
         if id.is_none()
             && self
@@ -26,10 +27,7 @@ impl Server {
                 .raft
                 .read(|state| state.image_named(&definition.image).is_none())
         {
-            return Err(Fault::not_found(format!(
-                "there is no image named {}",
-                definition.image
-            )));
+            return Err(super::faults::no_image(&definition.image));
         }
         let added = definition
             .first_boot

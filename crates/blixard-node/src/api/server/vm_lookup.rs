@@ -9,14 +9,16 @@ use serde::Deserialize;
 use super::outage::Source;
 use super::request::Freshness;
 use super::state::Server;
-use blixard_api::{Fault, FaultKind, LabelFilter};
+use blixard_api::{ErrorCode, Fault, FaultKind, LabelFilter};
 
 pub(super) fn no_such(name: &VmName) -> Fault {
-    Fault::not_found(format!("there is no vm named {name}"))
+    let text = format!("there is no vm named {name}");
+    Fault::with_code(FaultKind::NotFound, ErrorCode::VmNotFound, text)
 }
 
 pub(super) fn deleted() -> Fault {
-    Fault::not_found("the vm was deleted")
+    let text = "the vm was deleted";
+    Fault::with_code(FaultKind::NotFound, ErrorCode::VmNotFound, text)
 }
 
 /// Selects how current a read of VMs has to be.

@@ -271,6 +271,7 @@ pub(super) async fn explain(
         },
         text: verdict.verdict.to_string(),
         lacks_hardware: matches!(&verdict.verdict, Verdict::Refused(reason) if reason.lacks_hardware()),
+        is_lasting: matches!(&verdict.verdict, Verdict::Refused(reason) if reason.is_lasting()),
     };
     let verdicts = verdicts.into_iter().map(verdict).collect();
     let obstacle = server

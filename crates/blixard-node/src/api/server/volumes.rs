@@ -1,16 +1,20 @@
-//! Requests about volumes. The definition of a VM attaches and detaches them.
+//! Requests about volumes. The definition of a VM attaches them.
 
 use axum::extract::State;
-use blixard_api::{Fault, FaultKind, MountsView, PutVolume, VolumeView};
-use blixard_core::{Change, DiskId, VmId, VolumeDefinition, VolumeName};
+use blixard_api::{BeginDetach, Fault, FaultKind, MountsView, PutVolume, VolumeState, VolumeView};
+use blixard_core::{
+    Change, DiskId, EndpointId, OperationChange, OperationId, VmId, VolumeDefinition, VolumeName,
+};
 use blixard_runtime::clock;
+use http::Method;
 
 use super::body::Body;
 use super::forward::ById;
 use super::guests::fault;
+use super::peer_client::{NO_BODY, request_for_client};
 use super::request::{Freshness, Path, Query, RequestContext, new_id};
 use super::response::Json;
-use super::state::Server;
+use super::state::{Server, endpoint_of};
 use super::view::volume_view;
 
 pub(super) async fn list(State(server): State<Server>) -> Result<Json<Vec<VolumeView>>, Fault> {
@@ -67,7 +71,7 @@ pub(super) async fn put(
             (DiskId(id), definition)
         }
         (Err(unknown), None) if !request.only_new => return Err(unknown.clone()),
-        (_, None) => return Err(Fault::bad_request("a new volume needs a `size`")),
+        (_, None) => return Err(Fault::invalid_field("size", "a new volume needs a `size`")),
     };
     definition.size = request.size.unwrap_or(definition.size);
     definition.replicas = request.replicas.unwrap_or(definition.replicas);
@@ -123,14 +127,54 @@ pub(super) async fn mounts(
     Query(query): Query<VolumeQuery>,
 ) -> Result<Json<MountsView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    let (volume, mut view) = (find(&server, &query.volume)?.id, MountsView::default());
-    view.mounts = server
-        .inner
-        .agent
-        .mounts(vm, volume)
-        .await
-        .map_err(|error| fault(&server, vm, error))?;
-    Ok(Json(view))
+    let volume = find(&server, &query.volume)?.id;
+    local_mounts(&server, vm, volume).await.map(Json)
+}
+
+async fn local_mounts(server: &Server, vm: VmId, volume: DiskId) -> Result<MountsView, Fault> {
+    let mounts = server.inner.agent.mounts(vm, volume).await;
+    let mut view = MountsView::default();
+    view.mounts = mounts.map_err(|error| fault(server, vm, error))?;
+    Ok(view)
+}
+
+pub(super) async fn begin_detach(
+    server: &Server,
+    context: RequestContext,
+    id: OperationId,
+    request: &BeginDetach,
+) -> Result<(), Fault> {
+    let volume = find(server, &request.volume)?;
+    let is_in_guest = matches!(volume.state, VolumeState::Attached | VolumeState::Detaching);
+    if is_in_guest && !request.force {
+        check_unmounted(server, context.caller.0, &volume).await?;
+    }
+    let change = Change::Operation(id, OperationChange::Detach(volume.id, request.force));
+    server.change(context, change).await.map(drop)
+}
+
+/// Asks the guest of a volume, so that its user learns at once of a detachment that would wait.
+async fn check_unmounted(
+    server: &Server,
+    client: EndpointId,
+    volume: &VolumeView,
+) -> Result<(), Fault> {
+    let placed = server.inner.raft.read(|state| {
+        let vm = state.vm_named(volume.vm.as_ref()?)?;
+        Some((vm.clone(), vm.placement?.node))
+    });
+    let Some((vm, node)) = placed else {
+        return Ok(());
+    };
+
+    let view: MountsView = if node == server.inner.me {
+        local_mounts(server, vm.id, volume.id).await?
+    } else {
+        let member = (node, endpoint_of(server, node)?);
+        let path = format!("/vms/{}/mounts?volume={}", vm.id, volume.name);
+        request_for_client(server, member, client, Method::GET, &path, NO_BODY).await?
+    };
+    view.check_unmounted(&vm.name, &volume.name)
 }
 
 pub(super) async fn unplug(

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_api::{
-    Client, ClientError, DefinitionView, DeleteDefinition, Effect, Fault, FaultKind, PutDefinition,
+    Client, ClientError, DefinitionView, DeleteDefinition, Effect, ErrorCode, Fault, FaultKind,
+    PutDefinition,
 };
 use blixard_core::{Difference, ImageId, ImageName, LanName, VmDefinition, VmName, VolumeName};
 use futures::{StreamExt, TryStreamExt};
@@ -390,17 +391,17 @@ impl Step {
             .as_ref()
             .map_or_else(|| "--prune".to_owned(), |(_, at)| source.position(*at));
         let text = error.to_string();
-        let next_step = match text.contains("needs a new VM") || text.contains("cannot shrink") {
-            true => {
-                format!(
-                    "no VM was changed; `--replace {}` deletes it with its disk, and creates it again",
-                    self.name
-                )
-            }
-            false => "no VM was changed".to_owned(),
-        };
+        let code = error.code();
+        let mut next_step = "no VM was changed".to_owned();
+        if code == ErrorCode::NeedsNewVm {
+            next_step += &format!(
+                "; `--replace {}` deletes it with its disk, and creates it again",
+                self.name
+            );
+        }
         let exit = crate::failure::exit_of(&error.into());
         Failure::new(exit, format!("{place}: VM {}: {text}", self.name))
+            .code(code)
             .next_step(next_step)
             .into()
     }

@@ -5,8 +5,8 @@ use blixard_api::{BackupFilter, Client, ClientError};
 use blixard_core::{Backup, TargetName};
 use serde::Serialize;
 
-use crate::cli::jobs::ProgressBar;
 use crate::cli::output::{self, Table};
+use crate::cli::progress::NodeBar;
 use crate::failure::{Exit, Failure};
 
 /// A backup, and the target of the cluster that has it.
@@ -64,7 +64,7 @@ impl Listing {
         let mut listing = Self::default();
         for target in &targets {
             let backups = if verifies {
-                let bar = ProgressBar::start(target.as_str());
+                let bar = NodeBar::start(target.as_str());
                 let show = |progress: &_| bar.show(progress);
                 client.verify_backups(target, filter, &show).await
             } else {

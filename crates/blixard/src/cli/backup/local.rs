@@ -11,7 +11,7 @@ use blixard_hypervisor as hypervisor;
 use blixard_repository::{Pacing, Progress, Repository, Selection};
 
 use super::super::disk_export::{format_of, until_interrupted};
-use super::super::jobs::ProgressBar;
+use super::super::progress::NodeBar;
 use crate::failure::{Exit, Failure};
 
 /// Interval at which the bar is updated.
@@ -24,7 +24,7 @@ async fn read<T: Send + 'static>(
     work: impl FnOnce(&Repository, &Progress) -> io::Result<T> + Send + 'static,
 ) -> anyhow::Result<T> {
     let (bar, progress, location) = (
-        ProgressBar::start(label),
+        NodeBar::start(label),
         Progress::new(|| Ok(())),
         target.location.clone(),
     );

@@ -10,13 +10,13 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use anyhow::bail;
-use blixard_api::{BackupFilter, Client, CreateBackup, PointsView, RestoreBackup};
-use blixard_core::{Backup, PointId, TargetName, VmName};
+use blixard_api::{BackupFilter, BeginOperation, Client, CreateBackup, PointsView};
+use blixard_core::{Backup, BackupRestore, PointId, TargetName, VmName};
 use clap::{Args, Subcommand};
 
 use super::confirmation::Confirmation;
 use super::connect::NodeAddress;
-use super::jobs::{JobArgs, ProgressBar};
+use super::operation::jobs::{self, JobArgs};
 use super::output::{self, Output};
 use super::vm::snapshot::point_text;
 use crate::failure::{Exit, Failure};
@@ -57,9 +57,10 @@ pub(super) enum Verb {
 
 The exit code is 13 if a backup is damaged.")]
     Verify(Survey),
-    /// Replace the disk of a stopped VM by a backup, or create the VM if it is missing.
+    /// Replace the disk of a VM by a backup, or create the VM if it is missing.
     #[command(after_help = "Examples:
   blixard backup restore db                         the newest backup of db
+  blixard backup restore db --restart               while db runs
   blixard backup restore 6a1f0c9d2e4b8a37
   blixard backup restore db --name db-yesterday     as a copy beside db")]
     Restore(Restore),
@@ -113,6 +114,9 @@ pub(super) struct Restore {
     /// Create a new VM with this name, and leave an existing one as it is.
     #[arg(long, value_name = "NEW_NAME")]
     name: Option<VmName>,
+    /// Shut a running guest down first, and start it again afterwards.
+    #[arg(long, conflicts_with = "name")]
+    restart: bool,
     /// Use only this target. Default: all.
     #[arg(long, value_name = "TARGET")]
     target: Option<TargetName>,
@@ -333,6 +337,7 @@ async fn restore(client: &Client, arguments: Restore) -> anyhow::Result<()> {
     let Restore {
         backup,
         name,
+        restart,
         target,
         confirmation,
         job: args,
@@ -357,18 +362,11 @@ async fn restore(client: &Client, arguments: Restore) -> anyhow::Result<()> {
         None => output::note(&format!("creating a VM from {what}")),
     }
 
-    let bar = ProgressBar::start("image");
-    client
-        .import_backup_image(&target, backup.id, &|progress| bar.show(progress))
-        .await?;
-    drop(bar);
-    let mut request = RestoreBackup::default();
+    let mut request = BackupRestore::new(target, backup.id);
     request.name = name;
-    let job = client.restore_backup(&target, backup.id, &request).await?;
-    let text = format!(
-        "vm {0} has the disk of {what}; `blixard vm start {0}` starts it",
-        job.vm
-    );
+    request.restart = restart;
+    let job = jobs::begin_restore(client, &BeginOperation::RestoreBackup(request)).await?;
+    let text = jobs::restored_text(&job.vm, &what, restart);
     args.finish(client, &job, "restore", |_| (Some(backup), text))
         .await
 }
@@ -388,7 +386,7 @@ async fn delete(client: &Client, arguments: Delete) -> anyhow::Result<()> {
         .ask(&format!("This erases {what}. Delete?"))
         .await?;
     if let Some(job) = client.delete_backup(&target, id, force).await? {
-        super::jobs::wait(client, &job, "deletion").await?;
+        jobs::wait(client, &job, "deletion").await?;
     }
     output.show(
         &serde_json::json!({ "deleted": id }),

@@ -114,6 +114,7 @@ mod tests {
             rank: Some(rank),
             sort: None,
             lacks_hardware: false,
+            is_lasting: false,
             text: format!("choice {rank}"),
         }
     }
@@ -126,6 +127,7 @@ mod tests {
             rank: None,
             sort: Some(sort.to_owned()),
             lacks_hardware: false,
+            is_lasting: false,
             text,
         }
     }

@@ -3,21 +3,21 @@
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use blixard_api::{Client, Migrate, MoveActivity, MovePlan, MoveProgress, VmView};
-use blixard_core::{EndedMove, MoveMode, NodeId, Power, VmName, VmPhase};
+use blixard_api::{Client, Migrate, MovePlan, VmView};
+use blixard_core::{MoveMode, NodeId, Power, VmName, VmPhase};
 use clap::Args;
 use serde::Serialize;
 
 use super::arguments::{Named, Waiting};
 use super::wait::{Goal, Limit, Wait};
+use crate::cli::operation::follow::{Followed, Follower};
+use crate::cli::operation::released::ReleasedWork;
 use crate::cli::output::{self, Output};
 use crate::cli::progress::StatusLine;
-use crate::cli::{interrupt, values};
+use crate::cli::values;
 use crate::failure::{Exit, Failure};
 
 const POLL: Duration = Duration::from_millis(100);
-/// Time for which the cluster may not answer, as during an election.
-pub(in crate::cli) const SILENCE_MAX: Duration = Duration::from_secs(90);
 /// Time for which the command waits for the old node to give the VM's folder up, and for the boot after a cold move.
 const VACATING_MAX: Duration = Duration::from_secs(10);
 const BOOT_LIMIT: Limit = Limit {
@@ -51,7 +51,7 @@ pub(in crate::cli) struct MigrateArgs {
 
 /// A move, as far as the command has followed it.
 #[derive(Serialize)]
-pub(in crate::cli) struct Moved {
+struct Moved {
     vm: VmName,
     #[serde(flatten)]
     plan: MovePlan,
@@ -74,10 +74,12 @@ impl MigrateArgs {
         }
 
         let mut request = Migrate::default();
-        (request.to, request.is_cold, request.dry_run) = (self.to, self.cold, self.dry_run);
+        request.to = self.to;
+        request.is_cold = self.cold;
+        request.dry_run = self.dry_run;
         let moved = match self.dry_run || self.no_wait {
             true => Moved::begun(name, client.migrate(name, &request).await?),
-            false => move_and_wait(client, name, &request, true).await?,
+            false => move_and_wait(client, name, &request).await?,
         };
         self.output.show(
             &moved,
@@ -98,7 +100,7 @@ impl Moved {
         }
     }
 
-    pub(in crate::cli) fn text(&self) -> String {
+    fn text(&self) -> String {
         let (
             vm,
             MovePlan {
@@ -146,155 +148,63 @@ impl Moved {
 }
 
 /// Moves a VM, and waits until it runs on its new node. Ctrl-C cancels the move.
-pub(in crate::cli) async fn move_and_wait(
-    client: &Client,
-    name: &VmName,
-    request: &Migrate,
-    shows_plan: bool,
-) -> anyhow::Result<Moved> {
-    let (interrupted, begun) = (interrupt::listen()?, Instant::now());
-    // The node that answers may be the one that is about to go down.
-    let (plan, members) = tokio::join!(client.migrate(name, request), client.with_members());
-    let (moved, client) = (
-        Moved::begun(name, plan?),
-        &members.unwrap_or_else(|_| client.clone()),
-    );
-    if shows_plan {
-        output::clean(&moved.text())
-            .split("; ")
-            .for_each(output::note);
+async fn move_and_wait(client: &Client, name: &VmName, request: &Migrate) -> anyhow::Result<Moved> {
+    let mut follower = Follower::start(client).await?;
+    follower.cancels = true;
+    let begun = Instant::now();
+    let mut moved = Moved::begun(name, client.migrate(name, request).await?);
+    let text = output::clean(&moved.text());
+    text.split("; ").for_each(output::note);
+
+    let plan = &moved.plan;
+    let work = ReleasedWork::Move(name.clone(), plan.clone());
+    let followed = Followed::Released(plan.id.map(Into::into), work);
+    if let Some(failure) = follower.until(&followed, |_| false).await?.failure {
+        let message = format!(
+            "VM {name} has not left node {}: {}",
+            plan.from, failure.message
+        );
+        bail!(Failure::new(follower.exit(), message).code(failure.code));
     }
 
-    let mut ended = std::pin::pin!(wait(client, name, &moved.plan));
-    let (ended, is_interrupted) = tokio::select! {
-        ended = &mut ended => (ended?, false),
-        () = interrupted => {
-            let cancelled = async {
-                // A move that is committed ends in a moment.
-                let _ = client.cancel_move(name).await;
-                ended.await
-            };
-            tokio::select! {
-                ended = cancelled => (ended?, true),
-                () = interrupt::listen()? => bail!(Failure::new(Exit::Interrupted, "interrupted").next_step(format!("see `blixard vm status {name}`"))),
-            }
-        }
-    };
-    if let Some(reason) = &ended.failure {
-        let exit = if is_interrupted {
-            Exit::Interrupted
-        } else {
-            Exit::WaitFailed
-        };
-        bail!(Failure::new(
-            exit,
-            format!(
-                "VM {name} has not left node {}: {}",
-                ended.from,
-                output::clean(reason)
-            )
-        ));
-    }
-
-    if moved.plan.mode == MoveMode::Cold {
+    let client = follower.client();
+    if plan.mode == MoveMode::Cold {
         let view = client.vm(name).await?;
-        Wait {
+        let boot = Wait {
             name: name.clone(),
             id: view.id,
             goal: Goal::Settled(view.desired),
             limit: BOOT_LIMIT,
-        }
-        .run(client)
-        .await?;
+        };
+        boot.run(client).await?;
     }
-    let duration_ms = Some(begun.elapsed().as_millis() as u64);
+    moved.duration_ms = Some(begun.elapsed().as_millis() as u64);
+    moved.is_complete = true;
+    moved.pause_ms = pause_after_vacating(client, name, &moved.plan).await;
+    if follower.was_interrupted {
+        let to = moved.plan.to;
+        let message = format!("interrupted too late: VM {name} has moved to node {to}");
+        bail!(Failure::new(Exit::Interrupted, message));
+    }
+    Ok(moved)
+}
+
+/// Waits until the old node has given the VM's folder up, and returns the measured pause. A node that is away gives the
+/// folder up later.
+async fn pause_after_vacating(client: &Client, name: &VmName, plan: &MovePlan) -> Option<u64> {
+    let mut pause_ms = None;
     let vacated = async {
-        while client
-            .vm_move(name)
-            .await
-            .is_ok_and(|view| view.is_vacating)
-        {
+        while let Ok(view) = client.vm_move(name).await {
+            let ended = view.ended.filter(|ended| Some(ended.id) == plan.id);
+            pause_ms = ended.and_then(|ended| ended.pause_ms);
+            if !view.is_vacating {
+                return;
+            }
             tokio::time::sleep(POLL).await;
         }
     };
-    // The old node does that later if it is away.
     let _ = tokio::time::timeout(VACATING_MAX, vacated).await;
-    if is_interrupted {
-        bail!(Failure::new(
-            Exit::Interrupted,
-            format!(
-                "interrupted too late: VM {name} has moved to node {}",
-                ended.to
-            )
-        ));
-    }
-    Ok(Moved {
-        is_complete: true,
-        pause_ms: ended.pause_ms,
-        duration_ms,
-        ..Moved::begun(name, moved.plan.clone())
-    })
-}
-
-async fn wait(client: &Client, name: &VmName, plan: &MovePlan) -> anyhow::Result<EndedMove> {
-    let (line, mut heard_at, mut has_warned) = (StatusLine::start(), Instant::now(), false);
-    let status = format!("see `blixard vm status {name}` and `blixard events --vm {name}`");
-    loop {
-        match client.vm_move(name).await {
-            Ok(view) if view.active == plan.id => {
-                heard_at = Instant::now();
-                let text = view
-                    .progress
-                    .as_ref()
-                    .map_or(format!("node {} does not answer", plan.to), progress_text);
-                line.set(&format!("VM {name}: {text}"));
-                if let Some(warning) = view
-                    .progress
-                    .and_then(|it| it.warning)
-                    .filter(|_| !has_warned)
-                {
-                    has_warned = true;
-                    output::note(&format!("warning: {}", output::clean(&warning)));
-                }
-            }
-            Ok(view) => {
-                let unknown = || {
-                    Failure::new(
-                        Exit::WaitFailed,
-                        format!("the move of VM {name} has ended with an unknown result"),
-                    )
-                };
-                return Ok(view
-                    .ended
-                    .filter(|ended| Some(ended.id) == plan.id)
-                    .ok_or_else(|| unknown().next_step(status))?);
-            }
-            Err(error) if !error.is_passing() => return Err(error.into()),
-            Err(error) if heard_at.elapsed() > SILENCE_MAX => {
-                bail!(Failure::new(Exit::WaitFailed, error).next_step(status))
-            }
-            Err(error) => line.set(&format!("VM {name}: {error}; retrying")),
-        }
-        tokio::time::sleep(POLL).await;
-    }
-}
-
-fn progress_text(progress: &MoveProgress) -> String {
-    let activity = match progress.activity {
-        MoveActivity::Image => return "the new node fetches its image".to_owned(),
-        MoveActivity::Shutdown => return "the guest shuts down".to_owned(),
-        MoveActivity::Disks => "copying its disks",
-        MoveActivity::Memory => "copying its memory",
-        _ => return "the new node takes it over".to_owned(),
-    };
-    match progress.bytes_total {
-        0 => activity.to_owned(),
-        total => format!(
-            "{activity}: {} of {}",
-            output::bytes(progress.bytes_done),
-            output::bytes(total)
-        ),
-    }
+    pause_ms
 }
 
 /// Has a guest saved. Returns its VM once that is done, unless the user does not wait.

@@ -13,7 +13,7 @@ mod hardware;
 mod import;
 mod log_reader;
 mod logs;
-pub(super) mod migrate;
+mod migrate;
 mod properties;
 mod released;
 pub(super) mod retry;

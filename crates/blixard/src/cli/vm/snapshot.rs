@@ -1,11 +1,11 @@
 //! `blixard vm snapshot` and `blixard vm clone`.
 
-use blixard_api::{Client, CloneVm, PointsView};
+use blixard_api::{BeginOperation, Client, CloneVm, PointsView, SnapshotRestore};
 use blixard_core::{Consistency, Point, Snapshot, SnapshotName, VmName};
 use clap::{Args, Subcommand};
 
 use super::super::confirmation::Confirmation;
-use super::super::jobs::JobArgs;
+use super::super::operation::jobs::{self, JobArgs};
 use super::super::output::{self, Output, Table};
 use super::arguments::Named;
 use crate::failure::{Exit, Failure};
@@ -26,14 +26,16 @@ pub(in crate::cli) enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// Replace the disk and the volumes of a stopped VM by a snapshot. All its snapshots stay.
+    /// Replace the disk and the volumes of a VM by a snapshot. All its snapshots stay.
     #[command(after_help = "Examples:
-  blixard vm stop db
-  blixard vm snapshot restore db before-upgrade
-  blixard vm start db")]
+  blixard vm snapshot restore db before-upgrade               for a stopped VM
+  blixard vm snapshot restore db before-upgrade --restart     for a running one")]
     Restore {
         #[command(flatten)]
         snapshot: SnapshotArgs,
+        /// Shut a running guest down first, and start it again afterwards.
+        #[arg(long)]
+        restart: bool,
         #[command(flatten)]
         confirmation: Confirmation,
     },
@@ -119,6 +121,7 @@ pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
                     snapshot: name,
                     job: args,
                 },
+            restart,
             confirmation,
         } => {
             let age = age_of(client, &vm, &name).await?;
@@ -127,10 +130,11 @@ pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
                     "This takes back what VM {vm} has written in the last {age}. Restore?"
                 ))
                 .await?;
-            let job = client.restore_snapshot(&vm, &name).await?;
-            let text = format!(
-                "vm {vm} has the disk of snapshot {name}; `blixard vm start {vm}` starts it"
-            );
+            let mut request = SnapshotRestore::new(vm.clone(), name.clone());
+            request.restart = restart;
+            let request = BeginOperation::RestoreSnapshot(request);
+            let job = jobs::begin_restore(client, &request).await?;
+            let text = jobs::restored_text(&vm, &format!("snapshot {name}"), restart);
             args.finish(client, &job, "restore", |_| (None::<()>, text))
                 .await
         }

@@ -6,8 +6,8 @@
 
 use std::time::{Duration, Instant};
 
-use blixard_api::{Client, ClientError, FaultKind, VmView};
-use blixard_core::{Desired, Power, VmId, VmName, VmPhase};
+use blixard_api::{Client, ClientError, ErrorCode, FaultKind, VmView};
+use blixard_core::{Desired, Power, VmId, VmName};
 use futures::{StreamExt, pin_mut};
 
 use super::super::progress::{Rate, StatusLine};
@@ -217,19 +217,11 @@ impl Wait {
             return None;
         };
         let reason = view.reason.clone()?;
-        let is_lasting = match VmPhase::from_word(&view.phase)? {
-            VmPhase::Failed => view.observed_run >= run && reason.contains("cannot be published"),
-            VmPhase::Pending if reason.contains("can run it") => {
-                // Nodes of all releases use these words for the kinds of refusals.
-                let lasts = |kind: &str| {
-                    ["offers less", "is taken", "pinned to"]
-                        .iter()
-                        .any(|words| kind.contains(words))
-                };
+        let is_lasting = match view.options.reason_code? {
+            ErrorCode::PortTaken => view.observed_run >= run,
+            ErrorCode::DoesNotFit => {
                 let verdicts = client.explain_vm(&self.name).await.ok()?.verdicts;
-                verdicts.iter().all(|verdict| {
-                    verdict.lacks_hardware || verdict.sort.as_deref().is_some_and(lasts)
-                })
+                verdicts.iter().all(|verdict| verdict.is_lasting)
             }
             _ => false,
         };

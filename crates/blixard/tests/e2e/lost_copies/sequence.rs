@@ -27,6 +27,7 @@ const COMMANDS: &[&str] = &[
     "vm failover VM --yes",
     "vm failover VM --yes",
     "vm snapshot restore VM s0 --no-wait",
+    "vm snapshot restore VM s0 --restart --no-wait",
     "volume attach VM-data VM --no-wait",
     "volume detach VM-data --force --no-wait",
     "trash restore VM --yes",

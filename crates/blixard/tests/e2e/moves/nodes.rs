@@ -137,3 +137,80 @@ fn a_drain_survives_its_leader_and_a_rebalancing_refills_the_node() {
         .ends_with(0);
     assert_eq!([1, 2, 3].map(|node| count_on(&cluster, node)), [2, 2, 2]);
 }
+
+/// Returns a cluster whose node 3 has all three VMs.
+fn unbalanced(arguments: &[&str]) -> Cluster {
+    let environment = &[
+        ("BLIXARD_CAPACITY_VCPUS", "100"),
+        ("BLIXARD_CAPACITY_MEMORY_MIB", "4096"),
+    ];
+    let mut cluster = Cluster::planned(Plan {
+        environment,
+        ..Plan::fake(3)
+    });
+    for node in 1..=3 {
+        cluster.spawn_with(node, arguments, &[]);
+        cluster.wait_ready(node);
+    }
+    cluster.wait_complete();
+    cluster.import_disk();
+    for vm in ["a", "b", "c"] {
+        let create = format!("vm create {vm} --image disk --memory 1G --node 3");
+        cluster.line(&create).ends_with(0);
+        let unpin = format!("vm set {vm} --unset node");
+        cluster.line(&unpin).ends_with(0);
+    }
+    cluster
+}
+
+fn nodes_of_vms(cluster: &Cluster) -> Vec<u64> {
+    let vms = cluster.line("vm list -o json").ends_with(0).json();
+    let vms = vms.as_array().unwrap().iter();
+    let mut nodes = Vec::from_iter(vms.map(|vm| vm["node"].as_u64().unwrap()));
+    nodes.sort_unstable();
+    nodes
+}
+
+#[test]
+fn a_rebalancing_outlasts_its_client_and_its_leader() {
+    let mut cluster = unbalanced(&[]);
+    let begun = cluster.line("cluster rebalance --pace 3s --yes --no-wait -o name");
+    let id = begun.ends_with(0).stdout.trim().to_owned();
+    eventually("the first move", || {
+        let shown = cluster.line(&format!("operation show {id}"));
+        shown.stdout.contains("from node 3 to node").then_some(())
+    });
+    let leader = eventually("a leader", || cluster.leader_seen_by(1));
+    cluster.kill(&[leader]);
+    cluster.spawn(leader);
+    cluster.wait_complete();
+
+    let waited = cluster.line(&format!("operation wait {id}")).ends_with(0);
+    assert_eq!(waited.stderr.matches("done: move of VM").count(), 2);
+    assert_eq!(nodes_of_vms(&cluster), [1, 2, 3]);
+}
+
+#[test]
+fn released_commands_work_in_a_cluster_without_operations() {
+    let cluster = unbalanced(&["--label", "feature-level=3"]);
+    let refusal = cluster.line("operation list -o json").ends_with(4);
+    assert_eq!(refusal.json()["error"]["code"], "needs_upgrade");
+
+    let rebalance = "cluster rebalance --pace 0s --yes";
+    cluster.line(rebalance).ends_with(0);
+    assert_eq!(nodes_of_vms(&cluster), [1, 2, 3]);
+    for line in [
+        "vm snapshot create a good",
+        "vm stop a",
+        "vm snapshot restore a good",
+        "volume create data --size 1M",
+        "volume attach data a",
+        "volume detach data",
+        "cluster drain 3",
+    ] {
+        cluster.line(line).ends_with(0);
+    }
+    assert!(!nodes_of_vms(&cluster).contains(&3));
+    let restart = cluster.line("vm snapshot restore a good --restart");
+    assert!(restart.ends_with(4).stderr.contains("feature level 4"));
+}

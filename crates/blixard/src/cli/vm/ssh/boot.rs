@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::bail;
-use blixard_api::{Client, ClientError, FaultKind, LogStart};
+use blixard_api::{Client, ClientError, ErrorCode, FaultKind, LogStart};
 use blixard_core::{VmName, VmPhase};
 use blixard_node::transport::tunnel::Stream;
 use futures::{StreamExt, TryStreamExt};
@@ -123,8 +123,7 @@ async fn attempt_until_greeted(
                     Some(VmPhase::Running) => {
                         let is_lasting = failing_since.get_or_insert_with(Instant::now).elapsed()
                             > REPORT_DELAY_MAX;
-                        // A fault that names a restart lasts until then.
-                        if is_lasting || fault.message.contains("vm restart") {
+                        if is_lasting || fault.code == ErrorCode::NeedsRestart {
                             bail!(Failure::new(Exit::NoLogin, fault));
                         }
                     }

@@ -1,0 +1,78 @@
+//! Reads codes and next steps from messages whose text cannot change: those of earlier releases, and those that the
+//! replicated state stores. No other code looks at the text of a fault.
+
+use blixard_core::{ConsensusError, ErrorCode};
+
+use super::FaultKind;
+
+/// First words of a clause that tells the user what to do.
+const ADVICE_WORDS: &str = "add ask attach check choose correct create delete detach first give import install keep \
+                            leave log make name read remove restart restore run see send set start stop try unmount \
+                            upload use wait write";
+
+/// Released texts, each with the kind of its fault and its code.
+const RELEASED: &[(FaultKind, &str, ErrorCode)] = &[
+    (
+        FaultKind::NotFound,
+        "there is no such request in this API",
+        ErrorCode::NeedsUpgrade,
+    ),
+    (
+        FaultKind::NotFound,
+        "the API has no such path",
+        ErrorCode::NeedsUpgrade,
+    ),
+    (
+        FaultKind::Forbidden,
+        "needs feature level",
+        ErrorCode::NeedsUpgrade,
+    ),
+    (
+        FaultKind::NotFound,
+        "there is no vm named",
+        ErrorCode::VmNotFound,
+    ),
+    (
+        FaultKind::NotFound,
+        "there is no image named",
+        ErrorCode::ImageNotFound,
+    ),
+    (
+        FaultKind::Conflict,
+        "has vms placed on it",
+        ErrorCode::NodeHasVms,
+    ),
+    (
+        FaultKind::Conflict,
+        "run `blixard vm restart",
+        ErrorCode::NeedsRestart,
+    ),
+    (FaultKind::Conflict, "needs a new VM", ErrorCode::NeedsNewVm),
+    (FaultKind::Conflict, "keep its size", ErrorCode::NeedsNewVm),
+];
+
+/// Returns the code of a released message, if it has one of its own.
+pub(super) fn released_code(kind: FaultKind, message: &str) -> Option<ErrorCode> {
+    let is_about_consensus = matches!(
+        kind,
+        FaultKind::Unknown | FaultKind::NoLeader | FaultKind::Internal
+    );
+    if is_about_consensus && message.contains(ConsensusError::STOPPING) {
+        return Some(ErrorCode::NodeStopping);
+    }
+    let (.., code) = RELEASED
+        .iter()
+        .find(|(known, text, _)| *known == kind && message.contains(text))?;
+    Some(*code)
+}
+
+/// Returns the advice in a message of the form "problem: advice".
+pub(super) fn advice_in(message: &str) -> Option<&str> {
+    let mut clauses = message
+        .match_indices(": ")
+        .map(|(at, colon)| &message[at + colon.len()..]);
+    clauses.find(|clause| {
+        let first = clause.split([' ', ',']).next();
+        clause.starts_with("`blixard ") || ADVICE_WORDS.split(' ').any(|word| Some(word) == first)
+    })
+}
