@@ -6,13 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::boot;
+use crate::cluster::notification::awaits;
+use crate::image::boot;
+use crate::image::prefetch::SITES_MAX;
 use crate::limits::{
     self, ANSWERED_MAX, CLIENTS_MAX, EVENTS_MAX, IMAGES_MAX, NODES_MAX, RECOVERIES_MAX,
     REMOVED_MAX, TOKENS_MAX, VMS_MAX,
 };
-use crate::notification::awaits;
-use crate::prefetch::SITES_MAX;
 use crate::{
     AUDIT_MAX, ClientRole, DiskId, FeatureLevel, Image, NodeId, Notifications, PREFETCHES_MAX,
     PREFETCHES_PER_NODE_MAX, Power, State, Vm,
@@ -288,7 +288,7 @@ impl State {
             .get(&vm.image())
             .ok_or_else(|| format!("the image of vm {name} is unknown"))?;
         let definition = self.definition(vm);
-        crate::definition::check::definition(&definition, vm.config_files(), image)
+        crate::vm::definition::check::definition(&definition, vm.config_files(), image)
             .map_err(|broken| format!("vm {name}: {broken}"))?;
         ensure(vm.desired.power == Power::Off || vm.desired.run > 0, || {
             format!("vm {name} is on, but was never started")

@@ -5,7 +5,10 @@
 //! module has no part in cycles: an item that it imports from a module counts as that module, except when it renames
 //! the item or imports it with a glob.
 //!
-//! The listed folders have two more rules, for dependencies that no such path shows:
+//! A folder in [`TOPICS`] holds both records, which the state uses, and decisions, which use the state. So each of its
+//! modules counts as a top-level module.
+//!
+//! The folders in [`FOLDERS`] have two more rules, for dependencies that no such path shows:
 //!
 //! - The root only declares modules and re-exports items under their own names.
 //! - When a module adds a method to a type of another module, a call of that method imports it. Calls are recognized
@@ -21,6 +24,21 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Nested modules that are checked as well: the sources of the crate, and the folder in them.
 const FOLDERS: &[(&str, &str)] = &[("crates/blixard-node/src/", "api/server")];
+/// Folders that only group modules by their topic: the sources of the crate, and the folders in them.
+const TOPICS: (&str, &[&str]) = (
+    "crates/blixard-core/src/",
+    &[
+        "cluster",
+        "compat",
+        "failover",
+        "image",
+        "migration",
+        "network",
+        "operation",
+        "storage",
+        "vm",
+    ],
+);
 /// Keywords that define or rename an item.
 const DEFINING_WORDS: &[&str] = &[
     "fn",
@@ -36,8 +54,66 @@ const DEFINING_WORDS: &[&str] = &[
     "as",
 ];
 
-/// A file, and its module path from the crate's root.
-type ModuleFile<'a> = (Vec<String>, &'a TextFile);
+/// The modules that are checked against each other.
+struct Scope<'a> {
+    /// Module that contains them. It is empty for the root of the crate.
+    root: &'a [&'a str],
+    /// Folders below the root whose modules count on their own.
+    topics: &'a [&'a str],
+}
+
+/// A file below the root of a scope.
+struct ModuleFile<'a> {
+    /// Module path from the crate's root.
+    module: Vec<String>,
+    /// Module of the scope that the file belongs to. The root belongs to none.
+    unit: Option<String>,
+    file: &'a TextFile,
+}
+
+impl Scope<'_> {
+    /// Returns the module of the scope, or the item of its root, that a path from the crate's root begins with.
+    fn unit(&self, absolute: &[&str]) -> Option<String> {
+        match absolute.strip_prefix(self.root)? {
+            [topic, module, ..] if self.topics.contains(topic) => {
+                Some(format!("{topic}::{module}"))
+            }
+            [name, ..] => Some((*name).to_owned()),
+            [] => None,
+        }
+    }
+
+    /// Returns the module of the scope, or the item of its root, that a path in `module` refers to.
+    fn unit_of_path(&self, module: &[String], path: &NamedPath) -> Option<String> {
+        // A single word is a visibility, as in `pub(crate)`.
+        if path.parts.len() < 2 || !is_relative(path) {
+            return None;
+        }
+        self.unit(&absolute(module, path))
+    }
+}
+
+fn is_relative(path: &NamedPath) -> bool {
+    matches!(path.parts[0].as_str(), "crate" | "super" | "self")
+}
+
+/// Returns a path in `module` as a path from the crate's root.
+fn absolute<'a>(module: &'a [String], path: &'a NamedPath) -> Vec<&'a str> {
+    let mut absolute: Vec<&str> = module
+        .iter()
+        .chain(&path.inline_modules)
+        .map(String::as_str)
+        .collect();
+    for part in &path.parts {
+        match part.as_str() {
+            "crate" => absolute.clear(),
+            "super" => absolute.truncate(absolute.len().saturating_sub(1)),
+            "self" => {}
+            name => absolute.push(name),
+        }
+    }
+    absolute
+}
 
 /// Use of a module by a file.
 struct Import<'a> {
@@ -67,32 +143,41 @@ pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
 
 /// Checks the modules directly below `root`, which is empty for the root of the crate.
 fn check_root(tree: &Tree, sources: &str, root: &[&str]) -> Vec<Finding> {
-    let files = tree
-        .rust_below(sources)
-        .map(|file| (module_of(sources, &file.path), file));
-    let files: Vec<ModuleFile<'_>> = files
-        .filter(|(module, _)| module.iter().take(root.len()).eq(root))
-        .collect();
+    let topics = if sources == TOPICS.0 { TOPICS.1 } else { &[] };
+    let scope = Scope { root, topics };
+    let mut files = Vec::new();
+    for file in tree.rust_below(sources) {
+        let module = module_of(sources, &file.path);
+        let names: Vec<&str> = module.iter().map(String::as_str).collect();
+        if names.starts_with(root) {
+            let unit = scope.unit(&names);
+            files.push(ModuleFile { module, unit, file });
+        }
+    }
     let is_folder = !root.is_empty();
-    let owners = owners(&files, root);
+    let owners = owners(&files, &scope);
     let methods = if is_folder {
-        method_owners(&files, root)
+        method_owners(&files)
     } else {
         BTreeMap::new()
     };
 
-    let (mut imports, mut findings) = (BTreeSet::new(), Vec::new());
-    for (module, file) in &files {
-        let Some(name) = module.get(root.len()) else {
+    let mut imports = BTreeSet::new();
+    let mut findings = Vec::new();
+    for ModuleFile { module, unit, file } in &files {
+        let Some(name) = unit else {
             findings.extend(check_root_file(file).filter(|_| is_folder));
             continue;
         };
+        if topics.contains(&name.as_str()) {
+            findings.extend(check_root_file(file));
+        }
         let by_path = file
             .paths
             .iter()
             .filter(|path| !file.in_test(path))
             .filter_map(|path| {
-                let used = owners.get(name_below(root, module, path)?)?;
+                let used = owners.get(&scope.unit_of_path(module, path)?)?;
                 Some(Import {
                     used,
                     shown: path.shown(),
@@ -144,51 +229,19 @@ fn check_root_file(file: &TextFile) -> Option<Finding> {
     })
 }
 
-/// Returns the module or item directly below `root` that a path in `module` refers to.
-fn name_below<'a>(root: &[&str], module: &'a [String], path: &'a NamedPath) -> Option<&'a str> {
-    // A single word is a visibility, as in `pub(crate)`.
-    if path.parts.len() < 2 || !matches!(path.parts[0].as_str(), "crate" | "super" | "self") {
-        return None;
-    }
-    let mut absolute: Vec<&str> = module
-        .iter()
-        .chain(&path.inline_modules)
-        .map(String::as_str)
-        .collect();
-    for part in &path.parts {
-        match part.as_str() {
-            "crate" => absolute.clear(),
-            "super" => absolute.truncate(absolute.len().saturating_sub(1)),
-            "self" => {}
-            name => absolute.push(name),
-        }
-    }
-    absolute
-        .get(root.len())
-        .copied()
-        .filter(|_| absolute.starts_with(root))
-}
-
-/// Returns the modules directly below `root` and the items that it imports from them, each with its module.
-fn owners(files: &[ModuleFile<'_>], root: &[&str]) -> BTreeMap<String, String> {
-    let modules = files
-        .iter()
-        .filter_map(|(module, _)| module.get(root.len()));
+/// Returns the modules of a scope and the items that its root imports from them, each with its module.
+fn owners(files: &[ModuleFile<'_>], scope: &Scope<'_>) -> BTreeMap<String, String> {
+    let units = files.iter().filter_map(|file| file.unit.as_ref());
     let mut owners: BTreeMap<String, String> =
-        modules.map(|name| (name.clone(), name.clone())).collect();
-    for (module, file) in files
-        .iter()
-        .filter(|(module, _)| module.len() == root.len())
-    {
-        let statements = file.tokens.split(|token| token.is_mark(';'));
+        units.map(|name| (name.clone(), name.clone())).collect();
+    for root in files.iter().filter(|file| file.unit.is_none()) {
+        let statements = root.file.tokens.split(|token| token.is_mark(';'));
         let uses =
             statements.flat_map(|statement| statement.split(|token| token.is_word("use")).skip(1));
         for path in uses.flat_map(paths).filter(|path| !path.is_test) {
-            let from = name_below(root, module, &path).or(path.parts.first().map(String::as_str));
-            if let (Some(owner), Some(item)) =
-                (from.and_then(|name| owners.get(name)), path.parts.last())
-            {
-                let owner = owner.clone();
+            let from = scope.unit(&absolute(&root.module, &path));
+            let owner = from.and_then(|name| owners.get(&name).cloned());
+            if let (Some(owner), Some(item)) = (owner, path.parts.last()) {
                 owners.entry(item.clone()).or_insert(owner);
             }
         }
@@ -197,10 +250,10 @@ fn owners(files: &[ModuleFile<'_>], root: &[&str]) -> BTreeMap<String, String> {
 }
 
 /// Returns the methods that files add to types of other files, each with its module.
-fn method_owners<'a>(files: &'a [ModuleFile<'_>], root: &[&str]) -> BTreeMap<&'a str, &'a str> {
+fn method_owners<'a>(files: &'a [ModuleFile<'_>]) -> BTreeMap<&'a str, &'a str> {
     let mut owners = BTreeMap::new();
-    for (module, file) in files.iter().filter(|(_, file)| !file.is_test) {
-        let Some(name) = module.get(root.len()) else {
+    for ModuleFile { unit, file, .. } in files.iter().filter(|file| !file.file.is_test) {
+        let Some(name) = unit else {
             continue;
         };
         owners.extend(
@@ -400,6 +453,42 @@ mod tests {
             "fn f(x: X) { x.status; http::status(); x.own(); }",
             &[],
         );
+    }
+
+    #[test]
+    fn modules_of_a_topic_count_on_their_own() {
+        let found = |state: &str| {
+            let root = tempfile::tempdir().unwrap();
+            let sources = root.path().join(TOPICS.0);
+            fs::create_dir_all(sources.join("vm")).unwrap();
+            for (name, text) in [
+                (
+                    "lib.rs",
+                    "mod state;\nmod vm;\npub use vm::schedule::Verdict;",
+                ),
+                ("state.rs", state),
+                (
+                    "vm/mod.rs",
+                    "pub(crate) mod record;\npub(crate) mod schedule;",
+                ),
+                ("vm/record.rs", "pub struct Vm;"),
+                ("vm/schedule.rs", "use crate::state::State;"),
+            ] {
+                fs::write(sources.join(name), text).unwrap();
+            }
+            let findings = check(&Tree::read(root.path()).unwrap()).unwrap();
+            findings
+                .into_iter()
+                .map(|found| found.message)
+                .collect::<Vec<_>>()
+        };
+
+        assert_eq!(found("use crate::vm::record::Vm;"), [] as [&str; 0]);
+        for import in ["use crate::vm::schedule::Verdict;", "use crate::Verdict;"] {
+            let messages = found(import);
+            assert_eq!(messages.len(), 1, "{import}");
+            assert!(messages[0].contains("vm::schedule -> state -> vm::schedule"));
+        }
     }
 
     #[test]

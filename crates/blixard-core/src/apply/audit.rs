@@ -1,6 +1,6 @@
 //! Audit entries of commands.
 
-use crate::audit::OBJECT_CHARS_MAX;
+use crate::cluster::audit::OBJECT_CHARS_MAX;
 use crate::limits::listed;
 use crate::{
     AUDIT_MAX, Actor, AuditEntry, AuditOperation, Change, Command, JobTask, OperationChange,

@@ -1,7 +1,7 @@
 //! Creates VMs and replaces their definitions. Dry runs and apply use the same plan.
 
-use crate::definition::{Record, check};
 use crate::limits::{self, VMS_MAX, check_limit};
+use crate::vm::definition::{Record, check};
 use crate::{
     Answer, Applies, Change, ConfigFile, ConfigSource, DefineVm, Difference, DiskId, FeatureLevel,
     GuestSize, Image, ImageId, Mebibytes, Network, Outcome, Rejection, Resize, Revision, State,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::boot;
+use crate::image::boot;
 use crate::limits::{self, IMAGES_MAX, check_limit, listed};
 use crate::{
     Answer, BootRecord, Image, ImageId, NodeId, Outcome, PREFETCHES_MAX, PREFETCHES_PER_NODE_MAX,

@@ -2,7 +2,7 @@
 
 use super::check_reporter;
 use crate::limits::{self, Checked, EVENT_REASON_BYTES_MAX, STOP_TIMEOUT_MS_DEFAULT};
-use crate::move_plan::ATTEMPTS_MAX;
+use crate::migration::plan::ATTEMPTS_MAX;
 use crate::{
     Actor, Answer, Cordon, Departure, DiskId, Drain, EndedMove, EventKind, Migration, MoveChange,
     MoveEvent, MoveEventKind, MoveMode, MoveStage, MoveStep, NodeId, Observed, Outcome, PointId,

@@ -2,10 +2,10 @@
 
 use crate::AvailabilityEventKind::{Restarted, Stranded};
 use crate::StorageEventKind::{ReplicaBehind, ReplicaCaughtUp};
+use crate::cluster::notification::awaits;
 use crate::limits::{
     self, NOTIFICATIONS_MAX, RECIPIENT_URL_BYTES_MAX, RECIPIENTS_MAX, at_most, check_limit,
 };
-use crate::notification::awaits;
 use crate::{
     Answer, AvailabilityEvent, EventKind, NodeId, Notification, Notifications, Outcome, Recipient,
     RecipientName, Rejection, State, StorageEvent, Topic, UnixMs, VmName,

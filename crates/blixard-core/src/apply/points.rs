@@ -6,7 +6,7 @@ use crate::limits::{
     self, Checked, ENDED_JOBS_MAX, JOBS_PER_VM_MAX, SNAPSHOTS_MAX, SNAPSHOTS_PER_VM_MAX,
     TARGETS_MAX, check_limit, listed,
 };
-use crate::point::AdminRetention;
+use crate::storage::point::AdminRetention;
 use crate::{
     Actor, Answer, BackupFailure, BackupTarget, ClientRole, DefineVm, Disk, DiskId, EndedJob,
     FeatureLevel, Job, JobResult, JobTask, LastBackup, NodeId, Outcome, PointId, PointLogin,

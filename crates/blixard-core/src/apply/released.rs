@@ -4,7 +4,7 @@
 #![allow(deprecated, reason = "this module reads the deprecated forms")]
 
 use super::definitions::normalize;
-use crate::definition::{Record, check};
+use crate::vm::definition::{Record, check};
 use crate::{
     ImageKind, Outcome, Rejection, State, UnixMs, Vm, VmChange, VmDefinition, VmId, VmName,
     VmOptions, VmSpec, limits,

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use super::target::Loads;
 use super::{MoveMode, PlannedMove};
-use crate::fit::Load;
+use crate::vm::fit::Load;
 use crate::{NodeId, State, Strategy, Vm, VmId};
 
 /// Difference between the shares of two nodes below which they count as even, in millionths.

@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 pub(crate) use load::{Demand, Load};
 pub use refusal::{RefusalReason, Resource};
 
-use crate::definition::Record;
-use crate::hosts::Unfit;
+use crate::cluster::hosts::Unfit;
 use crate::index_tables::VmSet;
+use crate::vm::definition::Record;
 use crate::{Network, Node, NodeId, Rejection, Resources, State, Strategy, Vm, VmDefinition};
 
 /// One whole, for shares in millionths.

@@ -1,4 +1,4 @@
-//! Records of moves, cordons and suspended guests, from feature level 3 on. `move_plan/` has the decisions.
+//! Records of moves, cordons and suspended guests, from feature level 3 on. `migration/plan/` has the decisions.
 //!
 //! ```text
 //!                       live: Commit

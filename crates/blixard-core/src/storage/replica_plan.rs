@@ -3,9 +3,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::fit::check_labels;
-use crate::hosts::Fallbacks;
+use crate::cluster::hosts::Fallbacks;
 use crate::index_tables::VmSet;
+use crate::vm::fit::check_labels;
 use crate::{DiskGroup, DiskId, HostFeature, Node, NodeId, Original, Replica, State, VmId};
 
 /// Nodes as the leader sees them, and the space that each has left in MiB.

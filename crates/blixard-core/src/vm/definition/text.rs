@@ -143,14 +143,14 @@ impl<'de, T: Text> Deserialize<'de> for Parsed<T> {
 pub(super) mod one {
     use super::*;
 
-    pub(in crate::definition) fn serialize<S: Serializer>(
+    pub(in crate::vm::definition) fn serialize<S: Serializer>(
         value: &impl Text,
         to: S,
     ) -> Result<S::Ok, S::Error> {
         value.text().serialize(to)
     }
 
-    pub(in crate::definition) fn deserialize<'de, T: Text, D: Deserializer<'de>>(
+    pub(in crate::vm::definition) fn deserialize<'de, T: Text, D: Deserializer<'de>>(
         from: D,
     ) -> Result<T, D::Error> {
         Parsed::deserialize(from).map(|Parsed(value)| value)
@@ -160,14 +160,14 @@ pub(super) mod one {
 pub(super) mod optional {
     use super::*;
 
-    pub(in crate::definition) fn serialize<S: Serializer>(
+    pub(in crate::vm::definition) fn serialize<S: Serializer>(
         value: &Option<impl Text>,
         to: S,
     ) -> Result<S::Ok, S::Error> {
         value.as_ref().map(Text::text).serialize(to)
     }
 
-    pub(in crate::definition) fn deserialize<'de, T: Text, D: Deserializer<'de>>(
+    pub(in crate::vm::definition) fn deserialize<'de, T: Text, D: Deserializer<'de>>(
         from: D,
     ) -> Result<Option<T>, D::Error> {
         Ok(Option::deserialize(from)?.map(|Parsed(value)| value))
@@ -177,14 +177,14 @@ pub(super) mod optional {
 pub(super) mod list {
     use super::*;
 
-    pub(in crate::definition) fn serialize<S: Serializer>(
+    pub(in crate::vm::definition) fn serialize<S: Serializer>(
         values: &[impl Text],
         to: S,
     ) -> Result<S::Ok, S::Error> {
         to.collect_seq(values.iter().map(Text::text))
     }
 
-    pub(in crate::definition) fn deserialize<'de, T: Text, D: Deserializer<'de>>(
+    pub(in crate::vm::definition) fn deserialize<'de, T: Text, D: Deserializer<'de>>(
         from: D,
     ) -> Result<Vec<T>, D::Error> {
         Ok(Vec::deserialize(from)?

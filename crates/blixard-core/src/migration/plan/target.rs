@@ -6,7 +6,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::fit::Load;
+use crate::vm::fit::Load;
 use crate::{DiskId, Fit, JobTask, NodeId, Phase, Power, RestoreSource, RunHardware, State, Vm};
 
 /// Nodes whose reasons a refusal lists.

@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use crate::last_copies::advice_on_trash;
 use crate::limits::listed;
+use crate::storage::last_copies::advice_on_trash;
 use crate::{BlobHash, DiskGroup, FeatureLevel, NodeId, PointId, SnapshotName, State, UnixMs};
 
 /// Complete point of a replica, as its node describes it.

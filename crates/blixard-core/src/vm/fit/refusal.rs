@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::hosts::Unfit;
+use crate::cluster::hosts::Unfit;
 use crate::{Network, NodeId, PublishedPort, VmName};
 
 /// Key of the label that stands for a network in a refusal. Released programs know no other kinds of refusals.

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::fit::Load;
 use crate::index_tables::VmSet;
 use crate::limits::EVENT_REASON_BYTES_MAX;
+use crate::vm::fit::Load;
 use crate::{
     AvailabilityChange, DiskId, EventKind, NodeId, Placement, Power, Replica, State, UnixMs, Vm,
     VmId,

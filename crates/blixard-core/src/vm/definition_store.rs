@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::definition::{Fields, Record, Stored};
+use crate::vm::definition::{Fields, Record, Stored};
 use crate::{Resize, State, Vm, VmDefinition, VmId, VmOptions, VmSpec};
 
 impl State {

@@ -8,9 +8,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::fit::{Demand, Fit, Load, RefusalReason};
-use crate::hosts::Fallbacks;
+use crate::cluster::hosts::Fallbacks;
 use crate::index_tables::VmSet;
+use crate::vm::fit::{Demand, Fit, Load, RefusalReason};
 use crate::{NodeId, State, Vm, VmId};
 
 /// Verdict of the scheduler on one node for one vm.

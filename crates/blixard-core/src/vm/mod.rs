@@ -1,0 +1,7 @@
+//! VMs: their definitions, their records, and their placement.
+
+pub(crate) mod definition;
+pub(crate) mod definition_store;
+pub(crate) mod fit;
+pub(crate) mod record;
+pub(crate) mod schedule;
