@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::api::join::{JoinReply, JoinRequest};
-use crate::api::server::router;
+use crate::api::routing::router;
 use crate::api::{
     ClusterView, DocumentView, EntryView, EventView, ExplainView, Fault, ImageView, LiveView,
     TokenView, VmView,

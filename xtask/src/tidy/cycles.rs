@@ -22,8 +22,18 @@ use super::tree::{TextFile, Tree};
 use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Nested modules that are checked as well: the sources of the crate, and the folder in them.
-const FOLDERS: &[(&str, &str)] = &[("crates/blixard-node/src/", "api/server")];
+/// Nested modules that are checked as well: the sources of the crate, and the folders in them.
+const FOLDERS: (&str, &[&str]) = (
+    "crates/blixard-node/src/",
+    &[
+        "api",
+        "api/handlers",
+        "api/messages",
+        "api/routing",
+        "api/services",
+        "api/state",
+    ],
+);
 /// Folders that only group modules by their topic: the sources of the crate, and the folders in them.
 const TOPICS: (&str, &[&str]) = (
     "crates/blixard-core/src/",
@@ -135,9 +145,10 @@ pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
         .iter()
         .filter(is_sources)
         .flat_map(|folder| check_root(tree, &format!("{folder}/"), &[]));
-    let folders = FOLDERS.iter().flat_map(|(sources, folder)| {
-        check_root(tree, sources, &folder.split('/').collect::<Vec<_>>())
-    });
+    let folders = FOLDERS
+        .1
+        .iter()
+        .flat_map(|folder| check_root(tree, FOLDERS.0, &folder.split('/').collect::<Vec<_>>()));
     Ok(crates.chain(folders).collect())
 }
 
@@ -214,9 +225,21 @@ fn check_root_file(file: &TextFile) -> Option<Finding> {
                 .word()
                 .is_some_and(|word| DEFINING_WORDS.contains(&word))
     };
+    // A glob of another crate hides no module of this one.
+    let names_crate = |token: &Token| {
+        token
+            .word()
+            .is_some_and(|word| word.starts_with("blixard_"))
+    };
+    let is_foreign_import = |statement: &[Token]| {
+        let mut pairs = statement.windows(2);
+        pairs.any(|pair| pair[0].is_word("use") && names_crate(&pair[1]))
+    };
     let line = file
         .tokens
-        .iter()
+        .split(|token| token.is_mark(';'))
+        .filter(|statement| !is_foreign_import(statement))
+        .flatten()
         .find(|token| !token.is_test && defines(token))?
         .line;
     let message = "items, renames and globs in this file can hide import cycles: move the item to a module, and \
@@ -353,7 +376,7 @@ mod tests {
     use super::*;
     use std::fs;
 
-    const FOLDER: &str = "crates/blixard-node/src/api/server/";
+    const FOLDER: &str = "crates/blixard-node/src/api/services/";
     /// Files of a folder without cycles.
     const CLEAN: &[(&str, &str)] = &[
         (
@@ -412,8 +435,8 @@ mod tests {
         for path in [
             "super::vms::Labels",
             "super::Labels",
-            "crate::api::server::vms",
-            "super::super::server::Labels",
+            "crate::api::services::vms",
+            "super::super::services::Labels",
         ] {
             check_line("state.rs", &format!("use {path};"), &[cycle, longer]);
         }
@@ -502,6 +525,7 @@ mod tests {
         ] {
             check_line("mod.rs", line, &[found]);
         }
+        check_line("mod.rs", "pub use blixard_api::*;", &[]);
         check_line("mod.rs", "#[cfg(test)]\nfn example() {}", &[]);
     }
 }

@@ -14,7 +14,11 @@ const RECORD: &str = "xtask/formats.toml";
 const EXEMPT: &[&str] = &[
     "crates/blixard/",
     "crates/blixard-api/src/views",
-    "crates/blixard-node/src/api/server/",
+    "crates/blixard-node/src/api/handlers/",
+    "crates/blixard-node/src/api/messages/",
+    "crates/blixard-node/src/api/routing/",
+    "crates/blixard-node/src/api/services/",
+    "crates/blixard-node/src/api/state/",
     "crates/blixard-node/src/config",
 ];
 

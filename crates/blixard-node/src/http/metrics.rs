@@ -13,7 +13,7 @@ use prometheus_client::registry::{Registry, Unit};
 
 use super::Sources;
 use super::process::Process;
-use crate::api::server::NodeContacts;
+use crate::api::state::NodeContacts;
 use blixard_consensus::GroupView;
 use blixard_runtime::metrics::{Labels, PREFIX};
 use blixard_transport::{PathKind, Traffic};

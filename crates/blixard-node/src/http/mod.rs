@@ -23,7 +23,7 @@ use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use crate::api::server::Liveness;
+use crate::api::state::Liveness;
 use crate::config::HTTP_PORT_OFFSET;
 use crate::listener;
 use blixard_api::bootstrap::Bootstrap;

@@ -26,7 +26,7 @@ use super::upkeep::{
 };
 use crate::agent::{Agent, AgentServices};
 use crate::api::join;
-use crate::api::server::{ApiServices, HostChecks, Server};
+use crate::api::state::{ApiServices, HostChecks, Server};
 use crate::availability::{Availability, AvailabilityServices};
 use crate::catalogs::{CatalogServices, Catalogs};
 use crate::config::NodeConfig;

@@ -5,7 +5,7 @@ use std::time::Instant;
 use tokio::sync::watch;
 
 use super::Ended;
-use crate::api::server::{Departure, Liveness};
+use crate::api::state::{Departure, Liveness};
 use crate::http::Stage;
 use blixard_runtime::secret::without_tickets;
 

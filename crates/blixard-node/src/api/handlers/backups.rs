@@ -1,0 +1,236 @@
+//! Requests about targets, and about the backups on them. `restores.rs` has those that restore one.
+
+use axum::extract::State;
+use axum::response::Response;
+use blixard_api::{
+    BackupFilter, CreateBackup, Fault, FaultKind, JobView, ProbeView, TargetKeyView, TargetView,
+};
+use blixard_core::{
+    BackupTarget, Change, DataAccess, JobTask, PointId, Rejection, TargetName, Vm, VmName,
+};
+use blixard_repository::{Progress, Repository, Selection};
+
+use crate::api::messages::body::Body;
+use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
+use crate::api::messages::response::Json;
+use crate::api::services::targets::respond_with;
+use crate::api::state::Server;
+
+pub(crate) async fn targets(State(server): State<Server>) -> Result<Json<Vec<TargetView>>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    Ok(Json(server.inner.raft.read(|state| {
+        let view = |(name, target): (&TargetName, _)| {
+            TargetView::new(
+                name.clone(),
+                target,
+                state
+                    .vms_backed_up_to(name)
+                    .map(|vm| vm.name.clone())
+                    .collect(),
+            )
+        };
+        state.points.targets.iter().map(view).collect()
+    })))
+}
+
+pub(crate) async fn add_target(
+    State(server): State<Server>,
+    Path(name): Path<TargetName>,
+    Body(context, target): Body<BackupTarget>,
+) -> Result<Json<()>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let change = Change::AddTarget {
+        name: name.clone(),
+        target: target.clone(),
+    };
+    // A target that the cluster would reject must not get a repository.
+    let is_known = server.inner.raft.read(|state| {
+        state.check_level(&change)?;
+        state.check_new_target(&name, &target)?;
+        Ok::<_, Rejection>(state.target(&name).is_ok())
+    })?;
+    // The empty folder of a known target is a mount point, in which backups would only seem to be safe.
+    let prepare = if is_known {
+        Repository::find_again
+    } else {
+        Repository::create
+    };
+    server.call_target(&name, move || prepare(&target)).await?;
+    server.change(context, change).await?;
+    Ok(Json(()))
+}
+
+pub(crate) async fn probe_target(
+    State(server): State<Server>,
+    Path(name): Path<TargetName>,
+) -> Result<Json<ProbeView>, Fault> {
+    let target = server.current_target(&name).await?;
+    let probe = move || Repository::open(&target)?.probe();
+    let mut view = ProbeView::default();
+    view.warnings = server.call_target(&name, probe).await?;
+    Ok(Json(view))
+}
+
+pub(crate) async fn export_key(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(name): Path<TargetName>,
+) -> Result<Json<TargetKeyView>, Fault> {
+    let Some(key) = server.current_target(&name).await?.key else {
+        let text = format!("target {name} is not encrypted, so it has no key");
+        return Err(Fault::new(FaultKind::Conflict, text));
+    };
+    server.record_access(context.caller.0, DataAccess::ExportKey(name));
+    Ok(Json(TargetKeyView::new(key)))
+}
+
+pub(crate) async fn remove_target(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(name): Path<TargetName>,
+) -> Result<Json<()>, Fault> {
+    server.change(context, Change::RemoveTarget(name)).await?;
+    Ok(Json(()))
+}
+
+pub(crate) async fn create(
+    State(server): State<Server>,
+    Path(name): Path<VmName>,
+    Body(context, request): Body<CreateBackup>,
+) -> Result<Json<JobView>, Fault> {
+    let task = |state: &blixard_core::State, vm: &Vm| {
+        let targets = &state.points.targets;
+        let of_policy = || {
+            state
+                .definition(vm)
+                .backup
+                .as_ref()
+                .map(|policy| policy.target.clone())
+        };
+        let only = || {
+            targets
+                .keys()
+                .next()
+                .filter(|_| targets.len() == 1)
+                .cloned()
+        };
+        let problem = match targets.is_empty() {
+            true => {
+                "the cluster has no target for backups: add one with `blixard backup target add`"
+            }
+            false => "the cluster has several targets: choose one with --target",
+        };
+        let target = request.target.or_else(of_policy).or_else(only);
+        target
+            .map(JobTask::Backup)
+            .ok_or_else(|| Rejection::Impossible(problem.to_owned()))
+    };
+    server.add_job_by_name(context, &name, task).await.map(Json)
+}
+
+pub(crate) async fn list(
+    State(server): State<Server>,
+    Path(name): Path<TargetName>,
+    Query(filter): Query<BackupFilter>,
+) -> Result<Response, Fault> {
+    survey(server, name, filter, false).await
+}
+
+pub(crate) async fn verify(
+    State(server): State<Server>,
+    Path(name): Path<TargetName>,
+    Query(filter): Query<BackupFilter>,
+) -> Result<Response, Fault> {
+    survey(server, name, filter, true).await
+}
+
+async fn survey(
+    server: Server,
+    name: TargetName,
+    filter: BackupFilter,
+    reads_chunks: bool,
+) -> Result<Response, Fault> {
+    let target = server.current_target(&name).await?;
+    let repository = server
+        .call_target(&name, move || Repository::open(&target))
+        .await?;
+    let mut selection = Selection::default();
+    selection.vm_id = server
+        .inner
+        .raft
+        .read(|state| Some(state.vm_named(filter.vm.as_ref()?)?.id));
+    (selection.vm, selection.backup) = (filter.vm, filter.backup);
+
+    Ok(respond_with(|lines, progress| async move {
+        if reads_chunks {
+            repository.pace(server.pacing(&progress));
+        }
+        let work = move || {
+            repository.survey(&selection, reads_chunks, &progress, &mut |backup| {
+                lines.send_backup(backup)
+            })
+        };
+        server.on_target(&name, work).await
+    }))
+}
+
+#[derive(schemars::JsonSchema, serde::Deserialize)]
+pub(crate) struct DeleteQuery {
+    /// True to delete a backup that another cluster has made. That cluster must not write backups of the VM meanwhile.
+    #[serde(default)]
+    force: bool,
+}
+
+pub(crate) async fn delete(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path((name, id)): Path<(TargetName, PointId)>,
+    Query(query): Query<DeleteQuery>,
+) -> Result<Json<Option<JobView>>, Fault> {
+    let entry = server.find_backup(&name, id).await?;
+    let (is_own, has_vm) = server.inner.raft.read(|state| {
+        (
+            state.cluster.is_some_and(|cluster| entry.is_from(cluster)),
+            state.vms.contains_key(&entry.vm),
+        )
+    });
+    if is_own && has_vm {
+        // Only the VM's node knows that no backup needs the chunks at this moment.
+        return server
+            .add_job(context, entry.vm, JobTask::DeleteBackup(name, id))
+            .await
+            .map(|job| Json(Some(job)));
+    }
+    if !is_own && !query.force {
+        let text = format!(
+            "another cluster has made backup {id}: delete it there, or add --force if that cluster is gone"
+        );
+        return Err(Fault::new(FaultKind::Conflict, text));
+    }
+
+    let store = entry.store.clone();
+    let vm = server.call_target(&name, move || {
+        Ok(store.manifest(id).ok().map(|it| it.vm.name))
+    });
+    let access = DataAccess::DeleteBackup(name.clone(), id, vm.await?);
+    // The deletion may take effect after its time limit, so the entry is made where it ends.
+    let store = entry.store.clone();
+    let recorder = server.clone();
+    let delete = move || {
+        store.delete(&[id])?;
+        recorder.record_access(context.caller.0, access);
+        Ok(())
+    };
+    server.call_target(&name, delete).await?;
+    tokio::spawn(async move {
+        if let Err(fault) = server
+            .on_target(&name, move || {
+                entry.store.free_space(&Progress::new(|| Ok(())))
+            })
+            .await
+        {
+            tracing::warn!(%fault, "cannot free the space of a deleted backup");
+        }
+    });
+    Ok(Json(None))
+}

@@ -1,0 +1,272 @@
+//! Notices of changes, which spare dashboards from polling.
+//!
+//! Each node notices the changes of its own data. The queried node follows the nodes that have the data, and sends one
+//! notice for all changes of a short time. A notice has no content: the client reads the data as usual.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::response::Response;
+use blixard_api::{ChangeView, Fault, Followed, PeerView};
+use blixard_core::{EndpointId, HEALTHY_WITHIN_MS, NodeId};
+use blixard_runtime::backoff;
+use futures::StreamExt;
+use futures::future::join_all;
+use http_body_util::BodyExt;
+use serde::Deserialize;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::sleep;
+
+use super::peers;
+use crate::api::messages::request::{Query, RequestContext};
+use crate::api::messages::response::streamed;
+use crate::api::services::peer_client;
+use crate::api::state::Server;
+use crate::api::state::server::endpoint_of;
+use crate::transfers::TransferState;
+
+/// Shortest time between two notices.
+const NOTICE_GAP: Duration = Duration::from_millis(100);
+/// Interval at which a node compares figures that change continuously with those of its last notice.
+const COMPARE_EVERY: Duration = Duration::from_secs(1);
+/// The same for paths, whose rates and losses are averages over a minute.
+const COMPARE_PATHS_EVERY: Duration = Duration::from_secs(5);
+/// Step in which the time since the last contact with a lost node counts as a change.
+const SILENCE_STEP_MS: u64 = 10_000;
+/// Shortest and longest wait before a node that does not answer is asked again.
+const RETRY_WAITS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
+
+/// Selects the changes to follow.
+#[derive(Debug, Clone, Copy, schemars::JsonSchema, Deserialize)]
+pub(crate) struct ChangeQuery {
+    /// The data.
+    of: Followed,
+    /// Only the data of this node, for transfers, limits, paths and figures. Without a value, that of all nodes.
+    node: Option<NodeId>,
+}
+
+pub(crate) async fn watch(
+    State(server): State<Server>,
+    context: RequestContext,
+    Query(query): Query<ChangeQuery>,
+) -> Result<Response, Fault> {
+    query
+        .node
+        .map(|node| endpoint_of(&server, node))
+        .transpose()?;
+    Ok(notices(server, query, Some(context.caller.0)))
+}
+
+pub(crate) async fn watch_here(
+    State(server): State<Server>,
+    Query(query): Query<ChangeQuery>,
+) -> Response {
+    notices(
+        server,
+        ChangeQuery {
+            node: None,
+            ..query
+        },
+        None,
+    )
+}
+
+/// Streams notices until the reader disconnects. With a client, they include the changes of other nodes.
+fn notices(server: Server, query: ChangeQuery, client: Option<EndpointId>) -> Response {
+    let (send, lines) = mpsc::channel(1);
+    tokio::spawn(async move {
+        let Ok(line) = serde_json::to_string(&ChangeView { of: query.of }) else {
+            return;
+        };
+        let changed = Notify::new();
+        let is_shared = matches!(query.of, Followed::Cluster | Followed::Documents);
+        let here = async {
+            if is_shared || query.node.is_none_or(|node| node == server.inner.me) {
+                follow_here(&server, query.of, &changed).await;
+            }
+        };
+        let elsewhere = async {
+            if let Some(client) = client {
+                follow_others(&server, query, client, &changed).await;
+            }
+        };
+        let sending = async {
+            while send.send(Ok(format!("{line}\n").into())).await.is_ok() {
+                sleep(NOTICE_GAP).await;
+                changed.notified().await;
+            }
+        };
+        // In this order, this node watches its data before the first notice makes the client read it.
+        tokio::select! {
+            _ = async { tokio::join!(biased; here, elsewhere, sending) } => {}
+            () = send.closed() => {}
+        }
+    });
+    streamed(lines, "application/x-ndjson")
+}
+
+/// Signals each change of this node's own data.
+async fn follow_here(server: &Server, of: Followed, changed: &Notify) {
+    let inner = &server.inner;
+    match of {
+        Followed::Documents => follow_watch(inner.documents.changes(), changed).await,
+        Followed::Limits => follow_watch(inner.transfers.watch_settings(), changed).await,
+        Followed::Figures => follow_watch(inner.history.recorded(), changed).await,
+        Followed::Paths => compare(COMPARE_PATHS_EVERY, || paths(server), changed).await,
+        Followed::Transfers => {
+            let progress = || {
+                let running = inner
+                    .transfers
+                    .list()
+                    .into_iter()
+                    .filter(|(_, it)| it.state == TransferState::Running);
+                running
+                    .map(|(_, it)| (it.progress.bytes_done, it.bytes_per_s))
+                    .collect::<Vec<_>>()
+            };
+            tokio::join!(
+                follow_watch(inner.transfers.changed(), changed),
+                compare(COMPARE_EVERY, progress, changed)
+            );
+        }
+        _ => {
+            let applied = async {
+                let mut applied = inner.raft.watch();
+                loop {
+                    applied.changed().await;
+                    changed.notify_one();
+                }
+            };
+            // A cluster that loses its majority applies nothing more.
+            let contact = || {
+                let group = inner.raft.view();
+                let lost = group
+                    .silent_ms
+                    .iter()
+                    .filter(|(_, ms)| ms.is_none_or(|ms| ms > HEALTHY_WITHIN_MS));
+                let (lost, times): (Vec<NodeId>, Vec<Option<u64>>) =
+                    lost.map(|(node, ms)| (*node, *ms)).unzip();
+                (
+                    group.leader,
+                    lost,
+                    times
+                        .into_iter()
+                        .max()
+                        .flatten()
+                        .map(|ms| ms / SILENCE_STEP_MS),
+                )
+            };
+            tokio::join!(applied, compare(COMPARE_EVERY, contact, changed));
+        }
+    }
+}
+
+async fn follow_watch<T>(mut source: watch::Receiver<T>, changed: &Notify) {
+    while source.changed().await.is_ok() {
+        changed.notify_one();
+    }
+}
+
+/// Signals whenever a value differs from the one before.
+async fn compare<T: PartialEq>(every: Duration, read: impl Fn() -> T, changed: &Notify) {
+    let mut before = read();
+    loop {
+        sleep(every).await;
+        if std::mem::replace(&mut before, read()) != before {
+            changed.notify_one();
+        }
+    }
+}
+
+/// Returns this node's paths with rounded figures, so that noise is no change.
+fn paths(server: &Server) -> Vec<impl PartialEq + use<>> {
+    // Keeps the two highest bits.
+    let rounded = |figure: u64| {
+        figure
+            .checked_ilog2()
+            .map(|bits| (bits, figure >> bits.saturating_sub(1)))
+    };
+    let summary = |peer: PeerView| {
+        let figures = [
+            peer.round_trip_us.unwrap_or(0),
+            peer.sent_bytes_per_s,
+            peer.received_bytes_per_s,
+        ];
+        (
+            peer.node,
+            peer.path,
+            peer.via,
+            peer.path_reason,
+            peer.lost_permille,
+            figures.map(rounded),
+        )
+    };
+    peers::views(server).into_iter().map(summary).collect()
+}
+
+/// Signals each change on the other nodes that have the data. For the cluster, that is the leader.
+async fn follow_others(server: &Server, query: ChangeQuery, client: EndpointId, changed: &Notify) {
+    let raft = &server.inner.raft;
+    let sources = || {
+        let leader = raft.view().leader;
+        let has_data = |node: NodeId| match query.of {
+            Followed::Documents => false,
+            Followed::Cluster => Some(node) == leader,
+            _ => query.node.is_none_or(|only| only == node),
+        };
+        raft.read(|state| {
+            let others = state
+                .nodes
+                .values()
+                .filter(|node| node.id != server.inner.me && has_data(node.id));
+            others
+                .map(|node| (node.id, node.endpoint))
+                .collect::<BTreeMap<_, _>>()
+        })
+    };
+    loop {
+        let followed = sources();
+        let replaced = async {
+            while sources() == followed {
+                sleep(COMPARE_EVERY).await;
+            }
+        };
+        let following = async {
+            join_all(
+                followed
+                    .values()
+                    .map(|peer| follow_member(server, *peer, client, query.of, changed)),
+            )
+            .await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            () = replaced => changed.notify_one(),
+            () = following => {}
+        }
+    }
+}
+
+/// Signals each notice of a member, and each loss of the connection to it. Never returns.
+async fn follow_member(
+    server: &Server,
+    peer: EndpointId,
+    client: EndpointId,
+    of: Followed,
+    changed: &Notify,
+) {
+    let mut failures = 0;
+    loop {
+        if let Ok(answer) = peer_client::changes(server, peer, client, of).await {
+            let mut notices = answer.into_body().into_data_stream();
+            while let Some(Ok(_)) = notices.next().await {
+                failures = 0;
+                changed.notify_one();
+            }
+            changed.notify_one();
+        }
+        failures += 1;
+        sleep(backoff::after(failures, RETRY_WAITS.0, RETRY_WAITS.1)).await;
+    }
+}

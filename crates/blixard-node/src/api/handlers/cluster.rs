@@ -1,0 +1,304 @@
+//! Requests about the cluster and its nodes.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use axum::extract::State;
+use blixard_core::{BlobHash, Change, DiskId, NodeId, Settings, elections};
+
+use crate::api::messages::body::Body;
+use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
+use crate::api::messages::response::{EncodedJson, Json};
+use crate::api::services::peer_client::STATUS_TIMEOUT;
+use crate::api::services::view::{GroupStatus, margin};
+use crate::api::state::Server;
+use blixard_api::{
+    ClusterView, Fault, FaultKind, LevelView, NodeState, NodeView, RemoveNode, ZoneView,
+};
+use blixard_runtime::clock;
+
+/// Time for which a node waits for the leader's answer to its own removal, before it also asks the other members.
+const ASK_MEMBERS_AFTER: Duration = Duration::from_millis(500);
+/// Time for which a forced removal waits for a failover, and the interval at which it checks.
+const FAILOVER_WAIT_MAX: Duration = Duration::from_secs(15);
+const FAILOVER_POLL: Duration = Duration::from_millis(100);
+
+#[derive(Debug, schemars::JsonSchema, serde::Deserialize)]
+pub(crate) struct Digest {
+    /// False to get zeros for `state_digest`. The digest takes time for each VM, during which the node applies nothing.
+    digest: Option<bool>,
+}
+
+pub(crate) async fn show(
+    State(server): State<Server>,
+    Query(freshness): Query<Freshness>,
+    Query(Digest { digest }): Query<Digest>,
+) -> Result<EncodedJson, Fault> {
+    catch_up(&server, freshness).await;
+    view(&server, digest.unwrap_or(true)).await
+}
+
+/// Waits for a current state, but only briefly: the status matters most when there is no quorum.
+async fn catch_up(server: &Server, freshness: Freshness) {
+    if !freshness.stale {
+        let _ = tokio::time::timeout(STATUS_TIMEOUT, server.read_or_fall_back()).await;
+    }
+}
+
+pub(crate) async fn level(
+    State(server): State<Server>,
+    Query(freshness): Query<Freshness>,
+) -> Result<Json<LevelView>, Fault> {
+    catch_up(&server, freshness).await;
+    Ok(Json(LevelView {
+        level: server.inner.raft.read(|state| state.level.number()),
+    }))
+}
+
+pub(crate) async fn change_settings(
+    State(server): State<Server>,
+    Body(context, settings): Body<Settings>,
+) -> Result<EncodedJson, Fault> {
+    server
+        .change(context, Change::ChangeSettings(settings))
+        .await?;
+    view(&server, true).await
+}
+
+pub(crate) async fn leave(
+    State(server): State<Server>,
+    Body(context, request): Body<RemoveNode>,
+) -> Result<Json<NodeId>, Fault> {
+    let me = server.inner.me;
+    remove_node(&server, context.on_node(me), me, request.force).await?;
+    Ok(Json(me))
+}
+
+pub(crate) async fn remove(
+    State(server): State<Server>,
+    Path(node): Path<NodeId>,
+    Body(context, request): Body<RemoveNode>,
+) -> Result<Json<()>, Fault> {
+    if request.force {
+        // After that time, apply says what prevents the removal.
+        let _ = tokio::time::timeout(FAILOVER_WAIT_MAX, await_failover(&server, node)).await;
+    }
+    remove_node(&server, context, node, request.force)
+        .await
+        .map(Json)
+}
+
+pub(crate) async fn losses(
+    State(server): State<Server>,
+    Path(node): Path<NodeId>,
+) -> Result<Json<Vec<String>>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let reachable = reachable_nodes(&server).await;
+    let copies = copies_on(&server, node, &reachable).await;
+    server.inner.raft.read(|state| {
+        state
+            .nodes
+            .get(&node)
+            .ok_or(blixard_core::Rejection::UnknownNode(node))?;
+        let listed = copies.clone().unwrap_or_default();
+        let mut losses = state.losses_of_removal(node, &reachable, &listed);
+        if let Err(risk) = &copies {
+            losses.push(format!(
+                "Node {node} does not list its trash, which may have {risk}."
+            ));
+        }
+        Ok(Json(losses))
+    })
+}
+
+/// Returns the nodes that the leader hears, or without its view, those that the state knows of no loss of.
+async fn reachable_nodes(server: &Server) -> BTreeSet<NodeId> {
+    let seen = server.group_status().await;
+    if seen.by_leader {
+        return seen.reachable;
+    }
+    server.inner.raft.read(blixard_core::State::nodes_in_reach)
+}
+
+/// Returns the disks of which a node has an intact copy, also in its trash.
+///
+/// # Errors
+/// What the trash may have, if the node does not list it while a disk is out of reach.
+async fn copies_on(
+    server: &Server,
+    node: NodeId,
+    reachable: &BTreeSet<NodeId>,
+) -> Result<BTreeSet<DiskId>, String> {
+    if reachable.contains(&node)
+        && let Ok(disks) = server.inner.replicas.copies_at(node).await
+    {
+        return Ok(disks);
+    }
+    let raft = &server.inner.raft;
+    let risk = raft.read(|state| state.risk_of_unlisted_trash(node, reachable));
+    risk.map_or(Ok(BTreeSet::new()), Err)
+}
+
+/// Waits until the protected VMs of another node have moved, or cannot move.
+async fn await_failover(server: &Server, node: NodeId) {
+    let is_due = |state: &blixard_core::State| {
+        let is_stranded = |vm| {
+            state
+                .availability
+                .protections
+                .get(vm)
+                .is_some_and(|it| it.obstacle.is_some())
+        };
+        state
+            .movable_vms(&[node].into())
+            .iter()
+            .any(|vm| !is_stranded(&vm.id))
+    };
+    while server.inner.raft.read(is_due) && server.inner.me != node {
+        tokio::time::sleep(FAILOVER_POLL).await;
+    }
+}
+
+async fn remove_node(
+    server: &Server,
+    context: RequestContext,
+    node: NodeId,
+    force: bool,
+) -> Result<(), Fault> {
+    if !force && server.earlier_answer(context).is_none() {
+        // The state learns only after seconds that a node is lost.
+        let reachable = reachable_nodes(server).await;
+        let copies = copies_on(server, node, &reachable).await;
+        let listed = copies.clone().unwrap_or_default();
+        let raft = &server.inner.raft;
+        raft.read(|state| state.check_last_copies(node, &reachable, &listed))?;
+        copies.map_err(|risk| {
+            blixard_core::Rejection::Impossible(format!(
+                "node {node} does not list its trash, which may have {risk}: try again when it answers, or add --force"
+            ))
+        })?;
+    }
+    let own_departure = async {
+        tokio::time::sleep(ASK_MEMBERS_AFTER).await;
+        server.inner.departure.confirmed().await;
+    };
+    tokio::select! {
+        () = own_departure, if node == server.inner.me => Ok(()),
+        answer = server.change(context, Change::RemoveNode { node, force }) => match answer {
+            // A removed node stops its consensus, which ends the wait for the leader with a fault.
+            Err(_) if node == server.inner.me && server.inner.departure.is_confirmed() => Ok(()),
+            answer => answer.map(drop),
+        },
+    }
+}
+
+async fn view(server: &Server, has_digest: bool) -> Result<EncodedJson, Fault> {
+    let seen = server.group_status().await;
+    let look = move |state: &blixard_core::State, applied| {
+        let group = &seen.group;
+        let cluster_id = state.cluster.ok_or_else(|| {
+            Fault::new(
+                FaultKind::Unavailable,
+                "this node is not part of a cluster yet",
+            )
+        })?;
+        let nodes = state.nodes.values().map(|node| NodeView {
+            id: node.id,
+            endpoint_id: node.endpoint,
+            addresses: node.addresses.clone(),
+            relay_url: node.relay_url.clone(),
+            role: group.role(node.id),
+            state: node_state(&seen, node.id),
+            last_contact_ms: last_contact_ms(&seen, node.id),
+            capacity: node.capacity.allocatable(),
+            used: state.used_on(node.id),
+            vms: state.count_vms_on(node.id),
+            labels: node.labels.clone(),
+            version: node.version.clone(),
+            hypervisor: state
+                .moves
+                .hypervisors
+                .get(&node.id)
+                .filter(|_| !node.is_witness())
+                .map(Into::into),
+            name: node
+                .labels
+                .get("name")
+                .or(state.host_names.get(&node.id))
+                .cloned(),
+        });
+        let nodes: Vec<NodeView> = nodes.collect();
+        let reachable = seen
+            .by_leader
+            .then(|| group.voters.intersection(&seen.reachable).count());
+        let zones = state
+            .zones(&group.voters, &seen.reachable)
+            .into_iter()
+            .map(|zone| ZoneView {
+                name: zone.name.map(str::to_owned),
+                nodes: zone.nodes.len(),
+                voters: zone.voters.len(),
+                is_spare: seen.by_leader.then_some(zone.is_spare),
+            });
+        Ok(ClusterView {
+            cluster_id,
+            seen_by: group.node,
+            leader: group.leader,
+            term: elections(group.term),
+            voters: group.voters.len(),
+            voters_changing: group.changing,
+            voters_reachable: reachable,
+            margin: margin(group.voters.len(), reachable, group.changing),
+            settings: state.settings,
+            nodes,
+            zones: zones.collect(),
+            vms: state.vms.len(),
+            vms_unknown: (seen
+                .contacts
+                .silent
+                .keys()
+                .flat_map(|node| state.vms_on(*node)))
+            .filter(|vm| seen.contacts.unknown_since(vm).is_some())
+            .count(),
+            images: state.images.len(),
+            state_digest: BlobHash(if has_digest { state.digest() } else { [0; 32] }),
+            applied,
+        })
+    };
+    if has_digest {
+        server.long_response(look).await
+    } else {
+        Ok(EncodedJson::of(&server.inner.raft.read_with_index(look)?))
+    }
+}
+
+fn last_contact_ms(seen: &GroupStatus, node: NodeId) -> Option<u64> {
+    if node == seen.group.node || seen.contacts.answering.contains_key(&node) {
+        return Some(0);
+    }
+    let by_leader = seen
+        .group
+        .silent_ms
+        .get(&node)
+        .copied()
+        .flatten()
+        .filter(|_| seen.by_leader);
+    let last_report = seen
+        .contacts
+        .silent
+        .get(&node)
+        .filter(|_| node_state(seen, node) == NodeState::Unreachable);
+    by_leader.or_else(|| last_report.map(|at| clock::now().since_ms(*at)))
+}
+
+fn node_state(seen: &GroupStatus, node: NodeId) -> NodeState {
+    if seen.reachable.contains(&node) || seen.contacts.answering.contains_key(&node) {
+        return NodeState::Ready;
+    }
+    match seen.group.role(node) {
+        // The leader is lost, and the probes have no result yet.
+        _ if !seen.contacts.silent.contains_key(&node) => NodeState::Unknown,
+        None => NodeState::Joining,
+        Some(_) => NodeState::Unreachable,
+    }
+}

@@ -1,0 +1,209 @@
+//! Requests about the definitions of VMs. One request creates or changes a VM with one command.
+
+use axum::extract::State;
+use blixard_core::{Answer, Change, ClientRole, FirstBoot, Vm, VmId, VmName};
+
+use crate::api::messages::body::Body;
+use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
+use crate::api::messages::response::{EncodedJson, Json};
+use crate::api::services::outage::Source;
+use crate::api::services::vm_lookup::{Labels, Page, VmFreshness, deleted, look_up, no_such};
+use crate::api::state::Server;
+use blixard_api::{
+    DefinedView, DefinitionView, DeleteDefinition, Effect, Fault, FaultKind, PutDefinition,
+    first_boot,
+};
+
+pub(crate) async fn list(
+    State(server): State<Server>,
+    context: RequestContext,
+    Query(freshness): Query<VmFreshness>,
+    Query(labels): Query<Labels>,
+    Query(page): Query<Page>,
+) -> Result<(Source, EncodedJson), Fault> {
+    let source = freshness.wait(&server).await?;
+    let views = server.long_response(move |state, _| {
+        Ok(Vec::from_iter(
+            page.of(state, &labels)
+                .into_iter()
+                .map(|vm| view(state, vm, context)),
+        ))
+    });
+    Ok((source, views.await?))
+}
+
+pub(crate) async fn show(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(name): Path<VmName>,
+    Query(freshness): Query<VmFreshness>,
+) -> Result<(Source, Json<DefinitionView>), Fault> {
+    let source = freshness.wait(&server).await?;
+    let id = look_up(&server, &name, source)?.id;
+    let found = server
+        .inner
+        .raft
+        .read(|state| Some(view(state, state.vms.get(&id)?, context)));
+    Ok((source, Json(found.ok_or_else(deleted)?)))
+}
+
+/// Returns a definition as the caller may see it. User data often holds passwords.
+fn view(state: &blixard_core::State, vm: &Vm, context: RequestContext) -> DefinitionView {
+    let mut view = DefinitionView::new(vm.id, state.definition(vm).into_owned());
+    view.deleting = vm.desired.deleting;
+    if state
+        .client_may(context.caller.0, ClientRole::Operator)
+        .is_err()
+    {
+        view.definition.first_boot.user_data = None;
+    }
+    view
+}
+
+pub(crate) async fn put(
+    State(server): State<Server>,
+    Path(name): Path<VmName>,
+    Body(context, request): Body<PutDefinition>,
+) -> Result<Json<DefinedView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    if let Some(answer) = server.earlier_answer(context) {
+        return written(&server, answer?).map(Json);
+    }
+
+    let present = server.inner.raft.read(|state| {
+        state
+            .vm_named(&name)
+            .map(|vm| (vm.id, state.definition(vm).first_boot.clone()))
+            .filter(|_| !request.only_new)
+    });
+    check_conditions(&name, &request, present.as_ref().map(|(id, _)| *id))?;
+    let (id, old) = present.map_or((None, FirstBoot::default()), |(id, old)| (Some(id), old));
+    let warning = first_boot::check(
+        &request.definition.first_boot,
+        &old,
+        !request.unchecked_user_data,
+    );
+    let warning = warning.map_err(|error| Fault::invalid_field("definition.first_boot", error))?;
+
+    let mut command = server.define_command(id, request.definition, &old).await?;
+    command.revision = request.revision;
+    command.start = request.start && id.is_none();
+    let planned = server.check_definition(&command)?.map(|plan| {
+        DefinedView::new(
+            command.is_new,
+            plan.differences().to_vec(),
+            plan.definition().clone(),
+        )
+    });
+    let id = command.id;
+    let field = server
+        .inner
+        .raft
+        .read(|state| state.invalid_field(&command));
+    let with_field = |fault: Fault| match field {
+        Some(field) if fault.kind == FaultKind::BadRequest => {
+            Fault::invalid_field(format!("definition.{field}"), fault)
+        }
+        _ => fault,
+    };
+    let change = server.inner.raft.read(|state| state.change_for(command))?;
+
+    let mut defined = match planned {
+        Ok(mut planned) if planned.effect == Effect::Unchanged => {
+            planned.vm = server.written_vm(id).filter(|_| !request.dry_run);
+            planned
+        }
+        planned if request.dry_run => {
+            server.inner.raft.read(|state| state.check_level(&change))?;
+            planned.map_err(Fault::from).map_err(with_field)?
+        }
+        // Apply repeats a rejection, and records it in the audit trail.
+        _ => {
+            let answer = server.change(context, change).await;
+            written(&server, answer.map_err(with_field)?)?
+        }
+    };
+    defined.warnings.extend(warning.map(str::to_owned));
+    Ok(Json(defined))
+}
+
+/// Checks that a request fits the VM that has the name of its path, if there is one.
+fn check_conditions(
+    name: &VmName,
+    request: &PutDefinition,
+    present: Option<VmId>,
+) -> Result<(), Fault> {
+    let expects_vm = request.id.is_some() || request.revision.is_some();
+    match present {
+        _ if expects_vm && request.only_new => Err(Fault::bad_request(
+            "`only_new` excludes `id` and `revision`",
+        )),
+        Some(id) => check_id(name, id, request.id),
+        None if expects_vm => Err(no_such(name)),
+        None if request.definition.name != *name => Err(Fault::bad_request(format!(
+            "the path names {name} and the definition {}: only an existing VM can be renamed",
+            request.definition.name
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn check_id(name: &VmName, id: VmId, expected: Option<VmId>) -> Result<(), Fault> {
+    if expected.is_none_or(|expected| expected == id) {
+        return Ok(());
+    }
+    Err(Fault::new(
+        FaultKind::Conflict,
+        format!("another VM has the name {name} now, with the id {id}: read it again"),
+    ))
+}
+
+/// Returns the result of a command that was applied.
+fn written(server: &Server, answer: Answer) -> Result<DefinedView, Fault> {
+    let (id, is_new, differences) = match answer {
+        Answer::Vm { id, .. } => (id, true, Vec::new()),
+        Answer::Redefined { id, differences } => (id, false, differences),
+        _ => return Err(Fault::wrong_answer()),
+    };
+    let definition = server
+        .inner
+        .raft
+        .read(|state| Some(state.definition(state.vms.get(&id)?).into_owned()));
+    let mut view = DefinedView::new(is_new, differences, definition.ok_or_else(deleted)?);
+    view.vm = Some(server.written_vm(id).ok_or_else(deleted)?);
+    Ok(view)
+}
+
+pub(crate) async fn delete(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(name): Path<VmName>,
+    Query(conditions): Query<DeleteDefinition>,
+) -> Result<Json<()>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    if let Some(answer) = server
+        .earlier_answer(context)
+        .filter(|_| !conditions.dry_run)
+    {
+        return answer.map(|_| Json(()));
+    }
+
+    let id = look_up(&server, &name, Source::AsRequested)?.id;
+    check_id(&name, id, conditions.id)?;
+    let change = conditions
+        .revision
+        .map_or(Change::DeleteVm(id), |revision| Change::DeleteVmAt {
+            id,
+            revision,
+        });
+    if conditions.dry_run {
+        server.inner.raft.read(|state| {
+            state
+                .check_level(&change)
+                .and(state.check_deletion(id, conditions.revision))
+        })?;
+    } else {
+        server.change(context, change).await?;
+    }
+    Ok(Json(()))
+}

@@ -1,0 +1,351 @@
+//! Requests for health checks of a node. This module collects the facts, and `doctor/` evaluates them.
+
+use std::net::SocketAddr;
+
+use axum::extract::State;
+use blixard_core::{EndpointId, EventKind, Network, NodeId, Role};
+use futures::StreamExt;
+
+use super::{queue, reach};
+use crate::api::join::last_key_conflict;
+use crate::api::messages::response::Json;
+use crate::api::services::view::margin;
+use crate::api::state::{HostChecks, Server};
+use crate::doctor::{
+    self, Checkup, Disks, Facts, Group, Host, Lan, Net, Peer, Protection, Router, SubnetConflict,
+    Transfer, backup_findings,
+};
+use blixard_api::{Fault, PingView, QueuedState, bootstrap};
+use blixard_runtime::clock;
+use blixard_runtime::tasks;
+use blixard_transport::{PathKind, Protocol};
+
+/// Most nodes that are probed at once.
+const CONCURRENT_PROBES_MAX: usize = 128;
+/// Most addresses of an unresponsive node whose TCP ports are probed.
+const TCP_PROBES_MAX: usize = 4;
+/// Period over which elections are counted.
+const HOUR_MS: u64 = 3_600_000;
+
+/// Runs all health checks of this node.
+pub(crate) async fn doctor(State(server): State<Server>) -> Result<Json<Checkup>, Fault> {
+    let HostChecks { data_dir, probe } = server.inner.host_checks.clone();
+    let host = tasks::blocking(move || Host::probe(&data_dir, probe.hypervisor(), true));
+    let (host, net, group) = tokio::join!(host, probe_network(&server), group(&server));
+    let stuck = queue::local_view(&server)
+        .transfers
+        .into_iter()
+        .filter_map(|queued| {
+            let failure = match queued.state {
+                QueuedState::Failed => {
+                    Some(queued.failure.unwrap_or_else(|| "it failed".to_owned()))
+                }
+                QueuedState::Paused => None,
+                QueuedState::Queued | QueuedState::Running => return None,
+            };
+            Some(Transfer {
+                image: queued.image.to_string(),
+                failure,
+            })
+        });
+    let key_conflict = last_key_conflict(server.inner.transport.id());
+    let mut host = host.map_err(anyhow::Error::from)?;
+    host.emulated = emulated_vms(&server);
+    let mut router = router(&server).await;
+    // A node starts its own router only for its first guest.
+    if let (None, Ok(hypervisor)) = (&router.failure, &host.hypervisor) {
+        router.failure = doctor::router_failure(hypervisor);
+    }
+    let earlier_logins = server.inner.raft.read(|state| {
+        let here = state
+            .vms_with_earlier_login()
+            .filter(|vm| vm.placement.is_some_and(|at| at.node == server.inner.me));
+        here.map(|vm| vm.name.clone()).collect()
+    });
+    let facts = Facts {
+        host,
+        disks: disks(&server).await,
+        protection: protection(&server),
+        router,
+        earlier_logins,
+        net,
+        group,
+        key_conflict,
+        transfers: stuck.collect(),
+    };
+    Ok(Json(Checkup {
+        node: Some(server.inner.me),
+        findings: doctor::evaluate(&facts),
+    }))
+}
+
+fn emulated_vms(server: &Server) -> Vec<blixard_core::VmName> {
+    server.inner.raft.read(|state| {
+        state
+            .vms_on(server.inner.me)
+            .filter(|vm| vm.should_run())
+            .filter(|vm| {
+                state
+                    .runs
+                    .reports
+                    .get(&vm.id)
+                    .is_some_and(|run| run.is_emulated)
+            })
+            .map(|vm| vm.name.clone())
+            .collect()
+    })
+}
+
+fn protection(server: &Server) -> Protection {
+    let vms = server.inner.raft.read(|state| {
+        let is_here = |at: blixard_core::Placement| at.node == server.inner.me;
+        let gaps = state.protection_gaps(|vm| vm.should_run() && vm.placement.is_some_and(is_here));
+        gaps.into_iter()
+            .filter_map(|(vm, gap)| Some((state.vms.get(&vm)?.name.clone(), gap)))
+            .collect()
+    });
+    Protection {
+        vms,
+        failures: server.inner.availability.failures(),
+    }
+}
+
+async fn router(server: &Server) -> Router {
+    let user_mode = server.inner.raft.read(|state| {
+        let running = state.vms_on(server.inner.me).filter(|vm| vm.should_run());
+        running
+            .filter(|vm| !state.definition(vm).card().is_private())
+            .map(|vm| vm.name.clone())
+            .collect()
+    });
+    let status = server.inner.network.status();
+    let ports = status.ports.into_iter().map(|(_, reason)| reason).collect();
+    let fallbacks = server.inner.network.fallbacks().await;
+    let mut lans = Vec::new();
+    for status in server.inner.network.lans().await.unwrap_or_default() {
+        let (me, name) = (server.inner.me, status.lan.name.clone());
+        lans.push(server.inner.raft.read(|state| {
+            Lan {
+                is_used_here: state
+                    .vms_in_lan(&name)
+                    .any(|vm| vm.placement.is_some_and(|at| at.node == me)),
+                is_offered: state
+                    .nodes
+                    .keys()
+                    .any(|node| state.lans.is_offered(*node, &Network::Lan(name.clone()))),
+                is_present: status.is_present,
+                usable: status.usable,
+                definition: status.lan,
+            }
+        }));
+    }
+    let (subnet, free) = server
+        .inner
+        .raft
+        .read(|state| (state.network.subnet(), state.free_subnet()));
+    let subnet_conflict = tasks::blocking(move || SubnetConflict::find(subnet?, free)).await;
+    Router {
+        subnet_conflict: subnet_conflict.ok().flatten(),
+        lans,
+        fallbacks,
+        failure: status.failure,
+        ports,
+        guests: status.guests,
+        user_mode,
+    }
+}
+
+async fn disks(server: &Server) -> Disks {
+    let me = server.inner.me;
+    // The task of the trash logs why it cannot read the entries.
+    let mut kept_in_trash = server.inner.replicas.trash_at(me).await.unwrap_or_default();
+    kept_in_trash.retain(|entry| entry.expires_at.is_none());
+    let seen = server.group_status().await;
+    let failed_duties = server
+        .inner
+        .replicas
+        .failures()
+        .into_iter()
+        .map(|(_, reason)| reason)
+        .collect();
+    server.inner.raft.read(|state| {
+        let missing = state
+            .vms_with_missing_disk(me)
+            .map(|vm| (vm.name.clone(), vm.id))
+            .collect();
+        // A VM without a node is a matter of all nodes.
+        let vms = state.vms.values();
+        let vms = vms.filter(|vm| vm.placement.is_none_or(|placement| placement.node == me));
+        let mut disks = Disks {
+            missing,
+            kept_in_trash,
+            failed_duties,
+            backups: vms.flat_map(|vm| backup_findings(state, vm)).collect(),
+            ..Disks::default()
+        };
+
+        if seen.by_leader {
+            disks.stranded = state.ways_to_recover(&seen.reachable);
+        }
+        for group in state.groups_on(me) {
+            let replicas = state.replicas_of(&group);
+            let has_backup = group
+                .vm()
+                .is_some_and(|vm| state.points_of(vm).last_backup.is_some());
+            if !has_backup && !replicas.values().any(|replica| replica.is_whole()) {
+                disks.single_copies.push(group.name.clone());
+            }
+            if replicas.len() < usize::from(group.replicas) {
+                disks.few_replicas.push(group.name.clone());
+            }
+            disks.behind.extend(
+                replicas
+                    .into_iter()
+                    .filter(|(_, it)| it.is_behind())
+                    .map(|(node, _)| (group.name.clone(), node)),
+            );
+        }
+        disks
+    })
+}
+
+/// Checks the network of this host.
+pub(crate) async fn net(State(server): State<Server>) -> Json<Checkup> {
+    Json(Checkup {
+        node: Some(server.inner.me),
+        findings: probe_network(&server).await.findings(),
+    })
+}
+
+/// Result of probing another node.
+struct Probe {
+    node: NodeId,
+    endpoint: EndpointId,
+    ping: Result<PingView, Fault>,
+    answers_tcp: bool,
+}
+
+async fn probe_node(
+    server: &Server,
+    node: NodeId,
+    endpoint: EndpointId,
+    addresses: Vec<SocketAddr>,
+) -> Probe {
+    let ping = reach::ping_node(server, node).await;
+    let tcp_addresses = addresses
+        .into_iter()
+        .take(if ping.is_ok() { 0 } else { TCP_PROBES_MAX });
+    let answers =
+        futures::future::join_all(tcp_addresses.map(|address| answers_tcp(address, endpoint)))
+            .await;
+    Probe {
+        node,
+        endpoint,
+        ping,
+        answers_tcp: answers.contains(&true),
+    }
+}
+
+/// Returns whether a node responds over TCP. If it does, the node runs, and it is UDP that does not reach it.
+async fn answers_tcp(address: SocketAddr, endpoint: EndpointId) -> bool {
+    bootstrap::fetch(&address.to_string())
+        .await
+        .is_ok_and(|facts| facts.p2p_node_id == endpoint)
+}
+
+async fn probe_network(server: &Server) -> Net {
+    let others = server.inner.raft.read(|state| {
+        let others = state
+            .nodes
+            .values()
+            .filter(|node| node.id != server.inner.me);
+        others
+            .map(|node| (node.id, node.endpoint, node.addresses.clone()))
+            .collect::<Vec<_>>()
+    });
+    let probes = futures::stream::iter(others);
+    let probes =
+        probes.map(|(node, endpoint, addresses)| probe_node(server, node, endpoint, addresses));
+    let probes: Vec<Probe> = probes
+        .buffer_unordered(CONCURRENT_PROBES_MAX)
+        .collect()
+        .await;
+    let (transport, view) = (&server.inner.transport, server.inner.raft.view());
+    let traffic = transport.traffic();
+    let (mut peers, mut mtus) = (Vec::new(), Vec::new());
+    for Probe {
+        node,
+        endpoint,
+        ping,
+        answers_tcp,
+    } in probes
+    {
+        let with = traffic.peers.get(&endpoint);
+        let path = with.map_or(PathKind::None, |with| with.path);
+        let reason = transport.why_no_better(endpoint, path);
+        if ping.is_ok()
+            && let Ok(connection) = transport.connect(endpoint, Protocol::Peer).await
+        {
+            let used = transport
+                .candidates(&connection)
+                .await
+                .into_iter()
+                .find(|path| path.is_used);
+            mtus.extend(used.and_then(|used| used.found_mtu()));
+        }
+        peers.push(Peer {
+            node,
+            votes: matches!(view.role(node), Some(Role::Leader | Role::Voter)),
+            path,
+            silent: ping
+                .as_ref()
+                .err()
+                .map(|fault| reason.clone().unwrap_or_else(|| fault.message.clone())),
+            reason,
+            round_trip: with.and_then(|with| with.round_trip),
+            lost_permille: with.and_then(|with| with.recent.lost_permille),
+            answers_tcp,
+            clock_ahead_ms: ping
+                .ok()
+                .map(|ping| (ping.clock_ahead_ms, ping.round_trip_us / 2000 + 1)),
+        });
+    }
+    peers.sort_by_key(|peer| peer.node);
+    Net {
+        survey: transport.survey(),
+        mtus,
+        peers,
+    }
+}
+
+async fn group(server: &Server) -> Group {
+    let seen = server.group_status().await;
+    let group = &seen.group;
+    let reachable = seen
+        .by_leader
+        .then(|| group.voters.intersection(&seen.reachable).count());
+    let since = clock::now().0.saturating_sub(HOUR_MS);
+    let elections = server.inner.raft.read(|state| {
+        let late = state
+            .history
+            .events
+            .iter()
+            .rev()
+            .take_while(|event| event.at.0 >= since);
+        late.filter(|event| matches!(event.what, EventKind::LeaderChanged { .. }))
+            .count()
+    });
+    let lag = |(node, matched): (&NodeId, &u64)| (*node, group.last_log.saturating_sub(*matched));
+    Group {
+        margin: margin(group.voters.len(), reachable, group.changing),
+        voters: group.voters.len(),
+        reachable,
+        elections,
+        lag: group
+            .matched
+            .iter()
+            .filter(|(node, _)| **node != group.node)
+            .map(lag)
+            .collect(),
+    }
+}

@@ -1,0 +1,140 @@
+//! Access to running guests: tunnels to their ports and screens, logins, and live changes.
+
+use std::num::NonZeroU16;
+
+use axum::extract::{Request, State};
+use axum::response::Response;
+use blixard_api::{AdjustedView, ErrorCode, Fault, FaultKind, LogIn, LoginView};
+use blixard_core::{DataAccess, VmId, VmName};
+use blixard_hypervisor::{GuestError, TunnelEnd};
+
+use crate::api::messages::body::Body;
+use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
+use crate::api::messages::response::Json;
+use crate::api::services::forward::ById;
+use crate::api::services::outage::Source;
+use crate::api::services::vm_lookup;
+use crate::api::state::Server;
+use crate::api::state::tunnels::{accepted, require_tunnel};
+use crate::login_authority;
+use blixard_runtime::clock;
+
+/// Lifetime of a certificate. It is used at once, but the clock of a guest may be hours ahead.
+const CERTIFICATE_MS: u64 = 24 * 60 * 60 * 1000;
+
+#[derive(schemars::JsonSchema, serde::Deserialize)]
+pub(crate) struct PortQuery {
+    /// TCP port of the guest.
+    port: NonZeroU16,
+}
+
+pub(crate) async fn port(
+    State(server): State<Server>,
+    ById(vm): ById<VmId>,
+    Query(query): Query<PortQuery>,
+    request: Request,
+) -> Result<Response, Fault> {
+    tunnel(&server, vm, TunnelEnd::Port(query.port.get()), request).await
+}
+
+pub(crate) async fn screen(
+    State(server): State<Server>,
+    context: RequestContext,
+    ById(vm): ById<VmId>,
+    request: Request,
+) -> Result<Response, Fault> {
+    let response = tunnel(&server, vm, TunnelEnd::Screen, request).await?;
+    server.record_access_to(context.caller.0, vm, DataAccess::Screen);
+    Ok(response)
+}
+
+async fn tunnel(
+    server: &Server,
+    vm: VmId,
+    end: TunnelEnd,
+    request: Request,
+) -> Result<Response, Fault> {
+    require_tunnel(&request)?;
+    let (slot, agent) = (server.inner.tunnels.slot()?, server.inner.agent.clone());
+    let guest = server
+        .inner
+        .tunnels
+        .connect(&agent, vm, end)
+        .await
+        .map_err(|error| fault(server, vm, error))?;
+    let client = hyper::upgrade::on(request);
+    tokio::spawn(async move {
+        if let Err(error) = slot.serve(client, guest, agent, vm).await {
+            tracing::debug!(%vm, %error, "a tunnel failed");
+        }
+    });
+    Ok(accepted())
+}
+
+pub(crate) async fn adjust(
+    State(server): State<Server>,
+    ById(vm): ById<VmId>,
+) -> Result<Json<AdjustedView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    server
+        .inner
+        .agent
+        .adjust(vm)
+        .await
+        .map_err(|error| fault(&server, vm, error))?;
+    Ok(Json(AdjustedView {
+        not_resized: server
+            .inner
+            .agent
+            .grow(vm)
+            .await
+            .err()
+            .map(|error| error.to_string()),
+    }))
+}
+
+pub(crate) fn fault(server: &Server, vm: VmId, error: GuestError) -> Fault {
+    let name = server.inner.raft.read(|state| {
+        state
+            .vms
+            .get(&vm)
+            .map_or_else(|| vm.to_string(), |vm| vm.name.to_string())
+    });
+    let (code, text) = match error {
+        GuestError::NotRunning => (
+            ErrorCode::NotRunning,
+            format!("vm {name} does not run: `blixard vm start {name}` starts it"),
+        ),
+        GuestError::NeedsRestart(reason) => (
+            ErrorCode::NeedsRestart,
+            format!("{reason}: run `blixard vm restart {name}`"),
+        ),
+        error => (ErrorCode::Conflict, format!("vm {name}: {error}")),
+    };
+    Fault::with_code(FaultKind::Conflict, code, text)
+}
+
+pub(crate) async fn log_in(
+    State(server): State<Server>,
+    Path(name): Path<VmName>,
+    Body(context, request): Body<LogIn>,
+) -> Result<(Source, Json<LoginView>), Fault> {
+    let key = request
+        .key
+        .parse()
+        .map_err(|error| Fault::invalid_field("key", format!("key: {error}")))?;
+    let ((source, vm), client) = (vm_lookup::find(&server, &name).await?, context.caller.0);
+    let login = server.inner.raft.read(|state| login_authority::trusted(state, &vm)).ok_or_else(|| {
+        let text = format!("vm {name} was created with --no-login: log in with a key of your own, as USER@{name}");
+        Fault::new(FaultKind::Conflict, text)
+    })?;
+    let mut nonce = [0; 32];
+    getrandom::fill(&mut nonce).map_err(|error| Fault::new(FaultKind::Internal, error))?;
+    server.record_access(client, DataAccess::Login(name));
+    let (holder, end) = (
+        format!("blixard client {client}"),
+        clock::now().plus_ms(CERTIFICATE_MS),
+    );
+    let certificate = login_authority::key(login, vm.id).certificate(key, &holder, end, nonce);
+    Ok((source, Json(LoginView { certificate })))
+}

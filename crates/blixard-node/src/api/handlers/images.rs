@@ -1,0 +1,524 @@
+//! Requests about images: upload blobs, create images from them, list, export and delete images.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body as RawBody;
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+use blixard_core::{
+    Answer, BlobHash, Change, DiskFormat, DiskPart, Image, ImageName, Manifest, Node, NodeId, Part,
+    Prefetch,
+};
+use blixard_hypervisor::InspectError;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::{Stream, TryFutureExt, TryStreamExt};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use http_body_util::BodyExt;
+
+use crate::agent::FreeSpaceError;
+use crate::api::messages::body::Body;
+use crate::api::messages::faults::no_image;
+use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
+use crate::api::messages::response::{BYTES, Json};
+use crate::api::services::view::GroupStatus;
+use crate::api::state::Server;
+use crate::api::state::uploads::Upload;
+use blixard_api::{
+    AddImage, BlobView, BootView, Fault, FaultKind, FileOffer, ImageSource, ImageView, PrefetchView,
+};
+use blixard_blobs::{ImportError, ImportedBlob};
+use blixard_runtime::clock;
+use blixard_runtime::metrics::outcome;
+
+/// Program that checks disks in addition to Blixard's own check.
+const QEMU_IMG: &str = "qemu-img";
+/// Most uploads that wait to become part of an image.
+const UPLOADS_MAX: usize = 64;
+/// Amount of space that is freed at a time during an upload. It is large enough to cost little, and small enough to
+/// fill the cache up to its limit.
+const SPACE_STEP_BYTES: u64 = 4 << 20;
+/// Time after which an upload is dropped if no image uses it.
+const UPLOAD_KEPT: Duration = Duration::from_secs(3600);
+
+pub(crate) async fn upload(
+    State(server): State<Server>,
+    body: RawBody,
+) -> Result<Json<BlobView>, Fault> {
+    store_upload(
+        &server,
+        TryStreamExt::map_err(body.into_data_stream(), std::io::Error::other),
+    )
+    .await
+    .map(Json)
+}
+
+pub(crate) async fn upload_file(
+    State(server): State<Server>,
+    Body(_, offer): Body<FileOffer>,
+) -> Result<Json<BlobView>, Fault> {
+    let (file, mut progress) = offer.take().await.map_err(|error| {
+        Fault::not_found(format!(
+            "no file is offered on this host ({error}): send its content to POST /v1/blobs"
+        ))
+    })?;
+    let mut reserve = space_reserver(&server);
+    let admit = move |bytes| {
+        let (reported, reserved) = (progress.add(bytes), reserve(bytes));
+        async move { reported.and(reserved.await) }
+    };
+    keep_upload(&server, server.inner.images.import_file(file, admit))
+        .await
+        .map(Json)
+}
+
+/// Stores a blob until an image uses it.
+pub(crate) async fn store_upload(
+    server: &Server,
+    content: impl Stream<Item = std::io::Result<Bytes>> + Send,
+) -> Result<BlobView, Fault> {
+    let mut reserve = space_reserver(server);
+    let content = content.and_then(move |piece| reserve(piece.len()).map_ok(|()| piece));
+    keep_upload(server, server.inner.images.import(content)).await
+}
+
+/// Runs an import if this node takes one, and keeps its blob until an image uses it.
+async fn keep_upload(
+    server: &Server,
+    import: impl Future<Output = Result<ImportedBlob, ImportError>>,
+) -> Result<BlobView, Fault> {
+    let me = server.inner.me;
+    if server
+        .inner
+        .raft
+        .read(|state| state.nodes.get(&me).is_some_and(Node::is_witness))
+    {
+        let text =
+            format!("node {me} is a witness, which holds no images: ask another node, with --addr");
+        return Err(Fault::new(FaultKind::Conflict, text));
+    }
+    {
+        let uploads = server.inner.uploads.lock();
+        if uploads.len() >= UPLOADS_MAX {
+            let text = format!(
+                "{UPLOADS_MAX} uploads wait to become part of an image: add the images first"
+            );
+            return Err(Fault::new(FaultKind::Conflict, text));
+        }
+    }
+    let imported = import.await;
+    let metrics = &server.inner.metrics;
+    metrics
+        .imports
+        .get_or_create(&outcome(imported.is_ok()))
+        .inc();
+    let blob = imported.map_err(|error| match error {
+        ImportError::Source(error)
+            if error
+                .get_ref()
+                .is_some_and(|error| error.is::<FreeSpaceError>()) =>
+        {
+            Fault::new(FaultKind::Conflict, error)
+        }
+        ImportError::Source(_) => {
+            Fault::bad_request(format!("the upload was interrupted: {error}"))
+        }
+        ImportError::Empty => Fault::bad_request(error),
+        other => Fault::new(
+            FaultKind::Internal,
+            format!("{:#}", anyhow::Error::from(other)),
+        ),
+    })?;
+    metrics.imported_bytes.inc_by(blob.bytes);
+    let view = BlobView {
+        hash: blob.hash,
+        bytes: blob.bytes,
+    };
+    server.inner.uploads.add(blob);
+    let inner = Arc::downgrade(&server.inner);
+    tokio::spawn(async move {
+        tokio::time::sleep(UPLOAD_KEPT).await;
+        if let Some(inner) = inner.upgrade() {
+            inner.uploads.drop_older_than(UPLOAD_KEPT);
+        }
+    });
+    Ok(view)
+}
+
+/// Returns a function that frees space for the next bytes of an upload. Its total size is not known in advance.
+fn space_reserver(
+    server: &Server,
+) -> impl FnMut(usize) -> BoxFuture<'static, std::io::Result<()>> + Send + use<> {
+    let (agent, images, mut reserved_bytes) = (
+        server.inner.agent.clone(),
+        server.inner.images.clone(),
+        0u64,
+    );
+    move |bytes| {
+        let bytes = bytes as u64;
+        let wanted_bytes = (reserved_bytes < bytes).then_some(bytes.max(SPACE_STEP_BYTES));
+        reserved_bytes = wanted_bytes.unwrap_or(reserved_bytes).saturating_sub(bytes);
+        let (agent, coming_bytes) = (agent.clone(), images.pending_bytes());
+        Box::pin(async move {
+            let Some(wanted_bytes) = wanted_bytes else {
+                return Ok(());
+            };
+            // Adds the space that was promised to running fetches.
+            agent
+                .free_space(wanted_bytes.saturating_add(coming_bytes))
+                .await
+                .map_err(std::io::Error::other)
+        })
+    }
+}
+
+#[derive(Debug, schemars::JsonSchema, serde::Deserialize)]
+pub(crate) struct Purpose {
+    /// True for a CD or disk that need not boot.
+    #[serde(default)]
+    pub(crate) data: bool,
+}
+
+pub(crate) async fn add(
+    State(server): State<Server>,
+    Query(purpose): Query<Purpose>,
+    Body(context, request): Body<AddImage>,
+) -> Result<Json<ImageView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    if let Some(answer) = server.earlier_answer(context) {
+        // The uploads are already part of the image, and no longer found as uploads.
+        let Answer::Image(id) = answer? else {
+            return Err(Fault::wrong_answer());
+        };
+        let view = server
+            .inner
+            .raft
+            .read(|state| state.images.get(&id).map(|image| view(state, image, None)));
+        return view
+            .map(Json)
+            .ok_or_else(|| Fault::not_found("the image was deleted after it was added"));
+    }
+    // `_index` protects the index of the disk's chunks from removal until the image references it.
+    let (manifest, _index) = match request.source {
+        ImageSource::Disk { disk } => {
+            let (disk, index) = disk_part(&server, disk).await?;
+            (Manifest::Disk(disk), index)
+        }
+        ImageSource::Kernel {
+            kernel,
+            initrd,
+            root,
+            cmdline,
+        } => {
+            let kernel_part = part(&server, kernel)?;
+            let path = server
+                .inner
+                .images
+                .path(kernel)
+                .await
+                .map_err(anyhow::Error::from)?;
+            let inspect =
+                tokio::task::spawn_blocking(move || blixard_hypervisor::inspect_kernel(&path));
+            inspect
+                .await
+                .map_err(anyhow::Error::from)?
+                .map_err(|error| refused("kernel", error))?;
+            let (root, index) = match root {
+                Some(root) => disk_part(&server, root)
+                    .await
+                    .map(|(root, index)| (Some(root), index))?,
+                None => (None, None),
+            };
+            let initrd = initrd.map(|initrd| part(&server, initrd)).transpose()?;
+            (
+                Manifest::Kernel {
+                    kernel: kernel_part,
+                    initrd,
+                    root,
+                    cmdline,
+                },
+                index,
+            )
+        }
+    };
+    let mode = match crate::agent::boot_mode_of(&server.inner.images, &manifest).await? {
+        Err(InspectError::Refused { .. }) if purpose.data => blixard_core::BootMode::default(),
+        mode => mode.map_err(|error| refused("disk", error))?,
+    };
+    let id = manifest.id();
+    let me = server.inner.me;
+    let importing = server.inner.agent.import(id, &manifest).await?;
+    let hashes: Vec<BlobHash> = manifest.parts().iter().map(|part| part.hash).collect();
+    let image = Image {
+        id,
+        name: request.name,
+        manifest,
+        added_at: clock::now(),
+        holders: [me].into(),
+        wanted: Default::default(),
+    };
+    let added = server.change(context, Change::add_image(image, mode)).await;
+    if added.is_err() {
+        // The change may have been written anyway. Until this node has applied it, the agent would treat the image as
+        // unwanted and remove it. If the change was not written after all, the agent removes the image once `importing`
+        // is dropped.
+        let raft = server.inner.raft.clone();
+        tokio::spawn(async move {
+            while raft.barrier().await.is_err() {}
+            drop(importing);
+        });
+    }
+    added?;
+    // A running or paused fetch does not notice that all content is here. Until it ends, this node would not count as a
+    // holder.
+    if let Err(error) = server.inner.transfers.forget(id).await {
+        tracing::warn!(image = %id.short(), error = format!("{error:#}"), "cannot end the transfer of an imported image");
+    }
+    server.inner.uploads.mark_used(hashes);
+    let view = server
+        .inner
+        .raft
+        .read(|state| state.images.get(&id).map(|image| view(state, image, None)));
+    view.map(Json)
+        .ok_or_else(|| Fault::not_found("the image was deleted right after it was added"))
+}
+
+/// Converts a failed check into a fault for users, without the path of the file in the store.
+fn refused(what: &str, error: InspectError) -> Fault {
+    match error {
+        InspectError::Refused { reason, .. } => {
+            // A conflict, because the request itself is valid and the uploaded content is not.
+            Fault::new(
+                FaultKind::Conflict,
+                format!("the {what} cannot be used: {reason}"),
+            )
+        }
+        InspectError::Read { .. } => anyhow::Error::from(error).into(),
+    }
+}
+
+fn part(server: &Server, hash: BlobHash) -> Result<Part, Fault> {
+    upload_of(server, hash).map(|(part, _)| part)
+}
+
+/// Returns an uploaded blob and the index of its chunks.
+fn upload_of(server: &Server, hash: BlobHash) -> Result<(Part, Option<Bytes>), Fault> {
+    let uploads = server.inner.uploads.lock();
+    let Upload { blob, .. } = uploads.get(&hash).ok_or_else(|| {
+        Fault::not_found(format!(
+            "blob {} is not on this node: upload it again (unused uploads are kept for an hour)",
+            hash.short()
+        ))
+    })?;
+    Ok((
+        Part {
+            hash,
+            bytes: blob.bytes,
+        },
+        blob.index.clone(),
+    ))
+}
+
+async fn disk_part(
+    server: &Server,
+    hash: BlobHash,
+) -> Result<(DiskPart, Option<ImportedBlob>), Fault> {
+    let (part, index) = upload_of(server, hash)?;
+    let path = server
+        .inner
+        .images
+        .path(hash)
+        .await
+        .map_err(anyhow::Error::from)?;
+    let inspect = tokio::task::spawn_blocking(move || {
+        blixard_hypervisor::inspect_disk(&path, QEMU_IMG.as_ref())
+    });
+    let facts = inspect
+        .await
+        .map_err(anyhow::Error::from)?
+        .map_err(|error| refused("disk", error))?;
+    let format = match facts.format {
+        blixard_hypervisor::DiskFormat::Raw => DiskFormat::Raw,
+        blixard_hypervisor::DiskFormat::Qcow2 => DiskFormat::Qcow2,
+    };
+    let index = match index {
+        Some(index) => Some(
+            server
+                .inner
+                .images
+                .import_index(index)
+                .await
+                .map_err(anyhow::Error::from)?,
+        ),
+        None => None,
+    };
+    let chunks = index.as_ref().map(|index| Part {
+        hash: index.hash,
+        bytes: index.bytes,
+    });
+    Ok((
+        DiskPart {
+            part,
+            format,
+            virtual_bytes: facts.virtual_bytes,
+            chunks,
+        },
+        index,
+    ))
+}
+
+/// Converts an image of the replicated state. With `seen`, marks the holders that do not respond.
+fn view(state: &blixard_core::State, image: &Image, seen: Option<&GroupStatus>) -> ImageView {
+    let away =
+        |node: &NodeId| seen.is_some_and(|seen| seen.by_leader && !seen.reachable.contains(node));
+    ImageView {
+        id: image.id,
+        name: image.name.clone(),
+        kind: image.manifest.kind(),
+        bytes: image.manifest.bytes(),
+        manifest: image.manifest.clone(),
+        holders: image.holders.iter().copied().collect(),
+        unreachable: image.holders.iter().copied().filter(away).collect(),
+        wanted: image.wanted.iter().copied().collect(),
+        prefetches: state.prefetches_of(image.id).map(prefetch).collect(),
+        used_by: state
+            .vms_using(image.id)
+            .map(|vm| vm.name.clone())
+            .collect(),
+        added_at: image.added_at,
+        boot_mode: state.boot_mode_of_image(image.id),
+        boot: state.boots.get(&image.id).map(|record| BootView {
+            bytes: record.bytes(),
+            places: record.ranges.len(),
+            is_whole: record.is_whole,
+        }),
+    }
+}
+
+fn prefetch((node, prefetch): (NodeId, &Prefetch)) -> PrefetchView {
+    PrefetchView {
+        node,
+        reason: prefetch.reason.to_string(),
+        refused: prefetch.is_refused,
+    }
+}
+
+pub(crate) async fn list(
+    State(server): State<Server>,
+    Query(freshness): Query<Freshness>,
+) -> Result<Json<Vec<ImageView>>, Fault> {
+    server.read_barrier(freshness).await?;
+    let seen = server.group_status().await;
+    let mut images: Vec<ImageView> = server.inner.raft.read(|state| {
+        state
+            .images
+            .values()
+            .map(|image| view(state, image, Some(&seen)))
+            .collect()
+    });
+    images.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(Json(images))
+}
+
+pub(crate) async fn show(
+    State(server): State<Server>,
+    Path(name): Path<ImageName>,
+    Query(freshness): Query<Freshness>,
+) -> Result<Json<ImageView>, Fault> {
+    server.read_barrier(freshness).await?;
+    let seen = server.group_status().await;
+    let found = server.inner.raft.read(|state| {
+        state
+            .image_named(&name)
+            .map(|image| view(state, image, Some(&seen)))
+    });
+    found.map(Json).ok_or_else(|| no_image(&name))
+}
+
+pub(crate) async fn delete(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(name): Path<ImageName>,
+) -> Result<Json<()>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    if let Some(answer) = server.earlier_answer(context) {
+        return answer.map(|_| Json(()));
+    }
+    let id = server
+        .inner
+        .raft
+        .read(|state| state.image_named(&name).map(|image| image.id));
+    server
+        .change(
+            context,
+            Change::DeleteImage(id.ok_or_else(|| no_image(&name))?),
+        )
+        .await?;
+    Ok(Json(()))
+}
+
+/// Response with a part of an image.
+fn part_response(part: Part, content: RawBody) -> Response {
+    let length = part.bytes.to_string();
+    (
+        [(CONTENT_TYPE, BYTES.to_owned()), (CONTENT_LENGTH, length)],
+        content,
+    )
+        .into_response()
+}
+
+pub(crate) async fn export(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path((name, wanted)): Path<(ImageName, String)>,
+) -> Result<Response, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let manifest = server
+        .inner
+        .raft
+        .read(|state| state.image_named(&name).map(|image| image.manifest.clone()));
+    let manifest = manifest.ok_or_else(|| no_image(&name))?;
+    let part = match (&manifest, wanted.as_str()) {
+        (Manifest::Disk(disk), "disk") => Some(disk.part),
+        (Manifest::Kernel { kernel, .. }, "kernel") => Some(*kernel),
+        (Manifest::Kernel { initrd, .. }, "initrd") => *initrd,
+        (Manifest::Kernel { root, .. }, "root") => root.map(|root| root.part),
+        _ => None,
+    };
+    let part =
+        part.ok_or_else(|| Fault::not_found(format!("image {name} has no part named {wanted:?}")))?;
+    if server.inner.images.is_complete(&manifest).await {
+        let content = server
+            .inner
+            .images
+            .export(part.hash)
+            .map_err(anyhow::Error::from)?;
+        return Ok(part_response(part, RawBody::from_stream(content)));
+    }
+    let holders = server.inner.raft.read(|state| {
+        let holders = state
+            .image_named(&name)
+            .map(|image| image.holders.clone())
+            .unwrap_or_default();
+        holders
+            .iter()
+            .filter_map(|node| state.nodes.get(node))
+            .map(|node| node.endpoint)
+            .collect::<Vec<_>>()
+    });
+    for holder in holders {
+        if let Ok(answer) =
+            crate::api::services::peer_client::blob(&server, holder, context.caller.0, part).await
+        {
+            return Ok(part_response(
+                part,
+                RawBody::new(answer.into_body().map_err(axum::Error::new)),
+            ));
+        }
+    }
+    Err(Fault::new(
+        FaultKind::Unavailable,
+        format!("no node that holds image {name} is reachable"),
+    ))
+}

@@ -1,0 +1,77 @@
+//! Requests that rotate the secret for logins to guests.
+
+use axum::extract::State;
+use blixard_api::{Fault, FaultKind, ReportLogin, RotationView, UnfinishedLoginView};
+use blixard_core::{Change, LoginSecret};
+
+use crate::api::messages::body::Body;
+use crate::api::messages::request::{Freshness, RequestContext};
+use crate::api::messages::response::Json;
+use crate::api::state::Server;
+use crate::login_authority;
+
+pub(crate) async fn show(State(server): State<Server>) -> Result<Json<RotationView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let (first, current, guests) = server.inner.raft.read(|state| {
+        let guests = state
+            .vms_with_earlier_login()
+            .map(|vm| (vm.id, vm.name.clone(), state.trusted_login(vm.id)));
+        (
+            state.first_login(),
+            state.current_login(),
+            guests.collect::<Vec<_>>(),
+        )
+    });
+
+    let mut view = RotationView::default();
+    view.generation = current.map_or(0, |current| current.number);
+    for (id, name, trusted) in guests {
+        let line = |login| login_authority::line(login, id);
+        let Some((trusted, current)) = trusted.zip(current) else {
+            continue;
+        };
+        let mut guest = UnfinishedLoginView::new(id, name, line(trusted), line(current));
+        guest.first = first.map(line);
+        view.unfinished.push(guest);
+        // Deriving the keys of thousands of VMs takes seconds.
+        tokio::task::yield_now().await;
+    }
+    Ok(Json(view))
+}
+
+pub(crate) async fn rotate(
+    State(server): State<Server>,
+    context: RequestContext,
+) -> Result<Json<RotationView>, Fault> {
+    let mut secret = [0; 32];
+    getrandom::fill(&mut secret).map_err(|error| Fault::new(FaultKind::Internal, error))?;
+    server
+        .change(context, Change::RotateLogins(LoginSecret(secret)))
+        .await?;
+    show(State(server)).await
+}
+
+pub(crate) async fn report(
+    State(server): State<Server>,
+    Body(context, report): Body<ReportLogin>,
+) -> Result<Json<()>, Fault> {
+    let ReportLogin {
+        id,
+        generation,
+        is_exclusive,
+        ..
+    } = report;
+    server
+        .change(
+            context,
+            Change::ReportLogin {
+                id,
+                generation,
+                is_exclusive,
+            },
+        )
+        .await?;
+    // The next login through this node must already be signed with the current secret.
+    server.read_barrier(Freshness::default()).await?;
+    Ok(Json(()))
+}

@@ -1,0 +1,361 @@
+//! Requests that move VMs, and cordon or drain nodes.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use axum::extract::State;
+use blixard_api::{
+    BeginRebalance, CordonView, DrainView, ErrorCode, Fault, FaultKind, Migrate, MoveActivity,
+    MovePlan, MoveProgress, MoveView, PutCordon,
+};
+use blixard_core::{
+    Change, DiskId, Migration, MoveChange, MoveMode, MoveStep, Network, NodeId, Obstacle,
+    OperationChange, OperationId, PlannedMove, PointId, Rejection, RunHardware, Vm, VmDefinition,
+    VmId, VmName,
+};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use tokio::time::{Instant, timeout_at};
+
+use super::replicas;
+use crate::api::messages::body::Body;
+use crate::api::messages::request::{Freshness, Path, Query, RequestContext, new_id};
+use crate::api::messages::response::Json;
+use crate::api::services::outage::Source;
+use crate::api::services::vm_lookup;
+use crate::api::state::Server;
+
+/// Pause of a live move between neighbours, and the round trips that it adds between distant nodes.
+const PAUSE_MS_MIN: u64 = 150;
+const PAUSE_ROUND_TRIPS: u64 = 5;
+const PROGRESS_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Wait between two moves of a rebalancing, in which the load of the last one settles.
+const PACE_MS_DEFAULT: u64 = 5000;
+/// Longest wait for a node to report that it can run a router.
+const ROUTER_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct DrainQuery {
+    /// True to plan cold moves for the guests that cannot move live.
+    #[serde(default)]
+    allows_cold: bool,
+}
+
+async fn current(server: &Server, name: &VmName) -> Result<Vm, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    vm_lookup::look_up(server, name, Source::AsRequested)
+}
+
+pub(crate) async fn begin(
+    State(server): State<Server>,
+    Path(name): Path<VmName>,
+    Body(context, request): Body<Migrate>,
+) -> Result<Json<MovePlan>, Fault> {
+    let (vm, id, raft) = (
+        current(&server, &name).await?,
+        PointId(new_id(context)?),
+        &server.inner.raft,
+    );
+    if let Some(answer) = server.earlier_answer(context) {
+        return answer
+            .and_then(|_| {
+                raft.read(|state| earlier_plan(state, &vm, id))
+                    .ok_or_else(Fault::wrong_answer)
+            })
+            .map(Json);
+    }
+
+    let open = server.group_status().await.reachable;
+    let refusal = |reason: String| {
+        Fault::new(
+            FaultKind::Conflict,
+            format!("VM {name} cannot move: {reason}"),
+        )
+    };
+    let at = vm
+        .placement
+        .ok_or_else(|| refusal("it has no node".to_owned()))?;
+    let is_live = !request.is_cold && vm.should_run() && open.contains(&at.node);
+    let asked = if is_live {
+        Some(server.inner.replicas.hardware_at(at.node, vm.id).await)
+    } else {
+        None
+    };
+    let hardware = asked
+        .as_ref()
+        .and_then(|asked| Some(&asked.as_ref().ok()?.0));
+    let (to, mode) = target(&server, &vm, request, &open, hardware)
+        .await
+        .map_err(|it| refusal(it.reason))?;
+
+    let mut plan = MovePlan::new(at.node, to, mode);
+    if let Some(asked) = asked.filter(|_| mode == MoveMode::Live) {
+        let (_, round_trips) =
+            asked.map_err(|error| refusal(format!("{error}; --cold moves it with a reboot")))?;
+        let round_trip = round_trips
+            .into_iter()
+            .find(|(node, _)| *node == to)
+            .map(|(_, time)| time)
+            .unwrap_or_default();
+        plan.expected_pause_ms =
+            Some(PAUSE_MS_MIN + PAUSE_ROUND_TRIPS * round_trip.as_millis() as u64);
+    }
+    (plan.disk_mib, plan.notes) = raft.read(|state| {
+        (
+            state.mib_to_copy(&vm, to),
+            notes(&state.definition(&vm), &plan),
+        )
+    });
+    if !request.dry_run {
+        let migration = Migration::new(id, at, to, mode == MoveMode::Live);
+        server
+            .change(context, Change::Move(MoveChange::Begin(vm.id, migration)))
+            .await?;
+        plan.id = Some(id);
+    }
+    Ok(Json(plan))
+}
+
+/// Chooses the new node of a VM. Nodes try their routers only once a VM needs one, so this waits for their reports.
+async fn target(
+    server: &Server,
+    vm: &Vm,
+    request: Migrate,
+    open: &BTreeSet<NodeId>,
+    hardware: Option<&RunHardware>,
+) -> Result<(NodeId, MoveMode), Obstacle> {
+    let (raft, deadline) = (&server.inner.raft, Instant::now() + ROUTER_TIMEOUT);
+    let lacks_router = |state: &blixard_core::State| {
+        let mut targets = open
+            .iter()
+            .filter(|node| request.to.is_none_or(|to| to == **node));
+        state.definition(vm).card().needs_router()
+            && targets.any(|node| !state.lans.is_offered(*node, &Network::Private))
+    };
+    let mut applied = raft.watch();
+    loop {
+        let (planned, lacks_router) = raft.read(|state| {
+            (
+                state.plan_move(vm, request.to, request.is_cold, open, hardware),
+                lacks_router(state),
+            )
+        });
+        if planned.is_ok() || !lacks_router || Instant::now() >= deadline {
+            return planned;
+        }
+        // After the deadline, the next round returns its result.
+        let _ = timeout_at(deadline, applied.changed()).await;
+    }
+}
+
+/// Describes the move that the first try of a request has begun.
+fn earlier_plan(state: &blixard_core::State, vm: &Vm, id: PointId) -> Option<MovePlan> {
+    let ended = state
+        .moves
+        .ended
+        .get(&vm.id)
+        .filter(|ended| ended.id == id)
+        .map(|it| (it.from, it.to, it.pause_ms.is_some()));
+    let (from, to, is_live) = state
+        .migration(vm.id, id)
+        .map(|it| (it.from.node, it.to, it.is_live))
+        .or(ended)?;
+    let cold = if vm.should_run() {
+        MoveMode::Cold
+    } else {
+        MoveMode::Stopped
+    };
+    let mut plan = MovePlan::new(from, to, if is_live { MoveMode::Live } else { cold });
+    plan.id = Some(id);
+    Some(plan)
+}
+
+fn notes(definition: &VmDefinition, plan: &MovePlan) -> Vec<String> {
+    let ports: Vec<String> = definition.ports().map(ToString::to_string).collect();
+    let ports = (!ports.is_empty()).then(|| {
+        format!(
+            "the ports {} move from the host of node {} to that of node {}",
+            ports.join(", "),
+            plan.from,
+            plan.to
+        )
+    });
+    let connections = match plan.mode {
+        MoveMode::Live if definition.card().is_private() => Some(
+            "its connections to the outside, and to ports of its own host, end, and the others continue",
+        ),
+        MoveMode::Live => Some("its connections in the user-mode network end"),
+        _ => None,
+    };
+    connections
+        .map(str::to_owned)
+        .into_iter()
+        .chain(ports)
+        .collect()
+}
+
+pub(crate) async fn show(
+    State(server): State<Server>,
+    Path(name): Path<VmName>,
+) -> Result<Json<MoveView>, Fault> {
+    let (vm, mut view) = (current(&server, &name).await?.id, MoveView::default());
+    let active = server.inner.raft.read(|state| {
+        view.ended = state.moves.ended.get(&vm).cloned();
+        view.is_vacating = view
+            .ended
+            .as_ref()
+            .is_some_and(|ended| state.moves.departures.contains_key(&ended.id));
+        state.moves.active.get(&vm).copied()
+    });
+    let Some(migration) = active else {
+        return Ok(Json(view));
+    };
+
+    view.active = Some(migration.id);
+    view.progress = progress(&server, vm, migration.to).await;
+    Ok(Json(view))
+}
+
+/// Asks the new node of a move for its progress.
+pub(crate) async fn progress(server: &Server, vm: VmId, to: NodeId) -> Option<MoveProgress> {
+    let answer = server
+        .inner
+        .replicas
+        .move_progress(vm, to, PROGRESS_TIMEOUT);
+    let mut progress = answer.await.ok()?;
+    if progress.activity == MoveActivity::Disks {
+        let copies = replicas::replicas(server, DiskId::of_vm(vm)).await;
+        if let Some(copy) = copies.iter().find(|copy| copy.node == to) {
+            progress.bytes_done = copy.bytes_done;
+            progress.bytes_total = copy.bytes_total;
+        }
+    }
+    Some(progress)
+}
+
+pub(crate) async fn cancel(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(name): Path<VmName>,
+) -> Result<Json<()>, Fault> {
+    let vm = current(&server, &name).await?.id;
+    if let Some(answer) = server.earlier_answer(context) {
+        return answer.map(|_| Json(()));
+    }
+    let migration = server
+        .inner
+        .raft
+        .read(|state| state.moves.active.get(&vm).copied())
+        .filter(|it| !it.is_committed());
+    let migration = migration.ok_or_else(|| {
+        Fault::new(
+            FaultKind::Conflict,
+            format!("VM {name} has no move that can be cancelled"),
+        )
+    })?;
+    let step = MoveStep::Cancel("a user has cancelled it".to_owned());
+    server
+        .change(
+            context,
+            Change::Move(MoveChange::Step(vm, migration.id, step)),
+        )
+        .await
+        .map(|_| Json(()))
+}
+
+/// Answers from this node's state, so that the status of a cluster without a leader has it too.
+pub(crate) async fn cordons(State(server): State<Server>) -> Json<Vec<CordonView>> {
+    let view = |(node, cordon): (&NodeId, &blixard_core::Cordon)| {
+        CordonView::new(*node, cordon.drain.is_some())
+    };
+    Json(
+        server
+            .inner
+            .raft
+            .read(|state| state.moves.cordons.iter().map(view).collect()),
+    )
+}
+
+pub(crate) async fn cordon(
+    State(server): State<Server>,
+    Path(node): Path<NodeId>,
+    Body(context, request): Body<PutCordon>,
+) -> Result<Json<()>, Fault> {
+    let change = if request.drains {
+        MoveChange::Drain(node, request.allows_cold)
+    } else {
+        MoveChange::Cordon(node)
+    };
+    server
+        .change(context, Change::Move(change))
+        .await
+        .map(|_| Json(()))
+}
+
+pub(crate) async fn uncordon(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(node): Path<NodeId>,
+) -> Result<Json<()>, Fault> {
+    server
+        .change(context, Change::Move(MoveChange::Uncordon(node)))
+        .await
+        .map(|_| Json(()))
+}
+
+pub(crate) async fn drain_plan(
+    State(server): State<Server>,
+    Path(node): Path<NodeId>,
+    Query(query): Query<DrainQuery>,
+) -> Result<Json<DrainView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let open = server.group_status().await.reachable;
+    let mut view = DrainView::default();
+    server.inner.raft.read(|state| {
+        state.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
+        view.is_draining = state.moves.drain_of(node).is_some();
+        view.moves = state.plan_drain(node, query.allows_cold, &open);
+        view.operation = state.operations.last_drain(node).map(|drain| drain.id);
+        Ok(Json(view))
+    })
+}
+
+pub(crate) async fn rebalancing(
+    State(server): State<Server>,
+) -> Result<Json<Vec<PlannedMove>>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let open = server.group_status().await.reachable;
+    Ok(Json(
+        server
+            .inner
+            .raft
+            .read(|state| state.plan_rebalancing(&open)),
+    ))
+}
+
+pub(crate) async fn begin_rebalance(
+    server: &Server,
+    context: RequestContext,
+    id: OperationId,
+    request: &BeginRebalance,
+) -> Result<(), Fault> {
+    let open = server.group_status().await.reachable;
+    let rebalance = server.inner.raft.read(|state| {
+        let plan = state.plan_rebalancing(&open);
+        if let Some(agreed) = &request.vms {
+            let agreed = BTreeSet::from_iter(agreed.iter().map(VmName::as_str));
+            let mut moves = plan.iter().filter(|line| line.to.is_some());
+            if let Some(other) = moves.find(|line| !agreed.contains(line.name.as_str())) {
+                let text = format!(
+                    "the plan has changed, and now moves VM {}: read it again",
+                    other.name
+                );
+                let code = ErrorCode::StaleRevision;
+                return Err(Fault::with_code(FaultKind::Conflict, code, text));
+            }
+        }
+        Ok(state.rebalance_for(&plan, request.pace_ms.unwrap_or(PACE_MS_DEFAULT)))
+    })?;
+    let change = Change::Operation(id, OperationChange::Rebalance(rebalance));
+    server.change(context, change).await.map(drop)
+}

@@ -1,0 +1,246 @@
+//! Requests about the networks of guests.
+
+use axum::extract::{Request, State};
+use axum::response::Response;
+use blixard_api::{
+    Fault, FaultKind, JoinNetwork, JoinedNetworkView, LanView, PutLan, PutSubnet, RouterView,
+    SubnetView,
+};
+use blixard_core::{Change, LanDefinition, LanName, Network, NodeId, Reachability, VmName};
+use blixard_router::control::StartError;
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+use crate::api::messages::body::Body;
+use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
+use crate::api::messages::response::Json;
+use crate::api::services::vm_lookup::no_such;
+use crate::api::state::Server;
+use crate::api::state::tunnels::{accepted, require_tunnel};
+
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct Destination {
+    /// VM to connect to.
+    to: VmName,
+    /// Its ports, as `PORT[-PORT][/tcp|/udp]`. Without a value, the answer is about `ping`.
+    #[schemars(regex(pattern = "^[0-9]{1,5}(-[0-9]{1,5})?(/tcp|/udp)?$"))]
+    ports: Option<String>,
+}
+
+pub(crate) async fn reach(
+    State(server): State<Server>,
+    Path(from): Path<VmName>,
+    Query(Destination { to, ports }): Query<Destination>,
+) -> Result<Json<Reachability>, Fault> {
+    let ports = ports
+        .map(|ports| ports.parse())
+        .transpose()
+        .map_err(|error: String| Fault::bad_request(error))?;
+    server.read_barrier(Freshness::default()).await?;
+    server.inner.raft.read(|state| {
+        let find = |name| state.vm_named(name).ok_or_else(|| no_such(name));
+        Ok(Json(state.reachability(find(&from)?, find(&to)?, ports)))
+    })
+}
+
+pub(crate) async fn router(State(server): State<Server>) -> Result<Json<RouterView>, Fault> {
+    let (status, mut view) = (server.inner.network.status(), RouterView::default());
+    view.failure = status
+        .failure
+        .map(|(StartError::Unsupported(reason) | StartError::Failed(reason))| reason);
+    view.fallbacks = server.inner.network.fallbacks().await;
+    view.guests = status.guests;
+    for status in server
+        .inner
+        .network
+        .lans()
+        .await
+        .map_err(|error| Fault::new(FaultKind::Internal, error))?
+    {
+        view.unusable_lans.extend(
+            status
+                .usable
+                .err()
+                .map(|problem| (status.lan.name, problem.to_string())),
+        );
+    }
+    Ok(Json(view))
+}
+
+pub(crate) async fn restart(State(server): State<Server>) -> Result<Json<NodeId>, Fault> {
+    let restarted = server.inner.network.restart().await;
+    restarted.map_err(|error| {
+        Fault::new(
+            FaultKind::Conflict,
+            format!("the router does not run: {error:#}"),
+        )
+    })?;
+    Ok(Json(server.inner.me))
+}
+
+fn lan_view(state: &blixard_core::State, lan: &LanDefinition) -> LanView {
+    let (mut view, network) = (LanView::new(lan), Network::Lan(lan.name.clone()));
+    view.nodes = state
+        .nodes
+        .keys()
+        .copied()
+        .filter(|node| state.lans.is_offered(*node, &network))
+        .collect();
+    view.vms = state
+        .vms_in_lan(&lan.name)
+        .map(|vm| vm.name.clone())
+        .collect();
+    view.vms.sort();
+    view
+}
+
+pub(crate) async fn list_lans(State(server): State<Server>) -> Result<Json<Vec<LanView>>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    Ok(Json(server.inner.raft.read(|state| {
+        state
+            .lans
+            .defined
+            .values()
+            .map(|lan| lan_view(state, lan))
+            .collect()
+    })))
+}
+
+pub(crate) async fn put_lan(
+    State(server): State<Server>,
+    Path(name): Path<LanName>,
+    Body(context, request): Body<PutLan>,
+) -> Result<Json<LanView>, Fault> {
+    let lan = LanDefinition::new(name, request.bridge, request.vlan);
+    let change = Change::DefineLan(lan.clone());
+    if request.dry_run {
+        server.read_barrier(Freshness::default()).await?;
+        server
+            .inner
+            .raft
+            .read(|state| state.check_level(&change).and(state.check_lan(&lan)))?;
+    } else {
+        server.change(context, change).await?;
+    }
+    Ok(Json(server.inner.raft.read(|state| lan_view(state, &lan))))
+}
+
+pub(crate) async fn delete_lan(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(name): Path<LanName>,
+) -> Result<Json<()>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    if server.earlier_answer(context).is_none() {
+        let found = server.inner.raft.read(|state| state.lan(&name).map(drop));
+        found.map_err(|unknown| Fault::new(FaultKind::NotFound, unknown))?;
+    }
+    server
+        .change(context, Change::DeleteLan(name))
+        .await
+        .map(|_| Json(()))
+}
+
+fn subnet_view(state: &blixard_core::State) -> SubnetView {
+    SubnetView::new(state.network.subnet(), state.free_subnet())
+}
+
+pub(crate) async fn subnet(State(server): State<Server>) -> Result<Json<SubnetView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    Ok(Json(server.inner.raft.read(subnet_view)))
+}
+
+pub(crate) async fn put_subnet(
+    State(server): State<Server>,
+    Body(context, request): Body<PutSubnet>,
+) -> Result<Json<SubnetView>, Fault> {
+    let subnet = request
+        .subnet
+        .parse()
+        .map_err(|error: String| Fault::bad_request(error))?;
+    server.change(context, Change::SetSubnet(subnet)).await?;
+    Ok(Json(server.inner.raft.read(subnet_view)))
+}
+
+pub(crate) async fn join(
+    State(server): State<Server>,
+    Body(
+        context,
+        JoinNetwork {
+            session, resume, ..
+        },
+    ): Body<JoinNetwork>,
+) -> Result<Json<JoinedNetworkView>, Fault> {
+    let (node, raft) = (server.inner.me, &server.inner.raft);
+    let place = || {
+        raft.read(|state| {
+            state
+                .network
+                .clients()
+                .get(&context.caller.0)
+                .copied()
+                .zip(state.network.subnet())
+        })
+    };
+    // A session that stays on its node continues without a quorum.
+    if place().is_none_or(|(place, _)| (place.node, place.session) != (node, session)) {
+        server.read_barrier(Freshness::default()).await?;
+        if resume && place().is_some_and(|(place, _)| place.session != session) {
+            return Err(Fault::new(
+                FaultKind::Conflict,
+                "this client has connected elsewhere, which ends this session",
+            ));
+        }
+        server
+            .change(
+                context.on_node(node),
+                Change::ConnectClient { node, session },
+            )
+            .await?;
+    }
+    let (place, subnet) = place().ok_or_else(Fault::wrong_answer)?;
+    Ok(Json(JoinedNetworkView::new(
+        place.address,
+        subnet.gateway(),
+        node,
+    )))
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct SessionQuery {
+    /// Number of the session that has joined through this node.
+    session: u32,
+}
+
+pub(crate) async fn tunnel(
+    State(server): State<Server>,
+    context: RequestContext,
+    Query(SessionQuery { session }): Query<SessionQuery>,
+    request: Request,
+) -> Result<Response, Fault> {
+    require_tunnel(&request)?;
+    let (key, node) = (context.caller.0, server.inner.me);
+    let place = server
+        .inner
+        .raft
+        .read(|state| state.network.clients().get(&key).copied());
+    let place = place.filter(|place| (place.node, place.session) == (node, session));
+    let place = place.ok_or_else(|| {
+        Fault::new(
+            FaultKind::Conflict,
+            "the session has not joined through this node",
+        )
+    })?;
+    let served = server
+        .inner
+        .network
+        .serve_client(key, place, hyper::upgrade::on(request))
+        .await;
+    served.map_err(|error| {
+        Fault::new(
+            FaultKind::Conflict,
+            format!("node {node} has no router: {error:#}"),
+        )
+    })?;
+    Ok(accepted())
+}

@@ -1,0 +1,215 @@
+//! Requests about the snapshots of a VM, its clones, its jobs, and the export of its disk.
+
+use axum::extract::State;
+use axum::response::Response;
+use blixard_api::{CloneVm, Fault, JobView, PointsView, ProgressView, SnapshotRestore};
+use blixard_core::{
+    DataAccess, FeatureLevel, JobTask, OperationId, Point, PointVolume, Rejection, RestoreSource,
+    SnapshotName, Vm, VmId, VmName, VolumeName,
+};
+
+use crate::api::messages::body::Body;
+use crate::api::messages::request::{Freshness, Path, Query, RequestContext, new_id};
+use crate::api::messages::response::{BYTES, Json, streamed};
+use crate::api::services::forward::ById;
+use crate::api::services::jobs::VmFromPoint;
+use crate::api::services::outage::Source;
+use crate::api::services::vm_lookup::{deleted, look_up};
+use crate::api::state::Server;
+
+pub(crate) async fn show(
+    State(server): State<Server>,
+    Path(name): Path<VmName>,
+) -> Result<Json<PointsView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let id = look_up(&server, &name, Source::AsRequested)?.id;
+    Ok(Json(
+        server
+            .inner
+            .raft
+            .read(|state| PointsView::new(id, state.points_of(id))),
+    ))
+}
+
+pub(crate) async fn progress(
+    State(server): State<Server>,
+    ById(vm): ById<VmId>,
+) -> Json<ProgressView> {
+    Json(server.inner.points.progress(vm))
+}
+
+fn snapshot_of<'a>(
+    state: &'a blixard_core::State,
+    vm: &Vm,
+    name: &SnapshotName,
+) -> Result<&'a Point, Rejection> {
+    let found = state
+        .points_of(vm.id)
+        .snapshot(name)
+        .map(|snapshot| &snapshot.point);
+    found.ok_or_else(|| Rejection::UnknownSnapshot {
+        vm: vm.name.clone(),
+        snapshot: name.to_string(),
+    })
+}
+
+pub(crate) async fn create(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path((vm, name)): Path<(VmName, SnapshotName)>,
+) -> Result<Json<JobView>, Fault> {
+    server
+        .add_job_by_name(context, &vm, |_, _| Ok(JobTask::Snapshot(name)))
+        .await
+        .map(Json)
+}
+
+pub(crate) async fn cancel(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(vm): Path<VmName>,
+) -> Result<Json<()>, Fault> {
+    server
+        .read_barrier(crate::api::messages::request::Freshness::default())
+        .await?;
+    let found = server
+        .inner
+        .raft
+        .read(|state| state.vm_named(&vm).map(|vm| vm.id));
+    let id = found.ok_or_else(|| crate::api::services::vm_lookup::no_such(&vm))?;
+    server
+        .change(context, blixard_core::Change::CancelJobs(id))
+        .await?;
+    Ok(Json(()))
+}
+
+pub(crate) async fn delete(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path((vm, name)): Path<(VmName, SnapshotName)>,
+) -> Result<Json<JobView>, Fault> {
+    server
+        .add_job_by_name(context, &vm, |state, vm| {
+            snapshot_of(state, vm, &name).map(|point| JobTask::DeleteSnapshot(point.id))
+        })
+        .await
+        .map(Json)
+}
+
+pub(crate) async fn restore(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path((vm, name)): Path<(VmName, SnapshotName)>,
+) -> Result<Json<JobView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let id = OperationId(new_id(context)?);
+    let request = SnapshotRestore::new(vm, name);
+    begin_restore(&server, context, id, &request)
+        .await
+        .map(Json)
+}
+
+pub(crate) async fn begin_restore(
+    server: &Server,
+    context: RequestContext,
+    id: OperationId,
+    request: &SnapshotRestore,
+) -> Result<JobView, Fault> {
+    let vm = look_up(server, &request.vm, Source::AsRequested)?;
+    let raft = &server.inner.raft;
+    let point = raft.read(|state| snapshot_of(state, &vm, &request.snapshot).map(|it| it.id))?;
+    let source = RestoreSource::Snapshot(vm.id, point);
+    let restored = server.restore(context, id, vm.id, source, request.restart);
+    restored.await
+}
+
+pub(crate) async fn clone(
+    State(server): State<Server>,
+    Path(name): Path<VmName>,
+    Body(context, request): Body<CloneVm>,
+) -> Result<Json<JobView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    if let Some(job) = server.earlier_new_vm(context)? {
+        return Ok(Json(job));
+    }
+
+    let vm = look_up(&server, &name, Source::AsRequested)?;
+    let (definition, origin) = server.inner.raft.read(|state| {
+        let origin = match &request.snapshot {
+            Some(name) => snapshot_of(state, &vm, name)
+                .map(|it| (RestoreSource::Snapshot(vm.id, it.id), it.volumes.clone())),
+            None => Ok((RestoreSource::Vm(vm.id), volumes_of(state, vm.id))),
+        };
+        (state.definition(&vm).cloned_as(request.name), origin)
+    });
+    let (source, volumes) = origin?;
+    let clone = VmFromPoint {
+        id: None,
+        definition,
+        files: vm.config_files().to_vec(),
+        source,
+        volumes,
+    };
+    let id = OperationId(new_id(context)?);
+    server.create_vm_from(context, id, clone).await.map(Json)
+}
+
+/// Returns the volumes that a point of a VM would have now.
+fn volumes_of(state: &blixard_core::State, vm: VmId) -> Vec<PointVolume> {
+    state
+        .ready_volumes(vm)
+        .map(|(_, it)| PointVolume::new(it.serial.clone(), it.definition.size))
+        .collect()
+}
+
+#[derive(schemars::JsonSchema, serde::Deserialize)]
+pub(crate) struct DiskQuery {
+    /// Snapshot to export. Without a value, the present disk is exported.
+    snapshot: Option<SnapshotName>,
+    /// Name or serial number of the volume to export. Without a value, the VM's own disk is exported.
+    volume: Option<VolumeName>,
+}
+
+pub(crate) async fn export(
+    State(server): State<Server>,
+    context: RequestContext,
+    ById(id): ById<VmId>,
+    Query(query): Query<DiskQuery>,
+) -> Result<Response, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let (snapshot, volume) = server.inner.raft.read(|state| {
+        let vm = state.vms.get(&id).ok_or_else(deleted)?;
+        // Below feature level 3 the state has no records of disks, and the driver finds a missing one.
+        if state.level >= FeatureLevel::THIRD && query.volume.is_none() {
+            state.check_has_disk(vm)?;
+        }
+        let point = query
+            .snapshot
+            .map(|name| snapshot_of(state, vm, &name))
+            .transpose()?;
+        let serial = |name: VolumeName| {
+            let attached = state
+                .volumes_of(id)
+                .find(|(_, volume)| volume.definition.name == name);
+            let serial = attached.map_or(&name, |(_, volume)| &volume.serial);
+            let volumes =
+                point.map_or_else(|| volumes_of(state, id), |point| point.volumes.clone());
+            let lacking =
+                || Fault::not_found(format!("VM {} has no volume {name} in this point", vm.name));
+            volumes
+                .iter()
+                .any(|volume| volume.serial == *serial)
+                .then(|| serial.to_string())
+                .ok_or_else(lacking)
+        };
+        Ok::<_, Fault>((
+            point.map(|point| point.id),
+            query.volume.map(serial).transpose()?,
+        ))
+    })?;
+    server.record_access_to(context.caller.0, id, DataAccess::ExportDisk);
+    Ok(streamed(
+        server.inner.points.export(id, snapshot, volume),
+        BYTES,
+    ))
+}

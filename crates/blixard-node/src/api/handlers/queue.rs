@@ -1,0 +1,329 @@
+//! Requests about the transfer queues of nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use axum::extract::State;
+use blixard_core::{
+    AuditOperation, EndpointId, ImageId, ImageName, NodeId, Rejection, State as ClusterState,
+};
+use serde::Deserialize;
+
+use crate::api::messages::request::{Freshness, Query, RequestContext};
+use crate::api::messages::response::Json;
+use crate::api::services::forward::ById;
+use crate::api::services::peer_client;
+use crate::api::state::Server;
+use crate::transfers::{Cancelled, FailureClass, Priority, TransferState, TransferStatus};
+use blixard_api::{
+    Fault, FaultKind, NodeTransfersView, PeerBytesView, QueuedState, QueuedView, TransferOrder,
+    TransferStatsView,
+};
+use blixard_blobs::Direction;
+use blixard_runtime::clock;
+use blixard_runtime::metrics::{REUSED, outcome};
+
+/// Latest deadline, in milliseconds from now: a month. A transfer that may take longer needs no deadline.
+const DEADLINE_MS_MAX: u64 = 31 * 24 * 3600 * 1000;
+
+pub(crate) async fn list(
+    State(server): State<Server>,
+    context: RequestContext,
+) -> Json<Vec<NodeTransfersView>> {
+    let silent = |node, why| {
+        let stats = TransferStatsView::default();
+        NodeTransfersView {
+            node,
+            silent: Some(why),
+            transfers: Vec::new(),
+            stats,
+        }
+    };
+    let mut views =
+        peer_client::query_others(&server, context.caller.0, "/transfers", silent).await;
+    views.push(local_view(&server));
+    views.sort_by_key(|view| view.node);
+    Json(views)
+}
+
+/// Returns the transfers of this node.
+pub(crate) fn local_view(server: &Server) -> NodeTransfersView {
+    let (listed, now) = (server.inner.transfers.list(), Instant::now());
+    let pulled = server.inner.catalogs.names();
+    let transfers = server.inner.raft.read(|state| {
+        let known = |(image, status)| queued(state, &pulled, image, status, now);
+        listed.into_iter().filter_map(known).collect()
+    });
+    NodeTransfersView {
+        node: server.inner.me,
+        silent: None,
+        transfers,
+        stats: stats(server),
+    }
+}
+
+/// Returns a transfer, or `None` if its image was just deleted and the queue is about to drop it.
+fn queued(
+    state: &ClusterState,
+    pulled: &BTreeMap<ImageId, ImageName>,
+    image: ImageId,
+    status: TransferStatus,
+    now: Instant,
+) -> Option<QueuedView> {
+    let TransferStatus {
+        priority,
+        progress,
+        bytes_per_s,
+        sources,
+        failures,
+        failure,
+        deadline,
+        ..
+    } = status;
+    let (state_word, retry_at) = match status.state {
+        TransferState::Queued => (QueuedState::Queued, None),
+        TransferState::Running => (QueuedState::Running, None),
+        TransferState::Paused => (QueuedState::Paused, None),
+        TransferState::Failed { retry_at } => (QueuedState::Failed, retry_at),
+    };
+    let milliseconds =
+        |span: std::time::Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
+    let missing = progress.bytes_total.saturating_sub(progress.bytes_done);
+    let is_running = state_word == QueuedState::Running;
+    Some(QueuedView {
+        image: state
+            .images
+            .get(&image)
+            .map(|image| &image.name)
+            .or(pulled.get(&image))?
+            .clone(),
+        image_id: image,
+        priority: priority.word().to_owned(),
+        state: state_word,
+        bytes_done: progress.bytes_done,
+        bytes_total: progress.bytes_total,
+        bytes_reused: progress.bytes_reused,
+        bytes_zero: progress.bytes_zero,
+        bytes_per_s,
+        eta_ms: (is_running && bytes_per_s > 0).then(|| missing.saturating_mul(1000) / bytes_per_s),
+        sources: if is_running { progress.sources } else { 0 },
+        holders: sources
+            .iter()
+            .filter_map(|source| state.node_of(source))
+            .map(|node| node.id)
+            .collect(),
+        failures,
+        failure_class: failure
+            .as_ref()
+            .map(|failure| failure.class.word().to_owned()),
+        failure: failure.map(|failure| failure.reason),
+        retry_in_ms: retry_at.map(|at| milliseconds(at.saturating_duration_since(now))),
+        deadline_in_ms: deadline.map(|at| milliseconds(at.saturating_duration_since(now))),
+    })
+}
+
+fn stats(server: &Server) -> TransferStatsView {
+    let metrics = &server.inner.metrics;
+    let fetched = |priority: Priority| {
+        let word = priority.word();
+        (
+            word.to_owned(),
+            metrics
+                .fetched_bytes
+                .get_or_create(&[("priority", word.into())])
+                .get(),
+        )
+    };
+    let reused = |source: &'static str| {
+        (
+            source.to_owned(),
+            metrics
+                .reused_bytes
+                .get_or_create(&[("source", source.into())])
+                .get(),
+        )
+    };
+    let failed = |class: FailureClass| {
+        let word = class.word();
+        (
+            word.to_owned(),
+            metrics
+                .transfer_failures
+                .get_or_create(&[("class", word.into())])
+                .get(),
+        )
+    };
+    let limits = server.inner.transfers.limits();
+    let (sent, received) = (
+        limits.moved_bytes(Direction::Up).read(),
+        limits.moved_bytes(Direction::Down).read(),
+    );
+    let keys: BTreeSet<EndpointId> = sent.keys().chain(received.keys()).copied().collect();
+    let of =
+        |bytes: &BTreeMap<EndpointId, u64>, key: &EndpointId| bytes.get(key).copied().unwrap_or(0);
+    let peers = server.inner.raft.read(|state| {
+        let peer = |key: &EndpointId| PeerBytesView {
+            peer: state.node_of(key).map(|node| node.id),
+            endpoint_id: *key,
+            sent_bytes: of(&sent, key),
+            received_bytes: of(&received, key),
+        };
+        keys.iter().map(peer).collect()
+    });
+    TransferStatsView {
+        fetched_bytes: Priority::ALL.into_iter().map(fetched).collect(),
+        reused_bytes: REUSED.into_iter().map(reused).collect(),
+        done: metrics.fetches.get_or_create(&outcome(true)).get(),
+        failed: FailureClass::ALL.into_iter().map(failed).collect(),
+        peers,
+    }
+}
+
+/// Deadline of a transfer.
+#[derive(Debug, Clone, Copy, Default, schemars::JsonSchema, Deserialize)]
+pub(crate) struct Deadline {
+    /// Time in milliseconds after which the transfer is given up, counted from when the node receives the request.
+    /// Without a value, there is no deadline.
+    #[schemars(range(min = 1, max = DEADLINE_MS_MAX))]
+    deadline_ms: Option<u64>,
+}
+
+pub(crate) async fn fetch(
+    State(server): State<Server>,
+    context: RequestContext,
+    ById(image): ById<ImageId>,
+    Query(by): Query<Deadline>,
+) -> Result<Json<NodeId>, Fault> {
+    if by
+        .deadline_ms
+        .is_some_and(|ms| ms == 0 || ms > DEADLINE_MS_MAX)
+    {
+        let text = format!("a deadline is between 1 and {DEADLINE_MS_MAX} milliseconds from now");
+        return Err(Fault::bad_request(text));
+    }
+    order(&server, context, image, TransferOrder::Fetch, by).await
+}
+
+pub(crate) async fn pause(
+    State(server): State<Server>,
+    context: RequestContext,
+    ById(image): ById<ImageId>,
+) -> Result<Json<NodeId>, Fault> {
+    order(
+        &server,
+        context,
+        image,
+        TransferOrder::Pause,
+        Deadline::default(),
+    )
+    .await
+}
+
+pub(crate) async fn resume(
+    State(server): State<Server>,
+    context: RequestContext,
+    ById(image): ById<ImageId>,
+) -> Result<Json<NodeId>, Fault> {
+    order(
+        &server,
+        context,
+        image,
+        TransferOrder::Resume,
+        Deadline::default(),
+    )
+    .await
+}
+
+pub(crate) async fn cancel(
+    State(server): State<Server>,
+    context: RequestContext,
+    ById(image): ById<ImageId>,
+) -> Result<Json<NodeId>, Fault> {
+    order(
+        &server,
+        context,
+        image,
+        TransferOrder::Cancel,
+        Deadline::default(),
+    )
+    .await
+}
+
+/// Carries out an order on this node.
+async fn order(
+    server: &Server,
+    context: RequestContext,
+    image: ImageId,
+    order: TransferOrder,
+    by: Deadline,
+) -> Result<Json<NodeId>, Fault> {
+    let (me, transfers) = (server.inner.me, &server.inner.transfers);
+    let no_transfer = || Fault::not_found(format!("node {me} has no transfer of the image"));
+    match order {
+        TransferOrder::Fetch => fetch_here(server, image, by).await?,
+        TransferOrder::Pause if !transfers.pause(image).await? => return Err(no_transfer()),
+        TransferOrder::Resume if !transfers.resume(image).await? => return Err(no_transfer()),
+        TransferOrder::Pause | TransferOrder::Resume => {}
+        TransferOrder::Cancel if server.inner.catalogs.cancel(image).await? => {}
+        TransferOrder::Cancel => match transfers.cancel_request(image).await? {
+            None => return Err(no_transfer()),
+            Some(Cancelled::Gone) => {}
+            Some(Cancelled::Wanted(priority)) => {
+                let why = match priority {
+                    Priority::Guest => "a guest there reads it",
+                    Priority::Vm => "a vm there waits for it",
+                    Priority::Operator | Priority::Copy => "the cluster keeps a copy there",
+                    Priority::Prefetch => "the cluster prefetches a copy there",
+                };
+                let text = format!(
+                    "node {me} still fetches the image: {why}; `blixard transfer pause` stops it"
+                );
+                return Err(Fault::new(FaultKind::Conflict, text));
+            }
+        },
+    }
+    let operation = match order {
+        TransferOrder::Fetch => AuditOperation::FetchImage,
+        TransferOrder::Pause => AuditOperation::PauseTransfer,
+        TransferOrder::Resume => AuditOperation::ResumeTransfer,
+        TransferOrder::Cancel => AuditOperation::CancelTransfer,
+    };
+    let deadline = by
+        .deadline_ms
+        .map_or_else(String::new, |ms| format!(" deadline={ms}ms"));
+    server.record(
+        context.caller.0,
+        operation,
+        format!("{}{deadline}", server.image_here(image)),
+    );
+    Ok(Json(me))
+}
+
+async fn fetch_here(server: &Server, image: ImageId, by: Deadline) -> Result<(), Fault> {
+    let me = server.inner.me;
+    let find = || {
+        server.inner.raft.read(|state| {
+            let shares = state.nodes.get(&me).is_some_and(|node| node.shares_images);
+            state
+                .images
+                .get(&image)
+                .map(|image| (image.manifest.clone(), shares))
+        })
+    };
+    if find().is_none() {
+        // The node that forwarded the order may have learned of the image before this one.
+        server.read_barrier(Freshness::default()).await?;
+    }
+    let (manifest, shares) = find().ok_or(Rejection::UnknownImage)?;
+    if server.inner.images.is_complete(&manifest).await {
+        return Ok(());
+    }
+    if !shares {
+        let text = format!(
+            "node {me} shares no images (p2p_enabled is false, or it is a witness): import the image there"
+        );
+        return Err(Fault::new(FaultKind::Conflict, text));
+    }
+    let deadline = by.deadline_ms.map(|ms| clock::now().plus_ms(ms));
+    Ok(server.inner.agent.request(image, deadline).await?)
+}

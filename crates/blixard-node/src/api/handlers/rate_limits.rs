@@ -1,0 +1,85 @@
+//! Requests about the bandwidth limits of a node for image content.
+
+use axum::extract::State;
+use blixard_core::{AuditOperation, EndpointId};
+
+use crate::api::messages::body::Body;
+use crate::api::messages::response::Json;
+use crate::api::state::Server;
+use crate::api::state::server::endpoint_of;
+use blixard_api::{Fault, FaultKind, LimitsView, PeerLimitsView, SetLimits};
+use blixard_blobs::Rates;
+use blixard_core::limits::BYTES_PER_S_MIN;
+
+/// Returns the rate limits of this node.
+pub(crate) async fn limits(State(server): State<Server>) -> Json<LimitsView> {
+    Json(view(&server))
+}
+
+fn view(server: &Server) -> LimitsView {
+    let settings = server.inner.transfers.settings();
+    let peer = |(key, rates): (&EndpointId, &Rates)| PeerLimitsView {
+        peer: server
+            .inner
+            .raft
+            .read(|state| state.node_of(key).map(|node| node.id)),
+        endpoint_id: *key,
+        up_bytes_per_s: rates.up_bytes_per_s,
+        down_bytes_per_s: rates.down_bytes_per_s,
+    };
+    let mut peers: Vec<PeerLimitsView> = settings.peers.iter().map(peer).collect();
+    peers.sort_by_key(|peer| peer.peer);
+    let Rates {
+        up_bytes_per_s,
+        down_bytes_per_s,
+    } = settings.limits;
+    LimitsView {
+        node: server.inner.me,
+        up_bytes_per_s,
+        down_bytes_per_s,
+        peers,
+    }
+}
+
+/// Sets rate limits of this node.
+pub(crate) async fn set_limits(
+    State(server): State<Server>,
+    Body(context, limits): Body<SetLimits>,
+) -> Result<Json<LimitsView>, Fault> {
+    let SetLimits {
+        peer,
+        up_bytes_per_s,
+        down_bytes_per_s,
+    } = limits;
+    for rate in [up_bytes_per_s, down_bytes_per_s].into_iter().flatten() {
+        if rate < BYTES_PER_S_MIN {
+            let text = format!(
+                "a limit is at least {BYTES_PER_S_MIN} bytes per second; leave it out to remove the limit"
+            );
+            return Err(Fault::bad_request(text));
+        }
+    }
+    if peer == Some(server.inner.me) {
+        let text = "a node cannot be its own peer: name another node, or none";
+        return Err(Fault::new(FaultKind::Conflict, text));
+    }
+    let key = peer.map(|peer| endpoint_of(&server, peer)).transpose()?;
+    server
+        .inner
+        .transfers
+        .limit(
+            key,
+            Rates {
+                up_bytes_per_s,
+                down_bytes_per_s,
+            },
+        )
+        .await?;
+    let with = peer.map_or_else(String::new, |peer| format!(" peer={peer}"));
+    let rate =
+        |rate: Option<u64>| rate.map_or_else(|| "none".to_owned(), |rate| format!("{rate}B/s"));
+    let (up, down) = (rate(up_bytes_per_s), rate(down_bytes_per_s));
+    let object = format!("node={}{with} up={up} down={down}", server.inner.me);
+    server.record(context.caller.0, AuditOperation::LimitTransfers, object);
+    Ok(Json(view(&server)))
+}

@@ -1,0 +1,238 @@
+//! Requests about the replicas of a VM or volume, and about failovers to them.
+
+use std::time::Duration;
+
+use axum::extract::State;
+use blixard_api::{FailOver, FailoverView, Fault, FaultKind, ReplicaView};
+use blixard_core::{
+    Change, DiskGroup, DiskId, EventKind, Failover, NodeId, PointId, Promotion, ReplicaAnswer,
+    StorageEventKind, VmName, VolumeName,
+};
+use blixard_runtime::clock;
+use futures::future::join_all;
+
+use super::volumes;
+use crate::api::messages::body::Body;
+use crate::api::messages::request::{Freshness, Path, RequestContext, new_id};
+use crate::api::messages::response::Json;
+use crate::api::services::outage::Source;
+use crate::api::services::vm_lookup;
+use crate::api::state::Server;
+
+/// Time in which a node has to answer for a status, and for a failover.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Server {
+    /// Returns true if a node answers a question about a VM or volume now.
+    pub(crate) async fn answers_for(&self, node: NodeId, group: DiskId) -> bool {
+        let status = self.inner.replicas.status_at(node, group, FAILOVER_TIMEOUT);
+        status.await.is_some()
+    }
+}
+
+fn conflict(text: String) -> Fault {
+    Fault::new(FaultKind::Conflict, text)
+}
+
+pub(crate) async fn of_vm(
+    State(server): State<Server>,
+    Path(name): Path<VmName>,
+) -> Result<Json<Vec<ReplicaView>>, Fault> {
+    Ok(Json(
+        replicas(
+            &server,
+            DiskId::of_vm(vm_lookup::find(&server, &name).await?.1.id),
+        )
+        .await,
+    ))
+}
+
+pub(crate) async fn of_volume(
+    State(server): State<Server>,
+    Path(name): Path<VolumeName>,
+) -> Result<Json<Vec<ReplicaView>>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let volume = volumes::find(&server, &name)?.id;
+    Ok(Json(
+        replicas(
+            &server,
+            server.inner.raft.read(|state| state.group_id_of(volume)),
+        )
+        .await,
+    ))
+}
+
+/// Asks the node of a group, which also knows what its replicas lack. Without an answer, it uses those of the replicas.
+pub(crate) async fn replicas(server: &Server, id: DiskId) -> Vec<ReplicaView> {
+    let found = server.inner.raft.read(|state| {
+        let group = state.disk_group(id)?;
+        Some((
+            group.node,
+            state.replicas_of(&group),
+            state.version_at_rest(&group),
+            group,
+        ))
+    });
+    let Some((own, replicas, version, group)) =
+        found.filter(|(_, replicas, ..)| !replicas.is_empty())
+    else {
+        return Vec::new();
+    };
+    let status_at = |node| server.inner.replicas.status_at(node, id, STATUS_TIMEOUT);
+
+    let from_replicas = join_all(replicas.into_iter().map(async |(node, state)| {
+        let mut view = ReplicaView::new(node, state);
+        let status = status_at(node).await;
+        let snapshots = status.as_ref().and_then(|it| it.snapshots.as_deref());
+        let lacked = server
+            .inner
+            .raft
+            .read(|state| state.snapshots_lacked(&group, snapshots));
+        view.lacking_snapshots = lacked.len();
+        match status.map(|status| status.point) {
+            Some(Some(point)) if point.is_current(version) => {
+                (view.age_ms, view.bytes_at_risk) = (Some(0), Some(0))
+            }
+            Some(point) => view.age_ms = point.map(|point| clock::now().since_ms(point.at)),
+            None => view.delay = Some("its node does not answer".to_owned()),
+        }
+        view
+    }));
+    let from_own =
+        async { Some(status_at(own?).await?.replicas).filter(|views| !views.is_empty()) };
+    let (from_own, from_replicas) = (std::pin::pin!(from_own), std::pin::pin!(from_replicas));
+    match futures::future::select(from_own, from_replicas).await {
+        futures::future::Either::Left((Some(views), _)) => views,
+        futures::future::Either::Left((None, from_replicas)) => from_replicas.await,
+        futures::future::Either::Right((views, from_own)) => from_own.await.unwrap_or(views),
+    }
+}
+
+pub(crate) async fn fail_over_vm(
+    State(server): State<Server>,
+    Path(name): Path<VmName>,
+    Body(context, request): Body<FailOver>,
+) -> Result<Json<FailoverView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let id = DiskId::of_vm(vm_lookup::look_up(&server, &name, Source::AsRequested)?.id);
+    let group = server.inner.raft.read(|state| state.group_for_failover(id));
+    let group = group.ok_or_else(|| {
+        conflict(format!(
+            "VM {name} has no disk of which a node could have a replica"
+        ))
+    })?;
+    fail_over(&server, context, &group, &request)
+        .await
+        .map(Json)
+}
+
+pub(crate) async fn fail_over_volume(
+    State(server): State<Server>,
+    Path(name): Path<VolumeName>,
+    Body(context, request): Body<FailOver>,
+) -> Result<Json<FailoverView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let volume = volumes::find(&server, &name)?;
+    let group = server
+        .inner
+        .raft
+        .read(|state| state.group_for_failover(volume.id))
+        .ok_or_else(|| match &volume.vm {
+            Some(vm) => conflict(format!(
+                "volume {name} fails over with its VM: run `blixard vm failover {vm}`"
+            )),
+            None => conflict(format!("no VM has used volume {name} yet")),
+        })?;
+    fail_over(&server, context, &group, &request)
+        .await
+        .map(Json)
+}
+
+async fn fail_over(
+    server: &Server,
+    context: RequestContext,
+    group: &DiskGroup,
+    request: &FailOver,
+) -> Result<FailoverView, Fault> {
+    if let Some(answer) = server.earlier_answer(context) {
+        return answer.and_then(|_| last_failover(server, group).ok_or_else(Fault::wrong_answer));
+    }
+    let view = choose(server, group, request.to).await?;
+    if request.is_confirmed {
+        let to = Promotion::new(PointId(new_id(context)?), view.to);
+        server
+            .change(
+                context,
+                Change::FailOver(Failover::new(group.id, group.node, to, view.point_at)),
+            )
+            .await?;
+    }
+    Ok(view)
+}
+
+/// Describes the failover that the first try of a request has made.
+fn last_failover(server: &Server, group: &DiskGroup) -> Option<FailoverView> {
+    server.inner.raft.read(|state| {
+        state
+            .history
+            .events
+            .iter()
+            .rev()
+            .find_map(|event| match &event.what {
+                EventKind::Storage(event) if event.of == group.name => match event.what {
+                    StorageEventKind::FailedOver(at) => {
+                        Some(FailoverView::new(None, event.node?, at))
+                    }
+                    _ => None,
+                },
+                _ => None,
+            })
+    })
+}
+
+/// Chooses the newest replica whose node answers and has room.
+async fn choose(
+    server: &Server,
+    group: &DiskGroup,
+    only: Option<NodeId>,
+) -> Result<FailoverView, Fault> {
+    let raft = &server.inner.raft;
+    let nodes: Vec<NodeId> = match only {
+        Some(node) => vec![node],
+        None => raft.read(|state| state.replicas_of(group).into_keys().collect()),
+    };
+    let status_at = |node| {
+        server
+            .inner
+            .replicas
+            .status_at(node, group.id, FAILOVER_TIMEOUT)
+    };
+    let asked_own = group.node.filter(|_| !nodes.is_empty());
+    let (own, statuses) = tokio::join!(
+        join_all(asked_own.map(status_at)),
+        join_all(nodes.iter().copied().map(status_at))
+    );
+    let from_answers = own.iter().any(Option::is_some);
+    let answers = statuses
+        .into_iter()
+        .map(|status| status.map_or(ReplicaAnswer::Silent, |it| it.into_answer()));
+    let answers = nodes.into_iter().zip(answers).collect();
+    let plan = raft
+        .read(|state| state.plan_failover(group, from_answers, &answers))
+        .map_err(conflict)?;
+
+    let mut view = FailoverView::new(group.node, plan.to, plan.point_at);
+    view.from_answers = from_answers;
+    view.is_current = plan.is_current;
+    view.lacking_snapshots = plan.lacking_snapshots;
+    view.loses_memory = plan.loses_memory;
+    view.is_fenced = raft.read(|state| {
+        let protection = group
+            .vm()
+            .and_then(|vm| state.availability.protections.get(&vm));
+        protection.is_some_and(|it| it.is_enforced)
+            && group.node.is_some_and(|node| state.is_fenced(node))
+    });
+    Ok(view)
+}

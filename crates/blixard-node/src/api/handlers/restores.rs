@@ -1,0 +1,343 @@
+//! Restores a backup: first its image, if the cluster lacks that, then its VM. Release 0.3.0 has a route for each of the
+//! two steps.
+
+use axum::extract::State;
+use axum::response::Response;
+use blixard_api::{AddImage, Fault, FaultKind, ImageSource, JobView, RestoreBackup};
+use blixard_core::{
+    BackupRestore, Change, ErrorCode, Image, ImageName, Manifest, OperationChange, OperationId,
+    PointId, TargetName, Vm, VmDefinition, VmName,
+};
+use blixard_repository::{ImageFile, PointManifest, Progress, Subject, VmStore};
+use bytes::Bytes;
+use tokio::sync::mpsc;
+
+use super::images;
+use crate::api::messages::body::Body;
+use crate::api::messages::request::{Path, Query, RequestContext, new_id};
+use crate::api::messages::response::Json;
+use crate::api::services::jobs::VmFromPoint;
+use crate::api::services::targets::respond_with;
+use crate::api::state::Server;
+
+/// Chunks of an image that wait for the blob store.
+const CHUNKS_WAITING_MAX: usize = 4;
+/// Length of the part of an image's name that stays when a suffix is added.
+const NAME_STEM_CHARS_MAX: usize = 50;
+
+fn conflict(text: impl std::fmt::Display) -> Fault {
+    Fault::new(FaultKind::Conflict, text)
+}
+
+/// Backup whose manifest was read.
+#[derive(Clone)]
+struct OpenBackup {
+    target: TargetName,
+    store: VmStore,
+    manifest: PointManifest,
+}
+
+async fn open(server: &Server, target: &TargetName, id: PointId) -> Result<OpenBackup, Fault> {
+    let store = server.find_backup(target, id).await?.store;
+    let name = target.clone();
+    let read = move || {
+        Ok(OpenBackup {
+            target: name,
+            manifest: store.manifest(id)?,
+            store,
+        })
+    };
+    server.call_target(target, read).await
+}
+
+/// Begins the operation that restores a backup.
+pub(crate) async fn begin(
+    server: &Server,
+    context: RequestContext,
+    id: OperationId,
+    request: BackupRestore,
+) -> Result<(), Fault> {
+    let backup = open(server, &request.target, request.backup).await?;
+    if missing_image(server, &backup)?.is_none() {
+        let restored = restore_vm(server, context, id, &request, backup.manifest);
+        return restored.await.map(drop);
+    }
+
+    // The import may take hours, so a name that is taken is reported now.
+    let subject = &backup.manifest.vm;
+    server.inner.raft.read(|state| match &request.name {
+        Some(name) => check_name(state, name),
+        None if state.vms.contains_key(&subject.id) => Ok(()),
+        None => check_name(state, &subject.name),
+    })?;
+    let import = OperationChange::Import(server.inner.me, request);
+    let change = Change::Operation(id, import);
+    server.change(context, change).await.map(drop)
+}
+
+/// Carries out the import of a restore, and begins its next step.
+pub(crate) async fn import_and_restore(
+    server: &Server,
+    context: RequestContext,
+    id: OperationId,
+    request: &BackupRestore,
+    progress: Progress,
+) -> Result<(), Fault> {
+    let backup = open(server, &request.target, request.backup).await?;
+    if let Some(name) = missing_image(server, &backup)? {
+        import(server, context, &backup, name, progress).await?;
+    }
+    let restored = restore_vm(server, context, id, request, backup.manifest);
+    restored.await.map(drop)
+}
+
+/// Returns the image of the cluster with the content that a backup needs.
+fn image_for<'a>(state: &'a blixard_core::State, subject: &Subject) -> Option<&'a Image> {
+    state
+        .images
+        .values()
+        .find(|image| subject.has_image(&image.manifest))
+}
+
+/// Returns the name under which the image of a backup has to be imported, unless the cluster has a copy.
+fn missing_image(server: &Server, backup: &OpenBackup) -> Result<Option<ImageName>, Fault> {
+    let subject = &backup.manifest.vm;
+    let wanted = subject.definition().map_err(conflict)?.image;
+    let name_in = |state: &blixard_core::State| match image_for(state, subject) {
+        Some(image) if !image.holders.is_empty() => None,
+        // The last copy was lost with a node. The import brings it back.
+        Some(image) => Some(image.name.clone()),
+        None if state.image_named(&wanted).is_none() => Some(wanted),
+        None => Some(with_suffix(&wanted, &subject.image)),
+    };
+    Ok(server.inner.raft.read(name_in))
+}
+
+pub(crate) async fn import_image(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path((target, id)): Path<(TargetName, PointId)>,
+) -> Result<Response, Fault> {
+    let backup = open(&server, &target, id).await?;
+    let name = missing_image(&server, &backup)?;
+    Ok(respond_with(|_, progress| async move {
+        let Some(name) = name else { return Ok(()) };
+        import(&server, context, &backup, name, progress).await
+    }))
+}
+
+async fn import(
+    server: &Server,
+    context: RequestContext,
+    backup: &OpenBackup,
+    name: ImageName,
+    progress: Progress,
+) -> Result<(), Fault> {
+    backup.store.pace(server.pacing(&progress));
+    for file in backup.manifest.vm.image_files() {
+        import_file(server, backup.clone(), file, progress.clone()).await?;
+    }
+
+    let request = AddImage {
+        name,
+        source: source_of(&backup.manifest.vm.image),
+    };
+    // The image has served the VM before, so it need not prove that it boots.
+    let purpose = Query(images::Purpose { data: true });
+    let added = images::add(State(server.clone()), purpose, Body(context, request));
+    added.await.map(drop)
+}
+
+/// Returns the name for an image whose own name belongs to other content.
+fn with_suffix(name: &ImageName, image: &Manifest) -> ImageName {
+    let stem: String = name.as_str().chars().take(NAME_STEM_CHARS_MAX).collect();
+    format!("{stem}-{}", image.id().short())
+        .parse()
+        .expect("a part of a name with a short hash is a name")
+}
+
+fn source_of(image: &Manifest) -> ImageSource {
+    match image {
+        Manifest::Disk(disk) => ImageSource::Disk {
+            disk: disk.part.hash,
+        },
+        Manifest::Kernel {
+            kernel,
+            initrd,
+            root,
+            cmdline,
+        } => ImageSource::Kernel {
+            kernel: kernel.hash,
+            initrd: initrd.map(|initrd| initrd.hash),
+            root: root.map(|root| root.part.hash),
+            cmdline: cmdline.clone(),
+        },
+    }
+}
+
+/// Stores a file of a backup's image like an upload, so that it gets the same checks.
+async fn import_file(
+    server: &Server,
+    backup: OpenBackup,
+    file: ImageFile,
+    progress: Progress,
+) -> Result<(), Fault> {
+    let OpenBackup {
+        target,
+        store,
+        manifest,
+    } = backup;
+    let (send, chunks) = mpsc::channel(CHUNKS_WAITING_MAX);
+    let read = server.on_target(&target, move || {
+        for chunk in store.image_file(&manifest, &file, &progress)? {
+            if send.blocking_send(Bytes::from(chunk?)).is_err() {
+                // The blob store has failed, and reports why.
+                break;
+            }
+        }
+        Ok(())
+    });
+    let chunks = futures::stream::unfold(chunks, |mut chunks| async move {
+        Some((Ok(chunks.recv().await?), chunks))
+    });
+
+    let (read, blob) = tokio::join!(read, images::store_upload(server, chunks));
+    let is_whole = blob.as_ref().is_ok_and(|blob| blob.hash == file.part.hash);
+    if !is_whole {
+        server
+            .inner
+            .uploads
+            .mark_used(blob.iter().map(|blob| blob.hash));
+    }
+    read?;
+    blob?;
+    if is_whole {
+        Ok(())
+    } else {
+        Err(conflict(format!(
+            "the file {} of the backup has another hash",
+            file.name
+        )))
+    }
+}
+
+pub(crate) async fn restore(
+    State(server): State<Server>,
+    Path((target, id)): Path<(TargetName, PointId)>,
+    Body(context, request): Body<RestoreBackup>,
+) -> Result<Json<JobView>, Fault> {
+    let backup = open(&server, &target, id).await?;
+    if let Some(job) = server.earlier_new_vm(context)? {
+        return Ok(Json(job));
+    }
+
+    let mut restore = BackupRestore::new(target, id);
+    restore.name = request.name;
+    let operation = OperationId(new_id(context)?);
+    let restored = restore_vm(&server, context, operation, &restore, backup.manifest);
+    restored.await.map(Json)
+}
+
+/// Begins to write a backup whose image the cluster has, to its VM or to a new one.
+async fn restore_vm(
+    server: &Server,
+    context: RequestContext,
+    id: OperationId,
+    request: &BackupRestore,
+    manifest: PointManifest,
+) -> Result<JobView, Fault> {
+    let raft = &server.inner.raft;
+    let subject = manifest.vm;
+    let volumes = manifest.point.volumes;
+    let present = raft.read(|state| state.vms.get(&subject.id).cloned());
+    if let Some(vm) = &present
+        && request.name.is_none()
+    {
+        raft.read(|state| check_image(state, vm, &subject))?;
+        raft.read(|state| state.check_volumes_of_point(vm, &volumes))?;
+        let restored = server.restore(context, id, vm.id, request.source(), request.restart);
+        return restored.await;
+    }
+
+    let name = request.name.as_ref().unwrap_or(&subject.name).clone();
+    let definition = raft.read(|state| definition_for(state, &subject, name, &request.target))?;
+    let vm = VmFromPoint {
+        // A missing VM keeps its id, and so its MAC address and its identity for cloud-init.
+        id: present.is_none().then_some(subject.id),
+        definition,
+        files: subject.files,
+        source: request.source(),
+        volumes,
+    };
+    server.create_vm_from(context, id, vm).await
+}
+
+fn check_name(state: &blixard_core::State, name: &VmName) -> Result<(), Fault> {
+    if state.vm_named(name).is_none() {
+        return Ok(());
+    }
+    let text = format!("another VM has the name {name}: choose a free one with --name");
+    Err(Fault::with_code(
+        FaultKind::Conflict,
+        ErrorCode::NameTaken,
+        text,
+    ))
+}
+
+fn check_image(state: &blixard_core::State, vm: &Vm, subject: &Subject) -> Result<(), Fault> {
+    let is_same = state
+        .images
+        .get(&vm.image())
+        .is_some_and(|image| subject.has_image(&image.manifest));
+    if is_same && state.boot_mode(vm).cdrom == subject.boot_mode.cdrom {
+        return Ok(());
+    }
+    Err(conflict(format!(
+        "VM {} has another image than its backup: restore that as a new VM, with --name",
+        vm.name
+    )))
+}
+
+/// Returns the definition with which this cluster creates the VM of a backup, or a copy of it.
+fn definition_for(
+    state: &blixard_core::State,
+    subject: &Subject,
+    name: VmName,
+    target: &TargetName,
+) -> Result<VmDefinition, Fault> {
+    check_name(state, &name)?;
+    let image = image_for(state, subject)
+        .ok_or_else(|| conflict("the cluster lacks the image of the backup: import it first"))?;
+    let mut definition = subject.definition().map_err(conflict)?;
+    if state.vms.contains_key(&subject.id) {
+        definition = definition.cloned_as(name.clone());
+    }
+    definition.name = name;
+    definition.image = image.name.clone();
+
+    // The image may boot in another way in this cluster.
+    let mode = state.boot_mode_of_image(image.id);
+    definition.cdrom |= subject.boot_mode.cdrom && !mode.cdrom;
+    if mode.firmware != subject.boot_mode.firmware {
+        definition.firmware = Some(subject.boot_mode.firmware);
+    }
+
+    // A backup has no CDs, apart from the VM's own image.
+    for drive in &mut definition.hardware.cds {
+        drive
+            .image
+            .take_if(|name| state.image_named(name).is_none());
+    }
+    definition
+        .placement
+        .node
+        .take_if(|node| !state.nodes.contains_key(node));
+    if let Some(policy) = definition
+        .backup
+        .as_mut()
+        .filter(|policy| state.target(&policy.target).is_err())
+    {
+        policy.target = target.clone();
+    }
+    Ok(definition)
+}

@@ -1,0 +1,420 @@
+//! Requests about the trash of all nodes, and deletions that bypass it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use axum::extract::State;
+use blixard_api::{
+    EmptyTrash, Fault, FaultKind, RestoreFromTrash, RestoredView, TrashEntry, TrashReason,
+    TrashView, TrashedDisk,
+};
+use blixard_core::{
+    Change, DiskId, DiskOwner, EventKind, FeatureLevel, NodeId, Original, OwningVm, PointId,
+    Promotion, Replica, Restoration, StorageEvent, StorageEventKind, TrashChange, VmName,
+    VolumeName,
+};
+use futures::StreamExt;
+
+use super::volumes;
+use crate::api::messages::body::Body;
+use crate::api::messages::request::{Freshness, Path, RequestContext};
+use crate::api::messages::response::Json;
+use crate::api::services::vm_lookup;
+use crate::api::state::Server;
+
+/// Nodes that are asked at once.
+const NODES_AT_ONCE: usize = 128;
+/// Time for which a restore waits for a node to move the files, and the interval at which it looks.
+const RESTORE_WAIT_MAX: Duration = Duration::from_secs(10);
+const RESTORE_POLL: Duration = Duration::from_millis(50);
+
+fn conflict(text: String) -> Fault {
+    Fault::new(FaultKind::Conflict, text)
+}
+
+pub(crate) async fn list(State(server): State<Server>) -> Result<Json<TrashView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    Ok(Json(gather(&server).await))
+}
+
+async fn gather(server: &Server) -> TrashView {
+    let nodes = server
+        .inner
+        .raft
+        .read(|state| Vec::from_iter(state.nodes.keys().copied()));
+    let answers = futures::stream::iter(nodes)
+        .map(|node| async move { (node, server.inner.replicas.trash_at(node).await) })
+        .buffered(NODES_AT_ONCE);
+
+    let mut view = TrashView::default();
+    for (node, answer) in answers.collect::<Vec<_>>().await {
+        match answer {
+            Ok(entries) => view.entries.extend(entries),
+            Err(_) => view.silent_nodes.push(node),
+        }
+    }
+    view.entries.sort_by_key(|entry| entry.trashed_at);
+    view
+}
+
+/// Returns the disk of an entry that a user means by a name or id.
+fn meant<'a>(entry: &'a TrashEntry, text: &str) -> Option<&'a TrashedDisk> {
+    if entry.id.to_string() == text {
+        return entry.disks.first();
+    }
+    let is_meant =
+        |disk: &&TrashedDisk| disk.name.as_deref() == Some(text) || disk.id.to_string() == text;
+    entry.disks.iter().find(is_meant)
+}
+
+fn no_entry(text: &str, view: &TrashView) -> Fault {
+    let text = &text[..text.floor_char_boundary(80)];
+    let silent = match view.silent_nodes.first() {
+        Some(node) => format!(", but node {node} does not answer"),
+        None => String::new(),
+    };
+    Fault::not_found(format!(
+        "the trash has nothing named {text:?}{silent}: see `blixard trash list`"
+    ))
+}
+
+pub(crate) async fn empty(
+    State(server): State<Server>,
+    Body(context, request): Body<EmptyTrash>,
+) -> Result<Json<TrashView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let mut view = gather(&server).await;
+    if let Some(text) = &request.entry {
+        view.entries.retain(|entry| meant(entry, text).is_some());
+        if view.entries.is_empty() && server.earlier_answer(context).is_none() {
+            return Err(no_entry(text, &view));
+        }
+    }
+    if !request.is_confirmed {
+        return Ok(Json(view));
+    }
+
+    if server.inner.raft.read(|state| state.level) >= FeatureLevel::FOURTH {
+        let change = Change::Trash(TrashChange::Empty(request.entry));
+        server.change(context, change).await?;
+    }
+    delete(&server, &view.entries, |_| true).await?;
+    Ok(Json(view))
+}
+
+/// Has the nodes of some entries delete the selected disks of them.
+async fn delete(
+    server: &Server,
+    entries: &[TrashEntry],
+    is_selected: impl Fn(DiskId) -> bool,
+) -> Result<(), Fault> {
+    let mut by_node: BTreeMap<NodeId, Vec<(PointId, DiskId)>> = BTreeMap::new();
+    for entry in entries {
+        for disk in entry.disks.iter().filter(|disk| is_selected(disk.id)) {
+            by_node
+                .entry(entry.node)
+                .or_default()
+                .push((entry.id, disk.id));
+        }
+    }
+    let results =
+        futures::stream::iter(by_node)
+            .map(|(node, items)| async move {
+                (node, server.inner.replicas.empty_at(node, items).await)
+            })
+            .buffered(NODES_AT_ONCE);
+    for (node, result) in results.collect::<Vec<_>>().await {
+        result.map_err(|error| {
+            conflict(format!(
+                "node {node} has not emptied its trash: {error}; see `blixard trash list`"
+            ))
+        })?;
+    }
+    Ok(())
+}
+
+pub(crate) async fn purge_vm(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(name): Path<VmName>,
+) -> Result<Json<()>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    if let Some(answer) = server.earlier_answer(context) {
+        return answer.map(|_| Json(()));
+    }
+    let id = vm_lookup::find(&server, &name).await?.1.id;
+    purge(
+        &server,
+        context,
+        DiskId::of_vm(id),
+        TrashChange::PurgeVm(id, None),
+    )
+    .await
+}
+
+pub(crate) async fn purge_volume(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(name): Path<VolumeName>,
+) -> Result<Json<()>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    if let Some(answer) = server.earlier_answer(context) {
+        return answer.map(|_| Json(()));
+    }
+    let id = volumes::find(&server, &name)?.id;
+    purge(&server, context, id, TrashChange::PurgeVolume(id)).await
+}
+
+async fn purge(
+    server: &Server,
+    context: RequestContext,
+    disk: DiskId,
+    change: TrashChange,
+) -> Result<Json<()>, Fault> {
+    server.change(context, Change::Trash(change)).await?;
+    let view = gather(server).await;
+    delete(server, &view.entries, |id| id == disk)
+        .await
+        .map(Json)
+}
+
+pub(crate) async fn restore(
+    State(server): State<Server>,
+    Body(context, request): Body<RestoreFromTrash>,
+) -> Result<Json<RestoredView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    if let Some(answer) = server.earlier_answer(context) {
+        answer?;
+        let earlier = server
+            .inner
+            .raft
+            .read(|state| last_restore(state, &request));
+        return earlier.map(Json).ok_or_else(Fault::wrong_answer);
+    }
+    // A user may undo a deletion before its node has moved the files.
+    wait_while(&server, |state| {
+        let by_id = request.entry.parse().ok().and_then(|id| state.vms.get(&id));
+        let by_name = || state.vm_named(&request.entry.parse().ok()?);
+        let is_retired = |disk| {
+            let replicas = state.storage.replicas.get(&disk);
+            replicas.is_some_and(|it| it.values().any(|it| *it == Replica::Retired))
+        };
+        by_id.or_else(by_name).is_some_and(|vm| vm.desired.deleting)
+            || request.entry.parse().is_ok_and(is_retired)
+    })
+    .await;
+    let view = gather(&server).await;
+    let raft = &server.inner.raft;
+    let exists = |disk| raft.read(|state| state.original_of(disk)) != Original::Deleted;
+    let (entry, disk) =
+        choose(&view, &request.entry, exists).ok_or_else(|| no_entry(&request.entry, &view))?;
+
+    let items = server.inner.replicas.choose_at(entry.node, entry.id).await;
+    let items = items
+        .map_err(|error| conflict(format!("read the trash of node {}: {error}", entry.node)))?;
+    let item = items.iter().find(|item| item.disk == disk);
+    let item = item.ok_or_else(|| no_entry(&request.entry, &view))?;
+
+    let mut restoration =
+        Restoration::new(disk, Promotion::new(entry.id, entry.node), item.content_at);
+    let mut silent_node = None;
+    if exists(disk) {
+        if request.name.is_some() {
+            return Err(conflict(
+                "only a deleted VM or volume can get another name; clone this one before its restore".to_owned(),
+            ));
+        }
+        restoration.volumes = items
+            .iter()
+            .map(|it| it.disk)
+            .filter(|it| *it != disk)
+            .collect();
+        restoration.from = raft.read(|state| state.node_of_disk(disk));
+        silent_node = check_present_node(&server, &restoration).await?;
+    } else {
+        let owner = item.owner.clone().ok_or_else(|| {
+            conflict(format!(
+                "the cluster has no record of this disk: import vms/trash/{}/{disk}/disk.qcow2 of node {} by hand",
+                entry.id, entry.node
+            ))
+        })?;
+        let name = request.name.as_deref();
+        restoration.owner = Some(raft.read(|state| new_owner(state, owner, name, entry, disk))?);
+    }
+
+    let owner = restoration
+        .owner
+        .clone()
+        .or_else(|| raft.read(|state| state.owner_of(disk)));
+    let mut answer = RestoredView::new(
+        TrashedDisk::new(disk, owner.map(|it| it.name()).as_ref()),
+        entry.node,
+        item.content_at,
+    );
+    answer.replaces = restoration.owner.is_none();
+    answer.silent_node = silent_node;
+    if request.is_confirmed {
+        let change = Change::Trash(TrashChange::Restore(Box::new(restoration)));
+        server.change(context, change).await?;
+        // If this takes longer, the status of the VM says why.
+        wait_while(&server, |state| {
+            state.storage.promotions.contains_key(&disk)
+        })
+        .await;
+    }
+    Ok(Json(answer))
+}
+
+/// Chooses the VM or volume of this name that went to the trash last, and its entry with the newest content.
+fn choose<'a>(
+    view: &'a TrashView,
+    text: &str,
+    exists: impl Fn(DiskId) -> bool,
+) -> Option<(&'a TrashEntry, DiskId)> {
+    let matching = || {
+        view.entries
+            .iter()
+            .filter_map(|entry| Some((entry, meant(entry, text)?.id)))
+    };
+    let (_, disk) = matching().next_back()?;
+    // A replica of a stopped VM is younger than its disk, and may lack snapshots.
+    let is_deleted = !exists(disk);
+    matching()
+        .filter(|(_, own)| *own == disk)
+        .max_by_key(|(entry, _)| {
+            (
+                is_deleted && entry.reason == TrashReason::Deleted,
+                entry.content_at,
+            )
+        })
+}
+
+/// Checks that no guest uses the disks that a restore replaces. Returns their node if it does not answer.
+async fn check_present_node(
+    server: &Server,
+    restoration: &Restoration,
+) -> Result<Option<NodeId>, Fault> {
+    let Some(node) = restoration.from else {
+        return Ok(None);
+    };
+    if !server.answers_for(node, restoration.disk).await {
+        return Ok(Some(node));
+    }
+    let check = |state: &blixard_core::State| match state.disk_group(restoration.disk) {
+        Some(group) => state.check_at_rest(&group),
+        None => Ok(()),
+    };
+    server.inner.raft.read(check).map_err(conflict)?;
+    Ok(None)
+}
+
+/// Returns a deleted VM or volume as the cluster can create it now.
+fn new_owner(
+    state: &blixard_core::State,
+    mut owner: DiskOwner,
+    name: Option<&str>,
+    entry: &TrashEntry,
+    disk: DiskId,
+) -> Result<DiskOwner, Fault> {
+    if state.node_of_disk(disk).is_some() {
+        return Err(conflict(format!(
+            "{} is still being deleted: try again in a moment",
+            owner.name()
+        )));
+    }
+    let is_taken = match &mut owner {
+        DiskOwner::Vm(vm) => {
+            if let Some(name) = name {
+                vm.definition.name = name.parse().map_err(Fault::bad_request)?;
+            }
+            adapt(state, vm, entry, disk)?;
+            state.vm_named(&vm.definition.name).is_some()
+        }
+        DiskOwner::Volume(definition, _) => {
+            if let Some(name) = name {
+                definition.name = name.parse().map_err(Fault::bad_request)?;
+            }
+            state.volume_named(&definition.name).is_ok()
+        }
+    };
+    if is_taken {
+        return Err(conflict(format!(
+            "another {} exists: choose a free name with --name",
+            owner.name()
+        )));
+    }
+    Ok(owner)
+}
+
+/// Leaves out of a deleted VM what the cluster no longer has.
+fn adapt(
+    state: &blixard_core::State,
+    vm: &mut OwningVm,
+    entry: &TrashEntry,
+    disk: DiskId,
+) -> Result<(), Fault> {
+    let definition = &mut vm.definition;
+    let image = state.images.get(&vm.image).ok_or_else(|| {
+        conflict(format!(
+            "image {} was deleted: import it again; node {} may have its disk as vms/trash/{}/{disk}.image",
+            definition.image, entry.node, entry.id
+        ))
+    })?;
+    definition.image = image.name.clone();
+    definition.volumes.retain(|name| {
+        state
+            .volume_named(name)
+            .is_ok_and(|(_, it)| it.vm.is_none())
+    });
+    for drive in &mut definition.hardware.cds {
+        drive
+            .image
+            .take_if(|name| state.image_named(name).is_none());
+    }
+    definition
+        .placement
+        .node
+        .take_if(|node| *node != entry.node);
+    definition
+        .backup
+        .take_if(|policy| state.target(&policy.target).is_err());
+    // The entry keeps this secret, which does not belong in the log.
+    vm.login = None;
+    Ok(())
+}
+
+/// Describes the restore that the first try of a request has made. Its entry is gone by now.
+fn last_restore(state: &blixard_core::State, request: &RestoreFromTrash) -> Option<RestoredView> {
+    let wanted = request.name.as_ref().unwrap_or(&request.entry);
+    let events = state.history.events.iter();
+    let restores = events.filter_map(|event| match &event.what {
+        EventKind::Storage(StorageEvent {
+            of,
+            node,
+            what: StorageEventKind::FailedOver(at),
+            ..
+        }) => Some((of, (*node)?, *at)),
+        _ => None,
+    });
+    // A request that names an id gets the last restore of all.
+    let (name, node, at) = restores.max_by_key(|(of, ..)| of.as_str() == wanted)?;
+    let disk = match name.vm() {
+        Some(vm) => DiskId::of_vm(state.vm_named(vm)?.id),
+        None => state.volume_named(&name.as_str().parse().ok()?).ok()?.0,
+    };
+    Some(RestoredView::new(
+        TrashedDisk::new(disk, Some(name)),
+        node,
+        at,
+    ))
+}
+
+/// Waits for a moment while a node has files to move.
+async fn wait_while(server: &Server, is_due: impl Fn(&blixard_core::State) -> bool) {
+    let moved = async {
+        while server.inner.raft.read(&is_due) {
+            tokio::time::sleep(RESTORE_POLL).await;
+        }
+    };
+    let _ = tokio::time::timeout(RESTORE_WAIT_MAX, moved).await;
+}

@@ -1,0 +1,327 @@
+//! Requests about vms.
+
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::response::Response;
+use blixard_core::{
+    Answer, Change, DefineVm, DiskId, FirstBoot, MoveChange, Placement, Verdict, Vm, VmChange,
+    VmId, VmName, VmPhase, limits,
+};
+use bytes::Bytes;
+use tokio::sync::mpsc;
+
+use crate::api::messages::body::Body;
+use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
+use crate::api::messages::response::{CHUNKS_WAITING_MAX, EncodedJson, Json, streamed};
+use crate::api::services::outage::Source;
+use crate::api::services::view::vm_views;
+use crate::api::services::vm_lookup::{Labels, Page, VmFreshness, deleted, find, look_up, no_such};
+use crate::api::state::Server;
+use blixard_api::{CreateVm, ExplainView, Fault, FaultKind, StopVm, VerdictView, VmView};
+
+/// Interval at which a watched vm is checked while its image is being fetched. The replicated state does not have the
+/// progress.
+const PROGRESS_EVERY: Duration = Duration::from_millis(250);
+/// Interval at which a watched vm is checked otherwise. Its node may stop responding without a change of the replicated
+/// state.
+const WATCH_EVERY: Duration = Duration::from_secs(2);
+
+pub(crate) async fn list(
+    State(server): State<Server>,
+    Query(freshness): Query<VmFreshness>,
+    Query(labels): Query<Labels>,
+    Query(page): Query<Page>,
+) -> Result<(Source, EncodedJson), Fault> {
+    let source = freshness.wait(&server).await?;
+    let seen = server.group_status().await;
+    Ok((
+        source,
+        server
+            .long_response(move |state, _| Ok(vm_views(state, &seen, &page.of(state, &labels))))
+            .await?,
+    ))
+}
+
+#[derive(Debug, schemars::JsonSchema, serde::Deserialize)]
+pub(crate) struct Since {
+    /// The `version` of an earlier response. Without one that the node knows, the response has all VMs.
+    since: Option<String>,
+}
+
+pub(crate) async fn changes(
+    State(server): State<Server>,
+    Query(query): Query<Since>,
+) -> Result<EncodedJson, Fault> {
+    let seen = server.group_status().await;
+    let mut versions = server.inner.vm_versions.clone().lock_owned().await;
+    let all = server
+        .inner
+        .raft
+        .read_slowly(move |state, _| vm_views(state, &seen, &Vec::from_iter(state.vms.values())));
+    let all = all.await.map_err(anyhow::Error::from)?;
+    let encode = move || {
+        anyhow::Ok(EncodedJson::of(
+            &versions.changes(all, query.since.as_deref())?,
+        ))
+    };
+    Ok(blixard_runtime::tasks::blocking(encode)
+        .await
+        .map_err(anyhow::Error::from)??)
+}
+
+pub(crate) async fn show(
+    State(server): State<Server>,
+    Path(name): Path<VmName>,
+    Query(freshness): Query<VmFreshness>,
+) -> Result<(Source, Json<VmView>), Fault> {
+    let source = freshness.wait(&server).await?;
+    let view = server.vm_view(look_up(&server, &name, source)?.id).await;
+    Ok((source, Json(view.ok_or_else(deleted)?)))
+}
+
+/// Creates a VM from the request of release 0.1.0. Its first-boot data is not checked, as in that release.
+pub(crate) async fn create(
+    State(server): State<Server>,
+    Body(context, request): Body<CreateVm>,
+) -> Result<Json<VmView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    if let Some(answer) = server.earlier_answer(context) {
+        return changed(&server, answer?);
+    }
+
+    let start = request.start;
+    let mut command = server
+        .define_command(None, request.into(), &FirstBoot::default())
+        .await?;
+    command.start = start;
+    // Apply gives the other rejections, and records them in the audit trail.
+    let _ = server.check_definition(&command)?;
+    let change = server.inner.raft.read(|state| state.change_for(command))?;
+    changed(&server, server.change(context, change).await?)
+}
+
+/// Proposes a change to the vm with this name.
+async fn change(
+    server: &Server,
+    context: RequestContext,
+    name: &VmName,
+    change: impl FnOnce(VmId) -> Change,
+) -> Result<Answer, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    if let Some(answer) = server.earlier_answer(context) {
+        return answer;
+    }
+    let id = server
+        .inner
+        .raft
+        .read(|state| state.vm_named(name).map(|vm| vm.id))
+        .ok_or_else(|| no_such(name))?;
+    server.change(context, change(id)).await
+}
+
+/// Returns the vm after a change, as it was written.
+fn changed(server: &Server, written: Answer) -> Result<Json<VmView>, Fault> {
+    let Answer::Vm { id, .. } = written else {
+        return Err(Fault::wrong_answer());
+    };
+    server.written_vm(id).map(Json).ok_or_else(deleted)
+}
+
+pub(crate) async fn start(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(name): Path<VmName>,
+) -> Result<Json<VmView>, Fault> {
+    changed(
+        &server,
+        change(&server, context, &name, Change::StartVm).await?,
+    )
+}
+
+pub(crate) async fn stop(
+    State(server): State<Server>,
+    Path(name): Path<VmName>,
+    Body(context, request): Body<StopVm>,
+) -> Result<Json<VmView>, Fault> {
+    let timeout_ms = request
+        .timeout_ms
+        .unwrap_or(limits::STOP_TIMEOUT_MS_DEFAULT);
+    changed(
+        &server,
+        change(&server, context, &name, |id| Change::StopVm {
+            id,
+            timeout_ms,
+        })
+        .await?,
+    )
+}
+
+pub(crate) async fn restart(
+    State(server): State<Server>,
+    Path(name): Path<VmName>,
+    Body(context, request): Body<StopVm>,
+) -> Result<Json<VmView>, Fault> {
+    let timeout_ms = request
+        .timeout_ms
+        .unwrap_or(limits::STOP_TIMEOUT_MS_DEFAULT);
+    changed(
+        &server,
+        change(&server, context, &name, |id| Change::RestartVm {
+            id,
+            timeout_ms,
+        })
+        .await?,
+    )
+}
+
+pub(crate) async fn suspend(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(name): Path<VmName>,
+) -> Result<Json<VmView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    if let Some(answer) = server.earlier_answer(context) {
+        return changed(&server, answer?);
+    }
+
+    let vm = find(&server, &name).await?.1;
+    // A suspended VM does not fail over, and a lost host has no guest to save.
+    if let Some(Placement { node, .. }) = vm.placement.filter(|_| vm.should_run())
+        && !server.answers_for(node, DiskId::of_vm(vm.id)).await
+    {
+        return Err(Fault::new(
+            FaultKind::Conflict,
+            format!(
+                "node {node} does not answer, so it cannot save the guest of VM {name}: see `blixard vm status {name}`"
+            ),
+        ));
+    }
+    let suspend = Change::Move(MoveChange::Suspend(vm.id));
+    changed(&server, server.change(context, suspend).await?)
+}
+
+/// Changes a VM by the request of release 0.2.0.
+pub(crate) async fn alter(
+    State(server): State<Server>,
+    Path(name): Path<VmName>,
+    Body(context, request): Body<VmChange>,
+) -> Result<Json<VmView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    if let Some(answer) = server.earlier_answer(context) {
+        return changed(&server, answer?);
+    }
+
+    let found = server.inner.raft.read(|state| {
+        state
+            .vm_named(&name)
+            .map(|vm| (vm.id, state.definition(vm).into_owned()))
+    });
+    let (id, mut definition) = found.ok_or_else(|| no_such(&name))?;
+    // Apply gives the other rejections, and records them in the audit trail.
+    if request.edit(&mut definition).is_ok() {
+        let _ = server.check_definition(&DefineVm::change(id, definition))?;
+    }
+    changed(
+        &server,
+        server
+            .change(
+                context,
+                Change::ChangeVm {
+                    id,
+                    change: request,
+                },
+            )
+            .await?,
+    )
+}
+
+pub(crate) async fn delete(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(name): Path<VmName>,
+) -> Result<Json<()>, Fault> {
+    change(&server, context, &name, Change::DeleteVm).await?;
+    Ok(Json(()))
+}
+
+pub(crate) async fn explain(
+    State(server): State<Server>,
+    Path(name): Path<VmName>,
+) -> Result<Json<ExplainView>, Fault> {
+    let (_, vm) = find(&server, &name).await?;
+    let seen = server.group_status().await;
+    if !seen.by_leader {
+        return Err(Fault::new(
+            FaultKind::NoLeader,
+            "the leader is unreachable, so the states of the nodes are unknown: try again",
+        ));
+    }
+    let verdicts = server
+        .inner
+        .raft
+        .read(|state| state.explain(&vm, &seen.reachable));
+    let verdict = |verdict: blixard_core::NodeVerdict| VerdictView {
+        node: verdict.node,
+        fits: verdict.verdict.fits(),
+        rank: verdict.verdict.rank(),
+        sort: match &verdict.verdict {
+            Verdict::Refused(reason) => Some(reason.kind()),
+            Verdict::Placed | Verdict::Chosen(_) | Verdict::Fits { .. } => None,
+        },
+        text: verdict.verdict.to_string(),
+        lacks_hardware: matches!(&verdict.verdict, Verdict::Refused(reason) if reason.lacks_hardware()),
+        is_lasting: matches!(&verdict.verdict, Verdict::Refused(reason) if reason.is_lasting()),
+    };
+    let verdicts = verdicts.into_iter().map(verdict).collect();
+    let obstacle = server
+        .inner
+        .raft
+        .read(|state| state.availability.protections.get(&vm.id)?.obstacle.clone());
+    Ok(Json(ExplainView {
+        vm: vm.name,
+        node: vm.placement.map(|placement| placement.node),
+        verdicts,
+        obstacle,
+    }))
+}
+
+/// Streams one JSON line for the vm, and another after each change, until the vm is deleted or the reader disconnects.
+pub(crate) async fn watch(
+    State(server): State<Server>,
+    Path(name): Path<VmName>,
+) -> Result<(Source, Response), Fault> {
+    let (source, Vm { id, .. }) = find(&server, &name).await?;
+    let (send, lines) = mpsc::channel::<std::io::Result<Bytes>>(CHUNKS_WAITING_MAX);
+    tokio::spawn(async move {
+        let mut applied = server.inner.raft.watch();
+        let mut last = None;
+        loop {
+            applied.notice();
+            let Some(view) = server.vm_view(id).await else {
+                return;
+            };
+            let interval = if view.phase == VmPhase::Preparing.word() {
+                PROGRESS_EVERY
+            } else {
+                WATCH_EVERY
+            };
+            if last.as_ref() != Some(&view) {
+                let Ok(mut line) = serde_json::to_vec(&view) else {
+                    return;
+                };
+                line.push(b'\n');
+                if send.send(Ok(line.into())).await.is_err() {
+                    return;
+                }
+                last = Some(view);
+            }
+            tokio::select! {
+                () = applied.changed() => {}
+                () = tokio::time::sleep(interval) => {}
+                () = send.closed() => return,
+            }
+        }
+    });
+    Ok((source, streamed(lines, "application/x-ndjson")))
+}

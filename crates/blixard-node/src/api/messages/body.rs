@@ -1,0 +1,237 @@
+//! JSON bodies of requests, parsed as their schemas say. The decoder alone deviates from the schemas: it rejects `2.0`
+//! as a whole number, and accepts a list in place of an object.
+
+use std::error::Error;
+use std::io;
+
+use axum::extract::rejection::BytesRejection;
+use axum::extract::{FromRequest, Request};
+use bytes::Bytes;
+use http::StatusCode;
+use http::request::Parts;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Number, Value};
+
+use super::decode;
+use super::request::RequestContext;
+use blixard_api::Fault;
+
+/// Largest JSON body: user data of 64 KiB, escaped, with a margin.
+const BODY_BYTES_MAX: usize = 1 << 20;
+
+pub(crate) fn body_limit() -> axum::extract::DefaultBodyLimit {
+    axum::extract::DefaultBodyLimit::max(BODY_BYTES_MAX)
+}
+
+/// Reads the body of a request to its end, within the limit for JSON.
+pub(crate) async fn read_whole(request: Request) -> Result<(Parts, Bytes), Fault> {
+    let (parts, body) = request.into_parts();
+    let bytes = Bytes::from_request(Request::from_parts(parts.clone(), body), &()).await;
+    Ok((parts, bytes.map_err(|rejection| unread(&rejection))?))
+}
+
+/// Returns the fault for a body that could not be read.
+fn unread(rejection: &BytesRejection) -> Fault {
+    if rejection.status() == StatusCode::PAYLOAD_TOO_LARGE {
+        return Fault::bad_request(format!(
+            "the body is too long; the limit is {BODY_BYTES_MAX} bytes"
+        ));
+    }
+    let causes = std::iter::successors(rejection.source(), |&error| error.source());
+    let mut io_errors = causes.filter_map(|error| error.downcast_ref::<io::Error>());
+    match io_errors.find(|error| error.kind() == io::ErrorKind::TimedOut) {
+        Some(too_slow) => Fault::bad_request(too_slow),
+        None => Fault::bad_request("the body is incomplete: send the request again"),
+    }
+}
+
+/// JSON body and its sender. A malformed body gives a [`Fault`].
+pub(crate) struct Body<T>(pub(crate) RequestContext, pub(crate) T);
+
+impl<S: Send + Sync, T: DeserializeOwned + Serialize> FromRequest<S> for Body<T> {
+    type Rejection = Fault;
+    async fn from_request(request: Request, _: &S) -> Result<Self, Fault> {
+        let (parts, bytes) = read_whole(request).await?;
+        let context = RequestContext::of(&parts, &bytes)?;
+        if !is_json(&parts) {
+            let text = "the body is not declared as JSON: send `content-type: application/json`";
+            return Err(Fault::bad_request(text));
+        }
+
+        // Invalid JSON is reported below.
+        let mut sent: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+        let bytes = match normalize_integers(&mut sent) {
+            true => serde_json::to_vec(&sent)
+                .map_err(anyhow::Error::from)?
+                .into(),
+            false => bytes,
+        };
+        let value: T = decode::json(&bytes)?;
+        let decoded = serde_json::to_value(&value).map_err(anyhow::Error::from)?;
+        if is_list_of_fields(&sent, &decoded) {
+            return Err(Fault::bad_request(
+                "expected an object with named fields, not a list",
+            ));
+        }
+        Ok(Self(context, value))
+    }
+}
+
+fn is_json(parts: &Parts) -> bool {
+    let Some(content_type) = parts.headers.get(http::header::CONTENT_TYPE) else {
+        return false;
+    };
+    let content_type = String::from_utf8_lossy(content_type.as_bytes()).to_ascii_lowercase();
+    let name = content_type.split(';').next().unwrap_or_default().trim();
+    name == "application/json" || name.starts_with("application/") && name.ends_with("+json")
+}
+
+/// Converts numbers such as `2.0` to integers, and returns whether there were any. JSON does not distinguish them, and
+/// some languages write `2.0`.
+fn normalize_integers(value: &mut Value) -> bool {
+    match value {
+        Value::Number(number) if number.is_f64() => {
+            let text = number
+                .as_f64()
+                .filter(|float| float.fract() == 0.0)
+                .map(|float| format!("{float:.0}"));
+            let whole = text.and_then(|text| {
+                text.parse::<u64>()
+                    .map(Number::from)
+                    .or_else(|_| text.parse::<i64>().map(Number::from))
+                    .ok()
+            });
+            whole.map(|whole| *number = whole).is_some()
+        }
+        // Counts instead of using `any`, because all items must be converted.
+        Value::Array(items) => {
+            items
+                .iter_mut()
+                .map(normalize_integers)
+                .filter(|found| *found)
+                .count()
+                > 0
+        }
+        Value::Object(fields) => {
+            fields
+                .values_mut()
+                .map(normalize_integers)
+                .filter(|found| *found)
+                .count()
+                > 0
+        }
+        _ => false,
+    }
+}
+
+/// Returns whether a list was sent and parsed as an object. The decoder then assigns the values to the fields in order,
+/// which is undocumented and would change its meaning with each new field.
+fn is_list_of_fields(sent: &Value, read: &Value) -> bool {
+    match (sent, read) {
+        (Value::Array(_), Value::Object(_)) => true,
+        (Value::Array(sent), Value::Array(read)) => sent
+            .iter()
+            .zip(read)
+            .any(|(sent, read)| is_list_of_fields(sent, read)),
+        (Value::Object(sent), Value::Object(read)) => sent.iter().any(|(name, sent)| {
+            read.get(name)
+                .is_some_and(|read| is_list_of_fields(sent, read))
+        }),
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use blixard_core::EndpointId;
+    use http::StatusCode;
+    use serde_json::json;
+
+    use super::*;
+    use blixard_api::{CreateToken, CreateVm, StopVm};
+    use blixard_transport::http::Caller;
+
+    async fn read<T: DeserializeOwned + Serialize>(body: &str) -> Result<Value, Fault> {
+        let request = http::Request::post("/v1/things").header("content-type", "application/json");
+        let request = request.extension(Caller(EndpointId([1; 32])));
+        let body = axum::body::Body::from(body.to_owned());
+        let Body(_, value) = Body::<T>::from_request(request.body(body).unwrap(), &()).await?;
+        Ok(serde_json::to_value(value).unwrap())
+    }
+
+    #[tokio::test]
+    async fn integers_may_be_written_as_decimals() {
+        for text in [
+            r#"{"timeout_ms":1500}"#,
+            r#"{"timeout_ms":1500.0}"#,
+            r#"{"timeout_ms":1.5e3}"#,
+        ] {
+            assert_eq!(
+                read::<StopVm>(text).await.unwrap(),
+                json!({ "timeout_ms": 1500 }),
+                "{text}"
+            );
+        }
+        assert_eq!(
+            read::<StopVm>(r#"{"timeout_ms":-0.0}"#).await.unwrap(),
+            json!({ "timeout_ms": 0 })
+        );
+        for text in [
+            r#"{"timeout_ms":1.5}"#,
+            r#"{"timeout_ms":-1.0}"#,
+            r#"{"timeout_ms":1e300}"#,
+            "1.0",
+            "",
+            "{",
+        ] {
+            let fault = read::<StopVm>(text).await.unwrap_err();
+            assert_eq!(
+                fault.kind.status(),
+                StatusCode::BAD_REQUEST,
+                "{text}: {fault}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn a_list_in_place_of_an_object_is_rejected() {
+        assert!(
+            read::<CreateToken>("[null,null]")
+                .await
+                .unwrap_err()
+                .message
+                .contains("named fields")
+        );
+        let vm = |seed: Value, restart: Value| {
+            let vm = json!({ "name": "web", "image": "tiny", "vcpus": 1.0, "memory_mib": 64, "seed": seed,
+                             "publish": [{ "host_port": 80, "guest_port": 80, "protocol": "tcp" }], "restart": restart });
+            vm.to_string()
+        };
+        let (seed, restart) = (
+            json!({ "user_data": null, "ssh_keys": [] }),
+            json!({ "on-failure": { "limit": 2 } }),
+        );
+        let read_back = read::<CreateVm>(&vm(seed.clone(), restart.clone()))
+            .await
+            .unwrap();
+        assert_eq!(
+            (&read_back["vcpus"], &read_back["restart"]),
+            (&json!(1), &restart)
+        );
+        for text in [
+            vm(json!([null, []]), restart),
+            vm(seed, json!({ "on-failure": [2] })),
+        ] {
+            assert!(
+                read::<CreateVm>(&text)
+                    .await
+                    .unwrap_err()
+                    .message
+                    .contains("named fields"),
+                "{text}"
+            );
+        }
+    }
+}

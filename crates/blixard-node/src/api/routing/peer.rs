@@ -1,0 +1,177 @@
+//! Responses of this node to other members, over the `blixard/peer/1` protocol: its view of the Raft group, and
+//! everything that only this node knows or can do. The other side is `peer_client.rs`. Requests of clients that members
+//! forward to each other come from the table in `routes.rs`.
+//!
+//! When a member makes a request for a client, this node checks again that the role it knows for the client is
+//! sufficient.
+
+use axum::body::Body as RawBody;
+use axum::extract::{Request, State};
+use axum::handler::Handler;
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodFilter, MethodRouter, on};
+use blixard_core::ClientRole::{self, Admin, Operator, Viewer};
+use blixard_core::{BlobHash, EndpointId, ImageId, VmId};
+use serde::Deserialize;
+
+use super::from_routes;
+use super::route::MemberRoute;
+use crate::api::handlers::{cache, changes, monitoring, operations, queue, recovery, shares};
+use crate::api::messages::extract::{Inputs, reader};
+use crate::api::messages::handler::BoxedHandler;
+use crate::api::messages::request::{Path, Query};
+use crate::api::messages::response::Json;
+use crate::api::services::peer_client::ProbeAnswer;
+use crate::api::state::Server;
+use blixard_api::headers::CLIENT_HEADER;
+use blixard_api::{Fault, LiveView};
+use blixard_runtime::clock;
+use blixard_transport::http::Caller;
+
+fn route<T: Inputs + 'static>(
+    least: Option<ClientRole>,
+    method: MethodFilter,
+    path: &'static str,
+    handler: impl Handler<T, Server>,
+) -> MemberRoute {
+    MemberRoute {
+        path,
+        least,
+        handler: on(method, BoxedHandler::new(handler)),
+        reader: reader::<T>(method),
+    }
+}
+
+fn table() -> impl Iterator<Item = MemberRoute> {
+    const GET: MethodFilter = MethodFilter::GET;
+    const POST: MethodFilter = MethodFilter::POST;
+    let own = [
+        route(None, GET, "/group", async |State(server): State<Server>| {
+            Json(server.inner.raft.view())
+        }),
+        route(
+            None,
+            GET,
+            "/standing",
+            async |State(server): State<Server>| Json(server.inner.raft.log_status()),
+        ),
+        route(Some(Admin), GET, "/recovery", recovery::show_for_member),
+        route(Some(Admin), POST, "/recovery", recovery::recover_for_member),
+        route(None, GET, "/probe", answer_probe),
+        route(None, GET, "/vms/{vm}/live", serve_live),
+        route(Some(Operator), GET, "/blobs/{hash}", serve_blob),
+        route(
+            Some(Viewer),
+            GET,
+            "/transfers",
+            async |State(server): State<Server>| Json(queue::local_view(&server)),
+        ),
+        route(
+            Some(Viewer),
+            GET,
+            "/shares",
+            async |State(server): State<Server>| Json(shares::local_view(&server).await),
+        ),
+        route(
+            Some(Viewer),
+            GET,
+            "/usage",
+            async |State(server): State<Server>| Json(monitoring::local_usage(&server).await),
+        ),
+        route(
+            Some(Viewer),
+            GET,
+            "/operations/{id}/progress",
+            operations::progress_here,
+        ),
+        route(Some(Viewer), GET, "/changes", changes::watch_here),
+        route(None, GET, "/clock", async |State(_): State<Server>| {
+            Json(clock::now())
+        }),
+        route(
+            Some(Viewer),
+            GET,
+            "/cache",
+            async |State(server): State<Server>| Json(cache::local_view(&server).await),
+        ),
+    ];
+    own.into_iter().chain(from_routes::forwarded())
+}
+
+/// Returns for each request a route that parses its inputs and does nothing with them.
+pub(crate) fn readers() -> impl Iterator<Item = (&'static str, MethodRouter)> {
+    table().map(|route| (route.path, route.reader))
+}
+
+pub(crate) fn router(server: Server) -> axum::Router {
+    let router = table().fold(
+        axum::Router::new(),
+        |router,
+         MemberRoute {
+             path,
+             least,
+             handler,
+             ..
+         }| {
+            let handler = match least {
+                Some(least) => {
+                    handler.route_layer(from_fn_with_state((server.clone(), least), authorize))
+                }
+                None => handler,
+            };
+            router.route(path, handler)
+        },
+    );
+    router.with_state(server)
+}
+
+/// Forwards a request to its handler if the client has the role for it. The handler sees the client as the caller.
+async fn authorize(
+    State((server, least)): State<(Server, ClientRole)>,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, Fault> {
+    // This node trusts the member about the client that made the request.
+    let client = request
+        .headers()
+        .get(CLIENT_HEADER)
+        .and_then(|text| text.to_str().ok()?.parse().ok());
+    let client: EndpointId = client.ok_or_else(|| {
+        Fault::bad_request(format!("{CLIENT_HEADER} must have the key of the client"))
+    })?;
+    server.check_role(client, least).await?;
+    request.extensions_mut().insert(Caller(client));
+    Ok(next.run(request).await)
+}
+
+async fn answer_probe(State(server): State<Server>) -> Json<ProbeAnswer> {
+    Json(ProbeAnswer {
+        running: server.running_here().await.as_deref().cloned(),
+    })
+}
+
+#[derive(schemars::JsonSchema, Deserialize)]
+struct LiveQuery {
+    image: ImageId,
+}
+
+async fn serve_live(
+    State(server): State<Server>,
+    Path(vm): Path<VmId>,
+    Query(query): Query<LiveQuery>,
+) -> Json<LiveView> {
+    Json(server.live(vm, query.image).await)
+}
+
+async fn serve_blob(
+    State(server): State<Server>,
+    Path(hash): Path<BlobHash>,
+) -> Result<Response, Fault> {
+    let content = server
+        .inner
+        .images
+        .export(hash)
+        .map_err(anyhow::Error::from)?;
+    Ok(RawBody::from_stream(content).into_response())
+}

@@ -1,0 +1,92 @@
+//! One row of the tables of requests.
+
+use axum::handler::Handler;
+use axum::middleware::from_fn;
+use axum::routing::{MethodFilter, MethodRouter, on};
+use blixard_core::ClientRole;
+use http::Method;
+use schemars::SchemaGenerator;
+
+use crate::api::messages::extract::{Inputs, Operation, reader};
+use crate::api::messages::handler::BoxedHandler;
+use crate::api::messages::openapi::DescribeResponse;
+use crate::api::services::forward::{self, Forwarding, Subject};
+use crate::api::state::Server;
+
+/// Row of the table.
+pub(crate) struct Route {
+    pub(crate) rule: Rule,
+    pub(crate) handler: MethodRouter<Server>,
+    pub(crate) reader: MethodRouter,
+    pub(crate) summary: &'static str,
+    pub(crate) describe: fn(&mut Operation, &mut SchemaGenerator),
+    pub(crate) answer: DescribeResponse,
+    /// `None` if the queried node calls the handler.
+    pub(crate) forwarding: Option<Forwarding>,
+}
+
+/// Request between members.
+pub(crate) struct MemberRoute {
+    pub(crate) path: &'static str,
+    /// Least role of the client for which the request is made; `None` if a node makes it for itself.
+    pub(crate) least: Option<ClientRole>,
+    pub(crate) handler: MethodRouter<Server>,
+    pub(crate) reader: MethodRouter,
+}
+
+/// Role that a request needs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Rule {
+    /// Method of the request.
+    pub method: Method,
+    /// Path of the request, with the names of its parameters in braces.
+    pub path: &'static str,
+    /// Least role of a client that may make the request.
+    pub least: ClientRole,
+}
+
+/// Creates a row of the table. The type of the handler defines the inputs of the request, and `answer` describes its
+/// response.
+pub(crate) fn route<T: Inputs + 'static>(
+    least: ClientRole,
+    method: Method,
+    path: &'static str,
+    handler: impl Handler<T, Server>,
+    summary: &'static str,
+    answer: DescribeResponse,
+) -> Route {
+    let filter = MethodFilter::try_from(method.clone())
+        .expect("the methods of this table are those of HTTP");
+    let (handler, reader) = (on(filter, BoxedHandler::new(handler)), reader::<T>(filter));
+    let rule = Rule {
+        method,
+        path,
+        least,
+    };
+    Route {
+        rule,
+        handler,
+        reader,
+        summary,
+        describe: T::describe,
+        answer,
+        forwarding: None,
+    }
+}
+
+impl Route {
+    /// Has the node that the request concerns call the handler. Members forward the request to each other at
+    /// `member_path`. Nodes of all releases use these paths, so they must not change.
+    pub(crate) fn about(self, subject: Subject, member_path: &'static str) -> Self {
+        let forwarding = Some(Forwarding {
+            subject,
+            path: self.rule.path,
+            member_path,
+        });
+        Self {
+            reader: self.reader.route_layer(from_fn(forward::read)),
+            forwarding,
+            ..self
+        }
+    }
+}

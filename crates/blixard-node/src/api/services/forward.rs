@@ -1,0 +1,365 @@
+//! Forwards requests to the node that they concern.
+//!
+//! A client may ask any node. The table in `routes.rs` has the subject of each request, and the path at which members
+//! send it to each other. The node that the request concerns calls the handler. Every other node sends the request
+//! there, where `peer.rs` checks the client's role again.
+
+use axum::extract::{FromRequestParts, Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use axum::routing::MethodRouter;
+use blixard_core::{EndpointId, ImageId, ImageName, NodeId, Rejection, Vm, VmId, VmName};
+use http::header::CONTENT_TYPE;
+use http::request::Parts;
+use http::{Method, Uri};
+use schemars::{JsonSchema, SchemaGenerator};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use super::outage::Source;
+use super::{peer_client, vm_lookup};
+use crate::api::messages::body;
+use crate::api::messages::extract::{Input, Operation};
+use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
+use crate::api::state::Server;
+use crate::api::state::server::endpoint_of;
+use blixard_api::{Fault, FaultKind};
+
+/// Subject of a request. It decides which node the request concerns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Subject {
+    /// The node in the query parameter `node`. Without it, the queried node.
+    Node,
+    /// An image in the cache of such a node.
+    Image,
+    /// The transfer of an image to such a node.
+    Transfer,
+    /// A vm on the node that it is placed on.
+    Vm,
+    /// The leader.
+    Leader,
+}
+
+/// Selects the node that a request concerns.
+#[derive(Debug, Clone, Copy, schemars::JsonSchema, Deserialize)]
+pub(crate) struct NodeQuery {
+    /// Number of the node that the request concerns. Without a value, it is the queried node.
+    node: Option<NodeId>,
+}
+
+impl NodeQuery {
+    /// Returns the selected node, or `None` if it is this one.
+    fn remote_node(self, server: &Server) -> Result<Option<(NodeId, EndpointId)>, Fault> {
+        let Some(node) = self.node.filter(|node| *node != server.inner.me) else {
+            return Ok(None);
+        };
+        Ok(Some((node, endpoint_of(server, node)?)))
+    }
+}
+
+impl Subject {
+    /// Adds the inputs that the layer reads to the description of the request.
+    pub(crate) fn describe(self, operation: &mut Operation, schemas: &mut SchemaGenerator) {
+        RequestContext::describe(operation, schemas);
+        match self {
+            Self::Node | Self::Image | Self::Transfer => {
+                Query::<NodeQuery>::describe(operation, schemas)
+            }
+            Self::Vm | Self::Leader => {}
+        }
+    }
+
+    /// Returns the id of the image that a path names, even if the image was just added through another node.
+    async fn image_id(self, server: &Server, name: &ImageName) -> Result<ImageId, Fault> {
+        let find = || {
+            let known = server
+                .inner
+                .raft
+                .read(|state| state.image_named(name).map(|image| image.id));
+            // Only the node that pulls an image from another cluster knows of it.
+            let pulled = || {
+                server
+                    .inner
+                    .catalogs
+                    .names()
+                    .into_iter()
+                    .find(|(_, pulled)| pulled == name)
+            };
+            if self == Self::Transfer {
+                known.or_else(|| pulled().map(|(id, _)| id))
+            } else {
+                known
+            }
+        };
+        if find().is_none() {
+            // A known image is found without a leader.
+            server.read_barrier(Freshness::default()).await?;
+        }
+        Ok(find().ok_or(Rejection::UnknownImage)?)
+    }
+}
+
+/// Object that clients call by its name, and members by its id.
+pub(crate) trait Named: DeserializeOwned + Copy + Send + Sync + 'static {
+    type Name: JsonSchema + DeserializeOwned + Send;
+}
+
+impl Named for ImageId {
+    type Name = ImageName;
+}
+
+impl Named for VmId {
+    type Name = VmName;
+}
+
+/// Id of the object in the path of a forwarded request. The layer has looked it up if the path has the name.
+pub(crate) struct ById<T>(pub(crate) T);
+
+impl<S: Send + Sync, T: Named> FromRequestParts<S> for ById<T> {
+    type Rejection = Fault;
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Fault> {
+        match parts.extensions.get::<T>().copied() {
+            Some(id) => Ok(Self(id)),
+            None => Path::<T>::from_request_parts(parts, state)
+                .await
+                .map(|Path(id)| Self(id)),
+        }
+    }
+}
+
+impl<T: Named> Input for ById<T> {
+    fn describe(operation: &mut Operation, schemas: &mut SchemaGenerator) {
+        Path::<T::Name>::describe(operation, schemas);
+    }
+
+    async fn read(request: Request) -> Result<Request, Fault> {
+        let (mut parts, content) = request.into_parts();
+        if Path::<T>::from_request_parts(&mut parts, &())
+            .await
+            .is_err()
+        {
+            Path::<T::Name>::from_request_parts(&mut parts, &()).await?;
+        }
+        Ok(Request::from_parts(parts, content))
+    }
+}
+
+/// Parses the inputs that the layer reads, and does nothing with them.
+pub(crate) async fn read(
+    _: RequestContext,
+    _: Query<NodeQuery>,
+    request: Request,
+    next: Next,
+) -> Response {
+    next.run(request).await
+}
+
+/// Describes how a request gets to the node that it concerns.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Forwarding {
+    pub(crate) subject: Subject,
+    /// Path of the request in the control API, with the names of its parameters in braces.
+    pub(crate) path: &'static str,
+    /// Path at which members send the request to each other, with the same parameters. `{id}` is the id of the image or
+    /// vm that `path` names.
+    pub(crate) member_path: &'static str,
+}
+
+impl Forwarding {
+    /// Adds the layer that forwards requests to a handler.
+    pub(crate) fn layer(
+        self,
+        server: &Server,
+        handler: MethodRouter<Server>,
+    ) -> MethodRouter<Server> {
+        let state = (server.clone(), self);
+        match self.subject {
+            Subject::Vm => handler.route_layer(from_fn_with_state(state, forward_to_vm_host)),
+            _ => handler.route_layer(from_fn_with_state(state, forward_to_node)),
+        }
+    }
+
+    /// Converts a client's request to the one that members send to each other.
+    async fn member_request(
+        self,
+        request: Request,
+        id: &str,
+        context: RequestContext,
+    ) -> Result<Request, Fault> {
+        let (mut parts, content) = body::read_whole(request).await?;
+        parts.uri = self.member_uri(&parts.uri, id)?;
+        if parts.method == Method::HEAD {
+            // The router derives the response from that to GET.
+            parts.method = Method::GET;
+        }
+        peer_client::with_client(Request::from_parts(parts, content.into()), context.caller.0)
+    }
+
+    /// Returns the URI at which a member gets a request, with the parameters and the query of the client's.
+    fn member_uri(self, uri: &Uri, id: &str) -> Result<Uri, Fault> {
+        let parameters = self
+            .path
+            .split('/')
+            .zip(uri.path().split('/'))
+            .filter(|(name, _)| name.starts_with('{'));
+        let path = self.member_path.replace("{id}", id);
+        let mut text = parameters.fold(path, |path, (name, value)| path.replace(name, value));
+        if let Some(query) = uri.query() {
+            text = format!("{text}?{query}");
+        }
+        text.parse::<Uri>()
+            .map_err(|error| Fault::bad_request(format!("{text}: {error}")))
+    }
+}
+
+/// Calls the handler of a request, or sends the request to the node that it concerns.
+async fn forward_to_node(
+    State((server, forwarding)): State<(Server, Forwarding)>,
+    context: RequestContext,
+    request: Request,
+    next: Next,
+) -> Result<Response, Fault> {
+    let subject = forwarding.subject;
+    let (mut parts, content) = request.into_parts();
+    let node = if subject == Subject::Leader {
+        remote_leader(&server)?
+    } else {
+        let Query(query) = Query::<NodeQuery>::from_request_parts(&mut parts, &()).await?;
+        query.remote_node(&server)?
+    };
+    let mut id = String::new();
+    if matches!(subject, Subject::Image | Subject::Transfer) {
+        let Path(name) = Path::<ImageName>::from_request_parts(&mut parts, &()).await?;
+        let image = subject.image_id(&server, &name).await?;
+        parts.extensions.insert(image);
+        id = image.to_string();
+    }
+    let request = Request::from_parts(parts, content);
+    let Some(node) = node else {
+        return Ok(next.run(request).await);
+    };
+    let request = forwarding.member_request(request, &id, context).await?;
+    let answer = peer_client::send_to_node(&server.inner.transport, node, request).await?;
+    Ok(([(CONTENT_TYPE, "application/json")], answer).into_response())
+}
+
+/// Calls the handler of a request about a vm, or sends the request to the vm's node. Forwards the response as it
+/// arrives: a log or console may stay open for hours.
+async fn forward_to_vm_host(
+    State((server, forwarding)): State<(Server, Forwarding)>,
+    context: RequestContext,
+    Path(name): Path<VmName>,
+    mut request: Request,
+    next: Next,
+) -> Result<(Source, Response), Fault> {
+    let (source, vm) = vm_lookup::find(&server, &name).await?;
+    request.extensions_mut().insert(vm.id);
+    let Some((node, endpoint)) = host(&server, &vm)? else {
+        return Ok((source, next.run(request).await));
+    };
+
+    let request = forwarding
+        .member_request(request, &vm.id.to_string(), context)
+        .await?;
+    let answer = peer_client::forward(&server, endpoint, request)
+        .await
+        .map_err(|fault| match fault.kind {
+            // Names the node, because the client did reach this one.
+            FaultKind::Unavailable => Fault::new(
+                fault.kind,
+                format!("node {node}, which has vm {name}, is unreachable: {fault}"),
+            ),
+            _ => fault,
+        })?;
+    Ok((source, answer))
+}
+
+/// Returns the leader, or `None` if it is this node.
+fn remote_leader(server: &Server) -> Result<Option<(NodeId, EndpointId)>, Fault> {
+    let leader = server.inner.raft.view().leader.ok_or_else(no_leader)?;
+    if leader == server.inner.me {
+        return Ok(None);
+    }
+    let endpoint = server
+        .inner
+        .raft
+        .read(|state| state.nodes.get(&leader).map(|node| node.endpoint));
+    Ok(Some((leader, endpoint.ok_or_else(no_leader)?)))
+}
+
+fn no_leader() -> Fault {
+    Fault::new(
+        FaultKind::Unavailable,
+        "there is no leader: see `blixard cluster status --stale`",
+    )
+}
+
+/// Returns the node that a vm is placed on, or `None` if it is this one.
+fn host(server: &Server, vm: &Vm) -> Result<Option<(NodeId, EndpointId)>, Fault> {
+    let placement = vm.placement.ok_or_else(|| {
+        Fault::new(
+            FaultKind::Conflict,
+            format!(
+                "vm {} is not placed on a node yet: see `blixard vm explain {}`",
+                vm.name, vm.name
+            ),
+        )
+    })?;
+    if placement.node == server.inner.me {
+        return Ok(None);
+    }
+    let endpoint = server
+        .inner
+        .raft
+        .read(|state| state.nodes.get(&placement.node).map(|node| node.endpoint));
+    let remote = endpoint.map(|endpoint| (placement.node, endpoint));
+    remote
+        .map(Some)
+        .ok_or_else(|| Fault::not_found(format!("node {} was removed", placement.node)))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_gets_the_parameters_and_the_query_as_the_client_sent_them() {
+        let check = |path, member_path, uri: &str, expected: &str| {
+            let forwarding = Forwarding {
+                subject: Subject::Node,
+                path,
+                member_path,
+            };
+            assert_eq!(
+                forwarding.member_uri(&uri.parse().unwrap(), "0a").unwrap(),
+                expected
+            );
+        };
+        let ping = "/v1/peers/{peer}/ping";
+        check(
+            ping,
+            "/peers/{peer}/ping",
+            "/v1/peers/3/ping?node=2",
+            "/peers/3/ping?node=2",
+        );
+        check(
+            ping,
+            "/peers/{peer}/ping",
+            "http://blixard/v1/peers/%33/ping",
+            "/peers/%33/ping",
+        );
+        check(
+            "/v1/cluster/leader",
+            "/leader",
+            "/v1/cluster/leader",
+            "/leader",
+        );
+        check(
+            "/v1/vms/{name}/logs",
+            "/vms/{id}/logs",
+            "/v1/vms/web/logs?follow=true",
+            "/vms/0a/logs?follow=true",
+        );
+    }
+}

@@ -1,0 +1,165 @@
+//! Proposes the jobs that clients request for VMs.
+
+use blixard_api::{Fault, FaultKind, JobView};
+use blixard_core::{
+    Answer, Change, ConfigFile, DefineVm, DiskId, FeatureLevel, Job, JobTask, OperationChange,
+    OperationId, PointId, PointVolume, Rejection, RestoreSource, State, Vm, VmDefinition, VmId,
+    VmName,
+};
+
+use super::vm_lookup::{deleted, no_such};
+use crate::api::messages::request::{Freshness, RequestContext, new_id};
+use crate::api::state::Server;
+
+/// New VM whose disk comes from a point.
+pub(crate) struct VmFromPoint {
+    /// Without an id, the VM gets a new one.
+    pub(crate) id: Option<VmId>,
+    pub(crate) definition: VmDefinition,
+    pub(crate) files: Vec<ConfigFile>,
+    pub(crate) source: RestoreSource,
+    pub(crate) volumes: Vec<PointVolume>,
+}
+
+impl Server {
+    /// Queues the job that `task` chooses for the VM with this name.
+    pub(crate) async fn add_job_by_name(
+        &self,
+        context: RequestContext,
+        name: &VmName,
+        task: impl FnOnce(&State, &Vm) -> Result<JobTask, Rejection>,
+    ) -> Result<JobView, Fault> {
+        self.read_barrier(Freshness::default()).await?;
+        let found = self
+            .inner
+            .raft
+            .read(|state| state.vm_named(name).map(|vm| (vm.id, task(state, vm))));
+        let (id, task) = found.ok_or_else(|| no_such(name))?;
+        // The first try of a deletion has already removed the snapshot.
+        if let Some(answer) = self.earlier_answer(context) {
+            return answer.and_then(|_| self.job_view(PointId(new_id(context)?), id));
+        }
+        self.add_job(context, id, task?).await
+    }
+
+    pub(crate) async fn add_job(
+        &self,
+        context: RequestContext,
+        id: VmId,
+        task: JobTask,
+    ) -> Result<JobView, Fault> {
+        let job = PointId(new_id(context)?);
+        self.change(
+            context,
+            Change::AddJob {
+                id,
+                job: Job::new(job, task),
+            },
+        )
+        .await?;
+        self.job_view(job, id)
+    }
+
+    /// Begins to replace the disks of a VM.
+    pub(crate) async fn restore(
+        &self,
+        context: RequestContext,
+        id: OperationId,
+        vm: VmId,
+        source: RestoreSource,
+        restart: bool,
+    ) -> Result<JobView, Fault> {
+        if self.earlier_answer(context).is_none() {
+            self.check_can_restore(vm).await?;
+        }
+        let has_records = self.inner.raft.read(|state| state.level) >= FeatureLevel::FOURTH;
+        let change = if has_records || restart {
+            Change::Operation(id, OperationChange::Restore(vm, source, restart))
+        } else {
+            let job = Job::new(id.into(), JobTask::Restore(source));
+            Change::AddJob { id: vm, job }
+        };
+        self.change(context, change).await?;
+        self.job_view(id.into(), vm)
+    }
+
+    /// Checks that the node of a VM answers. Otherwise, a restore would replace its disk whenever the host returns.
+    async fn check_can_restore(&self, id: VmId) -> Result<(), Fault> {
+        let found = self.inner.raft.read(|state| {
+            let vm = state.vms.get(&id)?;
+            Some((vm.name.clone(), vm.placement?.node))
+        });
+        match found {
+            Some((name, node)) if !self.answers_for(node, DiskId::of_vm(id)).await => {
+                Err(Fault::new(
+                    FaultKind::Conflict,
+                    format!(
+                        "node {node} does not answer, and has the disk of VM {name}: start that node, run `blixard vm \
+                         failover {name}`, or restore a backup as a new VM, with --name"
+                    ),
+                ))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the job of the first try, if this request has already created a VM.
+    pub(crate) fn earlier_new_vm(&self, context: RequestContext) -> Result<Option<JobView>, Fault> {
+        let Some(Ok(Answer::Vm { id, .. })) = self.earlier_answer(context) else {
+            return Ok(None);
+        };
+        self.job_view(PointId(new_id(context)?), id).map(Some)
+    }
+
+    pub(crate) async fn create_vm_from(
+        &self,
+        context: RequestContext,
+        operation: OperationId,
+        vm: VmFromPoint,
+    ) -> Result<JobView, Fault> {
+        let VmFromPoint {
+            id,
+            mut definition,
+            files,
+            source,
+            volumes,
+        } = vm;
+        definition.volumes.clear();
+        // The files keep the values that the original has, so none is read from a document.
+        let known = definition.first_boot.clone();
+        let mut command: DefineVm = self.define_command(None, definition, &known).await?;
+        command.id = id.unwrap_or(command.id);
+        command.files = files;
+        // Apply gives the other rejections, and records them in the audit trail.
+        let _ = self.check_definition(&command)?;
+
+        let job = operation.into();
+        match self
+            .change(
+                context,
+                Change::DefineVmFrom {
+                    vm: Box::new(command),
+                    job,
+                    source,
+                    volumes,
+                },
+            )
+            .await?
+        {
+            Answer::Vm { id, .. } => self.job_view(job, id),
+            _ => Err(Fault::wrong_answer()),
+        }
+    }
+
+    fn job_view(&self, job: PointId, id: VmId) -> Result<JobView, Fault> {
+        self.inner
+            .raft
+            .read(|state| {
+                state
+                    .vms
+                    .get(&id)
+                    .map(|vm| JobView::new(job, vm.name.clone(), id))
+            })
+            .ok_or_else(deleted)
+    }
+}

@@ -1,0 +1,14 @@
+//! Work that several handlers share: views of the state, checks of roles, and requests to other members.
+
+pub(super) mod clocks;
+pub(super) mod forward;
+pub(super) mod jobs;
+pub(super) mod operation_view;
+pub(super) mod outage;
+pub(super) mod peer_client;
+mod relay;
+pub(super) mod roles;
+pub(super) mod targets;
+pub(super) mod view;
+pub(super) mod vm_commands;
+pub(super) mod vm_lookup;

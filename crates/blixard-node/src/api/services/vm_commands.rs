@@ -1,0 +1,87 @@
+//! Builds and checks the command that defines a VM, for the requests of all releases that create or change one.
+
+use blixard_core::limits::CONFIG_FILES_MAX;
+use blixard_core::{
+    ConfigFile, ConfigSource, DefineVm, DefinitionPlan, FirstBoot, Rejection, VmDefinition, VmId,
+};
+
+use crate::agent;
+use crate::api::state::Server;
+use blixard_api::{Fault, FaultKind};
+
+impl Server {
+    /// Returns the command for the definition of a VM, or of a new one. Reads the files that `old` does not have.
+    pub(crate) async fn define_command(
+        &self,
+        id: Option<VmId>,
+        definition: VmDefinition,
+        old: &FirstBoot,
+    ) -> Result<DefineVm, Fault> {
+        if let Some(policy) = &definition.backup {
+            let invalid = |error| Fault::invalid_field("definition.backup", error);
+            policy.check_zones().map_err(invalid)?;
+        }
+        if id.is_none()
+            && self
+                .inner
+                .raft
+                .read(|state| state.image_named(&definition.image).is_none())
+        {
+            return Err(crate::api::messages::faults::no_image(&definition.image));
+        }
+        let added = definition
+            .first_boot
+            .files
+            .iter()
+            .filter(|source| !old.files.contains(source));
+        let files = self.config_files(added.cloned().collect()).await?;
+
+        let mut command = match id {
+            Some(id) => DefineVm::change(id, definition),
+            None => {
+                let mut id = VmId([0; 16]);
+                getrandom::fill(&mut id.0)
+                    .map_err(|error| Fault::new(FaultKind::Internal, error))?;
+                DefineVm::create(id, definition)
+            }
+        };
+        command.files = files;
+        Ok(command)
+    }
+
+    /// Reads the files of a new vm, with the values that this node currently has.
+    async fn config_files(&self, sources: Vec<ConfigSource>) -> Result<Vec<ConfigFile>, Fault> {
+        let mut files = Vec::new();
+        // One file above the limit is enough for the request to be rejected.
+        for source in sources.into_iter().take(CONFIG_FILES_MAX + 1) {
+            let (entry, content) = self
+                .inner
+                .documents
+                .get(&source.document, &source.key)
+                .await?;
+            files.push(ConfigFile {
+                source,
+                hash: entry.hash,
+                content,
+            });
+        }
+        Ok(files)
+    }
+
+    /// Plans a command. The outer error is for a VM that no driver would launch, which apply cannot know.
+    pub(crate) fn check_definition(
+        &self,
+        command: &DefineVm,
+    ) -> Result<Result<DefinitionPlan, Rejection>, Fault> {
+        self.inner.raft.read(|state| {
+            let plan = state.plan_definition(command);
+            if let Ok(plan) = &plan
+                && let Some(image) = state.images.get(&plan.vm().image())
+            {
+                agent::check_launch(plan.vm(), plan.definition(), &image.manifest)
+                    .map_err(Fault::bad_request)?;
+            }
+            Ok(plan)
+        })
+    }
+}

@@ -1,0 +1,58 @@
+//! Blobs that clients have uploaded, until an image or a share uses them.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use blixard_blobs::ImportedBlob;
+use blixard_core::BlobHash;
+
+/// Uploaded blob. Several clients may have uploaded the same content independently.
+pub(crate) struct Upload {
+    pub(crate) blob: ImportedBlob,
+    /// Time of the last upload.
+    at: Instant,
+    /// Number of uploads that were not used yet.
+    waiting: usize,
+}
+
+/// Uploaded blobs of this node.
+#[derive(Default)]
+pub(crate) struct Uploads(Mutex<BTreeMap<BlobHash, Upload>>);
+
+impl Uploads {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<BlobHash, Upload>> {
+        self.0.lock().expect("no holder of this lock panics")
+    }
+
+    /// Counts one more upload of a blob.
+    pub(crate) fn add(&self, blob: ImportedBlob) {
+        let mut uploads = self.lock();
+        let waiting = uploads.get(&blob.hash).map_or(0, |upload| upload.waiting) + 1;
+        uploads.insert(
+            blob.hash,
+            Upload {
+                blob,
+                at: Instant::now(),
+                waiting,
+            },
+        );
+    }
+
+    /// Marks one upload of each blob as used, and drops blobs without unused uploads. Other clients may still need
+    /// their uploads of the same blob.
+    pub(crate) fn mark_used(&self, blobs: impl IntoIterator<Item = BlobHash>) {
+        let mut uploads = self.lock();
+        for hash in blobs {
+            if let Some(upload) = uploads.get_mut(&hash) {
+                upload.waiting = upload.waiting.saturating_sub(1);
+            }
+        }
+        uploads.retain(|_, upload| upload.waiting > 0);
+    }
+
+    /// Drops the blobs whose last upload was `age` ago or earlier.
+    pub(crate) fn drop_older_than(&self, age: Duration) {
+        self.lock().retain(|_, upload| upload.at.elapsed() < age);
+    }
+}
