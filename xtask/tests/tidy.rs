@@ -19,7 +19,7 @@ use xtask::workspace_root;
 const CLEAN: &[(&str, &str)] = &[
     (
         "README.md",
-        "Read `crates/blixard/src/cli/mod.rs` and `transfers/`.\n",
+        "Read `crates/blixard/src/commands/mod.rs` and `transfers/`.\n",
     ),
     (
         "crates/blixard-core/Cargo.toml",
@@ -88,7 +88,7 @@ const CLEAN: &[(&str, &str)] = &[
     ),
     ("crates/blixard/src/main.rs", "//! Speaks.\nmod cli;\n"),
     (
-        "crates/blixard/src/cli/mod.rs",
+        "crates/blixard/src/commands/mod.rs",
         "//! Prints.\nfn f() { println!(\"x\"); }\n",
     ),
     (
@@ -414,7 +414,7 @@ fn only_transport_uses_the_endpoint() {
         &[1, 3, 4],
     );
     assert_found(
-        "crates/blixard/src/cli/vm.rs",
+        "crates/blixard/src/commands/vm.rs",
         "use iroh::endpoint::Builder;\n",
         "endpoint",
         &[1],
@@ -456,13 +456,13 @@ fn only_one_file_starts_programs() {
         &[2],
     );
     assert_found(
-        "crates/blixard/src/cli/vm.rs",
+        "crates/blixard/src/commands/vm.rs",
         "fn f() { std::process::Command::new(\"ls\"); }\n",
         "processes",
         &[1],
     );
     assert_allowed(
-        "crates/blixard/src/cli/vm.rs",
+        "crates/blixard/src/commands/vm.rs",
         "fn f() -> std::process::ExitCode { std::process::exit(1) }\n",
     );
     assert_allowed(
@@ -518,7 +518,7 @@ fn only_the_command_line_and_separate_processes_use_standard_streams() {
         "streams",
         &[1, 2],
     );
-    assert_allowed("crates/blixard/src/cli/vm.rs", text);
+    assert_allowed("crates/blixard/src/commands/vm.rs", text);
     assert_allowed("crates/blixard-hypervisor/src/guard.rs", text);
     assert_found(
         "crates/blixard-hypervisor/src/guard.rs",
@@ -701,11 +701,11 @@ fn unfinished_code_is_found() {
 #[test]
 fn files_named_in_documents_exist() {
     let text = lines(&[
-        "See `crates/blixard-core/src/lib.rs`, `cli/mod.rs`, `transfers/`, `log.rs` and `README.md`.",
-        "Not `crates/blixard-core/src/gone.rs`, `cli/gone.rs`, `garage/` nor `gone.md`.",
+        "See `crates/blixard-core/src/lib.rs`, `commands/mod.rs`, `transfers/`, `log.rs` and `README.md`.",
+        "Not `crates/blixard-core/src/gone.rs`, `commands/gone.rs`, `garage/` nor `gone.md`.",
         "Yours: `/etc/blixard.toml`, `./data1`, `config.toml`, `target/guest/guest.json`, `a / b`, `blixard/api/1`.",
         "```",
-        "`cli/gone.rs`",
+        "`commands/gone.rs`",
         "```",
     ]);
     assert_found("ARCHITECTURE.md", &text, "documents", &[2, 2, 2, 2]);

@@ -1,9 +1,10 @@
 //! `blixard`: turns Linux hosts in any location into one VM cluster.
 //!
-//! `main` picks the exit code. All commands live in [`cli`], the only module that writes to the terminal.
+//! `main` picks the exit code. The commands are in [`commands`], and the parts that they share in [`support`].
 
-mod cli;
+mod commands;
 mod failure;
+mod support;
 
 use std::process::ExitCode;
 
@@ -13,9 +14,9 @@ use failure::{ErrorView, Exit};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let cli = cli::parse();
+    let cli = commands::parse();
     let output = cli.output;
-    match cli::run(cli) {
+    match commands::run(cli) {
         Ok(code) => code,
         Err(error) => {
             let exit = failure::exit_of(&error);

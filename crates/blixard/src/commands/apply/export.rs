@@ -1,0 +1,112 @@
+//! `blixard export`: prints the definitions of VMs as a file for `blixard apply`.
+
+use std::collections::BTreeSet;
+
+use anyhow::bail;
+use blixard_api::{Client, DefinitionView, LanView, VolumeView};
+use blixard_core::VmName;
+use clap::Args;
+
+use super::super::vm::Labels;
+use super::PROJECT_LABEL;
+use super::file::{self, ImageEntry, Plain};
+use crate::failure::{Exit, Failure};
+use crate::support::connect::NodeAddress;
+use crate::support::output;
+
+/// Arguments of `blixard export`.
+#[derive(Debug, Args)]
+pub(in crate::commands) struct Export {
+    /// The names of the VMs. Default: all.
+    #[arg(value_name = "NAME", conflicts_with = "filters")]
+    names: Vec<VmName>,
+    #[command(flatten)]
+    labels: Labels,
+}
+
+pub(in crate::commands) async fn run(node: NodeAddress, export: Export) -> anyhow::Result<()> {
+    let read = async |client: &Client| {
+        let volumes = client.volumes().await.or_else(|error| {
+            if error.needs_upgrade() {
+                Ok(Vec::new())
+            } else {
+                Err(error)
+            }
+        });
+        let lans = client.lans().await.or_else(|error| {
+            if error.needs_upgrade() {
+                Ok(Vec::new())
+            } else {
+                Err(error)
+            }
+        });
+        Ok((
+            export.select(client).await?,
+            client.images().await?,
+            lans?,
+            volumes?,
+        ))
+    };
+    let (views, images, mut lans, mut volumes) = node.ask(read).await?;
+    if let Some(view) = views.iter().find(|view| view.lacks_user_data()) {
+        let reason = format!(
+            "VM {} has user data, which the role viewer may not read",
+            view.definition.name
+        );
+        bail!(
+            Failure::new(Exit::Refused, reason)
+                .next_step("export as an operator, or select other VMs")
+        );
+    }
+
+    let mut vms: Vec<_> = views
+        .into_iter()
+        .filter(|view| !view.deleting)
+        .map(|view| view.definition)
+        .collect();
+    // The label says which file has made a VM, and this is another file.
+    vms.iter_mut()
+        .for_each(|vm| drop(vm.labels.remove(PROJECT_LABEL)));
+
+    let used: BTreeSet<_> = vms
+        .iter()
+        .flat_map(|vm| vm.hardware.cd_images().chain([&vm.image]))
+        .collect();
+    let images = images
+        .into_iter()
+        .filter(|image| used.contains(&image.name));
+    let images = images.map(|image| ImageEntry {
+        name: image.name,
+        id: Some(image.id),
+        from: None,
+        checksum: None,
+    });
+    let is_everything = export.names.is_empty() && export.labels.filters.is_empty();
+    volumes
+        .retain(|volume| is_everything || vms.iter().any(|vm| vm.volumes.contains(&volume.name)));
+    let volumes =
+        (!volumes.is_empty()).then(|| volumes.iter().map(VolumeView::definition).collect());
+    lans.retain(|lan| is_everything || vms.iter().any(|vm| lan.vms.contains(&vm.name)));
+    let networks = (!lans.is_empty()).then(|| lans.iter().map(LanView::definition).collect());
+    let content = Plain {
+        project: None,
+        images: Some(images.collect()),
+        networks,
+        volumes,
+        vms,
+    };
+    output::print(file::encode(&content)?.as_bytes())
+}
+
+impl Export {
+    async fn select(&self, client: &Client) -> anyhow::Result<Vec<DefinitionView>> {
+        if self.names.is_empty() {
+            return Ok(client.definitions(&self.labels.filters).await?);
+        }
+        let mut views = Vec::new();
+        for name in self.names.iter().collect::<BTreeSet<_>>() {
+            views.push(client.definition(name).await?);
+        }
+        Ok(views)
+    }
+}

@@ -1,0 +1,116 @@
+//! `blixard apply` and `blixard export`: VMs as a file.
+//!
+//! `apply` keeps no state of its own. It plans by a dry run for each VM, and changes nothing unless the whole plan is
+//! possible. Each write names the id and revision that the plan has read. So a command that was interrupted can be run
+//! again, and a change by another client is never overwritten unseen.
+
+mod document;
+mod export;
+mod file;
+mod networks;
+mod plan;
+mod text;
+mod volumes;
+mod write;
+
+use std::path::PathBuf;
+
+use blixard_core::VmName;
+use clap::Args;
+
+use super::vm::Waiting;
+use crate::failure::Failure;
+use crate::support::confirmation::Confirmation;
+use crate::support::connect::NodeAddress;
+use crate::support::output::{self, Output};
+pub(super) use export::{Export, run as export};
+use file::Source;
+
+/// Label that `apply` gives to each VM that it creates. Its value identifies the file.
+const PROJECT_LABEL: &str = "blixard.project";
+
+/// Arguments of `blixard apply`.
+#[derive(Debug, Args)]
+pub(super) struct Apply {
+    /// Read this YAML or JSON file, or standard input for -.
+    #[arg(short, long, value_name = "FILE", required_unless_present = "schema")]
+    file: Option<PathBuf>,
+    /// Show what would change and when it would apply, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Delete the VMs that this file once made and no longer has, with their disks.
+    #[arg(long)]
+    prune: bool,
+    /// Delete this VM with its disk, and create it again. May be repeated.
+    #[arg(long, value_name = "NAME")]
+    replace: Vec<VmName>,
+    /// Create new VMs without starting them.
+    #[arg(long)]
+    no_start: bool,
+    /// Do not check that cloud-init can read the user data.
+    #[arg(long)]
+    no_check: bool,
+    /// Print the JSON schema of the file, for editors.
+    #[arg(long, conflicts_with = "file")]
+    schema: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
+    #[command(flatten)]
+    waiting: Waiting,
+    #[command(flatten)]
+    output: Output,
+}
+
+pub(super) async fn run(node: NodeAddress, apply: Apply) -> anyhow::Result<()> {
+    let Some(path) = &apply.file else {
+        return output::print(file::schema().as_bytes());
+    };
+    let source = Source::read(path)?;
+    if apply.prune && source.project.is_none() {
+        let failure = Failure::usage("--prune cannot tell which VMs standard input once made");
+        return Err(failure
+            .next_step("give the file a name with `project: NAME`")
+            .into());
+    }
+    if let Some(name) = apply
+        .replace
+        .iter()
+        .find(|name| source.vms.iter().all(|vm| vm.value.name != **name))
+    {
+        return Err(
+            Failure::usage(format!("--replace: {} has no VM named {name}", source.name)).into(),
+        );
+    }
+
+    node.ask(async |client| {
+        // Fails at once if no node answers. Afterwards, any member can take the place of that node.
+        let client = &client.with_members().await?;
+        let mut plan = plan::make(client, &source, &apply).await?;
+        if apply.dry_run {
+            return apply
+                .output
+                .show(&plan, text::planned, plan::Plan::changed_names);
+        }
+
+        if let Some(names) = plan.erased_names() {
+            apply
+                .confirmation
+                .ask(&format!("This deletes the disk of {names}. The trash keeps it for a limited time. Continue?"))
+                .await?;
+        }
+        if !plan.images.is_empty() || !plan.networks.is_empty() || !plan.volumes.is_empty() {
+            write::import_images(client, &source, &plan).await?;
+            networks::write(client, &plan.networks, false).await?;
+            volumes::write(client, &plan.volumes, false).await?;
+            // The node can check the VMs of these images, networks and volumes only now.
+            plan.check_unchecked(client, &source).await?;
+        }
+
+        let written = write::vms(client, &mut plan, apply.waiting).await;
+        apply
+            .output
+            .show(&plan, text::done, plan::Plan::changed_names)?;
+        write::wait(client, written?, apply.waiting).await
+    })
+    .await
+}

@@ -1,0 +1,408 @@
+//! Compares a file with the cluster. The node decides by dry runs what each definition would change.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use blixard_api::{
+    Client, ClientError, DefinitionView, DeleteDefinition, Effect, ErrorCode, Fault, FaultKind,
+    PutDefinition,
+};
+use blixard_core::{Difference, ImageId, ImageName, LanName, VmDefinition, VmName, VolumeName};
+use futures::{StreamExt, TryStreamExt};
+use serde::Serialize;
+use serde_saphyr::{Location, Spanned};
+
+use super::super::vm::retry::{RETRY_TIMEOUT, retry};
+use super::file::{ImageEntry, Source};
+use super::networks::{self, NetworkStep};
+use super::volumes::{self, VolumeStep};
+use super::{Apply, PROJECT_LABEL};
+use crate::failure::{Exit, Failure};
+use crate::support::output;
+
+/// Dry runs that wait for their answers at the same time.
+const DRY_RUNS_MAX: usize = 16;
+
+/// Images, LANs and volumes that the cluster does not have yet.
+type Missing = (BTreeSet<ImageName>, BTreeSet<LanName>, BTreeSet<VolumeName>);
+
+/// What `apply` does, or has done.
+#[derive(Debug, Serialize)]
+pub(super) struct Plan {
+    /// Images to import.
+    pub(super) images: Vec<ImageName>,
+    /// LANs to create or change.
+    pub(super) networks: Vec<NetworkStep>,
+    /// Volumes to create or change.
+    pub(super) volumes: Vec<VolumeStep>,
+    /// VMs in the order of the file, then those to delete.
+    pub(super) vms: Vec<Step>,
+    /// VMs that the file once made and no longer has, and that stay because `--prune` is not given.
+    pub(super) left_over: Vec<VmName>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Action {
+    Create,
+    Change,
+    Replace,
+    Delete,
+    None,
+}
+
+/// Part of the plan for one VM.
+#[derive(Debug, Serialize)]
+pub(super) struct Step {
+    pub(super) name: VmName,
+    pub(super) action: Action,
+    pub(super) differences: Vec<Difference>,
+    pub(super) warnings: Vec<String>,
+    /// True once the node has checked the step. That needs the VM's image and volumes.
+    pub(super) checked: bool,
+    /// True once the step is carried out.
+    pub(super) done: bool,
+    /// VM to delete first, as it was read. It may be in deletion already.
+    #[serde(skip)]
+    pub(super) old: Option<DefinitionView>,
+    /// Request that creates or changes the VM, and the position of its definition.
+    #[serde(skip)]
+    pub(super) request: Option<(PutDefinition, Location)>,
+}
+
+/// Repeats a request while the cluster has no leader, or the node that was asked is lost.
+pub(super) async fn patiently<T>(
+    client: &Client,
+    request: impl AsyncFn(&Client) -> Result<T, ClientError>,
+) -> Result<T, ClientError> {
+    retry(&mut client.clone(), RETRY_TIMEOUT, "the cluster", request).await
+}
+
+/// Makes the plan.
+///
+/// # Errors
+/// When the cluster cannot be read, or refuses a part of the plan. All refusals are printed.
+pub(super) async fn make(client: &Client, source: &Source, apply: &Apply) -> anyhow::Result<Plan> {
+    let present = patiently(client, async |client| client.definitions(&[]).await).await?;
+    let mut present: BTreeMap<VmName, DefinitionView> = present
+        .into_iter()
+        .map(|view| (view.definition.name.clone(), view))
+        .collect();
+    let images = missing_images(client, source).await?;
+
+    let step =
+        |vm: &Spanned<VmDefinition>| Step::of(vm, present.remove(&vm.value.name), source, apply);
+    let mut plan = Plan {
+        networks: networks::plan(client, source).await?,
+        volumes: volumes::plan(client, source, &images).await?,
+        images,
+        vms: source.vms.iter().map(step).collect(),
+        left_over: Vec::new(),
+    };
+
+    let is_own = |view: &DefinitionView| {
+        !view.deleting
+            && source.project.is_some()
+            && view.definition.labels.get(PROJECT_LABEL) == source.project.as_ref()
+    };
+    for (name, view) in present.into_iter().filter(|(_, view)| is_own(view)) {
+        match apply.prune {
+            true => plan.vms.push(Step {
+                old: Some(view),
+                ..Step::new(name, Action::Delete)
+            }),
+            false => plan.left_over.push(name),
+        }
+    }
+
+    let new_volumes = plan
+        .volumes
+        .iter()
+        .filter(|step| step.is_new)
+        .map(|step| step.definition.name.clone());
+    let lans = plan
+        .networks
+        .iter()
+        .map(|step| step.definition.name.clone());
+    let missing = (
+        plan.images.iter().cloned().collect(),
+        lans.collect(),
+        new_volumes.collect(),
+    );
+    plan.check(client, source, &missing).await?;
+
+    // No node can check a VM whose image or volume does not exist yet.
+    for step in plan.vms.iter().filter(|step| !step.checked) {
+        if let Some((request, at)) = &step.request
+            && let Err(rejection) = request.definition.check_limits()
+        {
+            let text = format!("{}: vm {}: {rejection}", source.position(*at), step.name);
+            return Err(Failure::new(Exit::Conflict, text).into());
+        }
+    }
+    Ok(plan)
+}
+
+/// Returns the images of the file that the cluster lacks. Fails for one that it has with another id, or cannot get.
+pub(super) async fn missing_images(
+    client: &Client,
+    source: &Source,
+) -> anyhow::Result<Vec<ImageName>> {
+    let present = patiently(client, async |client| client.images().await).await?;
+    let present: BTreeMap<ImageName, ImageId> = present
+        .into_iter()
+        .map(|image| (image.name, image.id))
+        .collect();
+
+    let mut missing = Vec::new();
+    for Spanned {
+        value: ImageEntry { name, id, from, .. },
+        referenced,
+        ..
+    } in &source.images
+    {
+        let place = source.position(*referenced);
+        match present.get(name) {
+            Some(found) if id.is_some_and(|id| id != *found) => {
+                let reason = format!(
+                    "{place}: image {name} of the cluster has other content, with the id {found}"
+                );
+                let next_step = "remove `id` to use that image, or give this one another name";
+                return Err(Failure::new(Exit::Conflict, reason)
+                    .next_step(next_step)
+                    .into());
+            }
+            Some(_) => {}
+            None if from.is_some() => missing.push(name.clone()),
+            None => {
+                let next_step = "add `from:` with a file, a URL or a name of `blixard image search`, or import it";
+                let reason = format!("{place}: the cluster has no image named {name}");
+                return Err(Failure::new(Exit::NotFound, reason)
+                    .next_step(next_step)
+                    .into());
+            }
+        }
+    }
+    Ok(missing)
+}
+
+impl Plan {
+    pub(super) fn changed_names(&self) -> Vec<VmName> {
+        self.vms
+            .iter()
+            .filter(|step| step.action != Action::None)
+            .map(|step| step.name.clone())
+            .collect()
+    }
+
+    /// Returns the names of the VMs that would lose their disks, if there are any.
+    pub(super) fn erased_names(&self) -> Option<String> {
+        let erased = self
+            .vms
+            .iter()
+            .filter(|step| matches!(step.action, Action::Replace | Action::Delete));
+        let names: Vec<&str> = erased.map(|step| step.name.as_str()).collect();
+        (!names.is_empty()).then(|| names.join(", "))
+    }
+
+    /// Checks the steps that had to wait for their images or volumes.
+    pub(super) async fn check_unchecked(
+        &mut self,
+        client: &Client,
+        source: &Source,
+    ) -> anyhow::Result<()> {
+        self.check(client, source, &Missing::default()).await
+    }
+
+    async fn check(
+        &mut self,
+        client: &Client,
+        source: &Source,
+        missing: &Missing,
+    ) -> anyhow::Result<()> {
+        let checks = self
+            .vms
+            .iter_mut()
+            .filter(|step| !step.checked)
+            .map(async |step| match step.check(client, missing).await {
+                Ok(()) => Ok(None),
+                Err(error) if is_refusal(&error) => Ok(Some(step.refusal(error, source))),
+                Err(error) => Err(error),
+            });
+        let refusals: Vec<_> = futures::stream::iter(checks)
+            .buffered(DRY_RUNS_MAX)
+            .try_collect()
+            .await?;
+
+        let mut refusals: Vec<anyhow::Error> = refusals.into_iter().flatten().collect();
+        let Some(last) = refusals.pop() else {
+            return Ok(());
+        };
+        refusals
+            .iter()
+            .for_each(|refusal| output::report(refusal, None));
+        Err(last)
+    }
+}
+
+/// Returns true if an error concerns one VM, and not the cluster or the caller.
+fn is_refusal(error: &ClientError) -> bool {
+    use FaultKind::{BadRequest, Conflict, NotFound};
+    !error.needs_upgrade()
+        && matches!(
+            error,
+            ClientError::Fault(Fault {
+                kind: BadRequest | Conflict | NotFound,
+                ..
+            })
+        )
+}
+
+impl Step {
+    fn new(name: VmName, action: Action) -> Self {
+        let (differences, warnings) = (Vec::new(), Vec::new());
+        Self {
+            name,
+            action,
+            differences,
+            warnings,
+            checked: false,
+            done: false,
+            old: None,
+            request: None,
+        }
+    }
+
+    /// Returns the step for a VM of the file.
+    fn of(
+        vm: &Spanned<VmDefinition>,
+        present: Option<DefinitionView>,
+        source: &Source,
+        apply: &Apply,
+    ) -> Self {
+        let name = &vm.value.name;
+        let action = match &present {
+            Some(view) if !view.deleting && apply.replace.contains(name) => Action::Replace,
+            Some(view) if !view.deleting => Action::Change,
+            _ => Action::Create,
+        };
+        let mut step = Self::new(name.clone(), action);
+        let mut request = PutDefinition::new(vm.value.clone());
+        (request.start, request.unchecked_user_data) = (!apply.no_start, apply.no_check);
+
+        // A VM keeps the project that made it, or none.
+        let project = match present {
+            Some(view) if action == Action::Change => {
+                request = request.expecting(&view);
+                view.definition.labels.get(PROJECT_LABEL).cloned()
+            }
+            old => {
+                (request.only_new, step.old) = (true, old);
+                source.project.clone()
+            }
+        };
+        if let Some(project) = project {
+            let project = request
+                .definition
+                .labels
+                .entry(PROJECT_LABEL.to_owned())
+                .or_insert(project);
+            if Some(&*project) != source.project.as_ref() {
+                step.warnings.push(format!(
+                    "it belongs to {project}, and `--prune` with that file can delete it"
+                ));
+            }
+        }
+
+        Self {
+            request: Some((request, vm.referenced)),
+            ..step
+        }
+    }
+
+    /// Has the node check the step, and keeps its answer.
+    async fn check(
+        &mut self,
+        client: &Client,
+        (images, lans, volumes): &Missing,
+    ) -> Result<(), ClientError> {
+        if let Some(old) = self.old.as_ref().filter(|old| !old.deleting) {
+            let mut conditions = DeleteDefinition::expecting(old);
+            conditions.dry_run = true;
+            patiently(client, async |client| {
+                client.delete_definition(&self.name, conditions).await
+            })
+            .await?;
+        }
+
+        if let Some((request, _)) = &self.request {
+            let lacks_volume = request
+                .definition
+                .volumes
+                .iter()
+                .any(|name| volumes.contains(name));
+            let lacks_lan = request
+                .definition
+                .lan_cards()
+                .any(|(name, _)| lans.contains(name));
+            let lacks_cd = request
+                .definition
+                .hardware
+                .cd_images()
+                .any(|name| images.contains(name));
+            if lacks_lan
+                || lacks_volume
+                || lacks_cd
+                || request.only_new && images.contains(&request.definition.image)
+            {
+                return Ok(());
+            }
+            let mut request = request.clone();
+            request.dry_run = true;
+            if let Some(old) = &self.old {
+                // The old VM still has the name, its addresses and its volumes.
+                for card in &mut request.definition.network_cards {
+                    (card.ip, card.gateway, card.mac) = (None, None, None);
+                }
+                request
+                    .definition
+                    .volumes
+                    .retain(|name| !old.definition.volumes.contains(name));
+                request.definition.name = old
+                    .id
+                    .to_string()
+                    .parse()
+                    .expect("hexadecimal digits are a name");
+            }
+
+            let defined = super::write::put(client, &request).await?;
+            if defined.effect == Effect::Unchanged {
+                self.action = Action::None;
+            }
+            self.differences = defined.differences;
+            self.warnings.extend(defined.warnings);
+        }
+        self.checked = true;
+        Ok(())
+    }
+
+    fn refusal(&self, error: ClientError, source: &Source) -> anyhow::Error {
+        let place = self
+            .request
+            .as_ref()
+            .map_or_else(|| "--prune".to_owned(), |(_, at)| source.position(*at));
+        let text = error.to_string();
+        let code = error.code();
+        let mut next_step = "no VM was changed".to_owned();
+        if code == ErrorCode::NeedsNewVm {
+            next_step += &format!(
+                "; `--replace {}` deletes it with its disk, and creates it again",
+                self.name
+            );
+        }
+        let exit = crate::failure::exit_of(&error.into());
+        Failure::new(exit, format!("{place}: VM {}: {text}", self.name))
+            .code(code)
+            .next_step(next_step)
+            .into()
+    }
+}

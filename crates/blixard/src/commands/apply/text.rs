@@ -1,0 +1,103 @@
+//! A plan as text for people.
+
+use std::collections::BTreeMap;
+
+use blixard_core::VolumeDefinition;
+
+use super::super::vm::set::difference_text;
+use super::plan::{Action, Plan, Step};
+use crate::support::output;
+
+/// Describes what a plan would do.
+pub(super) fn planned(plan: &Plan) -> String {
+    let verb = |action| match action {
+        Action::Create => "to create",
+        Action::Change => "to change",
+        Action::Replace => "to replace with a new disk",
+        Action::Delete => "to delete with the disk",
+        Action::None => "unchanged",
+    };
+    describe(plan, ["to import", "to create", "to change"], |step| {
+        verb(step.action)
+    })
+}
+
+/// Describes what was done of a plan.
+pub(super) fn done(plan: &Plan) -> String {
+    let verb = |step: &Step| match step.action {
+        Action::None => "unchanged",
+        _ if !step.done => "not done",
+        Action::Create => "created",
+        Action::Change => "changed",
+        Action::Replace => "replaced",
+        Action::Delete => "deleted",
+    };
+    describe(plan, ["imported", "created", "changed"], verb)
+}
+
+fn describe(
+    plan: &Plan,
+    [import, create, change]: [&str; 3],
+    verb: impl Fn(&Step) -> &'static str,
+) -> String {
+    let mut lines: Vec<String> = plan
+        .images
+        .iter()
+        .map(|image| format!("image {image}: {import}"))
+        .collect();
+    for step in &plan.networks {
+        let (lan, verb) = (&step.definition, if step.is_new { create } else { change });
+        lines.push(format!("network {}: {verb} ({lan})", lan.name));
+    }
+    for step in &plan.volumes {
+        let (
+            VolumeDefinition {
+                name,
+                size,
+                replicas,
+                ..
+            },
+            verb,
+        ) = (&step.definition, if step.is_new { create } else { change });
+        lines.push(format!(
+            "volume {name}: {verb} (size {size}, replicas {replicas})"
+        ));
+    }
+    for step in plan
+        .vms
+        .iter()
+        .filter(|step| step.action != Action::None || !step.warnings.is_empty())
+    {
+        let unchecked = if step.checked {
+            ""
+        } else {
+            " (checked once its image, networks and volumes exist)"
+        };
+        lines.push(format!("vm {}: {}{unchecked}", step.name, verb(step)));
+        lines.extend(
+            step.differences
+                .iter()
+                .map(|difference| format!("  {}", difference_text(difference))),
+        );
+        lines.extend(
+            step.warnings
+                .iter()
+                .map(|warning| format!("  warning: {}", output::clean(warning))),
+        );
+    }
+    lines.extend(
+        plan.left_over
+            .iter()
+            .map(|name| format!("vm {name}: no longer in the file; --prune deletes it")),
+    );
+
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    plan.vms
+        .iter()
+        .for_each(|step| *counts.entry(verb(step)).or_default() += 1);
+    let counts = counts
+        .into_iter()
+        .map(|(verb, count)| format!("{count} {verb}"));
+    lines.push(format!("VMs: {}", output::list(counts)));
+    lines.join("\n") + "\n"
+}

@@ -1,0 +1,190 @@
+//! Carries out a plan. It stops at the first failure, and deletes last, so that a failure loses nothing.
+
+use anyhow::Context;
+use blixard_api::{
+    Client, ClientError, DefinedView, DefinitionView, DeleteDefinition, Effect, FaultKind,
+    PutDefinition, VmView,
+};
+
+use super::super::image;
+use super::super::vm::Waiting;
+use super::super::vm::wait::{Goal, Wait};
+use super::file::{ImageEntry, Source};
+use super::plan::{Action, Plan, Step, missing_images, patiently};
+use crate::support::output;
+
+/// Imports the images of a plan, and checks their ids.
+pub(super) async fn import_images(
+    client: &Client,
+    source: &Source,
+    plan: &Plan,
+) -> anyhow::Result<()> {
+    for entry in source
+        .images
+        .iter()
+        .filter(|entry| plan.images.contains(&entry.value.name))
+    {
+        let ImageEntry {
+            name,
+            from: Some(from),
+            checksum,
+            ..
+        } = &entry.value
+        else {
+            continue;
+        };
+        let is_cd = source
+            .vms
+            .iter()
+            .any(|vm| vm.value.hardware.cd_images().any(|cd| cd == name));
+        let is_content = source
+            .volumes
+            .iter()
+            .any(|volume| volume.value.image.as_ref() == Some(name));
+        let purpose = if is_cd || is_content {
+            image::Purpose::Data
+        } else {
+            image::Purpose::Boot
+        };
+        let imported = image::import_source(
+            client,
+            name,
+            from,
+            checksum.as_deref(),
+            &source.folder,
+            purpose,
+        )
+        .await;
+        imported.with_context(|| {
+            format!("{}: import image {name}", source.position(entry.referenced))
+        })?;
+    }
+    missing_images(client, source).await.map(drop)
+}
+
+/// Carries out the steps, and marks each as done. Returns the waits for the new and the deleted VMs.
+pub(super) async fn vms(
+    client: &Client,
+    plan: &mut Plan,
+    waiting: Waiting,
+) -> anyhow::Result<Vec<Wait>> {
+    let mut waits = Vec::new();
+    for step in &mut plan.vms {
+        if step.action != Action::None {
+            let wait = carry_out(client, step, waiting).await;
+            waits.extend(wait.with_context(|| {
+                format!("VM {}; the same command continues from there", step.name)
+            })?);
+        }
+        step.done = true;
+    }
+    Ok(waits)
+}
+
+/// Waits until the new VMs run and the deleted ones are gone. Returns the last failure, and prints the others.
+pub(super) async fn wait(
+    client: &Client,
+    waits: Vec<Wait>,
+    waiting: Waiting,
+) -> anyhow::Result<()> {
+    let Some(limit) = waiting.limit() else {
+        return Ok(());
+    };
+    let (started, mut last) = (std::time::Instant::now(), None::<anyhow::Error>);
+    for mut wait in waits {
+        // The VMs start at the same time, so the limit is for all of them. Each gets time for one look.
+        wait.limit.time = std::time::Duration::from_secs(
+            limit.time.saturating_sub(started.elapsed()).as_secs() + 1,
+        );
+        let Err(error) = wait.run(client).await else {
+            continue;
+        };
+        if crate::failure::exit_of(&error) == crate::failure::Exit::Interrupted {
+            return Err(error);
+        }
+        last.replace(error)
+            .iter()
+            .for_each(|earlier| output::report(earlier, None));
+    }
+    last.map_or(Ok(()), Err)
+}
+
+async fn carry_out(
+    client: &Client,
+    step: &mut Step,
+    waiting: Waiting,
+) -> anyhow::Result<Option<Wait>> {
+    let wait = |id, goal| Wait {
+        name: step.name.clone(),
+        id,
+        goal,
+        limit: waiting.needed_limit(),
+    };
+    if let Some(old) = &step.old {
+        delete(client, old).await?;
+        if step.request.is_none() {
+            return Ok(Some(wait(old.id, Goal::Gone)));
+        }
+        wait(old.id, Goal::Gone).run(client).await?;
+    }
+
+    let Some((request, _)) = &step.request else {
+        return Ok(None);
+    };
+    let defined = put(client, request).await?;
+    let started = defined.vm.filter(|_| request.only_new && request.start);
+    let wait = started.map(|VmView { id, desired, .. }| wait(id, Goal::Settled(desired)));
+    if defined.effect == Effect::Changed {
+        step.differences = defined.differences;
+    }
+    Ok(wait)
+}
+
+async fn delete(client: &Client, old: &DefinitionView) -> Result<(), ClientError> {
+    if old.deleting {
+        return Ok(());
+    }
+    let conditions = DeleteDefinition::expecting(old);
+    match patiently(client, async |client| {
+        client
+            .delete_definition(&old.definition.name, conditions)
+            .await
+    })
+    .await
+    {
+        // An earlier try has taken effect.
+        Err(ClientError::Fault(fault)) if fault.kind == FaultKind::NotFound => Ok(()),
+        deleted => deleted,
+    }
+}
+
+/// Sends a definition, also as a dry run. A conflict with a VM that has this definition counts as no change.
+pub(super) async fn put(
+    client: &Client,
+    request: &PutDefinition,
+) -> Result<DefinedView, ClientError> {
+    let name = &request.definition.name;
+    let conflict = match patiently(client, async |client| {
+        client.put_definition(name, request).await
+    })
+    .await
+    {
+        Err(ClientError::Fault(fault)) if fault.kind == FaultKind::Conflict => fault,
+        written => return written,
+    };
+
+    // A try whose answer was lost, or the last request of a killed command, may have taken effect meanwhile.
+    let mut comparison = request.clone();
+    (comparison.only_new, comparison.revision, comparison.dry_run) = (false, None, true);
+    match patiently(client, async |client| {
+        client.put_definition(name, &comparison).await
+    })
+    .await
+    {
+        Ok(mut defined) if defined.effect == Effect::Unchanged => {
+            defined.vm = Some(patiently(client, async |client| client.vm(name).await).await?);
+            Ok(defined)
+        }
+        _ => Err(conflict.into()),
+    }
+}

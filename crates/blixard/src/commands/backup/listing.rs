@@ -1,0 +1,161 @@
+//! Lists the backups on the targets of a cluster, and describes them.
+
+use anyhow::bail;
+use blixard_api::{BackupFilter, Client, ClientError};
+use blixard_core::{Backup, TargetName};
+use serde::Serialize;
+
+use crate::failure::{Exit, Failure};
+use crate::support::output::{self, Table};
+use crate::support::progress::NodeBar;
+
+/// A backup, and the target of the cluster that has it.
+#[derive(Debug, Serialize)]
+pub(super) struct Listed {
+    pub(super) target: Option<TargetName>,
+    #[serde(flatten)]
+    pub(super) backup: Backup,
+}
+
+/// Result of a search on one target or on several.
+#[derive(Default)]
+pub(super) struct Listing {
+    /// The backups, the oldest first.
+    pub(super) found: Vec<Listed>,
+    /// Targets that could not be read. The user has been warned of each.
+    pub(super) unread: Vec<TargetName>,
+    /// Short id of the cluster that has searched.
+    pub(super) cluster: Option<String>,
+}
+
+impl Listing {
+    /// Returns the backups that this host has found without a cluster.
+    pub(super) fn of_location(backups: Vec<Backup>) -> Self {
+        let mut listing = Self::default();
+        listing.add(None, backups);
+        listing
+    }
+
+    fn add(&mut self, target: Option<&TargetName>, backups: Vec<Backup>) {
+        self.found.extend(backups.into_iter().map(|backup| Listed {
+            target: target.cloned(),
+            backup,
+        }));
+        let time_of = |listed: &Listed| Some(listed.backup.point.as_ref()?.created_at);
+        self.found.sort_by_key(time_of);
+    }
+
+    /// Lists backups on one target or on all. Fails only if no target can be read.
+    pub(super) async fn of_cluster(
+        client: &Client,
+        target: Option<TargetName>,
+        filter: &BackupFilter,
+        verifies: bool,
+    ) -> anyhow::Result<Self> {
+        let targets = match target {
+            Some(target) => vec![target],
+            None => Vec::from_iter(client.targets().await?.into_iter().map(|it| it.name)),
+        };
+        if targets.is_empty() {
+            let failure = Failure::new(Exit::NotFound, "the cluster has no target for backups");
+            bail!(failure.next_step("add one with `blixard backup target add`"));
+        }
+
+        let mut listing = Self::default();
+        for target in &targets {
+            let backups = if verifies {
+                let bar = NodeBar::start(target.as_str());
+                let show = |progress: &_| bar.show(progress);
+                client.verify_backups(target, filter, &show).await
+            } else {
+                client.backups(target, filter).await
+            };
+            match backups {
+                Ok(backups) => listing.add(Some(target), backups),
+                Err(ClientError::Fault(fault)) if listing.unread.len() + 1 < targets.len() => {
+                    output::note(&format!("warning: {}", output::clean(&fault.to_string())));
+                    listing.unread.push(target.clone());
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        let cluster = client.cluster_without_digest(true).await?;
+        listing.cluster = Some(cluster.cluster_id.short());
+        Ok(listing)
+    }
+
+    /// Fails if a target could not be read. `consequence` says why that matters.
+    pub(super) fn require_all_targets(&self, consequence: &str) -> anyhow::Result<()> {
+        let Some(target) = self.unread.first() else {
+            return Ok(());
+        };
+        let text = format!("target {target} cannot be read, {consequence}");
+        bail!(
+            Failure::new(Exit::Conflict, text)
+                .next_step("repair it, or name another with --target")
+        )
+    }
+}
+
+/// Describes a backup by its id, its VM, its age and its cluster.
+pub(super) fn described(backup: &Backup, own_cluster: Option<&str>) -> String {
+    let (Some(vm), Some(point)) = (&backup.vm, &backup.point) else {
+        return format!("backup {}", backup.id);
+    };
+    let origin = match backup.cluster.as_deref() {
+        None => String::new(),
+        cluster if cluster == own_cluster => ", from this cluster".to_owned(),
+        Some(cluster) => format!(", from cluster {}", output::clean(cluster)),
+    };
+    let age = output::age(point.created_at);
+    format!("backup {} of vm {vm} ({age} old{origin})", backup.id)
+}
+
+pub(super) fn table(found: &[Listed], is_verified: bool, own_cluster: Option<&str>) -> String {
+    let mut table = Table::new(&[
+        "ID", "VM", "CLUSTER", "TARGET", "TIME", "KIND", "GUEST", "DATA", "ADDED", "STATE",
+    ]);
+    table.may_drop(&["GUEST", "ADDED", "KIND", "DATA"]);
+    for Listed { target, backup } in found {
+        let time = backup.point.as_ref().map(|point| {
+            humantime::format_rfc3339_seconds(blixard_node::system_time(point.created_at))
+        });
+        let kind = backup.point.as_ref().map(|_| {
+            if backup.is_scheduled {
+                "scheduled"
+            } else {
+                "manual"
+            }
+        });
+        let state =
+            backup
+                .damage
+                .as_deref()
+                .unwrap_or(if is_verified { "verified" } else { "complete" });
+        let cluster = backup.cluster.as_deref();
+        let cluster = cluster.map(|it| if Some(it) == own_cluster { "this" } else { it });
+        table.row([
+            &backup.id,
+            &output::list(&backup.vm),
+            &output::list(cluster),
+            &output::list(target),
+            &output::list(time),
+            &output::list(kind),
+            &output::list(backup.point.as_ref().map(|point| point.consistency)),
+            &output::list(
+                backup
+                    .point
+                    .as_ref()
+                    .map(|point| output::bytes(point.data_bytes)),
+            ),
+            &output::list(
+                backup
+                    .point
+                    .as_ref()
+                    .map(|point| output::bytes(point.added_bytes)),
+            ),
+            &state,
+        ]);
+    }
+    table.render()
+}

@@ -1,0 +1,396 @@
+//! `blixard backup`: makes, lists, verifies and restores backups of VMs.
+
+mod choice;
+mod listing;
+mod local;
+mod location;
+mod target;
+
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use anyhow::bail;
+use blixard_api::{BackupFilter, BeginOperation, Client, CreateBackup, PointsView};
+use blixard_core::{Backup, BackupRestore, PointId, TargetName, VmName};
+use clap::{Args, Subcommand};
+
+use super::operation::jobs::{self, JobArgs};
+use super::vm::snapshot::point_text;
+use crate::failure::{Exit, Failure};
+use crate::support::confirmation::Confirmation;
+use crate::support::connect::NodeAddress;
+use crate::support::output::{self, Output};
+use choice::Surroundings;
+use listing::{Listed, Listing, described};
+use location::Access;
+
+/// Commands of `blixard backup`.
+#[derive(Debug, Subcommand)]
+pub(super) enum Verb {
+    /// Add, list and remove the buckets and folders that store backups.
+    #[command(subcommand)]
+    Target(target::Verb),
+    /// Make a backup of a VM now. It stays until it is deleted. `blixard vm set --backup` schedules backups.
+    #[command(after_help = "Examples:
+  blixard backup create db
+  blixard backup create db --target offsite")]
+    Create {
+        /// The name of the vm.
+        #[arg(value_name = "NAME")]
+        vm: VmName,
+        /// Write to this target. Default: that of the VM's schedule, else the only one.
+        #[arg(long, value_name = "TARGET")]
+        target: Option<TargetName>,
+        #[command(flatten)]
+        job: JobArgs,
+    },
+    /// List backups, also those of VMs and clusters that no longer exist.
+    #[command(after_help = "Examples:
+  blixard backup list
+  blixard backup list db --target offsite
+  blixard backup list --from /mnt/backups --key-file blixard-nas.key      without a cluster")]
+    List(Survey),
+    /// Read all content of backups, and compare its hashes. The next backup writes damaged parts again.
+    #[command(after_help = "Examples:
+  blixard backup verify
+  blixard backup verify db
+
+The exit code is 13 if a backup is damaged.")]
+    Verify(Survey),
+    /// Replace the disk of a VM by a backup, or create the VM if it is missing.
+    #[command(after_help = "Examples:
+  blixard backup restore db                         the newest backup of db
+  blixard backup restore db --restart               while db runs
+  blixard backup restore 6a1f0c9d2e4b8a37
+  blixard backup restore db --name db-yesterday     as a copy beside db")]
+    Restore(Restore),
+    /// Write a backup as plain files, without a cluster: its disk as qcow2, and all else that the VM boots from.
+    #[command(after_help = "Examples:
+  blixard backup extract db ./db --from /mnt/backups --key-file blixard-nas.key
+  blixard backup extract 6a1f0c9d2e4b8a37 ./db --from s3://bucket/path --key-file saved.key")]
+    Extract {
+        /// The id of a backup, or the name of a VM for its newest one.
+        #[arg(value_name = "BACKUP|VM")]
+        backup: Wanted,
+        /// The folder to create.
+        #[arg(value_name = "FOLDER")]
+        folder: PathBuf,
+        /// Read this bucket (s3://BUCKET/PATH) or folder.
+        #[arg(long, value_name = "LOCATION")]
+        from: String,
+        #[command(flatten)]
+        access: Access,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Delete a backup, and free the space that no other one needs.
+    #[command(after_help = "Examples:
+  blixard backup delete 6a1f0c9d2e4b8a37")]
+    Delete(Delete),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Survey {
+    /// The id of one backup, or the name of a VM. Default: all.
+    #[arg(value_name = "BACKUP|VM")]
+    backup: Option<Wanted>,
+    /// Use only this target. Default: all.
+    #[arg(long, value_name = "TARGET", conflicts_with = "from")]
+    target: Option<TargetName>,
+    /// Read this bucket (s3://BUCKET/PATH) or folder from this host, without a cluster.
+    #[arg(long, value_name = "LOCATION")]
+    from: Option<String>,
+    #[command(flatten)]
+    access: Access,
+    #[command(flatten)]
+    output: Output,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Restore {
+    /// The id of a backup, or the name of a VM for its newest one.
+    #[arg(value_name = "BACKUP|VM")]
+    backup: Wanted,
+    /// Create a new VM with this name, and leave an existing one as it is.
+    #[arg(long, value_name = "NEW_NAME")]
+    name: Option<VmName>,
+    /// Shut a running guest down first, and start it again afterwards.
+    #[arg(long, conflicts_with = "name")]
+    restart: bool,
+    /// Use only this target. Default: all.
+    #[arg(long, value_name = "TARGET")]
+    target: Option<TargetName>,
+    #[command(flatten)]
+    confirmation: Confirmation,
+    #[command(flatten)]
+    job: JobArgs,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Delete {
+    /// The id of the backup.
+    #[arg(value_name = "BACKUP")]
+    backup: PointId,
+    /// Use only this target. Default: all.
+    #[arg(long, value_name = "TARGET")]
+    target: Option<TargetName>,
+    /// Delete a backup of another cluster, which must no longer make backups of that VM.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
+    #[command(flatten)]
+    output: Output,
+}
+
+/// Backups that an argument names.
+#[derive(Debug, Clone)]
+pub(super) enum Wanted {
+    Backup(PointId),
+    Vm(VmName),
+}
+
+impl FromStr for Wanted {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let expected = |_| {
+            "expected the id of a backup or the name of a VM, as `blixard backup list` shows them"
+                .to_owned()
+        };
+        text.parse()
+            .map(Self::Backup)
+            .or_else(|_| text.parse().map(Self::Vm).map_err(expected))
+    }
+}
+
+impl Wanted {
+    fn filter(&self) -> BackupFilter {
+        let mut filter = BackupFilter::default();
+        match self {
+            Self::Backup(id) => filter.backup = Some(*id),
+            Self::Vm(name) => filter.vm = Some(name.clone()),
+        }
+        filter
+    }
+
+    fn not_found(&self) -> Failure {
+        let what = match self {
+            Self::Backup(id) => format!("backup {id}"),
+            Self::Vm(name) => format!("backup of a VM named {name}"),
+        };
+        Failure::new(Exit::NotFound, format!("there is no {what}"))
+            .next_step("see `blixard backup list`")
+    }
+}
+
+/// Runs `blixard backup`.
+pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
+    match verb {
+        Verb::Target(verb) => {
+            node.ask(async |client| target::run(client, verb).await)
+                .await
+        }
+        Verb::Create { vm, target, job } => {
+            node.ask(async |client| create(client, &vm, target, job).await)
+                .await
+        }
+        Verb::List(arguments) => survey(&node, arguments, false).await,
+        Verb::Verify(arguments) => survey(&node, arguments, true).await,
+        Verb::Restore(arguments) => {
+            node.ask(async |client| restore(client, arguments).await)
+                .await
+        }
+        Verb::Delete(arguments) => {
+            node.ask(async |client| delete(client, arguments).await)
+                .await
+        }
+        Verb::Extract {
+            backup,
+            folder,
+            from,
+            access,
+            output,
+        } => {
+            let target = access.local_target(&from)?;
+            let found = local::survey(target.clone(), &backup.filter(), false).await?;
+            let found = Listing::of_location(found).found;
+            let backup = Surroundings::default().choose(&backup, found)?.backup;
+            let files = local::extract(target, backup.id, &folder).await?;
+
+            let files: Vec<String> = files
+                .iter()
+                .map(|path| path.display().to_string())
+                .collect();
+            let text = format!(
+                "{}: wrote {}\n",
+                described(&backup, None),
+                output::clean(&files.join(", "))
+            );
+            output.show(
+                &serde_json::json!({ "backup": backup, "files": files }),
+                |_| text,
+                |_| files.clone(),
+            )
+        }
+    }
+}
+
+async fn create(
+    client: &Client,
+    vm: &VmName,
+    target: Option<TargetName>,
+    args: JobArgs,
+) -> anyhow::Result<()> {
+    let mut request = CreateBackup::default();
+    request.target = target;
+    let job = client.create_backup(vm, &request).await?;
+    let made = |points: PointsView| {
+        let last = points.last_backup.filter(|last| last.point.id == job.job);
+        let details = last
+            .as_ref()
+            .map(|last| format!(" on {}{}", last.target, point_text(&last.point)));
+        (
+            last,
+            format!(
+                "vm {vm}: backup {} is complete{}",
+                job.job,
+                details.unwrap_or_default()
+            ),
+        )
+    };
+    args.finish(client, &job, "backup", made).await
+}
+
+async fn survey(node: &NodeAddress, arguments: Survey, verifies: bool) -> anyhow::Result<()> {
+    let Survey {
+        backup: wanted,
+        target,
+        from,
+        access,
+        output,
+    } = arguments;
+    let filter = wanted.as_ref().map(Wanted::filter).unwrap_or_default();
+    let listing = match from {
+        Some(location) => {
+            let target = access.local_target(&location)?;
+            Listing::of_location(local::survey(target, &filter, verifies).await?)
+        }
+        None if access.is_given() => bail!(Failure::usage(
+            "--endpoint, --region, --virtual-host, --ca-file and --key-file need --from"
+        )),
+        None => {
+            node.ask(async |client| Listing::of_cluster(client, target, &filter, verifies).await)
+                .await?
+        }
+    };
+    let found = &listing.found;
+    if let Some(wanted) = wanted.filter(|_| verifies && found.is_empty()) {
+        listing.require_all_targets("and may have it")?;
+        bail!(wanted.not_found());
+    }
+
+    output.show(
+        found,
+        |found| listing::table(found, verifies, listing.cluster.as_deref()),
+        |found| found.iter().map(|listed| listed.backup.id).collect(),
+    )?;
+    let damaged = found
+        .iter()
+        .filter(|listed| listed.backup.damage.is_some())
+        .count();
+    if verifies && damaged > 0 {
+        let failure = Failure::new(
+            Exit::Damaged,
+            format!("damaged: {damaged} of {} backups", found.len()),
+        );
+        bail!(
+            failure
+                .next_step("`blixard backup create` writes again the parts that the VM still has")
+        );
+    }
+    if verifies && filter.backup.is_none() {
+        listing.require_all_targets("so its backups are not verified")?;
+    }
+    Ok(())
+}
+
+/// Finds one backup on the targets of the cluster.
+async fn choose(
+    client: &Client,
+    wanted: &Wanted,
+    target: Option<TargetName>,
+    surroundings: &mut Surroundings,
+) -> anyhow::Result<(TargetName, Backup)> {
+    let listing = Listing::of_cluster(client, target, &wanted.filter(), false).await?;
+    match wanted {
+        Wanted::Vm(_) => listing.require_all_targets("and may have the newest backup")?,
+        _ if listing.found.is_empty() => listing.require_all_targets("and may have it")?,
+        Wanted::Backup(_) => {}
+    }
+    surroundings.cluster = listing.cluster;
+    let Listed { target, backup } = surroundings.choose(wanted, listing.found)?;
+    Ok((target.ok_or_else(|| wanted.not_found())?, backup))
+}
+
+async fn restore(client: &Client, arguments: Restore) -> anyhow::Result<()> {
+    let Restore {
+        backup,
+        name,
+        restart,
+        target,
+        confirmation,
+        job: args,
+    } = arguments;
+    let vms = client.vms(false).await?.into_iter();
+    let mut surroundings = Surroundings {
+        cluster: None,
+        vms: vms.map(|vm| (vm.id, vm.name)).collect(),
+        creates_vm: name.is_some(),
+    };
+    let (target, backup) = choose(client, &backup, target, &mut surroundings).await?;
+    let what = described(&backup, surroundings.cluster.as_deref());
+    match surroundings
+        .name_of(backup.vm_id)
+        .filter(|_| name.is_none())
+    {
+        Some(vm) if confirmation.will_ask() => {
+            let question = format!("This replaces the disk of VM {vm} by {what}. Restore?");
+            confirmation.ask(&question).await?;
+        }
+        Some(vm) => output::note(&format!("replacing the disk of VM {vm} by {what}")),
+        None => output::note(&format!("creating a VM from {what}")),
+    }
+
+    let mut request = BackupRestore::new(target, backup.id);
+    request.name = name;
+    request.restart = restart;
+    let job = jobs::begin_restore(client, &BeginOperation::RestoreBackup(request)).await?;
+    let text = jobs::restored_text(&job.vm, &what, restart);
+    args.finish(client, &job, "restore", |_| (Some(backup), text))
+        .await
+}
+
+async fn delete(client: &Client, arguments: Delete) -> anyhow::Result<()> {
+    let Delete {
+        backup: id,
+        target,
+        force,
+        confirmation,
+        output,
+    } = arguments;
+    let mut surroundings = Surroundings::default();
+    let (target, backup) = choose(client, &Wanted::Backup(id), target, &mut surroundings).await?;
+    let what = described(&backup, surroundings.cluster.as_deref());
+    confirmation
+        .ask(&format!("This erases {what}. Delete?"))
+        .await?;
+    if let Some(job) = client.delete_backup(&target, id, force).await? {
+        jobs::wait(client, &job, "deletion").await?;
+    }
+    output.show(
+        &serde_json::json!({ "deleted": id }),
+        |_| format!("backup {id} is deleted\n"),
+        |_| vec![id],
+    )
+}

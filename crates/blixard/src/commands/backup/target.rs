@@ -1,0 +1,234 @@
+//! `blixard backup target`: the buckets and folders that store backups.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::bail;
+use blixard_api::{Client, ClientError, FaultKind, TargetView};
+use blixard_core::TargetName;
+use clap::{Args, Subcommand};
+use serde_json::json;
+
+use super::location::{Access, is_free_for_key, read_key, write_key_file};
+use crate::failure::{Exit, Failure};
+use crate::support::confirmation::Confirmation;
+use crate::support::output::{self, Output, Table};
+
+/// Commands of `blixard backup target`.
+#[derive(Debug, Subcommand)]
+pub(in crate::commands) enum Verb {
+    /// Add an S3 bucket, or a folder that all nodes mount. For a target that exists, replace its credentials.
+    ///
+    /// Backups are encrypted with the key in the file blixard-NAME.key, or in the one that --key-file names. This command
+    /// creates that file if it is missing, for a known target with the cluster's key. Keep a copy outside of the cluster: a
+    /// new cluster needs it for a restore.
+    #[command(after_help = "Examples:
+  blixard backup target add nas /mnt/backups
+  blixard backup target add offsite s3://bucket/path --endpoint https://s3.example.org
+  blixard backup target add offsite s3://bucket/path --key-file saved.key      in a new cluster
+
+The credentials of a bucket come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.")]
+    Add(Add),
+    /// List the targets, with the VMs whose backups each gets.
+    #[command(after_help = "Examples:
+  blixard backup target list")]
+    List {
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Write the key of a target to a file. A new cluster needs it for a restore.
+    #[command(after_help = "Examples:
+  blixard backup target export-key nas
+  blixard backup target export-key nas --key-file /media/stick/nas.key")]
+    ExportKey {
+        /// The name of the target.
+        #[arg(value_name = "TARGET")]
+        name: TargetName,
+        /// Create this file. Default: blixard-TARGET.key.
+        #[arg(long, value_name = "FILE")]
+        key_file: Option<PathBuf>,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Make the cluster forget a target and its key. The backups stay in the bucket or folder.
+    #[command(after_help = "Examples:
+  blixard backup target remove nas")]
+    Remove {
+        /// The name of the target.
+        #[arg(value_name = "TARGET")]
+        name: TargetName,
+        #[command(flatten)]
+        confirmation: Confirmation,
+        #[command(flatten)]
+        output: Output,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(in crate::commands) struct Add {
+    /// The name of the target.
+    #[arg(value_name = "TARGET")]
+    name: TargetName,
+    /// s3://BUCKET/PATH, or the absolute path of a folder on the nodes.
+    #[arg(value_name = "LOCATION")]
+    location: String,
+    #[command(flatten)]
+    access: Access,
+    /// Store the backups without encryption. Each reader of the location then has the data of the guests, and can log in
+    /// to them through the cluster's tunnels.
+    #[arg(long, conflicts_with = "key_file")]
+    no_encryption: bool,
+    #[command(flatten)]
+    output: Output,
+}
+
+pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
+    match verb {
+        Verb::Add(arguments) => add(client, arguments).await,
+        Verb::List { output } => {
+            let names = |targets: &Vec<TargetView>| {
+                targets.iter().map(|target| target.name.clone()).collect()
+            };
+            output.show(&client.targets().await?, |targets| table(targets), names)
+        }
+        Verb::ExportKey {
+            name,
+            key_file,
+            output,
+        } => {
+            let path = key_file.unwrap_or_else(|| default_key_file(&name));
+            export_key(client, &name, &path).await?;
+            let path = path.display().to_string();
+            let text = format!("the key of target {name} is in {}\n", output::clean(&path));
+            output.show(&json!({ "key_file": path }), |_| text, |_| vec![&name])
+        }
+        Verb::Remove {
+            name,
+            confirmation,
+            output,
+        } => {
+            if confirmation.will_ask() {
+                let targets = client.targets().await?;
+                if targets.iter().any(|it| it.name == name && it.is_encrypted) {
+                    let question = format!(
+                        "This erases the cluster's key of target {name}. Without your key file, its backups can never \
+                         be read again; `blixard backup target export-key {name}` writes that file. Remove?"
+                    );
+                    confirmation.ask(&question).await?;
+                }
+            }
+            client.remove_target(&name).await?;
+            output.show(
+                &json!({ "removed": name }),
+                |_| format!("removed target {name}; its backups stay\n"),
+                |_| vec![&name],
+            )
+        }
+    }
+}
+
+fn default_key_file(name: &TargetName) -> PathBuf {
+    format!("blixard-{name}.key").into()
+}
+
+/// Writes the key of a target to a file, unless that file has it already.
+async fn export_key(client: &Client, name: &TargetName, path: &Path) -> anyhow::Result<()> {
+    let key = client.target_key(name).await?.key;
+    if is_free_for_key(path) {
+        let content = format!("# Key of the Blixard backups on target {name}.\n{key}\n");
+        return write_key_file(path, &content);
+    }
+    if !read_key(path)?.eq_ignore_ascii_case(&key) {
+        let failure = Failure::new(
+            Exit::Conflict,
+            format!("{} has another key", path.display()),
+        );
+        bail!(failure.next_step("name a new file with --key-file"));
+    }
+    Ok(())
+}
+
+async fn add(client: &Client, arguments: Add) -> anyhow::Result<()> {
+    let Add {
+        name,
+        location,
+        access,
+        no_encryption,
+        output,
+    } = arguments;
+    let mut target = access.target(&location)?;
+    if !target.location.starts_with('/') && target.access_key_id.is_none() {
+        bail!(Failure::usage(
+            "the path of a folder must be absolute, because the nodes write to it"
+        ));
+    }
+    // This finds a cluster that is unreachable or too old before a key file exists.
+    let targets = client.targets().await?;
+    let has_key = targets
+        .iter()
+        .any(|it| it.name == name && it.location == target.location && it.is_encrypted);
+
+    let mut key_file = None;
+    if !no_encryption {
+        key_file = Some(access.key_file.unwrap_or_else(|| default_key_file(&name)));
+    }
+    let new_file = key_file.as_deref().filter(|path| is_free_for_key(path));
+    match new_file {
+        Some(path) if has_key => export_key(client, &name, path).await?,
+        Some(path) => write_key_file(path, &blixard_repository::new_key_file())?,
+        None => {}
+    }
+    target.key = key_file.as_deref().map(read_key).transpose()?;
+    if let Err(error) = client.add_target(&name, &target).await {
+        // After any other error, a repository may have this key.
+        use FaultKind::{BadRequest, Conflict, Forbidden};
+        if !has_key
+            && matches!(&error, ClientError::Fault(fault) if matches!(fault.kind, BadRequest | Conflict | Forbidden))
+        {
+            new_file.map(std::fs::remove_file).transpose()?;
+        }
+        return Err(error.into());
+    }
+
+    let warnings = match client.probe_target(&name).await {
+        Ok(probe) => probe.warnings,
+        Err(error) => vec![format!("the target has not passed a test: {error}")],
+    };
+    for warning in &warnings {
+        output::note(&format!("warning: {}", output::clean(warning)));
+    }
+
+    let mut text =
+        format!("added target {name}; `blixard vm set NAME --backup {name}` schedules backups\n");
+    if let Some(path) = new_file {
+        let path = output::clean(&path.display().to_string());
+        text += &format!(
+            "its key is in {path}: copy that file to a safe place outside of the cluster now\n"
+        );
+        text += "without it, the backups cannot be restored once the cluster is lost\n";
+    }
+    let key_file = key_file.as_ref().map(|path| path.display().to_string());
+    let answer = json!({ "added": name, "key_file": key_file, "warnings": warnings });
+    output.show(&answer, |_| text, |_| vec![&name])
+}
+
+fn table(targets: &[TargetView]) -> String {
+    let mut table = Table::new(&["NAME", "LOCATION", "SERVER", "ENCRYPTED", "VMS"]);
+    for TargetView {
+        name,
+        location,
+        endpoint,
+        is_encrypted,
+        vms,
+        ..
+    } in targets
+    {
+        table.row([
+            name,
+            location,
+            &output::list(endpoint),
+            &if *is_encrypted { "yes" } else { "no" },
+            &output::list(vms),
+        ]);
+    }
+    table.render()
+}

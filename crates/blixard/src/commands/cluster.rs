@@ -1,0 +1,447 @@
+//! `blixard cluster`: nodes, settings, join tokens and clients.
+
+use blixard_api::{Client, CreateToken, TokenView};
+use blixard_core::{EndpointId, NodeId, Settings, TokenId};
+use blixard_node::transport::Domain;
+use clap::{Args, Subcommand};
+
+use super::audit;
+use super::client;
+use super::dns;
+use super::recover::{self, Recover};
+use super::status;
+use super::upgrade;
+use super::vm::ssh::rotation;
+use super::voters;
+use super::what_if::WhatIf;
+use crate::support::confirmation::Confirmation;
+use crate::support::connect::NodeAddress;
+use crate::support::output::{self, Output, Table};
+use crate::support::values::{self, Ttl, Uses};
+
+/// Commands of `blixard cluster`.
+#[derive(Debug, Subcommand)]
+pub(super) enum Verb {
+    /// Show the cluster: its leader, its quorum margin and its nodes.
+    #[command(after_help = "Examples:
+  blixard cluster status
+  blixard cluster status --addr ./data1/node-1-registry.json
+  blixard cluster status --stale        works without a leader
+  blixard cluster status --all          show every node of a large cluster
+  blixard cluster status -o name        the numbers of the nodes")]
+    Status {
+        /// Show the last state that the answering node knows, without asking the leader. Works without a leader.
+        #[arg(long)]
+        stale: bool,
+        /// Show every node. Default for a large cluster: nodes with problems, the voters and some of the others.
+        #[arg(long)]
+        all: bool,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Plan an upgrade: show the order of the nodes, what each restart interrupts, and what holds the feature level
+    /// back. Changes nothing.
+    #[command(after_help = "Examples:
+  blixard cluster upgrade
+  blixard cluster upgrade -o name       the numbers of the nodes to upgrade, in order
+
+Run it with the new version of Blixard. The plan leads to the newest version among the nodes and this program.")]
+    Upgrade {
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Change settings of the whole cluster.
+    #[command(after_help = "Examples:
+  blixard cluster set --copies 3        keep each image on three nodes")]
+    Set(Set),
+    /// Show the voters, their zones and the failures that the cluster would survive. With --count, set the number of
+    /// voters.
+    #[command(after_help = "Examples:
+  blixard cluster voters
+  blixard cluster voters --count 5      survive the loss of two nodes
+  blixard cluster voters -o name        the numbers of the voters
+
+Voters are spread over zones. A label sets the zone of a node: `blixard node --label zone=paris`.")]
+    Voters(Voters),
+    /// Show which VMs would restart where after the loss of a node or zone, and how much each would lose now.
+    #[command(after_help = "Examples:
+  blixard cluster what-if --lose 2
+  blixard cluster what-if --lose paris      all nodes with the label zone=paris
+  blixard cluster what-if --lose 2 -o name  the VMs that would stay down")]
+    WhatIf(WhatIf),
+    /// Move all VMs, volumes, replicas and last copies of images away from a node, and cordon it.
+    #[command(after_help = "Examples:
+  blixard cluster drain 3 --dry-run
+  blixard cluster drain 3               before its host goes down
+  blixard cluster drain 3 --cold        reboot the guests that cannot move live
+
+The cluster continues the drain after Ctrl-C, until `blixard cluster uncordon`.")]
+    Drain(super::drain::Drain),
+    /// Keep new VMs and replicas off a node. Those that it has stay.
+    #[command(after_help = "Examples:
+  blixard cluster cordon 3")]
+    Cordon(super::drain::OfNode),
+    /// Let a node get VMs again, and end its drain.
+    #[command(after_help = "Examples:
+  blixard cluster uncordon 3")]
+    Uncordon(super::drain::OfNode),
+    /// Move VMs one by one, to restore their placement rules and to even out the load. No guest reboots.
+    #[command(after_help = "Examples:
+  blixard cluster rebalance --dry-run
+  blixard cluster rebalance --pace 1m")]
+    Rebalance(super::drain::Rebalance),
+    /// Transfer leadership to another voter, for example before the leader's host goes down.
+    #[command(after_help = "Examples:
+  blixard cluster transfer-leader           to the voter with the most recent log
+  blixard cluster transfer-leader 2")]
+    TransferLeader {
+        /// The number of the new leader. Default: the voter with the most recent log.
+        #[arg(value_name = "NODE", value_parser = values::node_id)]
+        to: Option<NodeId>,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Remove the node that answers this command from the cluster. It gives up its vote and then stops.
+    #[command(after_help = "Examples:
+  blixard cluster leave --addr 127.0.0.1:7003
+  blixard cluster leave --addr 127.0.0.1:7003 --drain
+  blixard cluster leave --addr 127.0.0.1:7003 --force")]
+    Leave {
+        /// Drain the node first.
+        #[arg(long, conflicts_with = "force")]
+        drain: bool,
+        /// Leave even if the node has vms or the last copy of an image. Both are lost.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        confirmation: Confirmation,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Remove a node from the cluster, whether it runs or not.
+    #[command(after_help = "Examples:
+  blixard cluster remove 3
+  blixard cluster remove 3 --force      its host is lost with all its data")]
+    Remove {
+        /// The number of the node.
+        #[arg(value_name = "NODE", value_parser = values::node_id)]
+        node: NodeId,
+        /// Remove the node even if it has vms or the last copy of an image. Both are lost.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        confirmation: Confirmation,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Restore a cluster that has lost the majority of its voters for good. Shows what is lost, and asks for
+    /// confirmation first.
+    #[command(after_help = "Examples:
+  blixard cluster recover --dry-run            show the consequences, and change nothing
+  blixard cluster recover                      show them, ask for confirmation, and recover
+  blixard cluster recover --lost 2,3 --yes
+
+Recovery is refused while the voters that are not lost can still form a majority: start them again, which loses nothing. \
+Any remaining node can run the command.")]
+    Recover(Recover),
+    /// Print DNS records of the cluster. Once they are published, nodes and users can find it by name.
+    #[command(after_help = "Examples:
+  blixard cluster dns-record cluster.example.org             print lines for a zone file
+  blixard cluster dns-record cluster.example.org -o name     print only the values, for TXT records at _blixard.cluster.example.org
+  blixard node --id 4 --peers dns:cluster.example.org --join $(blixard cluster token create)
+
+Each voter has a record with its addresses. The records contain no secret. Publish new ones when an address changes.")]
+    DnsRecord {
+        /// The DNS name for the cluster.
+        #[arg(value_name = "NAME", value_parser = values::domain)]
+        name: Domain,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Create, list and revoke tokens for nodes that join.
+    #[command(subcommand)]
+    Token(TokenVerb),
+    /// Give a client access to the cluster, or change its role.
+    #[command(after_help = "Examples:
+  blixard cluster grant $(sudo -u ada blixard client id) --role operator --name ada
+  blixard cluster grant $(ssh desk blixard client id) --role viewer")]
+    Grant(client::Grant),
+    /// Revoke all rights of a client. Its open connections end.
+    #[command(after_help = "Examples:
+  blixard cluster revoke 1f0c9d2e4b8a37d5a8e0b1c2d3e4f5061728394a5b6c7d8e9fa0b1c2d3e4f506")]
+    Revoke {
+        /// The id of the client's key, from `blixard cluster clients`.
+        #[arg(value_name = "CLIENT")]
+        client: EndpointId,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// List the clients and their roles.
+    #[command(after_help = "Examples:
+  blixard cluster clients
+  blixard cluster clients -o json")]
+    Clients {
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Replace the secret that signs logins to guests, for example after the removal of a node. Changes running guests
+    /// over ssh.
+    #[command(after_help = "Examples:
+  blixard cluster rotate-logins
+  blixard cluster rotate-logins --finish       after starting the VMs that were stopped")]
+    RotateLogins(rotation::Rotate),
+    /// Show writes to the cluster: the time, client and outcome of each. Rejected writes are included.
+    #[command(after_help = "Examples:
+  blixard cluster log
+  blixard cluster log -n 1000 -o json
+  blixard cluster log -f")]
+    Log(audit::Log),
+}
+
+/// Arguments of `blixard cluster set`.
+#[derive(Debug, Args)]
+pub(super) struct Set {
+    /// Keep each image on this many nodes.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
+    copies: u8,
+    #[command(flatten)]
+    output: Output,
+}
+
+/// Arguments of `blixard cluster voters`.
+#[derive(Debug, Args)]
+pub(super) struct Voters {
+    /// Set the number of voters: 1, 3, 5 or 7. The cluster works while more than half of them run.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8))]
+    count: Option<u8>,
+    #[command(flatten)]
+    output: Output,
+}
+
+/// Commands of `blixard cluster token`.
+#[derive(Debug, Subcommand)]
+pub(super) enum TokenVerb {
+    /// Create a token, and print a ticket with its secret. The ticket cannot be shown again. With `-o name`, only the
+    /// token's id is printed.
+    #[command(after_help = "Examples:
+  blixard cluster token create                            for one node, valid for an hour
+  blixard cluster token create --ttl 7d --uses 20
+  blixard node --id 2 --join $(blixard cluster token create)")]
+    Create {
+        /// Set the token's lifetime, as in 30m, 7d or 2030-05-01. `unlimited`: valid until it is revoked.
+        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = values::ttl)]
+        ttl: Ttl,
+        /// Set how many nodes may join with the token. 0 or `unlimited`: any number.
+        #[arg(long, value_name = "N", default_value = "1", value_parser = values::uses)]
+        uses: Uses,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// List the tokens.
+    #[command(after_help = "Examples:
+  blixard cluster token list
+  blixard cluster token list -o json")]
+    List {
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Revoke a token: no more nodes can join with it. Nodes that have joined stay.
+    #[command(after_help = "Examples:
+  blixard cluster token revoke 6a1f0c9d2e4b8a37")]
+    Revoke {
+        /// The id of the token, from `blixard cluster token list`.
+        #[arg(value_name = "ID")]
+        id: TokenId,
+        #[command(flatten)]
+        output: Output,
+    },
+}
+
+/// Runs `blixard cluster`.
+pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
+    node.ask(async |client| match verb {
+        Verb::Status { stale, all, output } => status::run(client, stale, all, output).await,
+        Verb::Upgrade { output } => upgrade::run(client, output).await,
+        Verb::Set(set) => {
+            let settings = client.cluster_without_digest(false).await?.settings;
+            let view = client
+                .change_settings(&Settings {
+                    copies: set.copies,
+                    ..settings
+                })
+                .await?;
+            set.output.show(
+                &view,
+                |view| format!("the cluster now has {}\n", status::settings(view)),
+                |view| vec![view.cluster_id],
+            )
+        }
+        Verb::Voters(Voters { count, output }) => {
+            let mut view = client.cluster(false).await?;
+            if let Some(voters) = count {
+                view = client
+                    .change_settings(&Settings {
+                        voters,
+                        ..view.settings
+                    })
+                    .await?;
+            }
+            output.show(&view, voters::text, |view| {
+                voters::of(view).map(|node| node.id).collect()
+            })
+        }
+        Verb::WhatIf(what_if) => what_if.run(client).await,
+        Verb::TransferLeader { to, output } => {
+            let leader = client.transfer_leader(to).await?;
+            let answer = serde_json::json!({ "leader": leader });
+            output.show(
+                &answer,
+                |_| format!("node {leader} is the leader\n"),
+                |_| vec![leader],
+            )
+        }
+        Verb::Drain(drain) => drain.run(client).await,
+        Verb::Cordon(of) => of.cordon(client).await,
+        Verb::Uncordon(of) => of.uncordon(client).await,
+        Verb::Rebalance(rebalance) => rebalance.run(client).await,
+        Verb::Leave {
+            drain,
+            force,
+            confirmation,
+            output,
+        } => {
+            if force && confirmation.will_ask() {
+                ask_about_losses(client, client.own_node().await?, confirmation).await?;
+            }
+            if drain {
+                super::drain::drain(client, client.own_node().await?, false).await?;
+            }
+            let node = client.leave(force).await?;
+            let answer = serde_json::json!({ "left": node });
+            output.show(
+                &answer,
+                |_| format!("node {node} has left the cluster and stops\n"),
+                |_| vec![node],
+            )
+        }
+        Verb::Remove {
+            node,
+            force,
+            confirmation,
+            output,
+        } => {
+            if force && confirmation.will_ask() {
+                ask_about_losses(client, node, confirmation).await?;
+            }
+            client.remove_node(node, force).await?;
+            let answer = serde_json::json!({ "removed": node });
+            output.show(
+                &answer,
+                |_| format!("node {node} is removed from the cluster\n"),
+                |_| vec![node],
+            )
+        }
+        Verb::Recover(recover) => recover::run(client, recover).await,
+        Verb::DnsRecord { name, output } => dns::print_records(client, &name, output).await,
+        Verb::Token(verb) => run_token(client, verb).await,
+        Verb::Grant(grant) => client::grant(client, grant).await,
+        Verb::Revoke {
+            client: revoked,
+            output,
+        } => client::revoke(client, revoked, output).await,
+        Verb::Clients { output } => client::list(client, output).await,
+        Verb::RotateLogins(rotate) => rotation::run(client, &node, rotate).await,
+        Verb::Log(log) => audit::run(client, log).await,
+    })
+    .await
+}
+
+async fn run_token(client: &Client, verb: TokenVerb) -> anyhow::Result<()> {
+    match verb {
+        TokenVerb::Create {
+            ttl: Ttl(ttl),
+            uses: Uses(uses),
+            output,
+        } => {
+            let ttl_ms = ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+            let created = client.create_token(&CreateToken { ttl_ms, uses }).await?;
+            // Standard output has only the ticket, for `--join $(...)`. Its limits go to standard error.
+            output.show(
+                &created,
+                |created| format!("{}\n", output::clean(&created.ticket)),
+                |created| vec![created.token.id],
+            )?;
+            let nodes = match uses {
+                None => "any number of nodes".to_owned(),
+                Some(1) => "one node".to_owned(),
+                Some(uses) => format!("{uses} nodes"),
+            };
+            let end = ttl_ms.map_or_else(
+                || "until it is revoked".to_owned(),
+                |ms| format!("for {}", output::span(ms)),
+            );
+            output::note(&format!(
+                "the ticket is valid for {nodes} {end}: `blixard node --join TICKET`; token {}",
+                created.token.id
+            ));
+            Ok(())
+        }
+        TokenVerb::List { output } => {
+            let ids = |tokens: &Vec<TokenView>| tokens.iter().map(|token| token.id).collect();
+            output.show(&client.tokens().await?, |tokens| tokens_text(tokens), ids)
+        }
+        TokenVerb::Revoke { id, output } => {
+            client.revoke_token(id).await?;
+            output.show(
+                &serde_json::json!({ "revoked": id }),
+                |_| format!("token {id} is revoked\n"),
+                |_| vec![id],
+            )
+        }
+    }
+}
+
+fn tokens_text(tokens: &[TokenView]) -> String {
+    let mut table = Table::new(&["ID", "STATE", "USES LEFT", "EXPIRES IN", "AGE"]);
+    for token in tokens {
+        let expires = match token.expires_at {
+            None => "never".to_owned(),
+            Some(at) => match at.since_ms(output::now()) {
+                0 => "expired".to_owned(),
+                ms => output::span(ms),
+            },
+        };
+        let uses = token
+            .uses_left
+            .map_or_else(|| "any".to_owned(), |uses| uses.to_string());
+        table.row([
+            &token.id,
+            &token.state,
+            &uses,
+            &expires,
+            &output::age(token.created_at),
+        ]);
+    }
+    table.render()
+}
+
+/// Names what the forced removal of a node gives up, and asks if that is anything.
+async fn ask_about_losses(
+    client: &Client,
+    node: NodeId,
+    confirmation: Confirmation,
+) -> anyhow::Result<()> {
+    let losses = match client.losses_of_removal(node).await {
+        Err(error) if error.needs_upgrade() => {
+            vec![format!("All that only node {node} has is lost.")]
+        }
+        losses => losses?,
+    };
+    if losses.is_empty() {
+        return Ok(());
+    }
+    for loss in &losses {
+        crate::support::output::note(&crate::support::output::clean(loss));
+    }
+    confirmation.ask(&format!("Remove node {node}?")).await
+}

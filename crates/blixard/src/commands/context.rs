@@ -1,0 +1,289 @@
+//! `blixard context`: names for the clusters of a user.
+
+use anyhow::{Context as _, bail};
+use blixard_api::Target;
+use blixard_node::transport::Ticket;
+use blixard_node::without_tickets;
+use clap::Subcommand;
+use serde::Serialize;
+
+use crate::failure::Failure;
+use crate::support::connect::{Choice, NodeAddress};
+use crate::support::contexts::{ContextFile, ContextName, Contexts, Entry, named, saved_form};
+use crate::support::output::{self, Output, Table};
+
+/// Commands of `blixard context`.
+#[derive(Debug, Subcommand)]
+pub(super) enum Verb {
+    /// List the contexts, and mark the current one.
+    #[command(after_help = "Examples:
+  blixard context list
+  blixard context list -o name")]
+    List {
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Add a context: a name for a cluster, with the addresses of some of its nodes.
+    ///
+    /// Commands try the nodes in turn until one answers. A ticket is saved without its secret, which only joining nodes
+    /// need.
+    #[command(after_help = "Examples:
+  blixard context add lab 10.0.0.1:7001 10.0.0.2:7001
+  blixard context add home ./data1/node-1-registry.json --use
+  blixard context add lab 10.0.0.3:7001 --replace")]
+    Add {
+        /// The name of the context.
+        #[arg(value_name = "NAME")]
+        name: ContextName,
+        /// A node of the cluster: HOST:PORT, a registry file, a ticket or an endpoint id.
+        #[arg(value_name = "NODE", required = true, value_parser = saved_form)]
+        nodes: Vec<String>,
+        /// Make it the current context.
+        #[arg(long = "use")]
+        make_current: bool,
+        /// Replace an existing context of this name.
+        #[arg(long)]
+        replace: bool,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Select the current context. It applies to all commands that name neither a node nor a context.
+    #[command(after_help = "Examples:
+  blixard context use lab
+  blixard context use --none            use the nodes on this host again")]
+    Use {
+        /// The name of the context.
+        #[arg(value_name = "NAME", required_unless_present = "none")]
+        name: Option<ContextName>,
+        /// Unset the current context.
+        #[arg(long, conflicts_with = "name")]
+        none: bool,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Remove a context. The cluster itself does not change.
+    #[command(after_help = "Examples:
+  blixard context remove lab")]
+    Remove {
+        /// The name of the context.
+        #[arg(value_name = "NAME")]
+        name: ContextName,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Show the nodes that a command would ask, and the flag, variable or context that selects them.
+    #[command(after_help = "Examples:
+  blixard context show
+  blixard context show --context lab
+  BLIXARD_CONTEXT=lab blixard context show -o json")]
+    Show {
+        #[command(flatten)]
+        output: Output,
+    },
+}
+
+/// Context in the form that is shown.
+#[derive(Debug, Serialize)]
+struct Shown {
+    name: ContextName,
+    is_current: bool,
+    nodes: Vec<String>,
+}
+
+/// Runs `blixard context`.
+pub(super) fn run(node: &NodeAddress, verb: Verb) -> anyhow::Result<()> {
+    let file =
+        || ContextFile::locate().context("no folder for contexts: set BLIXARD_CONFIG_DIR or HOME");
+    match verb {
+        Verb::Show { output } => show(node.choose()?, output),
+        Verb::List { output } => {
+            let Contexts { current, contexts } = file()?.read()?;
+            let shown = contexts.into_iter().map(|(name, entry)| {
+                let is_current = current.as_ref() == Some(&name);
+                Shown {
+                    name,
+                    is_current,
+                    nodes: without_secrets(&entry.nodes),
+                }
+            });
+            let names =
+                |shown: &Vec<Shown>| shown.iter().map(|context| context.name.clone()).collect();
+            output.show(&shown.collect(), list_text, names)
+        }
+        Verb::Add {
+            name,
+            nodes,
+            make_current,
+            replace,
+            output,
+        } => {
+            let shown =
+                file()?.change(|contexts| {
+                    if !replace && contexts.contexts.contains_key(&name) {
+                        let failure = Failure::usage(format!("context {name} exists already"));
+                        bail!(failure.next_step(
+                            "choose another name, or replace the context with --replace"
+                        ));
+                    }
+                    contexts.contexts.insert(
+                        name.clone(),
+                        Entry {
+                            nodes: nodes.clone(),
+                        },
+                    );
+                    if make_current {
+                        contexts.current = Some(name.clone());
+                    }
+                    let is_current = contexts.current.as_ref() == Some(&name);
+                    Ok(Shown {
+                        name: name.clone(),
+                        is_current,
+                        nodes,
+                    })
+                })?;
+            let text = |shown: &Shown| {
+                let state = if shown.is_current {
+                    "the current context"
+                } else {
+                    "not the current context"
+                };
+                format!("context {name} is saved, and is {state}\n")
+            };
+            output.show(&shown, text, |shown| vec![shown.name.clone()])
+        }
+        Verb::Use {
+            name,
+            none: _,
+            output,
+        } => {
+            file()?.change(|contexts| {
+                if let Some(name) = &name {
+                    named(contexts, name)?;
+                }
+                contexts.current.clone_from(&name);
+                Ok(())
+            })?;
+            let text = |_: &_| match &name {
+                Some(name) => format!("context {name} is the current context\n"),
+                None => "there is no current context\n".to_owned(),
+            };
+            output.show(&serde_json::json!({ "current": name }), text, |_| {
+                name.iter().cloned().collect()
+            })
+        }
+        Verb::Remove { name, output } => {
+            file()?.change(|contexts| {
+                named(contexts, &name)?;
+                contexts.contexts.remove(&name);
+                contexts.current.take_if(|current| *current == name);
+                Ok(())
+            })?;
+            let answer = serde_json::json!({ "removed": name });
+            output.show(
+                &answer,
+                |_| format!("context {name} is removed\n"),
+                |_| vec![name.clone()],
+            )
+        }
+    }
+}
+
+fn show(choice: Choice, output: Output) -> anyhow::Result<()> {
+    let choice = Choice {
+        nodes: without_secrets(&choice.nodes),
+        ..choice
+    };
+    let text = |choice: &Choice| {
+        let mut table = Table::of_pairs();
+        table.row([
+            &"context",
+            &choice
+                .context
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
+        ]);
+        match choice.nodes.as_slice() {
+            [] => table.row([&"nodes", &"those that you started on this host"]),
+            nodes => table.row([
+                &"nodes",
+                &output::list(nodes.iter().map(|node| short_form(node))),
+            ]),
+        }
+        table.row([&"selected by", &choice.origin]);
+        table.render()
+    };
+    output.show(&choice, text, |choice| {
+        choice.context.iter().cloned().collect()
+    })
+}
+
+fn list_text(contexts: &Vec<Shown>) -> String {
+    let mut table = Table::new(&["NAME", "CURRENT", "NODES"]);
+    for context in contexts {
+        let mark = if context.is_current { "yes" } else { "" };
+        table.row([
+            &context.name,
+            &mark,
+            &output::list(context.nodes.iter().map(|node| short_form(node))),
+        ]);
+    }
+    table.render()
+}
+
+/// Removes the secrets of tickets. `--addr` still takes the result.
+fn without_secrets(nodes: &[String]) -> Vec<String> {
+    let shown = |node: &String| match node.parse() {
+        Ok(Target::Ticket(ticket)) => Ticket {
+            secret: None,
+            ..*ticket
+        }
+        .to_string(),
+        _ => without_tickets(node),
+    };
+    nodes.iter().map(shown).collect()
+}
+
+/// Returns a short form for tables: tickets and endpoint ids are too long for them.
+fn short_form(node: &str) -> String {
+    match node.parse() {
+        Ok(Target::Ticket(ticket)) => format!("a ticket for cluster {}", ticket.cluster.short()),
+        Ok(Target::Endpoint(endpoint)) => format!("endpoint {}", endpoint.short()),
+        _ => node.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use blixard_core::{ClusterId, TokenId};
+    use blixard_node::transport::TicketSecret;
+
+    use super::*;
+
+    #[test]
+    fn shown_tickets_have_no_secret() {
+        let secret = TicketSecret {
+            token: TokenId([1; 8]),
+            secret: [9; 32],
+        };
+        let open = Ticket {
+            cluster: ClusterId([3; 32]),
+            peers: vec![],
+            secret: None,
+        };
+        let ticket = Ticket {
+            secret: Some(secret),
+            ..open.clone()
+        }
+        .to_string();
+        let shown = without_secrets(&[
+            ticket.clone(),
+            ticket[1..].to_uppercase(),
+            "10.0.0.1:7001".to_owned(),
+        ]);
+        assert_eq!(
+            shown,
+            [open.to_string().as_str(), "(a ticket)", "10.0.0.1:7001"]
+        );
+    }
+}

@@ -1,0 +1,246 @@
+//! `blixard doctor`: finds problems, and advises how to solve them.
+
+mod bundle;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use anyhow::Context;
+use blixard_api::user::UserState;
+use blixard_api::{Client, ClientError, FaultKind};
+use blixard_core::NodeId;
+use blixard_node::doctor::{Checkup, Finding, Severity};
+use blixard_node::examine_host;
+use clap::Args;
+use futures::future::join_all;
+
+use super::config;
+use crate::failure::{Exit, Failure, exit_of};
+use crate::support::connect::NodeAddress;
+use crate::support::output::{self, Output};
+use crate::support::values;
+
+/// Arguments of `blixard doctor`.
+#[derive(Debug, Args)]
+pub(super) struct Doctor {
+    /// Check this node. Default: the node that answers the command.
+    #[arg(long, value_name = "N", value_parser = values::node_id, conflicts_with = "all")]
+    node: Option<NodeId>,
+    /// Check every node.
+    #[arg(long)]
+    all: bool,
+    /// Prove this host with a tiny guest: boot it, take a snapshot, suspend and resume it, try the router, and remove it
+    /// all. It needs no node, and does not disturb one.
+    #[arg(long, conflicts_with_all = ["node", "all", "bundle"])]
+    test: bool,
+    /// Write a tar archive for a bug report: the findings, the settings, the cluster, its nodes and the last events. It
+    /// contains names and addresses, but no keys, secrets, tickets or contents of documents.
+    #[arg(long, value_name = "FILE")]
+    bundle: Option<PathBuf>,
+    /// The data directory of this host's node. Used when no node answers and the configuration does not name the right
+    /// one.
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// The configuration file of this host's node. [default: /etc/blixard/blixard.toml, if it exists]
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    #[command(flatten)]
+    output: Output,
+}
+
+/// Runs `blixard doctor`. The exit code states the severity of the findings.
+pub(super) async fn run(node: NodeAddress, doctor: Doctor) -> anyhow::Result<ExitCode> {
+    if doctor.test {
+        return show(&[test_this_host(&doctor).await?], doctor.output);
+    }
+    // No node is named, and this user has started none.
+    let has_no_target = node.choose()?.nodes.is_empty() && UserState::locate()?.nodes().is_empty();
+    let checked = node.ask(async |client| {
+        let checkups = check(client, &doctor).await?;
+        let state = if doctor.bundle.is_some() {
+            bundle::cluster_state(client).await
+        } else {
+            Vec::new()
+        };
+        Ok((checkups, state))
+    });
+    let (checkups, state) = match checked.await {
+        Ok(found) => found,
+        Err(error) if has_no_target || exit_of(&error) == Exit::Unreachable => {
+            (vec![check_this_host(&doctor, &error).await?], Vec::new())
+        }
+        Err(error) => return Err(error),
+    };
+    if let Some(file) = &doctor.bundle {
+        let settings = config::as_json(doctor.config.clone(), doctor.data_dir.clone());
+        bundle::write(file, &checkups, settings, state)?;
+        output::note(&format!(
+            "wrote {}; review it before you share it",
+            file.display()
+        ));
+    }
+    show(&checkups, doctor.output)
+}
+
+async fn check(client: &Client, doctor: &Doctor) -> anyhow::Result<Vec<Checkup>> {
+    if !doctor.all {
+        return Ok(vec![client.doctor(doctor.node).await?]);
+    }
+    let nodes = client.cluster_without_digest(true).await?.nodes;
+    let checked = join_all(
+        nodes
+            .iter()
+            .map(async |node| (node.id, client.doctor(Some(node.id)).await)),
+    )
+    .await;
+    let checkup = |(node, result): (NodeId, Result<Checkup, ClientError>)| match result {
+        Err(ClientError::Fault(fault)) if fault.kind == FaultKind::Unavailable => {
+            let advice = "run `blixard doctor` on its host";
+            Ok(Checkup {
+                node: Some(node),
+                findings: vec![Finding::failure("node", fault.message, advice)],
+            })
+        }
+        result => Ok(result?),
+    };
+    checked.into_iter().map(checkup).collect()
+}
+
+/// Runs a guest on this host. Ctrl-C ends the test early, and still removes the guest.
+async fn test_this_host(doctor: &Doctor) -> anyhow::Result<Checkup> {
+    let settings = config::of_this_host(doctor.config.clone(), doctor.data_dir.clone())?;
+    let interrupted = crate::support::interrupt::listen()?;
+    let is_interrupted = Arc::new(AtomicBool::new(false));
+    let flag = is_interrupted.clone();
+    let mut test = tokio::task::spawn_blocking(move || examine_host(&settings, Some(&flag)));
+    tokio::select! {
+        biased;
+        () = interrupted => {
+            is_interrupted.store(true, Ordering::Relaxed);
+            test.await??;
+            Err(Failure::new(Exit::Interrupted, "interrupted").into())
+        }
+        findings = &mut test => Ok(Checkup { node: None, findings: findings?? }),
+    }
+}
+
+/// Checks this host without a node.
+async fn check_this_host(doctor: &Doctor, error: &anyhow::Error) -> anyhow::Result<Checkup> {
+    let mut settings = config::of_this_host(doctor.config.clone(), doctor.data_dir.clone())?;
+    if !settings.data_dir.exists() && doctor.data_dir.is_none() {
+        // A node that a user started by hand may have its data in another folder.
+        let known = UserState::locate()
+            .map(|user| user.nodes())
+            .unwrap_or_default();
+        let used = known
+            .into_iter()
+            .filter_map(|(registry, _)| registry.parent().map(PathBuf::from));
+        settings.data_dir = used
+            .into_iter()
+            .find(|dir| dir.exists())
+            .unwrap_or(settings.data_dir);
+    }
+    let advice =
+        "`systemctl start blixard` starts it, or `blixard node`; its log says why it ended";
+    let mut findings = vec![Finding::failure(
+        "node",
+        format!("no node answers: {error:#}"),
+        advice,
+    )];
+    findings.extend(
+        tokio::task::spawn_blocking(move || examine_host(&settings, None))
+            .await
+            .context("check this host")??,
+    );
+    Ok(Checkup {
+        node: None,
+        findings,
+    })
+}
+
+/// Prints the findings, and returns the exit code for their severity.
+pub(super) fn show(checkups: &[Checkup], output: Output) -> anyhow::Result<ExitCode> {
+    let names = |checkups: &&[Checkup]| {
+        let found = checkups.iter().flat_map(|checkup| &checkup.findings);
+        found
+            .filter(|finding| finding.severity != Severity::Ok)
+            .map(|finding| finding.about.clone())
+            .collect::<Vec<_>>()
+    };
+    output.show(&checkups, |checkups| text(checkups), names)?;
+    Ok(ExitCode::from(code(checkups)))
+}
+
+/// Returns 0 without problems, 1 with warnings, 2 with failures.
+fn code(checkups: &[Checkup]) -> u8 {
+    let worst = checkups
+        .iter()
+        .flat_map(|checkup| &checkup.findings)
+        .map(|finding| finding.severity)
+        .max();
+    match worst {
+        None | Some(Severity::Ok) => 0,
+        Some(Severity::Warning) => 1,
+        Some(Severity::Failure) => 2,
+    }
+}
+
+/// Formats the findings with advice, the most severe first.
+fn text(checkups: &[Checkup]) -> String {
+    let mut text = String::new();
+    for Checkup { node, findings } in checkups {
+        match node {
+            Some(node) if checkups.len() > 1 => text += &format!("node {node}\n"),
+            _ => {}
+        }
+        let mut findings: Vec<&Finding> = findings.iter().collect();
+        findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+        for Finding {
+            about,
+            severity,
+            says,
+            advice,
+        } in findings
+        {
+            let word = severity.word();
+            let blanks = " ".repeat(8 - word.len().min(7));
+            text += &format!(
+                "{}{blanks} {about:<10} {}\n",
+                output::state(word),
+                output::clean(says)
+            );
+            if let Some(advice) = advice {
+                text += &format!("{:20}to do: {}\n", "", output::clean(advice));
+            }
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_worst_finding_comes_first_and_sets_the_exit_code() {
+        let fine = Finding::ok("kvm", "KVM runs guests");
+        let slow = Finding::warning("disk", "it is slow", "use a faster one");
+        let full = Finding::failure("space", "the disk is full", "free some");
+        let found = |findings: &[&Finding]| {
+            vec![Checkup {
+                node: Some(NodeId(1)),
+                findings: findings.iter().map(|finding| (*finding).clone()).collect(),
+            }]
+        };
+        assert_eq!(code(&found(&[&fine])), 0);
+        assert_eq!(code(&found(&[&fine, &slow])), 1);
+        let all = found(&[&fine, &slow, &full]);
+        assert_eq!(code(&all), 2);
+        let expected = "failure  space      the disk is full\n                    to do: free some\n\
+                        warning  disk       it is slow\n                    to do: use a faster one\n\
+                        ok       kvm        KVM runs guests\n";
+        assert_eq!(text(&all), expected);
+    }
+}

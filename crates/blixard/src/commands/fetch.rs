@@ -1,0 +1,231 @@
+//! `blixard fetch`: fetches shared files from anywhere, without a node.
+
+use std::io::{self, IsTerminal, Read};
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use blixard_node::shares::{self, FetchError, FetchProgress, Fetched, ShareTicket, StagingError};
+use blixard_node::transport::TicketError;
+use clap::Args;
+use tokio::sync::watch;
+
+use super::share::size;
+use crate::failure::{Exit, Failure};
+use crate::support::output;
+use crate::support::progress::{ByteBar, Rate};
+
+/// Interval of progress lines without a terminal: short enough to show activity, long enough to keep the log readable.
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
+/// Minimum time between two updates of the progress.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum length of a ticket. A longer text is not a ticket.
+const TICKET_BYTES_MAX: u64 = 64 << 10;
+
+/// Arguments of `blixard fetch`.
+#[derive(Debug, Args)]
+pub(super) struct Fetch {
+    /// The ticket from `blixard share`, or - to read it from standard input, which hides it from lists of processes.
+    #[arg(value_name = "TICKET")]
+    ticket: String,
+    /// Write to this path, file name included. Default: the shared name, in the current folder. Required when the
+    /// shared name begins with a dot.
+    #[arg(short = 'o', long = "output", value_name = "PATH")]
+    target: Option<PathBuf>,
+    /// Replace an existing file, or an existing folder with all its content. A file never replaces a folder.
+    #[arg(long)]
+    force: bool,
+}
+
+/// Runs `blixard fetch`.
+pub(super) async fn run(fetch: Fetch) -> anyhow::Result<()> {
+    let Fetch {
+        ticket,
+        target,
+        force,
+    } = fetch;
+    let ticket: ShareTicket = ticket_argument(&ticket)?;
+    let progress = watch::Sender::default();
+    let shown = show(progress.subscribe());
+    let fetched = tokio::select! {
+        fetched = shares::fetch(&ticket, target.as_deref(), force, &progress) => fetched,
+        () = shown => unreachable!("showing the progress never ends"),
+    };
+    let Fetched {
+        path,
+        files,
+        bytes,
+        received_bytes,
+        leftover,
+        ..
+    } = fetched.map_err(failure)?;
+    if let Some(leftover) = leftover {
+        let text = format!(
+            "warning: some of the replaced content could not be removed: {}",
+            leftover.display()
+        );
+        output::note(&output::clean(&text));
+    }
+    let before = match bytes - received_bytes {
+        0 => String::new(),
+        before => format!(", of which {} were fetched earlier", output::bytes(before)),
+    };
+    let text = format!(
+        "{} is fetched: {}{before}",
+        path.display(),
+        size(bytes, files)
+    );
+    output::print((output::clean(&text) + "\n").as_bytes())
+}
+
+/// Parses the ticket argument. Reads the ticket from standard input for `-`.
+pub(super) fn ticket_argument<T: FromStr<Err = TicketError>>(given: &str) -> anyhow::Result<T> {
+    let mut text = given.to_owned();
+    if given == "-" {
+        let mut bytes = Vec::new();
+        io::stdin()
+            .take(TICKET_BYTES_MAX)
+            .read_to_end(&mut bytes)
+            .context("read the ticket from standard input")?;
+        text = blixard_node::decode_text(&bytes)
+            .ok_or_else(|| Failure::usage("standard input is not text"))?;
+    }
+    Ok(text.parse().map_err(Failure::usage)?)
+}
+
+fn failure(error: FetchError) -> anyhow::Error {
+    match &error {
+        FetchError::Refused => Failure::new(Exit::Refused, &error).next_step("ask for a new ticket").into(),
+        FetchError::Unreachable { .. } => Failure::new(Exit::Unreachable, &error)
+            .next_step("run the same command again when the node is reachable: the transfer resumes where it stopped")
+            .into(),
+        FetchError::Hidden(_) => Failure::new(Exit::Failure, &error).next_step("choose a name with -o PATH").into(),
+        FetchError::Staging(StagingError::Folder(_)) => {
+            Failure::new(Exit::Failure, &error).next_step("name the file in it, as with -o FOLDER/NAME").into()
+        }
+        FetchError::Staging(StagingError::Exists(_)) => Failure::new(Exit::Failure, &error)
+            .next_step("choose another path with -o PATH, or replace it and all its content with --force")
+            .into(),
+        _ => error.into(),
+    }
+}
+
+/// Shows the progress of a fetch: as a bar on a terminal, otherwise as lines. Never returns.
+async fn show(mut progress: watch::Receiver<FetchProgress>) {
+    let is_terminal = io::stderr().is_terminal();
+    let mut shown = Shown {
+        bar: None,
+        rate: Rate::default(),
+        line_at: None,
+        waits: None,
+    };
+    loop {
+        let now = progress.borrow_and_update().clone();
+        if is_terminal {
+            shown.on_terminal(&now)
+        } else {
+            shown.in_lines(&now)
+        }
+        let _ = tokio::time::timeout(UPDATE_INTERVAL, progress.changed()).await;
+        tokio::time::sleep(UPDATE_INTERVAL).await;
+    }
+}
+
+struct Shown {
+    bar: Option<ByteBar>,
+    rate: Rate,
+    line_at: Option<Instant>,
+    waits: Option<String>,
+}
+
+impl Shown {
+    fn on_terminal(&mut self, now: &FetchProgress) {
+        let bar = self
+            .bar
+            .get_or_insert_with(|| ByteBar::start("searching for the node", None));
+        if now.name.is_empty() {
+            bar.set_label(
+                &now.waits
+                    .as_ref()
+                    .map_or_else(String::new, |reason| format!("waiting: {reason}")),
+            );
+            return;
+        }
+        if self.line_at.is_none() {
+            bar.remove();
+            *bar = ByteBar::start(&now.name, Some(now.total_bytes));
+            self.line_at = Some(Instant::now());
+        }
+        bar.set(now.done_bytes, now.found_bytes);
+        bar.set_label(&now.waits.as_ref().map_or_else(
+            || now.name.clone(),
+            |reason| format!("{} is waiting: {reason}", now.name),
+        ));
+    }
+
+    fn in_lines(&mut self, now: &FetchProgress) {
+        if self.waits != now.waits {
+            if let Some(reason) = &now.waits {
+                output::note(&output::clean(&format!("waiting: {reason}")));
+            }
+            self.waits.clone_from(&now.waits);
+        }
+        if now.name.is_empty() || self.line_at.is_some_and(|at| at.elapsed() < LINE_INTERVAL) {
+            return;
+        }
+        self.line_at = Some(Instant::now());
+        let rate = self.rate.update(Instant::now(), now.done_bytes);
+        output::note(&output::clean(&line(now, rate)));
+    }
+}
+
+/// Formats the progress as one line.
+fn line(now: &FetchProgress, rate: Option<u64>) -> String {
+    let left = now.total_bytes.saturating_sub(now.done_bytes);
+    let speed = match rate {
+        Some(rate) if rate > 0 => {
+            format!(
+                ", {}/s, {} left",
+                output::bytes(rate),
+                output::span(left.saturating_mul(1000) / rate)
+            )
+        }
+        _ => String::new(),
+    };
+    format!(
+        "{}: {} of {}{speed}",
+        now.name,
+        output::bytes(now.done_bytes),
+        output::bytes(now.total_bytes)
+    )
+}
+
+impl Drop for Shown {
+    fn drop(&mut self) {
+        if let Some(bar) = &self.bar {
+            bar.remove();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_progress_line_has_the_rate_and_the_time_left() {
+        let now = FetchProgress {
+            name: "stuff".to_owned(),
+            done_bytes: 25 << 20,
+            total_bytes: 100 << 20,
+            ..FetchProgress::default()
+        };
+        assert_eq!(line(&now, None), "stuff: 25 MiB of 100 MiB");
+        assert_eq!(line(&now, Some(0)), "stuff: 25 MiB of 100 MiB");
+        assert_eq!(
+            line(&now, Some(5 << 20)),
+            "stuff: 25 MiB of 100 MiB, 5 MiB/s, 15s left"
+        );
+    }
+}

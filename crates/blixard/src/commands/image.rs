@@ -1,0 +1,451 @@
+//! `blixard image`: the images that vms boot from.
+
+mod address;
+mod cache;
+mod checksums;
+pub(super) mod dashboard;
+mod download;
+mod explain;
+mod http;
+mod import;
+pub(super) mod library;
+mod list_file;
+mod releases;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use blixard_api::{Client, ImageView};
+use blixard_core::{DiskFormat, DiskPart, ImageKind, ImageName, Manifest, NodeId, Part};
+use clap::{Args, Subcommand, ValueEnum};
+
+use crate::failure::{Exit, Failure};
+use crate::support::confirmation::Confirmation;
+use crate::support::connect::NodeAddress;
+use crate::support::files::{self, Sink};
+use crate::support::output::{self, Output, Table};
+use crate::support::progress::ByteBar;
+use crate::support::values;
+pub(super) use import::{Purpose, import_entry, import_file, import_source, name_after, upload};
+pub(super) use list_file::Entry;
+
+/// Commands of `blixard image`.
+#[derive(Debug, Subcommand)]
+pub(super) enum Verb {
+    /// Add an image to the cluster: a bootable disk, or a Linux kernel with its files.
+    #[command(after_help = "Examples:
+  blixard image import debian
+  blixard image import https://example.org/disk.qcow2 --checksum https://example.org/SHA256SUMS
+  blixard image import --name debian debian-12.qcow2
+  blixard image import --name debian-2 debian-12.7.qcow2 --base debian
+  blixard image import --name golden --from-vm prepared
+  zcat disk.raw.gz | blixard image import --name appliance -
+  blixard image import --name tiny --kernel vmlinuz --initrd initrd.gz --cmdline \"console=ttyS0\"")]
+    Import(import::Import),
+    /// List the cloud images of distributions that `blixard image import` and `blixard run` download by name.
+    #[command(after_help = "Examples:
+  blixard image search
+  blixard image search debian")]
+    Search {
+        /// List only images with this word in their name or description.
+        #[arg(value_name = "WORD")]
+        word: Option<String>,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// List the images.
+    #[command(after_help = "Examples:
+  blixard image list
+  blixard image list -o yaml")]
+    List {
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Show an image: its parts, the nodes that store it, and the vms that use it.
+    #[command(after_help = "Examples:
+  blixard image show debian")]
+    Show {
+        /// The name of the image.
+        #[arg(value_name = "NAME")]
+        name: ImageName,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Fetch an image to a node in advance. The transfer has priority over redundant copies, but not over images that a
+    /// vm waits for.
+    #[command(after_help = "Examples:
+  blixard image fetch debian --node 3
+  blixard image fetch debian --node 3 --deadline 30m
+  blixard transfer list                    show the progress")]
+    Fetch {
+        /// The name of the image.
+        #[arg(value_name = "NAME")]
+        name: ImageName,
+        /// The node that fetches it. Default: the node that answers the command.
+        #[arg(long, value_name = "N", value_parser = values::node_id)]
+        node: Option<NodeId>,
+        /// Cancel the fetch after this time, as in 90s, 30m or 2h. The time also counts while the node restarts.
+        #[arg(long, value_name = "DURATION", value_parser = values::duration)]
+        deadline: Option<Duration>,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Show the images on each node: their size, the limit (`cache.max`), the last use of each, and why it stays or
+    /// when it is evicted.
+    #[command(after_help = "Examples:
+  blixard image cache
+  blixard image cache --node 3 -o json")]
+    Cache {
+        /// Show only this node.
+        #[arg(long, value_name = "N", value_parser = values::node_id)]
+        node: Option<NodeId>,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Show the copies of an image, complete or in transfer, with the reason for each.
+    #[command(after_help = "Examples:
+  blixard image explain debian")]
+    Explain {
+        /// The name of the image.
+        #[arg(value_name = "NAME")]
+        name: ImageName,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Pin an image on a node: it is never evicted. If the node has no copy, it fetches one.
+    #[command(after_help = "Examples:
+  blixard image pin debian --node 3")]
+    Pin(OnNode),
+    /// Unpin an image on a node. It is evicted when it is not needed there and space runs out.
+    #[command(after_help = "Examples:
+  blixard image unpin debian --node 3")]
+    Unpin(OnNode),
+    /// Verify copies of an image: read them and compare the hashes. Damaged parts are fetched again from other nodes.
+    #[command(after_help = "Examples:
+  blixard image verify debian                 verify every copy
+  blixard image verify debian --node 3
+
+The exit code is 13 while a copy is damaged and no other node has the content.")]
+    Verify {
+        /// The name of the image.
+        #[arg(value_name = "NAME")]
+        name: ImageName,
+        /// Verify only the copy on this node.
+        #[arg(long, value_name = "N", value_parser = values::node_id)]
+        node: Option<NodeId>,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Delete content that no image uses from a node at once, and print the freed size. Nodes also do this themselves,
+    /// soon after an image is deleted or evicted.
+    #[command(after_help = "Examples:
+  blixard image gc
+  blixard image gc --node 3")]
+    Gc {
+        /// The node. Default: the node that answers the command.
+        #[arg(long, value_name = "N", value_parser = values::node_id)]
+        node: Option<NodeId>,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Delete an image. Fails while a vm uses it.
+    #[command(after_help = "Examples:
+  blixard image delete debian")]
+    Delete {
+        /// The name of the image.
+        #[arg(value_name = "NAME")]
+        name: ImageName,
+        #[command(flatten)]
+        confirmation: Confirmation,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Write a part of an image to a file.
+    #[command(after_help = "Examples:
+  blixard image export debian -o debian.qcow2
+  blixard image export tiny --part kernel -o vmlinuz
+  blixard image export debian -o - | gzip > debian.gz")]
+    Export {
+        /// The name of the image.
+        #[arg(value_name = "NAME")]
+        name: ImageName,
+        /// Select the part. Required for an image with several parts.
+        #[arg(long, value_enum)]
+        part: Option<PartName>,
+        /// The file to write, or - for standard output.
+        #[arg(short = 'o', long = "output", value_name = "FILE")]
+        file: PathBuf,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+}
+
+/// Arguments that name an image and a node.
+#[derive(Debug, Args)]
+pub(super) struct OnNode {
+    /// The name of the image.
+    #[arg(value_name = "NAME")]
+    name: ImageName,
+    /// The node. Default: the node that answers the command.
+    #[arg(long, value_name = "N", value_parser = values::node_id)]
+    node: Option<NodeId>,
+    #[command(flatten)]
+    output: Output,
+}
+
+/// Part of an image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum PartName {
+    /// The disk of a disk image.
+    Disk,
+    /// The kernel.
+    Kernel,
+    /// The initial ramdisk.
+    Initrd,
+    /// The root disk of a kernel image.
+    Root,
+}
+
+impl PartName {
+    fn word(self) -> &'static str {
+        match self {
+            Self::Disk => "disk",
+            Self::Kernel => "kernel",
+            Self::Initrd => "initrd",
+            Self::Root => "root",
+        }
+    }
+}
+
+/// Runs `blixard image`.
+pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
+    match verb {
+        Verb::Import(import) => import::run(node, import).await,
+        Verb::Search { word, output } => library::search(word.as_deref(), output).await,
+        Verb::List { output } => {
+            let names = |images: &Vec<ImageView>| images.iter().map(|image| image.name.clone()).collect();
+            node.ask(async |client| output.show(&client.images().await?, |images| images_text(images), names)).await
+        }
+        Verb::Show { name, output } => {
+            node.ask(async |client| output.show(&client.image(&name).await?, image_text, name_of)).await
+        }
+        Verb::Fetch { name, node: target, deadline, output } => {
+            node.ask(async |client| {
+                let target = client.fetch_image(&name, target, deadline).await?;
+                let answer = serde_json::json!({ "image": name, "node": target });
+                let text =
+                    format!("node {target} fetches image {name}, unless it has a copy; see `blixard transfer list`\n");
+                output.show(&answer, |_| text, |_| vec![name.clone()])
+            })
+            .await
+        }
+        Verb::Cache { node: shown, output } => node.ask(async |client| cache::show(client, shown, output).await).await,
+        Verb::Explain { name, output } => node.ask(async |client| explain::show(client, &name, output).await).await,
+        Verb::Pin(OnNode { name, node: target, output }) => {
+            node.ask(async |client| cache::pin(client, &name, target, true, output).await).await
+        }
+        Verb::Unpin(OnNode { name, node: target, output }) => {
+            node.ask(async |client| cache::pin(client, &name, target, false, output).await).await
+        }
+        Verb::Verify { name, node: target, output } => {
+            node.ask(async |client| cache::verify(client, &name, target, output).await).await
+        }
+        Verb::Gc { node: target, output } => {
+            node.ask(async |client| cache::collect(client, target, output).await).await
+        }
+        Verb::Delete { name, confirmation, output } => {
+            node.ask(async |client| {
+                let question = format!("This erases image {name} on all nodes. A VM in the trash needs its image. Delete?");
+                confirmation.ask(&question).await?;
+                client.delete_image(&name).await?;
+                let answer = serde_json::json!({ "deleted": name });
+                output.show(&answer, |_| format!("image {name} is deleted\n"), |_| vec![name.clone()])
+            })
+            .await
+        }
+        Verb::Export { name, part, file, confirmation } => {
+            if !files::is_stdio(&file) && file.is_file() {
+                confirmation.ask(&format!("{} exists. Replace it?", file.display())).await?;
+            }
+            node.ask(async |client| export(client, &name, part, &file).await).await
+        }
+    }
+}
+
+async fn export(
+    client: &Client,
+    name: &ImageName,
+    part: Option<PartName>,
+    file: &Path,
+) -> anyhow::Result<()> {
+    let image = client.image(name).await?;
+    let parts = parts(&image.manifest);
+    let words = || output::list(parts.iter().map(|(part, _)| part.word()));
+    let (part, content) = match (part, parts.as_slice()) {
+        (None, [only]) => *only,
+        (None, _) => {
+            bail!(Failure::usage(format!(
+                "image {name} has several parts: choose one with --part ({})",
+                words()
+            )))
+        }
+        (Some(part), parts) => match parts.iter().find(|(known, _)| *known == part) {
+            Some(found) => *found,
+            None => {
+                let message = format!(
+                    "image {name} has no part {}: it has {}",
+                    part.word(),
+                    words()
+                );
+                bail!(Failure::new(Exit::NotFound, message));
+            }
+        },
+    };
+    download_part(client, name, (part.word(), content), file).await
+}
+
+/// Writes the part of an image that has this word to a file.
+pub(super) async fn download_part(
+    client: &Client,
+    name: &ImageName,
+    (word, part): (&str, Part),
+    file: &Path,
+) -> anyhow::Result<()> {
+    let sink = Sink::open(file).await?;
+    let stream = Box::pin(client.export_image(name, word).await?);
+    let bar = ByteBar::start(&format!("{name} {word}"), Some(part.bytes));
+    let written = sink.write_all(stream, part.bytes, &bar).await;
+    bar.remove();
+    written.with_context(|| format!("export the {word} of image {name}"))
+}
+
+/// Returns the parts of an image, in the order in which all output lists them.
+fn parts(manifest: &Manifest) -> Vec<(PartName, Part)> {
+    match manifest {
+        Manifest::Disk(disk) => vec![(PartName::Disk, disk.part)],
+        Manifest::Kernel {
+            kernel,
+            initrd,
+            root,
+            ..
+        } => {
+            let initrd = initrd.map(|initrd| (PartName::Initrd, initrd));
+            let root = root.map(|root| (PartName::Root, root.part));
+            [Some((PartName::Kernel, *kernel)), initrd, root]
+                .into_iter()
+                .flatten()
+                .collect()
+        }
+    }
+}
+
+fn name_of(image: &ImageView) -> Vec<ImageName> {
+    vec![image.name.clone()]
+}
+
+pub(super) fn kind_word(kind: ImageKind) -> &'static str {
+    match kind {
+        ImageKind::Disk => "disk",
+        ImageKind::Kernel => "kernel",
+    }
+}
+
+/// Returns the nodes that store an image, and marks those that are unreachable.
+fn holders(image: &ImageView) -> Vec<String> {
+    let marked = |node: &NodeId| match image.unreachable.contains(node) {
+        true => format!("{node} (unreachable)"),
+        false => node.to_string(),
+    };
+    image.holders.iter().map(marked).collect()
+}
+
+fn images_text(images: &[ImageView]) -> String {
+    let mut table = Table::new(&[
+        "NAME",
+        "KIND",
+        "SIZE",
+        "ID",
+        "HELD BY",
+        "FETCHED BY",
+        "USED BY",
+        "AGE",
+    ]);
+    for image in images {
+        let used = match image.used_by.len() {
+            0 => "-".to_owned(),
+            1 => "1 vm".to_owned(),
+            many => format!("{many} vms"),
+        };
+        table.row([
+            &image.name,
+            &kind_word(image.kind),
+            &output::bytes(image.bytes),
+            &image.id.short(),
+            &output::list(holders(image)),
+            &output::list(&image.wanted),
+            &used,
+            &output::age(image.added_at),
+        ]);
+    }
+    table.render()
+}
+
+fn image_text(image: &ImageView) -> String {
+    let nodes = |nodes: &[String]| match nodes {
+        [] => "none".to_owned(),
+        [node] => format!("node {node}"),
+        nodes => format!("nodes {}", output::list(nodes)),
+    };
+    let wanted: Vec<String> = image.wanted.iter().map(ToString::to_string).collect();
+    let mut table = Table::of_pairs();
+    table.row([&"name", &image.name]);
+    table.row([&"id", &image.id]);
+    table.row([&"kind", &kind_word(image.kind)]);
+    table.row([&"size", &output::bytes(image.bytes)]);
+    for (name, part) in parts(&image.manifest) {
+        table.row([
+            &name.word(),
+            &format!("{}, blake3 {}", output::bytes(part.bytes), part.hash),
+        ]);
+    }
+    if let Some(DiskPart {
+        format,
+        virtual_bytes,
+        ..
+    }) = image.manifest.disk()
+    {
+        let format = match format {
+            DiskFormat::Raw => "raw",
+            DiskFormat::Qcow2 => "qcow2",
+        };
+        table.row([
+            &"guest's disk",
+            &format!("{}, {format}", output::bytes(virtual_bytes)),
+        ]);
+    }
+    if let Manifest::Kernel { cmdline, .. } = &image.manifest {
+        table.row([&"command line", cmdline]);
+    }
+    table.row([&"held by", &nodes(&holders(image))]);
+    table.row([&"fetched by", &nodes(&wanted)]);
+    table.row([&"used by", &output::list(&image.used_by)]);
+    if let Some(boot) = &image.boot {
+        let ranges = if boot.places == 1 {
+            "1 range".to_owned()
+        } else {
+            format!("{} ranges", boot.places)
+        };
+        let end = if boot.is_whole {
+            ""
+        } else {
+            ", recorded in part"
+        };
+        table.row([
+            &"read at boot",
+            &format!("{} in {ranges}{end}", output::bytes(boot.bytes)),
+        ]);
+    }
+    table.row([&"added", &format!("{} ago", output::age(image.added_at))]);
+    table.render()
+}

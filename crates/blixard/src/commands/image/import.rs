@@ -1,0 +1,545 @@
+//! `blixard image import`: adds files of this host, or downloads, as an image.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail};
+use blixard_api::{AddImage, BlobView, Client, ClientError, ComparedView, ImageSource, ImageView};
+use blixard_core::{BlobHash, ImageName, Manifest, VmName};
+use clap::Args;
+use serde::Serialize;
+
+use super::super::disk_export;
+use super::address::{self, Address};
+use super::download::{self, Download, Hashes, Remote};
+use super::{Entry, download_part, kind_word, library, name_of};
+use crate::failure::{Exit, Failure, exit_of};
+use crate::support::connect::NodeAddress;
+use crate::support::files::{self, Source};
+use crate::support::output::{self, Output};
+use crate::support::progress::{ByteBar, StatusLine};
+use crate::support::secrets::without_secrets;
+
+/// Endings of the files of disks, archives and compressed files.
+const ENDINGS: &str = "qcow2 img raw iso vmdk vdi vhd vhdx ova box tar zip gz xz zst bz2";
+
+/// Arguments of `blixard image import`.
+#[derive(Debug, Args)]
+pub(in crate::commands) struct Import {
+    /// Set the name of the image: lower-case letters, digits, `.`, `_` and `-`. Default: the name of the file.
+    #[arg(long, value_name = "NAME")]
+    name: Option<ImageName>,
+    /// A bootable disk: qcow2, raw, VMDK, VDI, VHD or VHDX, also compressed or in an archive such as OVA; or an ISO.
+    /// Give a file, a URL, a name that `blixard image search` lists, or - for a qcow2 or raw disk on standard input.
+    #[arg(value_name = "DISKFILE", required_unless_present_any = ["kernel", "from_vm"], conflicts_with = "kernel")]
+    disk: Option<PathBuf>,
+    /// Verify the download with this SHA-256 or SHA-512 hash, or with the list of hashes at this URL.
+    #[arg(long, value_name = "HASH|URL", conflicts_with = "kernel")]
+    checksum: Option<String>,
+    /// Use this Linux kernel instead of a bootable disk.
+    #[arg(long, value_name = "FILE")]
+    kernel: Option<PathBuf>,
+    /// Use this initial ramdisk with the kernel.
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "kernel",
+        conflicts_with = "disk"
+    )]
+    initrd: Option<PathBuf>,
+    /// Use this root disk with the kernel, in any format of DISKFILE.
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "kernel",
+        conflicts_with = "disk"
+    )]
+    root: Option<PathBuf>,
+    /// Pass this command line to the kernel.
+    #[arg(
+        long,
+        value_name = "TEXT",
+        requires = "kernel",
+        conflicts_with = "disk"
+    )]
+    cmdline: Option<String>,
+    /// Use the present disk of this VM, with the kernel of its image if that has one.
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["disk", "kernel", "checksum", "initrd", "root", "cmdline"])]
+    from_vm: Option<VmName>,
+    /// Import a disk or CD that need not boot, for `blixard volume create --image` or `blixard vm cd insert`.
+    #[arg(long, conflicts_with = "kernel")]
+    data: bool,
+    /// Compare with this image: print how much of the new image a node would fetch that already has this one.
+    #[arg(long, value_name = "NAME")]
+    base: Option<ImageName>,
+    #[command(flatten)]
+    output: Output,
+}
+
+/// What an image is imported for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::commands) enum Purpose {
+    Boot,
+    /// Content of a volume or a CD drive.
+    Data,
+}
+
+impl Purpose {
+    /// Adds an image whose files are uploaded.
+    pub(in crate::commands) async fn add(
+        self,
+        client: &Client,
+        request: &AddImage,
+    ) -> Result<ImageView, ClientError> {
+        match self {
+            Self::Boot => client.add_image(request).await,
+            Self::Data => client.add_data_image(request).await,
+        }
+    }
+}
+
+/// New image, and the part of its content that is new.
+#[derive(Debug, Serialize)]
+struct Imported {
+    #[serde(flatten)]
+    image: ImageView,
+    /// `None` if the image has no disk to compare.
+    compared: Option<ComparedView>,
+}
+
+pub(super) async fn run(node: NodeAddress, import: Import) -> anyhow::Result<()> {
+    if let Some(vm) = import.from_vm.clone() {
+        return disk_export::until_interrupted(from_vm(&node, &vm, import)).await;
+    }
+    let paths = [&import.disk, &import.kernel, &import.initrd, &import.root]
+        .into_iter()
+        .flatten();
+    if paths.filter(|path| files::is_stdio(path)).count() > 1 {
+        bail!(Failure::usage(
+            "only one of the files can be standard input"
+        ));
+    }
+
+    let given = import
+        .disk
+        .as_ref()
+        .or(import.kernel.as_ref())
+        .map(|path| path.to_string_lossy())
+        .unwrap_or_default();
+    let remote = match &import.disk {
+        // A folder, such as `debian` in the source of a package, does not hide a name of the library.
+        Some(path) if !files::is_stdio(path) && (!path.exists() || path.is_dir()) => {
+            locate(&given).await?
+        }
+        _ => None,
+    };
+    let name = match (&import.name, &remote) {
+        (Some(name), _) => name.clone(),
+        (None, Some(remote)) if address::is_url(&given) => {
+            name_of_file(&remote.address.file_name())?
+        }
+        (None, Some(_)) => given.parse()?,
+        (None, None) => name_after(&given)?,
+    };
+
+    let Some(mut remote) = remote else {
+        if import.checksum.is_some() {
+            bail!(Failure::usage(
+                "--checksum is for downloads, and the disk is no URL"
+            ));
+        }
+        return add(&node, name, &import, None).await;
+    };
+    if let Some(checksum) = &import.checksum {
+        remote.checksum = Some(Hashes::parse(checksum)?);
+    }
+
+    // A download takes minutes, so a cluster that cannot be reached is reported before.
+    node.ask(async |client| Ok(client.cluster_without_digest(true).await?))
+        .await?;
+    with_download(&remote, async |download| {
+        add(&node, name, &import, Some(download)).await
+    })
+    .await
+}
+
+/// Exports a VM to temporary files, and imports those.
+async fn from_vm(node: &NodeAddress, vm: &VmName, mut import: Import) -> anyhow::Result<()> {
+    let name = import
+        .name
+        .clone()
+        .map_or_else(|| vm.as_str().parse(), Ok)?;
+    let scratch = files::scratch_folder();
+    let folder = tempfile::tempdir_in(&scratch)
+        .with_context(|| format!("create a folder in {}", scratch.display()))?;
+
+    node.ask(async |client| {
+        if client
+            .images()
+            .await?
+            .iter()
+            .any(|image| image.name == name)
+        {
+            bail!(
+                Failure::new(Exit::Conflict, format!("an image named {name} exists"))
+                    .next_step("choose another --name")
+            );
+        }
+        let (vm, disk) = (client.vm(vm).await?, folder.path().join("disk.qcow2"));
+        disk_export::export(client, &vm, (None, None), &disk).await?;
+        let Manifest::Kernel {
+            kernel,
+            initrd,
+            cmdline,
+            ..
+        } = client.image(&vm.image).await?.manifest
+        else {
+            import.disk = Some(disk);
+            return Ok(());
+        };
+
+        (import.root, import.cmdline) = (Some(disk), Some(cmdline));
+        for (word, part, path) in [
+            ("kernel", Some(kernel), &mut import.kernel),
+            ("initrd", initrd, &mut import.initrd),
+        ] {
+            if let Some(part) = part {
+                download_part(
+                    client,
+                    &vm.image,
+                    (word, part),
+                    path.insert(folder.path().join(word)),
+                )
+                .await?;
+            }
+        }
+        Ok(())
+    })
+    .await?;
+    add(node, name, &import, None).await
+}
+
+/// Returns the download for a URL or for a name of the library, and none for the path of a file.
+async fn locate(source: &str) -> anyhow::Result<Option<Remote>> {
+    if source.contains("://") {
+        let if_missing = "check the URL".to_owned();
+        return Ok(Some(Remote {
+            address: Address::parse(source)?,
+            checksum: None,
+            if_missing,
+        }));
+    }
+
+    if let Ok(name) = source.parse()
+        && let Some(entry) = library::find(&name).await?
+    {
+        return library::remote(&name, &entry).await.map(Some);
+    }
+    if let Err(error) = std::fs::metadata(source) {
+        let next_step = "a URL begins with https://; `blixard image search` lists the names that can be downloaded";
+        bail!(
+            Failure::new(
+                Exit::Failure,
+                format!("open {}: {error}", without_secrets(source))
+            )
+            .next_step(next_step)
+        );
+    }
+    Ok(None)
+}
+
+/// Downloads a file for `import`. The file stays for the next attempt, unless it was imported or refused.
+async fn with_download(
+    remote: &Remote,
+    import: impl AsyncFnOnce(&Download) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let download = download::fetch(remote).await?;
+    let imported = import(&download).await;
+    match imported.as_ref().map_or_else(exit_of, |()| Exit::Success) {
+        Exit::Success => download.remove(),
+        Exit::Conflict => download.set_aside(),
+        _ => {}
+    }
+    imported
+}
+
+/// Uploads the files, adds the image, and prints it. A download takes the place of the disk.
+async fn add(
+    node: &NodeAddress,
+    name: ImageName,
+    import: &Import,
+    download: Option<&Download>,
+) -> anyhow::Result<()> {
+    let Import {
+        disk,
+        kernel,
+        initrd,
+        root,
+        cmdline,
+        base,
+        output,
+        ..
+    } = import;
+
+    // Opens all files before the first upload, so that a mistyped name is found early.
+    let open = async |path: &Option<PathBuf>| match path {
+        Some(path) => Source::open(path).await.map(Some),
+        None => Ok(None),
+    };
+    let open_disk = async |path: &Option<PathBuf>| match path {
+        Some(path) => Source::open_disk(path, None).await.map(Some),
+        None => Ok(None),
+    };
+    let (kernel, initrd) = (open(kernel).await?, open(initrd).await?);
+    let disk = match download {
+        Some(download) => Some(Source::open_disk(download.path(), Some(download.name())).await?),
+        None => open_disk(disk).await?,
+    };
+    let root = open_disk(root).await?;
+
+    node.ask(async |client| {
+        if let Some(base) = base {
+            ensure_comparable(&client.image(base).await?)?;
+        }
+        let send = async |source: Option<Source>| -> anyhow::Result<Option<BlobHash>> {
+            match source {
+                Some(source) => Ok(Some(upload(client, source).await?.hash)),
+                None => Ok(None),
+            }
+        };
+        let source = match (send(disk).await?, send(kernel).await?) {
+            (Some(disk), _) => ImageSource::Disk { disk },
+            (None, Some(kernel)) => {
+                let (initrd, root) = (send(initrd).await?, send(root).await?);
+                ImageSource::Kernel {
+                    kernel,
+                    initrd,
+                    root,
+                    cmdline: cmdline.clone().unwrap_or_default(),
+                }
+            }
+            (None, None) => bail!(Failure::usage("name a disk or a kernel to import")),
+        };
+
+        let line = StatusLine::start();
+        line.set(&format!("the node is checking image {name}"));
+        let purpose = if import.data {
+            Purpose::Data
+        } else {
+            Purpose::Boot
+        };
+        let image = purpose.add(client, &AddImage { name, source }).await?;
+        let compared = match ensure_comparable(&image) {
+            Ok(()) => {
+                let compared = client.compare_images(&image.name, base.as_ref()).await;
+                Some(
+                    compared
+                        .with_context(|| format!("image {} is imported; compare it", image.name))?,
+                )
+            }
+            // A failed comparison is reported only if the user asked for one.
+            Err(error) if base.is_some() => {
+                return Err(error.context(format!("image {} is imported", image.name)));
+            }
+            Err(_) => None,
+        };
+        drop(line);
+
+        output.show(&Imported { image, compared }, imported_text, |imported| {
+            name_of(&imported.image)
+        })
+    })
+    .await
+}
+
+/// Downloads the image of an entry of the library, and imports it.
+pub(in crate::commands) async fn import_entry(
+    client: &Client,
+    name: &ImageName,
+    entry: &Entry,
+) -> anyhow::Result<()> {
+    import_remote(
+        client,
+        name,
+        &library::remote(name, entry).await?,
+        Purpose::Boot,
+    )
+    .await
+}
+
+/// Imports a disk from a URL, a name of the library, or a path that starts in `folder`.
+pub(in crate::commands) async fn import_source(
+    client: &Client,
+    name: &ImageName,
+    source: &str,
+    checksum: Option<&str>,
+    folder: &Path,
+    purpose: Purpose,
+) -> anyhow::Result<()> {
+    let file = folder.join(source);
+    let remote = if file.is_file() {
+        None
+    } else {
+        locate(source).await?
+    };
+    match (remote, checksum) {
+        (None, None) => import_file(client, name, &file, purpose).await,
+        (None, Some(_)) => bail!(Failure::usage(
+            "a checksum is for downloads, and the disk is no URL"
+        )),
+        (Some(mut remote), checksum) => {
+            remote.checksum = checksum.map(Hashes::parse).transpose()?.or(remote.checksum);
+            import_remote(client, name, &remote, purpose).await
+        }
+    }
+}
+
+async fn import_remote(
+    client: &Client,
+    name: &ImageName,
+    remote: &Remote,
+    purpose: Purpose,
+) -> anyhow::Result<()> {
+    let import = async |download: &Download| {
+        add_disk(
+            client,
+            name,
+            Source::open_disk(download.path(), Some(download.name())).await?,
+            purpose,
+        )
+        .await
+    };
+    with_download(remote, import).await
+}
+
+/// Imports a disk. The same content under the same name is no error.
+pub(in crate::commands) async fn import_file(
+    client: &Client,
+    name: &ImageName,
+    file: &Path,
+    purpose: Purpose,
+) -> anyhow::Result<()> {
+    add_disk(client, name, Source::open_disk(file, None).await?, purpose).await
+}
+
+async fn add_disk(
+    client: &Client,
+    name: &ImageName,
+    source: Source,
+    purpose: Purpose,
+) -> anyhow::Result<()> {
+    let disk = upload(client, source).await?.hash;
+    purpose
+        .add(
+            client,
+            &AddImage {
+                name: name.clone(),
+                source: ImageSource::Disk { disk },
+            },
+        )
+        .await?;
+    Ok(())
+}
+
+/// Returns the name for an image from this path.
+pub(in crate::commands) fn name_after(path: &str) -> anyhow::Result<ImageName> {
+    // wget keeps the query of a URL in the name of the file.
+    name_of_file(
+        path.split(['?', '#'])
+            .next()
+            .unwrap_or(path)
+            .rsplit('/')
+            .next()
+            .unwrap_or(path),
+    )
+}
+
+/// Returns the name of a file without the endings of formats.
+fn name_of_file(file: &str) -> anyhow::Result<ImageName> {
+    let lower_case = file.to_lowercase();
+    let mut stem = lower_case.as_str();
+    while let Some((rest, _)) = stem
+        .rsplit_once('.')
+        .filter(|(_, ending)| ENDINGS.split(' ').any(|known| known == *ending))
+    {
+        stem = rest;
+    }
+
+    let name = stem.replace(
+        |c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c),
+        "-",
+    );
+    let unusable = |_| {
+        Failure::usage(format!("{file:?} gives no name for the image"))
+            .next_step("give one with --name")
+    };
+    Ok(name.parse().map_err(unusable)?)
+}
+
+/// Fails if the image has no disk that can be compared with others.
+fn ensure_comparable(image: &ImageView) -> anyhow::Result<()> {
+    let name = &image.name;
+    match image.manifest.disk() {
+        Some(disk) if disk.chunks.is_some() => Ok(()),
+        Some(_) => bail!(Failure::usage(format!(
+            "the disk of image {name} is too large to compare"
+        ))),
+        None => bail!(Failure::usage(format!(
+            "image {name} has no disk to compare"
+        ))),
+    }
+}
+
+fn imported_text(imported: &Imported) -> String {
+    let Imported { image, compared } = imported;
+    let (kind, size) = (kind_word(image.kind), output::bytes(image.bytes));
+    let mut text = format!(
+        "image {} is imported: {kind}, {size}, id {}\n",
+        image.name,
+        image.id.short()
+    );
+    if let Some(ComparedView {
+        base,
+        zero_bytes,
+        known_bytes,
+        fresh_bytes,
+        repeated_bytes,
+    }) = compared
+    {
+        let fresh = output::bytes(*fresh_bytes);
+        let known = match base {
+            Some(base) => format!(
+                "{fresh} are new, and {} are in {base}",
+                output::bytes(*known_bytes)
+            ),
+            None => format!("{fresh} are data"),
+        };
+        let (repeated, zeros) = (output::bytes(*repeated_bytes), output::bytes(*zero_bytes));
+        text +=
+            &format!("of its disk, {known}; {repeated} are duplicates, and {zeros} are zeros\n");
+    }
+    text
+}
+
+pub(in crate::commands) async fn upload(
+    client: &Client,
+    source: Source,
+) -> anyhow::Result<BlobView> {
+    let (name, failure) = (source.name().to_owned(), source.failure());
+    let bar = ByteBar::start(&name, source.bytes_total());
+    let offered = match source.regular_file() {
+        Some(file) => client
+            .offer_file(file, |bytes| bar.add(bytes))
+            .await
+            .transpose(),
+        None => None,
+    };
+    let sent = match offered {
+        Some(read) => read,
+        None => client.upload(source.into_stream(bar.clone())).await,
+    };
+    bar.remove();
+    match (sent, failure.take()) {
+        (_, Some(error)) => Err(error).with_context(|| format!("read {name}")),
+        (sent, None) => Ok(sent?),
+    }
+}

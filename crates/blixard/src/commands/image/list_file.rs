@@ -1,0 +1,125 @@
+//! The format of `images.toml` and of the lists that it includes. Every error names its line.
+
+use std::collections::BTreeMap;
+
+use blixard_core::ImageName;
+use serde::Deserialize;
+use toml::Spanned;
+
+use super::releases::Publisher;
+use crate::failure::Failure;
+use crate::support::secrets::without_secrets;
+use crate::support::values;
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct RawList {
+    include: Vec<Spanned<String>>,
+    images: BTreeMap<ImageName, RawEntry>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RawEntry {
+    #[serde(default)]
+    description: String,
+    url: Spanned<String>,
+    checksum: Option<Spanned<String>>,
+    follow: Option<Publisher>,
+    memory: Option<Spanned<String>>,
+    disk: Option<Spanned<String>>,
+    cloud_init: Option<bool>,
+}
+
+/// Value of a list. It is checked when it is used, so a wrong one does not affect the other images.
+pub(super) struct Located {
+    pub(super) value: String,
+    /// File and line, for messages.
+    pub(super) place: String,
+}
+
+/// Image that can be downloaded.
+pub(in crate::commands) struct Entry {
+    pub(super) description: String,
+    pub(super) url: Located,
+    /// Hash of the file, or URL of a list of hashes.
+    pub(super) checksum: Option<Located>,
+    pub(super) follow: Option<Publisher>,
+    /// Memory that the system needs.
+    pub(in crate::commands) memory_mib: Option<u64>,
+    /// Disk that the system needs.
+    pub(in crate::commands) disk_mib: Option<u64>,
+    /// False if the system cannot take the login that `blixard run` needs.
+    pub(in crate::commands) has_cloud_init: bool,
+}
+
+#[derive(Default)]
+pub(super) struct List {
+    /// URLs of further lists. Only those in the user's own list count.
+    pub(super) include: Vec<Located>,
+    pub(super) images: BTreeMap<ImageName, Entry>,
+}
+
+/// Parses a list. `origin` is its name in messages.
+pub(super) fn parse(text: &str, origin: &str) -> Result<List, Failure> {
+    let line_at = |offset: usize| {
+        text.bytes()
+            .take(offset)
+            .filter(|byte| *byte == b'\n')
+            .count()
+    };
+    let place = |offset| format!("{origin}, line {}", line_at(offset) + 1);
+    let raw: RawList = toml::from_str(text).map_err(|error| {
+        let offset = error.span().map_or(0, |span| span.start);
+        // The message repeats a value of the wrong type, in quotes.
+        let parts: Vec<String> = error.message().split('"').map(shown_part).collect();
+        let failure = Failure::usage(format!("{}: {}", place(offset), parts.join("\"")));
+        match text.lines().nth(line_at(offset)).and_then(quoted_header) {
+            Some(header) => failure.next_step(format!("a name with a dot needs quotes: {header}")),
+            None => failure,
+        }
+    })?;
+
+    let located = |value: Spanned<String>| Located {
+        place: place(value.span().start),
+        value: value.into_inner(),
+    };
+    let size = |value: Option<Spanned<String>>| {
+        let parse = |Located { value, place }| {
+            values::mebibytes(&value).map_err(|reason| Failure::usage(format!("{place}: {reason}")))
+        };
+        value.map(located).map(parse).transpose()
+    };
+    let mut images = BTreeMap::new();
+    for (name, raw) in raw.images {
+        let entry = Entry {
+            description: raw.description,
+            url: located(raw.url),
+            checksum: raw.checksum.map(located),
+            follow: raw.follow,
+            memory_mib: size(raw.memory)?,
+            disk_mib: size(raw.disk)?,
+            has_cloud_init: raw.cloud_init.unwrap_or(true),
+        };
+        images.insert(name, entry);
+    }
+    Ok(List {
+        include: raw.include.into_iter().map(located).collect(),
+        images,
+    })
+}
+
+fn shown_part(part: &str) -> String {
+    if part.contains("://") {
+        without_secrets(part)
+    } else {
+        part.to_owned()
+    }
+}
+
+/// Returns the right form of a line such as `[images.ubuntu-24.04]`, in which TOML sees two nested tables.
+fn quoted_header(line: &str) -> Option<String> {
+    let (name, _) = line.trim().strip_prefix("[images.")?.split_once(']')?;
+    (name.contains('.') && name.parse::<ImageName>().is_ok())
+        .then(|| format!("[images.\"{name}\"]"))
+}

@@ -1,0 +1,488 @@
+//! The command line: arguments, help texts and output.
+//!
+//! Each group of commands has one file. A command parses its arguments into one type, sends requests to a node through
+//! the client of the control API, and prints the answer. It takes no decision about the cluster. Results go to standard
+//! output, and everything else to standard error.
+
+mod api;
+mod apply;
+mod audit;
+mod backup;
+mod catalog;
+mod client;
+mod cluster;
+mod config;
+mod context;
+mod discover;
+mod disk_export;
+mod dns;
+mod doc;
+mod doctor;
+mod drain;
+mod events;
+mod fetch;
+mod image;
+mod inventory;
+mod level;
+mod logs;
+mod net;
+mod node;
+mod notify;
+mod operation;
+mod peer;
+mod recover;
+mod relay;
+mod replicas;
+mod share;
+mod shell;
+mod status;
+mod top;
+mod transfer;
+mod trash;
+mod ui;
+mod upgrade;
+mod vm;
+mod volume;
+mod voters;
+mod what_if;
+
+use std::ffi::OsString;
+use std::fmt::Write;
+use std::process::ExitCode;
+
+use anyhow::Context;
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+
+use crate::failure::{EXIT_CODES, Exit, Failure};
+use crate::support::connect::{self, NodeAddress};
+use crate::support::log;
+use crate::support::output::{self, Output};
+use crate::support::traces::Traces;
+use crate::support::usage::{exit_with, with_other_groups, without_harmful_tips};
+use tracing::Instrument;
+
+/// Turn Linux hosts in any location into one VM cluster.
+#[derive(Debug, Parser)]
+#[command(
+    name = "blixard",
+    version,
+    max_term_width = 100,
+    arg_required_else_help = true
+)]
+pub(crate) struct Cli {
+    #[command(flatten)]
+    node: NodeAddress,
+    #[command(subcommand)]
+    verb: Verb,
+    /// Full name of the command, as in `blixard vm create`.
+    #[arg(skip)]
+    full_name: String,
+    /// Format that the command's flag selects, which its error has too.
+    #[arg(skip)]
+    pub(crate) output: Output,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// Create a vm from an image, and open a shell in it. Downloads the images of well-known distributions.
+    #[command(after_help = "Examples:
+  blixard run debian
+  blixard run fedora --name build --memory 4G --disk 20G
+  blixard run debian -- uname -a")]
+    Run(Box<vm::run::Run>),
+    /// Run a node on this host until it receives a signal to stop.
+    #[command(after_help = "Examples:
+  blixard node --bind 127.0.0.1:7001 --data-dir ./data1                             create a cluster
+  blixard node --bind 127.0.0.1:7002 --data-dir ./data2 --peers 127.0.0.1:7001      join a cluster
+  blixard node --id 3 --join $(blixard cluster token create --addr 127.0.0.1:7001)
+  blixard node --config /etc/blixard/blixard.toml --log-format json")]
+    Node(node::NodeArgs),
+    /// Show the configuration that a node would start with.
+    #[command(subcommand)]
+    Config(config::Verb),
+    /// Save names for clusters, and select the current one.
+    #[command(subcommand)]
+    Context(context::Verb),
+    /// Show and change the cluster: its nodes, settings, join tokens and clients.
+    #[command(subcommand)]
+    Cluster(ClusterVerb),
+    /// Show your client key, which identifies you to clusters.
+    #[command(subcommand)]
+    Client(client::Verb),
+    /// Import, list and export the images that vms boot from.
+    #[command(subcommand)]
+    Image(image::Verb),
+    /// Publish images for other clusters, and pull images that they publish.
+    #[command(subcommand)]
+    Catalog(catalog::Verb),
+    /// Read and write documents: small values that every node stores. They work without a leader, too.
+    #[command(subcommand)]
+    Doc(doc::Verb),
+    /// Share a file or a folder. Prints a ticket: each user who has it can fetch the content.
+    #[command(after_help = "Examples:
+  blixard share report.pdf                         share it for a day
+  blixard share ./photos --expires 7d --name trip
+  blixard share --list
+  blixard share --stop 6a1f0c9d2e4b8a37")]
+    Share(share::Share),
+    /// Fetch a shared file or folder with its ticket. This needs no node and no cluster on this host.
+    #[command(after_help = "Examples:
+  blixard fetch TICKET                     write to the shared name
+  blixard fetch TICKET -o ./photos         run it again to resume the transfer
+  pass show ticket | blixard fetch -")]
+    Fetch(fetch::Fetch),
+    /// Show how nodes reach each other, and how well each served as a source of images.
+    #[command(subcommand)]
+    Peer(peer::Verb),
+    /// Check the network connection of a node's host.
+    #[command(subcommand)]
+    Net(net::Verb),
+    /// Diagnose a node: its host, network, peers, consensus and transfers. Prints each problem with advice.
+    #[command(after_help = "Examples:
+  blixard doctor                             check the node that answers
+  blixard doctor --all                       check every node
+  blixard doctor --test                      prove this host with a tiny guest
+  blixard doctor --bundle report.tar         write an archive for a bug report
+
+If no node answers, the command checks only this host.
+
+Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for all commands.")]
+    Doctor(doctor::Doctor),
+    /// Show transfers of images between nodes, and limit their rate.
+    #[command(subcommand)]
+    Transfer(transfer::Verb),
+    /// Run a relay for a cluster: it forwards packets between nodes that cannot reach each other directly.
+    ///
+    /// Start at least one node with `--relay http://HOST:3340`, so that the nodes find the relay. The relay sees which
+    /// nodes communicate, but cannot read their traffic. It asks the cluster which keys to serve. For this it uses your
+    /// client key on this host, which needs the role `viewer`.
+    #[command(after_help = "Examples:
+  blixard relay --addr TICKET
+  blixard relay --addr TICKET --bind 0.0.0.0:443 --certificate chain.pem --key key.pem
+  blixard relay --allow KEY --allow KEY                serve only these keys, without a cluster")]
+    Relay(relay::RelayArgs),
+    /// Create, run and watch virtual machines.
+    #[command(subcommand)]
+    Vm(vm::Verb),
+    /// Create disks for data that outlive VMs, and attach them.
+    #[command(subcommand)]
+    Volume(volume::Verb),
+    /// Bring back deleted VMs and volumes, replaced disks and dropped replicas.
+    #[command(subcommand)]
+    Trash(trash::Verb),
+    /// Make, list, verify and restore backups of VMs, in an S3 bucket or a folder.
+    #[command(subcommand)]
+    Backup(backup::Verb),
+    /// List, follow and cancel work that takes time: snapshots, backups, restores, moves and drains.
+    #[command(subcommand)]
+    Operation(operation::Verb),
+    /// Create and change the VMs that a file describes, and import their images.
+    #[command(after_help = "Examples:
+  blixard apply -f cluster.yaml --dry-run     show what would change, and when it would apply
+  blixard apply -f cluster.yaml
+  blixard apply -f cluster.yaml --prune       also delete what this file once made and no longer has
+  blixard apply --schema > cluster.schema.json")]
+    Apply(apply::Apply),
+    /// Print the definitions of VMs, and the images that they need, as a file for `blixard apply`.
+    #[command(after_help = "Examples:
+  blixard export > cluster.yaml
+  blixard export web db
+  blixard export --label team=shop")]
+    Export(apply::Export),
+    /// Print an inventory of the VMs for Ansible, with groups from their labels.
+    #[command(after_help = "Examples:
+  blixard inventory > inventory.yaml
+  ansible -i inventory.yaml label_team_shop -m ping")]
+    Inventory(inventory::Inventory),
+    /// Print a configuration with which `ssh web.blixard`, scp, rsync and editors reach the guests.
+    #[command(after_help = "Examples:
+  blixard ssh-config >> ~/.ssh/config")]
+    SshConfig,
+    /// Show events of the cluster: changes of vms, images and nodes, and the client that caused each.
+    #[command(after_help = "Examples:
+  blixard events                        the last 50 events
+  blixard events -f                     the last 50, and new ones as they happen
+  blixard events --vm web -n 1000       all stored events of a vm
+  blixard events -f --node 3 -o json    one JSON object per line")]
+    Events(events::Events),
+    /// Show the logs of all nodes and their guests, merged by time. This works without a leader, too.
+    #[command(after_help = "Examples:
+  blixard logs                                   the last hour
+  blixard logs --since 2d --level warn
+  blixard logs -f --vm web                       its console, and what the nodes log about it
+  blixard logs --node 3 --grep 'no space' -o json
+  blixard logs export ./logs --since 7d")]
+    Logs(logs::Logs),
+    /// Send notifications about problems of the cluster by webhook, email or ntfy.
+    #[command(subcommand)]
+    Notify(notify::Verb),
+    /// Show vms, nodes, transfers and events in a dashboard in this terminal. Start and stop vms, and open consoles.
+    #[command(after_help = "Examples:
+  blixard top                           `?` lists the keys, `q` quits
+  blixard top --context lab")]
+    Top,
+    /// Open the web dashboard of the cluster. It runs on this host with your key, until Ctrl-C.
+    #[command(after_help = "Examples:
+  blixard ui
+  blixard ui --context lab
+  blixard ui --node 1                              a link to the dashboard that node 1 serves
+  blixard ui --listen 127.0.0.1:8420 --no-open     for `ssh -L 8420:127.0.0.1:8420` from another host")]
+    Ui(ui::Ui),
+    /// Offer the control API to other programs.
+    #[command(subcommand)]
+    Api(api::Verb),
+    /// Print a script that completes command lines of this program in a shell.
+    #[command(after_help = "Examples:
+  blixard completions bash > ~/.local/share/bash-completion/completions/blixard
+  blixard completions zsh > ~/.zfunc/_blixard       a folder in fpath
+  blixard completions fish > ~/.config/fish/completions/blixard.fish")]
+    Completions(shell::CompletionsArgs),
+    /// Print the version.
+    #[command(after_help = "Examples:
+  blixard version")]
+    Version,
+    /// Print the names that may follow an incomplete command line. Completion scripts run this.
+    #[command(hide = true)]
+    Names {
+        /// The command line up to the cursor.
+        line: String,
+    },
+    /// Write manual pages. Packages already contain them.
+    #[command(hide = true)]
+    Man(shell::ManArgs),
+    /// Route the traffic of this host's guests. Nodes start routers themselves.
+    #[command(hide = true, disable_help_flag = true)]
+    Router {
+        /// Arguments, passed on unchanged.
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<OsString>,
+    },
+    /// Run one hypervisor process and supervise it. Nodes start guards themselves.
+    #[command(hide = true, disable_help_flag = true)]
+    Guard {
+        /// Arguments, passed on unchanged.
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<OsString>,
+    },
+}
+
+/// Commands of `blixard cluster`. Those in `WithoutNode` also work on a host that belongs to no cluster yet.
+#[derive(Debug, Subcommand)]
+enum ClusterVerb {
+    #[command(flatten)]
+    WithNode(cluster::Verb),
+    #[command(flatten)]
+    WithoutNode(discover::Verb),
+}
+
+impl Verb {
+    /// Returns true if the command has no use for `--addr` and `--context`.
+    fn ignores_node_address(&self) -> bool {
+        match self {
+            Self::Context(verb) => !matches!(verb, context::Verb::Show { .. }),
+            Self::Node(_) | Self::Config(_) | Self::Client(_) | Self::Fetch(_) => true,
+            Self::Completions(_)
+            | Self::Man(_)
+            | Self::Guard { .. }
+            | Self::Router { .. }
+            | Self::Version
+            | Self::Names { .. } => true,
+            Self::Run(_)
+            | Self::SshConfig
+            | Self::Logs(_)
+            | Self::Notify(_)
+            | Self::Top
+            | Self::Ui(_) => false,
+            Self::Apply(_) | Self::Export(_) | Self::Inventory(_) | Self::Volume(_) => false,
+            Self::Backup(verb) => matches!(verb, backup::Verb::Extract { .. }),
+            Self::Api(verb) => matches!(verb, api::Verb::Openapi),
+            Self::Cluster(verb) => matches!(verb, ClusterVerb::WithoutNode(_)),
+            Self::Image(_)
+            | Self::Catalog(_)
+            | Self::Doc(_)
+            | Self::Peer(_)
+            | Self::Transfer(_) => false,
+            Self::Vm(_)
+            | Self::Operation(_)
+            | Self::Trash(_)
+            | Self::Events(_)
+            | Self::Share(_)
+            | Self::Relay(_)
+            | Self::Net(_)
+            | Self::Doctor(_) => false,
+        }
+    }
+}
+
+const EXAMPLES: &str = "Examples:
+  blixard cluster status --addr 127.0.0.1:7001     ask the node at this address
+  blixard image import --name debian debian.qcow2  add an image
+  blixard vm create web --image debian             run a vm from it
+  blixard vm console web                           connect to its serial console";
+
+/// Text for the program's name alone.
+const FIRST_STEPS: &str = "Blixard turns Linux hosts in any location into one VM cluster.
+
+Usage: blixard <COMMAND>
+
+  blixard node --data-dir DIR      run a node on this host; the first one creates a cluster
+  blixard run debian               create a vm, and open a shell in it
+  blixard vm list                  list the vms
+  blixard vm ssh NAME              open a shell in a vm
+  blixard cluster token create     print a ticket with which another host joins
+
+`blixard --help` lists all commands.";
+
+/// Returns the text after the help of the whole program: examples and exit codes.
+fn closing_help() -> String {
+    let mut text = format!("{EXAMPLES}\n\nExit codes:\n");
+    for (exit, meaning) in EXIT_CODES {
+        writeln!(text, "  {:>3}  {meaning}", *exit as u8)
+            .expect("writing to a string does not fail");
+    }
+    text
+}
+
+/// Returns the definition of the command line, with all help texts.
+pub(crate) fn command() -> clap::Command {
+    with_short_names(Cli::command()).after_help(closing_help())
+}
+
+/// Short aliases that users know from other programs, each added to every command of that name.
+const SHORT_NAMES: &[(&str, &str)] = &[("list", "ls"), ("delete", "rm"), ("remove", "rm")];
+
+fn with_short_names(mut command: clap::Command) -> clap::Command {
+    let names: Vec<String> = command
+        .get_subcommands()
+        .map(|inner| inner.get_name().to_owned())
+        .collect();
+    for name in &names {
+        let short = SHORT_NAMES
+            .iter()
+            .find(|(long, short)| long == name && names.iter().all(|name| name != short));
+        command = command.mut_subcommand(name, |inner| {
+            let inner = with_short_names(inner);
+            match short {
+                Some((_, short)) => inner.visible_alias(short),
+                None => inner,
+            }
+        });
+    }
+    command
+}
+
+/// Parses the command line. Ends the process when it only asks for help or is wrong.
+pub(crate) fn parse() -> Cli {
+    if std::env::args_os().len() == 1 {
+        output::note(FIRST_STEPS);
+        std::process::exit(Exit::Usage as i32);
+    }
+    let mut command = command();
+    let matches = command.try_get_matches_from_mut(std::env::args_os());
+    let matches = matches.unwrap_or_else(|error| {
+        exit_with(without_harmful_tips(with_other_groups(error, &command)))
+    });
+    let mut cli = Cli::from_arg_matches(&matches)
+        .unwrap_or_else(|error| exit_with(error.format(&mut command)));
+    let verbs = std::iter::successors(matches.subcommand(), |(_, inner)| inner.subcommand());
+    if let Some((_, arguments)) = verbs.clone().last() {
+        cli.output = Output::of(arguments);
+    }
+    cli.full_name = ["blixard"]
+        .into_iter()
+        .chain(verbs.map(|(verb, _)| verb))
+        .collect::<Vec<_>>()
+        .join(" ");
+    let names_a_node = [connect::ADDR, connect::CONTEXT]
+        .iter()
+        .any(|id| matches.value_source(id).is_some());
+    if cli.verb.ignores_node_address() && names_a_node {
+        let message = "this command does not use --addr and --context";
+        command
+            .error(clap::error::ErrorKind::ArgumentConflict, message)
+            .exit();
+    }
+    cli
+}
+
+/// Runs the command. Returns success, or an exit code of the command's own, as guards and checks have.
+pub(crate) fn run(cli: Cli) -> anyhow::Result<ExitCode> {
+    let Cli {
+        node,
+        verb,
+        full_name,
+        ..
+    } = cli;
+    let done = match verb {
+        // The hypervisor dies with the thread that started it. So the guard runs on this thread, and starts no other.
+        Verb::Guard { arguments } => return Ok(blixard_hypervisor::guard::run(arguments)),
+        Verb::Router { arguments } => return Ok(blixard_router::run(&arguments)),
+        // These commands report the severity of their findings by the exit code.
+        Verb::Net(verb) => return ask(&full_name, net::run(node, verb)),
+        Verb::Doctor(doctor) => return ask(&full_name, doctor::run(node, doctor)),
+        Verb::Top => return ask(&full_name, top::run(node)),
+        Verb::Node(arguments) => block_on(node::run(arguments)),
+        Verb::Relay(arguments) => block_on(relay::run(node, arguments)),
+        Verb::Config(verb) => config::run(verb),
+        Verb::Client(verb) => client::run(verb),
+        Verb::Context(verb) => context::run(&node, verb),
+        Verb::Completions(args) => shell::completions(command(), &args),
+        Verb::Version => output::print(command().render_version().as_bytes()),
+        Verb::Names { line } => block_on(shell::names(&line)),
+        Verb::SshConfig => vm::ssh::config::print(&node),
+        Verb::Run(run) => ask(&full_name, vm::run::run(node, *run)),
+        Verb::Man(args) => shell::man(command(), &args),
+        Verb::Ui(ui) => ask(&full_name, ui::run(node, ui)),
+        Verb::Api(verb) => ask(&full_name, api::run(node, verb)),
+        Verb::Cluster(ClusterVerb::WithNode(verb)) => ask(&full_name, cluster::run(node, verb)),
+        Verb::Cluster(ClusterVerb::WithoutNode(verb)) => ask(&full_name, discover::run(verb)),
+        Verb::Image(verb) => ask(&full_name, image::run(node, verb)),
+        Verb::Catalog(verb) => ask(&full_name, catalog::run(node, verb)),
+        Verb::Doc(verb) => ask(&full_name, doc::run(node, verb)),
+        Verb::Share(share) => ask(&full_name, share::run(node, share)),
+        Verb::Fetch(fetch) => ask(&full_name, fetch::run(fetch)),
+        Verb::Peer(verb) => ask(&full_name, peer::run(node, verb)),
+        Verb::Transfer(verb) => ask(&full_name, transfer::run(node, verb)),
+        Verb::Vm(verb) => ask(&full_name, vm::run(node, verb)),
+        Verb::Trash(verb) => ask(&full_name, trash::run(node, verb)),
+        Verb::Volume(verb) => ask(&full_name, volume::run(node, verb)),
+        Verb::Backup(verb) => ask(&full_name, backup::run(node, verb)),
+        Verb::Operation(verb) => ask(&full_name, operation::run(node, verb)),
+        Verb::Apply(arguments) => ask(&full_name, apply::run(node, arguments)),
+        Verb::Export(arguments) => ask(&full_name, apply::export(node, arguments)),
+        Verb::Inventory(arguments) => ask(&full_name, inventory::run(node, arguments)),
+        Verb::Logs(logs) => ask(&full_name, logs::run(node, logs)),
+        Verb::Notify(verb) => ask(&full_name, notify::run(node, verb)),
+        Verb::Events(events) => ask(&full_name, events::run(node, events)),
+    };
+    done.map(|()| Exit::Success.into())
+}
+
+/// Runs a command that talks to a node.
+fn ask<T>(full_name: &str, verb: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let traces = Traces::of_command().map_err(|error| Failure::usage(format!("{error:#}")))?;
+    if traces.is_some() || std::env::var_os(log::VARIABLE).is_some() {
+        log::start("off", log::LogFormat::Pretty, traces.as_ref())?;
+    }
+    // This span is the parent of all spans that the command causes, on any node.
+    let span =
+        tracing::info_span!(target: blixard_node::trace::TARGET, "command", otel.name = full_name);
+    block_on(verb.instrument(span))
+}
+
+fn block_on<T>(verb: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    // One worker thread serves all short tasks: passing tasks between threads costs more than the tasks themselves.
+    // Bulk transfers, disk access and long computations run on other threads.
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build();
+    let runtime = runtime.context("start the async runtime")?;
+    let result = runtime.block_on(verb);
+    // A blocking thread may still wait for a key press, so the runtime does not wait for its threads.
+    runtime.shutdown_background();
+    result
+}
+
+#[cfg(test)]
+mod tests;

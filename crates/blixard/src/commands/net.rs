@@ -1,0 +1,310 @@
+//! `blixard net`: checks the network connection of a node's host, and manages the networks of guests.
+
+mod connect;
+mod lans;
+
+use std::net::Ipv4Addr;
+use std::process::ExitCode;
+
+use blixard_api::{Client, SubnetView};
+use blixard_core::{LanDefinition, LanName, NodeId, Ports, Reachability, Subnet, VmName};
+use clap::Subcommand;
+
+use super::doctor;
+use super::peer::{milliseconds, path_name};
+use crate::support::connect::NodeAddress;
+use crate::support::output::{self, Output, Table};
+use crate::support::values;
+pub(super) use lans::wait_for_bridge;
+
+/// Commands of `blixard net`.
+#[derive(Debug, Subcommand)]
+pub(super) enum Verb {
+    /// Check the network from a node: UDP, NAT, IPv6, packet size and relays.
+    #[command(after_help = "Examples:
+  blixard net check
+  blixard net check --node 3            run the check on node 3
+
+Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for all commands.")]
+    Check {
+        /// Run the check on this node. Default: the node that answers the command.
+        #[arg(long, value_name = "N", value_parser = values::node_id)]
+        node: Option<NodeId>,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Say whether one VM can connect to another, by which rule, and on which path.
+    #[command(after_help = "Examples:
+  blixard net explain web db:5432
+  blixard net explain web dns:53/udp
+
+Exit codes: 0 if it can connect, 1 if not; others as for all commands.")]
+    Explain {
+        /// The VM that connects.
+        #[arg(value_name = "FROM")]
+        from: VmName,
+        /// The VM and its port. Without a port, the answer is about ping.
+        #[arg(value_name = "TO[:PORT[/udp]]", value_parser = destination)]
+        to: (VmName, Option<Ports>),
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Create a LAN: guests join it through a bridge that their host has already.
+    #[command(after_help = "Examples:
+  blixard net create lan --bridge br0
+  blixard net create dmz --bridge br0 --vlan 20
+  blixard vm create nas --image debian --net lan")]
+    Create {
+        /// The name of the LAN.
+        #[arg(value_name = "NAME")]
+        name: LanName,
+        /// The name of the bridge, on each host that has one.
+        #[arg(long, value_name = "DEVICE")]
+        bridge: String,
+        /// Put the guests in this VLAN of the bridge, without tags.
+        #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u16).range(1..=4094))]
+        vlan: Option<u16>,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// List the LANs, with the nodes that have their bridges.
+    #[command(after_help = "Examples:
+  blixard net list")]
+    List(Output),
+    /// Delete a LAN that no VM uses. Its bridges stay.
+    #[command(after_help = "Examples:
+  blixard net delete lan")]
+    Delete {
+        /// The name of the LAN.
+        #[arg(value_name = "NAME")]
+        name: LanName,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Show the subnet of the private network, or choose another one while its VMs are stopped.
+    #[command(after_help = "Examples:
+  blixard net subnet
+  blixard net subnet 10.77.0.0/16")]
+    Subnet {
+        /// The new subnet, from 10.1.0.0/16 to 10.255.0.0/16. Each VM keeps the last two numbers of its address.
+        #[arg(value_name = "SUBNET")]
+        subnet: Option<Subnet>,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Join the private network of the guests with this host, until Ctrl-C. It asks sudo for a network device.
+    #[command(after_help = "Examples:
+  blixard net connect
+  curl http://web.internal
+
+Without sudo, use `blixard vm forward`.")]
+    Connect,
+    /// Replace the guests' router on a node, as after an upgrade. Connections to and from the outside are reset.
+    #[command(after_help = "Examples:
+  blixard net restart --node 3")]
+    Restart {
+        /// Replace it on this node. Default: the node that answers the command.
+        #[arg(long, value_name = "N", value_parser = values::node_id)]
+        node: Option<NodeId>,
+        #[command(flatten)]
+        output: Output,
+    },
+}
+
+/// Answer of the cluster's state, with the path between the two nodes.
+#[derive(Debug, serde::Serialize)]
+struct Explained {
+    #[serde(flatten)]
+    reach: Reachability,
+    /// Result of a ping between the nodes; `null` unless they differ.
+    path: Option<String>,
+}
+
+fn destination(text: &str) -> Result<(VmName, Option<Ports>), String> {
+    let (name, ports) = text
+        .split_once(':')
+        .map_or((text, None), |(name, ports)| (name, Some(ports)));
+    let name = name
+        .trim_end_matches(".internal")
+        .parse::<VmName>()
+        .map_err(|error| error.to_string())?;
+    Ok((name, ports.map(str::parse).transpose()?))
+}
+
+/// Runs `blixard net`.
+pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<ExitCode> {
+    match verb {
+        Verb::Check {
+            node: checked,
+            output,
+        } => {
+            let checkup = node
+                .ask(async |client| Ok(client.check_net(checked).await?))
+                .await?;
+            doctor::show(&[checkup], output)
+        }
+        Verb::Explain {
+            from,
+            to: (to, ports),
+            output,
+        } => {
+            let explained = node
+                .ask(async |client| explain(client, &from, &to, ports).await)
+                .await?;
+            output.show(&explained, text, |explained| {
+                vec![explained.reach.to.clone()]
+            })?;
+            Ok(if explained.reach.is_allowed {
+                ExitCode::SUCCESS
+            } else {
+                ExitCode::FAILURE
+            })
+        }
+        Verb::Create {
+            name,
+            bridge,
+            vlan,
+            output,
+        } => {
+            let lan = LanDefinition::new(name, bridge, vlan);
+            node.ask(async |client| lans::create(client, &lan, output).await)
+                .await
+                .map(|()| ExitCode::SUCCESS)
+        }
+        Verb::List(output) => {
+            let views = node.ask(async |client| Ok(client.lans().await?)).await?;
+            lans::show(&views, output).map(|()| ExitCode::SUCCESS)
+        }
+        Verb::Delete { name, output } => {
+            node.ask(async |client| Ok(client.delete_lan(&name).await?))
+                .await?;
+            output.show(
+                &name,
+                |name| format!("network {name} is deleted\n"),
+                |name| vec![name.clone()],
+            )?;
+            Ok(ExitCode::SUCCESS)
+        }
+        Verb::Subnet { subnet, output } => {
+            let view = node
+                .ask(async |client| match subnet {
+                    Some(subnet) => Ok(client.set_subnet(subnet).await?),
+                    None => Ok(client.subnet().await?),
+                })
+                .await?;
+            output.show(&view, subnet_text, |view| {
+                Vec::from_iter(view.subnet.clone())
+            })?;
+            Ok(ExitCode::SUCCESS)
+        }
+        Verb::Connect => node
+            .ask(async |client| connect::run(client).await)
+            .await
+            .map(|()| ExitCode::SUCCESS),
+        Verb::Restart { node: host, output } => {
+            let host = node
+                .ask(async |client| Ok(client.restart_router(host).await?))
+                .await?;
+            output.show(
+                &host,
+                |host| format!("node {host} has a new router, if it needs one\n"),
+                |host| vec![*host],
+            )?;
+            Ok(ExitCode::SUCCESS)
+        }
+    }
+}
+
+fn subnet_text(view: &SubnetView) -> String {
+    let sentence = match (&view.subnet, &view.free) {
+        (Some(subnet), _) => format!("the subnet of the guests is {subnet}"),
+        (None, Some(free)) => format!("no subnet is chosen yet; the first VM would get {free}"),
+        (None, None) => {
+            "no subnet is chosen yet, and the hosts have routes into all usual ones".to_owned()
+        }
+    };
+    format!("{}\n", output::clean(&sentence))
+}
+
+async fn explain(
+    client: &Client,
+    from: &VmName,
+    to: &VmName,
+    ports: Option<Ports>,
+) -> anyhow::Result<Explained> {
+    let mut reach = client.reach(from, to, ports).await?;
+    let mut path = None;
+    if let Some((from, to)) = reach
+        .from_node
+        .zip(reach.to_node)
+        .filter(|(from, to)| from != to)
+    {
+        match client.ping(to, Some(from)).await {
+            Ok(ping) => {
+                path = Some(format!(
+                    "{}, {}",
+                    path_name(ping.path),
+                    milliseconds(ping.round_trip_us)
+                ))
+            }
+            Err(error) if reach.is_allowed => {
+                reach.reason = format!(
+                    "{}, but node {from} does not reach node {to}: {error}",
+                    reach.reason
+                );
+                (reach.is_allowed, reach.advice) =
+                    (false, Some("see `blixard cluster status`".to_owned()));
+            }
+            Err(_) => {}
+        }
+    }
+
+    // A host without a router gives its guests the user-mode network, whatever the state says.
+    for (name, node) in [(from, reach.from_node), (to, reach.to_node)] {
+        let Some(node) = node.filter(|_| reach.is_allowed) else {
+            continue;
+        };
+        let router = client.router(Some(node)).await?;
+        let obstacle = match router.failure {
+            Some(failure) => format!("node {node} has no router: {failure}"),
+            None if router.fallbacks.contains(name) => {
+                format!("{name} was started without a router")
+            }
+            None => continue,
+        };
+        reach.reason = format!("{}, but {obstacle}", reach.reason);
+        (reach.is_allowed, reach.advice) =
+            (false, Some(format!("see `blixard doctor --node {node}`")));
+    }
+    Ok(Explained { reach, path })
+}
+
+fn text(Explained { reach, path }: &Explained) -> String {
+    let place = |name: &VmName, address: Option<Ipv4Addr>, node: Option<NodeId>| {
+        let address = address
+            .map(|address| format!(" at {address}"))
+            .unwrap_or_default();
+        format!(
+            "{name}{address}{}",
+            node.map(|node| format!(" on node {node}"))
+                .unwrap_or_default()
+        )
+    };
+    let mut table = Table::of_pairs();
+    table.row([
+        &"from",
+        &place(&reach.from, reach.from_address, reach.from_node),
+    ]);
+    table.row([&"to", &place(&reach.to, reach.to_address, reach.to_node)]);
+    for (name, value) in [("path", path), ("next", &reach.advice)] {
+        if let Some(value) = value {
+            table.row([&name, value]);
+        }
+    }
+    format!(
+        "{}: {}\n{}",
+        if reach.is_allowed { "yes" } else { "no" },
+        output::clean(&reach.reason),
+        table.render()
+    )
+}

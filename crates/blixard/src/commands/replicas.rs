@@ -1,0 +1,114 @@
+//! Shows replicas, and fails over to them: the parts that VMs and volumes share.
+
+use blixard_api::{Client, CopyView, FailOver, FailoverView, ReplicaView};
+use blixard_core::{GroupName, NodeId};
+use clap::Args;
+
+use crate::support::confirmation::Confirmation;
+use crate::support::output::{self, Table};
+
+/// Arguments of a failover.
+#[derive(Debug, Clone, Copy, Args)]
+pub(super) struct FailoverArgs {
+    /// Use the replica of this node. Default: the newest one whose node has room.
+    #[arg(long, value_name = "NODE")]
+    to: Option<NodeId>,
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+impl FailoverArgs {
+    /// Says what a failover loses, and carries it out once the user has confirmed it.
+    pub(super) async fn fail_over(
+        self,
+        client: &Client,
+        of: &GroupName,
+    ) -> anyhow::Result<FailoverView> {
+        let mut request = FailOver::default();
+        request.to = self.to;
+        let plan = client.fail_over(of, &request).await?;
+
+        let host = match plan.from.filter(|_| !plan.from_answers && !plan.is_fenced) {
+            Some(node) if of.vm().is_some() => {
+                format!(" If the host of node {node} is still on, {of} runs twice.")
+            }
+            _ => String::new(),
+        };
+        self.confirmation
+            .require(&format!("{}{host} Fail over?", loss(of, &plan)))
+            .await?;
+
+        (request.to, request.is_confirmed) = (Some(plan.to), true);
+        let done = client.fail_over(of, &request).await?;
+        output::note(&loss(of, &done));
+        Ok(done)
+    }
+}
+
+fn loss(of: &GroupName, failover: &FailoverView) -> String {
+    let (to, age) = (failover.to, output::age(failover.point_at));
+    let snapshots = &failover.lacking_snapshots;
+    let mut text = if !failover.is_current {
+        format!("The replica on node {to} lacks what {of} has written in the last {age}.")
+    } else if failover.loses_memory || !snapshots.is_empty() {
+        format!("The replica on node {to} has all writes of {of}.")
+    } else {
+        format!("The replica on node {to} has all data of {of}.")
+    };
+    if !snapshots.is_empty() {
+        let fate = match failover.from {
+            Some(node) => format!("which only node {node} can bring back"),
+            None => "which are lost".to_owned(),
+        };
+        text += &format!(
+            " It lacks the snapshots {}, {fate}.",
+            output::list(snapshots)
+        );
+    }
+    if failover.loses_memory {
+        text += " The saved memory of the suspended guest is lost.";
+    }
+    text
+}
+
+/// Describes the replicas that the state knows in one line.
+pub(super) fn copies_text(copies: &[CopyView], wanted: u8) -> String {
+    let lacking = usize::from(wanted)
+        .checked_sub(copies.len())
+        .filter(|count| *count > 0);
+    let each = copies
+        .iter()
+        .map(|copy| format!("node {} {}", copy.node, copy.state));
+    Vec::from_iter(each.chain(lacking.map(|count| format!("{count} without a node")))).join(", ")
+}
+
+/// Adds a row for each replica.
+pub(super) fn add_rows(table: &mut Table, replicas: &[ReplicaView]) {
+    for replica in replicas {
+        let mut parts = vec![format!("node {}: {}", replica.node, replica.state)];
+        match (replica.age_ms, replica.bytes_at_risk) {
+            (Some(0), Some(0)) if replica.lacking_snapshots > 0 => {
+                parts.push("has all writes".to_owned());
+            }
+            (Some(0), Some(0)) => parts.push("has all data".to_owned()),
+            (age_ms, bytes) => {
+                parts.extend(age_ms.map(|ms| format!("{} old", output::span(ms))));
+                parts.extend(bytes.map(|bytes| format!("lacks {}", output::bytes(bytes))));
+            }
+        }
+        match replica.lacking_snapshots {
+            0 => {}
+            1 => parts.push("lacks 1 snapshot".to_owned()),
+            count => parts.push(format!("lacks {count} snapshots")),
+        }
+        if replica.bytes_total > 0 {
+            parts.push(format!(
+                "got {} of {}",
+                output::bytes(replica.bytes_done),
+                output::bytes(replica.bytes_total)
+            ));
+        }
+        parts.extend(replica.delay.clone());
+        table.row([&"replica", &parts.join(", ")]);
+    }
+}

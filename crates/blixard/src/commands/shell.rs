@@ -1,0 +1,146 @@
+//! Completion scripts and manual pages, generated from the definition of the command line.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use clap::{Args, Command};
+use clap_complete::Shell;
+use clap_mangen::Man;
+
+use crate::support::connect::NodeAddress;
+use crate::support::output;
+
+/// Longest time for which a shell waits for names.
+const NAMES_TIMEOUT: Duration = Duration::from_secs(2);
+const NO_NAME: &str = "no name of a vm or image follows";
+/// Beginning of the function that completes in bash and zsh, and the lines that make it offer names.
+const FUNCTION_START: &str = "_blixard() {\n";
+const BASH_NAMES: &str = r#"    local names
+    if names=$("$1" names "${COMP_LINE:0:COMP_POINT}" 2>/dev/null); then
+        COMPREPLY=($(compgen -W "$names" -- "$2"))
+        return 0
+    fi
+"#;
+const ZSH_NAMES: &str = r#"    local names
+    if names=$($words[1] names "${words[1,CURRENT-1]} $PREFIX" 2>/dev/null); then
+        compadd -- ${(f)names}
+        return
+    fi
+"#;
+const FISH_NAMES: &str = r#"function __blixard_names
+    blixard names (commandline -cp) 2>/dev/null
+end
+complete -c blixard -f -n '__blixard_names >/dev/null' -a '(__blixard_names)'
+complete -c blixard -x -l image -l base -l vm -n '__blixard_names >/dev/null' -a '(__blixard_names)'
+"#;
+
+/// Arguments of `blixard completions`.
+#[derive(Debug, Args)]
+pub(super) struct CompletionsArgs {
+    /// The shell for which to print the script.
+    #[arg(value_name = "SHELL", value_enum)]
+    shell: Shell,
+}
+
+/// Prints a script with which a shell completes the program's command lines.
+pub(super) fn completions(mut command: Command, args: &CompletionsArgs) -> anyhow::Result<()> {
+    let name = command.get_name().to_owned();
+    let mut script = Vec::new();
+    clap_complete::generate(args.shell, &mut command, name, &mut script);
+    let script = String::from_utf8(script).context("generate the script")?;
+    let at_start =
+        |lines: &str| script.replacen(FUNCTION_START, &format!("{FUNCTION_START}{lines}"), 1);
+    let script = match args.shell {
+        Shell::Bash => at_start(BASH_NAMES),
+        Shell::Zsh => at_start(ZSH_NAMES),
+        Shell::Fish => format!("{script}{FISH_NAMES}"),
+        _ => script,
+    };
+    output::print(script.as_bytes())
+}
+
+/// Prints the names of the vms or images that may follow a command line. Fails if something else follows.
+pub(super) async fn names(line: &str) -> anyhow::Result<()> {
+    let mut words: Vec<&str> = line.split_whitespace().collect();
+    let begun = if line.ends_with(char::is_whitespace) {
+        ""
+    } else {
+        words.pop().unwrap_or_default()
+    };
+    let node = NodeAddress::among(&words);
+    let is_global = |at: usize| {
+        ["--addr", "--context"]
+            .iter()
+            .any(|flag| words[at].starts_with(flag) || words[at - 1] == *flag)
+    };
+    let own: Vec<&str> = (1..words.len())
+        .filter(|at| !is_global(*at))
+        .map(|at| words[at])
+        .collect();
+    let is_for_vms = match own[..] {
+        _ if begun.starts_with('-') || matches!(words.last(), Some(&("--addr" | "--context"))) => {
+            bail!(NO_NAME)
+        }
+        [.., "--image" | "--base"] | ["run"] => false,
+        ["image", verb] if !["import", "search", "list", "ls", "cache", "gc"].contains(&verb) => {
+            false
+        }
+        [.., "--vm"] => true,
+        ["vm", "start" | "stop" | "delete" | "rm", .., last] if !last.starts_with('-') => true,
+        ["vm", verb] if !["create", "list", "ls", "ps", "cp"].contains(&verb) => true,
+        _ => bail!(NO_NAME),
+    };
+    let listing = node.ask(async |client| {
+        Ok(match is_for_vms {
+            true => client
+                .vms(true)
+                .await?
+                .iter()
+                .map(|vm| format!("{}\n", vm.name))
+                .collect::<String>(),
+            false => client
+                .images()
+                .await?
+                .iter()
+                .map(|image| format!("{}\n", image.name))
+                .collect(),
+        })
+    });
+    output::print(
+        tokio::time::timeout(NAMES_TIMEOUT, listing)
+            .await
+            .context("ask the cluster")??
+            .as_bytes(),
+    )
+}
+
+/// Arguments of `blixard man`.
+#[derive(Debug, Args)]
+pub(super) struct ManArgs {
+    /// The folder for the pages. It is created if it does not exist.
+    #[arg(value_name = "DIR")]
+    dir: PathBuf,
+}
+
+/// Writes a manual page for each command that is not hidden.
+pub(super) fn man(mut command: Command, args: &ManArgs) -> anyhow::Result<()> {
+    // A page for `help` would be useless.
+    command = command.disable_help_subcommand(true);
+    command.build();
+    let source = format!("Blixard {}", env!("CARGO_PKG_VERSION"));
+    std::fs::create_dir_all(&args.dir)
+        .and_then(|()| write_pages(&command, &source, &args.dir))
+        .with_context(|| format!("write manual pages to {}", args.dir.display()))
+}
+
+fn write_pages(command: &Command, source: &str, dir: &Path) -> std::io::Result<()> {
+    Man::new(command.clone())
+        .source(source)
+        .manual("Blixard")
+        .generate_to(dir)?;
+    command
+        .get_subcommands()
+        .filter(|inner| !inner.is_hide_set())
+        .try_for_each(|inner| write_pages(inner, source, dir))
+}

@@ -1,0 +1,191 @@
+//! `blixard trash`: lists, restores and deletes the disks that nodes keep after a deletion.
+
+use blixard_api::{Client, EmptyTrash, RestoreFromTrash, RestoredView, TrashEntry, TrashView};
+use blixard_core::PointId;
+use clap::Subcommand;
+
+use crate::support::confirmation::Confirmation;
+use crate::support::connect::NodeAddress;
+use crate::support::output::{self, Output, Table};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Verb {
+    /// List the deleted VMs and volumes, replaced disks and dropped replicas that the nodes still have.
+    #[command(after_help = "Examples:
+  blixard trash list")]
+    List {
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Bring a VM or volume back, or give an existing one its disks from the trash. A VM stays off.
+    #[command(after_help = "Examples:
+  blixard trash restore db                      its entry with the newest content
+  blixard trash restore db --name db-old        if another VM has its name now
+  blixard trash restore 5c1f0a9d2e4b8a37        one entry of the list")]
+    Restore {
+        /// The name of the VM or volume, or the id of an entry.
+        #[arg(value_name = "ENTRY")]
+        entry: String,
+        /// Give a deleted VM or volume this name.
+        #[arg(long, value_name = "NAME")]
+        name: Option<String>,
+        #[command(flatten)]
+        confirmation: Confirmation,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Delete entries of the trash for good.
+    #[command(after_help = "Examples:
+  blixard trash empty
+  blixard trash empty db                        only the entries of this VM or volume")]
+    Empty {
+        /// The name of a VM or volume, or the id of an entry. Default: all entries.
+        #[arg(value_name = "ENTRY")]
+        entry: Option<String>,
+        #[command(flatten)]
+        confirmation: Confirmation,
+        #[command(flatten)]
+        output: Output,
+    },
+}
+
+pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
+    node.ask(async |client| match verb {
+        Verb::List { output } => {
+            let view = client.trash().await?;
+            note_silent_nodes(&view);
+            output.show(&view, table, ids)
+        }
+        Verb::Restore {
+            entry,
+            name,
+            confirmation,
+            output,
+        } => {
+            let mut request = RestoreFromTrash::default();
+            request.entry = entry;
+            request.name = name;
+            let done = restore(client, request, confirmation).await?;
+            output.show(&done, restored_text, |done| {
+                Vec::from_iter(done.disk.name.clone())
+            })
+        }
+        Verb::Empty {
+            entry,
+            confirmation,
+            output,
+        } => {
+            let done = empty(client, entry, confirmation).await?;
+            note_silent_nodes(&done);
+            let text = |done: &TrashView| format!("deleted {}\n", summary(&done.entries));
+            output.show(&done, text, ids)
+        }
+    })
+    .await
+}
+
+async fn restore(
+    client: &Client,
+    mut request: RestoreFromTrash,
+    confirmation: Confirmation,
+) -> anyhow::Result<RestoredView> {
+    let plan = client.restore_from_trash(&request).await?;
+    if plan.replaces {
+        let disk = &plan.disk;
+        let twice = match plan.silent_node {
+            Some(node) if !disk.is_volume => {
+                format!(" If the host of node {node} is still on, {disk} may run twice.")
+            }
+            _ => String::new(),
+        };
+        let snapshots = if disk.is_volume {
+            ""
+        } else {
+            " Snapshots in the entry that the VM no longer has may be deleted."
+        };
+        let question = format!(
+            "This gives {disk} its content of {} ago, on node {}.{snapshots}{twice} Restore?",
+            output::age(plan.content_at),
+            plan.node
+        );
+        confirmation.require(&question).await?;
+    }
+    request.is_confirmed = true;
+    Ok(client.restore_from_trash(&request).await?)
+}
+
+fn restored_text(done: &RestoredView) -> String {
+    let start = match &done.disk.name {
+        Some(name) if !done.disk.is_volume => format!("; `blixard vm start {name}` starts it"),
+        _ => String::new(),
+    };
+    let age = output::age(done.content_at);
+    format!(
+        "{} is on node {}, with its content of {age} ago{start}\n",
+        done.disk, done.node
+    )
+}
+
+async fn empty(
+    client: &Client,
+    entry: Option<String>,
+    confirmation: Confirmation,
+) -> anyhow::Result<TrashView> {
+    let mut request = EmptyTrash::default();
+    request.entry = entry;
+    if confirmation.will_ask() {
+        let entries = client.empty_trash(&request).await?.entries;
+        let last = entries.iter().filter(|entry| entry.expires_at.is_none());
+        let warning = match output::list(last.filter_map(|entry| entry.disks.first())) {
+            names if names.is_empty() => names,
+            names => format!(" No other copy may have the content of {names}."),
+        };
+        if !entries.is_empty() {
+            let question = format!("This erases {}.{warning} Delete?", summary(&entries));
+            confirmation.ask(&question).await?;
+        }
+    }
+    request.is_confirmed = true;
+    Ok(client.empty_trash(&request).await?)
+}
+
+fn summary(entries: &[TrashEntry]) -> String {
+    let bytes = output::bytes(entries.iter().map(|entry| entry.bytes).sum());
+    match entries.len() {
+        1 => format!("1 entry of {bytes}"),
+        count => format!("{count} entries of {bytes}"),
+    }
+}
+
+fn note_silent_nodes(view: &TrashView) {
+    if !view.silent_nodes.is_empty() {
+        let nodes = output::list(&view.silent_nodes);
+        output::note(&format!(
+            "warning: this leaves out node {nodes}, which does not answer or is older"
+        ));
+    }
+}
+
+fn ids(view: &TrashView) -> Vec<PointId> {
+    view.entries.iter().map(|entry| entry.id).collect()
+}
+
+fn table(view: &TrashView) -> String {
+    let mut table = Table::new(&["ID", "OF", "REASON", "NODE", "CONTENT", "SIZE", "EXPIRES"]);
+    for entry in &view.entries {
+        let expires = match entry.expires_at {
+            Some(at) => format!("in {}", output::span(at.since_ms(output::now()))),
+            None => "never".to_owned(),
+        };
+        table.row([
+            &entry.id,
+            &output::list(&entry.disks),
+            &entry.reason,
+            &entry.node,
+            &format!("{} old", output::age(entry.content_at)),
+            &output::bytes(entry.bytes),
+            &expires,
+        ]);
+    }
+    table.render()
+}

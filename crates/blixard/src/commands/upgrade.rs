@@ -1,0 +1,289 @@
+//! `blixard cluster upgrade`: the order in which to upgrade the nodes, and what each restart interrupts.
+//!
+//! The command makes the plan itself, from requests that all releases answer: before an upgrade, no node is new.
+
+use std::collections::BTreeMap;
+
+use anyhow::Context;
+use blixard_api::{Client, ClusterView, ImageView, NodeState, NodeView, Role, VmView};
+use blixard_core::{NodeId, Release, VmName, VmPhase};
+use futures::StreamExt;
+use serde::Serialize;
+
+use super::level::LevelStatus;
+use super::status;
+use crate::support::output::{self, Output, Table};
+
+/// Nodes whose drains are planned at once.
+const DRAINS_AT_ONCE: usize = 8;
+
+#[derive(Debug, Serialize)]
+struct Plan {
+    /// Newest version among the nodes and this program.
+    version: String,
+    feature_level: LevelStatus,
+    steps: Vec<Step>,
+}
+
+/// Upgrade of one node.
+#[derive(Debug, Serialize)]
+struct Step {
+    node: NodeId,
+    role: &'static str,
+    state: &'static str,
+    version: String,
+    /// True if the voters that answer are no majority without this node.
+    pauses_writes: bool,
+    /// Running vms whose disk reads wait while the node's process is down.
+    stalls_vms: Vec<VmName>,
+    /// VMs and other things that a drain would leave on the node, if the cluster can drain.
+    stays_in_drain: Option<Vec<String>>,
+}
+
+/// Prints the plan.
+pub(super) async fn run(client: &Client, output: Output) -> anyhow::Result<()> {
+    let (cluster, level) = tokio::try_join!(
+        client.cluster_without_digest(false),
+        client.feature_level(false)
+    )?;
+    let (vms, images) = tokio::try_join!(client.vms(false), client.images())?;
+    let can_drain = level.level >= blixard_core::FeatureLevel::THIRD.number();
+    let versions = cluster
+        .nodes
+        .iter()
+        .map(|node| node.version.as_str())
+        .chain([env!("CARGO_PKG_VERSION")]);
+    let newest = versions
+        .filter_map(Release::of)
+        .max()
+        .context("read the version of this program")?;
+    let mut plan = Plan {
+        version: newest.to_string(),
+        feature_level: LevelStatus::new(level, &cluster),
+        steps: steps(&cluster, newest, dependent_vms(&vms, &images)),
+    };
+    let drains = futures::stream::iter(plan.steps.iter_mut().filter(|_| can_drain))
+        .for_each_concurrent(DRAINS_AT_ONCE, async |step| {
+            // The order of the nodes does not depend on this answer.
+            let Ok(view) = client.drain_plan(step.node, false).await else {
+                return;
+            };
+            step.stays_in_drain = Some(
+                view.moves
+                    .into_iter()
+                    .filter(|it| it.is_blocked())
+                    .map(|it| it.name)
+                    .collect(),
+            );
+        });
+    drains.await;
+    output.show(&plan, text, |plan| {
+        plan.steps.iter().map(|step| step.node).collect()
+    })
+}
+
+/// Returns the vms that need the process of each node. A vm that runs before its image has arrived reads the disk
+/// through its own node, and from the holders of the image.
+fn dependent_vms(vms: &[VmView], images: &[ImageView]) -> BTreeMap<NodeId, Vec<VmName>> {
+    let images: BTreeMap<_, _> = images.iter().map(|image| (image.id, image)).collect();
+    let mut dependent: BTreeMap<NodeId, Vec<VmName>> = BTreeMap::new();
+    for vm in vms
+        .iter()
+        .filter(|vm| VmPhase::from_word(&vm.phase) == Some(VmPhase::Running))
+    {
+        let (Some(node), Some(image)) = (vm.node, images.get(&vm.image_id)) else {
+            continue;
+        };
+        if image.holders.contains(&node) {
+            continue;
+        }
+        dependent.entry(node).or_default().push(vm.name.clone());
+        let mut sources = image
+            .holders
+            .iter()
+            .filter(|holder| !image.unreachable.contains(holder));
+        if let (Some(only), None) = (sources.next(), sources.next()) {
+            dependent.entry(*only).or_default().push(vm.name.clone());
+        }
+    }
+    dependent
+}
+
+/// Orders the nodes that are older than `release`. Those that are down come first, because their return adds to the
+/// majority. Learners try the release before voters do. The leader is last, so that leadership moves once.
+fn steps(
+    cluster: &ClusterView,
+    release: Release,
+    mut dependent: BTreeMap<NodeId, Vec<VmName>>,
+) -> Vec<Step> {
+    let is_ready = |node: &NodeView| node.state == NodeState::Ready;
+    let votes = |node: &NodeView| matches!(node.role, Some(Role::Leader | Role::Voter));
+    let has_spare_voter = cluster
+        .voters_reachable
+        .is_some_and(|reachable| reachable > cluster.voters / 2 + 1);
+    let mut nodes: Vec<_> = cluster
+        .nodes
+        .iter()
+        .filter(|node| Release::of(&node.version) < Some(release))
+        .collect();
+    nodes.sort_by_key(|node| {
+        (
+            is_ready(node),
+            votes(node),
+            node.role == Some(Role::Leader),
+            node.id,
+        )
+    });
+    let step = |node: &NodeView| Step {
+        node: node.id,
+        role: status::role_word(node),
+        state: status::state_word(node),
+        version: node.version.clone(),
+        pauses_writes: is_ready(node) && votes(node) && !has_spare_voter,
+        stalls_vms: dependent.remove(&node.id).unwrap_or_default(),
+        stays_in_drain: None,
+    };
+    nodes.into_iter().map(step).collect()
+}
+
+fn text(plan: &Plan) -> String {
+    let Plan {
+        version,
+        feature_level,
+        steps,
+    } = plan;
+    let mut facts = Table::of_pairs();
+    let progress = if steps.is_empty() {
+        "all nodes run it".to_owned()
+    } else {
+        format!("{} to upgrade", steps.len())
+    };
+    facts.row([&"version", &format!("{version}: {progress}")]);
+    facts.row([&"features", &feature_level.text()]);
+    let mut parts = vec![facts.render()];
+    if !steps.is_empty() {
+        parts.push(table(steps));
+        parts.push(format!(
+            "On each host in this order, install Blixard {version} and restart its node.\n\
+             Go on to the next host when this command no longer lists the node.\n"
+        ));
+        let vms = if steps.iter().all(|step| step.stalls_vms.is_empty()) {
+            "No vm stops: guests run on while the process of their node is replaced.\n"
+        } else {
+            "The vms named above run before their image has arrived. They get disk errors if\n\
+             the restart takes longer than `lazy.patience_s`. To avoid that, wait for their\n\
+             images: `blixard transfer list`. All other guests run on.\n"
+        };
+        parts.push(vms.to_owned());
+        parts.extend(drain_advice(steps));
+    }
+    parts.extend(feature_level.way_back());
+    parts.join("\n")
+}
+
+fn drain_advice(steps: &[Step]) -> Option<String> {
+    steps.iter().find(|step| step.stays_in_drain.is_some())?;
+    let staying = steps.iter().filter_map(|step| {
+        let names = step
+            .stays_in_drain
+            .as_ref()
+            .filter(|names| !names.is_empty())?;
+        Some(format!(
+            "A drain of node {} would leave {} there.\n",
+            step.node,
+            output::list(names)
+        ))
+    });
+    let advice = "If a host has to reboot too, run `blixard cluster drain NODE` before, and\n`blixard cluster uncordon NODE` after.\n";
+    Some(staying.fold(advice.to_owned(), |text, line| text + &line))
+}
+
+fn table(steps: &[Step]) -> String {
+    let mut table = Table::new(&[
+        "STEP",
+        "NODE",
+        "ROLE",
+        "STATE",
+        "VERSION",
+        "WAITS FOR THE RESTART",
+    ]);
+    for (number, step) in (1..).zip(steps) {
+        let writes = step
+            .pauses_writes
+            .then(|| "all writes (no majority)".to_owned());
+        let waiting = writes
+            .into_iter()
+            .chain(step.stalls_vms.iter().map(|vm| format!("vm {vm}")));
+        table.row([
+            &number,
+            &step.node,
+            &step.role,
+            &step.state,
+            &step.version,
+            &output::list(waiting),
+        ]);
+    }
+    table.render()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use serde_json::json;
+
+    use super::super::status::tests::cluster;
+    use super::*;
+
+    /// Returns the nodes in their order, and those of them that pause writes.
+    fn order(cluster: &ClusterView) -> (Vec<u64>, Vec<u64>) {
+        let steps = steps(cluster, Release::of("0.2.0").unwrap(), BTreeMap::new());
+        let pausing = steps
+            .iter()
+            .filter(|step| step.pauses_writes)
+            .map(|step| step.node.0);
+        (
+            steps.iter().map(|step| step.node.0).collect(),
+            pausing.collect(),
+        )
+    }
+
+    #[test]
+    fn learners_come_first_and_the_leader_last() {
+        let mut view = cluster(10, &[]);
+        view.nodes[1..5]
+            .iter_mut()
+            .for_each(|node| node.version = "0.2.0".into());
+        assert_eq!(order(&view), (vec![1, 6, 10, 8, 9, 7], vec![]));
+        (view.nodes[8].state, view.voters_reachable) = (NodeState::Unreachable, Some(2));
+        assert_eq!(order(&view), (vec![9, 1, 6, 10, 8, 7], vec![8, 7]));
+    }
+
+    #[test]
+    fn a_vm_without_its_image_depends_on_its_node_and_on_a_single_source() {
+        let id = "01".repeat(32);
+        let dependent = |phase: &str, holders: &[u64]| -> Vec<u64> {
+            let vm = json!({
+                "id": id[..32], "name": "web", "image": "disk", "image_id": id, "vcpus": 1, "memory_mib": 64,
+                "disk_mib": 1, "publish": [], "restart": blixard_core::RestartPolicy::Never, "node": 1, "epoch": 1,
+                "desired": { "power": "on", "run": 1, "stop_timeout_ms": 0, "deleting": false },
+                "phase": phase, "observed_run": 1, "retrying": false, "restarts": 0, "created_at": 0,
+            });
+            let image = json!({
+                "id": id, "name": "disk", "kind": "kernel", "bytes": 1, "holders": holders, "unreachable": [4],
+                "manifest": { "kernel": { "kernel": { "hash": id, "bytes": 1 }, "cmdline": "" } },
+                "wanted": [], "prefetches": [], "used_by": [], "added_at": 0,
+            });
+            let (vm, image) = (
+                serde_json::from_value(vm).unwrap(),
+                serde_json::from_value(image).unwrap(),
+            );
+            dependent_vms(&[vm], &[image])
+                .into_keys()
+                .map(|node| node.0)
+                .collect()
+        };
+        assert_eq!(dependent("running", &[2, 3]), [1]);
+        assert_eq!(dependent("running", &[2, 4]), [1, 2]);
+        assert!(dependent("running", &[1]).is_empty() && dependent("stopped", &[2]).is_empty());
+    }
+}

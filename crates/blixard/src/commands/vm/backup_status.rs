@@ -1,0 +1,43 @@
+//! The rows of `vm status` about backups.
+
+use blixard_api::VmOptionsView;
+use blixard_core::{BackupFailure, UnixMs};
+
+use crate::support::output;
+
+/// Returns the name and the value of each row that has a value.
+pub(super) fn rows(options: &VmOptionsView) -> Vec<(&'static str, String)> {
+    let failed = |it: &BackupFailure| format!("{} ago: {}", output::age(it.at), it.reason);
+    let mut rows = Vec::new();
+    if let Some(last) = &options.last_backup {
+        let age = output::age(last.point.created_at);
+        let text = format!("{age} ago, {} on {}", last.point.id, last.target);
+        rows.push(("last backup", text));
+    }
+    if let Some(failure) = &options.backup_failure {
+        rows.push(("backup failed", failed(failure)));
+    }
+    if let Some(obstacle) = &options.backup_obstacle {
+        rows.push(("next backup", format!("none: {obstacle}")));
+    }
+    if let Some(at) = options.next_backup_at {
+        rows.push(("next backup", time_or_due(at)));
+    }
+    if let Some(failure) = &options.retention_failure {
+        rows.push(("retention failed", failed(failure)));
+    }
+    if let Some(last) = &options.last_verification {
+        let result = last.failure.as_deref().unwrap_or("all backups are intact");
+        let text = format!("{} ago: {result}", output::age(last.at));
+        rows.push(("last verification", text));
+    }
+    rows
+}
+
+fn time_or_due(at: UnixMs) -> String {
+    let time = blixard_node::system_time(at);
+    if time <= std::time::SystemTime::now() {
+        return "due now".to_owned();
+    }
+    humantime::format_rfc3339_seconds(time).to_string()
+}

@@ -1,0 +1,339 @@
+//! `blixard vm create`: builds the definitions of new VMs from flags and files.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Context;
+use blixard_api::{Client, ImageView, PutDefinition, VmView};
+use blixard_core::{
+    CdDrive, DiskFormat, DiskPart, ImageName, Manifest, Mebibytes, Publication, RestartPolicy,
+    VmDefinition, VmName,
+};
+use blixard_hypervisor::VCPUS_MAX;
+use clap::{ArgGroup, Args, ValueEnum};
+use tokio::io::AsyncReadExt;
+use tokio_util::io::StreamReader;
+
+use super::super::image::{self, library};
+use super::properties::{Properties, ReleasedProperties};
+use super::{Waiting, released};
+use crate::failure::Failure;
+use crate::support::output::{self, Output};
+use crate::support::values;
+
+/// Memory of a VM whose image has no other need.
+const MEMORY_MIB: u64 = 512;
+/// Memory of a VM that boots a CD. Installers and live systems unpack themselves into it.
+const CD_MEMORY_MIB: u64 = 2048;
+/// Least processors, memory and disk that Windows 11 installs on.
+const WINDOWS_VCPUS: u32 = 2;
+const WINDOWS_MEMORY_MIB: u64 = 4096;
+const WINDOWS_DISK_MIB: u64 = 64 << 10;
+/// Size below which a hybrid CD is a tool such as a memory test, and no installer.
+const INSTALLER_BYTES_MIN: u64 = 32 << 20;
+const CD_SIGNATURE: &[u8] = b"CD001";
+const CD_SIGNATURE_AT: usize = 32_769;
+/// Longest wait for the first bytes of an image.
+const PEEK_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Arguments of `blixard vm create`.
+#[derive(Debug, Args)]
+pub(in crate::commands) struct Create {
+    /// The name of the vm and host name of its guest: lower-case letters, digits and `-`.
+    #[arg(value_name = "NAME")]
+    name: VmName,
+    /// Boot this image.
+    #[arg(long, value_name = "NAME", required_unless_present = "cdrom")]
+    image: Option<ImageName>,
+    /// Boot this image or ISO file as a CD, to install on an empty disk of the size of --disk. `blixard vm screen` shows
+    /// the installer.
+    #[arg(long, value_name = "NAME|FILE", conflicts_with_all = ["image", "lazy"], requires = "sized")]
+    cdrom: Option<String>,
+    /// Create this many vms, named NAME-1, NAME-2 and so on.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
+    count: Option<u32>,
+    #[command(flatten)]
+    settings: Settings,
+    /// Create the vm without starting it.
+    #[arg(long)]
+    no_start: bool,
+    #[command(flatten)]
+    pub(super) waiting: Waiting,
+    #[command(flatten)]
+    pub(super) output: Output,
+}
+
+/// Operating system whose needs a new VM meets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum System {
+    /// UEFI with Secure Boot, a TPM, SATA, e1000e, local time, 2 processors, 4G of memory, and for --cdrom a disk of 64G.
+    Windows,
+}
+
+/// Settings of a new vm.
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("sized").args(["disk", "os"]).multiple(true)))]
+pub(super) struct Settings {
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(VCPUS_MAX)))]
+    #[arg(help = format!("Set the number of virtual processors: 1 to {VCPUS_MAX}. Default: 1"))]
+    vcpus: Option<u32>,
+    /// Choose the hardware that this operating system needs. Other flags override single properties.
+    #[arg(long, value_name = "SYSTEM", value_enum)]
+    os: Option<System>,
+    /// Set the memory size, as in 256M or 4G. Default: the size that `blixard image search` lists for the image, else
+    /// 512M; at least 2G for a CD.
+    #[arg(long, value_name = "SIZE", value_parser = values::mebibytes)]
+    memory: Option<u64>,
+    /// Set the disk size, as in 10G. Default: the size that `blixard image search` lists for the image, else that of the
+    /// image's disk.
+    #[arg(long, value_name = "SIZE", value_parser = values::mebibytes)]
+    disk: Option<u64>,
+    /// Publish a port of the guest on its host: [ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]. With @NODE, @KEY=VALUE
+    /// or @all after it, these nodes listen instead. May be repeated.
+    #[arg(long = "publish", value_name = "PORTS")]
+    publish: Vec<Publication>,
+    /// Set when a guest that ends by itself is restarted: always, never, on-failure or on-failure:LIMIT.
+    #[arg(long, value_name = "POLICY", default_value = "on-failure", value_parser = values::restart_policy)]
+    restart: RestartPolicy,
+    /// Boot before the whole image is on the node. The guest reads the rest as it arrives. Default for large images.
+    #[arg(long, conflicts_with = "no_lazy")]
+    lazy: bool,
+    /// Boot only when the whole image is on the node.
+    #[arg(long)]
+    no_lazy: bool,
+    #[command(flatten)]
+    released: ReleasedProperties,
+    #[command(flatten)]
+    properties: Properties,
+}
+
+/// Creates a VM.
+pub(super) async fn send(client: &Client, request: &PutDefinition) -> anyhow::Result<VmView> {
+    let error = match client
+        .put_definition(&request.definition.name, request)
+        .await
+    {
+        Ok(defined) => return defined.vm.context("the node's response has no VM"),
+        Err(error) => error,
+    };
+    match released::Requests::of(request).filter(|_| error.needs_upgrade()) {
+        Some(requests) => requests.send(client).await,
+        None => Err(error.into()),
+    }
+}
+
+impl Create {
+    /// Returns the ISO file to import, if `--cdrom` names one.
+    fn cd_file(&self) -> Option<&Path> {
+        self.cdrom
+            .as_deref()
+            .map(Path::new)
+            .filter(|path| path.is_file())
+    }
+
+    /// Imports the file of `--cdrom`, and completes the requests with the sizes that the image needs.
+    pub(super) async fn prepare(
+        &self,
+        client: &Client,
+        vms: &mut [PutDefinition],
+    ) -> anyhow::Result<()> {
+        let name = &vms[0].definition.image;
+        if let Some(file) = self.cd_file() {
+            image::import_file(client, name, file, image::Purpose::Boot).await?;
+        }
+
+        let is_unsized = self.settings.memory.is_none() || self.settings.disk.is_none();
+        let entry = if is_unsized {
+            library::find_imported(name).await
+        } else {
+            None
+        };
+        self.settings.complete(client, vms, entry.as_ref()).await
+    }
+
+    /// Builds the requests for each vm.
+    pub(super) fn vms(&self) -> anyhow::Result<Vec<PutDefinition>> {
+        let image = match (
+            &self.image,
+            self.cd_file(),
+            self.cdrom.as_deref().unwrap_or_default(),
+        ) {
+            (Some(image), ..) => image.clone(),
+            (None, Some(file), _) => image::name_after(&file.to_string_lossy())?,
+            (None, None, name) => name.parse().map_err(|_| {
+                let failure = format!(
+                    "--cdrom: {} is neither a file nor an image",
+                    crate::support::secrets::without_secrets(name)
+                );
+                Failure::usage(failure)
+                    .next_step("`blixard image import` downloads an ISO from a URL")
+            })?,
+        };
+        let mut definition = default_definition(self.name.clone(), image);
+        definition.cdrom = self.cdrom.is_some();
+        let mut vm = self.settings.vm(definition)?;
+        vm.start = !self.no_start;
+        let Some(count) = self.count else {
+            return Ok(vec![vm]);
+        };
+        let numbered = |number| {
+            let mut vm = vm.clone();
+            vm.definition.name = format!("{}-{number}", self.name)
+                .parse()
+                .map_err(Failure::usage)?;
+            Ok(vm)
+        };
+        (1..=count).map(numbered).collect()
+    }
+}
+
+/// Returns the definition of a new VM for which no flag is given.
+pub(super) fn default_definition(name: VmName, image: ImageName) -> VmDefinition {
+    let mut definition = VmDefinition::new(name, image);
+    (definition.vcpus, definition.memory) = (1, Mebibytes(MEMORY_MIB));
+    definition
+}
+
+impl Settings {
+    /// Builds the request: changes a definition by the flags and the files that they name.
+    ///
+    /// # Errors
+    /// Fails when a file cannot be read, or its content is invalid for its flag.
+    pub(super) fn vm(&self, mut definition: VmDefinition) -> anyhow::Result<PutDefinition> {
+        if self.os == Some(System::Windows) {
+            definition.equip_for_windows();
+            definition.vcpus = definition.vcpus.max(WINDOWS_VCPUS);
+            definition.memory = Mebibytes(definition.memory.0.max(WINDOWS_MEMORY_MIB));
+            if definition.cdrom {
+                definition.set_disk_size(Mebibytes(WINDOWS_DISK_MIB));
+            }
+        }
+        definition.vcpus = self.vcpus.unwrap_or(definition.vcpus);
+        definition.memory = self.memory.map_or(definition.memory, Mebibytes);
+        if let Some(mib) = self.disk {
+            definition.set_disk_size(Mebibytes(mib));
+        }
+        definition.publish(&self.publish);
+        definition.restart = self.restart;
+        definition.lazy = (self.lazy || self.no_lazy).then_some(self.lazy);
+
+        let edits = self.properties.read()?;
+        self.released.change().edit(&mut definition)?;
+        edits.edit(&mut definition, true)?;
+
+        let mut request = PutDefinition::new(definition);
+        (request.only_new, request.unchecked_user_data) = (true, edits.has_unchecked_user_data());
+        Ok(request)
+    }
+
+    /// Completes the requests for VMs of one image by what that image needs.
+    pub(super) async fn complete(
+        &self,
+        client: &Client,
+        vms: &mut [PutDefinition],
+        entry: Option<&image::Entry>,
+    ) -> anyhow::Result<()> {
+        // The drives of --cd come after that of an installer.
+        if let Some(first) = vms
+            .first()
+            .map(|vm| &vm.definition)
+            .filter(|it| !it.hardware.cds.is_empty())
+            && (first.cdrom || client.image(&first.image).await?.boot_mode.cdrom)
+        {
+            let installer = CdDrive::new(Some(first.image.clone()));
+            for drives in vms
+                .iter_mut()
+                .map(|vm| &mut vm.definition.hardware.cds)
+                .filter(|it| !it.contains(&installer))
+            {
+                drives.insert(0, installer.clone());
+            }
+        }
+        if self.os.is_some() {
+            Ok(())
+        } else {
+            self.size(client, vms, entry).await
+        }
+    }
+
+    /// Gives VMs of one image the memory and disk that its system needs, unless flags have set them.
+    async fn size(
+        &self,
+        client: &Client,
+        vms: &mut [PutDefinition],
+        entry: Option<&image::Entry>,
+    ) -> anyhow::Result<()> {
+        let is_set = self.memory.is_some() && (self.disk.is_some() || entry.is_none());
+        let Some(first) = vms.first().filter(|_| !is_set) else {
+            return Ok(());
+        };
+        let image = client.image(&first.definition.image).await?;
+        // The library has only bootable disks, so a kernel has the name of an entry by chance.
+        let Manifest::Disk(disk) = &image.manifest else {
+            return Ok(());
+        };
+
+        let (listed_memory_mib, listed_disk_mib) =
+            entry.map_or((None, None), |entry| (entry.memory_mib, entry.disk_mib));
+        let memory_mib = match self.memory {
+            Some(mib) => mib,
+            // An installer may have been imported under the name of a cloud image, which needs less.
+            None if first.definition.cdrom || is_cd(client, &image, disk).await => {
+                listed_memory_mib.unwrap_or(0).max(CD_MEMORY_MIB)
+            }
+            None => listed_memory_mib.unwrap_or(MEMORY_MIB),
+        };
+        let disk_mib = self
+            .disk
+            .or(listed_disk_mib.map(|mib| mib.max(disk.virtual_bytes.div_ceil(1 << 20))));
+
+        // A node may be too small for sizes that the user has not asked for, so the user learns of them.
+        let mut chosen = Vec::new();
+        if self.memory.is_none() && memory_mib != MEMORY_MIB {
+            chosen.push(format!(
+                "{} of memory (--memory)",
+                output::mebibytes(memory_mib)
+            ));
+        }
+        if let (None, Some(mib)) = (self.disk, disk_mib) {
+            chosen.push(format!("{} of disk (--disk)", output::mebibytes(mib)));
+        }
+        if !chosen.is_empty() {
+            output::note(&format!(
+                "note: a VM of {} gets {}",
+                image.name,
+                chosen.join(" and ")
+            ));
+        }
+
+        for vm in vms {
+            vm.definition.memory = Mebibytes(memory_mib);
+            if let Some(mib) = disk_mib {
+                vm.definition.set_disk_size(Mebibytes(mib));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns true if an image is a CD. A hybrid one boots as a disk, so only its content tells.
+async fn is_cd(client: &Client, image: &ImageView, disk: &DiskPart) -> bool {
+    if image.boot_mode.cdrom
+        || disk.format != DiskFormat::Raw
+        || disk.virtual_bytes < INSTALLER_BYTES_MIN
+    {
+        return image.boot_mode.cdrom;
+    }
+
+    let signature = async {
+        let content = client.export_image(&image.name, "disk").await.ok()?;
+        let mut head = vec![0; CD_SIGNATURE_AT + CD_SIGNATURE.len()];
+        std::pin::pin!(StreamReader::new(content))
+            .read_exact(&mut head)
+            .await
+            .ok()?;
+        Some(head.ends_with(CD_SIGNATURE))
+    };
+    // A VM can be created while no holder of its image is reachable.
+    tokio::time::timeout(PEEK_TIME_MAX, signature).await == Ok(Some(true))
+}

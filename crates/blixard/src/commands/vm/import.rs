@@ -1,0 +1,461 @@
+//! `blixard vm import`: creates a VM with the disks and the hardware of another hypervisor's VM.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail};
+use blixard_api::{AddImage, Client, ImageSource, PutDefinition, VmView, VolumeState};
+use blixard_core::{ImageName, Manifest, Mebibytes, VmDefinition, VmName, VolumeName};
+use blixard_hypervisor::{ForeignDisk, ForeignFiles, ForeignVm, InspectError};
+use clap::Args;
+use serde::Serialize;
+
+use super::super::image::{self, Purpose};
+use super::super::volume;
+use super::create::{self, Settings};
+use super::wait::{Goal, Limit, Wait};
+use super::{Waiting, text};
+use crate::failure::{Exit, Failure};
+use crate::support::connect::NodeAddress;
+use crate::support::files::{self, Source};
+use crate::support::output::{self, Output, Table};
+use crate::support::progress::StatusLine;
+
+/// Interval at which the state of a new volume is checked.
+const POLL: Duration = Duration::from_millis(200);
+
+/// Arguments of `blixard vm import`.
+#[derive(Debug, Args)]
+pub(in crate::commands) struct Import {
+    /// An OVA or OVF, a .vmx of VMware, the XML file of a libvirt domain, or the configuration of a Proxmox VM. The VM
+    /// must be shut down.
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// Set the name of the VM. Default: the one in the file.
+    #[arg(long, value_name = "NAME")]
+    name: Option<VmName>,
+    /// Read the disks from this folder. Default: the folder of the file. No file outside of it is opened.
+    #[arg(long = "disks", value_name = "FOLDER")]
+    folder: Option<PathBuf>,
+    /// Boot from the disk with this file name. Default: the one that the description names, else the first with an
+    /// operating system.
+    #[arg(long, value_name = "FILE_NAME")]
+    boot_disk: Option<String>,
+    /// Only read the disks, and show what would be created and what cannot be kept. This needs no cluster.
+    #[arg(long)]
+    dry_run: bool,
+    /// Start the VM.
+    #[arg(long)]
+    start: bool,
+    #[command(flatten)]
+    settings: Settings,
+    #[command(flatten)]
+    waiting: Waiting,
+    #[command(flatten)]
+    output: Output,
+}
+
+/// What an import creates.
+#[derive(Debug, Serialize)]
+struct Plan {
+    format: &'static str,
+    definition: VmDefinition,
+    /// The VM's own disk, then its volumes.
+    disks: Vec<PlannedDisk>,
+    not_kept: Vec<String>,
+    /// The VM, once it exists.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    vm: Option<VmView>,
+}
+
+#[derive(Debug, Serialize)]
+struct PlannedDisk {
+    /// `None` for an empty disk.
+    file: Option<String>,
+    /// `None` for the VM's own disk.
+    volume: Option<VolumeName>,
+    #[serde(skip)]
+    source: ForeignDisk,
+}
+
+impl Import {
+    pub(super) async fn run(&self, node: &NodeAddress) -> anyhow::Result<()> {
+        let file = self.file.clone();
+        let folder = self.folder.clone();
+        let boot_disk = self.boot_disk.clone();
+        let line = StatusLine::start();
+        let open = move || {
+            let (mut foreign, mut files) = ForeignVm::open(&file, folder.as_deref())?;
+            let report = |step: &str, bytes| {
+                line.set(&format!(
+                    "finding the boot disk: {step}: {}",
+                    output::bytes(bytes)
+                ));
+            };
+            let scratch = files::scratch_folder();
+            files.choose_boot_disk(&mut foreign, boot_disk.as_deref(), &scratch, &report)?;
+            Ok((foreign, files))
+        };
+        let (foreign, files) = tokio::task::spawn_blocking(open).await?.map_err(refusal)?;
+        let (mut plan, mut request) = self.plan(foreign)?;
+        if let Err(rejection) = request.definition.check_limits() {
+            bail!(Failure::new(Exit::Conflict, rejection.to_string()));
+        }
+
+        let files = Arc::new(Mutex::new(files));
+        if self.dry_run {
+            // Only the conversion finds all that the import would refuse.
+            for disk in &plan.disks {
+                convert(disk, &files).await?;
+            }
+        } else {
+            let create = async |client: &Client| {
+                self.create(client, &mut request, &plan.disks, &files).await
+            };
+            plan.vm = Some(node.ask(create).await?);
+            plan.definition = request.definition;
+        }
+        self.output
+            .show(&plan, plan_text, |plan| vec![plan.definition.name.clone()])
+    }
+
+    fn plan(&self, foreign: ForeignVm) -> anyhow::Result<(Plan, PutDefinition)> {
+        let changed_buses = foreign.changed_buses();
+        let ForeignVm {
+            format,
+            vcpus,
+            memory_mib,
+            firmware,
+            hardware,
+            cards,
+            disks,
+            mut not_kept,
+            ..
+        } = foreign;
+        let name = self
+            .name
+            .clone()
+            .map_or_else(|| name_for(foreign.name.as_deref(), &self.file), Ok)?;
+        let mut definition = create::default_definition(name.clone(), name.as_str().parse()?);
+        definition.vcpus = vcpus.unwrap_or(definition.vcpus);
+        definition.memory = memory_mib.map_or(definition.memory, Mebibytes);
+        (definition.firmware, definition.hardware) = (firmware, hardware);
+        // cloud-init would take the VM for a new instance, and replace its host keys, name and network settings.
+        (definition.first_boot.enabled, definition.first_boot.login) = (false, false);
+        definition.card_mut().model = cards.first().map(|card| card.model).unwrap_or_default();
+
+        not_kept.extend(changed_buses);
+        let mut planned = Vec::new();
+        for (index, source) in disks.into_iter().enumerate() {
+            let volume = (index > 0).then(|| volume_name(&name, index));
+            definition.volumes.extend(volume.clone());
+            planned.push(PlannedDisk {
+                file: source.file.clone(),
+                volume,
+                source,
+            });
+        }
+
+        let mut request = self.settings.vm(definition)?;
+        request.start = self.start;
+        let own_cards = &mut request.definition.network_cards;
+        own_cards
+            .iter_mut()
+            .zip(&cards)
+            .for_each(|(own, foreign)| own.mac = own.mac.or(foreign.mac));
+        for (number, card) in (1..).zip(&cards).skip(own_cards.len()) {
+            let mac = card.mac.map(|mac| format!(" ({mac})")).unwrap_or_default();
+            not_kept.push(format!(
+                "network card {number}{mac}: each --net LAN adds a card"
+            ));
+        }
+        Ok((
+            Plan {
+                format,
+                definition: request.definition.clone(),
+                disks: planned,
+                not_kept,
+                vm: None,
+            },
+            request,
+        ))
+    }
+
+    async fn create(
+        &self,
+        client: &Client,
+        request: &mut PutDefinition,
+        disks: &[PlannedDisk],
+        files: &Arc<Mutex<ForeignFiles>>,
+    ) -> anyhow::Result<VmView> {
+        check_names(client, &request.definition.name, disks).await?;
+
+        // Images stay after a failure, so that the next attempt finds them.
+        let mut images = Vec::new();
+        for disk in disks {
+            images.push(import_disk(client, &request.definition.name, disk, files).await?);
+        }
+        request.definition.image = images[0].clone().context("the first disk is empty")?;
+
+        let mut volumes = Vec::new();
+        let created = async {
+            for (disk, image) in disks.iter().zip(&images) {
+                let Some(name) = &disk.volume else { continue };
+                let size_mib = disk
+                    .source
+                    .bytes
+                    .filter(|_| image.is_none())
+                    .map(|bytes| bytes.div_ceil(1 << 20));
+                volume::create(client, name, size_mib, image.clone(), None).await?;
+                volumes.push(name);
+            }
+            create::send(client, request).await
+        };
+        let vm = match created.await {
+            Ok(vm) => vm,
+            Err(error) => {
+                for name in volumes {
+                    // The first error says more.
+                    let _ = client.delete_volume(name).await;
+                }
+                return Err(error);
+            }
+        };
+
+        let Some(limit) = self.waiting.limit() else {
+            return Ok(vm);
+        };
+        let wait = Wait {
+            name: vm.name.clone(),
+            id: vm.id,
+            goal: Goal::Settled(vm.desired),
+            limit,
+        };
+        let vm = wait.run(client).await?.unwrap_or(vm);
+        await_volumes(client, &volumes, limit).await?;
+
+        // The volumes have their own copies now.
+        let is_own = |image: &&ImageName| {
+            volumes
+                .iter()
+                .any(|volume| volume.as_str() == image.as_str())
+        };
+        for image in BTreeSet::from_iter(images.iter().flatten().filter(is_own)) {
+            if let Err(error) = client.delete_image(image).await {
+                output::note(&format!("note: image {image} stays: {error}"));
+            }
+        }
+        Ok(vm)
+    }
+}
+
+fn refusal(error: InspectError) -> anyhow::Error {
+    match error {
+        InspectError::Refused { .. } => Failure::new(Exit::Conflict, error.to_string()).into(),
+        InspectError::Read { .. } => error.into(),
+    }
+}
+
+/// Returns the name of a VM that another hypervisor calls `given`, or that has only the name of its file.
+fn name_for(given: Option<&str>, file: &Path) -> anyhow::Result<VmName> {
+    let text = given
+        .map_or_else(
+            || file.file_stem().unwrap_or_default().to_string_lossy(),
+            Into::into,
+        )
+        .to_lowercase();
+    let words: Vec<&str> = text
+        .split(|c: char| !c.is_alphanumeric())
+        .filter(|word| !word.is_empty())
+        .collect();
+    let unusable = |_| {
+        Failure::usage(format!("{text:?} gives no name for the VM"))
+            .next_step("give one with --name")
+    };
+    Ok(words.join("-").parse().map_err(unusable)?)
+}
+
+/// Returns the name of the volume for a VM's further disk. It has as much of the VM's name as fits.
+fn volume_name(vm: &VmName, index: usize) -> VolumeName {
+    let name = |length| {
+        format!(
+            "{}-disk{index}",
+            vm.as_str()[..length].trim_end_matches('-')
+        )
+        .parse()
+        .ok()
+    };
+    (1..=vm.as_str().len())
+        .rev()
+        .find_map(name)
+        .expect("one letter and a number are a name")
+}
+
+/// Fails before the uploads if a name is taken.
+async fn check_names(client: &Client, name: &VmName, disks: &[PlannedDisk]) -> anyhow::Result<()> {
+    let vm = client
+        .vms(false)
+        .await?
+        .into_iter()
+        .find(|vm| vm.name == *name)
+        .map(|vm| format!("VM named {}", vm.name));
+    let is_planned =
+        |name: &VolumeName| disks.iter().any(|disk| disk.volume.as_ref() == Some(name));
+    let volume = client
+        .volumes()
+        .await?
+        .into_iter()
+        .find(|volume| is_planned(&volume.name));
+    if let Some(taken) = vm.or(volume.map(|volume| format!("volume named {}", volume.name))) {
+        bail!(
+            Failure::new(Exit::Conflict, format!("a {taken} exists"))
+                .next_step("choose another --name")
+        );
+    }
+    Ok(())
+}
+
+/// Returns the name of a disk and its content in a format that nodes take, or `None` for an empty disk.
+async fn convert(
+    disk: &PlannedDisk,
+    files: &Arc<Mutex<ForeignFiles>>,
+) -> anyhow::Result<Option<(String, std::fs::File)>> {
+    let Some(label) = disk.file.as_deref().map(output::clean) else {
+        return Ok(None);
+    };
+    let files = Arc::clone(files);
+    let source = disk.source.clone();
+    let line = StatusLine::start();
+    let work = move || {
+        let report =
+            |step: &str, bytes| line.set(&format!("{label}: {step}: {}", output::bytes(bytes)));
+        let mut files = files.lock().expect("no conversion has panicked");
+        let file = files.disk(&source, &files::scratch_folder(), &report)?;
+        Ok(Some((label, file)))
+    };
+    tokio::task::spawn_blocking(work).await?.map_err(refusal)
+}
+
+/// Returns the image with the content of a disk, or `None` for an empty disk. Creates it, unless the cluster has one.
+async fn import_disk(
+    client: &Client,
+    vm: &VmName,
+    disk: &PlannedDisk,
+    files: &Arc<Mutex<ForeignFiles>>,
+) -> anyhow::Result<Option<ImageName>> {
+    let Some((label, file)) = convert(disk, files).await? else {
+        return Ok(None);
+    };
+    let hash = image::upload(client, Source::of_file(label.clone(), file)?)
+        .await?
+        .hash;
+
+    let images = client.images().await?;
+    if let Some(same) = images
+        .iter()
+        .find(|it| matches!(it.manifest, Manifest::Disk(disk) if disk.part.hash == hash))
+    {
+        return Ok(Some(same.name.clone()));
+    }
+    let (name, purpose) = disk
+        .volume
+        .as_ref()
+        .map_or((vm.as_str(), Purpose::Boot), |it| {
+            (it.as_str(), Purpose::Data)
+        });
+    let is_taken = images.iter().any(|image| image.name.as_str() == name);
+    let name = if is_taken {
+        format!("{name:.40}-{:.8}", hash.to_string())
+    } else {
+        name.to_owned()
+    }
+    .parse()?;
+    let request = AddImage {
+        name,
+        source: ImageSource::Disk { disk: hash },
+    };
+    Ok(Some(
+        purpose
+            .add(client, &request)
+            .await
+            .with_context(|| format!("import disk {label}"))?
+            .name,
+    ))
+}
+
+/// Waits until the VM's node has made the volumes.
+async fn await_volumes(
+    client: &Client,
+    volumes: &[&VolumeName],
+    limit: Limit,
+) -> anyhow::Result<()> {
+    for name in volumes {
+        let (line, begun) = (StatusLine::start(), Instant::now());
+        line.set(&format!("the node is filling volume {name}"));
+        while client.volume(name).await?.state == VolumeState::Attaching {
+            if begun.elapsed() > limit.time {
+                let failure = Failure::new(
+                    limit.exit,
+                    format!("the VM is created, but volume {name} is not yet filled"),
+                );
+                bail!(
+                    failure.next_step(format!("it continues: see `blixard volume status {name}`"))
+                );
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    }
+    Ok(())
+}
+
+fn plan_text(
+    Plan {
+        format,
+        definition,
+        disks,
+        not_kept,
+        vm,
+    }: &Plan,
+) -> String {
+    let mut table = Table::of_pairs();
+    table.row([&"name", &definition.name]);
+    table.row([&"from", format]);
+    table.row([&"vcpus", &definition.vcpus]);
+    table.row([&"memory", &output::mebibytes(definition.memory.0)]);
+    for PlannedDisk {
+        file,
+        volume,
+        source,
+    } in disks
+    {
+        let content = file
+            .clone()
+            .unwrap_or_else(|| format!("empty, {}", output::bytes(source.bytes.unwrap_or(0))));
+        table.row([
+            &volume
+                .as_ref()
+                .map_or_else(|| "disk".to_owned(), |name| format!("volume {name}")),
+            &content,
+        ]);
+    }
+    for chosen in
+        VmDefinition::new(definition.name.clone(), definition.image.clone()).differences(definition)
+    {
+        if !["vcpus", "memory", "volumes", "first_boot.login"].contains(&chosen.property.as_str()) {
+            table.row([&chosen.property, &chosen.to]);
+        }
+    }
+
+    let lost = String::from_iter(
+        not_kept
+            .iter()
+            .map(|what| format!("not kept: {}\n", output::clean(what))),
+    );
+    let end = vm.as_ref().map_or_else(
+        || "this was a dry run: nothing was created\n".to_owned(),
+        text::outcome,
+    );
+    format!("{}{lost}{end}", table.render())
+}

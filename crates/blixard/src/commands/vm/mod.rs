@@ -1,0 +1,476 @@
+//! `blixard vm`: create, run and watch virtual machines.
+
+mod arguments;
+mod backup_status;
+mod cards;
+mod cd;
+pub(super) mod console;
+mod copy;
+mod create;
+mod explain;
+mod forward;
+mod hardware;
+mod import;
+mod log_reader;
+mod logs;
+mod migrate;
+mod properties;
+mod released;
+pub(super) mod retry;
+pub(super) mod run;
+mod screen;
+mod seed_file;
+pub(super) mod set;
+pub(super) mod snapshot;
+pub(super) mod ssh;
+mod ssh_keys;
+pub(super) mod terminal;
+pub(super) mod text;
+mod user_data;
+mod vnc;
+pub(super) mod wait;
+
+use blixard_api::{Client, ExplainView, ReplicaView, VmView};
+use blixard_core::{GroupName, NodeId, VmId, VmName};
+
+use crate::failure::{Exit, exit_of};
+use crate::support::confirmation::Confirmation;
+use crate::support::connect::NodeAddress;
+use crate::support::output::{self, Output};
+pub(super) use arguments::{Labels, Verb, Waiting};
+pub(super) use logs::plain_text;
+use wait::{Goal, Limit, Wait};
+
+/// Runs `blixard vm`.
+pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
+    match verb {
+        Verb::Create(create) => {
+            let mut vms = create.vms()?;
+            node.ask(async |client| {
+                create.prepare(client, &mut vms).await?;
+                let wait =
+                    async |view| outcome(client, view, create.waiting.limit(), create.output).await;
+                change_all(&vms, async |vm| create::send(client, vm).await, wait).await
+            })
+            .await
+        }
+        Verb::Import(arguments) => arguments.run(&node).await,
+        Verb::Cd(verb) => node.ask(async |client| cd::run(client, verb).await).await,
+        Verb::Ssh(arguments) => ssh::run(&node, arguments.into()).await,
+        Verb::Exec(arguments) => ssh::run(&node, arguments.into()).await,
+        Verb::Cp(arguments) => copy::run(&node, arguments).await,
+        Verb::SshProxy {
+            socket: Some(socket),
+            ..
+        } => ssh::proxy::pass_socket(&socket),
+        Verb::SshProxy {
+            to,
+            socket: None,
+            patience,
+        } => {
+            // The command that started ssh has already said if the state is stale.
+            node.ask(async |client| {
+                ssh::proxy::pipe(&client.accepting_stale(drop), &to.vm, patience.time).await
+            })
+            .await
+        }
+        Verb::SshLogin { to, folder } => ssh::login::for_plain_ssh(&node, &to.vm, folder).await,
+        Verb::Forward { vm, ports } => {
+            node.ask(async |client| forward::run(client, &vm.name, &ports).await)
+                .await
+        }
+        Verb::Screen { vm, port } => {
+            node.ask(async |client| vnc::run(client, &vm.name, port).await)
+                .await
+        }
+        Verb::Set(set) => {
+            let changes = set.changes()?;
+            node.ask(async |client| set.run(client, &changes).await)
+                .await
+        }
+        Verb::Rename { vm, new, output } => {
+            node.ask(async |client| set::rename(client, &vm.name, new, output).await)
+                .await
+        }
+        Verb::Snapshot(verb) => {
+            node.ask(async |client| snapshot::run(client, verb).await)
+                .await
+        }
+        Verb::Failover {
+            vm,
+            failover,
+            waiting,
+            output,
+        } => {
+            node.ask(async |client| {
+                failover
+                    .fail_over(client, &GroupName::Vm(vm.name.clone()))
+                    .await?;
+                outcome(client, client.vm(&vm.name).await?, waiting.limit(), output).await
+            })
+            .await
+        }
+        Verb::Migrate(arguments) => node.ask(async |client| arguments.run(client).await).await,
+        Verb::Suspend {
+            vm,
+            waiting,
+            output,
+        } => {
+            node.ask(async |client| {
+                let view = migrate::suspend(client, &vm.name, waiting).await?;
+                if waiting.limit().is_some() {
+                    output.show(&view, text::outcome, name_of)
+                } else {
+                    outcome(client, view, None, output).await
+                }
+            })
+            .await
+        }
+        Verb::Resume {
+            vm,
+            waiting,
+            output,
+        } => {
+            node.ask(async |client| {
+                outcome(
+                    client,
+                    migrate::resume(client, &vm.name).await?,
+                    waiting.limit(),
+                    output,
+                )
+                .await
+            })
+            .await
+        }
+        Verb::Cancel { vm, output } => {
+            node.ask(async |client| {
+                client.cancel_jobs(&vm.name).await?;
+                let text = |vm: &VmView| {
+                    format!(
+                        "vm {}: its snapshots and backups in progress are cancelled\n",
+                        vm.name
+                    )
+                };
+                output.show(&client.vm(&vm.name).await?, text, name_of)
+            })
+            .await
+        }
+        Verb::Clone(arguments) => {
+            node.ask(async |client| snapshot::clone(client, arguments).await)
+                .await
+        }
+        Verb::ExportDisk(arguments) => {
+            node.ask(async |client| super::disk_export::run(client, arguments).await)
+                .await
+        }
+        Verb::Start {
+            vms,
+            waiting,
+            output,
+        } => {
+            node.ask(async |client| {
+                let start = async |name| Ok(client.start_vm(name).await?);
+                change_all(&vms.names, start, async |view| {
+                    outcome(client, view, waiting.limit(), output).await
+                })
+                .await
+            })
+            .await
+        }
+        Verb::Stop {
+            vms,
+            stopping,
+            confirmation,
+            output,
+        } => {
+            node.ask(async |client| {
+                ask_about_memory(client, &vms.names, confirmation).await?;
+                let stop = async |name| Ok(client.stop_vm(name, &stopping.request()).await?);
+                change_all(&vms.names, stop, async |view| {
+                    outcome(client, view, stopping.limit(), output).await
+                })
+                .await
+            })
+            .await
+        }
+        Verb::Restart {
+            vm,
+            stopping,
+            confirmation,
+            output,
+        } => {
+            node.ask(async |client| {
+                ask_about_memory(client, std::slice::from_ref(&vm.name), confirmation).await?;
+                let view = client.restart_vm(&vm.name, &stopping.request()).await?;
+                outcome(client, view, stopping.limit(), output).await
+            })
+            .await
+        }
+        Verb::Delete {
+            vms,
+            purge,
+            confirmation,
+            waiting,
+            output,
+        } => {
+            node.ask(async |client| {
+                delete(client, &vms.names, purge, confirmation, waiting, output).await
+            })
+            .await
+        }
+        Verb::Status { vm, output } => {
+            node.ask(async |client| status(client, &vm.name, output).await)
+                .await
+        }
+        Verb::Explain { vm, all, output } => {
+            let text = |view: &ExplainView| explain::text(view, all);
+            node.ask(async |client| output.show(&client.explain_vm(&vm.name).await?, text, fitting))
+                .await
+        }
+        Verb::List {
+            stale,
+            labels,
+            output,
+        } => {
+            let names = |vms: &Vec<VmView>| vms.iter().map(|vm| vm.name.clone()).collect();
+            node.ask(async |client| {
+                // The list does not depend on nodes that are away or older.
+                let usage = async {
+                    if stale || !output.is_table() {
+                        None
+                    } else {
+                        client.usage().await.ok()
+                    }
+                };
+                let (vms, usage) =
+                    tokio::join!(client.vms_with_labels(stale, &labels.filters), usage);
+                output.show(
+                    &vms?,
+                    |vms| text::table(vms, &text::by_vm(usage.unwrap_or_default())).render(),
+                    names,
+                )
+            })
+            .await
+        }
+        Verb::Logs(logs) => node.ask(async |client| logs::run(client, logs).await).await,
+        Verb::Console { vm } => {
+            node.ask(async |client| console::run(client, &vm.name).await)
+                .await
+        }
+    }
+}
+
+/// Prints a VM. The table also has the properties that only its definition shows.
+async fn status(client: &Client, name: &VmName, output: Output) -> anyhow::Result<()> {
+    let (vm, read) = tokio::join!(client.vm(name), client.definition(name));
+    let vm = vm?;
+    let read = match read {
+        Err(error) if error.needs_upgrade() => None,
+        read => Some(read?).filter(|read| read.id == vm.id),
+    };
+    let has_replicas = !vm.options.replicas.is_empty();
+    let replica_status = if has_replicas {
+        client.replicas(&GroupName::Vm(name.clone())).await?
+    } else {
+        Vec::new()
+    };
+    let text = |status: &Status| {
+        text::status(
+            &status.vm,
+            read.as_ref().map(|it| &it.definition),
+            &status.replica_status,
+        )
+    };
+    output.show(&Status { vm, replica_status }, text, |status| {
+        name_of(&status.vm)
+    })
+}
+
+/// A VM, and what the nodes know of its replicas now.
+#[derive(serde::Serialize)]
+struct Status {
+    #[serde(flatten)]
+    vm: VmView,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    replica_status: Vec<ReplicaView>,
+}
+
+fn name_of(view: &VmView) -> Vec<VmName> {
+    vec![view.name.clone()]
+}
+
+/// Returns the nodes that fit the vm, including its own.
+fn fitting(view: &ExplainView) -> Vec<NodeId> {
+    view.verdicts
+        .iter()
+        .filter(|verdict| verdict.fits)
+        .map(|verdict| verdict.node)
+        .collect()
+}
+
+/// Waits for the requested state, unless `limit` is `None`, and prints the result.
+async fn outcome(
+    client: &Client,
+    view: VmView,
+    limit: Option<Limit>,
+    output: Output,
+) -> anyhow::Result<()> {
+    let Some(limit) = limit else {
+        let text = |view: &VmView| {
+            format!(
+                "vm {}: the request is accepted; `blixard vm status {}` shows the progress\n",
+                view.name, view.name
+            )
+        };
+        return output.show(&view, text, name_of);
+    };
+    let wait = Wait {
+        name: view.name.clone(),
+        id: view.id,
+        goal: Goal::Settled(view.desired),
+        limit,
+    };
+    match wait.run(client).await? {
+        Some(view) => output.show(&view, text::outcome, name_of),
+        None => Ok(()),
+    }
+}
+
+/// Sends a request for each vm, then waits for each result. A failure does not affect the other vms. Returns the last
+/// error, and prints the earlier ones.
+async fn change_all<'a, Vm, Accepted>(
+    vms: &'a [Vm],
+    request: impl AsyncFn(&'a Vm) -> anyhow::Result<Accepted>,
+    wait: impl AsyncFn(Accepted) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let mut answers = Vec::new();
+    for vm in vms {
+        answers.push(request(vm).await);
+    }
+    let mut last = None;
+    for answer in answers {
+        let Err(error) = async { wait(answer?).await }.await else {
+            continue;
+        };
+        // An interruption or a closed output ends the whole command.
+        match exit_of(&error) {
+            Exit::Interrupted => return Err(error),
+            Exit::Success => return Err(last.unwrap_or(error)),
+            _ => last
+                .replace(error)
+                .iter()
+                .for_each(|earlier| output::report(earlier, None)),
+        }
+    }
+    last.map_or(Ok(()), Err)
+}
+
+/// Asks before a command discards the memory of suspended guests.
+async fn ask_about_memory(
+    client: &Client,
+    names: &[VmName],
+    confirmation: Confirmation,
+) -> anyhow::Result<()> {
+    if !confirmation.will_ask() {
+        return Ok(());
+    }
+    let mut vms = client.vms(true).await?;
+    vms.retain(|vm| vm.options.is_suspended && names.contains(&vm.name));
+    if vms.is_empty() {
+        return Ok(());
+    }
+    let names = output::list(vms.iter().map(|vm| &vm.name));
+    confirmation
+        .ask(&format!(
+            "This discards the saved memory of the suspended VM {names}. Continue?"
+        ))
+        .await
+}
+
+/// Deletes vms. Deletes none if a name is unknown.
+async fn delete(
+    client: &Client,
+    names: &[VmName],
+    purge: bool,
+    confirmation: Confirmation,
+    waiting: Waiting,
+    output: Output,
+) -> anyhow::Result<()> {
+    let mut vms = Vec::new();
+    for name in names {
+        vms.push(client.vm(name).await?);
+    }
+    let describe = |vm: &VmView| {
+        let snapshots = if vm.options.snapshots > 0 {
+            ", with its snapshots"
+        } else {
+            ""
+        };
+        format!(
+            "{} ({}, {} old{snapshots})",
+            vm.name,
+            output::mebibytes(vm.disk_mib),
+            output::age(vm.created_at)
+        )
+    };
+    let disks: Vec<String> = vms
+        .iter()
+        .filter(|vm| vm.disk_mib > 0)
+        .map(describe)
+        .collect();
+    if !disks.is_empty() {
+        let disks = disks.join(", ");
+        let question = if purge {
+            format!("This erases the disk of {disks}. Delete?")
+        } else {
+            format!(
+                "This deletes the disk of {disks}. The trash keeps it for a limited time. Delete?"
+            )
+        };
+        confirmation.ask(&question).await?;
+    }
+    let request = async |vm: &VmView| {
+        if purge {
+            client.purge(&GroupName::Vm(vm.name.clone())).await?;
+        } else {
+            client.delete_vm(&vm.name).await?;
+        }
+        Ok((vm.name.clone(), vm.id))
+    };
+    change_all(&vms, request, async |(name, id)| {
+        deleted(client, &name, id, waiting, output).await
+    })
+    .await
+}
+
+/// Waits until a vm is gone. Another vm may take its name at once, so the id distinguishes them.
+async fn deleted(
+    client: &Client,
+    name: &VmName,
+    id: VmId,
+    waiting: Waiting,
+    output: Output,
+) -> anyhow::Result<()> {
+    let Some(limit) = waiting.limit() else {
+        let answer = serde_json::json!({ "deleting": name });
+        return output.show(
+            &answer,
+            |_| format!("vm {name} is being deleted\n"),
+            |_| vec![name],
+        );
+    };
+    Wait {
+        name: name.clone(),
+        id,
+        goal: Goal::Gone,
+        limit,
+    }
+    .run(client)
+    .await?;
+    let answer = serde_json::json!({ "deleted": name });
+    output.show(
+        &answer,
+        |_| format!("vm {name} is deleted\n"),
+        |_| vec![name],
+    )
+}

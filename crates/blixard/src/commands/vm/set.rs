@@ -1,0 +1,415 @@
+//! `blixard vm set` and `blixard vm rename`: change a vm, and say when each change takes effect.
+
+use anyhow::Context;
+use blixard_api::{AdjustedView, Client, ClientError, FaultKind, PutDefinition, VmView};
+use blixard_core::limits::NEW_VCPUS_MAX;
+use blixard_core::{
+    Allow, Applies, Difference, Publication, RestartPolicy, VmChange, VmDefinition, VmName, VmPhase,
+};
+use clap::{Args, ValueEnum};
+use serde::Serialize;
+
+use super::properties::{Edits, Properties, ReleasedProperties};
+use crate::failure::Failure;
+use crate::support::output::{self, Output};
+use crate::support::values;
+
+/// Most tries to change a definition that other clients change at the same time.
+const TRIES_MAX: usize = 10;
+
+/// Property that `--unset` resets, by the name of its flag.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Unset {
+    Node,
+    Require,
+    AntiAffinity,
+    UserData,
+    SshKey,
+    ConfigFile,
+    NoLogin,
+    Backup,
+    Cd,
+    Uuid,
+    Mac,
+    DiskBandwidth,
+    DiskIops,
+}
+
+/// Arguments of `blixard vm set`.
+#[derive(Debug, Args)]
+pub(in crate::commands) struct Set {
+    /// The name of the vm.
+    #[arg(value_name = "NAME")]
+    name: VmName,
+    /// Set the number of virtual processors.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(NEW_VCPUS_MAX)))]
+    vcpus: Option<u32>,
+    /// Set the memory size, as in 256M or 4G.
+    #[arg(long, value_name = "SIZE", value_parser = values::mebibytes)]
+    memory: Option<u64>,
+    /// Grow the disk to this size, as in 20G.
+    #[arg(long, value_name = "SIZE", value_parser = values::mebibytes)]
+    disk: Option<u64>,
+    /// Publish one more port: [ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]. With @NODE, @KEY=VALUE or @all after it, these
+    /// nodes listen instead of the VM's host. May be repeated.
+    #[arg(long, value_name = "PORTS")]
+    publish: Vec<Publication>,
+    /// Stop publishing this port of the host. May be repeated.
+    #[arg(long, value_name = "HOST_PORT")]
+    unpublish: Vec<u16>,
+    /// Remove this rule of --allow. May be repeated.
+    #[arg(long = "disallow", value_name = "RULE")]
+    removed_rules: Vec<Allow>,
+    /// Set when a guest that ends by itself is restarted: always, never, on-failure or on-failure:LIMIT.
+    #[arg(long, value_name = "POLICY", value_parser = values::restart_policy)]
+    restart: Option<RestartPolicy>,
+    #[command(flatten)]
+    released: ReleasedProperties,
+    #[command(flatten)]
+    properties: Properties,
+    /// Remove the values of one of the flags above. May be repeated.
+    #[arg(long, value_name = "FLAG", value_enum)]
+    unset: Vec<Unset>,
+    /// Remove a label. May be repeated.
+    #[arg(long = "remove-label", value_name = "KEY")]
+    removed_labels: Vec<String>,
+    #[command(flatten)]
+    output: Output,
+}
+
+/// Changed vm, and the properties by the time at which their change takes effect.
+#[derive(Debug, Serialize)]
+struct Changed {
+    #[serde(flatten)]
+    vm: VmView,
+    now: Vec<&'static str>,
+    at_next_start: Vec<&'static str>,
+    /// Reason why the running guest does not have the new ports, disk size, processors or memory.
+    not_live: Option<String>,
+    /// Changes of the properties that the lists above do not cover.
+    differences: Vec<Difference>,
+}
+
+/// Changes that the flags ask for.
+pub(super) struct Changes<'a> {
+    released: VmChange,
+    edits: Edits<'a>,
+}
+
+impl Set {
+    pub(super) fn changes(&self) -> anyhow::Result<Changes<'_>> {
+        let (mut change, edits) = (self.released.change(), self.properties.read()?);
+        (change.vcpus, change.memory_mib, change.disk_mib) = (self.vcpus, self.memory, self.disk);
+        change.publish = self
+            .publish
+            .iter()
+            .filter(|it| it.at.is_none())
+            .map(|it| it.port)
+            .collect();
+        (change.unpublish, change.restart) = (self.unpublish.clone(), self.restart);
+        change
+            .labels
+            .extend(self.removed_labels.iter().map(|key| (key.clone(), None)));
+        if change == VmChange::default() && !self.needs_definition(&edits) {
+            return Err(Failure::usage("no change is given")
+                .next_step("see `blixard vm set --help`")
+                .into());
+        }
+        Ok(Changes {
+            released: change,
+            edits,
+        })
+    }
+
+    /// Returns true if a flag changes a property that only a whole definition has.
+    fn needs_definition(&self, edits: &Edits<'_>) -> bool {
+        let has_remote_ports = self.publish.iter().any(|it| it.at.is_some());
+        !edits.are_empty()
+            || !self.unset.is_empty()
+            || !self.removed_rules.is_empty()
+            || has_remote_ports
+    }
+
+    /// Publishes the ports on other nodes, and removes rules.
+    fn edit_card(&self, definition: &mut VmDefinition) -> anyhow::Result<()> {
+        definition.publish(&Vec::from_iter(
+            self.publish.iter().filter(|it| it.at.is_some()).cloned(),
+        ));
+        let rules = &mut definition.card_mut().allow;
+        if let Some(rule) = self.removed_rules.iter().find(|rule| !rules.contains(rule)) {
+            let failure = Failure::usage(format!("VM {} has no rule {rule}", self.name));
+            return Err(failure
+                .next_step(format!("`blixard vm status {}` lists its rules", self.name))
+                .into());
+        }
+        rules.retain(|rule| !self.removed_rules.contains(rule));
+        Ok(())
+    }
+
+    /// Changes the VM with one request. Returns it, and the differences that only a whole definition can make.
+    async fn write(
+        &self,
+        client: &Client,
+        changes: &Changes<'_>,
+    ) -> anyhow::Result<(VmView, Vec<Difference>)> {
+        if !self.needs_definition(&changes.edits) {
+            // This request needs no read before it, and works with nodes of release 0.2.0.
+            return Ok((
+                client.change_vm(&self.name, &changes.released).await?,
+                Vec::new(),
+            ));
+        }
+
+        let mut read = client.definition(&self.name).await?;
+        let mut tries = 1;
+        loop {
+            let mut released = read.definition.clone();
+            changes
+                .released
+                .edit(&mut released)
+                .map_err(|rejection| ClientError::Fault(rejection.into()))?;
+            let mut request = PutDefinition::new(released.clone()).expecting(&read);
+            self.unset
+                .iter()
+                .for_each(|property| property.reset(&mut request.definition));
+            self.edit_card(&mut request.definition)?;
+            changes.edits.edit(&mut request.definition, false)?;
+            request.unchecked_user_data = changes.edits.has_unchecked_user_data();
+
+            let error = match client.put_definition(&self.name, &request).await {
+                Ok(mut defined) => {
+                    let own = released.differences(&request.definition);
+                    defined
+                        .differences
+                        .retain(|made| own.iter().any(|asked| asked.property == made.property));
+                    return Ok((
+                        defined.vm.context("the node's response has no VM")?,
+                        defined.differences,
+                    ));
+                }
+                Err(error) => error,
+            };
+            if tries == TRIES_MAX
+                || !matches!(&error, ClientError::Fault(fault) if fault.kind == FaultKind::Conflict)
+            {
+                return Err(error.into());
+            }
+            let again = client.definition(&self.name).await?;
+            if again.id != read.id || again.revision == read.revision {
+                return Err(error.into());
+            }
+            (read, tries) = (again, tries + 1);
+        }
+    }
+
+    pub(super) async fn run(&self, client: &Client, changes: &Changes<'_>) -> anyhow::Result<()> {
+        let (mut vm, differences) = self.write(client, changes).await?;
+        let change = &changes.released;
+        let named = |properties: &[(&'static str, bool)]| -> Vec<&'static str> {
+            properties
+                .iter()
+                .filter(|(_, is_set)| *is_set)
+                .map(|(name, _)| *name)
+                .collect()
+        };
+        let mut now = named(&[
+            ("restart policy", change.restart.is_some()),
+            ("labels", !change.labels.is_empty()),
+            ("description", change.description.is_some()),
+        ]);
+        let mut at_next_start = named(&[
+            ("firmware", change.firmware.is_some()),
+            ("screen", change.screen.is_some()),
+        ]);
+        let has_ports = !change.publish.is_empty() || !change.unpublish.is_empty();
+        let devices = named(&[
+            ("ports", has_ports),
+            ("disk size", change.disk_mib.is_some()),
+        ]);
+        let size = named(&[
+            ("processors", change.vcpus.is_some()),
+            ("memory", change.memory_mib.is_some()),
+        ]);
+        // The command ends only when the router has the new rules, and the guest its CDs and limits.
+        let has_device = differences.iter().any(
+            |Difference {
+                 property, applies, ..
+             }| {
+                property.starts_with("network_cards")
+                    || property.starts_with("hardware") && *applies == Applies::Now
+            },
+        );
+        let is_live = vm.phase == VmPhase::Running.word()
+            && (has_device || !devices.is_empty() || !size.is_empty());
+        let adjusted = if is_live {
+            Some(client.adjust_vm(&vm.name).await)
+        } else {
+            None
+        };
+        let (has_devices, has_size, not_live) = match adjusted {
+            Some(Ok(AdjustedView { not_resized })) => (
+                true,
+                not_resized.is_none(),
+                not_resized.filter(|_| !size.is_empty()),
+            ),
+            Some(Err(error)) => (false, false, Some(error.to_string())),
+            None => (false, false, None),
+        };
+        if has_size {
+            vm.options.size_until_restart = None;
+        }
+        for (has_changed, names) in [(has_devices, devices), (has_size, size)] {
+            if has_changed {
+                &mut now
+            } else {
+                &mut at_next_start
+            }
+            .extend(names);
+        }
+        self.output.show(
+            &Changed {
+                vm,
+                now,
+                at_next_start,
+                not_live,
+                differences,
+            },
+            text,
+            |changed| super::name_of(&changed.vm),
+        )
+    }
+}
+
+impl Unset {
+    fn reset(self, definition: &mut VmDefinition) {
+        match self {
+            Self::Node => definition.placement.node = None,
+            Self::Require => definition.placement.require.clear(),
+            Self::AntiAffinity => definition.placement.anti_affinity = None,
+            Self::UserData => definition.first_boot.user_data = None,
+            Self::SshKey => definition.first_boot.ssh_keys.clear(),
+            Self::ConfigFile => definition.first_boot.files.clear(),
+            Self::NoLogin => definition.first_boot.login = true,
+            Self::Backup => definition.backup = None,
+            Self::Cd => definition.hardware.cds.clear(),
+            Self::Uuid => definition.hardware.uuid = None,
+            Self::Mac => definition
+                .network_cards
+                .iter_mut()
+                .for_each(|card| card.mac = None),
+            Self::DiskBandwidth => definition.hardware.disk_bandwidth = None,
+            Self::DiskIops => definition.hardware.disk_iops = None,
+        }
+    }
+}
+
+/// Changes the definition of a VM, without overwriting a change of another client. Returns the differences.
+pub(in crate::commands) async fn edit(
+    client: &Client,
+    vm: &VmName,
+    change: impl Fn(&mut VmDefinition) -> anyhow::Result<()>,
+) -> anyhow::Result<Vec<Difference>> {
+    let (mut read, mut tries) = (client.definition(vm).await?, 1);
+    loop {
+        let mut request = PutDefinition::new(read.definition.clone()).expecting(&read);
+        change(&mut request.definition)?;
+        let error = match client.put_definition(vm, &request).await {
+            Err(ClientError::Fault(fault))
+                if fault.kind == FaultKind::Conflict && tries < TRIES_MAX =>
+            {
+                fault
+            }
+            written => return Ok(written?.differences),
+        };
+        let again = client.definition(vm).await?;
+        if again.id != read.id || again.revision == read.revision {
+            return Err(ClientError::Fault(error).into());
+        }
+        (read, tries) = (again, tries + 1);
+    }
+}
+
+/// Describes a difference in one line.
+pub(in crate::commands) fn difference_text(difference: &Difference) -> String {
+    let Difference {
+        property,
+        from,
+        to,
+        applies,
+        note,
+        ..
+    } = difference;
+    let note = note
+        .as_ref()
+        .map(|note| format!("; {note}"))
+        .unwrap_or_default();
+    output::clean(&format!(
+        "{property}: {from} -> {to} (applies {applies}{note})"
+    ))
+}
+
+fn text(
+    Changed {
+        vm,
+        now,
+        at_next_start,
+        not_live,
+        differences,
+    }: &Changed,
+) -> String {
+    let mut text = String::new();
+    if !now.is_empty() {
+        text += &format!("vm {}: changed now: {}\n", vm.name, now.join(", "));
+    }
+    if !at_next_start.is_empty() {
+        let runs = vm.phase == VmPhase::Running.word();
+        let hint = if runs {
+            format!(" (`blixard vm restart {}`)", vm.name)
+        } else {
+            String::new()
+        };
+        text += &format!(
+            "vm {}: changes at its next start{hint}: {}\n",
+            vm.name,
+            at_next_start.join(", ")
+        );
+    }
+    if let Some(reason) = not_live {
+        text += &format!(
+            "not changed in the running guest: {}\n",
+            output::clean(reason)
+        );
+    }
+    for difference in differences {
+        text += &format!("vm {}: {}\n", vm.name, difference_text(difference));
+    }
+    if differences
+        .iter()
+        .any(|difference| difference.property == "ha")
+    {
+        text += &super::text::gap_note(vm);
+    }
+    if text.is_empty() {
+        format!("vm {} has these values already\n", vm.name)
+    } else {
+        text
+    }
+}
+
+/// Renames a vm.
+pub(super) async fn rename(
+    client: &Client,
+    old: &VmName,
+    new: VmName,
+    output: Output,
+) -> anyhow::Result<()> {
+    let mut change = VmChange::default();
+    change.name = Some(new);
+    let text = |vm: &VmView| {
+        format!(
+            "vm {old} is now {}; its host name follows at its next start\n",
+            vm.name
+        )
+    };
+    output.show(&client.change_vm(old, &change).await?, text, super::name_of)
+}

@@ -1,0 +1,229 @@
+//! `blixard vm snapshot` and `blixard vm clone`.
+
+use blixard_api::{BeginOperation, Client, CloneVm, PointsView, SnapshotRestore};
+use blixard_core::{Consistency, Point, Snapshot, SnapshotName, VmName};
+use clap::{Args, Subcommand};
+
+use super::super::operation::jobs::{self, JobArgs};
+use super::arguments::Named;
+use crate::failure::{Exit, Failure};
+use crate::support::confirmation::Confirmation;
+use crate::support::output::{self, Output, Table};
+
+/// Commands of `blixard vm snapshot`.
+#[derive(Debug, Subcommand)]
+pub(in crate::commands) enum Verb {
+    /// Save the disk, the volumes and the UEFI variables of a running or stopped VM on its node.
+    #[command(after_help = "Examples:
+  blixard vm snapshot create db before-upgrade")]
+    Create(SnapshotArgs),
+    /// List the snapshots of a VM.
+    #[command(after_help = "Examples:
+  blixard vm snapshot list db")]
+    List {
+        #[command(flatten)]
+        vm: Named,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// Replace the disk and the volumes of a VM by a snapshot. All its snapshots stay.
+    #[command(after_help = "Examples:
+  blixard vm snapshot restore db before-upgrade               for a stopped VM
+  blixard vm snapshot restore db before-upgrade --restart     for a running one")]
+    Restore {
+        #[command(flatten)]
+        snapshot: SnapshotArgs,
+        /// Shut a running guest down first, and start it again afterwards.
+        #[arg(long)]
+        restart: bool,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+    /// Delete a snapshot, and free the space that no other one needs.
+    #[command(after_help = "Examples:
+  blixard vm snapshot delete db before-upgrade")]
+    Delete {
+        #[command(flatten)]
+        snapshot: SnapshotArgs,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(in crate::commands) struct SnapshotArgs {
+    #[command(flatten)]
+    vm: Named,
+    /// The name of the snapshot.
+    #[arg(value_name = "SNAPSHOT")]
+    snapshot: SnapshotName,
+    #[command(flatten)]
+    job: JobArgs,
+}
+
+/// Arguments of `blixard vm clone`.
+#[derive(Debug, Args)]
+pub(in crate::commands) struct CloneArgs {
+    #[command(flatten)]
+    vm: Named,
+    /// The name of the new VM.
+    #[arg(value_name = "NEW_NAME")]
+    new: VmName,
+    /// Copy this snapshot instead of the present disk.
+    #[arg(long, value_name = "SNAPSHOT")]
+    snapshot: Option<SnapshotName>,
+    #[command(flatten)]
+    job: JobArgs,
+}
+
+pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
+    match verb {
+        Verb::Create(SnapshotArgs {
+            vm: Named { name: vm },
+            snapshot: name,
+            job: args,
+        }) => {
+            let job = client.create_snapshot(&vm, &name).await?;
+            let made = |points: PointsView| {
+                let snapshot = points
+                    .snapshots
+                    .into_iter()
+                    .find(|snapshot| snapshot.point.id == job.job);
+                let details = snapshot
+                    .as_ref()
+                    .map(|snapshot| point_text(&snapshot.point))
+                    .unwrap_or_default();
+                (
+                    snapshot,
+                    format!("vm {vm}: snapshot {name} is complete{details}"),
+                )
+            };
+            args.finish(client, &job, &format!("snapshot {name}"), made)
+                .await
+        }
+        Verb::List { vm, output } => {
+            let names = |snapshots: &Vec<Snapshot>| {
+                snapshots
+                    .iter()
+                    .map(|snapshot| snapshot.name.clone())
+                    .collect()
+            };
+            output.show(
+                &client.points(&vm.name).await?.snapshots,
+                |snapshots| table(snapshots),
+                names,
+            )
+        }
+        Verb::Restore {
+            snapshot:
+                SnapshotArgs {
+                    vm: Named { name: vm },
+                    snapshot: name,
+                    job: args,
+                },
+            restart,
+            confirmation,
+        } => {
+            let age = age_of(client, &vm, &name).await?;
+            confirmation
+                .ask(&format!(
+                    "This takes back what VM {vm} has written in the last {age}. Restore?"
+                ))
+                .await?;
+            let mut request = SnapshotRestore::new(vm.clone(), name.clone());
+            request.restart = restart;
+            let request = BeginOperation::RestoreSnapshot(request);
+            let job = jobs::begin_restore(client, &request).await?;
+            let text = jobs::restored_text(&vm, &format!("snapshot {name}"), restart);
+            args.finish(client, &job, "restore", |_| (None::<()>, text))
+                .await
+        }
+        Verb::Delete {
+            snapshot:
+                SnapshotArgs {
+                    vm: Named { name: vm },
+                    snapshot: name,
+                    job: args,
+                },
+            confirmation,
+        } => {
+            let age = age_of(client, &vm, &name).await?;
+            confirmation
+                .ask(&format!(
+                    "This erases snapshot {name} of VM {vm} ({age} old). Delete?"
+                ))
+                .await?;
+            let job = client.delete_snapshot(&vm, &name).await?;
+            args.finish(client, &job, "deletion", |_| {
+                (None::<()>, format!("vm {vm}: snapshot {name} is deleted"))
+            })
+            .await
+        }
+    }
+}
+
+async fn age_of(client: &Client, vm: &VmName, name: &SnapshotName) -> anyhow::Result<String> {
+    let snapshots = client.points(vm).await?.snapshots;
+    let unknown = || {
+        Failure::new(Exit::NotFound, format!("VM {vm} has no snapshot {name}"))
+            .next_step(format!("see `blixard vm snapshot list {vm}`"))
+    };
+    Ok(output::age(
+        snapshots
+            .iter()
+            .find(|snapshot| snapshot.name == *name)
+            .ok_or_else(unknown)?
+            .point
+            .created_at,
+    ))
+}
+
+/// Describes a new point, as the end of a line.
+pub(in crate::commands) fn point_text(point: &Point) -> String {
+    let state = match point.consistency {
+        Consistency::Crash => {
+            "; no guest agent has flushed the file systems, so it is like a disk after a power loss"
+        }
+        _ => "",
+    };
+    format!(
+        ": {} of data, {} stored{state}",
+        output::bytes(point.data_bytes),
+        output::bytes(point.added_bytes)
+    )
+}
+
+fn table(snapshots: &[Snapshot]) -> String {
+    let mut table = Table::new(&["NAME", "AGE", "GUEST", "DATA", "ADDED"]);
+    for Snapshot { name, point, .. } in snapshots {
+        let (data, added) = (
+            output::bytes(point.data_bytes),
+            output::bytes(point.added_bytes),
+        );
+        table.row([
+            name,
+            &output::age(point.created_at),
+            &point.consistency,
+            &data,
+            &added,
+        ]);
+    }
+    table.render()
+}
+
+pub(super) async fn clone(client: &Client, args: CloneArgs) -> anyhow::Result<()> {
+    let CloneArgs {
+        vm: Named { name: vm },
+        new,
+        snapshot,
+        job: args,
+    } = args;
+    let job = client
+        .clone_vm(&vm, &CloneVm::new(new.clone(), snapshot))
+        .await?;
+    let text = format!(
+        "vm {new} is a copy of {vm}, without published ports; `blixard vm start {new}` starts it"
+    );
+    args.finish(client, &job, "copy", |_| (None::<()>, text))
+        .await
+}

@@ -1,0 +1,105 @@
+//! Signals that a command receives while ssh runs.
+
+use std::convert::Infallible;
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use futures::StreamExt;
+use futures::stream::{BoxStream, SelectAll};
+use nix::sys::signal::{Signal, killpg};
+use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
+use tokio::signal::unix::{SignalKind, signal};
+
+/// Time in which a signal counts only once. `timeout` sends each to the process and to its group.
+const DUPLICATE_TIME: Duration = Duration::from_millis(100);
+
+/// The signals that end a program by default.
+pub(in crate::commands::vm) struct Signals {
+    received: SelectAll<BoxStream<'static, Signal>>,
+    last: Option<(Signal, Instant)>,
+}
+
+impl Signals {
+    /// Catches these signals from now on.
+    pub(in crate::commands::vm) fn listen() -> anyhow::Result<Self> {
+        let hangup = Some(Signal::SIGHUP).filter(|_| !runs_under_nohup());
+        let mut received = SelectAll::new();
+        for kind in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGQUIT]
+            .into_iter()
+            .chain(hangup)
+        {
+            let mut listener =
+                signal(SignalKind::from_raw(kind as i32)).context("listen for signals")?;
+            received.push(
+                futures::stream::poll_fn(move |cx| listener.poll_recv(cx))
+                    .map(move |()| kind)
+                    .boxed(),
+            );
+        }
+        Ok(Self {
+            received,
+            last: None,
+        })
+    }
+
+    /// Waits for a signal. Returns true with it if it is a second Ctrl-C.
+    pub(in crate::commands::vm) async fn next(&mut self) -> (Signal, bool) {
+        loop {
+            let signal = self.received.select_next_some().await;
+            let earlier = self.last.filter(|(earlier, _)| *earlier == signal);
+            // A duplicate does not extend this time, because a key that is held repeats faster.
+            if earlier.is_none_or(|(_, at)| at.elapsed() > DUPLICATE_TIME) {
+                self.last = Some((signal, Instant::now()));
+                return (signal, signal == Signal::SIGINT && earlier.is_some());
+            }
+        }
+    }
+
+    /// Waits for a second Ctrl-C.
+    pub(super) async fn repetition(&mut self) {
+        while !self.next().await.1 {}
+    }
+}
+
+/// Returns true if this process ignores hangups, which is the lowest bit of the mask.
+fn runs_under_nohup() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status
+        .lines()
+        .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & 1 == 1)
+}
+
+/// Stops this command whenever ssh stops itself, as it does for `~` and Ctrl-Z. Only then does the user's shell return.
+pub(super) async fn follow_stops() -> Infallible {
+    if let Ok(mut changes) = signal(SignalKind::child()) {
+        while changes.recv().await.is_some() {
+            if let Ok(WaitStatus::Stopped(_, Signal::SIGTSTP)) =
+                waitid(Id::All, WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG)
+            {
+                let _ = killpg(nix::unistd::getpgrp(), Signal::SIGTSTP);
+            }
+        }
+    }
+    std::future::pending().await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_held_key_counts_as_a_second_ctrl_c() {
+        let key_repeats = futures::stream::iter(0..50).then(async |_| {
+            tokio::time::sleep(DUPLICATE_TIME / 10).await;
+            Signal::SIGINT
+        });
+        let then_another = key_repeats.chain(futures::stream::iter([Signal::SIGTERM]));
+        let mut signals = Signals {
+            received: SelectAll::from_iter([then_another.boxed()]),
+            last: None,
+        };
+        assert_eq!(signals.next().await, (Signal::SIGINT, false));
+        assert_eq!(signals.next().await, (Signal::SIGINT, true));
+    }
+}

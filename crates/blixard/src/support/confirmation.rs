@@ -1,0 +1,56 @@
+//! Asks before a command destroys data. Only a user at a terminal is asked.
+
+use std::io::{self, IsTerminal};
+
+use anyhow::{Context, bail};
+use clap::Args;
+
+use super::output;
+use crate::failure::{Exit, Failure};
+
+/// Flag that skips the question.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct Confirmation {
+    /// Do not ask for confirmation. The command never asks when its input or output is redirected.
+    #[arg(short, long)]
+    yes: bool,
+}
+
+fn has_terminal() -> bool {
+    io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal()
+}
+
+impl Confirmation {
+    /// Like [`Self::ask`], for a fact that only the user can know. So it fails if it cannot ask.
+    pub(crate) async fn require(self, question: &str) -> anyhow::Result<()> {
+        if !self.yes && !has_terminal() {
+            bail!(
+                Failure::usage(output::clean(question))
+                    .next_step("confirm it with --yes; nothing was changed")
+            );
+        }
+        self.ask(question).await
+    }
+
+    /// Returns true if [`Self::ask`] would ask. Otherwise, a command need not find out what it gives up.
+    pub(crate) fn will_ask(self) -> bool {
+        !self.yes && has_terminal()
+    }
+
+    /// Fails when the user is asked and does not agree.
+    pub(crate) async fn ask(self, question: &str) -> anyhow::Result<()> {
+        if !self.will_ask() {
+            return Ok(());
+        }
+        output::note(&format!("{} [y/N]", output::clean(question)));
+        let answer = tokio::task::spawn_blocking(|| io::stdin().lines().next().transpose()).await?;
+        let answer = answer.context("read the answer")?.unwrap_or_default();
+        if !matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+            bail!(Failure::new(
+                Exit::Failure,
+                "cancelled: nothing was changed"
+            ));
+        }
+        Ok(())
+    }
+}

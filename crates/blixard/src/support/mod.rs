@@ -1,0 +1,15 @@
+//! Parts that several commands use: connections, parsers of values, output and progress. None of them knows a command.
+
+pub(crate) mod confirmation;
+pub(crate) mod connect;
+pub(crate) mod contexts;
+pub(crate) mod files;
+pub(crate) mod interrupt;
+pub(crate) mod log;
+pub(crate) mod output;
+pub(crate) mod progress;
+pub(crate) mod secrets;
+pub(crate) mod times;
+pub(crate) mod traces;
+pub(crate) mod usage;
+pub(crate) mod values;

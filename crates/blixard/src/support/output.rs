@@ -1,0 +1,620 @@
+//! Output of all commands: tables, JSON, YAML and names. Only this module writes to standard output and standard error.
+//!
+//! Colours appear only on terminals, and only if `NO_COLOR` is not set. Files and programs get plain text.
+
+mod units;
+
+use std::fmt::Write as _;
+use std::io::{self, ErrorKind, Write};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use anstream::stream::RawStream;
+use anstream::{AutoStream, ColorChoice};
+use anstyle::{AnsiColor, Style};
+use anyhow::Context;
+use blixard_node::without_tickets;
+use clap::{Args, ValueEnum};
+use serde::Serialize;
+
+use crate::failure::{ErrorView, OutputClosed};
+pub(crate) use units::{age, bytes, mebibytes, now, span, unix_ms};
+
+/// Space between two columns.
+const GAP: &str = "  ";
+/// Name of the column whose words are coloured by their meaning: green for good, red for failed.
+pub(crate) const STATE_COLUMN: &str = "STATE";
+/// Style of table heads.
+const BOLD: Style = Style::new().bold();
+
+/// True once a result is shown on a terminal that takes colours. Until then, tables have no colours.
+static IS_COLOURED: AtomicBool = AtomicBool::new(false);
+/// True once the command has written to standard output.
+static HAS_PRINTED: AtomicBool = AtomicBool::new(false);
+/// Width of the terminal in characters; 0 when the result does not go to a terminal.
+static WIDTH: AtomicUsize = AtomicUsize::new(0);
+/// Minimum width of the last column, in characters, when a table is cut to fit.
+const LAST_WIDTH_MIN: usize = 12;
+
+/// Format of a command's result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
+pub(crate) enum OutputFormat {
+    /// A table for people.
+    #[default]
+    Table,
+    /// JSON for programs, with the fields of the control API.
+    Json,
+    /// YAML, with the same content as the JSON.
+    Yaml,
+    /// Only the names or ids, one per line.
+    Name,
+}
+
+/// Flag that selects the format of a result.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub(crate) struct Output {
+    /// Select the output format: a table for people, JSON or YAML for programs, or only names, one per line.
+    #[arg(short = 'o', long = "output", value_name = "FORMAT", value_enum, default_value_t = OutputFormat::Table)]
+    format: OutputFormat,
+}
+
+impl Output {
+    /// Returns the format that the arguments of a command select. Some commands have no such flag.
+    pub(crate) fn of(arguments: &clap::ArgMatches) -> Self {
+        let format = arguments.try_get_one("format").ok().flatten();
+        Self {
+            format: format.copied().unwrap_or_default(),
+        }
+    }
+
+    /// Prints the error that ends a command as text. With JSON or YAML, the error is also the command's result, unless
+    /// it has printed another one.
+    pub(crate) fn show_error(self, error: &ErrorView) {
+        let next_step = error.next_step.as_deref();
+        report(
+            &error.message,
+            next_step.filter(|_| !error.repeats_next_step()),
+        );
+
+        let is_for_programs = matches!(self.format, OutputFormat::Json | OutputFormat::Yaml);
+        if !is_for_programs || HAS_PRINTED.load(Ordering::Relaxed) {
+            return;
+        }
+        let mut result = serde_json::json!({ "error": error });
+        result["error"]["message"] = without_tickets(&error.message).into();
+        // The exit code and standard error still tell of the failure.
+        let _ = self.show(&result, |_| String::new(), |_| Vec::<String>::new());
+    }
+
+    /// Returns true if the result is shown to people.
+    pub(crate) fn is_table(self) -> bool {
+        self.format == OutputFormat::Table
+    }
+
+    /// Prints a result as JSON or YAML, as the text that `table` returns, or as the names that `names` returns.
+    pub(crate) fn show<T: Serialize, N: ToString>(
+        self,
+        result: &T,
+        table: impl FnOnce(&T) -> String,
+        names: impl FnOnce(&T) -> Vec<N>,
+    ) -> anyhow::Result<()> {
+        let text = match self.format {
+            OutputFormat::Table => {
+                let is_coloured = wants_colour(&io::stdout());
+                IS_COLOURED.store(is_coloured, Ordering::Relaxed);
+                let size = rustix::termios::tcgetwinsize(io::stdout());
+                WIDTH.store(
+                    size.map_or(0, |size| usize::from(size.ws_col)),
+                    Ordering::Relaxed,
+                );
+                table(result)
+            }
+            OutputFormat::Json => {
+                serde_json::to_string_pretty(result).context("encode the answer as JSON")? + "\n"
+            }
+            OutputFormat::Yaml => yaml(result)?,
+            OutputFormat::Name => names(result)
+                .iter()
+                .map(|name| clean(&name.to_string()) + "\n")
+                .collect(),
+        };
+        print(text.as_bytes())
+    }
+}
+
+impl Output {
+    /// Prints one result of a stream. Tables and names are printed as by [`Output::show`]. JSON takes one line for each
+    /// result, and YAML one document.
+    pub(crate) fn show_item<T: Serialize, N: ToString>(
+        self,
+        result: &T,
+        line: impl FnOnce(&T) -> String,
+        name: impl FnOnce(&T) -> N,
+    ) -> anyhow::Result<()> {
+        let text = match self.format {
+            OutputFormat::Table => line(result),
+            OutputFormat::Json => {
+                serde_json::to_string(result).context("encode the answer as JSON")? + "\n"
+            }
+            OutputFormat::Yaml => format!("---\n{}", yaml(result)?),
+            OutputFormat::Name => clean(&name(result).to_string()) + "\n",
+        };
+        print(text.as_bytes())
+    }
+}
+
+/// Returns a result as YAML, with the same names and values as its JSON.
+fn yaml(result: &impl Serialize) -> anyhow::Result<String> {
+    // Converts to JSON first, because the contract of the API is defined in JSON: otherwise enums would differ here.
+    let value = serde_json::to_value(result).context("encode the answer")?;
+    serde_saphyr::to_string(&value).context("encode the answer as YAML")
+}
+
+/// Returns true for a terminal that takes colours, unless the user turned them off. `AutoStream` takes every terminal
+/// of a build server for a coloured one, also with `TERM=dumb`; hence the check of `TERM`.
+pub(crate) fn wants_colour(stream: &impl RawStream) -> bool {
+    let is_dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
+    !is_dumb && AutoStream::choice(stream) != ColorChoice::Never
+}
+
+/// Returns a word in a style, or unchanged when `is_coloured` is false.
+fn styled(word: &str, style: Style, is_coloured: bool) -> String {
+    if is_coloured {
+        format!("{style}{word}{style:#}")
+    } else {
+        word.to_owned()
+    }
+}
+
+/// Returns the word of a state in the colour that it has in the column of states.
+pub(crate) fn state(word: &str) -> String {
+    styled(
+        word,
+        style_of_state(word).unwrap_or_default(),
+        IS_COLOURED.load(Ordering::Relaxed),
+    )
+}
+
+/// Returns the colour of a state: green for good, yellow for transitional, red for failed. Other words have none.
+pub(crate) fn style_of_state(state: &str) -> Option<Style> {
+    let colour = match state {
+        "ready" | "running" | "valid" | "ok" => AnsiColor::Green,
+        "failed" | "unreachable" | "failure" => AnsiColor::Red,
+        "pending" | "preparing" | "joining" | "stopping" | "deleting" | "unknown" | "queued"
+        | "paused" | "warning" => AnsiColor::Yellow,
+        _ => return None,
+    };
+    Some(colour.on_default())
+}
+
+/// Writes to standard output.
+///
+/// # Errors
+/// Returns [`OutputClosed`] when the reader has closed the stream.
+pub(crate) fn print(bytes: &[u8]) -> anyhow::Result<()> {
+    HAS_PRINTED.store(true, Ordering::Relaxed);
+    let mut stdout = io::stdout().lock();
+    output_result(stdout.write_all(bytes).and_then(|()| stdout.flush()))
+}
+
+/// Turns a broken pipe into [`OutputClosed`], and adds context to all other errors.
+pub(crate) fn output_result(result: io::Result<()>) -> anyhow::Result<()> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(OutputClosed.into()),
+        result => result.context("write to standard output"),
+    }
+}
+
+/// Writes a note to standard error, without tickets. Ignores failures, as there is no other place to report them.
+pub(crate) fn note(text: &str) {
+    let _ = writeln!(io::stderr().lock(), "{}", without_tickets(text));
+}
+
+/// Prints an error and the next step to standard error, as text.
+pub(crate) fn report(error: &dyn std::fmt::Display, next_step: Option<&str>) {
+    let is_coloured = wants_colour(&io::stderr());
+    let label = |word, colour: AnsiColor| styled(word, colour.on_default().bold(), is_coloured);
+    note(&format!(
+        "{} {}",
+        label("error:", AnsiColor::Red),
+        clean(&format!("{error:#}"))
+    ));
+    if let Some(next_step) = next_step {
+        note(&format!("{}  {next_step}", label("next:", AnsiColor::Cyan)));
+    }
+}
+
+/// Escapes control characters and characters that change the direction of text. So text from other sources cannot move
+/// the cursor or reorder what the user reads.
+pub(crate) fn clean(text: &str) -> String {
+    let is_harmful = |c: char| {
+        c.is_control()
+            || matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+    };
+    let mut cleaned = String::with_capacity(text.len());
+    for c in text.chars() {
+        if is_harmful(c) {
+            cleaned.extend(c.escape_default());
+        } else {
+            cleaned.push(c);
+        }
+    }
+    cleaned
+}
+
+/// Table with aligned columns.
+#[derive(Debug)]
+pub(crate) struct Table {
+    rows: Vec<Vec<String>>,
+    has_head: bool,
+    dropped_first: &'static [&'static str],
+}
+
+impl Table {
+    /// Creates a table with a head.
+    pub(crate) fn new(head: &[&str]) -> Self {
+        Self {
+            rows: vec![head.iter().map(ToString::to_string).collect()],
+            has_head: true,
+            dropped_first: &[],
+        }
+    }
+
+    /// Creates a table of names and values, without a head.
+    pub(crate) fn of_pairs() -> Self {
+        Self {
+            rows: Vec::new(),
+            has_head: false,
+            dropped_first: &[],
+        }
+    }
+
+    /// Sets the columns to drop when the terminal is too narrow for all. They are dropped in this order.
+    pub(crate) fn may_drop(&mut self, columns: &'static [&'static str]) {
+        self.dropped_first = columns;
+    }
+
+    /// Adds a row. Cells may contain text from other sources: control characters are escaped. An empty cell shows as
+    /// `-`.
+    pub(crate) fn row<const N: usize>(&mut self, cells: [&dyn std::fmt::Display; N]) {
+        let cell = |cell: &&dyn std::fmt::Display| match clean(&cell.to_string()) {
+            text if text.is_empty() => "-".to_owned(),
+            text => text,
+        };
+        self.rows.push(cells.iter().map(cell).collect());
+    }
+
+    /// Removes a column.
+    pub(crate) fn remove(&mut self, column: &str) {
+        if let Some(position) = self
+            .rows
+            .first()
+            .and_then(|head| head.iter().position(|name| name == column))
+        {
+            self.rows
+                .iter_mut()
+                .for_each(|row| drop(row.remove(position)));
+        }
+    }
+
+    /// Returns the table as text, cut to the width of the terminal.
+    pub(crate) fn render(&self) -> String {
+        let width_max = match WIDTH.load(Ordering::Relaxed) {
+            0 => usize::MAX,
+            width => width,
+        };
+        self.fitted(width_max)
+            .render_with(IS_COLOURED.load(Ordering::Relaxed))
+    }
+
+    /// Returns the rows, beginning with the head, and the columns that may be dropped. For callers with a layout of
+    /// their own.
+    pub(crate) fn into_cells(self) -> (Vec<Vec<String>>, &'static [&'static str]) {
+        (self.rows, self.dropped_first)
+    }
+
+    fn widths(&self) -> Vec<usize> {
+        let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
+        let width = |column: usize| {
+            self.rows
+                .iter()
+                .filter_map(|row| row.get(column))
+                .map(|cell| cell.chars().count())
+                .max()
+        };
+        (0..columns)
+            .map(|column| width(column).unwrap_or(0))
+            .collect()
+    }
+
+    /// Returns a copy that fits this width: without the columns that may be dropped, and with the last column cut.
+    fn fitted(&self, width_max: usize) -> Self {
+        let (mut rows, has_head, dropped_first) =
+            (self.rows.clone(), self.has_head, self.dropped_first);
+        let total = |rows: &Vec<Vec<String>>| {
+            let widths = Self {
+                rows: rows.clone(),
+                has_head,
+                dropped_first,
+            }
+            .widths();
+            widths.iter().sum::<usize>() + GAP.len() * widths.len().saturating_sub(1)
+        };
+        for name in self.dropped_first {
+            let column = rows
+                .first()
+                .and_then(|head| head.iter().position(|cell| cell == name));
+            if let Some(column) = column.filter(|_| total(&rows) > width_max) {
+                rows.iter_mut().for_each(|row| drop(row.remove(column)));
+            }
+        }
+        let over = total(&rows).saturating_sub(width_max);
+        let widths = Self {
+            rows: rows.clone(),
+            has_head,
+            dropped_first,
+        }
+        .widths();
+        if let Some(last) = widths.last().filter(|_| over > 0) {
+            // A shorter column would be useless. The terminal wraps the line then.
+            let width = last.saturating_sub(over).max(LAST_WIDTH_MIN);
+            for cell in rows
+                .iter_mut()
+                .filter(|row| row.len() == widths.len())
+                .filter_map(|row| row.last_mut())
+            {
+                if cell.chars().count() > width {
+                    *cell = cell.chars().take(width - 1).chain(['…']).collect();
+                }
+            }
+        }
+        Self {
+            rows,
+            has_head,
+            dropped_first,
+        }
+    }
+
+    fn render_with(&self, is_coloured: bool) -> String {
+        let widths = self.widths();
+        let style = |row: usize, column: usize, cell: &str| match row {
+            0 if self.has_head => Some(BOLD),
+            _ if self.has_head
+                && self.rows[0]
+                    .get(column)
+                    .is_some_and(|head| head == STATE_COLUMN) =>
+            {
+                style_of_state(cell)
+            }
+            _ => None,
+        };
+        let mut text = String::new();
+        for (at, row) in self.rows.iter().enumerate() {
+            for (column, (cell, width)) in row.iter().zip(&widths).enumerate() {
+                match style(at, column, cell) {
+                    Some(style) => text.push_str(&styled(cell, style, is_coloured)),
+                    None => text.push_str(cell),
+                }
+                // The last cell gets no padding, so that no line ends with blanks.
+                if column + 1 < row.len() {
+                    let blanks = width - cell.chars().count();
+                    write!(text, "{:blanks$}{GAP}", "").expect("writing to a string does not fail");
+                }
+            }
+            text.push('\n');
+        }
+        text
+    }
+}
+
+/// Joins a list for one cell.
+pub(crate) fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
+    items
+        .into_iter()
+        .map(|item| item.to_string())
+        .collect::<Vec<_>>()
+        .join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use blixard_core::UnixMs;
+
+    use super::*;
+
+    #[test]
+    fn columns_are_aligned() {
+        let mut table = Table::new(&["NAME", "STATE"]);
+        table.row([&"a", &"running"]);
+        table.row([&"größer", &""]);
+        assert_eq!(
+            table.render(),
+            "NAME    STATE\na       running\ngrößer  -\n"
+        );
+        assert_eq!(Table::of_pairs().render(), "");
+    }
+
+    #[test]
+    fn narrow_terminals_drop_columns_and_cut_the_last() {
+        let mut table = Table::new(&["NODE", "ADDRESS", "STATE", "WHY"]);
+        table.may_drop(&["ADDRESS"]);
+        table.row([
+            &"1",
+            &"10.0.0.1:7001",
+            &"ready",
+            &"it is all as it should be",
+        ]);
+        let fitted = |width| table.fitted(width).render_with(false);
+        assert_eq!(
+            fitted(usize::MAX),
+            table.render(),
+            "without a terminal, the table is complete"
+        );
+        assert_eq!(fitted(53), table.render(), "the table fits exactly");
+        assert_eq!(
+            fitted(52),
+            "NODE  STATE  WHY\n1     ready  it is all as it should be\n"
+        );
+        assert_eq!(
+            fitted(30),
+            "NODE  STATE  WHY\n1     ready  it is all as it …\n"
+        );
+        assert_eq!(
+            fitted(5),
+            "NODE  STATE  WHY\n1     ready  it is all a…\n",
+            "the last column keeps its minimum width"
+        );
+    }
+
+    #[test]
+    fn states_are_coloured_without_changing_the_alignment() {
+        let mut table = Table::new(&["NAME", "STATE", "AGE"]);
+        table.row([&"running", &"failed", &"1d"]);
+        table.row([&"b", &"stopped", &"2d"]);
+        let (plain, coloured) = (table.render_with(false), table.render_with(true));
+        assert_eq!(
+            plain,
+            "NAME     STATE    AGE\nrunning  failed   1d\nb        stopped  2d\n"
+        );
+        assert_eq!(anstream::adapter::strip_str(&coloured).to_string(), plain);
+        assert!(
+            coloured.contains("\nrunning  \x1b[31mfailed\x1b[0m   1d\nb        stopped  2d\n"),
+            "{coloured:?}"
+        );
+        assert_eq!(table.render(), plain, "no colours without a known terminal");
+    }
+
+    /// Parses our YAML with another library, and returns it as JSON.
+    fn read_back(text: &str) -> serde_json::Value {
+        fn value(node: &yaml_rust2::Yaml) -> serde_json::Value {
+            use yaml_rust2::Yaml;
+            match node {
+                Yaml::Null => serde_json::Value::Null,
+                Yaml::Boolean(flag) => (*flag).into(),
+                Yaml::Integer(number) => (*number).into(),
+                Yaml::Real(number) => number.parse::<f64>().expect("a number").into(),
+                Yaml::String(text) => text.as_str().into(),
+                Yaml::Array(items) => items.iter().map(value).collect(),
+                Yaml::Hash(pairs) => {
+                    let pair = |(key, item): (&Yaml, &Yaml)| {
+                        (key.as_str().expect("a name").to_owned(), value(item))
+                    };
+                    serde_json::Value::Object(pairs.iter().map(pair).collect())
+                }
+                other => panic!("JSON has no {other:?}"),
+            }
+        }
+        let documents = yaml_rust2::YamlLoader::load_from_str(text)
+            .unwrap_or_else(|error| panic!("{error}: {text}"));
+        assert_eq!(documents.len(), 1, "{text}");
+        value(&documents[0])
+    }
+
+    #[test]
+    fn yaml_has_the_values_of_the_json() {
+        // Texts that YAML would read as another type or as syntax if they were not quoted.
+        let tricky = [
+            "",
+            " ",
+            "no",
+            "Yes",
+            "on",
+            "off",
+            "true",
+            "null",
+            "~",
+            "-",
+            "- a",
+            "0",
+            "007",
+            "0x1f",
+            "1e3",
+            "1_000",
+            ".5",
+            ".inf",
+            "1:30",
+            "2024-01-01",
+            "a: b",
+            "a #b",
+            "#",
+            "key:",
+            "? x",
+            "[a",
+            "{a",
+            "*a",
+            "&a",
+            "!a",
+            "%a",
+            "@a",
+            "`a",
+            "'",
+            "\"",
+            "\\",
+            "a\nb",
+            "a\n",
+            "\n",
+            "\ttab",
+            "tail ",
+            "\u{1b}[31m",
+            "\u{202e}",
+            "größer",
+            "<<",
+            "=",
+            "0202020202020202020202020202020202020202020202020202020202020202",
+            "|",
+            ">",
+            "--- x",
+            "...",
+        ];
+        let value = serde_json::json!({
+            "texts": tricky.as_slice(),
+            "keys": tricky.iter().map(|key| ((*key).to_owned(), 1.into())).collect::<serde_json::Map<_, _>>(),
+            "numbers": [0, -1, u64::from(u32::MAX), i64::MAX],
+            "others": [null, true, false, [], {}, [[]], [{}], [[1, [2]], {"a": {"b": []}}]],
+        });
+        assert_eq!(read_back(&yaml(&value).expect("it can be encoded")), value);
+    }
+
+    #[test]
+    fn control_characters_are_escaped() {
+        let mut table = Table::of_pairs();
+        table.row([&"a\x1b[2Jb\r\n\u{9b}1m\u{202e}c\u{7f}"]);
+        let text = table.render();
+        assert!(
+            text.trim_end_matches('\n')
+                .chars()
+                .all(|c| !c.is_control() && c != '\u{202e}'),
+            "{text:?}"
+        );
+        assert!(text.contains("a\\u{1b}[2Jb\\r\\n"), "{text}");
+        assert_eq!(clean("plain äöü – text"), "plain äöü – text");
+    }
+
+    #[test]
+    fn time_spans_and_sizes_use_suitable_units() {
+        let spans = [
+            (0, "0ms"),
+            (999, "999ms"),
+            (59_999, "59s"),
+            (180_000, "3m"),
+            (7_200_000, "2h"),
+            (172_800_000, "2d"),
+        ];
+        for (ms, text) in spans {
+            assert_eq!(span(ms), text);
+        }
+        let sizes = [
+            (0, "0 B"),
+            (1023, "1023 B"),
+            (1536, "1.5 KiB"),
+            (1 << 20, "1 MiB"),
+            (10 << 30, "10 GiB"),
+            (5 << 40, "5120 GiB"),
+        ];
+        for (size, text) in sizes {
+            assert_eq!(bytes(size), text);
+        }
+        assert_eq!(mebibytes(512), "512 MiB");
+        assert_eq!(mebibytes(1536), "1.5 GiB");
+        assert_eq!(age(UnixMs(u64::MAX)), "0s", "a clock ahead of ours");
+    }
+}
