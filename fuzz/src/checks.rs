@@ -487,7 +487,8 @@ pub(crate) fn disk(input: &[u8], _: &[u8]) -> CheckResult {
     ensure(features >> 5 == 0, "it needs unknown features")?;
     let cluster = 1_u64 << big_endian(input, 20, 4)?.min(63);
     let entry_bytes = if features & 0b1_0000 == 0 { 8 } else { 16 };
-    let (disk_bytes, l1) = (big_endian(input, 24, 8)?, big_endian(input, 40, 8)?);
+    let disk_bytes = big_endian(input, 24, 8)?;
+    let l1 = big_endian(input, 40, 8)?;
     let mapped_by_one = u128::from(cluster) * u128::from(cluster / entry_bytes);
     ensure(
         mapped_by_one * u128::from(big_endian(input, 36, 4)?) >= u128::from(disk_bytes),

@@ -111,7 +111,8 @@ pub(crate) fn states() -> Examples {
     );
     let whole = State::decode(&golden(folder.as_ref()))
         .expect("the golden state is read by the version that wrote it");
-    let (audit, history) = (&whole.audit, &whole.history);
+    let audit = &whole.audit;
+    let history = &whole.history;
     let listed: Vec<_> = history.events.iter().cloned().collect();
     let kept: Vec<_> = audit.entries.iter().cloned().collect();
     let empty = State::default;
@@ -444,10 +445,8 @@ pub(crate) fn neighbours() -> Examples {
     };
     // This text is the key whose bytes are all 6. The host name also contains the port.
     let key = "aydambqg".repeat(6) + "ayda";
-    let (node, host) = (
-        name(&[&key, "_blixard", "_udp", "local"]),
-        name(&[&format!("{key}-7001"), "local"]),
-    );
+    let node = name(&[&key, "_blixard", "_udp", "local"]);
+    let host = name(&[&format!("{key}-7001"), "local"]);
     let question = [
         head(0, [1, 0, 0, 0]),
         name(&["_blixard", "_udp", "local"]),
@@ -502,10 +501,8 @@ pub(crate) fn join_requests() -> Examples {
 pub(crate) fn join_answers() -> Examples {
     let members = vec![(NodeId(1), peer()), (NodeId(300), peer())];
     let cluster = ClusterId([3; 32]);
-    let (unseen, seen) = (
-        None::<SocketAddr>,
-        Some(SocketAddr::from(([198, 18, 0, 4], 7001))),
-    );
+    let unseen = None::<SocketAddr>;
+    let seen = Some(SocketAddr::from(([198, 18, 0, 4], 7001)));
     named([
         (
             "admitted",
@@ -539,7 +536,8 @@ pub(crate) fn raft_appends() -> Examples {
         ]
         .concat()
     };
-    let (vote, last) = (((3_u64, Some(1_u64)), true), Some((3_u64, 62_u64)));
+    let vote = ((3_u64, Some(1_u64)), true);
+    let last = Some((3_u64, 62_u64));
     let blank = zstd(postcard(&vec![((3_u64, 63_u64), 0_u8)]));
     let command = zstd(postcard(&vec![(
         (3_u64, 64_u64),
@@ -579,10 +577,8 @@ pub(crate) fn raft_streams() -> Examples {
     );
     let snapshot = (3_u8, vote, (Some(log_id), no_membership, "1"), 5_u64);
     let untraced = None::<([u8; 16], [u8; 8])>;
-    let (propose, again) = (
-        frame(&postcard(&(5_u8, &command, trace))),
-        frame(&postcard(&(5_u8, &command, untraced))),
-    );
+    let propose = frame(&postcard(&(5_u8, &command, trace)));
+    let again = frame(&postcard(&(5_u8, &command, untraced)));
     named([
         ("append_blank", append(0, &postcard(&entries.0))),
         ("append_command", append(0, &postcard(&entries.1))),
@@ -1206,7 +1202,8 @@ pub(crate) fn disk_clients() -> Examples {
     };
     // The name is empty, and the only requested information is the block sizes.
     let go = option(7, &[0, 0, 0, 0, 0, 1, 0, 3]);
-    let (read, leave) = (request(0, 4096, 512), request(2, 0, 0));
+    let read = request(0, 4096, 512);
+    let leave = request(2, 0, 0);
     named([
         ("go", [&FLAGS[..], &go, &read, &leave].concat()),
         (

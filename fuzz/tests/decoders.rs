@@ -112,7 +112,8 @@ fn requests_with_content_have_an_example() {
         .into_iter()
         .map(|(_, bytes)| String::from_utf8_lossy(&bytes).into_owned())
         .collect();
-    let (mut missing, document) = (vec![], blixard_node::api::openapi());
+    let mut missing = vec![];
+    let document = blixard_node::api::openapi();
     for (path, methods) in document["paths"].as_object().unwrap() {
         for (method, operation) in methods.as_object().unwrap() {
             let parameters = operation["parameters"].as_array().unwrap();
@@ -131,8 +132,8 @@ fn requests_with_content_have_an_example() {
                     .next()
                     .map(|word| word.split_once('?').unwrap_or((word, "")))
                     .unwrap();
-                let (asked, path): (Vec<&str>, Vec<&str>) =
-                    (asked.split('/').collect(), path.split('/').collect());
+                let asked: Vec<&str> = asked.split('/').collect();
+                let path: Vec<&str> = path.split('/').collect();
                 is_method
                     && has_query != query.is_empty()
                     && asked.len() == path.len()

@@ -247,7 +247,8 @@ fn saved_inputs(output_text: &str) -> String {
     let shown = paths.map(|path| match fs::read(path) {
         Ok(input) => {
             let digits: String = input.iter().map(|byte| format!("{byte:02x}")).collect();
-            let (bytes, text) = (input.len(), input.escape_ascii());
+            let bytes = input.len();
+            let text = input.escape_ascii();
             format!("Saved as {path}, {bytes} bytes: {text}\nIn hexadecimal, for `xxd -r -p`: {digits}\n")
         }
         Err(error) => format!("Cannot read {path}: {error}\n"),

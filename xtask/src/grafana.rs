@@ -59,7 +59,8 @@ struct Grid {
 impl Grid {
     fn add(&mut self, mut panel: Value, width: u32, height: u32) {
         if self.x + width > COLUMNS {
-            (self.x, self.y) = (0, self.y + HEIGHT);
+            self.x = 0;
+            self.y += HEIGHT;
         }
         panel["id"] = json!(self.panels.len() + 1);
         panel["gridPos"] = json!({ "x": self.x, "y": self.y, "w": width, "h": height });
@@ -73,7 +74,8 @@ impl Grid {
             COLUMNS,
             1,
         );
-        (self.x, self.y) = (0, self.y + 1);
+        self.x = 0;
+        self.y += 1;
     }
 }
 
@@ -136,7 +138,8 @@ fn graph(name: &str, kind: &str, labels: &[&str]) -> Value {
 fn dashboard() -> Result<String> {
     let list =
         fs::read_to_string(workspace_root().join(LIST)).with_context(|| format!("read {LIST}"))?;
-    let (mut grid, mut heading) = (Grid::default(), None);
+    let mut grid = Grid::default();
+    let mut heading = None;
     grid.row("Cluster");
     for (title, query, legend) in OVERVIEW {
         let mut stat = panel(
@@ -203,7 +206,8 @@ mod tests {
             read(DASHBOARD) == dashboard().unwrap(),
             "{DASHBOARD} is outdated: run `cargo xtask grafana`"
         );
-        let (list, dashboard) = (read(LIST), read(DASHBOARD));
+        let list = read(LIST);
+        let dashboard = read(DASHBOARD);
         let names = list
             .lines()
             .filter_map(|line| line.strip_prefix("| `")?.split('`').next());

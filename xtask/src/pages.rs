@@ -10,8 +10,10 @@ const LOCK: &str = "package-lock.json";
 /// Installs the tools below `target/` if necessary, and runs them.
 pub fn run() -> Result<()> {
     setup::install_missing(&[setup::Tool::Npm])?;
-    let (root, folder) = (workspace_root(), workspace_root().join("target/pages"));
-    let (source, installed) = (root.join("crates/blixard-ui"), folder.join("installed"));
+    let root = workspace_root();
+    let folder = workspace_root().join("target/pages");
+    let source = root.join("crates/blixard-ui");
+    let installed = folder.join("installed");
     let tool = |program: &str, arguments: &[&str]| {
         let status = Command::new(program)
             .args(arguments)

@@ -54,10 +54,8 @@ pub fn run() -> Result<()> {
 /// Installs schemathesis in a virtual environment below target/, with pinned versions, and returns its path.
 fn schemathesis() -> Result<PathBuf> {
     let dir = workspace_root().join("target/schemathesis");
-    let (requirements, installed) = (
-        workspace_root().join("xtask/schema/requirements.txt"),
-        dir.join("installed.txt"),
-    );
+    let requirements = workspace_root().join("xtask/schema/requirements.txt");
+    let installed = dir.join("installed.txt");
     let program = dir.join("bin/schemathesis");
     let text = fs::read_to_string(&requirements)
         .with_context(|| format!("read {}", requirements.display()))?;

@@ -7,6 +7,8 @@
 
 #[path = "tidy/protocols.rs"]
 mod protocols;
+#[path = "tidy/tuples.rs"]
+mod tuples;
 #[path = "tidy/vocabulary.rs"]
 mod vocabulary;
 

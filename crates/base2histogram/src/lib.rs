@@ -37,7 +37,8 @@ impl<T> Histogram<T> {
     pub fn percentile_stats(&self) -> PercentileStats {
         let samples = self.0.iter().copied().fold(0, u64::saturating_add);
         let at = |per_mille: u128| {
-            let (rank, mut counted) = ((u128::from(samples) * per_mille).div_ceil(1000), 0);
+            let rank = (u128::from(samples) * per_mille).div_ceil(1000);
+            let mut counted = 0;
             let bits = self.0.iter().position(|count| {
                 counted += u128::from(*count);
                 counted >= rank

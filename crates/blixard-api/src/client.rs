@@ -340,7 +340,8 @@ impl Client {
                 .await
                 .unwrap_or_else(|_| Err(late()))
         };
-        let (mut tries, mut interrupted) = (0, None);
+        let mut tries = 0;
+        let mut interrupted = None;
         loop {
             tries += 1;
             match self.retry_while_busy(in_time).await {

@@ -71,7 +71,8 @@ impl FileOffer {
         file: &File,
     ) -> io::Result<UnixStream> {
         let stream = loop {
-            let (mut stream, mut secret) = (listener.accept().await?.0, [0; 16]);
+            let mut stream = listener.accept().await?.0;
+            let mut secret = [0; 16];
             let read = timeout(MESSAGE_TIMEOUT, stream.read_exact(&mut secret)).await;
             // Hashes are compared in constant time.
             if matches!(read, Ok(Ok(_))) && blake3::hash(&secret) == blake3::hash(&self.secret.0) {
@@ -80,10 +81,8 @@ impl FileOffer {
         };
 
         let send = || {
-            let (descriptors, mut space) = (
-                [file.as_fd()],
-                [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))],
-            );
+            let descriptors = [file.as_fd()];
+            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
             let mut control = SendAncillaryBuffer::new(&mut space);
             control.push(SendAncillaryMessage::ScmRights(&descriptors));
             Ok(rustix::net::sendmsg(
@@ -106,10 +105,8 @@ impl FileOffer {
             let mut stream = UnixStream::connect(self.address()).await?;
             stream.write_all(&self.secret.0).await?;
             let receive = || {
-                let (mut byte, mut space) = (
-                    [0],
-                    [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))],
-                );
+                let mut byte = [0];
+                let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
                 let mut control = RecvAncillaryBuffer::new(&mut space);
                 rustix::net::recvmsg(
                     &stream,
@@ -202,10 +199,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_device_is_refused() {
-        let ((offer, listener), device) = (
-            FileOffer::listen().unwrap(),
-            File::open("/dev/zero").unwrap(),
-        );
+        let (offer, listener) = FileOffer::listen().unwrap();
+        let device = File::open("/dev/zero").unwrap();
         let (_, taken) = tokio::join!(offer.give(&listener, &device), offer.take());
         assert_eq!(
             taken.unwrap_err().to_string(),

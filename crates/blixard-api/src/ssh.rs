@@ -150,7 +150,8 @@ impl Key {
         .concat();
         let padding = section.len().next_multiple_of(8) - section.len();
         section.extend((1..).take(padding));
-        let (cipher, count) = (strings(&[b"none", b"none", b""]), 1_u32.to_be_bytes());
+        let cipher = strings(&[b"none", b"none", b""]);
+        let count = 1_u32.to_be_bytes();
         let file = [
             &b"openssh-key-v1\0"[..],
             &cipher,
@@ -171,7 +172,8 @@ impl Key {
             .iter()
             .flat_map(|name| strings(&[name.as_bytes(), b""]))
             .collect();
-        let (serial, begin_s) = (0_u64.to_be_bytes(), 0_u64.to_be_bytes());
+        let serial = 0_u64.to_be_bytes();
+        let begin_s = 0_u64.to_be_bytes();
         let mut content = [
             &strings(&[CERTIFICATE_TYPE.as_bytes(), &nonce])[..],
             &key.fields(),
@@ -216,7 +218,8 @@ mod tests {
 
     #[test]
     fn openssh_reads_the_keys_and_verifies_the_certificate() {
-        let (authority, key) = (Key::of_authority(b"secret"), Key::of_client(b"secret"));
+        let authority = Key::of_authority(b"secret");
+        let key = Key::of_client(b"secret");
         assert_eq!(
             keygen("-y", &key.private_file()).unwrap().parse(),
             Ok(key.public_key())
@@ -256,7 +259,8 @@ mod tests {
     fn only_complete_keys_of_the_curve_are_read() {
         let key = Key::of_client(b"secret").public_key();
         assert_eq!(format!("{key} ada@laptop\r\n").parse(), Ok(key));
-        let (blob, mut off_curve) = (key.blob(), key.blob());
+        let blob = key.blob();
+        let mut off_curve = key.blob();
         *off_curve.last_mut().unwrap() ^= 1;
         let damaged = [&blob[1..], &blob[..9], &off_curve]
             .map(|blob| format!("{KEY_TYPE} {}", BASE64.encode(blob)));

@@ -314,7 +314,8 @@ mod tests {
     #[test]
     fn a_ticket_is_saved_privately_and_found_by_its_cluster() {
         let (_dir, state) = state();
-        let (ours, other) = (ClusterId([1; 32]), ClusterId([2; 32]));
+        let ours = ClusterId([1; 32]);
+        let other = ClusterId([2; 32]);
         assert_eq!(state.local_ticket(ours), None);
         assert_eq!(state.known_peers(), []);
         let ticket = |cluster, byte| Ticket {

@@ -395,21 +395,25 @@ fn yes() -> bool {
 impl From<CreateVm> for VmDefinition {
     fn from(request: CreateVm) -> Self {
         let mut definition = Self::new(request.name, request.image);
-        (definition.vcpus, definition.memory) = (request.vcpus, Mebibytes(request.memory_mib));
+        definition.vcpus = request.vcpus;
+        definition.memory = Mebibytes(request.memory_mib);
         if let Some(mib) = request.disk_mib {
             definition.set_disk_size(Mebibytes(mib));
         }
         definition.publish(&request.publish);
-        (definition.restart, definition.lazy) = (request.restart, request.lazy);
+        definition.restart = request.restart;
+        definition.lazy = request.lazy;
 
         let first_boot = &mut definition.first_boot;
-        (first_boot.user_data, first_boot.ssh_keys) =
-            (request.seed.user_data, request.seed.ssh_keys);
+        first_boot.user_data = request.seed.user_data;
+        first_boot.ssh_keys = request.seed.ssh_keys;
         first_boot.files = request.config_files;
 
         let placement = &mut definition.placement;
-        (placement.node, placement.require) = (request.node, request.require);
-        (placement.anti_affinity, placement.strategy) = (request.anti_affinity, request.strategy);
+        placement.node = request.node;
+        placement.require = request.require;
+        placement.anti_affinity = request.anti_affinity;
+        placement.strategy = request.strategy;
         definition
     }
 }

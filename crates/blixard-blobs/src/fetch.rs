@@ -62,7 +62,8 @@ impl Images {
         let mut seen = BTreeSet::new();
         parts.retain(|part| seen.insert(part.hash));
         let mut present_before = Vec::new();
-        let (mut bytes_total, mut bytes_done) = (0u64, 0u64);
+        let mut bytes_total = 0u64;
+        let mut bytes_done = 0u64;
         for part in &parts {
             if part.bytes == 0 {
                 return Err(FetchError::EmptyPart(part.hash));
@@ -368,7 +369,8 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn reading_present_content_does_not_interrupt_the_fetch() {
-        let (complete, empty) = (TestNode::start().await, TestNode::start().await);
+        let complete = TestNode::start().await;
+        let empty = TestNode::start().await;
         let blob = complete.import(&vec![0_u8; 8 << 20]).await;
         let part = Part {
             hash: blob.hash,

@@ -55,24 +55,25 @@ impl Images {
         mut local: Local,
         progress: &watch::Sender<Progress>,
     ) -> Result<Local, FetchError> {
-        let (hash, bytes) = (local.blob.hash, local.blob.bytes);
+        let hash = local.blob.hash;
+        let bytes = local.blob.bytes;
         let present = self.present(hash).ranges;
         local.ranges = &local.ranges - &present;
         if local.ranges.is_empty() {
             return Ok(local);
         }
-        let (tree, data) = (
-            self.inner.store.tree_path(hash),
-            self.inner.store.data_path(hash),
-        );
+        let tree = self.inner.store.tree_path(hash);
+        let data = self.inner.store.data_path(hash);
         let mut writer = Writer::new(&self.inner.store, local.blob);
         let (sender, mut batches) = mpsc::channel(BATCHES);
         let search = blocking(move || {
             // These files do not exist while no content of the blob is present.
-            let (tree, data, reader) =
-                (File::open(tree).ok(), File::open(data).ok(), local.reader());
+            let tree = File::open(tree).ok();
+            let data = File::open(data).ok();
+            let reader = local.reader();
             let unproven = local.ranges.clone();
-            let (batch, bad) = (Batch::default(), Vec::new());
+            let batch = Batch::default();
+            let bad = Vec::new();
             let mut search = Search {
                 reader,
                 tree,
@@ -210,9 +211,8 @@ impl Search<'_> {
     /// after a write.
     fn complete(&mut self, at: Subtree, digest: Digest) -> Option<()> {
         let blob_bytes = self.reader.blob_bytes();
-        let (range, place) = (at.ranges(), |byte: u64| {
-            usize::try_from(byte - at.start).unwrap_or(usize::MAX)
-        });
+        let range = at.ranges();
+        let place = |byte: u64| usize::try_from(byte - at.start).unwrap_or(usize::MAX);
         let mut content = vec![0; place(at.end)];
         let mut filled = 0;
         while let Some(Ok(read @ 1..)) = self
@@ -250,7 +250,8 @@ impl Search<'_> {
         if at.bytes() <= BLOCK_BYTES {
             return self.prove_block(at, digest);
         }
-        let (mut pairs, mut blocks) = (Vec::new(), Vec::new());
+        let mut pairs = Vec::new();
+        let mut blocks = Vec::new();
         match self.hash_subtree(at, &mut pairs, &mut blocks) {
             // Damaged chunks are in `bad` now. The others are proven once the damaged ones have been fetched.
             None => return Some(()),
@@ -311,11 +312,10 @@ impl Search<'_> {
         let place = pairs.len();
         pairs.push(at.pair([0; 32], [0; 32]));
         // Visit both children, so that all damaged chunks are found at once.
-        let (of_left, of_right) = (
-            self.hash_subtree(left, pairs, blocks),
-            self.hash_subtree(right, pairs, blocks),
-        );
-        let (of_left, of_right) = (of_left?, of_right?);
+        let of_left = self.hash_subtree(left, pairs, blocks);
+        let of_right = self.hash_subtree(right, pairs, blocks);
+        let of_left = of_left?;
+        let of_right = of_right?;
         pairs[place] = at.pair(of_left, of_right);
         Some(at.merge(&of_left, &of_right))
     }

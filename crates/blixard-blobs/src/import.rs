@@ -108,10 +108,8 @@ impl Images {
         copy: Option<Temp>,
         is_cut: bool,
     ) -> Result<ImportedBlob, ImportError> {
-        let ((to_writer, unwritten), (to_hasher, unhashed)) = (
-            mpsc::channel(WAITING_BATCHES),
-            mpsc::channel(WAITING_BATCHES),
-        );
+        let (to_writer, unwritten) = mpsc::channel(WAITING_BATCHES);
+        let (to_hasher, unhashed) = mpsc::channel(WAITING_BATCHES);
         let [store, of_writer, of_hasher] = [(); 3].map(|()| self.inner.store.clone());
         let (written, hashed, pumped) = tokio::join!(
             blocking(move || match copy {
@@ -146,7 +144,8 @@ impl Images {
         let send = async |batch: Option<Bytes>| {
             senders[0].send(batch.clone()).await.is_ok() && senders[1].send(batch).await.is_ok()
         };
-        let (mut bytes, mut batch) = (std::pin::pin!(bytes), BytesMut::new());
+        let mut bytes = std::pin::pin!(bytes);
+        let mut batch = BytesMut::new();
         let mut length = 0u64;
         let mut checked = 0;
         while let Some(chunk) = bytes.next().await {
@@ -268,10 +267,8 @@ struct Hashed {
 fn hash(store: &Store, batches: Batches, is_cut: bool) -> io::Result<Option<Hashed>> {
     // The shape of the tree depends on the length, so the hashes of the groups wait in a file.
     let groups = store.temp();
-    let (mut leaves, mut indexer) = (
-        BufWriter::new(File::create(groups.path())?),
-        Indexer::default(),
-    );
+    let mut leaves = BufWriter::new(File::create(groups.path())?);
+    let mut indexer = Indexer::default();
     let length = batches.each(|start, batch| {
         if is_cut {
             indexer.push(&batch);

@@ -152,8 +152,10 @@ impl Images {
             Store::open(&dir).with_context(|| format!("open blob store in {}", dir.display()))
         });
         let store = opened.await??;
-        let (peer_scores, limits) = (PeerScores::default(), Limits::none());
-        let (demands, pending) = (Demands::new(), PendingFetches::default());
+        let peer_scores = PeerScores::default();
+        let limits = Limits::none();
+        let demands = Demands::new();
+        let pending = PendingFetches::default();
         let received_by_reason = Counters::default();
         Urgency::ALL
             .iter()
@@ -178,7 +180,8 @@ impl Images {
 
     /// Protocol handler that serves the blobs to members: see `serve.rs`.
     pub fn handler(&self) -> Handler {
-        let (store, limits) = (self.inner.store.clone(), self.inner.limits.clone());
+        let store = self.inner.store.clone();
+        let limits = self.inner.limits.clone();
         blixard_transport::handler(move |connection| {
             serve::serve(store.clone(), limits.clone(), connection)
         })
@@ -190,7 +193,8 @@ impl Images {
         connection: Connection,
         may_read: impl Fn(BlobHash) -> bool + Send + Sync,
     ) {
-        let (store, limits) = (self.inner.store.clone(), self.inner.limits.clone());
+        let store = self.inner.store.clone();
+        let limits = self.inner.limits.clone();
         serve::serve_published(store, limits, connection, may_read).await;
     }
 

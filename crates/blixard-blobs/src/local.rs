@@ -212,7 +212,9 @@ impl Reader<'_> {
     /// Reads a range that was found completely. If it contains damaged chunks, adds them to `bad` and returns `None`.
     pub(super) fn read(&mut self, range: Range<u64>, bad: &mut Vec<Range<u64>>) -> Option<Bytes> {
         let mut content = vec![0; usize::try_from(range.end - range.start).ok()?];
-        let (mut zeros, mut end, bad_before) = (Vec::new(), range.start, bad.len());
+        let mut zeros = Vec::new();
+        let mut end = range.start;
+        let bad_before = bad.len();
         let local = self.local;
         let all = &local.locations.found;
         let first = all.partition_point(|found| found.range().end <= range.start);

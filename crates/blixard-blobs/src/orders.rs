@@ -131,7 +131,8 @@ impl Job {
         order: &Order,
         received: &mut OrderProgress<'_>,
     ) -> Result<(), Failure> {
-        let (limits, peer) = (self.images.limits(), source.holder.endpoint);
+        let limits = self.images.limits();
+        let peer = source.holder.endpoint;
         let mut rest = order.clone();
         while let Some(slice) = rest.take_slice(limits.request_bytes_max(peer)) {
             limits.admit(Direction::Down, peer, slice.bytes()).await;
@@ -248,7 +249,8 @@ async fn length_failure(
     };
     match proof.await {
         Ok(true) => {
-            let (hash, expected_bytes) = (slice.hash, slice.blob_bytes);
+            let hash = slice.hash;
+            let expected_bytes = slice.blob_bytes;
             Failure::Local(FetchError::WrongSize {
                 hash,
                 expected_bytes,

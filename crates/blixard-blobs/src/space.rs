@@ -169,10 +169,8 @@ fn allocated_bytes(folders: &[&Path]) -> u64 {
 impl Images {
     /// Disk space that images take now. A limit in percent does not apply if the disk does not report its size.
     pub async fn usage(&self) -> Usage {
-        let ([data, temp], max) = (
-            self.inner.store.folders().map(Path::to_owned),
-            self.inner.max,
-        );
+        let [data, temp] = self.inner.store.folders().map(Path::to_owned);
+        let max = self.inner.max;
         let computed = tokio::task::spawn_blocking(move || {
             let disk_bytes = nix::sys::statvfs::statvfs(&data)
                 .map(|disk| disk.blocks().saturating_mul(disk.fragment_size()));

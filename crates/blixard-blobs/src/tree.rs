@@ -170,10 +170,8 @@ pub(super) fn touched_groups(ranges: &ChunkRanges, blob_bytes: u64) -> ChunkRang
 
 /// Part of some ranges that lies in one range, given in bytes. The number of ranges elsewhere hardly affects the cost.
 pub(super) fn inside(ranges: &ChunkRangesRef, bytes: std::ops::Range<u64>) -> ChunkRanges {
-    let (first, end) = (
-        ChunkNum::full_chunks(bytes.start),
-        ChunkNum::chunks(bytes.end),
-    );
+    let first = ChunkNum::full_chunks(bytes.start);
+    let end = ChunkNum::chunks(bytes.end);
     ranges
         .split(first)
         .1

@@ -124,7 +124,8 @@ mod tests {
     async fn pins_and_uses_survive_a_restart_and_uses_are_written_rarely() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("uses.json");
-        let (one, two) = (ImageId([1; 32]), ImageId([2; 32]));
+        let one = ImageId([1; 32]);
+        let two = ImageId([2; 32]);
         let uses = Uses::open(&path).unwrap();
         uses.pin(one, true).await.unwrap();
         uses.touch([one, two], UnixMs(1_000)).await.unwrap();
@@ -158,12 +159,11 @@ mod tests {
         let path = dir.path().join("uses.json");
         let uses = Uses::open(&path).unwrap();
         for number in 0..32 {
-            let (pinned, used) = (ImageId([number; 32]), ImageId([number + 64; 32]));
+            let pinned = ImageId([number; 32]);
+            let used = ImageId([number + 64; 32]);
             // Run both at once: the use is recorded while the pin is being written.
-            let (pin, touch) = (
-                uses.pin(pinned, true),
-                uses.touch([used], UnixMs(u64::from(number))),
-            );
+            let pin = uses.pin(pinned, true);
+            let touch = uses.touch([used], UnixMs(u64::from(number)));
             let (pin, touch) = tokio::join!(pin, touch);
             pin.and(touch).unwrap();
             assert!(

@@ -73,7 +73,8 @@ impl Images {
             true,
         );
         while let Some(step) = reading.next(STEP_BYTES).await? {
-            let (mut bytes, content_bytes) = (Bytes::from(step.bytes), step.content_bytes);
+            let mut bytes = Bytes::from(step.bytes);
+            let content_bytes = step.content_bytes;
             while !bytes.is_empty() {
                 let next = bytes.split_to(bytes.len().min(PIECE_BYTES as usize));
                 self.inner

@@ -270,25 +270,26 @@ impl Job {
     ) -> Result<(), Failure> {
         self.place(source);
         let mut polling = JoinSet::new();
-        let (job, assigned) = (self.clone(), source.clone());
+        let job = self.clone();
+        let assigned = source.clone();
         polling.spawn(async move { job.poll_ranges(&assigned).await });
         let mut workers = JoinSet::new();
-        let (mut dials, mut started) = (
-            JoinSet::new(),
-            Parallelism {
-                workers: 0,
-                connections: 1,
-            },
-        );
+        let mut dials = JoinSet::new();
+        let mut started = Parallelism {
+            workers: 0,
+            connections: 1,
+        };
         let mut grow = |workers: &mut JoinSet<_>| {
             let needed = self.parallelism(source);
             while started.workers < needed.workers {
-                let (job, source) = (self.clone(), source.clone());
+                let job = self.clone();
+                let source = source.clone();
                 workers.spawn(async move { job.work(&source).await });
                 started.workers += 1;
             }
             while started.connections < needed.connections {
-                let (job, source) = (self.clone(), source.clone());
+                let job = self.clone();
+                let source = source.clone();
                 dials
                     .spawn(async move { source.add_connection(&job.images.inner.transport).await });
                 started.connections += 1;
@@ -296,7 +297,8 @@ impl Job {
         };
         grow(&mut workers);
         for _ in 0..DEMAND_WORKERS_PER_SOURCE {
-            let (job, source) = (self.clone(), source.clone());
+            let job = self.clone();
+            let source = source.clone();
             workers.spawn(async move { job.work_for_readers(&source).await });
         }
         let mut changes = Changes::of(self, source);
@@ -359,7 +361,8 @@ impl Job {
         let id = source.holder.endpoint;
         let mut wait = POLL_MIN;
         loop {
-            let (mut is_more, mut is_all) = (false, true);
+            let mut is_more = false;
+            let mut is_all = true;
             for hash in self.blobs.keys() {
                 if self.plan().has_all(id, *hash) {
                     continue;

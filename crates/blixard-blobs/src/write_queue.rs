@@ -57,8 +57,9 @@ impl Drop for WriteQueue {
 impl WriteQueue {
     /// Starts the task that writes to the store.
     pub(super) fn new(store: &Store, blob: Part) -> Self {
-        let (waiting, changed, stored) =
-            (Mutex::default(), Notify::new(), watch::Sender::new(Ok(0)));
+        let waiting = Mutex::default();
+        let changed = Notify::new();
+        let stored = watch::Sender::new(Ok(0));
         let shared = Arc::new(Shared {
             waiting,
             changed,
@@ -71,7 +72,8 @@ impl WriteQueue {
     /// Queues an item that was checked against the hash of the blob, and returns its mark.
     pub(super) fn push(&self, item: BaoContentItem) -> u64 {
         let mut waiting = self.0.waiting();
-        let (was_empty, before) = (waiting.items.is_empty(), waiting.queued_bytes);
+        let was_empty = waiting.items.is_empty();
+        let before = waiting.queued_bytes;
         if let BaoContentItem::Leaf(leaf) = &item {
             waiting.queued_bytes += leaf.data.len() as u64;
         }

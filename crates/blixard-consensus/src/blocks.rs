@@ -183,7 +183,8 @@ mod tests {
 
     #[test]
     fn any_range_of_entries_arrives_unchanged() {
-        let (mut blocks, bounds) = (Blocks::default(), [0, 1, 63, 64, 65, 127, 128, 129, 300]);
+        let mut blocks = Blocks::default();
+        let bounds = [0, 1, 63, 64, 65, 127, 128, 129, 300];
         // Another leader has other entries at the same indexes.
         for term in [1, 2] {
             for range in bounds

@@ -225,7 +225,8 @@ pub(super) async fn control_elections<E: Environment>(
 ) {
     let mut group = raft.server_metrics();
     let mut uptime = Uptime::from(E::now());
-    let (mut next_heartbeat, mut activity) = (E::now(), Activity::default());
+    let mut next_heartbeat = E::now();
+    let mut activity = Activity::default();
     loop {
         let running_for = uptime.check(E::now());
         group.borrow_and_update();

@@ -33,7 +33,8 @@ struct Known {
 impl Voters {
     pub(super) fn set_current(&self, voters: impl Iterator<Item = u64>, pause: Option<Duration>) {
         let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        (known.now, known.pause) = (voters.collect(), pause);
+        known.now = voters.collect();
+        known.pause = pause;
     }
 
     /// Records the voters that this node is about to propose. From this call on, each heartbeat to them is sent: a

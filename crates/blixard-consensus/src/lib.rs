@@ -188,8 +188,9 @@ impl<E: Environment> Raft<E> {
     ) -> anyhow::Result<Self> {
         let timing = timing::Timing::of(&settings);
         let silence_max = timing.election_max.saturating_mul(SILENT_ELECTIONS_MAX);
-        let (machine, held_log, log_view) =
-            (stores.machine, stores.log.held(), stores.log.log_view());
+        let machine = stores.machine;
+        let held_log = stores.log.held();
+        let log_view = stores.log.log_view();
         let log_requests = LogRequests::of(&stores.log);
         let learners = Learners::new(stores.log.has_third_level());
         // A clone of the log keeps its file open.

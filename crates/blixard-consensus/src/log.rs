@@ -179,8 +179,8 @@ impl<E: Environment> LogStore<E> {
     }
 
     fn start((disk, memory): (Disk, Memory), metrics: Arc<Metrics>) -> io::Result<Self> {
-        let (memory, has_third_level) =
-            (Arc::new(RwLock::new(memory)), Arc::<AtomicBool>::default());
+        let memory = Arc::new(RwLock::new(memory));
+        let has_third_level = Arc::<AtomicBool>::default();
         let (requests, queue) = mpsc::unbounded_channel();
         let holding = Arc::new(());
         let held = Arc::downgrade(&holding);
@@ -262,10 +262,8 @@ impl Writer {
             .read()
             .expect("no holder of this lock panics")
             .committed;
-        let (start, changes) = (
-            E::now(),
-            Vec::from_iter(batch.iter().map(|request| &request.0)),
-        );
+        let start = E::now();
+        let changes = Vec::from_iter(batch.iter().map(|request| &request.0));
         let result = self.disk.write(
             &changes,
             committed,
@@ -324,7 +322,8 @@ impl<E: Environment> RaftLogReader<Group<E>> for LogStore<E> {
             Bound::Excluded(index) => *index,
             Bound::Unbounded => u64::MAX,
         };
-        let (start, end) = (start.max(first), end.min(last));
+        let start = start.max(first);
+        let end = end.min(last);
         if start >= end {
             return Ok(Vec::new());
         }

@@ -151,7 +151,8 @@ impl<E: Environment> Machine<E> {
         look: impl FnOnce(&State, u64) -> T + Send + 'static,
     ) -> io::Result<T> {
         // The thread holds the lock, because it goes on if the caller stops waiting.
-        let (reading, machine) = (self.slow_read.clone().lock_owned().await, self.clone());
+        let reading = self.slow_read.clone().lock_owned().await;
+        let machine = self.clone();
         E::blocking(move || (machine.read_with_index(look), reading).0).await
     }
 
@@ -279,7 +280,8 @@ impl<E: Environment> Machine<E> {
     ) -> io::Result<()> {
         let last_log_id = meta.last_log_id;
         let meta = postcard::to_stdvec(meta).map_err(io::Error::other)?;
-        let (db, path) = (self.db.clone(), self.path.clone());
+        let db = self.db.clone();
+        let path = self.path.clone();
         let write = move || {
             let db = db.read().expect("no holder of this lock panics");
             let txn = begin_write(&db)?;
@@ -350,7 +352,8 @@ impl<E: Environment> RaftSnapshotBuilder<Group<E>> for Machine<E> {
     type SnapshotData = Bytes;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let (state, progress) = (self.state.clone(), self.progress.clone());
+        let state = self.state.clone();
+        let progress = self.progress.clone();
         let encode = move || {
             // Both are read under the lock that apply takes first, so they belong together.
             let state = state.read().expect("a panic while applying stops the node");
@@ -521,7 +524,8 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
             }
             ReadSnapshot { stores, .. } => *stores,
         };
-        let (db, path) = (self.db.clone(), self.path.clone());
+        let db = self.db.clone();
+        let path = self.path.clone();
         let read = move || {
             let db = db.read().expect("no holder of this lock panics");
             read_snapshot(&db).map_err(|error| storage_error(&path, "read a snapshot from", error))

@@ -79,7 +79,8 @@ impl<E: Environment> RaftNetworkFactory<Group<E>> for Network<E> {
         // has.
         let endpoint = node.addr.parse().unwrap_or(EndpointId([0; 32]));
         let heartbeats = Heartbeats::to(id, self.voters.clone());
-        let (link, learners) = (self.link.clone(), self.learners.clone());
+        let link = self.link.clone();
+        let learners = self.learners.clone();
         Peer {
             link,
             endpoint,
@@ -172,7 +173,8 @@ impl<E: Environment> Peer<E> {
     ) -> Result<T, RPCError<Group<E>>> {
         // Taken out while in use, so that a request which is dropped half-way closes its stream.
         let stream = self.stream.take();
-        let (link, endpoint) = (&self.link, self.endpoint);
+        let link = &self.link;
+        let endpoint = self.endpoint;
         let attempt = async move {
             let mut stream = match stream {
                 Some(stream) => stream,
@@ -523,11 +525,9 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_learners_of_a_large_group_wait_for_the_snapshots_of_others() {
-        let (link, voters, learners) = (
-            Arc::new(Silent::default()),
-            Voters::default(),
-            Learners::new(Arc::default()),
-        );
+        let link = Arc::new(Silent::default());
+        let voters = Voters::default();
+        let learners = Learners::new(Arc::default());
         let mut network = Network::<Real>::new(link, voters.clone(), learners.clone());
         let mut sending = Vec::new();
         for (node, pause, free) in [

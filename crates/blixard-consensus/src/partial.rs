@@ -101,7 +101,8 @@ mod tests {
     #[tokio::test]
     async fn an_interrupted_snapshot_transfer_resumes() {
         let snapshot: Vec<u8> = (0..200_000u32).flat_map(u32::to_le_bytes).collect();
-        let (hash, len) = (*blake3::hash(&snapshot).as_bytes(), snapshot.len() as u64);
+        let hash = *blake3::hash(&snapshot).as_bytes();
+        let len = snapshot.len() as u64;
         let partial = Partial::default();
         let mut begin = &snapshot[..300_001];
         let broken = partial

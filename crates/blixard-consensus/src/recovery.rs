@@ -305,7 +305,8 @@ mod tests {
             found.push((last, log.read_vote().await.unwrap().unwrap()));
             closed(log).await;
         }
-        let (old, new) = ((id(3, 8), Vote::new(3, 2)), (id(1 << 32, 10), vote));
+        let old = (id(3, 8), Vote::new(3, 2));
+        let new = (id(1 << 32, 10), vote);
         found.dedup();
         assert_eq!(found, [old, new], "after {} steps", steps.len());
     }

@@ -77,10 +77,8 @@ impl<E: Environment> Raft<E> {
             return Ok(outcomes);
         }
 
-        let (start, encoded) = (
-            E::now(),
-            Vec::from_iter(commands.iter().map(|command| Bytes::from(command.encode()))),
-        );
+        let start = E::now();
+        let encoded = Vec::from_iter(commands.iter().map(|command| Bytes::from(command.encode())));
         let propose: BoxFuture<'_, _> = Box::pin(async {
             let here = || server::propose_all_locally(&self.raft, &self.gate, encoded.clone());
             let (index, outcomes) = self

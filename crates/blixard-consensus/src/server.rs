@@ -345,7 +345,8 @@ pub(super) async fn propose_all_locally<E: Environment>(
         let mut results = raft
             .client_write_many(commands.into_iter().map(|command| Logged(command, None)))
             .await?;
-        let (mut index, mut outcomes) = (0, Vec::new());
+        let mut index = 0;
+        let mut outcomes = Vec::new();
         while let Some(result) = results.next().await {
             match result? {
                 Ok(written) => {

@@ -146,7 +146,8 @@ pub async fn create_cluster(raft: &Raft, node: Node) -> ClusterId {
 pub async fn leader_with_incomplete_voter_change(dir: &Path, transport: &Transport) -> Raft {
     let raft = single_leader(dir, transport).await;
     let member = openraft::BasicNode::new(transport.id());
-    let (log, state) = (raft.held_log(), raft.held_state());
+    let log = raft.held_log();
+    let state = raft.held_state();
     raft.shutdown().await;
     drop(raft);
     wait_until(|| log.strong_count() + state.strong_count() == 0).await;
@@ -187,7 +188,8 @@ pub async fn panicking_leader(dir: &Path, transport: &Transport) -> (Raft, Arc<A
         log: log.log.clone(),
         machine: machine.clone(),
     };
-    let (link, metrics) = (Arc::new(transport.clone()), Arc::new(Metrics::default()));
+    let link = Arc::new(transport.clone());
+    let metrics = Arc::new(Metrics::default());
     let settings = settings(RaftConfig::default());
     let raft = Raft::assemble(NODE, settings, link, stores, machine, log, metrics)
         .await

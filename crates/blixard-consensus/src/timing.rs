@@ -80,7 +80,8 @@ mod tests {
 
     #[test]
     fn each_change_of_the_log_ends_the_rest() {
-        let (mut activity, begin) = (Activity::default(), Instant::now());
+        let mut activity = Activity::default();
+        let begin = Instant::now();
         let rests = [(0, 7), (2, 7), (3, 7), (4, 8), (6, 8), (7, 8)].map(|(second, index)| {
             activity.is_at_rest(
                 (1, Some(index), Some(7)),

@@ -160,7 +160,8 @@ pub(super) async fn read_bytes(
 
 /// Decodes a stream of requests, including snapshots, and encodes it again. Fuzzing uses this to check the decoder.
 pub async fn reread_requests(mut stream: &[u8]) -> io::Result<Vec<u8>> {
-    let (mut buffer, mut again) = (BytesMut::new(), BytesMut::new());
+    let mut buffer = BytesMut::new();
+    let mut again = BytesMut::new();
     while let Some(frame) = read_frame::<Real>(&mut stream, &mut buffer).await? {
         let request: Request<Real> = decode(&frame)?;
         put_frame(&mut again, &request)?;

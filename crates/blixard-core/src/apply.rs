@@ -88,7 +88,8 @@ impl State {
     }
 
     fn execute(&mut self, command: &Command) -> Outcome {
-        let (at, by) = (command.at, command.by);
+        let at = command.at;
+        let by = command.by;
         if let Change::InitCluster {
             cluster,
             node,
@@ -340,7 +341,8 @@ impl State {
         if client.role >= required {
             return Ok(client);
         }
-        let (name, role) = (&client.name, client.role);
+        let name = &client.name;
+        let role = client.role;
         Err(Rejection::NotAllowed(format!(
             "this needs the role {required}, and client {name} has the role {role}: an admin can give it with `blixard \
              cluster grant {key} --role {required}`"

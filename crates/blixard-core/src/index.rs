@@ -144,7 +144,8 @@ impl State {
 
     /// Returns all volumes, and all other disks with replicas.
     pub(crate) fn stored_disks(&self) -> impl Iterator<Item = DiskId> {
-        let (volumes, replicas) = (&self.storage.volumes, &self.storage.replicas);
+        let volumes = &self.storage.volumes;
+        let replicas = &self.storage.replicas;
         volumes
             .keys()
             .chain(replicas.keys().filter(|disk| !volumes.contains_key(disk)))
@@ -154,10 +155,8 @@ impl State {
     /// Returns the nodes that have one of those disks or a replica of it, with the MiB that it reserves there. A VM
     /// reserves its own disk itself.
     fn nodes_of_disk(&self, disk: DiskId) -> impl Iterator<Item = (NodeId, u64)> {
-        let (replicas, vm) = (
-            self.storage.replicas.get(&disk),
-            self.vms.get(&VmId(disk.0)),
-        );
+        let replicas = self.storage.replicas.get(&disk);
+        let vm = self.vms.get(&VmId(disk.0));
         let (own, mib) = match self.storage.volumes.get(&disk) {
             Some(volume) => (
                 volume.node.map(|node| (node, volume.definition.size.0)),

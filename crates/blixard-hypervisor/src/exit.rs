@@ -56,7 +56,8 @@ impl ExitRecord {
 
         // Some images of Ubuntu first try to boot without their initramfs, and fall back to it by a panic and a reset.
         let failure = failure.filter(|_| self.quick_resets != 1);
-        let (resets, seconds) = (self.quick_resets, QUICK_RESET_MS / 1000);
+        let resets = self.quick_resets;
+        let seconds = QUICK_RESET_MS / 1000;
         let reset_loop = || {
             format!("the guest reset {resets} times in a row, each within {seconds} s of its start")
         };

@@ -151,7 +151,8 @@ impl Shared {
         if let Some((seen, _)) = guests.steady.get(vm) {
             return Some(seen.clone());
         }
-        let (folder, mut has_disk) = (self.folder(vm)?, false);
+        let folder = self.folder(vm)?;
+        let mut has_disk = false;
         let damaged = |detail: String| VmState::Damaged { detail };
         let (name, epoch, run, restarts, state) = match folder.launch() {
             Err(error) => (String::new(), 0, 0, 0, damaged(error.to_string())),
@@ -405,7 +406,8 @@ impl Driver for FakeDriver {
         if let Some(lazy) = lazy {
             connect_to_base(&lazy.server).map_err(context("connect to the server of the base"))?;
         }
-        let (since_ms, lazy) = (now_ms(), lazy.is_some());
+        let since_ms = now_ms();
+        let lazy = lazy.is_some();
         let record = RunRecord {
             epoch: launch.epoch,
             run: launch.run,
@@ -444,10 +446,8 @@ impl Driver for FakeDriver {
         let tracking = tracking
             .filter(|tracking| tracking.is_replica)
             .ok_or(GuestError::Unsupported)?;
-        let (bytes, is_incremental) = (
-            launch.disks.iter().find_map(|disk| disk.bytes),
-            !tracking.since.is_empty(),
-        );
+        let bytes = launch.disks.iter().find_map(|disk| disk.bytes);
+        let is_incremental = !tracking.since.is_empty();
         sink(Piece::Disk {
             volume: None,
             bytes: bytes.unwrap_or(0),

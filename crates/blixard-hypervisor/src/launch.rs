@@ -541,7 +541,8 @@ pub(crate) mod tests {
             })
         });
         refused("cdrom", |launch| {
-            (launch.disks, launch.cdrom) = (over(image("/image")), Some(image("/cd")))
+            launch.disks = over(image("/image"));
+            launch.cdrom = Some(image("/cd"));
         });
 
         refused("network_cards", |launch| launch.network_cards.clear());

@@ -134,7 +134,8 @@ impl LogWriter {
     fn rotate(&mut self) -> io::Result<()> {
         let start = self.start + self.bytes;
         self.file = open_segment(&self.dir, start)?;
-        (self.start, self.bytes) = (start, 0);
+        self.start = start;
+        self.bytes = 0;
         let all = segments(&self.dir)?;
         for old in all.iter().take(all.len().saturating_sub(LOG_FILES_MAX)) {
             fs::remove_file(&old.path)?;
@@ -219,7 +220,9 @@ mod tests {
         ) {
             let dir = tempfile::tempdir().unwrap();
             let mut writer = LogWriter::open_limited(dir.path(), 64).unwrap();
-            let (mut wrote, mut seen, mut at) = (vec![], vec![], LogPosition(0));
+            let mut wrote = vec![];
+            let mut seen = vec![];
+            let mut at = LogPosition(0);
             for (piece, reopen) in pieces {
                 if reopen {
                     writer = LogWriter::open_limited(dir.path(), 64).unwrap();

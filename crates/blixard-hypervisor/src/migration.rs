@@ -69,10 +69,8 @@ impl GuestDescription {
             .launch()
             .map_err(io::Error::other)?
             .ok_or(io::ErrorKind::NotFound)?;
-        let (plan, guard) = (
-            folder.plan().map_err(io::Error::other)?,
-            folder.guard().map_err(io::Error::other)?,
-        );
+        let plan = folder.plan().map_err(io::Error::other)?;
+        let guard = folder.guard().map_err(io::Error::other)?;
         let seed = folder.path().join(SEED_FILE);
         let seed = seed
             .exists()

@@ -252,12 +252,11 @@ impl<S: Read + Write> Export<S> {
 
     fn send(&mut self, kind: u16, flags: u16, range: Range<u64>) -> io::Result<()> {
         let length = u32::try_from(range.end - range.start).map_err(io::Error::other)?;
-        let (magic, cookie) = (REQUEST_MAGIC.to_be_bytes(), [0; 8]);
-        let (flags, kind, start) = (
-            flags.to_be_bytes(),
-            kind.to_be_bytes(),
-            range.start.to_be_bytes(),
-        );
+        let magic = REQUEST_MAGIC.to_be_bytes();
+        let cookie = [0; 8];
+        let flags = flags.to_be_bytes();
+        let kind = kind.to_be_bytes();
+        let start = range.start.to_be_bytes();
         self.stream.get_mut().write_all(
             &[
                 &magic[..],
@@ -277,11 +276,9 @@ impl<S: Read + Write> Export<S> {
         mut read_part: impl FnMut(&mut Self, u16) -> io::Result<()>,
     ) -> io::Result<()> {
         for _ in 0..REPLY_PARTS_MAX {
-            let (magic, word, _cookie) = (
-                u32::from_be_bytes(self.take()?),
-                self.take::<4>()?,
-                self.take::<8>()?,
-            );
+            let magic = u32::from_be_bytes(self.take()?);
+            let word = self.take::<4>()?;
+            let _cookie = self.take::<8>()?;
             match magic {
                 SIMPLE_REPLY_MAGIC if word == [0; 4] => return Ok(()),
                 SIMPLE_REPLY_MAGIC => return Err(error_of(&word)),
@@ -289,10 +286,8 @@ impl<S: Read + Write> Export<S> {
                 _ => break,
             }
 
-            let (flags, kind) = (
-                u16::from_be_bytes([word[0], word[1]]),
-                u16::from_be_bytes([word[2], word[3]]),
-            );
+            let flags = u16::from_be_bytes([word[0], word[1]]);
+            let kind = u16::from_be_bytes([word[2], word[3]]);
             match kind {
                 REPLY_NONE => drop(self.payload()?),
                 REPLY_ERROR_FROM.. => return Err(error_of(&self.payload()?)),

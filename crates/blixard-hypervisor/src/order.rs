@@ -18,7 +18,8 @@ pub(crate) enum LaunchCheck {
 /// Compares a launch order with the observed state. Epoch and run only rise, so an order with lower numbers is out of
 /// date.
 pub(crate) fn check_launch(seen: &ObservedVm, launch: &Launch) -> Result<LaunchCheck, LaunchError> {
-    let (epoch, run) = (seen.epoch, seen.run);
+    let epoch = seen.epoch;
+    let run = seen.run;
     let is_same = (epoch, run) == (launch.epoch, launch.run);
     match &seen.state {
         VmState::Damaged { detail } => Err(LaunchError::Unsuitable {

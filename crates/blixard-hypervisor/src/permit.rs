@@ -46,11 +46,9 @@ pub fn boot_time_ms() -> u64 {
 impl PermitFile {
     /// Names the file of a data directory. It creates nothing.
     pub fn of(data_dir: &Path) -> io::Result<Self> {
-        let (path, facts, user) = (
-            fs::canonicalize(data_dir)?,
-            fs::metadata(data_dir)?,
-            geteuid(),
-        );
+        let path = fs::canonicalize(data_dir)?;
+        let facts = fs::metadata(data_dir)?;
+        let user = geteuid();
         let hash = Sha256::digest(format!(
             "{} {} {} {path:?}",
             boot_id()?,
@@ -146,10 +144,8 @@ mod tests {
     #[test]
     fn a_permit_that_other_users_could_have_written_does_not_count() {
         let dir = tempfile::tempdir().unwrap();
-        let (file, permit) = (
-            PermitFile(dir.path().join("run/lease.json")),
-            Permit::new(HolderId([1; 16]), 7, [].into()),
-        );
+        let file = PermitFile(dir.path().join("run/lease.json"));
+        let permit = Permit::new(HolderId([1; 16]), 7, [].into());
         file.write(&permit).unwrap();
         assert_eq!(file.read().as_ref(), Some(&permit));
 

@@ -197,7 +197,8 @@ fn apply_rights(rights: &Rights) -> io::Result<()> {
             *slot = Gid::from_raw(*group);
         }
         rustix::thread::set_thread_groups(list)?;
-        let (user, group) = (Uid::from_raw(*id), Gid::from_raw(*id));
+        let user = Uid::from_raw(*id);
+        let group = Gid::from_raw(*id);
         rustix::thread::set_thread_res_gid(group, group, group)?;
         // Without this, the change of user would clear every capability.
         rustix::thread::set_keep_capabilities(rights.keeps_bind)?;
@@ -268,7 +269,8 @@ pub(crate) fn run_tool(
         }
         std::thread::sleep(TOOL_POLL);
     };
-    let (mut printed, stderr) = (Vec::new(), stderr.join().unwrap_or_default());
+    let mut printed = Vec::new();
+    let stderr = stderr.join().unwrap_or_default();
     io::Seek::rewind(&mut stdout)?;
     stdout
         .take(TOOL_OUTPUT_BYTES_MAX)

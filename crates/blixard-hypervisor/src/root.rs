@@ -93,10 +93,8 @@ impl Root {
     pub(crate) fn promote(&self, id: &str, vm: Option<&Launch>) -> io::Result<()> {
         let vm_lock = self.vm_lock(id);
         let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let (replica, target) = (
-            self.stored(Place::Replicas, id)?,
-            self.idle_folder(id, vm.is_some())?,
-        );
+        let replica = self.stored(Place::Replicas, id)?;
+        let target = self.idle_folder(id, vm.is_some())?;
         if let Some(launch) = vm.filter(|launch| !crate::migration::has_arrived(&replica, launch)) {
             write_as_stopped(&replica, launch)?;
             replica.mark_disk()?;
@@ -109,10 +107,8 @@ impl Root {
     pub(crate) fn demote(&self, id: &str, is_vm: bool) -> io::Result<()> {
         let vm_lock = self.vm_lock(id);
         let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let (replica, source) = (
-            self.stored(Place::Replicas, id)?,
-            self.idle_folder(id, is_vm)?,
-        );
+        let replica = self.stored(Place::Replicas, id)?;
+        let source = self.idle_folder(id, is_vm)?;
         if !source.exists() {
             return Ok(());
         }

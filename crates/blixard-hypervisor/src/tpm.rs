@@ -157,10 +157,8 @@ impl Tpm {
         folder: &Path,
         rights: &Rights,
     ) -> io::Result<(Self, OwnedFd)> {
-        let (work, account) = (
-            folder.join(WORK_FOLDER),
-            rights.account.as_ref().map(|account| account.id),
-        );
+        let work = folder.join(WORK_FOLDER);
+        let account = rights.account.as_ref().map(|account| account.id);
         if work.exists() {
             fs::remove_dir_all(&work)?;
         }
@@ -268,10 +266,8 @@ mod tests {
     #[test]
     fn only_a_small_file_of_the_guest_becomes_the_state() {
         let dir = tempfile::tempdir().unwrap();
-        let (work, secret) = (
-            dir.path().join(WORK_FOLDER).join(WORK_FILE),
-            dir.path().join("secret"),
-        );
+        let work = dir.path().join(WORK_FOLDER).join(WORK_FILE);
+        let secret = dir.path().join("secret");
         fs::create_dir(dir.path().join(WORK_FOLDER)).unwrap();
         let user = dir.path().metadata().unwrap().uid();
         let mut state = StateCopy {

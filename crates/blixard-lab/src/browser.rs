@@ -65,7 +65,8 @@ pub fn request(
         )
         .as_bytes(),
     )?;
-    let (mut stream, mut head) = (BufReader::new(stream), String::new());
+    let mut stream = BufReader::new(stream);
+    let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         ensure!(
             stream.read_line(&mut head)? > 0,
@@ -103,7 +104,8 @@ impl Chromium {
     /// # Errors
     /// When one of them is missing, or does not start.
     pub fn start(port: u16) -> Result<Self> {
-        let (home, mut driver) = (tempfile::tempdir()?, Command::new("chromedriver"));
+        let home = tempfile::tempdir()?;
+        let mut driver = Command::new("chromedriver");
         driver
             .arg(format!("--port={port}"))
             .env("HOME", home.path())
@@ -179,10 +181,8 @@ impl Chromium {
         } else {
             body.to_string()
         };
-        let (line, host) = (
-            format!("{method} {}{path}", self.session),
-            format!("Host: {}", self.address),
-        );
+        let line = format!("{method} {}{path}", self.session);
+        let host = format!("Host: {}", self.address);
         let answer = request(connect(&self.address)?, &line, &[&host], &body)?;
         let value = serde_json::from_str::<Value>(&answer.body)?["value"].take();
         ensure!(answer.status == 200, "{}", value["message"]);

@@ -163,7 +163,8 @@ impl Lab {
     }
 
     fn add_segment(&mut self, state: SegmentState) -> Result<Segment> {
-        let (hub, number) = (self.hub(), self.segments.len());
+        let hub = self.hub();
+        let number = self.segments.len();
         ip(&format!("-n {hub} link add s{number} type bridge"))?;
         ip(&format!("-n {hub} link set s{number} up"))?;
         self.segments.push(state);
@@ -181,7 +182,8 @@ impl Lab {
             "a segment has at most {HOSTS_MAX} hosts"
         );
         state.addresses_used += 1;
-        let (number, host) = (state.addresses_used, Host(self.hosts.len()));
+        let number = state.addresses_used;
+        let host = Host(self.hosts.len());
         // Recorded before its creation, so that a partly created host is removed too.
         self.hosts.push(HostPosition { segment, number });
         let namespace = self.namespace(host);
@@ -201,7 +203,8 @@ impl Lab {
         segment: Segment,
         link: Link,
     ) -> Result<()> {
-        let (hub, namespace) = (self.hub(), self.namespace(host));
+        let hub = self.hub();
+        let namespace = self.namespace(host);
         if link.is_emulated() {
             let seed = u64::try_from(self.emulated_links.len())?;
             self.emulated_links.push(EmulatedLink::start(
@@ -233,10 +236,8 @@ impl Lab {
 
     /// Sets the addresses of a host, and its default route if the segment has a gateway.
     fn add_addresses(&self, host: Host) -> Result<()> {
-        let (namespace, gateway) = (
-            self.namespace(host),
-            self.segments[self.hosts[host.0].segment.0].gateway,
-        );
+        let namespace = self.namespace(host);
+        let gateway = self.segments[self.hosts[host.0].segment.0].gateway;
         if let Ok(address) = self.ipv4(host) {
             ip(&format!("-n {namespace} addr add {address}/24 dev eth0"))?;
         }

@@ -35,10 +35,8 @@ impl Lab {
     pub fn enable_port_mapping(&mut self, home: Home) -> Result<Ipv4Addr> {
         let [a, b, c] = OUTSIDE;
         let (position, _) = self.locate(home.router);
-        let (segment, outside) = (
-            position.segment,
-            Ipv4Addr::new(a, b, c, u8::try_from(position.number)?),
-        );
+        let segment = position.segment;
+        let outside = Ipv4Addr::new(a, b, c, u8::try_from(position.number)?);
         ip(&format!(
             "-n {} addr add {outside}/32 dev eth0",
             self.namespace(home.router)

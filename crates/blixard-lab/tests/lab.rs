@@ -171,7 +171,8 @@ fn firewalls_drop_only_the_configured_packets() {
     let mut lab = Lab::new().unwrap();
     let lan = lab.segment(Family::V4).unwrap();
     let [one, other] = [(); 2].map(|()| lab.host(lan, Link::default()).unwrap());
-    let (here, there) = (socket(&lab, one, 1000), socket(&lab, other, 1000));
+    let here = socket(&lab, one, 1000);
+    let there = socket(&lab, other, 1000);
     let address_of = |host| SocketAddr::new(v4(&lab, host), 1000);
     send_until_received(&there, &here, address_of(one), "before");
 
@@ -196,7 +197,8 @@ fn firewalls_drop_only_the_configured_packets() {
         tcp(&lab, other, one, 4003).is_err(),
         "the firewall accepted an incoming connection"
     );
-    let (client, server) = (socket(&lab, one, 1001), socket(&lab, other, 1001));
+    let client = socket(&lab, one, 1001);
+    let server = socket(&lab, other, 1001);
     let client_address = send_until_received(
         &client,
         &server,
@@ -240,11 +242,10 @@ fn cuts_block_one_or_both_directions_until_healed() {
     let mut lab = Lab::new().unwrap();
     let lan = lab.segment(Family::V4).unwrap();
     let [one, other] = [(); 2].map(|()| lab.host(lan, Link::default()).unwrap());
-    let (here, there) = (socket(&lab, one, 1000), socket(&lab, other, 1000));
-    let (at_one, at_other) = (
-        SocketAddr::new(v4(&lab, one), 1000),
-        SocketAddr::new(v4(&lab, other), 1000),
-    );
+    let here = socket(&lab, one, 1000);
+    let there = socket(&lab, other, 1000);
+    let at_one = SocketAddr::new(v4(&lab, one), 1000);
+    let at_other = SocketAddr::new(v4(&lab, other), 1000);
     // Both hosts must know the other's hardware address before the cut.
     send_until_received(&there, &here, at_one, "there");
     send_until_received(&here, &there, at_other, "here");
@@ -426,7 +427,8 @@ fn hosts_have_addresses_of_their_family_only_and_can_be_renumbered() {
         })
         .unwrap()
     };
-    let (here, there) = (socket(one), socket(other));
+    let here = socket(one);
+    let there = socket(other);
     let address_of = |lab: &Lab, host| SocketAddr::new(lab.ipv6(host).unwrap().into(), 1000);
     assert_eq!(
         send_until_received(&here, &there, address_of(&lab, other), "over IPv6"),
@@ -535,7 +537,8 @@ fn routers_open_ports_requested_by_hosts_inside() {
     let home = lab.home(internet, Nat::Symmetric).unwrap();
     let guest = lab.host(home.inside, Link::default()).unwrap();
     let outside = lab.enable_port_mapping(home).unwrap();
-    let (listening, client) = (socket(&lab, guest, 7000), socket(&lab, guest, 0));
+    let listening = socket(&lab, guest, 7000);
+    let client = socket(&lab, guest, 0);
     let [a, b, c, _] = lab.ipv4(guest).unwrap().octets();
     // NAT-PMP request for a UDP port, 7000 inside and outside, for a minute.
     let request = [0, 1, 0, 0, 0x1b, 0x58, 0x1b, 0x58, 0, 0, 0, 60];

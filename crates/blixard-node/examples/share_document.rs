@@ -28,7 +28,8 @@ async fn main() -> Result<()> {
     let (second_node, second) = start(2, dir.path()).await?;
 
     // Every cluster has its own document `config`, so the second cluster follows this one under another name.
-    let (config, theirs) = ("config".parse()?, "theirs".parse()?);
+    let config = "config".parse()?;
+    let theirs = "theirs".parse()?;
     let share = first
         .share_document(
             &config,

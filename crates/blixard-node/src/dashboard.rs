@@ -109,7 +109,8 @@ impl Dashboard {
             address.ip(),
             listener.local_addr().context("read the port")?.port(),
         );
-        let (listener, tls) = (Arc::new(listener), certificate.server_config().into());
+        let listener = Arc::new(listener);
+        let tls = certificate.server_config().into();
         Ok(Some(Self {
             listener,
             address,
@@ -156,10 +157,8 @@ impl Dashboard {
         let serve = |stream: TcpStream, from| {
             // Without the option, keystrokes of a console are only slower.
             let _ = stream.set_nodelay(true);
-            let (handshake, pages) = (
-                tokio::time::timeout(HANDSHAKE_TIMEOUT, self.tls.accept(stream)),
-                pages.clone(),
-            );
+            let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.tls.accept(stream));
+            let pages = pages.clone();
             async move {
                 // A handshake fails when a browser distrusts the certificate, which it tells its user.
                 if let Ok(Ok(stream)) = handshake.await {

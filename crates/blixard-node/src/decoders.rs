@@ -176,7 +176,8 @@ pub fn hop_answer(bytes: &[u8]) -> Result<Vec<u8>, String> {
 
 /// Decodes a stream of forwarded packets.
 pub fn hop_frames(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    let (mut input, mut frames) = (BytesMut::from(bytes), vec![]);
+    let mut input = BytesMut::from(bytes);
+    let mut frames = vec![];
     while let Some(frame) = hop::Frame::take(&mut input).map_err(message)? {
         frames.extend_from_slice(frame.bytes());
     }

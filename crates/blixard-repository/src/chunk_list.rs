@@ -81,7 +81,8 @@ impl ChunkList {
 
     pub(crate) fn parse(text: &[u8]) -> io::Result<Self> {
         let read = || {
-            let (mut list, mut open) = (Self::default(), None);
+            let mut list = Self::default();
+            let mut open = None;
             for line in str::from_utf8(text).ok()?.lines() {
                 let (first, rest) = line.split_once(' ')?;
                 if first == "file" {

@@ -65,10 +65,8 @@ impl Codec {
             return Ok(Self(None));
         };
         let identity: Identity = key.parse().map_err(io::Error::other)?;
-        let (recipient, hashing) = (
-            identity.to_public(),
-            blake3::derive_key(HASH_CONTEXT, key.as_bytes()),
-        );
+        let recipient = identity.to_public();
+        let hashing = blake3::derive_key(HASH_CONTEXT, key.as_bytes());
         Ok(Self(Some(Keys {
             identity,
             recipient,

@@ -42,7 +42,8 @@ impl VmStore {
             .map(|(it, _)| it.map(str::to_owned))
             .collect();
 
-        let (store, progress) = (self.clone(), progress.clone());
+        let store = self.clone();
+        let progress = progress.clone();
         let counter = progress.clone();
         let disk = move |volume: Option<String>| {
             let disk = list
@@ -96,7 +97,8 @@ impl VmStore {
         }
 
         progress.expect(file.part.bytes);
-        let (store, counter) = (self.clone(), progress.clone());
+        let store = self.clone();
+        let counter = progress.clone();
         let read = move |hash| {
             let store = store.clone();
             move || store.chunk(hash)
@@ -124,7 +126,8 @@ impl VmStore {
         manifests: &[PointManifest],
         progress: &Progress,
     ) -> io::Result<Vec<Option<String>>> {
-        let (mut seen, mut broken) = (HashSet::new(), HashSet::new());
+        let mut seen = HashSet::new();
+        let mut broken = HashSet::new();
         let mut verify_one = |manifest| {
             let list = match self.chunk_list(manifest) {
                 Err(error) if is_damage(&error) => return Ok(Some(error.to_string())),
@@ -145,10 +148,8 @@ impl VmStore {
                 progress.advance(CHUNK_BYTES)?;
             }
 
-            let (count, all) = (
-                list.hashes().filter(|hash| broken.contains(hash)).count(),
-                list.hashes().count(),
-            );
+            let count = list.hashes().filter(|hash| broken.contains(hash)).count();
+            let all = list.hashes().count();
             Ok((count > 0).then(|| format!("damaged or missing: {count} of {all} chunks")))
         };
         manifests.iter().map(&mut verify_one).collect()

@@ -88,11 +88,14 @@ pub fn encode_end(result: &io::Result<()>) -> Vec<u8> {
 pub fn decode(
     read_exact: &mut dyn FnMut(&mut [u8]) -> io::Result<()>,
 ) -> io::Result<Option<Piece>> {
-    let (mut kind, mut number, mut length) = ([0; 1], [0; 8], [0; 4]);
+    let mut kind = [0; 1];
+    let mut number = [0; 8];
+    let mut length = [0; 4];
     [&mut kind[..], &mut number, &mut length]
         .into_iter()
         .try_for_each(&mut *read_exact)?;
-    let (number, length) = (u64::from_be_bytes(number), u32::from_be_bytes(length));
+    let number = u64::from_be_bytes(number);
+    let length = u32::from_be_bytes(length);
     let malformed = || damaged("the stream of the disk is malformed");
     if u64::from(length) > CHUNK_BYTES {
         return Err(malformed());

@@ -54,8 +54,8 @@ impl Entry {
         backup.cluster = owner.map(|(_, cluster)| cluster.to_owned());
         match self.store.manifest(self.id) {
             Ok(manifest) => {
-                (backup.vm, backup.point) =
-                    (Some(manifest.vm.name.clone()), Some(manifest.point.clone()));
+                backup.vm = Some(manifest.vm.name.clone());
+                backup.point = Some(manifest.point.clone());
                 backup.is_scheduled = manifest.is_scheduled;
                 Ok(Some((backup, Some(manifest))))
             }

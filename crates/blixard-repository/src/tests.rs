@@ -181,7 +181,8 @@ impl Bench {
 
 #[test]
 fn each_point_restores_alone_after_any_changes_interruptions_and_deletions() {
-    let (mut bench, mut kept) = (Bench::new(), Vec::new());
+    let mut bench = Bench::new();
+    let mut kept = Vec::new();
     let mut random = blake3::Hasher::new().update(b"seed").finalize_xof();
     let mut below = |limit: usize| {
         let mut byte = [0];

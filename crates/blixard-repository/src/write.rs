@@ -153,10 +153,8 @@ impl Writer<'_> {
             },
         );
         self.progress.expect(part.bytes);
-        let (mut file, mut hasher) = (
-            File::open(path).map_err(context("open the image"))?,
-            blake3::Hasher::new(),
-        );
+        let mut file = File::open(path).map_err(context("open the image"))?;
+        let mut hasher = blake3::Hasher::new();
         for number in 0..part.bytes.div_ceil(CHUNK_BYTES) {
             let mut content = vec![0; CHUNK_BYTES.min(part.bytes - number * CHUNK_BYTES) as usize];
             file.read_exact(&mut content)
@@ -268,7 +266,8 @@ impl Writer<'_> {
             listed_at,
             ..
         } = self;
-        let (storage, id) = (&store.objects.storage, manifest.point.id);
+        let storage = &store.objects.storage;
+        let id = manifest.point.id;
         let disk = list
             .0
             .get(DISK)

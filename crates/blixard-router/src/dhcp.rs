@@ -97,7 +97,8 @@ pub(crate) fn reply(request: &[u8], lease: Lease) -> Option<Vec<u8>> {
 
     // The transaction, the flags and the hardware address stay as they are.
     let mut reply = request[..44].to_vec();
-    (reply[0], reply[3]) = (2, 0);
+    reply[0] = 2;
+    reply[3] = 0;
     reply[12..28].fill(0);
     if kind != NAK {
         reply[16..20].copy_from_slice(&address.octets());
@@ -127,7 +128,8 @@ pub(crate) fn reply(request: &[u8], lease: Lease) -> Option<Vec<u8>> {
             } else {
                 Vec::new()
             };
-            let (host, nodes) = (HOST_IN_GUEST.octets(), NODES_IN_GUEST.octets());
+            let host = HOST_IN_GUEST.octets();
+            let nodes = NODES_IN_GUEST.octets();
             add(
                 CLASSLESS_ROUTES,
                 &[

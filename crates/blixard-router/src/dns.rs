@@ -47,7 +47,8 @@ pub(crate) enum Decision {
 
 /// Serves queries over UDP. Never returns.
 pub(crate) async fn serve_udp(socket: UdpSocket, router: Arc<Router>, guest: Guest) {
-    let (socket, waiting) = (Arc::new(socket), Arc::new(Semaphore::new(WAITING_MAX)));
+    let socket = Arc::new(socket);
+    let waiting = Arc::new(Semaphore::new(WAITING_MAX));
     let mut buffer = [0; QUERY_BYTES_MAX];
     loop {
         let Ok((length, client)) = socket.recv_from(&mut buffer).await else {
@@ -57,12 +58,10 @@ pub(crate) async fn serve_udp(socket: UdpSocket, router: Arc<Router>, guest: Gue
         let Ok(permit) = waiting.clone().try_acquire_owned() else {
             continue;
         };
-        let (query, socket, router, guest) = (
-            buffer[..length].to_vec(),
-            socket.clone(),
-            router.clone(),
-            guest.clone(),
-        );
+        let query = buffer[..length].to_vec();
+        let socket = socket.clone();
+        let router = router.clone();
+        let guest = guest.clone();
         tokio::spawn(async move {
             if let Some(answer) = answer(&router, &guest, &query, Protocol::Udp).await {
                 let _ = socket.send_to(&answer, client).await;
@@ -80,7 +79,8 @@ pub(crate) async fn serve_tcp(listener: TcpListener, router: Arc<Router>, guest:
         let Ok(permit) = open.clone().try_acquire_owned() else {
             continue;
         };
-        let (router, guest) = (router.clone(), guest.clone());
+        let router = router.clone();
+        let guest = guest.clone();
         tokio::spawn(async move {
             let mut exchange = async || {
                 let query = read_message(&mut client, QUERY_BYTES_MAX).await.ok()?;

@@ -156,7 +156,8 @@ mod tests {
 
     fn large_packet(fill: u8) -> Vec<u8> {
         let mut header = vec![0; V6_HEADER_BYTES];
-        (header[0], header[6]) = (0x60, 58);
+        header[0] = 0x60;
+        header[6] = 58;
         packet_of(header, &[fill; 3000]).unwrap()
     }
 

@@ -54,10 +54,8 @@ impl Guests {
             prepare_namespace(subnet, has_ipv6)?;
         }
 
-        let (out, mesh) = (
-            devices::create("out", Kind::Tun)?,
-            devices::create("mesh", Kind::TunWithOffloads)?,
-        );
+        let out = devices::create("out", Kind::Tun)?;
+        let mesh = devices::create("mesh", Kind::TunWithOffloads)?;
         let ipv6_route = if has_ipv6 {
             "route replace ::/0 dev out"
         } else {
@@ -172,7 +170,8 @@ impl Guests {
 
     /// Switches the tap of a guest on, if it has one and runs here.
     fn attach(&mut self, guest: &RoutedGuest) -> anyhow::Result<()> {
-        let (address, tap) = (guest.address, tap_name(guest.address));
+        let address = guest.address;
+        let tap = tap_name(guest.address);
         let is_here = !self.router.setup().config.arriving.contains(&address);
         let Some(interface) = if_nametoindex(&*tap).ok().filter(|_| is_here) else {
             return Ok(());
@@ -239,7 +238,9 @@ impl Guests {
         interface: u32,
         guest: &Guest,
     ) -> anyhow::Result<JoinSet<()>> {
-        let (mut services, router, tap) = (JoinSet::new(), &self.router, &*guest.tap);
+        let mut services = JoinSet::new();
+        let router = &self.router;
+        let tap = &*guest.tap;
         let name_server = SocketAddr::new(self.subnet.gateway().into(), dns::PORT);
         let socket = UdpSocket::from_std(sockets::on_tap(name_server, Protocol::Udp, tap)?.into())?;
         services.spawn(dns::serve_udp(socket, router.clone(), guest.clone()));

@@ -37,11 +37,9 @@ pub fn create_device(address: Ipv4Addr) -> anyhow::Result<OwnedFd> {
 
 /// Has systemd-resolved send the queries for the names of VMs, and no others, to the gateway.
 pub fn resolve_names(address: Ipv4Addr, gateway: Ipv4Addr) -> io::Result<()> {
-    let (name, gateway, domain) = (
-        device_name(address),
-        gateway.to_string(),
-        format!("~{DOMAIN}"),
-    );
+    let name = device_name(address);
+    let gateway = gateway.to_string();
+    let domain = format!("~{DOMAIN}");
     // This asks for no password where the service is missing.
     run("resolvectl", "systemd-resolved", &["dns", &name], "")?;
     for arguments in [["domain", &name, &domain], ["dns", &name, &gateway]] {

@@ -138,10 +138,8 @@ impl Outbound {
         let outside = match timeout(CONNECT_TIMEOUT, connect).await.ok()? {
             Ok(outside) => outside,
             Err(error) => {
-                let (syn, is_refused) = (
-                    Packet::parse(&syn)?,
-                    error.kind() == io::ErrorKind::ConnectionRefused,
-                );
+                let syn = Packet::parse(&syn)?;
+                let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
                 self.write(if is_refused {
                     syn.reset()
                 } else {
@@ -254,10 +252,8 @@ pub(crate) async fn serve_udp(listener: UdpSocket, router: Arc<Router>, guest: G
 }
 
 fn receive_with_ends(listener: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, Ends)> {
-    let (mut parts, mut control) = (
-        [IoSliceMut::new(buffer)],
-        nix::cmsg_space!(nix::libc::sockaddr_in6),
-    );
+    let mut parts = [IoSliceMut::new(buffer)];
+    let mut control = nix::cmsg_space!(nix::libc::sockaddr_in6);
     let message = recvmsg::<SockaddrStorage>(
         listener.as_raw_fd(),
         &mut parts,
@@ -342,7 +338,8 @@ async fn open_flow(
     let inside = sockets::transparent(destination, Protocol::Udp, Some(&guest.tap)).ok()?;
     let inside = sockets::connected_udp(inside, source).ok()?;
 
-    let (guest, result) = (guest.clone(), outside.clone());
+    let guest = guest.clone();
+    let result = outside.clone();
     tokio::spawn(async move {
         // Before a socket was connected, it may have got datagrams of another flow.
         let send_out = |datagram: &[u8], from| {

@@ -32,8 +32,8 @@ impl<'a> Packet<'a> {
     pub fn parse(bytes: &'a [u8]) -> Option<Self> {
         match bytes.first()? >> 4 {
             4 => {
-                let (header_bytes, length) =
-                    (usize::from(bytes[0] & 0xf) * 4, number(bytes, 2)?.into());
+                let header_bytes = usize::from(bytes[0] & 0xf) * 4;
+                let length = number(bytes, 2)?.into();
                 let payload = bytes
                     .get(header_bytes..length)
                     .filter(|_| header_bytes >= 20)?;

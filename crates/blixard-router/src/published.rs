@@ -112,10 +112,8 @@ pub(crate) fn tunnel(guest: SocketAddr) -> io::Result<OwnedFd> {
 }
 
 async fn serve_tcp(listener: TcpListener, router: Arc<Router>, listened: ListenedPort) {
-    let (slots, guest) = (
-        Arc::new(Semaphore::new(router.sockets_max)),
-        guest_end(listened),
-    );
+    let slots = Arc::new(Semaphore::new(router.sockets_max));
+    let guest = guest_end(listened);
     loop {
         let (client, address) = sockets::accept(&listener).await;
         // Each failure resets the client.
@@ -153,8 +151,10 @@ struct Flow {
 }
 
 async fn serve_udp(listener: UdpSocket, router: Arc<Router>, listened: ListenedPort) {
-    let (listener, guest) = (Arc::new(listener), guest_end(listened));
-    let (mut flows, mut replies) = (HashMap::<SocketAddr, Arc<Flow>>::new(), JoinSet::new());
+    let listener = Arc::new(listener);
+    let guest = guest_end(listened);
+    let mut flows = HashMap::<SocketAddr, Arc<Flow>>::new();
+    let mut replies = JoinSet::new();
     loop {
         let forward = |datagram: &[u8], client| {
             let new = if flows.contains_key(&client) || flows.len() >= router.sockets_max {

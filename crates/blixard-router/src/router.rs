@@ -96,7 +96,8 @@ impl Router {
         wanted: SocketAddr,
         protocol: Option<Protocol>,
     ) -> io::Result<(Socket, SocketAddr)> {
-        let (router, outbound) = (self.clone(), guest.outbound());
+        let router = self.clone();
+        let outbound = guest.outbound();
         let create = move || {
             let is_own = |address| router.is_host_address(address).unwrap_or(true);
             let to = destinations::resolve(&router.setup(), outbound, (wanted, protocol), is_own);

@@ -204,7 +204,8 @@ impl Chains {
     }
 
     fn senders(&self) -> String {
-        let (tap, address) = (tap_name(self.guest.address), self.guest.address);
+        let tap = tap_name(self.guest.address);
+        let address = self.guest.address;
         format!(
             "element arp {} senders {{ \"{tap}\" . 0.0.0.0, \"{tap}\" . {address} }}\n",
             self.table
@@ -213,7 +214,9 @@ impl Chains {
 }
 
 fn guest_chains(subnet: Subnet, guest: &RoutedGuest, suffix: &str) -> String {
-    let (gateway, address, prefix) = (subnet.gateway(), guest.address, prefix(guest.address));
+    let gateway = subnet.gateway();
+    let address = guest.address;
+    let prefix = prefix(guest.address);
     let from_remote_port = |protocol: Protocol, rest: &str| {
         let ports = list(
             guest

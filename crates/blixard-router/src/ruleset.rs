@@ -53,7 +53,8 @@ impl Ruleset {
     }
 
     fn change_to(&mut self, config: &RouterConfig) -> Vec<String> {
-        let (mut before, mut scripts) = (std::mem::take(&mut self.guests), Vec::new());
+        let mut before = std::mem::take(&mut self.guests);
+        let mut scripts = Vec::new();
         self.version += 1;
         for guest in &config.guests {
             let chains = match before.remove(&guest.address) {
@@ -117,10 +118,8 @@ mod tests {
     fn a_full_host_fits_the_buffer_of_a_user_namespace() {
         const INSIDE: &str = "BLIXARD_TEST_IN_NAMESPACE";
         if std::env::var_os(INSIDE).is_none() {
-            let (program, name) = (
-                std::env::current_exe().unwrap(),
-                "a_full_host_fits_the_buffer_of_a_user_namespace",
-            );
+            let program = std::env::current_exe().unwrap();
+            let name = "a_full_host_fits_the_buffer_of_a_user_namespace";
             let mut inside = std::process::Command::new("unshare");
             let output = inside
                 .args(["--map-root-user", "--net"])

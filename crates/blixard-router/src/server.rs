@@ -132,10 +132,8 @@ fn prepare_process(arguments: &[OsString]) -> anyhow::Result<(Subnet, File, usiz
     // When the host shuts down, guests need their network until they have ended. The router ends after them.
     SigSet::from_iter([Signal::SIGTERM, Signal::SIGHUP]).thread_block()?;
 
-    let (lock, begun) = (
-        File::create(LOCK_FILE).context("create its lock")?,
-        Instant::now(),
-    );
+    let lock = File::create(LOCK_FILE).context("create its lock")?;
+    let begun = Instant::now();
     while lock.try_lock().is_err() {
         anyhow::ensure!(
             begun.elapsed() < LOCK_TIMEOUT,
@@ -160,10 +158,8 @@ impl Server {
     ) -> anyhow::Result<()> {
         // The socket of an earlier router may be left.
         let _ = fs::remove_file(name);
-        let (listener, server) = (
-            UnixListener::bind(name).with_context(|| format!("listen on {name}"))?,
-            self.clone(),
-        );
+        let listener = UnixListener::bind(name).with_context(|| format!("listen on {name}"))?;
+        let server = self.clone();
         let accept = move || {
             for client in listener.incoming() {
                 let server = server.clone();
@@ -248,7 +244,8 @@ impl Server {
             &Signal::SIGTERM.into(),
             SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC,
         );
-        let (mut last_used, mut is_asked_to_end) = (Instant::now(), false);
+        let mut last_used = Instant::now();
+        let mut is_asked_to_end = false;
         loop {
             std::thread::sleep(CHECK_INTERVAL);
             let mut guests = lock(&self.guests);

@@ -105,7 +105,8 @@ impl<T: Clone + Default + PartialEq + Serialize + DeserializeOwned + Send + Sync
         let text = serde_json::to_string_pretty(&next)
             .with_context(|| format!("encode {}", self.kind.what))?
             + "\n";
-        let (path, kept) = (self.path.clone(), self.kept.clone());
+        let path = self.path.clone();
+        let kept = self.kept.clone();
         // All steps run on this thread, because the caller may drop its future during the write. So the value in memory
         // always equals that in the file.
         let writing = tasks::blocking(move || {

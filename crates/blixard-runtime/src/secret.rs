@@ -107,7 +107,8 @@ mod tests {
             without_tickets(&format!("peers = \"{ticket}\", blixard-node")),
             "peers = \"(a ticket)\", blixard-node"
         );
-        let (hash, name) = ("0123456789abcdef".repeat(4), "name".repeat(30));
+        let hash = "0123456789abcdef".repeat(4);
+        let name = "name".repeat(30);
         for text in [
             "`blixard vm list` of blixard",
             "größer: /a/b\n",

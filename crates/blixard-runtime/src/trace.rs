@@ -87,7 +87,8 @@ pub fn under(parent: Option<TraceContext>, make: impl FnOnce() -> Span) -> Span 
     let Some(TraceContext { trace, span }) = parent else {
         return Span::none();
     };
-    let (trace, span_id) = (TraceId::from_bytes(trace), SpanId::from_bytes(span));
+    let trace = TraceId::from_bytes(trace);
+    let span_id = SpanId::from_bytes(span);
     let parent = SpanContext::new(
         trace,
         span_id,

@@ -146,7 +146,9 @@ fn report(
     if reports.is_empty() || std::mem::replace(&mut lock(agent_state).is_reporting, true) {
         return;
     }
-    let (world, raft, agent_state) = (world.clone(), raft.clone(), agent_state.clone());
+    let world = world.clone();
+    let raft = raft.clone();
+    let agent_state = agent_state.clone();
     drop(runtime::spawn(async move {
         for change in reports {
             let holds = |image| world.with_host(number, |host| host.guests.images.contains(image));
@@ -193,7 +195,9 @@ fn release_copy(
         }
         agent_state.is_reporting = true;
     }
-    let (world, raft, agent_state) = (world.clone(), raft.clone(), agent_state.clone());
+    let world = world.clone();
+    let raft = raft.clone();
+    let agent_state = agent_state.clone();
     drop(runtime::spawn(async move {
         let change = Change::ReleaseCopy {
             image,
@@ -230,7 +234,8 @@ fn carry_out(
     let takes = world.rng.millis(2, 200);
     let order = |vm: VmId, order: Order, act: Act| {
         lock(agent_state).orders.insert(vm, order);
-        let (world, agent_state) = (world.clone(), agent_state.clone());
+        let world = world.clone();
+        let agent_state = agent_state.clone();
         drop(runtime::spawn(async move {
             runtime::sleep(takes).await;
             act(&world);
@@ -250,7 +255,8 @@ fn carry_out(
                 // The image is already being fetched for another reason.
                 return;
             }
-            let (world, agent_state) = (world.clone(), agent_state.clone());
+            let world = world.clone();
+            let agent_state = agent_state.clone();
             drop(runtime::spawn(async move {
                 runtime::sleep(takes * 5).await;
                 world.with_host(number, |host| host.guests.hold(image));
@@ -345,7 +351,8 @@ fn stop(world: &Arc<World>, number: u64, vm: VmId) {
     if world.rng.percent(20) {
         return;
     }
-    let (world, delay) = (world.clone(), world.rng.millis(10, 3_000));
+    let world = world.clone();
+    let delay = world.rng.millis(10, 3_000);
     // This task belongs to the guest, so it runs outside of the node's process.
     drop(SimRuntime::spawn(async move {
         SimRuntime::sleep(delay).await;

@@ -71,14 +71,12 @@ fn crash_for_a_while(world: &Arc<World>, number: u64) {
 
 fn crash_with(world: &Arc<World>, number: u64, power_lost: bool) {
     node::crash(world, number, power_lost);
-    let (world, down) = (
-        world.clone(),
-        if world.rng.percent(35) {
-            world.rng.millis(5, 150)
-        } else {
-            world.rng.millis(20, 5_000)
-        },
-    );
+    let world = world.clone();
+    let down = if world.rng.percent(35) {
+        world.rng.millis(5, 150)
+    } else {
+        world.rng.millis(20, 5_000)
+    };
     drop(SimRuntime::spawn(async move {
         SimRuntime::sleep(down).await;
         restart(&world, number);

@@ -39,10 +39,8 @@ pub(crate) async fn write(
     through: u64,
     command: Command,
 ) -> Written {
-    let (drops_forwards, reports_failures_as_done) = (
-        world.is_planted(Planted::DroppedForward),
-        world.is_planted(Planted::FailureIsDone),
-    );
+    let drops_forwards = world.is_planted(Planted::DroppedForward);
+    let reports_failures_as_done = world.is_planted(Planted::FailureIsDone);
     let asking = world.ask(from, through, move |raft: Raft| async move {
         if drops_forwards && !raft.view().is_leader() {
             return Ok(Ok(blixard_core::Answer::Done));
@@ -156,7 +154,9 @@ pub(crate) async fn registers(world: Arc<World>, client: u8) {
             let [high, low] = used.to_be_bytes();
             let mut bytes = [client; 32];
             bytes[30..].copy_from_slice(&[high, low]);
-            (register, number, last) = (EndpointId(bytes), 0, None);
+            register = EndpointId(bytes);
+            number = 0;
+            last = None;
         }
     }
 }

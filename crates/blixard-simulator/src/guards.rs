@@ -241,7 +241,8 @@ impl Guard {
         if self.executes {
             judge(world, oracle.executes(self.guest, is_gentle));
             if true_ms < host.full_until_ms {
-                (self.executes, self.retry_ms) = (false, Some(true_ms + RETRY_WRITE_EVERY_MS));
+                self.executes = false;
+                self.retry_ms = Some(true_ms + RETRY_WRITE_EVERY_MS);
             }
         }
 
@@ -269,7 +270,10 @@ impl Guard {
                 GuardStep::SetTimer(end_ms) => {
                     self.timer_ms = end_ms.filter(|_| !world.is_planted(Planted::NoTimer))
                 }
-                GuardStep::Resume => (self.executes, self.retry_ms) = (true, None),
+                GuardStep::Resume => {
+                    self.executes = true;
+                    self.retry_ms = None;
+                }
                 _ => {
                     // A hypervisor that waits for a disk pauses late.
                     let delay_ms = world

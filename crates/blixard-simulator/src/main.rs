@@ -154,11 +154,9 @@ fn main() -> ExitCode {
             .with_env_filter(filter)
             .init();
     }
-    let (seed, seeds, seconds) = (
-        number("--seed", 1),
-        number("--seeds", 1),
-        number("--seconds", 30),
-    );
+    let seed = number("--seed", 1);
+    let seeds = number("--seeds", 1);
+    let seconds = number("--seconds", 30);
     let seeds = seed..seed + seeds;
     let passed = match of("--planted") {
         _ if has("--check") => check(seed..seed + CHECK_SEEDS, &Planted::ALL, seconds),

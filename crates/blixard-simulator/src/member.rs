@@ -58,7 +58,8 @@ pub(crate) async fn start(
     hooks: Hooks,
 ) -> anyhow::Result<Raft> {
     let metrics = Arc::new(Metrics::default());
-    let ([log, journal, state], log_metrics) = (files, metrics.clone());
+    let [log, journal, state] = files;
+    let log_metrics = metrics.clone();
     let open = move || {
         let db = Database::builder().create_with_backend(log)?;
         anyhow::Ok(LogStore::open_with_journal(
@@ -368,7 +369,8 @@ impl Environment for Simulated {
                 .as_ref()
                 .map(|process| process.hardware.disk.busy_until())
         };
-        let (before, done) = (busy_until(), work());
+        let before = busy_until();
+        let done = work();
         // Work without a flush, such as the encoding of a snapshot, does not wait for a disk that hangs.
         flushed(process.clone().filter(|_| busy_until() != before)).await;
         Ok(done)

@@ -167,7 +167,8 @@ impl Network {
     /// Ends the streams of a process that has died or is paused. The peers of a dead process notice within the idle
     /// time, those of a paused one after it, if it is still paused.
     pub(crate) fn stop_answering(self: &Arc<Self>, process: &Arc<Process>) {
-        let (network, process) = (self.clone(), process.clone());
+        let network = self.clone();
+        let process = process.clone();
         let after = if process.has_ended() {
             self.rng.millis(0, 3_000)
         } else {
@@ -199,7 +200,8 @@ impl Network {
         from: &Arc<Process>,
         to: &Arc<Process>,
     ) -> [(Sending, Receiving); 2] {
-        let (there, back) = (Shared::default(), Shared::default());
+        let there = Shared::default();
+        let back = Shared::default();
         let ends = [Arc::downgrade(from), Arc::downgrade(to)];
         let mut streams = lock(&self.streams);
         if streams.len() % 64 == 63 {
@@ -210,18 +212,18 @@ impl Network {
             flows: [there.clone(), back.clone()],
         });
         drop(streams);
-        let (a, b) = (from.hardware.number, to.hardware.number);
-        let (send_there, send_back) = (
-            self.spawn_carrier(a, b, there.clone()),
-            self.spawn_carrier(b, a, back.clone()),
-        );
+        let a = from.hardware.number;
+        let b = to.hardware.number;
+        let send_there = self.spawn_carrier(a, b, there.clone());
+        let send_back = self.spawn_carrier(b, a, back.clone());
         [(send_there, Receiving(back)), (send_back, Receiving(there))]
     }
 
     /// Starts the task that carries written data to the reader of a flow.
     fn spawn_carrier(self: &Arc<Self>, from: u64, to: u64, flow: Shared) -> Sending {
         let (packets, mut queue) = mpsc::unbounded_channel::<(u64, Bytes)>();
-        let (network, carried) = (self.clone(), flow.clone());
+        let network = self.clone();
+        let carried = flow.clone();
         drop(SimRuntime::spawn(async move {
             while let Some((arrives_at, bytes)) = queue.recv().await {
                 SimRuntime::sleep(Duration::from_nanos(

@@ -208,10 +208,8 @@ impl Oracle {
                 let shares = state.nodes.get(node).is_some_and(|node| node.shares_images);
                 shares && !state.history.lost.contains(node)
             };
-            let (left, copies) = (
-                image.holders.iter().filter(gives).count(),
-                state.settings.copies,
-            );
+            let left = image.holders.iter().filter(gives).count();
+            let copies = state.settings.copies;
             // Only a release takes a copy from a member here, because the simulated disks never lose an image.
             for node in before
                 .difference(&image.holders)
@@ -309,7 +307,8 @@ impl Oracle {
         let Some(known) = self.registers.get_mut(&register) else {
             return;
         };
-        let (ceiling, has_failed) = (known.ceiling, known.failed.contains(&seen));
+        let ceiling = known.ceiling;
+        let has_failed = known.failed.contains(&seen);
         known.floor = known.floor.max(seen);
         let name = register.short();
         if seen < floor {

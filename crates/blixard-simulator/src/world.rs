@@ -289,7 +289,8 @@ impl Link for SimLink {
     }
 
     fn open(&self, peer: EndpointId, kind: u8) -> BoxFuture<'_, io::Result<(Outgoing, Incoming)>> {
-        let (world, process) = (self.world.upgrade(), self.process.upgrade());
+        let world = self.world.upgrade();
+        let process = self.process.upgrade();
         let opening = async move {
             let (Some(world), Some(process)) = (world, process) else {
                 return Err(io::ErrorKind::NotConnected.into());

@@ -20,7 +20,8 @@ const MESSAGE_BYTES_MAX: usize = 1024;
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let (server, client) = (open().await?, open().await?);
+    let server = open().await?;
+    let client = open().await?;
     // The server refuses all other keys at the handshake.
     server
         .access()

@@ -253,11 +253,9 @@ mod tests {
 
     #[test]
     fn relays_admit_known_keys_and_valid_passes() {
-        let (member, client, unknown_key) = (
-            EndpointId([1; 32]),
-            EndpointId([2; 32]),
-            EndpointId([3; 32]),
-        );
+        let member = EndpointId([1; 32]);
+        let client = EndpointId([2; 32]);
+        let unknown_key = EndpointId([3; 32]);
         let access = AccessList::default();
         access.set_members([member]);
         access.set_clients([(client, ClientRole::Viewer)]);
@@ -289,11 +287,9 @@ mod tests {
 
     #[test]
     fn unknown_keys_may_use_only_protocols_that_check_a_secret() {
-        let (member, client, unknown_key) = (
-            EndpointId([1; 32]),
-            EndpointId([2; 32]),
-            EndpointId([3; 32]),
-        );
+        let member = EndpointId([1; 32]);
+        let client = EndpointId([2; 32]);
+        let unknown_key = EndpointId([3; 32]);
         let access = AccessList::default();
         access.set_members([member]);
         access.set_clients([(client, ClientRole::Viewer)]);

@@ -308,7 +308,8 @@ impl Connections {
             .or_default()
             .clone();
         // Each peer and protocol has its own lock, so dialling a dead peer never delays a request to a live one.
-        let (weak_slot, mut slot) = (Arc::downgrade(&slot), slot.lock_owned().await);
+        let weak_slot = Arc::downgrade(&slot);
+        let mut slot = slot.lock_owned().await;
         slot.uses += 1;
         let peer_dials = self
             .dials
@@ -475,7 +476,8 @@ mod tests {
             .await
             .unwrap()
         };
-        let (caller, peer) = (open().await, open().await);
+        let caller = open().await;
+        let peer = open().await;
         let echo = super::super::handler(async |connection: Connection| {
             while let Ok((mut send, mut recv)) = connection.accept_bi().await {
                 tokio::spawn(async move { tokio::io::copy(&mut recv, &mut send).await });
@@ -538,7 +540,8 @@ mod tests {
             .await
             .unwrap()
         };
-        let (caller, peer) = (open().await, open().await);
+        let caller = open().await;
+        let peer = open().await;
         let keep =
             super::super::handler(async |connection: Connection| drop(connection.closed().await));
         peer.serve(vec![(Protocol::Join, keep)]);

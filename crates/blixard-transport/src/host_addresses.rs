@@ -113,7 +113,8 @@ mod tests {
 
     #[test]
     fn interfaces_are_read_again_after_a_change_or_some_seconds() {
-        let (recent, begin) = (Recent::default(), Instant::now());
+        let recent = Recent::default();
+        let begin = Instant::now();
         let reads = [(0, 1), (4, 1), (4, 2), (8, 2), (9, 2)].map(|(second, host)| {
             let mut has_read = false;
             recent.get(
@@ -141,7 +142,8 @@ mod tests {
     #[test]
     fn unique_local_addresses_are_announced_with_the_known_addresses() {
         let at = |text: &str| text.parse::<SocketAddr>().unwrap();
-        let (v4, v6) = (at("192.168.1.2:7001"), at("[fd00::1]:7001"));
+        let v4 = at("192.168.1.2:7001");
+        let v6 = at("[fd00::1]:7001");
         let interfaces = BTreeMap::from([v4, v6].map(|address| (address.ip(), true)));
         let announced = usable(
             vec![v4],

@@ -192,13 +192,12 @@ mod tests {
             .await
             .unwrap()
         };
-        let (reader, node) = (open().await, open().await);
+        let reader = open().await;
+        let node = open().await;
         let endless =
             async || Body::from_stream(futures::stream::pending::<std::io::Result<Bytes>>());
-        let (requests, app) = (
-            Requests::new(1),
-            axum::Router::new().route("/", axum::routing::get(endless)),
-        );
+        let requests = Requests::new(1);
+        let app = axum::Router::new().route("/", axum::routing::get(endless));
         let serving = handler(move |connection| serve(requests.clone(), connection, app.clone()));
         node.serve(vec![(Protocol::Join, serving)]);
         reader.learn(&node.address());
@@ -221,8 +220,10 @@ mod tests {
     #[test]
     fn connections_of_one_key_share_its_request_limit() {
         let requests = Requests::new(2);
-        let (one, other) = (EndpointId([1; 32]), EndpointId([2; 32]));
-        let (first, second) = (requests.of(one), requests.of(one));
+        let one = EndpointId([1; 32]);
+        let other = EndpointId([2; 32]);
+        let first = requests.of(one);
+        let second = requests.of(one);
         let taken = (first.try_acquire(), second.try_acquire());
         assert!(second.try_acquire().is_err() && requests.of(one).try_acquire().is_err());
         assert!(requests.of(other).try_acquire().is_ok());
@@ -249,7 +250,8 @@ mod tests {
             .await
             .unwrap()
         };
-        let (client, node) = (open().await, open().await);
+        let client = open().await;
+        let node = open().await;
         node.access().set_members([client.id()]);
         let (report, mut received) = tokio::sync::mpsc::channel(1);
         let app = axum::Router::new().fallback(async move |request: Request<Body>| {

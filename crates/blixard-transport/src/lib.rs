@@ -200,11 +200,9 @@ impl Transport {
         getrandom::fill(&mut incarnation).context("generate a random number for this process")?;
         let incarnation = u64::from_le_bytes(incarnation);
         let acceptor = std::sync::Mutex::new(None);
-        let (slots, observed, neighbours) = (
-            ConnectionSlots::default(),
-            ObservedAddresses::default(),
-            OnceLock::new(),
-        );
+        let slots = ConnectionSlots::default();
+        let observed = ObservedAddresses::default();
+        let neighbours = OnceLock::new();
         let inner = Inner {
             endpoint,
             address_book,

@@ -55,10 +55,8 @@ impl ObservedAddresses {
             inner.reports.pop_front();
         }
         let selected = external(inner.reports.make_contiguous(), own);
-        let (gone, new) = (
-            inner.announced.difference(&selected).copied().collect(),
-            selected.difference(&inner.announced).copied().collect(),
-        );
+        let gone = inner.announced.difference(&selected).copied().collect();
+        let new = selected.difference(&inner.announced).copied().collect();
         inner.announced = selected;
         (gone, new)
     }
@@ -231,7 +229,8 @@ mod tests {
 
     #[test]
     fn an_external_address_is_announced_while_all_members_see_the_same_port() {
-        let (observed, own) = (ObservedAddresses::default(), [at("192.168.1.2:7001")]);
+        let observed = ObservedAddresses::default();
+        let own = [at("192.168.1.2:7001")];
         assert_eq!(
             observed.record(key(1), own[0], &own),
             (vec![], vec![]),
@@ -281,8 +280,10 @@ mod tests {
 
     #[test]
     fn outdated_reports_do_not_contradict_new_ones() {
-        let (observed, own) = (ObservedAddresses::default(), []);
-        let (before, after) = (at("198.18.0.4:40001"), at("198.18.0.4:40002"));
+        let observed = ObservedAddresses::default();
+        let own = [];
+        let before = at("198.18.0.4:40001");
+        let after = at("198.18.0.4:40002");
         observed.record(key(1), before, &own);
         observed.record(key(2), before, &own);
         observed
@@ -300,7 +301,8 @@ mod tests {
 
     #[test]
     fn the_number_of_stored_reports_is_limited() {
-        let (observed, own) = (ObservedAddresses::default(), []);
+        let observed = ObservedAddresses::default();
+        let own = [];
         for number in 0..100 {
             observed.record(key(number), at("198.18.0.4:7001"), &own);
         }

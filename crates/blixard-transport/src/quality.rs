@@ -88,13 +88,12 @@ impl PathHistory {
         &mut self,
         open: impl IntoIterator<Item = &'a Connection>,
     ) -> HashMap<EndpointId, PathTotals> {
-        let (mut all, mut new_totals) = (BTreeMap::new(), HashMap::<EndpointId, PathTotals>::new());
+        let mut all = BTreeMap::new();
+        let mut new_totals = HashMap::<EndpointId, PathTotals>::new();
         for connection in open {
             for path in connection.paths().iter() {
-                let (key, now) = (
-                    (connection.stable_id(), path.id()),
-                    PathTotals::of(&path.stats()),
-                );
+                let key = (connection.stable_id(), path.id());
+                let now = PathTotals::of(&path.stats());
                 if path.is_selected() {
                     let new = now.with(
                         self.carried.get(&key).copied().unwrap_or_default(),
@@ -276,7 +275,8 @@ mod tests {
 
     #[test]
     fn loss_covers_only_recent_packets_of_the_current_path() {
-        let (mut history, start) = (PathHistory::default(), Instant::now());
+        let mut history = PathHistory::default();
+        let start = Instant::now();
         let after = |seconds: u64| start + Duration::from_secs(seconds);
         let (since, first) = history.record(PEER, PathKind::Relay, carried(10, 5), after(0));
         assert_eq!(

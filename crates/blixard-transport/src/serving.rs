@@ -234,7 +234,8 @@ impl Server {
             }
         };
         raise_limits(&connection, protocol);
-        let (weak, server) = (connection.weak_handle(), self.clone());
+        let weak = connection.weak_handle();
+        let server = self.clone();
         let mut serving =
             tokio::spawn(async move { server.handlers[&protocol].accept(connection).await });
         let served = tokio::select! {
@@ -279,7 +280,8 @@ mod tests {
             .await
             .unwrap()
         };
-        let (caller, peer) = (open().await, open().await);
+        let caller = open().await;
+        let peer = open().await;
         let name_thread = async |connection: Connection| {
             let (mut send, _) = connection.accept_bi().await.unwrap();
             let thread = std::thread::current();

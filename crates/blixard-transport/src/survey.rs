@@ -141,7 +141,8 @@ impl Transport {
             .flat_map(|known| known.addrs())
             .map(|known| known.addr())
         {
-            let (path, address) = (PathKind::to(address, &host_routes), target(address));
+            let path = PathKind::to(address, &host_routes);
+            let address = target(address);
             if found.iter().all(|candidate| candidate.address != address) {
                 found.push(Candidate {
                     path,

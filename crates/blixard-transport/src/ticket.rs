@@ -311,7 +311,8 @@ mod tests {
 
     #[test]
     fn the_error_for_a_ticket_of_another_kind_names_its_command() {
-        let (cluster, share) = (ticket().to_string(), TicketKind::Share.seal(&7_u8));
+        let cluster = ticket().to_string();
+        let share = TicketKind::Share.seal(&7_u8);
         assert_eq!(TicketKind::Share.unseal(&share), Ok(vec![7]));
         assert_eq!(
             TicketKind::Cluster.unseal(&share),

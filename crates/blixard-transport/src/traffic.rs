@@ -82,7 +82,8 @@ impl ConnectionMonitor {
         let Some(protocol) = Protocol::of_alpn(connection.alpn()) else {
             return;
         };
-        let (mut peers, now) = (self.peers(), Instant::now());
+        let mut peers = self.peers();
+        let now = Instant::now();
         let Peers { by_key, kept } = &mut *peers;
         let (last, open) = by_key
             .entry(EndpointId(*connection.remote_id().as_bytes()))
@@ -216,7 +217,8 @@ impl Transport {
             *traffic.connections.entry((*protocol, kind)).or_default() += 1;
             let peer = EndpointId(*connection.remote_id().as_bytes());
             let with = traffic.peers.entry(peer).or_insert(nothing);
-            let (carried, round_trip) = (connection.stats(), selected.map(|path| path.rtt()));
+            let carried = connection.stats();
+            let round_trip = selected.map(|path| path.rtt());
             with.path = with.path.min(kind);
             with.round_trip = with.round_trip.into_iter().chain(round_trip).min();
             with.sent_bytes = with.sent_bytes.saturating_add(carried.udp_tx.bytes);
@@ -226,10 +228,8 @@ impl Transport {
             .history
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let (new_totals, now) = (
-            history.totals_since(open.iter().map(|(_, connection)| connection)),
-            Instant::now(),
-        );
+        let new_totals = history.totals_since(open.iter().map(|(_, connection)| connection));
+        let now = Instant::now();
         history.keep(&members);
         for (peer, with) in traffic
             .peers
@@ -242,7 +242,8 @@ impl Transport {
                 new_totals.get(peer).copied().unwrap_or_default(),
                 now,
             );
-            (with.since, with.recent) = (Some(since), recent);
+            with.since = Some(since);
+            with.recent = recent;
         }
         traffic.path_changes = history.changes();
         traffic

@@ -65,7 +65,8 @@ async fn impatient_endpoint() -> Endpoint {
 /// relay that never answers.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_that_abandons_the_last_path_ends_only_its_connection() {
-    let (node, peer) = (open().await, impatient_endpoint().await);
+    let node = open().await;
+    let peer = impatient_endpoint().await;
     let (report, mut ends) = mpsc::unbounded_channel();
     let report_end = handler(move |connection: Connection| {
         let report = report.clone();
@@ -125,7 +126,8 @@ impl AddressLookup for PanickingLookup {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_panic_in_a_task_of_iroh_is_a_failure_of_the_endpoint() {
-    let (node, peer) = (open().await, SecretKey::generate().id());
+    let node = open().await;
+    let peer = SecretKey::generate().id();
     node.serve(Vec::new());
     assert_eq!(node.failed().now_or_never(), None);
 

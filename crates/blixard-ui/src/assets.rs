@@ -194,7 +194,8 @@ mod tests {
 
     #[test]
     fn each_change_of_the_api_has_a_place_in_a_page_or_a_reason() {
-        let (api, mut without_place) = (api(), Vec::new());
+        let api = api();
+        let mut without_place = Vec::new();
         for (path, methods) in api["paths"].as_object().into_iter().flatten() {
             let changes = ["post", "put", "delete"]
                 .into_iter()

@@ -106,7 +106,8 @@ impl Guard {
         let cookies = headers
             .get(header::COOKIE)
             .map(|value| String::from_utf8_lossy(value.as_bytes()));
-        let (cookies, start) = (cookies.unwrap_or_default(), self.cookie_start());
+        let cookies = cookies.unwrap_or_default();
+        let start = self.cookie_start();
         let csrf =
             text(headers, CSRF_HEADER).or_else(|| text(headers, header::SEC_WEBSOCKET_PROTOCOL));
         let mut own = cookies
@@ -118,10 +119,8 @@ impl Guard {
 
     /// Returns the response for a refusal.
     pub(crate) fn refuse(&self, refusal: Refusal) -> Response {
-        let (new_link, wait_s) = (
-            format!("open a new link from `{}`", self.command),
-            FAILURES_COUNT_FOR.as_secs(),
-        );
+        let new_link = format!("open a new link from `{}`", self.command);
+        let wait_s = FAILURES_COUNT_FOR.as_secs();
         let (status, message) = match refusal {
             Refusal::Host => (
                 StatusCode::FORBIDDEN,

@@ -87,8 +87,9 @@ impl ImportProgress {
     /// Sets the current step, and how far it is.
     pub fn set(&self, step: &str, bytes_done: u64, bytes_total: Option<u64>) {
         let mut status = self.status();
-        (status.step, status.bytes_done, status.bytes_total) =
-            (step.to_owned(), bytes_done, bytes_total);
+        status.step = step.to_owned();
+        status.bytes_done = bytes_done;
+        status.bytes_total = bytes_total;
     }
 
     fn status(&self) -> MutexGuard<'_, Status> {
@@ -102,7 +103,8 @@ impl ImportProgress {
         total: Option<u64>,
         content: S,
     ) -> impl Stream<Item = io::Result<Bytes>> + use<S> {
-        let (progress, mut done) = (self.clone(), 0);
+        let progress = self.clone();
+        let mut done = 0;
         content.inspect_ok(move |bytes| {
             done += bytes.len() as u64;
             progress.set(step, done, total);
@@ -184,11 +186,9 @@ impl Imports {
 
         check_role(cluster, user, origin.has_url()).await?;
         let cancelled = self.add(user, &name, &progress)?;
-        let (imports, cluster, is_data) = (
-            self.clone(),
-            cluster.clone(),
-            head.uri.query() == Some("data=true"),
-        );
+        let imports = self.clone();
+        let cluster = cluster.clone();
+        let is_data = head.uri.query() == Some("data=true");
         tokio::spawn(async move {
             let work = import(
                 &cluster,
@@ -222,7 +222,8 @@ impl Imports {
         name: &ImageName,
         progress: &ImportProgress,
     ) -> Result<CancellationToken, Fault> {
-        let (mut listed, key) = (self.listed(), (user, name.clone()));
+        let mut listed = self.listed();
+        let key = (user, name.clone());
         let runs = |(progress, _): &(ImportProgress, CancellationToken)| {
             progress.status().failure.is_none()
         };

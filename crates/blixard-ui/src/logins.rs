@@ -111,7 +111,8 @@ impl Logins {
     /// # Errors
     /// When the system has no random numbers.
     pub fn link(&self, url: &str, user: EndpointId, valid_for: Duration) -> anyhow::Result<String> {
-        let (token, mut state) = (secret()?, self.state());
+        let token = secret()?;
+        let mut state = self.state();
         state
             .tokens
             .retain(|_, token| token.created.elapsed() < token.valid_for);
@@ -157,7 +158,8 @@ impl Logins {
                 csrf: secret()?,
             })
         });
-        let (secrets, mut state) = (secrets.map_err(|_| Refusal::NoRandomness)?, self.state());
+        let secrets = secrets.map_err(|_| Refusal::NoRandomness)?;
+        let mut state = self.state();
         state
             .failures
             .retain(|_, (first, _)| now.duration_since(*first) < FAILURES_COUNT_FOR);
@@ -187,10 +189,8 @@ impl Logins {
         if let Some(oldest) = oldest.and_then(|oldest| state.sessions.remove(&oldest)) {
             oldest.ended.cancel();
         }
-        let (ended, sockets) = (
-            CancellationToken::new(),
-            Arc::new(Semaphore::new(SOCKETS_MAX)),
-        );
+        let ended = CancellationToken::new();
+        let sockets = Arc::new(Semaphore::new(SOCKETS_MAX));
         let session = Arc::new(Session {
             user,
             csrf: hash(&secrets.csrf),
@@ -250,7 +250,8 @@ mod tests {
 
     #[test]
     fn a_user_displaces_only_own_sessions() {
-        let (logins, mut at) = (Logins::default(), Instant::now());
+        let logins = Logins::default();
+        let mut at = Instant::now();
         let mut log_in = |user| {
             at += Duration::from_millis(1);
             logins

@@ -162,7 +162,9 @@ pub(crate) async fn show(socket: &mut Socket, mut tunnel: Duplex) -> Result<(), 
 async fn view(socket: &mut Socket, tunnel: DuplexStream) -> Result<(), Fault> {
     let client = connect(tunnel).await.map_err(unavailable)?;
     socket.open().await?;
-    let (mut picture, mut is_drawn, mut since) = (Picture::default(), true, Instant::now());
+    let mut picture = Picture::default();
+    let mut is_drawn = true;
+    let mut since = Instant::now();
     loop {
         let has_changes = picture.changed.is_some();
         let input = tokio::select! {
@@ -180,7 +182,8 @@ async fn view(socket: &mut Socket, tunnel: DuplexStream) -> Result<(), Fault> {
                     message.write_all(&pixels).and_then(|()| message.finish())
                 };
                 socket.send(tokio::task::spawn_blocking(compress).await.map_err(unavailable)?.map_err(unavailable)?).await?;
-                (is_drawn, since) = (false, Instant::now());
+                is_drawn = false;
+                since = Instant::now();
                 X11Event::Refresh
             }
             () = sleep_until(since + ASK_EVERY), if !has_changes => {

@@ -204,7 +204,8 @@ fn each_page_fits_each_screen_with_readable_text_and_named_controls() {
 
 #[test]
 fn pages_follow_what_others_do_until_the_majority_is_lost() {
-    let (env, friend) = (TestEnv::new(), TestEnv::new());
+    let env = TestEnv::new();
+    let friend = TestEnv::new();
     let [first, second, third] = cluster(&env);
     let key = friend
         .run(&["client", "id", "-o", "name"])
@@ -266,7 +267,8 @@ fn pages_follow_what_others_do_until_the_majority_is_lost() {
 
 #[test]
 fn a_login_that_has_ended_says_so() {
-    let (env, friend) = (TestEnv::new(), TestEnv::new());
+    let env = TestEnv::new();
+    let friend = TestEnv::new();
     let node = env.node_with("data", &[("BLIXARD_UI_LISTEN", "127.0.0.1:0")]);
     let key = friend
         .run(&["client", "id", "-o", "name"])

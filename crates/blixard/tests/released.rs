@@ -211,10 +211,8 @@ fn broken_promises_are_found() {
         ]
     );
     assert!(broken("vm", &released, &promises("--all; --force; --node <N>")).is_empty());
-    let (with_flag, without) = (
-        promises("required --image <NAME> <NAME>"),
-        promises("required <NAME>"),
-    );
+    let with_flag = promises("required --image <NAME> <NAME>");
+    let without = promises("required <NAME>");
     assert_eq!(
         (
             broken("vm", &with_flag, &without).len(),
@@ -440,8 +438,10 @@ fn command_lines_have_the_same_results() {
         "vms:\n- name: applied\n  image: disk\n  memory: 64M\n",
     );
     std::fs::create_dir(env.path("nas")).unwrap();
-    let (first, other) = (env.node(), env.node_in("other"));
-    let (second, _third) = (join(&env, "2", &first), join(&env, "3", &first));
+    let first = env.node();
+    let other = env.node_in("other");
+    let second = join(&env, "2", &first);
+    let _third = join(&env, "3", &first);
     eventually("three nodes", || {
         let ran = env.run(&["cluster", "status", "--addr", &first.address, "-o", "json"]);
         let count = |status: &Value| {
@@ -606,11 +606,9 @@ fn settings_keep_their_names_and_defaults() {
         .collect();
     let file = env.write("blixard.toml", file);
 
-    let (defaults, from_variables, from_file) = (
-        show(&[], &[]),
-        show(&[], &variables),
-        show(&["--config", &file], &[]),
-    );
+    let defaults = show(&[], &[]);
+    let from_variables = show(&[], &variables);
+    let from_file = show(&["--config", &file], &[]);
     let mut broken = Vec::new();
     for (key, kind, value) in settings {
         if kind == "default" && defaults.get(key).is_none_or(|(now, _)| now != value) {

@@ -28,10 +28,8 @@ pub(super) struct PlainSsh {
 
 impl PlainSsh {
     pub(super) fn new(cluster: &mut Cluster) -> Result<Self> {
-        let (port, key) = (
-            cluster.free_port()?,
-            cluster.dir().join("key").display().to_string(),
-        );
+        let port = cluster.free_port()?;
+        let key = cluster.dir().join("key").display().to_string();
         process::output(
             Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f", &key]),
         )?;
@@ -104,7 +102,8 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     cluster.start(2, &JoinMode::Peer(1))?;
     cluster.wait_for("node 2", |cluster| cluster.ask(2, &["cluster", "status"]))?;
     cluster.import_guest(2, "tiny", guest::LOGIN_INITRD)?;
-    let (ssh, file) = (PlainSsh::new(&mut cluster)?, cluster.dir().join("file"));
+    let ssh = PlainSsh::new(&mut cluster)?;
+    let file = cluster.dir().join("file");
     std::fs::write(&file, vec![7; FILE_MIB << 20])?;
     cluster.ask(
         1,
@@ -169,20 +168,16 @@ pub(super) fn run(request: &Request) -> Result<Results> {
 fn distant_list(request: &Request) -> Result<Samples> {
     let mut lab = Lab::new()?;
     let internet = lab.segment(Family::V4)?;
-    let (server, laptop) = (
-        lab.host(internet, Link::default())?,
-        lab.host(
-            internet,
-            Link {
-                delay: ROUND_TRIP / 2,
-                ..Link::default()
-            },
-        )?,
-    );
-    let (lab, mut cluster) = (
-        Arc::new(lab),
-        Cluster::new(request.binary, request.interrupt)?,
-    );
+    let server = lab.host(internet, Link::default())?;
+    let laptop = lab.host(
+        internet,
+        Link {
+            delay: ROUND_TRIP / 2,
+            ..Link::default()
+        },
+    )?;
+    let lab = Arc::new(lab);
+    let mut cluster = Cluster::new(request.binary, request.interrupt)?;
     cluster.set("BLIXARD_HYPERVISOR", "fake");
     cluster.assign_host(1, &lab, server, PORT)?;
     // Number 2 is only a host for commands.

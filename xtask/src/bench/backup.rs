@@ -163,7 +163,8 @@ impl Repositories {
 
     /// Returns the commands for a step, in the order of [`TOOLS`].
     fn commands(&self, cluster: &Cluster, step: &str) -> [Command; 3] {
-        let (mut restic, mut borg) = (self.tool("restic"), self.tool("borg"));
+        let mut restic = self.tool("restic");
+        let mut borg = self.tool("borg");
         if step == "restore" {
             restic.args(["restore", "latest", "--target", "."]);
             borg.args(["extract", "::second backup"]);
@@ -206,7 +207,8 @@ fn seconds(command: &mut Command) -> Result<f64> {
 
 /// Writes a file with this many MiB of new data.
 fn write_data(path: &Path, mib: u64) -> Result<()> {
-    let (mut random, mut file) = (File::open("/dev/urandom")?, File::create(path)?);
+    let mut random = File::open("/dev/urandom")?;
+    let mut file = File::create(path)?;
     let text: String = (0_u64..)
         .map(|line| format!("request {} took {} ms\n", line * 7919 % 100_003, line % 97))
         .take(40_000)

@@ -123,7 +123,8 @@ impl Swarm<'_> {
             return Ok(None);
         };
         let dir = self.dir.path();
-        let (torrent, hook) = (dir.join("bulk.torrent"), dir.join("mark.sh"));
+        let torrent = dir.join("bulk.torrent");
+        let hook = dir.join("mark.sh");
         let tracker = self.address(1, TRACKER_PORT)?;
         let announce = format!("http://{tracker}/announce");
         process::output(
@@ -147,7 +148,8 @@ impl Swarm<'_> {
         fs::write(folder.join("torrents"), format!("{hash}\n"))
             .context("write the tracker's list")?;
         let mut daemon = self.command(1, &opentracker);
-        let (address, port) = (tracker.ip().to_string(), TRACKER_PORT.to_string());
+        let address = tracker.ip().to_string();
+        let port = TRACKER_PORT.to_string();
         daemon
             .args([
                 "-i", &address, "-p", &port, "-P", &port, "-w", "torrents", "-d",

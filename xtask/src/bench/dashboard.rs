@@ -51,7 +51,8 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     cluster.wait_for_voters(1, 1, 1)?;
     cluster.import_guest(1, "tiny", guest::INITRD)?;
     for batch in 0..VMS / BATCH {
-        let (name, count) = (format!("vm{batch}"), BATCH.to_string());
+        let name = format!("vm{batch}");
+        let count = BATCH.to_string();
         cluster.ask(
             1,
             &[

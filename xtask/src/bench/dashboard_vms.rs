@@ -80,7 +80,8 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     let mut actions = Vec::from_iter(ACTIONS.iter().map(|(what, ..)| Samples::of(what, "ms")));
     for run in 0..request.runs {
         rows.add(dashboard::load(&mut cluster, &browser, &list)?.1);
-        let (vm, started) = (format!("vm-{}", run % 50), Instant::now());
+        let vm = format!("vm-{}", run % 50);
+        let started = Instant::now();
         cluster.ask(1, &["vm", "stop", &vm, "--no-wait"])?;
         timed("{}", "stopp")?;
         change.add(started.elapsed().as_secs_f64() * 1000.0);

@@ -89,7 +89,8 @@ impl Etcd {
                 Some(distant) => distant.lab.ipv4(distant.hosts[member])?,
                 None => Ipv4Addr::LOCALHOST,
             };
-            let (client_port, peer_port) = (cluster.free_port()?, cluster.free_port()?);
+            let client_port = cluster.free_port()?;
+            let peer_port = cluster.free_port()?;
             members.push(Member {
                 address,
                 client_port,
@@ -124,7 +125,8 @@ impl Etcd {
             .open(log)
             .context("open etcd's log")?;
         let this = &self.members[member];
-        let (client, peer) = (url(this, this.client_port), url(this, this.peer_port));
+        let client = url(this, this.client_port);
+        let peer = url(this, this.peer_port);
         let mut command = Command::new(process::find(SERVER).context("etcd is not installed")?);
         command.args([
             "--name",
@@ -228,7 +230,8 @@ impl Etcd {
             "{} of {MEMBERS} members answer",
             all.len()
         );
-        let (mut leaders, mut found) = (Vec::new(), None);
+        let mut leaders = Vec::new();
+        let mut found = None;
         for status in all {
             let leader = status
                 .pointer("/Status/leader")

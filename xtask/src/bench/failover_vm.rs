@@ -113,10 +113,8 @@ fn one_guest_s(request: &Request, round_trip_ms: u64) -> Result<f64> {
     let hosts = (1..=3)
         .map(|node| Ok((node, lab.host(internet, link)?)))
         .collect::<Result<Vec<_>>>()?;
-    let (lab, mut cluster) = (
-        Arc::new(lab),
-        Cluster::new(request.binary, request.interrupt)?,
-    );
+    let lab = Arc::new(lab);
+    let mut cluster = Cluster::new(request.binary, request.interrupt)?;
     hosts
         .into_iter()
         .try_for_each(|(node, host)| cluster.assign_host(node, &lab, host, PORT))?;

@@ -216,20 +216,17 @@ pub(super) fn create_vms(
 }
 
 fn measure(request: &Request, rows: &mut Rows) -> Result<()> {
-    let (FleetSize { members, vms }, mut cluster) = (
-        request.fleet,
-        Cluster::new(request.binary, request.interrupt)?,
-    );
+    let FleetSize { members, vms } = request.fleet;
+    let mut cluster = Cluster::new(request.binary, request.interrupt)?;
     start_voters(&mut cluster)?;
-    let (light, mut light_members) = (members.saturating_sub(JOINER), None);
+    let light = members.saturating_sub(JOINER);
+    let mut light_members = None;
     if light > 0 {
         for voter in VOTERS {
             cluster.ask(1, &["cluster", "cordon", &voter.to_string()])?;
         }
-        let (task, started) = (
-            json!({ "members": { "from": JOINER + 1, "count": light } }),
-            Instant::now(),
-        );
+        let task = json!({ "members": { "from": JOINER + 1, "count": light } });
+        let started = Instant::now();
         light_members = Some(
             request
                 .driver
@@ -242,7 +239,8 @@ fn measure(request: &Request, rows: &mut Rows) -> Result<()> {
         );
     }
 
-    let ((_, first_term), count) = (leader(&mut cluster)?, vms / STEPS);
+    let (_, first_term) = leader(&mut cluster)?;
+    let count = vms / STEPS;
     for step in 0..STEPS {
         let time = create_vms(request, &mut cluster, step * count..(step + 1) * count)?;
         let rate = f64::from(count) / time.as_secs_f64();

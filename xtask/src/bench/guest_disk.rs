@@ -252,7 +252,8 @@ fn in_own_guest(
 }
 
 fn results_of(console: Command, request: &Request) -> Result<Vec<f64>> {
-    let (mut console, results) = (OutputReader::start(console)?, RefCell::new(Vec::new()));
+    let mut console = OutputReader::start(console)?;
+    let results = RefCell::new(Vec::new());
     let mut is_ready = false;
     while !is_ready {
         let count = results.borrow().len();

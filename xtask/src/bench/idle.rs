@@ -28,7 +28,8 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         let of = |what: &str, unit| Samples::of(&format!("{system}: {what} of an idle node"), unit);
         [of("memory", "MiB"), of("processor time", "%")]
     };
-    let (mut ours, mut theirs) = (series("blixard"), series("etcd"));
+    let mut ours = series("blixard");
+    let mut theirs = series("etcd");
     let size = request.idle_nodes;
     let mut sent = Samples::of("blixard: traffic sent by an idle node", "B/s");
     let mut protection = Samples::of(
@@ -57,7 +58,8 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             .flat_map(|etcd| (0..MEMBERS).map(|member| etcd.pid(member)));
         let etcd_pids = etcd_pids.collect::<Result<Vec<_>>>()?;
         request.interrupt.wait(SETTLE)?;
-        let (sent_before, begun) = (sent_bytes(&cluster, size)?, Instant::now());
+        let sent_before = sent_bytes(&cluster, size)?;
+        let begun = Instant::now();
         let before = [usages(&pids)?, usages(&etcd_pids)?];
         request.interrupt.wait(WATCH)?;
         let after = [usages(&pids)?, usages(&etcd_pids)?];

@@ -191,7 +191,8 @@ fn measure_tcp(lab: &Lab, from: Host, to: Host, algorithm: &str) -> Result<f64> 
     let listener = lab.on(to, || TcpListener::bind(place))?.context("listen")?;
     let receiving = std::thread::spawn(move || -> std::io::Result<u64> {
         let (mut stream, _) = listener.accept()?;
-        let (mut buffer, mut received) = (vec![0; 1 << 18], 0);
+        let mut buffer = vec![0; 1 << 18];
+        let mut received = 0;
         loop {
             match stream.read(&mut buffer)? {
                 0 => return Ok(received),

@@ -236,8 +236,10 @@ fn boot(
     node: u64,
     how: &str,
 ) -> Result<[Moment; 2]> {
-    let (name, on) = (name(node), node.to_string());
-    let (started, before) = (Instant::now(), received(node)?);
+    let name = name(node);
+    let on = node.to_string();
+    let started = Instant::now();
+    let before = received(node)?;
     let moment = || {
         let seconds = started.elapsed().as_secs_f64();
         anyhow::Ok(Moment {

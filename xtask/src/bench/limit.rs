@@ -48,10 +48,8 @@ impl Snapshot {
 
     /// Returns the rate since an earlier reading in MiB per second, and the processor seconds per GiB.
     fn since(&self, earlier: &Self) -> (f64, f64) {
-        let (mib, seconds) = (
-            self.sent_mib - earlier.sent_mib,
-            (self.at - earlier.at).as_secs_f64(),
-        );
+        let mib = self.sent_mib - earlier.sent_mib;
+        let seconds = (self.at - earlier.at).as_secs_f64();
         let used = self
             .usages
             .iter()

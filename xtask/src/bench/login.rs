@@ -120,11 +120,9 @@ fn with_libvirt(cluster: &mut Cluster, ssh: &PlainSsh, qemu: &Qemu) -> Result<f6
         fs::copy(guest::folder().join(name), path(name))?;
     }
     let name = format!("blixard-bench-{}", std::process::id());
-    let (kernel, initrd, console) = (
-        path(guest::KERNEL),
-        path(guest::LOGIN_INITRD),
-        path("console"),
-    );
+    let kernel = path(guest::KERNEL);
+    let initrd = path(guest::LOGIN_INITRD);
+    let console = path("console");
     let network = format!(
         "-netdev user,id=n,hostfwd=tcp:127.0.0.1:{}-:22 -device virtio-net-pci,netdev=n,addr=16",
         ssh.port

@@ -53,7 +53,8 @@ fn can_be_direct(one: Network, other: Network) -> bool {
 
 pub(super) fn run(request: &Request) -> Result<Results> {
     let mut results = Results::default();
-    let (mut answered, mut direct) = ((0, 0), (0, 0));
+    let mut answered = (0, 0);
+    let mut direct = (0, 0);
     for (number, (name, network)) in NETWORKS.into_iter().enumerate() {
         for (other_name, other) in NETWORKS.into_iter().skip(number) {
             let [mut answer, mut path] = ["first answer", "direct path"]

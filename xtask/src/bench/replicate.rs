@@ -164,10 +164,8 @@ fn await_replicas(cluster: &mut Cluster, count: usize) -> Result<()> {
 
 /// Starts an S3 server, and makes a first backup there.
 fn add_s3_target(cluster: &mut Cluster) -> Result<KillOnDrop> {
-    let (folder, address) = (
-        cluster.dir().join("s3"),
-        format!("127.0.0.1:{}", cluster.free_port()?),
-    );
+    let folder = cluster.dir().join("s3");
+    let address = format!("127.0.0.1:{}", cluster.free_port()?);
     fs::create_dir_all(folder.join("bucket")).context("create the bucket")?;
     let mut serve = Command::new(scenarios::rclone()?);
     serve
@@ -237,7 +235,8 @@ fn latency_with_hanging_target_ms(cluster: &mut Cluster, server: &KillOnDrop) ->
     }
     let server = Pid::from_child(&server.0);
     kill_process(server, Signal::STOP)?;
-    let (latency, has_hung) = (latency_ms(cluster), has_point());
+    let latency = latency_ms(cluster);
+    let has_hung = has_point();
     kill_process(server, Signal::CONT)?;
     ensure!(has_hung, "the backup has ended before the measurement did");
 
@@ -275,7 +274,8 @@ fn highest_age_s(cluster: &Cluster) -> Result<f64> {
         "for n in $(seq {SECONDS}); do sleep 1 & dd if=/tmp/random of=/dev/vda bs=1M seek=$((n * 10)) oflag=direct; wait; done"
     );
     std::thread::scope(|scope| {
-        let (writing, mut highest_ms) = (scope.spawn(|| exec(cluster, &script)), 0);
+        let writing = scope.spawn(|| exec(cluster, &script));
+        let mut highest_ms = 0;
         while !writing.is_finished() {
             let asked = Instant::now();
             highest_ms = highest_ms.max(cluster::unsigned(

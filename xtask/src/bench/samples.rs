@@ -36,7 +36,8 @@ impl Samples {
     fn summary(&self) -> Option<Summary> {
         let mut sorted = self.values.clone();
         sorted.sort_by(f64::total_cmp);
-        let (min, max) = (*sorted.first()?, *sorted.last()?);
+        let min = *sorted.first()?;
+        let max = *sorted.last()?;
         let half = sorted.len() / 2;
         let median = if sorted.len().is_multiple_of(2) {
             sorted[half - 1].midpoint(sorted[half])

@@ -95,7 +95,8 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         let started = Instant::now();
         let copies = (swarm.receivers + 1).min(COPIES_MAX);
         for node in copies + 1..=swarm.receivers + 1 {
-            let (name, node) = (format!("on-{node}"), node.to_string());
+            let name = format!("on-{node}");
+            let node = node.to_string();
             swarm.ask(&[
                 "vm",
                 "create",
@@ -186,7 +187,8 @@ impl<'a> Swarm<'a> {
         let hosts = (0..=receivers)
             .map(|_| lab.host(lan, link))
             .collect::<Result<_>>()?;
-        let (binary, interrupt) = (request.binary, request.interrupt);
+        let binary = request.binary;
+        let interrupt = request.interrupt;
         Ok(Self {
             nodes: Vec::new(),
             lab,

@@ -141,7 +141,8 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         // From here on, each node sends at most at the limited rate. The receive rate is not limited.
         cluster.ask(1, &["cluster", "set", "--copies", "1"])?;
         for node in 1..=NODES {
-            let (node, limit) = (node.to_string(), format!("{LIMIT_MIB}MiB/s"));
+            let node = node.to_string();
+            let limit = format!("{LIMIT_MIB}MiB/s");
             cluster.ask(1, &["transfer", "limit", "--up", &limit, "--node", &node])?;
         }
         write_disk(&file, run + request.runs, LIMITED_MIB)
@@ -224,7 +225,8 @@ pub(super) fn run(request: &Request) -> Result<Results> {
 
 /// Returns the time for a copy of a file that is on the disk.
 fn with_cp(file: &Path) -> Result<Duration> {
-    let (copy, started) = (file.with_file_name(COPY_FILE), Instant::now());
+    let copy = file.with_file_name(COPY_FILE);
+    let started = Instant::now();
     process::output(Command::new("cp").args([file, &copy]))?;
     process::output(Command::new("sync").arg(&copy))?;
     let time = started.elapsed();
@@ -233,16 +235,15 @@ fn with_cp(file: &Path) -> Result<Duration> {
 
 /// Copies the image file with rsync from an ssh server on loopback, and returns the time at which that began.
 fn with_ssh(cluster: &mut Cluster, rsync: &Path, sshd: &Path) -> Result<Instant> {
-    let (ssh, dir) = (PlainSsh::new(cluster)?, cluster.dir().to_owned());
+    let ssh = PlainSsh::new(cluster)?;
+    let dir = cluster.dir().to_owned();
     if nix::unistd::geteuid().is_root() {
         // Debian's sshd needs it under root, and only its service creates it.
         fs::create_dir_all("/run/sshd").context("create /run/sshd")?;
     }
     let _server = start_daemon(&mut ssh.server(sshd), ssh.port).context("start sshd")?;
-    let (from, started) = (
-        format!("127.0.0.1:{}", dir.join(IMAGE_FILE).display()),
-        Instant::now(),
-    );
+    let from = format!("127.0.0.1:{}", dir.join(IMAGE_FILE).display());
+    let started = Instant::now();
     process::output(
         Command::new(rsync)
             .args(["--whole-file", "-e", &ssh.shell(), &from])
@@ -256,10 +257,8 @@ fn with_rsync(cluster: &mut Cluster, rsync: &Path) -> Result<Instant> {
     let dir = cluster.dir().to_owned();
     let (port, _daemon) = rsync_daemon(cluster, rsync, &dir)?;
     let started = Instant::now();
-    let (from, to) = (
-        format!("rsync://127.0.0.1:{port}/bulk/{IMAGE_FILE}"),
-        dir.join(COPY_FILE),
-    );
+    let from = format!("rsync://127.0.0.1:{port}/bulk/{IMAGE_FILE}");
+    let to = dir.join(COPY_FILE);
     process::output(Command::new(rsync).args(["--whole-file", &from]).arg(&to))?;
     if fs::metadata(&to)?.len() != u64::from(IMAGE_MIB) << 20 {
         bail!("rsync copied only a part of the image");

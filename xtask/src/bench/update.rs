@@ -40,10 +40,8 @@ const MIB: f64 = (1 << 20) as f64;
 pub(super) fn run(request: &Request) -> Result<Results> {
     let (old, new) = versions()
         .context("build both versions of the disk, which needs root, debootstrap and a mirror")?;
-    let (rsync, zsync) = (
-        process::find("rsync"),
-        ["zsync", "zsyncmake", "nginx"].map(process::find),
-    );
+    let rsync = process::find("rsync");
+    let zsync = ["zsync", "zsyncmake", "nginx"].map(process::find);
     if rsync.is_none() || zsync.contains(&None) {
         println!("bench: rsync, or zsync and nginx, are not on the PATH: measured without them");
     }
@@ -188,16 +186,13 @@ fn with_zsync(
     new: &Path,
 ) -> Result<f64> {
     let [zsync, zsyncmake, nginx] = programs;
-    let (port, dir) = (cluster.free_port()?, cluster.dir().to_owned());
-    let (config, table, copy) = (
-        dir.join("nginx.conf"),
-        dir.join("new.zsync"),
-        dir.join("zsynced.raw"),
-    );
-    let (folder, name) = (
-        new.parent().context("the new disk is in a folder")?,
-        new.file_name().unwrap_or_default(),
-    );
+    let port = cluster.free_port()?;
+    let dir = cluster.dir().to_owned();
+    let config = dir.join("nginx.conf");
+    let table = dir.join("new.zsync");
+    let copy = dir.join("zsynced.raw");
+    let folder = new.parent().context("the new disk is in a folder")?;
+    let name = new.file_name().unwrap_or_default();
     let text = format!(
         "user root;\ndaemon off;\nmaster_process off;\npid {}/nginx.pid;\nerror_log stderr;\nevents {{}}\nhttp {{ access_log off; \
          server {{ listen 127.0.0.1:{port}; root {}; }} }}\n",
@@ -245,11 +240,9 @@ fn with_zsync(
 /// Returns the disks before and after the upgrade, and builds them if necessary.
 fn versions() -> Result<(PathBuf, PathBuf)> {
     let folder = workspace_root().join("target/bench/update");
-    let (old, new, root) = (
-        folder.join("old.raw"),
-        folder.join("new.raw"),
-        folder.join("root"),
-    );
+    let old = folder.join("old.raw");
+    let new = folder.join("new.raw");
+    let root = folder.join("root");
     if old.exists() && new.exists() {
         return Ok((old, new));
     }

@@ -34,7 +34,8 @@ impl Usage {
             fs::read_to_string(format!("/proc/{pid}/{file}"))
                 .context("read the resource usage of a process")
         };
-        let (stat, status) = (read("stat")?, read("status")?);
+        let stat = read("stat")?;
+        let status = read("status")?;
         let ticks_per_second =
             nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?.context("no clock ticks")?;
         Ok(Self {

@@ -92,11 +92,10 @@ impl Cluster {
             .spawn()
             .with_context(|| format!("start `{shown}`"))?;
         let mut stdin = child.stdin.take().expect("stdin was piped just now");
-        let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-        let (out, err) = (
-            thread::spawn(|| read_all(stdout)),
-            thread::spawn(|| read_all(stderr)),
-        );
+        let stdout = child.stdout.take();
+        let stderr = child.stderr.take();
+        let out = thread::spawn(|| read_all(stdout));
+        let err = thread::spawn(|| read_all(stderr));
         // The input fits into the pipe's buffer. If the command ended without reading it, the command's own error is
         // reported.
         let _ = stdin.write_all(input.as_bytes());
@@ -124,10 +123,8 @@ impl Cluster {
             }
             thread::sleep(POLL);
         };
-        let (out, err) = (
-            out.join().expect("reading does not panic"),
-            err.join().expect("reading does not panic"),
-        );
+        let out = out.join().expect("reading does not panic");
+        let err = err.join().expect("reading does not panic");
         let status = ended.with_context(|| format!("`{shown}` on node {node}: {}", err.trim()))?;
         ensure!(
             status.success(),

@@ -186,7 +186,8 @@ impl Cluster {
             None => SocketAddr::from((Ipv4Addr::LOCALHOST, self.free_port()?)),
         };
         let data_dir = self.data_dir(id).display().to_string();
-        let (id_text, bind_text) = (id.to_string(), bind.to_string());
+        let id_text = id.to_string();
+        let bind_text = bind.to_string();
         let mut arguments: Vec<String> = [
             "node",
             "--id",

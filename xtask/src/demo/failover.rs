@@ -17,10 +17,8 @@ pub(super) fn run(cluster: &mut Cluster, progress: &mut Progress, spared: u64) -
         .into_iter()
         .rfind(|id| ![FIRST_NODE, spared].contains(id))
         .context("no node is left")?;
-    let (node, write) = (
-        host.to_string(),
-        format!("printf '{DATA}' | dd of=/dev/vda conv=fsync"),
-    );
+    let node = host.to_string();
+    let write = format!("printf '{DATA}' | dd of=/dev/vda conv=fsync");
     cluster.ask(
         FIRST_NODE,
         &[
@@ -35,7 +33,8 @@ pub(super) fn run(cluster: &mut Cluster, progress: &mut Progress, spared: u64) -
     ));
     progress.show_output(&cluster.ask(FIRST_NODE, &["cluster", "what-if", "--lose", &node])?);
 
-    let (before, killed) = (Vm::read(cluster, FIRST_NODE, VM)?, Instant::now());
+    let before = Vm::read(cluster, FIRST_NODE, VM)?;
+    let killed = Instant::now();
     cluster.kill_host(host)?;
     let after = cluster.wait_for("the failover", |cluster| Vm::read(cluster, FIRST_NODE, VM))?;
     let took = seconds(killed.elapsed());

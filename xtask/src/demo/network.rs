@@ -15,10 +15,8 @@ pub(super) fn run(cluster: &mut Cluster, progress: &mut Progress, server: &Vm) -
         .find(|id| *id != server.node)
         .context("no other node")?
         .to_string();
-    let (name, fetch) = (
-        server.name,
-        format!("wget -qO- http://{}.internal/", server.name),
-    );
+    let name = server.name;
+    let fetch = format!("wget -qO- http://{}.internal/", server.name);
     let page = cluster.ask(
         FIRST_NODE,
         &[

@@ -85,7 +85,8 @@ fn boot(cluster: &mut Cluster, progress: &mut Progress) -> Result<Vm> {
         "vm", "create", LAZY, "--image", IMAGE, "--memory", MEMORY, "--node", &node, "--lazy",
     ];
     cluster.ask(FIRST_NODE, &create)?;
-    let (vm, launched) = (Vm::read(cluster, FIRST_NODE, LAZY)?, started.elapsed());
+    let vm = Vm::read(cluster, FIRST_NODE, LAZY)?;
+    let launched = started.elapsed();
     let fetched = fetched_bytes(cluster)?;
     ensure!(
         fetched < IMAGE_BYTES,
@@ -101,7 +102,8 @@ fn boot(cluster: &mut Cluster, progress: &mut Progress) -> Result<Vm> {
     cluster.wait_for("the guest's boot", |cluster| {
         vm.console_line(cluster, FIRST_NODE, guest::READY)
     })?;
-    let (ready, fetched) = (started.elapsed(), fetched_bytes(cluster)?);
+    let ready = started.elapsed();
+    let fetched = fetched_bytes(cluster)?;
     progress.step_done(&format!(
         "vm {LAZY} ran on node {NEW_NODE} after {}, and its guest was ready after {}, with {} of {} fetched: it boots \
          while the node fetches its image",

@@ -59,7 +59,8 @@ fn import(cluster: &mut Cluster, progress: &mut Progress) -> Result<u64> {
     let (holders, wanted) =
         cluster.wait_for("a second copy of the image being planned", |cluster| {
             let image = cluster.ask_json(FIRST_NODE, &["image", "show", IMAGE])?;
-            let (holders, wanted) = (nodes(&image, "/holders")?, nodes(&image, "/wanted")?);
+            let holders = nodes(&image, "/holders")?;
+            let wanted = nodes(&image, "/wanted")?;
             ensure!(
                 holders.len() + wanted.len() >= COPIES,
                 "the nodes {holders:?} have it, and {wanted:?} will fetch it"
@@ -83,7 +84,8 @@ fn create(cluster: &mut Cluster, progress: &mut Progress, target: u64) -> Result
     let images = cluster.data_dir(target).join("images");
     let before = bytes_below(&images)?;
     let port = cluster.free_port()?;
-    let (node, publish) = (target.to_string(), format!("127.0.0.1:{port}:80/tcp"));
+    let node = target.to_string();
+    let publish = format!("127.0.0.1:{port}:80/tcp");
     let started = Instant::now();
     cluster.ask(
         FIRST_NODE,
@@ -178,7 +180,8 @@ pub(super) fn use_guests(cluster: &mut Cluster, progress: &mut Progress, vm: &Vm
     ));
     cluster.ask(FIRST_NODE, &["vm", "delete", "new"])?;
 
-    let (site, page) = (cluster.dir().join("site"), "copied with vm cp\n");
+    let site = cluster.dir().join("site");
+    let page = "copied with vm cp\n";
     fs::create_dir(&site)
         .and_then(|()| fs::write(site.join("page"), page))
         .context("write a folder to copy")?;
@@ -384,10 +387,8 @@ fn check_adoption(
 /// Stops and deletes the vms, and ends the nodes.
 pub(super) fn end(cluster: &mut Cluster, progress: &mut Progress, vm: &Vm) -> Result<()> {
     let stopped = cluster.ask_json(FIRST_NODE, &["vm", "stop", vm.name])?;
-    let (phase, reason) = (
-        cluster::text(&stopped, "/phase")?,
-        cluster::text(&stopped, "/reason")?,
-    );
+    let phase = cluster::text(&stopped, "/phase")?;
+    let reason = cluster::text(&stopped, "/reason")?;
     // The reason is different when the guest had to be killed.
     ensure!(
         (phase, reason) == ("stopped", "stopped on request"),
@@ -444,7 +445,8 @@ pub(super) fn end(cluster: &mut Cluster, progress: &mut Progress, vm: &Vm) -> Re
 
 /// Prints commands to try with the running cluster, and the command that ends it.
 pub(super) fn print_commands_to_try(cluster: &Cluster, binary: &Path, vm: &Vm) -> Result<()> {
-    let (name, node) = (vm.name, vm.node);
+    let name = vm.name;
+    let node = vm.node;
     println!("demo: the cluster keeps running. Commands to try:\n");
     println!(
         "  export BLIXARD_STATE_DIR={}",

@@ -116,10 +116,8 @@ pub(super) fn lifecycle(package: &Path, root: &Path) -> Result<()> {
             .args(arguments);
         process::text(&mut command)
     };
-    let (install, name) = (
-        [OsStr::new("--install"), package.as_os_str()],
-        OsStr::new("blixard"),
-    );
+    let install = [OsStr::new("--install"), package.as_os_str()];
+    let name = OsStr::new("blixard");
     let exists = |path: &str| root.join(path).exists();
     let output = dpkg(&install)?;
     ensure!(

@@ -359,9 +359,11 @@ fn clock_arguments() -> String {
 fn tsc_khz() -> u64 {
     // SAFETY: every x86_64 processor has RDTSC, and Linux allows it in user programs unless they have disabled it.
     let ticks = || unsafe { std::arch::x86_64::_rdtsc() };
-    let (started, first) = (Instant::now(), ticks());
+    let started = Instant::now();
+    let first = ticks();
     std::thread::sleep(MEASUREMENT);
-    let (last, elapsed) = (ticks(), started.elapsed());
+    let last = ticks();
+    let elapsed = started.elapsed();
     let khz = u128::from(last - first) * 1_000_000 / elapsed.as_nanos();
     u64::try_from(khz).expect("no processor has 10^19 kHz")
 }

@@ -70,7 +70,8 @@ pub(super) fn archive(busybox: &Path, modules: &[Module]) -> Result<Vec<u8>> {
         Entry::Device { major: 5, minor: 1 },
     );
     add_busybox(&mut tree, busybox)?;
-    let (mut order, mut load_volumes) = (String::new(), String::from("#!/bin/sh\n"));
+    let mut order = String::new();
+    let mut load_volumes = String::from("#!/bin/sh\n");
     for module in modules {
         match module.is_for_volumes {
             true => load_volumes += &format!("insmod /lib/modules/{}\n", module.file_name),

@@ -205,7 +205,8 @@ fn build(folder: &Path, refresh: bool) -> Result<()> {
         gzip(&login::archive(&folder.join("login"), refresh).context("add an ssh server")?)?;
     let login = [&initrd[..], &login].concat();
     publish(folder, LOGIN_INITRD, &login)?;
-    let (serial, graphical) = (disk::Terminal::Serial, disk::Terminal::Graphical);
+    let serial = disk::Terminal::Serial;
+    let graphical = disk::Terminal::Graphical;
     for (name, initrd, terminal) in [
         (DISK, &initrd, serial),
         (GRAPHICAL_DISK, &initrd, graphical),

@@ -166,10 +166,8 @@ fn prepare(tools: &[setup::Tool]) -> Result<()> {
 /// Runs a scenario that has Debian's image with further packages, and Debian's servers.
 fn run_with_debian(name: &str, script: &str, further: &[&str]) -> Result<()> {
     prepare(setup::SCENARIOS)?;
-    let (image, packages) = (
-        cloud::image(cloud::RELEASE, further)?,
-        guest::bootable_packages()?,
-    );
+    let image = cloud::image(cloud::RELEASE, further)?;
+    let packages = guest::bootable_packages()?;
     run(
         name,
         &[SERVERS, script].concat(),

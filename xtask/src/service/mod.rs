@@ -160,14 +160,16 @@ fn run_guest(host: &Host<'_>, dir: &Path) -> Result<()> {
             .context("start QEMU")?,
     );
 
-    let (mut printed, mut last_output) = (0, Instant::now());
+    let mut printed = 0;
+    let mut last_output = Instant::now();
     loop {
         let status = qemu.0.try_wait().context("wait for QEMU")?;
         // QEMU may not have created the file yet.
         let output = fs::read(dir.join("check.log")).unwrap_or_default();
         if output.len() > printed {
             print!("{}", String::from_utf8_lossy(&output[printed..]));
-            (printed, last_output) = (output.len(), Instant::now());
+            printed = output.len();
+            last_output = Instant::now();
         }
 
         if let Some(status) = status {

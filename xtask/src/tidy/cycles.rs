@@ -295,7 +295,9 @@ fn added_methods(tokens: &[Token]) -> Vec<&str> {
         .filter(|pair| pair[0].is_word("struct") || pair[0].is_word("enum"));
     let own_types: BTreeSet<&str> = definitions.filter_map(|pair| pair[1].word()).collect();
 
-    let (mut methods, mut depth, mut is_adding) = (Vec::new(), 0_usize, false);
+    let mut methods = Vec::new();
+    let mut depth = 0_usize;
+    let mut is_adding = false;
     // Each piece is the head of an item up to its brace or semicolon, or a part of a body.
     for piece in tokens.split_inclusive(|token| matches!(token.kind, Kind::Mark('{' | '}' | ';'))) {
         let words: Vec<&str> = piece

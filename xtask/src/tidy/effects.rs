@@ -213,7 +213,8 @@ fn find_random_selects(tree: &Tree) -> Vec<Finding> {
             if is_select && !window[3].is_word("biased") {
                 let message = "`select!` polls its branches in random order, so a seed would not give one history: begin it \
                                with `biased;`";
-                let (file, line) = (file.path.clone(), window[0].line);
+                let file = file.path.clone();
+                let line = window[0].line;
                 findings.push(Finding {
                     file,
                     line,

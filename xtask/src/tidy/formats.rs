@@ -44,7 +44,8 @@ pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
         rule: "formats",
         message,
     };
-    let (mut findings, mut gone) = (Vec::new(), recorded.clone());
+    let mut findings = Vec::new();
+    let mut gone = recorded.clone();
     let is_checked = |path: &str| {
         path.contains("/src/") && !EXEMPT.iter().any(|exempt| path.starts_with(exempt))
     };
@@ -122,7 +123,8 @@ fn definition(tokens: &[Token]) -> String {
     {
         end += group_len(&tokens[end..]);
     }
-    let (mut rest, mut text) = (&tokens[..end], String::new());
+    let mut rest = &tokens[..end];
+    let mut text = String::new();
     while let [token, after @ ..] = rest {
         let is_scope = |token: &Token| matches!(token.word(), Some("crate" | "super" | "in"));
         let is_scoped = token.is_word("pub")

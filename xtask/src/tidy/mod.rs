@@ -18,6 +18,7 @@ mod protocols;
 mod purity;
 mod shape;
 mod tree;
+mod tuples;
 mod vocabulary;
 
 use anyhow::{Result, bail};
@@ -68,6 +69,7 @@ pub fn check(root: &Path) -> Result<Vec<Finding>> {
         documents::check,
         formats::check,
         protocols::check,
+        tuples::check,
         vocabulary::check,
     ];
     for rule in rules {

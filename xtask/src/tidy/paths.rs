@@ -105,7 +105,8 @@ impl Reader<'_> {
                 // own.
                 _ => return self.record(parts, token.line, token.is_test),
             }
-            let (line, is_test) = (token.line, token.is_test);
+            let line = token.line;
+            let is_test = token.is_test;
             self.at += 1;
             if self.tokens.get(self.at).map(|token| &token.kind) != Some(&Kind::PathSeparator) {
                 return self.record(parts, line, is_test);

@@ -28,7 +28,8 @@ pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
         message,
     };
 
-    let (mut findings, mut defined) = (Vec::new(), BTreeSet::new());
+    let mut findings = Vec::new();
+    let mut defined = BTreeSet::new();
     for file in tree
         .rust_below("crates/")
         .filter(|file| file.path.contains("/src/") && !file.is_test)
@@ -161,7 +162,8 @@ fn literal(path: &str, token: &Token) -> Option<String> {
 fn route(arguments: &[Token]) -> Option<(&str, &str, &str)> {
     let mut arguments = arguments.split(|token| token.is_mark(','));
     let mut last_word = || arguments.next()?.iter().rev().find_map(Token::word);
-    let (role, method) = (last_word()?, last_word()?);
+    let role = last_word()?;
+    let method = last_word()?;
     Some((method, text(arguments.next()?.first()?)?, role))
 }
 

@@ -377,11 +377,9 @@ mod tests {
     async fn reaches_moved_member(update: impl AsyncFnOnce(Client, Arc<Semaphore>) -> Client) {
         let transport = open().await;
         let moved = node(&transport, mute()).await;
-        let (requests, view, times) = (
-            Requests::new(1),
-            cluster(moved.address()),
-            Arc::new(Semaphore::new(0)),
-        );
+        let requests = Requests::new(1);
+        let view = cluster(moved.address());
+        let times = Arc::new(Semaphore::new(0));
         let query_count = times.clone();
         let show = move || {
             query_count.add_permits(1);
@@ -448,7 +446,8 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_node_that_is_known_to_run_is_dialled_again() {
-        let (transport, key) = (open().await, SecretKey::generate());
+        let transport = open().await;
+        let key = SecretKey::generate();
         let (late, socket) = silent(key.id());
         transport.learn(&late);
         let hasty = client(transport.clone(), vec![late.clone()]);
@@ -481,10 +480,8 @@ mod tests {
         let transport = open().await;
         let full = handler(async |connection: Connection| connection.close(BUSY.into(), b"full"));
         let busy = node(&transport, full).await;
-        let (requests, app) = (
-            Requests::new(1),
-            axum::Router::new().fallback(async || Fault::not_found("no share")),
-        );
+        let requests = Requests::new(1);
+        let app = axum::Router::new().fallback(async || Fault::not_found("no share"));
         let serving = handler(move |connection| serve(requests.clone(), connection, app.clone()));
         let free = node(&transport, serving).await;
         let client = client(transport, vec![busy.address(), free.address()]);
@@ -498,10 +495,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn only_a_node_that_was_busy_may_miss_a_dial() {
         let client = client(open().await, Vec::new());
-        let (busy, silent) = (
-            || Err(unreachable(Busy(String::new()))),
-            || Err(unreachable(anyhow!("no answer"))),
-        );
+        let busy = || Err(unreachable(Busy(String::new())));
+        let silent = || Err(unreachable(anyhow!("no answer")));
         for (answers, succeeds) in [
             (vec![busy(), silent(), Ok(())], true),
             (vec![silent(), Ok(())], false),
@@ -581,10 +576,13 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_retry_that_finds_nothing_reports_an_unknown_outcome() {
         let transport = open().await;
-        let (requests, is_first) = (Requests::new(1), Arc::new(AtomicBool::new(true)));
+        let requests = Requests::new(1);
+        let is_first = Arc::new(AtomicBool::new(true));
         let app = axum::Router::new().fallback(async || Fault::not_found("there is no such share"));
         let serving = handler(move |connection: Connection| {
-            let (requests, is_first, app) = (requests.clone(), is_first.clone(), app.clone());
+            let requests = requests.clone();
+            let is_first = is_first.clone();
+            let app = app.clone();
             async move {
                 if is_first.swap(false, Ordering::Relaxed) {
                     // The node carries out the first request, and its answer is lost.

@@ -174,7 +174,8 @@ async fn reconnect(
             match timeout(TRY_TIMEOUT, client.console(&name, id, Some(shown))).await {
                 Ok(Ok((position, stream))) => return Some((position, stream, None)),
                 Ok(Err(error)) if !error.is_passing() => {
-                    let (before, view) = (boot?, client.vm(&name).await.ok()?);
+                    let before = boot?;
+                    let view = client.vm(&name).await.ok()?;
                     let now = Boot::of(&view).filter(|now| {
                         (now.vm, now.since) == (before.vm, before.since) && now.epoch > before.epoch
                     })?;
@@ -265,15 +266,17 @@ impl AsyncRead for Console {
                         Some((position, stream, Some(boot))) => {
                             // The old node has taken the input that was sent.
                             this.input.drain(..(this.sent - this.input_begin) as usize);
-                            (this.output_position, this.input_begin, this.sent) =
-                                (position.output, position.input, position.input);
+                            this.output_position = position.output;
+                            this.input_begin = position.input;
+                            this.sent = position.input;
                             this.boot = Some(boot);
                             Connection::Open(stream)
                         }
                         Some((position, stream, None))
                             if this.keeps_input_after(position.input) =>
                         {
-                            (this.output_position, this.sent) = (position.output, position.input);
+                            this.output_position = position.output;
+                            this.sent = position.input;
                             Connection::Open(stream)
                         }
                         _ => Connection::Ended,

@@ -17,10 +17,8 @@ use crate::views::{
 type OnProgress<'a> = &'a (dyn Fn(&ProgressView) + Sync);
 
 fn query(filter: &BackupFilter) -> String {
-    let (vm, backup) = (
-        filter.vm.as_ref().map(|vm| format!("vm={vm}")),
-        filter.backup.map(|id| format!("backup={id}")),
-    );
+    let vm = filter.vm.as_ref().map(|vm| format!("vm={vm}"));
+    let backup = filter.backup.map(|id| format!("backup={id}"));
     vm.into_iter().chain(backup).collect::<Vec<_>>().join("&")
 }
 
@@ -96,10 +94,8 @@ impl Client {
         snapshot: Option<&SnapshotName>,
         volume: Option<&VolumeName>,
     ) -> Result<impl Stream<Item = std::io::Result<Bytes>> + use<>, ClientError> {
-        let (snapshot, volume) = (
-            snapshot.map(|it| format!("snapshot={it}")),
-            volume.map(|it| format!("volume={it}")),
-        );
+        let snapshot = snapshot.map(|it| format!("snapshot={it}"));
+        let volume = volume.map(|it| format!("volume={it}"));
         self.stream(&format!(
             "/v1/vms/{vm}/disk?{}",
             Vec::from_iter(snapshot.into_iter().chain(volume)).join("&")

@@ -69,7 +69,8 @@ impl WhatIfView {
 impl WhatIfVm {
     /// Describes a VM with its new node, or the reason why it has none.
     pub fn new(name: VmName, node: NodeId, priority: i8, to: Result<NodeId, String>) -> Self {
-        let (to, reason) = (to.as_ref().ok().copied(), to.err());
+        let reason = to.as_ref().err().cloned();
+        let to = to.ok();
         Self {
             name,
             node,

@@ -29,10 +29,8 @@ pub struct DefinitionView {
 impl DefinitionView {
     /// Creates the view of a VM that is not being deleted.
     pub fn new(id: VmId, definition: VmDefinition) -> Self {
-        let (revision, user_data_hash) = (
-            definition.revision(),
-            definition.first_boot.user_data_hash(),
-        );
+        let revision = definition.revision();
+        let user_data_hash = definition.first_boot.user_data_hash();
         Self {
             id,
             revision,
@@ -78,7 +76,8 @@ pub struct PutDefinition {
 impl PutDefinition {
     /// Creates a request that creates and starts the VM, or changes it if it exists.
     pub fn new(definition: VmDefinition) -> Self {
-        let (id, revision) = (None, None);
+        let id = None;
+        let revision = None;
         Self {
             definition,
             id,

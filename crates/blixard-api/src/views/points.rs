@@ -127,7 +127,8 @@ pub struct TargetView {
 impl TargetView {
     /// Converts a target of the replicated state.
     pub fn new(name: TargetName, target: &BackupTarget, vms: Vec<VmName>) -> Self {
-        let (location, endpoint) = (target.location.clone(), target.endpoint.clone());
+        let location = target.location.clone();
+        let endpoint = target.endpoint.clone();
         Self {
             name,
             location,

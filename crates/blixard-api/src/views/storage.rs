@@ -154,12 +154,11 @@ pub struct FailoverView {
 impl VolumeView {
     /// Describes a volume that has no VM, node or copy.
     pub fn new(id: DiskId, definition: &VolumeDefinition, created_at: UnixMs) -> Self {
-        let (name, serial) = (definition.name.clone(), definition.name.clone());
-        let (size_mib, replicas, state) = (
-            definition.size.0,
-            definition.replicas,
-            VolumeState::Detached,
-        );
+        let name = definition.name.clone();
+        let serial = definition.name.clone();
+        let size_mib = definition.size.0;
+        let replicas = definition.replicas;
+        let state = VolumeState::Detached;
         Self {
             name,
             id,

@@ -271,7 +271,8 @@ mod tests {
                     &peers,
                     (0..5000).map(|_| Duration::from_millis(2)),
                 );
-                let (all, own) = (sum(&sent, |_| true), sum(&sent, |number| number == 1));
+                let all = sum(&sent, |_| true);
+                let own = sum(&sent, |number| number == 1);
                 assert!(
                     all.abs_diff(rate * 10) <= rate / 2,
                     "{all} at {rate} with {streams} streams"
@@ -300,10 +301,8 @@ mod tests {
         let shares: Vec<u64> = (0..4)
             .map(|peer| sum(&sent, |number| number == peer))
             .collect();
-        let (least, most) = (
-            shares.iter().min().expect("four"),
-            shares.iter().max().expect("four"),
-        );
+        let least = shares.iter().min().expect("four");
+        let most = shares.iter().max().expect("four");
         assert!(most - least <= most / 50, "{shares:?}");
     }
 

@@ -131,7 +131,8 @@ impl Plan {
     fn priority_range(&self, blob: BlobHash, bytes: Range<u64>) -> Option<PriorityRange> {
         let blob = self.blobs.iter().position(|(hash, _)| *hash == blob)?;
         let ranges = touched_groups(&ChunkRanges::bytes(bytes), self.blobs[blob].1);
-        let (first, end) = (ranges.boundaries().first()?, ranges.boundaries().last()?);
+        let first = ranges.boundaries().first()?;
+        let end = ranges.boundaries().last()?;
         let has_any = |missing: &[ChunkNum]| {
             missing.first().is_some_and(|start| start < end) && missing.last() > Some(first)
         };
@@ -180,7 +181,8 @@ impl Plan {
             self.demanded.ahead.pop_front();
         }
         let source = self.sources.get(&id)?;
-        let (mut gathered, mut blob) = (Gathered::default(), None);
+        let mut gathered = Gathered::default();
+        let mut blob = None;
         for priority_range in &self.demanded.ahead {
             if gathered.left_bytes == 0 {
                 break;

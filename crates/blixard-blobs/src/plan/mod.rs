@@ -113,7 +113,9 @@ impl Plan {
             .collect();
         let blobs = blobs.iter().map(|blob| (blob.hash, blob.bytes)).collect();
         let left = pieces.len();
-        let (sources, assigned, demanded) = (BTreeMap::new(), BTreeMap::new(), Demanded::default());
+        let sources = BTreeMap::new();
+        let assigned = BTreeMap::new();
+        let demanded = Demanded::default();
         Self {
             me,
             seed,
@@ -333,7 +335,8 @@ impl Plan {
         now_ms: u64,
     ) -> Order {
         self.last_number += 1;
-        let (number, blob) = (self.last_number, self.pieces[pieces[0]].blob);
+        let number = self.last_number;
+        let blob = self.pieces[pieces[0]].blob;
         let (hash, blob_bytes) = self.blobs[blob];
         for index in &pieces {
             self.pieces[*index].state = State::Assigned;
@@ -348,7 +351,8 @@ impl Plan {
             ranges: ranges.clone(),
             why,
         };
-        let (bytes, since_ms) = (order.bytes(), now_ms);
+        let bytes = order.bytes();
+        let since_ms = now_ms;
         let assigned = Assigned {
             source: id,
             blob,

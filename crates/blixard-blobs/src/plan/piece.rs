@@ -161,10 +161,8 @@ impl Piece {
                 let ranges: Vec<_> = parts.iter().map(|(_, part)| part.clone()).collect();
                 let missing = union(&ranges);
                 let missing_bytes = bytes(&missing, blob.bytes);
-                let (state, key) = (
-                    State::Waiting { reserved_for: None },
-                    head.wrapping_add(parts[0].0),
-                );
+                let state = State::Waiting { reserved_for: None };
+                let key = head.wrapping_add(parts[0].0);
                 Self {
                     blob: place,
                     key,
@@ -186,7 +184,8 @@ impl Piece {
     /// Amount of the missing content that these ranges contain.
     pub(super) fn amount_in(&self, ranges: &ChunkRanges) -> Coverage {
         let edges = ranges.boundaries();
-        let (mut lacks_none, mut has_any) = (true, false);
+        let mut lacks_none = true;
+        let mut has_any = false;
         for gap in self.missing.boundaries().chunks(2) {
             let [first, end] = gap else {
                 return Coverage::Part;

@@ -175,7 +175,8 @@ impl Swarm {
         let mut kept = ChunkRanges::empty();
         let mut rest = came / (16 << 10) * 16;
         for pair in flow.order.ranges.boundaries().chunks(2) {
-            let (first, end) = (pair[0].0, pair.get(1).map_or(u64::MAX, |end| end.0));
+            let first = pair[0].0;
+            let end = pair.get(1).map_or(u64::MAX, |end| end.0);
             let end = end.min(first + rest);
             if first < end {
                 kept |= ChunkRanges::from(pair[0]..pair[0] + (end - first));
@@ -222,8 +223,8 @@ impl Swarm {
                     let plan = self.hosts[host].plan.as_mut().expect("receivers have one");
                     match plan.take(key(source), self.now_ms) {
                         Next::Fetch(order) => {
-                            let (left, begins_ms) =
-                                (order.bytes(), self.now_ms + self.round_trip_ms);
+                            let left = order.bytes();
+                            let begins_ms = self.now_ms + self.round_trip_ms;
                             self.flows.push(Flow {
                                 from: source,
                                 to: host,

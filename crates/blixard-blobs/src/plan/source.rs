@@ -73,7 +73,8 @@ pub(super) struct Source {
 
 impl Source {
     pub(super) fn new(is_whole: bool, tier: Tier, pieces: usize) -> Self {
-        let (has, ranges) = (vec![Coverage::Nothing; pieces], BTreeMap::new());
+        let has = vec![Coverage::Nothing; pieces];
+        let ranges = BTreeMap::new();
         Self {
             is_whole,
             tier,

@@ -17,7 +17,8 @@ const GROUP: u64 = GROUP_BYTES;
 pub(super) fn id(number: u8) -> EndpointId {
     let mut id = EndpointId([0; 32]);
     // The draw for a piece uses only the first 8 bytes of a key. Set one byte there, and one behind them.
-    (id.0[0], id.0[31]) = (number, number);
+    id.0[0] = number;
+    id.0[31] = number;
     id
 }
 

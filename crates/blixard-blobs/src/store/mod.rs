@@ -170,7 +170,9 @@ impl Store {
     /// When the folder cannot be used, and [`Damage`] when its names are damaged.
     pub(super) fn open(dir: &Path) -> anyhow::Result<Self> {
         Self::check(dir)?;
-        let (data, temp, names) = (dir.join("data"), dir.join("temp"), dir.join(NAMES));
+        let data = dir.join("data");
+        let temp = dir.join("temp");
+        let names = dir.join(NAMES);
         for folder in [&data, &temp] {
             fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
         }
@@ -191,7 +193,9 @@ impl Store {
             ..BlobTable::default()
         });
         let names = KeptFile::open(&names, &FILE_KIND)?;
-        let (is_closed, locks, released) = (AtomicBool::default(), Locks::default(), Notify::new());
+        let is_closed = AtomicBool::default();
+        let locks = Locks::default();
+        let released = Notify::new();
         let store = Self(Arc::new(Inner {
             data,
             temp,

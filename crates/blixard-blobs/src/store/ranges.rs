@@ -89,10 +89,8 @@ impl Verified {
             return Ok(None);
         };
         let number = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("it has 8 bytes"));
-        let (id, bytes) = (
-            head[..ID_BYTES].try_into().expect("it is as long"),
-            number(&head[ID_BYTES..ID_BYTES + 8]),
-        );
+        let id = head[..ID_BYTES].try_into().expect("it is as long");
+        let bytes = number(&head[ID_BYTES..ID_BYTES + 8]);
         // After a crash of the host, ranges that were not written are read as zeros, or are incomplete.
         let ranges = ranges
             .chunks_exact(RANGE_BYTES)

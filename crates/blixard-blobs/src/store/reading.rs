@@ -71,11 +71,9 @@ impl Reading {
     /// # Errors
     /// When the disk fails, or its content does not match the hash. Later calls return `None`.
     pub(crate) async fn next(&mut self, bytes_min: usize) -> io::Result<Option<Step>> {
-        let (paths, files, left) = (
-            self.paths.clone(),
-            self.files.take(),
-            std::mem::take(&mut self.left),
-        );
+        let paths = self.paths.clone();
+        let files = self.files.take();
+        let left = std::mem::take(&mut self.left);
         if left.is_empty() {
             return Ok(None);
         }
@@ -131,7 +129,8 @@ impl Reading {
         while let Some(next) = self.left.pop() {
             store.check_open()?;
             let at = next.0;
-            let (is_leaf, range) = (at.children().is_none(), at.ranges());
+            let is_leaf = at.children().is_none();
+            let range = at.ranges();
             step.bytes.clear();
             match self.visit(&mut files, next, &mut step) {
                 Ok(()) if is_leaf => proven |= range,

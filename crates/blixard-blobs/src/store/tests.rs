@@ -93,10 +93,8 @@ async fn verified_ranges_survive_a_restart_of_the_process() {
     let (blob, _) = encoded(&content);
     let store = open(dir.path());
     store.keep(kept(blob).id(), &kept(blob)).await.unwrap();
-    let (half, rest) = (
-        within(&content, 0..200 * KIB),
-        within(&content, 200 * KIB..400 * KIB),
-    );
+    let half = within(&content, 0..200 * KIB);
+    let rest = within(&content, 200 * KIB..400 * KIB);
     let mut news = store.watch(blob);
     Writer::new(&store, blob).write(half).await.unwrap();
     assert!(news.has_changed().unwrap());
@@ -207,11 +205,9 @@ fn content_that_arrives_during_verification_is_kept() {
     // Each fetch of the image begins with these steps.
     std::thread::scope(|scope| {
         while !comes.is_empty() {
-            let (part, store, runtime) = (
-                comes.split_off(comes.len().saturating_sub(32)),
-                &store,
-                &runtime,
-            );
+            let part = comes.split_off(comes.len().saturating_sub(32));
+            let store = &store;
+            let runtime = &runtime;
             scope.spawn(move || {
                 store.prove(blob.hash).unwrap();
                 runtime
@@ -373,7 +369,8 @@ async fn temporarily_unreadable_content_is_kept() {
     store.hold("something", &[blob.hash]).await.unwrap();
     Writer::new(&store, blob).write(items).await.unwrap();
     store.doubt(blob).unwrap();
-    let (tree, away) = (store.tree_path(blob.hash), dir.path().join("away"));
+    let tree = store.tree_path(blob.hash);
+    let away = dir.path().join("away");
     fs::rename(&tree, &away).unwrap();
     // A link to itself exists and cannot be opened, like any file when no file descriptor is left.
     std::os::unix::fs::symlink(&tree, &tree).unwrap();
@@ -450,7 +447,8 @@ async fn a_dropped_image_frees_its_space_before_the_list_can_be_written() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let blobs = [12, 13].map(|seed| encoded(&random(seed, 100 << 10)));
-    let (dropped, other) = (blobs[0].0, blobs[1].0);
+    let dropped = blobs[0].0;
+    let other = blobs[1].0;
     for (blob, items) in blobs {
         store.keep(kept(blob).id(), &kept(blob)).await.unwrap();
         Writer::new(&store, blob).write(items).await.unwrap();

@@ -49,7 +49,9 @@ impl Writer {
     /// # Errors
     /// When the disk is full or fails, or the node is being stopped.
     pub(crate) async fn write(&mut self, items: Vec<BaoContentItem>) -> io::Result<()> {
-        let (store, blob, files) = (self.store.clone(), self.blob, self.files.take());
+        let store = self.store.clone();
+        let blob = self.blob;
+        let files = self.files.take();
         let written = blocking(move || {
             let mut files = match files {
                 Some(files) => files,
@@ -105,13 +107,11 @@ impl Store {
             }
             // If the lengths differ, one of them is wrong. Discard the partial content, and start again.
             gone.extend(self.move_to_temp(blob.hash)?);
-            let (nothing, mark) = (
-                Verified {
-                    bytes: blob.bytes,
-                    ranges: ChunkRanges::empty(),
-                },
-                self.temp(),
-            );
+            let nothing = Verified {
+                bytes: blob.bytes,
+                ranges: ChunkRanges::empty(),
+            };
+            let mark = self.temp();
             // Write the file that marks the blob as partial before the others.
             nothing.write(&mark, boot_id())?;
             fs::rename(mark.path(), &ranges)?;
@@ -148,7 +148,8 @@ impl Store {
 
 impl Files {
     fn write(&mut self, items: &[BaoContentItem]) -> io::Result<()> {
-        let (mut content, mut pairs) = (Vec::new(), Vec::new());
+        let mut content = Vec::new();
+        let mut pairs = Vec::new();
         for item in items {
             match item {
                 BaoContentItem::Parent(parent) => {

@@ -70,7 +70,8 @@ async fn ranges_known_from_earlier_boots_are_requested_first() {
     );
     let _ahead = target.images.prioritize_ranges(disk.hash, &known);
     let is_here = async || target.images.present(disk.hash).ranges.is_superset(&all);
-    let (progress, id) = (watch::Sender::default(), source.id());
+    let progress = watch::Sender::default();
+    let id = source.id();
     tokio::select! {
         ended = target.fetch_from(&manifest, std::slice::from_ref(&id), &progress) => panic!("the fetch ended too soon: {ended:?}"),
         () = eventually("what a boot reads", is_here) => {}
@@ -85,7 +86,8 @@ async fn ranges_known_from_earlier_boots_are_requested_first() {
         "other content was requested first: {begins:?}"
     );
     // Until the last known range is requested, hardly any other content may be.
-    let (mut left, mut others) = (all.clone(), 0);
+    let mut left = all.clone();
+    let mut others = 0;
     for ranges in requested.iter() {
         if left.is_empty() {
             break;

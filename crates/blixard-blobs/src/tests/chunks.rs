@@ -83,10 +83,8 @@ async fn compressed_disks_are_cut_by_content() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_index_of_another_blob_is_ignored() {
     let node = TestNode::start().await;
-    let (one, other) = (
-        node.import_indexed(&random(3, MIB)).await,
-        node.import_indexed(&random(4, MIB)).await,
-    );
+    let one = node.import_indexed(&random(3, MIB)).await;
+    let other = node.import_indexed(&random(4, MIB)).await;
     let chunks = |manifest: &Manifest| manifest.disk().unwrap().chunks.unwrap();
     let part = |manifest: &Manifest| manifest.disk().unwrap().part;
     assert!(

@@ -48,7 +48,8 @@ async fn blobs_of_every_size_arrive_unchanged() {
         assert!(!target.images.is_complete(&manifest).await);
         let progress = target.fetch(&manifest, &[&source]).await.unwrap();
         let bytes = bytes as u64;
-        let (bytes_received, sources) = (bytes, progress.sources);
+        let bytes_received = bytes;
+        let sources = progress.sources;
         let all = Progress {
             bytes_done: bytes,
             bytes_total: bytes,
@@ -132,7 +133,8 @@ async fn a_node_serves_content_while_it_is_fetching() {
     let [whole, middle, target] = members().await;
     let content = random(3, 48 * MIB);
     let manifest = whole.import_disk(&content).await;
-    let (whole, between) = ([&whole], [&middle]);
+    let whole = [&whole];
+    let between = [&middle];
     let (first, second) = tokio::join!(
         middle.fetch(&manifest, &whole),
         target.fetch(&manifest, &between)
@@ -246,7 +248,8 @@ async fn a_fetch_above_the_cache_limit_reserves_no_space() {
             arriving.read(0..4096, SOON).await.unwrap();
             target.images.pending_bytes()
         };
-        let (sources, progress) = ([source.id()], watch::Sender::default());
+        let sources = [source.id()];
+        let progress = watch::Sender::default();
         tokio::select! {
             ended = target.fetch_from(&manifest, &sources, &progress) => panic!("it ended too soon: {ended:?}"),
             coming_bytes = read => coming_bytes,
@@ -298,10 +301,8 @@ async fn a_guest_reads_content_of_other_local_images_without_a_source() {
     let old = random(12, 24 * MIB);
     let mut new = old.clone();
     new[20 * MIB..].copy_from_slice(&random(13, 4 * MIB));
-    let (before, after) = (
-        source.import_indexed(&old).await,
-        source.import_indexed(&new).await,
-    );
+    let before = source.import_indexed(&old).await;
+    let after = source.import_indexed(&new).await;
     target.bring(&before, &[whole(source.id())]).await;
     // Some of the new content has arrived, with the hashes of the content next to it.
     target.images.limits().set(
@@ -315,7 +316,8 @@ async fn a_guest_reads_content_of_other_local_images_without_a_source() {
     target
         .fetch_part(&after, &source, disk.chunks.unwrap().bytes + 1)
         .await;
-    let (at, arriving) = (5 * MIB, target.images.open_partial(disk.part));
+    let at = 5 * MIB;
+    let arriving = target.images.open_partial(disk.part);
     let read = arriving.read(at as u64..at as u64 + 4096, SOON);
     let (read, fetched) = tokio::join!(read, target.fetch(&after, &[]));
     assert!(matches!(fetched, Err(FetchError::NoSource)), "{fetched:?}");
@@ -380,8 +382,10 @@ async fn pieces_of_a_stalled_source_are_fetched_from_another() {
     ]);
     let content = random(9, 80 * MIB);
     let manifest = source.import_disk(&content).await;
-    let (both, alone) = ([stalling.id(), source.id()], [stalling.id()]);
-    let (progress, progress_alone) = (watch::Sender::default(), watch::Sender::default());
+    let both = [stalling.id(), source.id()];
+    let alone = [stalling.id()];
+    let progress = watch::Sender::default();
+    let progress_alone = watch::Sender::default();
     let (fetched, failed) = tokio::join!(
         target.fetch_from(&manifest, &both, &progress),
         other.fetch_from(&manifest, &alone, &progress_alone)
@@ -428,7 +432,8 @@ async fn push_requests_are_refused_even_from_members() {
     ))
     .unwrap();
     let length = u8::try_from(request.len()).unwrap();
-    let (mut tree, bytes) = (Vec::new(), content.len() as u64);
+    let mut tree = Vec::new();
+    let bytes = content.len() as u64;
     let proven = bao_tree::io::outboard::PreOrderMemOutboard::create(&content, crate::tree::GROUP);
     bao_tree::io::sync::encode_ranges_validated(&content, proven, &ChunkRanges::all(), &mut tree)
         .unwrap();

@@ -25,10 +25,8 @@ fn files(dir: &Path) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dropped_image_frees_its_files_except_shared_ones() {
     let node = TestNode::start().await;
-    let (own, shared) = (
-        node.import(&random(1, MIB)).await,
-        node.import(&random(2, MIB)).await,
-    );
+    let own = node.import(&random(1, MIB)).await;
+    let shared = node.import(&random(2, MIB)).await;
     let part = |blob: &ImportedBlob| Part {
         hash: blob.hash,
         bytes: blob.bytes,
@@ -291,10 +289,8 @@ async fn a_failed_import_leaves_no_files() {
 async fn a_file_gives_the_blob_of_its_content_unless_a_piece_is_refused() {
     use std::io::{Seek, Write};
 
-    let (node, content) = (
-        TestNode::start().await,
-        [random(12, MIB + 5), vec![0; 2 * MIB], random(13, 7)].concat(),
-    );
+    let node = TestNode::start().await;
+    let content = [random(12, MIB + 5), vec![0; 2 * MIB], random(13, 7)].concat();
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(&content).unwrap();
     let refuse = |_| std::future::ready(Err(io::Error::other("no room")));

@@ -14,7 +14,8 @@ const SECRET: [u8; 32] = [9; 32];
 async fn publisher(node: &TestNode, published: BTreeSet<BlobHash>) {
     let images = node.images.clone();
     let serve = move |connection: blixard_transport::Connection| {
-        let (images, published) = (images.clone(), published.clone());
+        let images = images.clone();
+        let published = published.clone();
         async move {
             let (mut send, mut recv) = connection.accept_bi().await.unwrap();
             if recv.read_to_end(32).await.unwrap() == SECRET {
@@ -53,7 +54,8 @@ async fn fetch(to: &TestNode, manifest: &Manifest, from: Holder) -> Result<(), F
 
 #[tokio::test]
 async fn ticket_holders_can_fetch_only_published_blobs() {
-    let (a, b) = (TestNode::start().await, TestNode::start().await);
+    let a = TestNode::start().await;
+    let b = TestNode::start().await;
     // The published blob begins with the hash of the hidden one, like a sequence of hashes that refers to it.
     let hidden = a.import_disk(&random(1, 100_000)).await.parts()[0];
     let mut named = hidden.hash.0.to_vec();

@@ -339,10 +339,8 @@ async fn receivers_with_local_content_exchange_the_rest() {
         same_site: None,
         catalog_secret: None,
     };
-    let (from_one, from_other) = (
-        [whole(source.id()), part(&one)],
-        [whole(source.id()), part(&other)],
-    );
+    let from_one = [whole(source.id()), part(&one)];
+    let from_other = [whole(source.id()), part(&other)];
     tokio::join!(
         one.bring(&after, &from_other),
         other.bring(&after, &from_one)
@@ -442,7 +440,8 @@ async fn a_group_with_a_wrong_local_block_is_fetched_completely() {
     let old = random(50, 8 * MIB);
     let before = source.import_indexed(&old).await;
     target.bring(&before, &[whole(source.id())]).await;
-    let (mut new, mut pretended) = (old.clone(), old.clone());
+    let mut new = old.clone();
+    let mut pretended = old.clone();
     for number in 0..20 {
         let at = number * 20 * BLOCK;
         let fresh = random(number as u8, 2 * BLOCK);
@@ -512,10 +511,8 @@ async fn incomplete_groups_are_neither_read_nor_requested() {
     let manifest = source.import_disk(&content).await;
     let disk = disk_of(&manifest).part;
     target.images.keep(manifest.id(), &manifest).await.unwrap();
-    let (group, block) = (
-        ChunkRanges::bytes(MIB as u64..MIB as u64 + GROUP),
-        2 * MIB as u64..(2 * MIB + BLOCK) as u64,
-    );
+    let group = ChunkRanges::bytes(MIB as u64..MIB as u64 + GROUP);
+    let block = 2 * MIB as u64..(2 * MIB + BLOCK) as u64;
     let ranges = group | ChunkRanges::bytes(block.clone());
     let mut items = Vec::new();
     Subtree::whole(disk.bytes).encode(&Bytes::copy_from_slice(&content), &mut items);
@@ -611,10 +608,8 @@ async fn kills_while_local_content_is_copied_cause_few_duplicate_bytes() {
             .iter_mut()
             .for_each(|byte| *byte ^= 1)
     });
-    let (before, after) = (
-        source.import_indexed(&old).await,
-        source.import_indexed(&new).await,
-    );
+    let before = source.import_indexed(&old).await;
+    let after = source.import_indexed(&new).await;
     let temp = tempfile::tempdir().unwrap();
     let key = load_or_create_key(&temp.path().join("key")).unwrap();
     source
@@ -632,7 +627,8 @@ async fn kills_while_local_content_is_copied_cause_few_duplicate_bytes() {
             ..Rates::default()
         },
     );
-    let (mut received, mut reused) = (0, 0);
+    let mut received = 0;
+    let mut reused = 0;
     for (life, bytes) in LIVES.iter().enumerate() {
         let task = serde_json::to_string(&(temp.path(), source.transport.address(), &after, bytes))
             .unwrap();
@@ -651,7 +647,8 @@ async fn kills_while_local_content_is_copied_cause_few_duplicate_bytes() {
         );
         let text = std::fs::read_to_string(temp.path().join("counts")).unwrap();
         let (fetched, copied): (u64, u64) = serde_json::from_str(&text).unwrap();
-        (received, reused) = (received + fetched, reused + copied);
+        received += fetched;
+        reused += copied;
     }
     assert!(
         received > 0 && reused > 0,

@@ -250,7 +250,8 @@ async fn content_received_before_a_reassignment_counts() {
     let Next::Fetch(order) = job.plan().take(holder.endpoint, 0) else {
         panic!("expected an order")
     };
-    let (number, order_bytes) = (order.number, order.bytes());
+    let number = order.number;
+    let order_bytes = order.bytes();
     let mut seen = progress.subscribe();
     let (ended, ()) = tokio::join!(
         in_time(job.fetch_order(&source, order)),

@@ -77,7 +77,8 @@ impl LeaderTerm {
     /// Returns true if learners may be added now, and records that. Each addition sends the list of all members to each
     /// of them, so a large group adds many at once.
     pub(super) fn may_add_learners(&mut self, view: &GroupView, now: Instant) -> bool {
-        let (count, last) = (view.learners.len(), self.added_learners);
+        let count = view.learners.len();
+        let last = self.added_learners;
         let is_early = last.is_some_and(|last| now < last + ADD_PAUSE_PER_LEARNER * count as u32);
         let may_add = count <= LARGE_MEMBERS || !is_early;
         self.added_learners = if may_add { Some(now) } else { last };
@@ -134,7 +135,8 @@ mod tests {
 
     #[test]
     fn only_a_large_group_pauses_between_additions_of_learners() {
-        let (begin, (mut view, _)) = (Instant::now(), view([None, None]));
+        let begin = Instant::now();
+        let (mut view, _) = view([None, None]);
         let mut leader_term = LeaderTerm::new(2, begin);
         let mut may_add = |view: &GroupView, ms| {
             leader_term.may_add_learners(view, begin + Duration::from_millis(ms))

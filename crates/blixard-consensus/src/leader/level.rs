@@ -63,7 +63,8 @@ mod tests {
     #[tokio::test]
     async fn a_process_that_does_not_know_the_question_holds_the_level_back() {
         let dir = tempfile::tempdir().unwrap();
-        let (transport, old) = (testing::transport().await, testing::transport().await);
+        let transport = testing::transport().await;
+        let old = testing::transport().await;
         let raft = testing::single_leader(&dir.path().join("raft"), &transport).await;
         testing::create_cluster(&raft, testing::node(testing::NODE, transport.id(), "0.2.0")).await;
         assert_eq!(confirmed_level(&raft).await, Some(FeatureLevel::SECOND));

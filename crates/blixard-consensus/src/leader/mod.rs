@@ -183,10 +183,8 @@ async fn run_round<E: Environment>(
         raft.read_with_index(|state, index| {
             let members: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
             let raft_view = raft_view(view, leader_term, now);
-            let (open, set_aside) = (
-                schedulable_nodes(view, &members, leader_ms),
-                state.nodes_set_aside(E::wall_clock()),
-            );
+            let open = schedulable_nodes(view, &members, leader_ms);
+            let set_aside = state.nodes_set_aside(E::wall_clock());
             let present = view.heard_from(&members, leader_ms, COPY_LOST_AFTER_MS);
             let notes = state.plan_notes(&raft_view, view.term);
             let steady = view.heard_from(&members, leader_ms, FAILING_AFTER_MS);
@@ -402,7 +400,8 @@ mod tests {
 
     /// Returns the view of a leader that was elected a moment ago, and a state in which node 3 is no longer a member.
     fn after_election(silent_ms: [Option<u64>; 2]) -> (RaftView, State) {
-        let ((view, _), now) = (view(silent_ms), Instant::now());
+        let (view, _) = view(silent_ms);
+        let now = Instant::now();
         let mut leader_term = LeaderTerm::new(view.term, now);
         leader_term.record(&view, now);
 

@@ -110,7 +110,8 @@ fn replicas_to_ask(state: &State, open: &BTreeSet<NodeId>) -> Vec<(VmId, NodeId)
 /// Returns true if the change has moved a VM. Apply checks the fence, so any leader may write it.
 async fn write<E: Environment>(raft: &Raft<E>, change: AvailabilityChange) -> bool {
     let is_move = matches!(change, AvailabilityChange::MoveVm { .. });
-    let (at, by) = (E::wall_clock(), Actor::Node(raft.node));
+    let at = E::wall_clock();
+    let by = Actor::Node(raft.node);
     let outcome = raft
         .propose(&Command {
             request: None,

@@ -151,7 +151,8 @@ impl<E: Environment> Grants<E> {
         {
             tracing::warn!(%node, "fencing a node whose lease has ended");
         }
-        let (at, by) = (E::wall_clock(), Actor::Node(me));
+        let at = E::wall_clock();
+        let by = Actor::Node(me);
         let command = Command {
             request: None,
             at,
@@ -180,7 +181,8 @@ impl<E: Environment> Grants<E> {
 
 /// Fences nodes and changes their leases whenever this node leads. Never returns.
 pub async fn fence_nodes<E: Environment>(raft: Raft<E>) {
-    let (grants, mut applied) = (&raft.grants, raft.watch());
+    let grants = &raft.grants;
+    let mut applied = raft.watch();
     loop {
         applied.notice();
         let (has_protections, has_fences) = raft.read(|state| {

@@ -34,10 +34,8 @@ pub trait LeaseHost: Send + Sync {
 
 /// Asks the leader for this node's lease. Returns the granted length, which counts from before this call.
 pub async fn request<E: Environment>(raft: &Raft<E>, wanted: LeaseRequest) -> Option<u64> {
-    let (request, limit) = (
-        Request::Lease(wanted),
-        Duration::from_millis(raft.grants.usual_length_ms() / 3),
-    );
+    let request = Request::Lease(wanted);
+    let limit = Duration::from_millis(raft.grants.usual_length_ms() / 3);
     let answer = raft.with_leader(&request, || raft.grants.answer(raft.link.id(), wanted));
     E::timeout(limit, answer).await.ok()?.ok()?
 }
@@ -79,7 +77,8 @@ async fn renew<E: Environment>(
     host: &impl LeaseHost,
     publish: &(impl Fn(Option<(u64, u64)>) + Sync),
 ) {
-    let (mut applied, mut needed_ms) = (raft.watch(), host.now_ms());
+    let mut applied = raft.watch();
+    let mut needed_ms = host.now_ms();
     loop {
         applied.notice();
         let asked_ms = host.now_ms();

@@ -144,7 +144,8 @@ impl Disk {
         if let Some(start) = journal_start(&self.db)? {
             let read = Journal::read(&*self.journal_file, start)
                 .map_err(|error| format!("its journal: {error}"))?;
-            (self.journal, self.records) = (Some(read.0), read.1);
+            self.journal = Some(read.0);
+            self.records = read.1;
         }
         // This also creates missing tables.
         self.checkpoint(&[], None)?;
@@ -262,10 +263,12 @@ impl Disk {
                 None
             }
         });
-        let (purged, mut recorded) = (purges.max(), None);
+        let purged = purges.max();
+        let mut recorded = None;
         let txn = begin_write(&self.db)?;
         {
-            let (mut entries, mut marks) = (txn.open_table(ENTRIES)?, txn.open_table(MARKS)?);
+            let mut entries = txn.open_table(ENTRIES)?;
+            let mut marks = txn.open_table(MARKS)?;
             for record in &self.records {
                 let (mark, rows): Record<'_> = postcard::from_bytes(record)?;
                 for (index, bytes) in rows.into_iter().filter(|(index, _)| Some(*index) > purged) {

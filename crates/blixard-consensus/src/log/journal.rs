@@ -79,10 +79,8 @@ fn stored_bytes(record_bytes: usize) -> usize {
 }
 
 fn sectors_of(number: u64, record: &[u8]) -> Vec<u8> {
-    let (mut pages, mut pieces) = (
-        vec![0; stored_bytes(record.len())],
-        record.chunks(CONTENT_BYTES),
-    );
+    let mut pages = vec![0; stored_bytes(record.len())];
+    let mut pieces = record.chunks(CONTENT_BYTES);
     for (sector, position) in pages.chunks_exact_mut(SECTOR_BYTES).zip(0_u32..) {
         let piece = pieces.next().unwrap_or_default();
         sector[8..16].copy_from_slice(&number.to_le_bytes());
@@ -167,14 +165,14 @@ impl Journal {
             .map(Sector::parse)
             .collect();
 
-        let (mut records, mut rest, mut number) = (Vec::new(), sectors.as_slice(), start.number);
+        let mut records = Vec::new();
+        let mut rest = sectors.as_slice();
+        let mut number = start.number;
         while !rest.is_empty()
             && let Some(record) = record_at(rest, number)?
         {
-            (rest, number) = (
-                &rest[stored_bytes(record.len()) / SECTOR_BYTES..],
-                number + 1,
-            );
+            rest = &rest[stored_bytes(record.len()) / SECTOR_BYTES..];
+            number += 1;
             records.push(record);
         }
         if let Some(later) = rest.iter().flatten().find(|sector| sector.number > number) {
@@ -200,8 +198,10 @@ impl Journal {
         if end > self.bytes {
             return Ok(false);
         }
-        let (number, offset) = (self.next_number, self.next_offset);
-        (self.next_number, self.next_offset) = (number + 1, end);
+        let number = self.next_number;
+        let offset = self.next_offset;
+        self.next_number = number + 1;
+        self.next_offset = end;
         file.write(offset, &sectors_of(number, record))?;
         file.sync_data().map(|()| true)
     }
@@ -318,7 +318,9 @@ mod tests {
         let file = InMemoryBackend::new();
         let mut journal = Journal::create(&file, BYTES as u64).unwrap();
         while journal.append(&file, b"earlier").unwrap() {}
-        let (start, first, last) = (journal.next_start(), vec![1; 600], vec![2; 5000]);
+        let start = journal.next_start();
+        let first = vec![1; 600];
+        let last = vec![2; 5000];
         journal.restart();
         assert!(journal.append(&file, &first).unwrap());
         let before = content(&file);

@@ -113,7 +113,8 @@ async fn entries_in_the_journal_survive_a_restart_and_their_loss_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("raft");
     crate::prepare(&dir, false).unwrap();
-    let (path, journal) = (dir.join("log.redb"), dir.join("log.journal"));
+    let path = dir.join("log.redb");
+    let journal = dir.join("log.journal");
     let mut log = open(&path);
     log.blocking_append([entry(0, 9)]).await.unwrap();
     assert!(!journal.exists(), "earlier releases cannot read a journal");
@@ -139,9 +140,8 @@ async fn entries_in_the_journal_survive_a_restart_and_their_loss_is_reported() {
     );
     close(log).await;
 
-    let (good, problem) = (std::fs::read(&journal).unwrap(), || {
-        crate::prepare(&dir, true).unwrap_err()
-    });
+    let good = std::fs::read(&journal).unwrap();
+    let problem = || crate::prepare(&dir, true).unwrap_err();
     std::fs::write(&journal, [&[!good[0]], &good[1..]].concat()).unwrap();
     assert!(
         problem()
@@ -204,10 +204,8 @@ impl StorageBackend for FailingFile {
 #[test]
 fn a_log_works_without_a_journal_but_ends_when_its_journal_fails() {
     let results = |failures: [bool; 3]| {
-        let (file, db) = (
-            FailingFile::default(),
-            Database::builder().create_with_backend(InMemoryBackend::new()),
-        );
+        let file = FailingFile::default();
+        let db = Database::builder().create_with_backend(InMemoryBackend::new());
         let fails = file.1.clone();
         let (mut disk, _) =
             Disk::open_with(db.unwrap(), "log".into(), Box::new(file), 64 << 10).unwrap();

@@ -46,9 +46,12 @@ pub(super) async fn write_appends<E: Environment>(
         } else {
             None
         };
-        let (mut next, mut batch, mut batch_bytes) = (Some(first), Vec::new(), 0);
+        let mut next = Some(first);
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
         while let Some(request) = next {
-            let (start, command_bytes) = (out.len(), command_bytes(&request));
+            let start = out.len();
+            let command_bytes = command_bytes(&request);
             let encoded = match &mut turn {
                 Some(turn) => turn.put(&mut out, request),
                 None => put_frame(&mut out, &request),
@@ -164,7 +167,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_time_limit_grows_with_the_size_of_a_request() {
-        let ((sent, mut times), sink) = (mpsc::channel(2), Box::new(tokio::io::sink()));
+        let (sent, mut times) = mpsc::channel(2);
+        let sink = Box::new(tokio::io::sink());
         let input = futures::stream::iter([request(1, 1), request(1, 1 << 20)]);
         write_appends(
             sink,
@@ -188,11 +192,10 @@ mod tests {
 
     #[tokio::test]
     async fn entries_that_compress_well_count_with_their_full_size() {
-        let ((send, _recv), (sent, mut times)) = (tokio::io::duplex(1), mpsc::channel(2));
-        let (input, learners) = (
-            [(); 2].map(|()| request(16, 64 << 10)),
-            Learners::new(Arc::new(true.into())),
-        );
+        let (send, _recv) = tokio::io::duplex(1);
+        let (sent, mut times) = mpsc::channel(2);
+        let input = [(); 2].map(|()| request(16, 64 << 10));
+        let learners = Learners::new(Arc::new(true.into()));
         let writing = write_appends(
             Box::new(send),
             futures::stream::iter(input),
@@ -209,11 +212,10 @@ mod tests {
     #[tokio::test]
     async fn only_learners_get_compressed_entries_and_only_from_level_3_on() {
         for (node, has_third_level, blocks) in [(2, true, 0), (3, false, 0), (3, true, 4)] {
-            let ((send, mut recv), (sent, _times)) = (tokio::io::duplex(1 << 20), mpsc::channel(1));
-            let (input, learners) = (
-                [request(200, 50)],
-                Learners::new(Arc::new(has_third_level.into())),
-            );
+            let (send, mut recv) = tokio::io::duplex(1 << 20);
+            let (sent, _times) = mpsc::channel(1);
+            let input = [request(200, 50)];
+            let learners = Learners::new(Arc::new(has_third_level.into()));
             write_appends(
                 Box::new(send),
                 futures::stream::iter(input),
@@ -235,15 +237,13 @@ mod tests {
 
     #[tokio::test]
     async fn silent_learners_of_a_large_group_delay_the_others_only_briefly() {
-        let ((sent, mut announced), learners) = (
-            mpsc::channel(AWAITED_MAX + 1),
-            Learners::new(Arc::default()),
-        );
+        let (sent, mut announced) = mpsc::channel(AWAITED_MAX + 1);
+        let learners = Learners::new(Arc::default());
         let start = std::time::Instant::now();
         for _ in 0..=AWAITED_MAX {
             // Nothing reads from it, so the write never ends.
-            let ((send, recv), input) =
-                (tokio::io::duplex(1), futures::stream::iter([request(1, 1)]));
+            let (send, recv) = tokio::io::duplex(1);
+            let input = futures::stream::iter([request(1, 1)]);
             let writing = write_appends(
                 Box::new(send),
                 input,

@@ -141,11 +141,9 @@ mod tests {
 
     #[test]
     fn all_learners_share_one_rate_of_sends_and_of_bytes() {
-        let (learners, now, ms) = (
-            Learners::new(Arc::default()),
-            Instant::now(),
-            Duration::from_millis(1),
-        );
+        let learners = Learners::new(Arc::default());
+        let now = Instant::now();
+        let ms = Duration::from_millis(1);
         let wait_after = |sends, bytes, at| {
             for _ in 0..sends {
                 Turn {

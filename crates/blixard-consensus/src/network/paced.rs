@@ -56,7 +56,8 @@ impl<E: Environment> Peer<E> {
                 continue;
             };
 
-            let (named, answered) = (*named, answer.await);
+            let named = *named;
+            let answered = answer.await;
             self.paced.awaited = None;
             if let Ok((answer, stream)) = answered {
                 self.stream = stream;
@@ -70,12 +71,11 @@ impl<E: Environment> Peer<E> {
     }
 
     fn send_paced(&mut self, request: AppendEntriesRequest<Group<E>>) {
-        let (link, heartbeats, paced) = (
-            self.link.clone(),
-            self.heartbeats.clone(),
-            PacedHeartbeat::default(),
-        );
-        let (stream, learners) = (self.stream.take(), self.learners.clone());
+        let link = self.link.clone();
+        let heartbeats = self.heartbeats.clone();
+        let paced = PacedHeartbeat::default();
+        let stream = self.stream.take();
+        let learners = self.learners.clone();
         let mut sender = Self {
             link,
             endpoint: self.endpoint,
@@ -122,14 +122,15 @@ mod tests {
 
     #[tokio::test]
     async fn dropped_calls_send_one_heartbeat_and_a_later_call_gets_its_answer() {
-        let (leader, member) = (testing::transport().await, testing::transport().await);
+        let leader = testing::transport().await;
+        let member = testing::transport().await;
         let received = Arc::new(AtomicUsize::new(0));
         let counted = received.clone();
         let answer = handler(move |connection| {
             let counted = counted.clone();
             async move {
-                let ((mut send, mut recv), mut buffer) =
-                    (connection.accept_bi().await.unwrap(), BytesMut::new());
+                let (mut send, mut recv) = connection.accept_bi().await.unwrap();
+                let mut buffer = BytesMut::new();
                 recv.read_u8().await.unwrap();
                 while let Ok(Some(_)) = read_frame::<Real>(&mut recv, &mut buffer).await {
                     counted.fetch_add(1, Ordering::Relaxed);

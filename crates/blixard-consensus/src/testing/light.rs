@@ -77,7 +77,8 @@ impl LightMembers {
     }
 
     async fn serve(self: Arc<Self>, mut send: Outgoing, mut recv: Incoming) -> io::Result<()> {
-        let (kind, mut buffer) = (recv.read_u8().await?, BytesMut::new());
+        let kind = recv.read_u8().await?;
+        let mut buffer = BytesMut::new();
         while let Some(frame) = read_frame::<Real>(&mut recv, &mut buffer).await? {
             let mut out = BytesMut::new();
             if kind == KIND_APPEND {

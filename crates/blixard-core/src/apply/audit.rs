@@ -45,7 +45,8 @@ impl State {
             self.audit.entries.pop_front();
         }
         self.audit.count = self.audit.count.saturating_add(1);
-        let (number, rejection) = (self.audit.count, outcome.as_ref().err().cloned());
+        let number = self.audit.count;
+        let rejection = outcome.as_ref().err().cloned();
         self.audit.entries.push_back(AuditEntry {
             number,
             rejection,
@@ -214,8 +215,9 @@ impl State {
                 )
             }
             Change::DefineVolume { definition, .. } => {
-                let (name, size, replicas) =
-                    (&definition.name, definition.size, definition.replicas);
+                let name = &definition.name;
+                let size = definition.size;
+                let replicas = definition.replicas;
                 (
                     AuditOperation::ChangeSettings,
                     format!("volume {name} size={size} replicas={replicas}"),

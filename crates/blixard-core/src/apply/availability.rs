@@ -36,7 +36,8 @@ impl State {
             } => {
                 check_length(length_ms)?;
                 self.lease_mut(node, epoch)?;
-                let (epoch, fenced_at) = (self.next_number(), holder.is_none().then_some(at));
+                let epoch = self.next_number();
+                let fenced_at = holder.is_none().then_some(at);
                 self.availability.leases.insert(
                     node,
                     Lease {
@@ -314,7 +315,8 @@ impl State {
 
     /// Checks that leases and protections belong to what exists.
     pub(crate) fn check_availability(&self) -> Result<(), String> {
-        let (leases, protections) = (&self.availability.leases, &self.availability.protections);
+        let leases = &self.availability.leases;
+        let protections = &self.availability.protections;
         let with_lease = self
             .protected_vms()
             .filter(|(_, at, _)| leases.contains_key(&at.node));

@@ -67,7 +67,9 @@ impl State {
             let (image, definition, files) = self.completed(&command, None)?;
             let record = Record::new(command.id, definition, image.id, files, UnixMs(0));
             if let Some(spec) = Self::whole_spec(&record) {
-                let (id, name, start) = (command.id, record.vm.name.clone(), command.start);
+                let id = command.id;
+                let name = record.vm.name.clone();
+                let start = command.start;
                 return Ok(Change::CreateVm {
                     id,
                     name,
@@ -132,7 +134,8 @@ impl State {
     }
 
     pub(super) fn replace_vm(&mut self, record: Record) -> Outcome {
-        let (id, run) = (record.vm.id, record.vm.desired.run);
+        let id = record.vm.id;
+        let run = record.vm.desired.run;
         self.store(record);
         self.assign_address(id);
         self.assign_volumes(id);
@@ -193,15 +196,14 @@ impl State {
         self.check_cds(&definition)?;
         let mut record = Record::replacing(before, definition, files);
 
-        let (to, reserved) = (record.definition.size(), before.reserved_size());
+        let to = record.definition.size();
+        let reserved = before.reserved_size();
         if before.may_have_guest()
             && (to != self.wanted_size(before) || self.pending_resize(before).is_some())
         {
             // A guest of an earlier run may still be shutting down, so the reservation does not shrink yet.
-            let (vcpus, memory_mib) = (
-                to.vcpus.max(reserved.vcpus),
-                to.memory_mib.max(reserved.memory_mib),
-            );
+            let vcpus = to.vcpus.max(reserved.vcpus);
+            let memory_mib = to.memory_mib.max(reserved.memory_mib);
             record.vm.reserve(GuestSize { vcpus, memory_mib });
             let last_run = before.desired.run;
             record.resize = Some(Resize {
@@ -364,7 +366,8 @@ impl State {
             },
             applies => (applies, None),
         };
-        (difference.applies, difference.note) = (applies, note);
+        difference.applies = applies;
+        difference.note = note;
         Ok(())
     }
 
@@ -443,10 +446,8 @@ impl State {
             };
         }
 
-        let (hardware, present) = (
-            &mut definition.hardware,
-            before.map(|vm| self.definition(vm)),
-        );
+        let hardware = &mut definition.hardware;
+        let present = before.map(|vm| self.definition(vm));
         match present {
             Some(present) => {
                 hardware.balloon = hardware.balloon.or(present.hardware.balloon);

@@ -417,7 +417,8 @@ impl State {
             return Vec::new();
         };
         let image = known.name.clone();
-        let (is_held, is_wanted) = (known.holders.contains(&node), known.wanted.contains(&node));
+        let is_held = known.holders.contains(&node);
+        let is_wanted = known.wanted.contains(&node);
         let happened = match change {
             CopyChange::Wanted if !is_held && !is_wanted => EventKind::ImageWanted { image, node },
             CopyChange::Fetched if !is_held => EventKind::ImageFetched { image, node },

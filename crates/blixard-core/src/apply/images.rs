@@ -62,7 +62,8 @@ impl State {
             });
         }
         if let Some(volume) = self.volumes_awaiting(id).next() {
-            let (image, volume) = (&image.name, &volume.definition.name);
+            let image = &image.name;
+            let volume = &volume.definition.name;
             return Err(Rejection::Impossible(format!(
                 "volume {volume} is not yet copied from image {image}: attach it to a VM, or delete it"
             )));
@@ -145,7 +146,10 @@ impl State {
             .get_mut(&id)
             .and_then(|nodes| nodes.get_mut(&node));
         match (known, refused_at) {
-            (Some(prefetch), Some(at)) => (prefetch.is_refused, prefetch.at) = (true, at),
+            (Some(prefetch), Some(at)) => {
+                prefetch.is_refused = true;
+                prefetch.at = at;
+            }
             (Some(_), None) => self.forget_prefetch(id, node),
             (None, _) => {}
         }

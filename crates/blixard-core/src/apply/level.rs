@@ -17,7 +17,8 @@ impl State {
     /// # Errors
     /// When the change needs a higher feature level, or is a rise that a member holds back.
     pub fn check_level(&self, change: &Change) -> Result<(), Rejection> {
-        let (needed, level) = (change.level(), self.level);
+        let needed = change.level();
+        let level = self.level;
         let is_rise = matches!(change, Change::RaiseLevel { .. });
         if needed <= level || is_rise && self.plan_level() == Some(needed) {
             return Ok(());

@@ -87,7 +87,8 @@ impl State {
     }
 
     pub(super) fn begin_move(&mut self, id: VmId, migration: Migration) -> Checked {
-        let (vm, to) = (self.vms.get(&id).ok_or(Rejection::UnknownVm)?, migration.to);
+        let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+        let to = migration.to;
         let refusal =
             |reason: String| Rejection::Impossible(format!("VM {} cannot move: {reason}", vm.name));
         let mode = self
@@ -214,10 +215,8 @@ impl State {
         disks: &[DiskId],
         point: Option<(PointId, UnixMs)>,
     ) -> Checked {
-        let (vm, group) = (
-            self.vms.get(&id).ok_or(Rejection::UnknownVm)?,
-            self.disk_group(DiskId::of_vm(id)),
-        );
+        let vm = self.vms.get(&id).ok_or(Rejection::UnknownVm)?;
+        let group = self.disk_group(DiskId::of_vm(id));
         let has_all = group
             .iter()
             .flat_map(|group| &group.disks)
@@ -234,7 +233,8 @@ impl State {
             )));
         }
 
-        let (observed, report) = (vm.observed.clone(), self.guests.get(&id).cloned());
+        let observed = vm.observed.clone();
+        let report = self.guests.get(&id).cloned();
         for disk in disks {
             self.begin_promotion(*disk, Promotion::new(migration.id, migration.to));
             // The leader drops these replicas, if others are enough, once the new node has promoted its own.
@@ -267,7 +267,8 @@ impl State {
         let Some(Migration { id, from, to, .. }) = self.moves.active.remove(&vm) else {
             return;
         };
-        let (pause_ms, failure) = (result.ok().flatten(), result.err().map(str::to_owned));
+        let pause_ms = result.ok().flatten();
+        let failure = result.err().map(str::to_owned);
         self.moves.ended.insert(
             vm,
             EndedMove {
@@ -344,7 +345,8 @@ impl State {
                 vm.name
             )));
         } else if vm.is_running() {
-            (vm.desired.power, vm.desired.stop_timeout_ms) = (Power::Off, STOP_TIMEOUT_MS_DEFAULT);
+            vm.desired.power = Power::Off;
+            vm.desired.stop_timeout_ms = STOP_TIMEOUT_MS_DEFAULT;
             self.moves.suspended.insert(id, vm.desired.run);
         } else if !is_suspended || vm.desired.power == Power::On {
             return Err(Rejection::Impossible(format!(
@@ -362,7 +364,8 @@ impl State {
         let Some((vm, migration)) = self.vms.get(&id).zip(self.moves.active.get(&id)) else {
             return Ok(());
         };
-        let (name, to) = (&vm.name, migration.to);
+        let name = &vm.name;
+        let to = migration.to;
         Err(Rejection::Impossible(format!(
             "VM {name} is moving to node {to}: wait, or run `blixard vm migrate {name} --cancel`"
         )))
@@ -446,7 +449,8 @@ impl State {
 
     /// Checks that moves, cordons and saved guests belong to what exists.
     pub(crate) fn check_moves(&self) -> Result<(), String> {
-        let (moves, is_member) = (&self.moves, |node: &NodeId| self.nodes.contains_key(node));
+        let moves = &self.moves;
+        let is_member = |node: &NodeId| self.nodes.contains_key(node);
         let placement = |vm: &VmId| {
             self.vms
                 .get(vm)

@@ -162,10 +162,8 @@ impl State {
             .voters
             .iter()
             .filter(|voter| self.nodes.contains_key(voter));
-        let (all, answering) = (
-            voters.clone().count(),
-            voters.filter(|it| !self.history.lost.contains(it)).count(),
-        );
+        let all = voters.clone().count();
+        let answering = voters.filter(|it| !self.history.lost.contains(it)).count();
         let is_thin = answering < all && answering <= all / 2 + 1;
         if std::mem::replace(&mut self.notifications.is_quorum_thin, is_thin) != is_thin {
             let next = if is_thin {

@@ -306,7 +306,8 @@ impl State {
 
     /// Checks that a VM can get a job. With `will_stop`, a restore is possible although the VM runs.
     pub(super) fn check_job(&self, vm: &Vm, job: &Job, will_stop: bool) -> Checked {
-        let (name, points) = (&vm.name, self.points_of(vm.id));
+        let name = &vm.name;
+        let points = self.points_of(vm.id);
         if vm.desired.deleting {
             return Err(Rejection::VmDeleting(name.clone()));
         }
@@ -456,7 +457,8 @@ impl State {
             }
         };
 
-        let (id, network) = (command.id, self.network.clone());
+        let id = command.id;
+        let network = self.network.clone();
         self.define_vm(command, at)?;
         if let Some(Err(rejection)) = node.map(|node| self.place_vm(id, node, 1)) {
             self.vms.remove(&id);

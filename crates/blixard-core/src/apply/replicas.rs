@@ -332,13 +332,11 @@ impl State {
             vm.desired.power = Power::Off;
         }
         vm.epoch += 1;
-        (vm.placement, vm.observed) = (
-            Some(Placement {
-                node,
-                epoch: vm.epoch,
-            }),
-            None,
-        );
+        vm.placement = Some(Placement {
+            node,
+            epoch: vm.epoch,
+        });
+        vm.observed = None;
 
         let run = vm.desired.run;
         self.reindex(id);
@@ -468,7 +466,8 @@ impl State {
 
     /// Checks that volumes, replicas and promotions belong to what exists.
     pub(crate) fn check_storage(&self) -> Result<(), String> {
-        let (storage, is_member) = (&self.storage, |node: &NodeId| self.nodes.contains_key(node));
+        let storage = &self.storage;
+        let is_member = |node: &NodeId| self.nodes.contains_key(node);
         let names: BTreeSet<_> = storage
             .volumes
             .values()

@@ -211,7 +211,8 @@ impl State {
             .filter(is_valid)
             .ok_or_else(|| unknown(id))?;
         salvage.saved = point.cloned();
-        let (vm, disks): (_, Vec<DiskId>) = (salvage.vm, salvage.disks().collect());
+        let vm = salvage.vm;
+        let disks: Vec<DiskId> = salvage.disks().collect();
         if point.is_none() {
             self.storage.salvages.remove(&id);
         }
@@ -293,7 +294,8 @@ impl State {
         let name = name
             .filter(|_| taken.len() < SNAPSHOTS_PER_VM_MAX)
             .ok_or_else(|| {
-                let (vm, old) = (&self.vms[&salvage.vm].name, salvage.at.node);
+                let vm = &self.vms[&salvage.vm].name;
+                let old = salvage.at.node;
                 Rejection::Impossible(format!(
                     "VM {vm} has too many snapshots for its last writes on node {old}: delete one"
                 ))

@@ -187,11 +187,9 @@ impl State {
         let (Some(vm), Some(member)) = (self.vms.get(&id), self.nodes.get(&node)) else {
             return false;
         };
-        let (needs, used, offered) = (
-            vm.reserved(),
-            self.used_on(node),
-            member.capacity.allocatable(),
-        );
+        let needs = vm.reserved();
+        let used = self.used_on(node);
+        let offered = member.capacity.allocatable();
         used.vcpus <= offered.vcpus
             && used.memory_mib <= offered.memory_mib
             && (needs.disk_mib == 0 || used.disk_mib <= offered.disk_mib)
@@ -216,7 +214,8 @@ impl State {
         }
         let vm = self.vm_placed(id, node, observed.epoch)?;
         if observed.run > vm.desired.run {
-            let (reported, desired) = (observed.run, vm.desired.run);
+            let reported = observed.run;
+            let desired = vm.desired.run;
             return limits::invalid(format!(
                 "run {reported} of vm {} was reported, and run {desired} is the last",
                 vm.name

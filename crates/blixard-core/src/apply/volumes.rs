@@ -182,7 +182,8 @@ impl State {
         definition: &VmDefinition,
     ) -> Checked {
         let mut all: Vec<&Volume> = self.volumes_of(vm).map(|(_, volume)| volume).collect();
-        let (mut listed, mut more_mib) = (BTreeSet::new(), 0_u64);
+        let mut listed = BTreeSet::new();
+        let mut more_mib = 0_u64;
         for name in &definition.volumes {
             if !listed.insert(name) {
                 return limits::invalid(format!("volume {name} is named twice"));
@@ -195,7 +196,8 @@ impl State {
             self.check_unused(volume)?;
             self.check_not_restoring(vm)?;
             if let Some(other) = all.iter().find(|other| other.serial == volume.serial) {
-                let (other, serial) = (&other.definition.name, &volume.serial);
+                let other = &other.definition.name;
+                let serial = &volume.serial;
                 return impossible(format!(
                     "volumes {other} and {name} have the serial number {serial}: detach {other} first"
                 ));
@@ -226,10 +228,8 @@ impl State {
     /// cannot have.
     pub(super) fn assign_volumes(&mut self, id: VmId) {
         let Some(vm) = self.vms.get(&id) else { return };
-        let (node, listed) = (
-            vm.placement.map(|placement| placement.node),
-            self.definition(vm).volumes.clone(),
-        );
+        let node = vm.placement.map(|placement| placement.node);
+        let listed = self.definition(vm).volumes.clone();
         let is_elsewhere =
             |volume: &Volume| !volume.is_made || volume.node.is_none() || volume.node != node;
         let unused = self
@@ -283,7 +283,8 @@ impl State {
 
     pub(super) fn report_made(&mut self, id: DiskId, node: NodeId) -> Outcome {
         let volume = self.volume_on(id, node)?;
-        (volume.is_made, volume.source) = (true, None);
+        volume.is_made = true;
+        volume.source = None;
         Ok(Answer::Done)
     }
 

@@ -224,7 +224,8 @@ impl fmt::Display for AvailabilityEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         use AvailabilityEventKind::*;
 
-        let (node, vm) = (self.node, self.vm.as_ref().map_or("", VmName::as_str));
+        let node = self.node;
+        let vm = self.vm.as_ref().map_or("", VmName::as_str);
         match &self.what {
             Fenced => write!(f, "node {node} is fenced: its lease has ended"),
             Unfenced => write!(f, "node {node} has its lease again"),

@@ -33,10 +33,8 @@ pub enum GuardOrder {
 impl AvailabilityChange {
     /// Returns the command that carries out a planned move, or records why there is none.
     pub fn of_move(planned: Move, now: UnixMs) -> Self {
-        let (facts, mut promotion) = (
-            format!("{} {} {}", planned.vm, planned.from.epoch, now.0),
-            PointId([0; 8]),
-        );
+        let facts = format!("{} {} {}", planned.vm, planned.from.epoch, now.0);
+        let mut promotion = PointId([0; 8]);
         blake3::Hasher::new()
             .update(facts.as_bytes())
             .finalize_xof()

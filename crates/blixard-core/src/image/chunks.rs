@@ -176,7 +176,8 @@ impl ChunkIndex {
                 return Err(IndexError::TooLong);
             }
             let number = read_number(&mut rest)?;
-            let (bytes, is_zero) = (number >> 1, number & 1 == 1);
+            let bytes = number >> 1;
+            let is_zero = number & 1 == 1;
             let fingerprint = if is_zero {
                 None
             } else {

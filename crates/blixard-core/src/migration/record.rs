@@ -277,7 +277,8 @@ impl MoveEvent {
 
 impl fmt::Display for MoveEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (node, vm) = (self.node, self.vm.as_ref().map_or("", VmName::as_str));
+        let node = self.node;
+        let vm = self.vm.as_ref().map_or("", VmName::as_str);
         match &self.what {
             MoveEventKind::Began(to, true) => {
                 write!(f, "VM {vm} moves live from node {node} to node {to}")

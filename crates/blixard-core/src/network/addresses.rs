@@ -177,7 +177,8 @@ impl PrivateNetwork {
         let host = self
             .next_free()
             .expect("the check of the card has found a free address");
-        (self.subnet, self.last) = (self.subnet.or(Some(subnet)), host);
+        self.subnet = self.subnet.or(Some(subnet));
+        self.last = host;
         self.hosts.by_vm.insert(vm, host);
         self.hosts.taken.insert(host);
     }

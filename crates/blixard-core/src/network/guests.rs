@@ -49,7 +49,8 @@ impl State {
 
     fn check_lan_card(&self, id: VmId, name: &LanName, card: &CardDefinition) -> Checked {
         self.lan(name)?;
-        let (mac, ip) = (card.lan_mac(id), card.ip.map(|ip| ip.address));
+        let mac = card.lan_mac(id);
+        let ip = card.ip.map(|ip| ip.address);
         for other in self.vms_in_lan(name).filter(|vm| vm.id != id) {
             for (_, theirs) in self
                 .definition(other)

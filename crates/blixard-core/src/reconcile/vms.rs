@@ -299,7 +299,9 @@ impl VmContext<'_> {
                     ran_ms,
                     ..
                 } => {
-                    let (at, ago_ms, ran_ms) = (*at, found.for_ms, *ran_ms);
+                    let at = *at;
+                    let ago_ms = found.for_ms;
+                    let ran_ms = *ran_ms;
                     self.ended(
                         found,
                         &Ending {

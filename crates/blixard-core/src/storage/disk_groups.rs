@@ -231,7 +231,8 @@ impl State {
         let replicas = volumes()
             .map(|(_, volume)| volume.definition.replicas)
             .fold(definition.replicas_wanted(), u8::max);
-        let (name, rpo) = (GroupName::Vm(vm.name.clone()), definition.rpo);
+        let name = GroupName::Vm(vm.name.clone());
+        let rpo = definition.rpo;
         (!disks.is_empty()).then_some(DiskGroup {
             id,
             name,
@@ -374,7 +375,8 @@ impl State {
             .iter()
             .filter_map(|disk| self.storage.replicas.get_key_value(disk))
         {
-            let (group, own) = (self.group_id_of(*disk), replicas.get(&me));
+            let group = self.group_id_of(*disk);
+            let own = replicas.get(&me);
             let node = self.node_of_disk(*disk);
             duties.extend(match own {
                 Some(replica) if !replica.is_wanted() => Some(DiskDuty::Delete(*disk)),

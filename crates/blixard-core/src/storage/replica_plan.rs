@@ -128,7 +128,8 @@ impl State {
     }
 
     fn replica_nodes(&self, group: &DiskGroup, choice: &mut Choice<'_>) -> BTreeSet<NodeId> {
-        let (existing, wanted) = (self.replicas_of(group), usize::from(group.replicas));
+        let existing = self.replicas_of(group);
+        let wanted = usize::from(group.replicas);
         let mut ranked: Vec<NodeId> = existing
             .keys()
             .copied()

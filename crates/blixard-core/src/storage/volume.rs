@@ -354,10 +354,8 @@ impl fmt::Display for GroupName {
 
 impl fmt::Display for StorageEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (of, node) = (
-            &self.of,
-            self.node.map(|node| node.to_string()).unwrap_or_default(),
-        );
+        let of = &self.of;
+        let node = self.node.map(|node| node.to_string()).unwrap_or_default();
         match self.what {
             StorageEventKind::VolumeCreated => write!(f, "{of} was created"),
             StorageEventKind::VolumeChanged => write!(f, "{of} was changed"),

@@ -305,9 +305,14 @@ impl VmDefinition {
             backup: None,
             ..self.clone()
         };
-        (clone.volumes, clone.replicas, clone.ha) = (Vec::new(), 0, false);
+        clone.volumes = Vec::new();
+        clone.replicas = 0;
+        clone.ha = false;
         for card in &mut clone.network_cards {
-            (card.publish, card.ip, card.gateway, card.mac) = (Vec::new(), None, None, None);
+            card.publish = Vec::new();
+            card.ip = None;
+            card.gateway = None;
+            card.mac = None;
         }
         clone.hardware.uuid = None;
         clone.labels.retain(|key, _| !key.starts_with("blixard."));
@@ -395,10 +400,8 @@ impl VmDefinition {
 
     /// Publishes ports. Each replaces those that it collides with.
     pub fn publish<P: Clone + Into<Publication>>(&mut self, ports: &[P]) {
-        let (ports, card): (Vec<Publication>, _) = (
-            ports.iter().cloned().map(P::into).collect(),
-            self.card_mut(),
-        );
+        let ports: Vec<Publication> = ports.iter().cloned().map(P::into).collect();
+        let card = self.card_mut();
         card.publish
             .retain(|own| !ports.iter().any(|port| port.collides_with(own)));
         card.publish.extend(ports);

@@ -187,7 +187,8 @@ fn additions(released: &VmDefinition, whole: &VmDefinition) -> Box<str> {
     if released == whole {
         return Box::default();
     }
-    let (released, whole) = (fields(released), fields(whole));
+    let released = fields(released);
+    let whole = fields(whole);
     let differing = released
         .keys()
         .chain(whole.keys())

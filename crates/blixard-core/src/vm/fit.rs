@@ -253,10 +253,8 @@ impl State {
         vm: &Vm,
         load: &Load<'_>,
     ) -> Option<RefusalReason> {
-        let (definition, mut others) = (
-            self.definition(vm),
-            load.vms.iter().filter(|other| other.name != vm.name),
-        );
+        let definition = self.definition(vm);
+        let mut others = load.vms.iter().filter(|other| other.name != vm.name);
         check_node(&definition, node)
             .and_then(|()| others.try_for_each(|other| check_group(&definition, other)))
             .err()

@@ -160,7 +160,8 @@ fn answers_are_kept_for_the_last_requests_only() {
 }
 
 pub(crate) fn token(id: u8, uses_left: Option<u32>, expires_at: Option<u64>) -> Token {
-    let (id, secret_hash) = (TokenId([id; 8]), SecretHash([id; 32]));
+    let secret_hash = SecretHash([id; 32]);
+    let id = TokenId([id; 8]);
     Token {
         id,
         secret_hash,
@@ -416,7 +417,8 @@ fn long_lists_of_names_are_truncated() {
 #[test]
 fn adding_an_image_again_adds_a_holder() {
     let mut state = cluster(2);
-    let (two, id) = ([NodeId(2)].into(), manifest(0).id());
+    let two = [NodeId(2)].into();
+    let id = manifest(0).id();
     assert_eq!(
         state.apply(&by_node(2, Change::AddImage(image(0, 0, two)))),
         Ok(Answer::Image(id))

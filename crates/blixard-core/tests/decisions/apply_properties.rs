@@ -34,7 +34,8 @@ fn replayed(mut state: State, log: &[Command]) -> State {
 /// Returns true if more memory or processors of a node are reserved than it offers. The test computes the sums itself.
 fn is_over_capacity(state: &State, node: NodeId) -> bool {
     let capacity = state.nodes[&node].capacity;
-    let (mut vcpus, mut memory) = (0_u128, 0_u128);
+    let mut vcpus = 0_u128;
+    let mut memory = 0_u128;
     for vm in state
         .vms
         .values()
@@ -72,14 +73,16 @@ proptest! {
         let mut state = State::default();
         state.build_index();
         for command in log(&steps) {
-            let (before, mut without_index) = (state.clone(), state.clone());
+            let before = state.clone();
+            let mut without_index = state.clone();
             let outcome = state.apply(&command);
             prop_assert_eq!(&without_index.apply(&command), &outcome);
             prop_assert_eq!(&without_index, &state);
             prop_assert!(state.vms_by_name(None).eq(without_index.vms_by_name(None)));
             prop_assert_eq!(state.check(), Ok(()), "after {:?}", command);
             if outcome.is_err() {
-                let (answered, audit) = (state.answered.clone(), state.audit.clone());
+                let answered = state.answered.clone();
+                let audit = state.audit.clone();
                 let unchanged = State { answered, audit, ..before.clone() };
                 prop_assert_eq!(&state, &unchanged, "changed by the rejected {:?}", command);
             }
@@ -137,7 +140,8 @@ proptest! {
                 let (epoch, run, nodes) = seen.entry(*id).or_default();
                 prop_assert!(vm.epoch >= *epoch && vm.desired.run >= *run, "decreased after {:?}", command);
                 prop_assert!(vm.epoch <= *epoch + 1, "an epoch was skipped by {:?}", command);
-                (*epoch, *run) = (vm.epoch, vm.desired.run);
+                *epoch = vm.epoch;
+                *run = vm.desired.run;
                 if let Some(placed) = vm.placement {
                     let first = *nodes.entry(placed.epoch).or_insert(placed.node);
                     prop_assert_eq!(first, placed.node, "epoch {} has two nodes", placed.epoch);

@@ -244,7 +244,8 @@ fn operations_are_recorded_for_their_client_and_change_nothing_else() {
         ))
         .unwrap();
     let mut entries = state.audit.entries.iter().rev();
-    let (last, first) = (entries.next().unwrap(), entries.next().unwrap());
+    let last = entries.next().unwrap();
+    let first = entries.next().unwrap();
     assert_eq!(
         (first.by, first.client_name.as_deref()),
         (Actor::Client(USER), Some("ada"))

@@ -41,7 +41,8 @@ pub(crate) fn any_change(
 pub(crate) fn adapt(change: &mut AvailabilityChange, state: &State) {
     match (&mut *change, state.protected_vms().next()) {
         (AvailabilityChange::SetHolder { node, epoch, .. }, Some((_, at, _))) => {
-            (*node, *epoch) = (at.node, state.availability.leases[&at.node].epoch);
+            *node = at.node;
+            *epoch = state.availability.leases[&at.node].epoch;
         }
         (AvailabilityChange::Protect(_), Some((vm, at, protection))) => {
             *change = AvailabilityChange::Enforced {
@@ -101,7 +102,10 @@ impl World {
             ))
             .unwrap();
         world
-            .edit(1, |vm| (vm.ha, vm.placement.node) = (true, None))
+            .edit(1, |vm| {
+                vm.ha = true;
+                vm.placement.node = None;
+            })
             .unwrap();
         assert_eq!(world.state.plan_protections(1), []);
         world
@@ -122,7 +126,8 @@ impl World {
     }
 
     fn planned(&self, age_ms: u64) -> Move {
-        let (now, open) = (UnixMs(0), self.state.nodes.keys().copied().collect());
+        let now = UnixMs(0);
+        let open = self.state.nodes.keys().copied().collect();
         self.state
             .plan_moves(&[HOST].into(), &open, now, |_, _| {
                 Some(CopyAge::new(UnixMs(3_723_000), age_ms))
@@ -150,7 +155,8 @@ pub(crate) fn state_after_a_move() -> State {
 
 fn heard(last_ms: u64, gap_ms: Option<(u64, u64)>) -> LeaderContacts {
     let mut contacts = LeaderContacts::default();
-    (contacts.last_ms, contacts.gap_ms) = (Some(last_ms), gap_ms);
+    contacts.last_ms = Some(last_ms);
+    contacts.gap_ms = gap_ms;
     contacts
 }
 
@@ -196,7 +202,8 @@ fn a_fence_follows_the_last_grant_by_a_margin_for_clocks_and_ends_all_grants() {
 
 #[test]
 fn another_holder_waits_like_a_fence_and_another_epoch_gets_nothing() {
-    let (world, copy) = (World::protected(), HolderId([2; 16]));
+    let world = World::protected();
+    let copy = HolderId([2; 16]);
     let mut grantor = leader(&world);
     assert_eq!(
         grantor.grant(

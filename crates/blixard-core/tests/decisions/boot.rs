@@ -24,7 +24,8 @@ fn with_image() -> (State, ImageId) {
         chunks: None,
     });
     let id = manifest.id();
-    let (holders, wanted) = ([NodeId(1)].into(), Default::default());
+    let holders = [NodeId(1)].into();
+    let wanted = Default::default();
     let image = Image {
         id,
         name: "big".parse().unwrap(),

@@ -83,16 +83,14 @@ fn moved_blocks_are_found() {
             .flat_map(|at| blocks[*at].clone())
             .collect::<Vec<u8>>()
     };
-    let (old, new) = (
-        at(&[0, 1, 2, 3, 4, 5]),
-        [
-            at(&[5, 7, 0]),
-            vec![0; 3 * BLOCK_BYTES],
-            at(&[3, 7]),
-            vec![1; 7],
-        ]
-        .concat(),
-    );
+    let old = at(&[0, 1, 2, 3, 4, 5]);
+    let new = [
+        at(&[5, 7, 0]),
+        vec![0; 3 * BLOCK_BYTES],
+        at(&[3, 7]),
+        vec![1; 7],
+    ]
+    .concat();
     let index = cut(Rule::Blocks, &new, 1000);
     check(&new, &index);
     assert!(
@@ -102,7 +100,9 @@ fn moved_blocks_are_found() {
     );
     let block = BLOCK_BYTES as u64;
     let compared = index.compare(&[cut(Rule::Blocks, &old, 1000)]);
-    let (zero_bytes, known_bytes, fresh_bytes) = (3 * block, 3 * block, block + 7);
+    let zero_bytes = 3 * block;
+    let known_bytes = 3 * block;
+    let fresh_bytes = block + 7;
     assert_eq!(
         compared,
         Compared {
@@ -155,7 +155,8 @@ fn an_insertion_changes_only_adjacent_chunks() {
 #[test]
 fn zeros_and_repetitions_are_counted_separately() {
     const KIB: usize = 1024;
-    let (one, other) = (random_bytes(5, 256 * KIB), random_bytes(6, 256 * KIB));
+    let one = random_bytes(5, 256 * KIB);
+    let other = random_bytes(6, 256 * KIB);
     let zeros = vec![0; 100 * BLOCK_BYTES];
     let new = [&one[..], &zeros, &other, &zeros, &other].concat();
     let compared = index(&new, KIB).compare(&[index(&one, KIB)]);

@@ -46,11 +46,9 @@ pub(crate) fn running() -> State {
         apply(&mut state, Change::RaiseLevel { level }).unwrap();
     }
 
-    let (id, node, mut create) = (
-        vm_id(1),
-        NodeId(1),
-        DefineVm::create(vm_id(1), web(json!({}))),
-    );
+    let id = vm_id(1);
+    let node = NodeId(1);
+    let mut create = DefineVm::create(vm_id(1), web(json!({})));
     create.start = true;
     apply(&mut state, Change::DefineVm(Box::new(create))).unwrap();
     apply(&mut state, Change::PlaceVm { id, node, epoch: 1 }).unwrap();
@@ -184,7 +182,8 @@ fn hardware_that_cannot_work_is_rejected_and_unset_values_stay() {
 #[test]
 fn the_same_meaning_in_other_words_changes_nothing() {
     let mut state = running();
-    let (before, events) = (state.definitions.clone(), state.history.count);
+    let before = state.definitions.clone();
+    let events = state.history.count;
     for fields in [
         json!({ "memory": "1024M", "vcpus": 1, "restart": "on-failure" }),
         json!({ "network_cards": [{ "publish": ["443:443/TCP", "80:80"] }] }),

@@ -32,7 +32,8 @@ pub(crate) fn adapt_report(
     if let Some((id, record)) = state.disks.range(*disk..).chain(&state.disks).next() {
         *disk = *id;
         if let Some(placed) = state.vms[&record.vm].placement.filter(|_| *epoch != 3) {
-            (*node, *epoch) = (placed.node, placed.epoch);
+            *node = placed.node;
+            *epoch = placed.epoch;
         }
     }
     Actor::Node(*node)
@@ -64,7 +65,8 @@ pub(crate) fn raise_to(state: &mut State, level: FeatureLevel) {
 
 /// Creates a VM that should run from an image of the pool, and places it on a node.
 fn place(state: &mut State, number: u8, image: u8, node: NodeId) -> VmId {
-    let (id, name) = (vm_id(number), format!("vm-{number}").parse().unwrap());
+    let id = vm_id(number);
+    let name = format!("vm-{number}").parse().unwrap();
     state
         .apply(&by_user(
             5_000,
@@ -411,7 +413,8 @@ proptest! {
 
     #[test]
     fn a_made_disk_stays_made_while_its_vm_stays_placed(steps in steps(120), rise in 0_usize..60) {
-        let (mut state, mut at) = (cluster(3), 10_000);
+        let mut state = cluster(3);
+        let mut at = 10_000;
         place(&mut state, 1, 0, ME);
         for (index, step) in steps.iter().enumerate() {
             if index == rise && state.nodes.contains_key(&ME) {

@@ -170,7 +170,8 @@ pub(crate) fn by_node(node: u64, change: Change) -> Command {
 
 /// Returns the log that creates a cluster of `nodes` nodes with the images of the pool, all held by node 1.
 pub(crate) fn prelude(nodes: u8) -> Vec<Command> {
-    let (id, secret_hash) = (TokenId([1; 8]), SecretHash([1; 32]));
+    let id = TokenId([1; 8]);
+    let secret_hash = SecretHash([1; 32]);
     let created_at = UnixMs(0);
     let token = Token {
         id,
@@ -322,7 +323,8 @@ fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
                 .and_then(|vm| vm.placement.map(|placed| (vm, placed)))
             {
                 if !is_late {
-                    (*node, observed.epoch) = (placed.node, placed.epoch);
+                    *node = placed.node;
+                    observed.epoch = placed.epoch;
                 }
                 observed.run = vm.desired.run.saturating_sub(u64::from(observed.run == 0));
             }
@@ -337,7 +339,8 @@ fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
                 .and_then(|vm| vm.placement)
                 .filter(|_| *epoch != 3)
             {
-                (*node, *epoch) = (placed.node, placed.epoch);
+                *node = placed.node;
+                *epoch = placed.epoch;
             }
             member(node);
             *by = Actor::Node(*node);

@@ -103,7 +103,9 @@ fn boot() -> BootRecord {
 
 /// Returns one change of each kind. The match in [`file_of`] keeps the list complete.
 pub(crate) fn changes() -> Vec<(&'static str, Change)> {
-    let (id, image_id, member) = (vm_id(5), manifest(2).id(), NodeId(300));
+    let id = vm_id(5);
+    let image_id = manifest(2).id();
+    let member = NodeId(300);
     let client = || Client {
         key: USER,
         name: "ada".into(),
@@ -343,8 +345,9 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
 
 fn full_definition(id: VmId) -> DefineVm {
     let mut command = DefineVm::create(id, serde_json::from_str(crate::definitions::FULL).unwrap());
-    (command.revision, command.files, command.start) =
-        (Some(Revision([3; 16])), full_spec().config_files, true);
+    command.revision = Some(Revision([3; 16]));
+    command.files = full_spec().config_files;
+    command.start = true;
     command
 }
 
@@ -469,7 +472,8 @@ fn full_state() -> State {
         };
         let _ = state.apply(&command);
     };
-    let (user, first) = (Actor::Client(USER), Actor::Node(NodeId(1)));
+    let user = Actor::Client(USER);
+    let first = Actor::Node(NodeId(1));
     apply(user, Change::CreateToken(token()));
     let mut labelled = node(1, 1);
     labelled.labels.insert("zone".into(), "a".into());
@@ -606,14 +610,12 @@ fn the_state_of_level_2_keeps_its_encoding() {
 fn the_sections_of_level_2_keep_their_encoding() {
     let mut state = full_state();
     crate::level::upgrade_all(&mut state);
-    let (id, node, mode) = (
-        vm_id(1),
-        NodeId(1),
-        BootMode {
-            firmware: Firmware::Uefi,
-            cdrom: false,
-        },
-    );
+    let id = vm_id(1);
+    let node = NodeId(1);
+    let mode = BootMode {
+        firmware: Firmware::Uefi,
+        cdrom: false,
+    };
     let image = state
         .images
         .values()
@@ -691,7 +693,8 @@ fn login_secrets_keep_their_encoding() {
 fn points_keep_their_encoding() {
     let mut state = full_state();
     crate::disks::raise_to(&mut state, FeatureLevel::THIRD);
-    let (id, node) = (vm_id(1), state.vms[&vm_id(1)].placement.unwrap().node);
+    let id = vm_id(1);
+    let node = state.vms[&vm_id(1)].placement.unwrap().node;
     state
         .apply(&crate::generator::by_user(9, points::add_nas()))
         .unwrap();

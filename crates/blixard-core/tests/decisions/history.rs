@@ -434,7 +434,8 @@ proptest! {
         prelude(3).iter().for_each(|command| drop(state.apply(command)));
         let mut at = 10_000;
         for step in &steps {
-            let (before, command) = (state.clone(), step.command(&state, &mut at));
+            let before = state.clone();
+            let command = step.command(&state, &mut at);
             let outcome = state.apply(&command);
             if outcome.is_err() {
                 prop_assert_eq!(&before.history, &state.history, "after the rejected {:?}", command);

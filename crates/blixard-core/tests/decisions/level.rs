@@ -73,7 +73,8 @@ fn the_level_rises_once_all_members_can_read_it() {
             })
             .is_err()
     );
-    let (digest, events) = (state.digest(), state.history.count);
+    let digest = state.digest();
+    let events = state.history.count;
     for command in [
         raise(),
         raise(),
@@ -227,7 +228,8 @@ proptest! {
 
     #[test]
     fn invariants_and_snapshots_hold_after_a_rise(steps in steps(80)) {
-        let (mut state, mut at) = (at_level_2(), 10_000);
+        let mut state = at_level_2();
+        let mut at = 10_000;
         for step in steps {
             let _ = state.apply(&step.command(&state, &mut at));
             prop_assert_eq!(state.check(), Ok(()));

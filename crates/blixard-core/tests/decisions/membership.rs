@@ -28,7 +28,8 @@ fn view(leader: u64, voters: &[u64], learners: &[u64], silent: &[(u64, u64)]) ->
         .filter(|(_, ms)| **ms <= HEALTHY_WITHIN_MS)
         .map(|(id, _)| *id)
         .collect();
-    let (voters, learners) = (ids(voters), ids(learners));
+    let voters = ids(voters);
+    let learners = ids(learners);
     RaftView {
         leader: NodeId(leader),
         voters,
@@ -337,7 +338,8 @@ fn votes_move_between_zones_only_while_all_nodes_are_steady() {
 fn a_zone_is_spare_if_the_other_voters_are_a_majority() {
     let state = with_zones(cluster(5), "aab-b");
     let spare = |voters: &[u64], reachable: &[u64]| {
-        let (voters, reachable) = (ids(voters), ids(reachable));
+        let voters = ids(voters);
+        let reachable = ids(reachable);
         let zones = state.zones(&voters, &reachable);
         zones
             .iter()
@@ -417,7 +419,8 @@ proptest! {
         let client_wants = Change::ChangeSettings(Settings { voters: wanted, copies: 2 });
         state.apply(&by_user(9_000, client_wants)).unwrap();
         let with = |role: u8| (1_u64..).zip(&roles).filter(|(_, r)| **r == role).map(|(id, _)| NodeId(id)).collect::<BTreeSet<_>>();
-        let (mut voters, learners) = (with(1), with(2));
+        let mut voters = with(1);
+        let learners = with(2);
         let leader = voters.first().copied().unwrap_or(NodeId(1));
         voters.insert(leader);
         let mut healthy: BTreeSet<NodeId> = (1..9).map(NodeId).filter(|id| !lost.contains(id)).collect();

@@ -42,7 +42,8 @@ pub(crate) fn any_change(
     node: impl Strategy<Value = NodeId>,
 ) -> impl Strategy<Value = Change> {
     (0_u8..16, vm, node, any::<u8>()).prop_map(|(kind, vm, node, byte)| {
-        let (id, from) = (PointId([byte; 8]), Placement { node, epoch: 1 });
+        let id = PointId([byte; 8]);
+        let from = Placement { node, epoch: 1 };
         Change::Move(match kind {
             0..3 => MoveChange::Begin(vm, Migration::new(id, from, node, kind == 0)),
             3 => MoveChange::Step(vm, id, MoveStep::Cancel("asked".to_owned())),
@@ -73,10 +74,13 @@ pub(crate) fn adapt(change: &mut MoveChange, by: &mut Actor, state: &State) {
             else {
                 return;
             };
-            (*vm, migration.from) = (id, at);
+            *vm = id;
+            migration.from = at;
         }
         (MoveChange::Step(vm, id, step), Some((moving, it)), _) => {
-            (*vm, *id, *by) = (*moving, it.id, Actor::Node(it.to));
+            *vm = *moving;
+            *id = it.id;
+            *by = Actor::Node(it.to);
             match it.stage {
                 _ if *step != MoveStep::Stopped => {}
                 MoveStage::Stopping => *by = Actor::Node(it.from.node),
@@ -91,7 +95,8 @@ pub(crate) fn adapt(change: &mut MoveChange, by: &mut Actor, state: &State) {
             }
         }
         (MoveChange::Vacated(id), _, Some((left, it))) => {
-            (*id, *by) = (*left, Actor::Node(it.at.node))
+            *id = *left;
+            *by = Actor::Node(it.at.node);
         }
         (MoveChange::ReportHypervisor(node, _), ..) if state.nodes.contains_key(node) => {
             *by = Actor::Node(*node)
@@ -102,8 +107,9 @@ pub(crate) fn adapt(change: &mut MoveChange, by: &mut Actor, state: &State) {
 
 pub(crate) fn hypervisor(accelerator: &str, version: &str, processor: &str) -> Hypervisor {
     let mut it = Hypervisor::default();
-    (it.accelerator, it.version, it.processor) =
-        (accelerator.into(), version.into(), processor.into());
+    it.accelerator = accelerator.into();
+    it.version = version.into();
+    it.processor = processor.into();
     let known = ["10.0", "7.2"]
         .into_iter()
         .skip_while(|known| *known != version);
@@ -439,7 +445,9 @@ fn no_guest_starts_on_the_old_node_while_the_new_one_may_commit() {
 
 #[test]
 fn only_the_holder_of_the_lease_hands_a_protected_vm_over() {
-    let (mut world, vm, node) = (World::of("1: 512\n2:"), vm_id(1), NodeId(1));
+    let mut world = World::of("1: 512\n2:");
+    let vm = vm_id(1);
+    let node = NodeId(1);
     let [original, copy] = [1, 2].map(|byte| Some(HolderId([byte; 16])));
     let decide = |world: &mut World, change| {
         world
@@ -459,7 +467,10 @@ fn only_the_holder_of_the_lease_hands_a_protected_vm_over() {
         );
     };
     world
-        .edit(1, |vm| (vm.ha, vm.restart) = (true, RestartPolicy::Always))
+        .edit(1, |vm| {
+            vm.ha = true;
+            vm.restart = RestartPolicy::Always;
+        })
         .unwrap();
     decide(&mut world, AvailabilityChange::Protect(vm));
     set_holder(&mut world, original);
@@ -552,8 +563,10 @@ fn other_hardware_is_refused_with_the_way_out() {
     for ((accelerator, version, processor), machine_type, cpu_model, expected) in cases {
         world.has_hypervisor(2, hypervisor(accelerator, version, processor));
         let mut run = RunHardware::default();
-        (run.accelerator, run.version) = ("kvm".into(), "10.0".into());
-        (run.machine_type, run.cpu_model) = (Some(machine_type.into()), Some(cpu_model.into()));
+        run.accelerator = "kvm".into();
+        run.version = "10.0".into();
+        run.machine_type = Some(machine_type.into());
+        run.cpu_model = Some(cpu_model.into());
         let plan = |is_cold| {
             world.state.plan_move(
                 &world.state.vms[&vm_id(1)],

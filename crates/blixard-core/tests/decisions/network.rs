@@ -29,14 +29,12 @@ fn report(state: &mut State, node: u64, networks: &[&str]) {
 
 /// Creates or changes a stopped VM, whose number is also in its name and its label.
 fn define(state: &mut State, number: u8, card: Value) -> Outcome {
-    let (id, name) = (
-        vm_id(number),
-        if number == 1 {
-            "web".to_owned()
-        } else {
-            format!("vm{number}")
-        },
-    );
+    let id = vm_id(number);
+    let name = if number == 1 {
+        "web".to_owned()
+    } else {
+        format!("vm{number}")
+    };
     let mut definition = json!({ "name": name, "image": "image-0", "network_cards": [card] });
     if card.is_array() {
         definition["network_cards"] = card;

@@ -6,7 +6,9 @@ use crate::generator::{by_node, by_user, cluster, spec, vm_id};
 
 #[test]
 fn the_phase_follows_a_vm_from_creation_to_deletion() {
-    let (mut state, id, node) = (cluster(2), vm_id(1), NodeId(1));
+    let mut state = cluster(2);
+    let id = vm_id(1);
+    let node = NodeId(1);
     let create = Change::CreateVm {
         id,
         name: "web".parse().unwrap(),

@@ -24,7 +24,8 @@ pub(crate) fn nas() -> TargetName {
 
 pub(crate) fn add_nas() -> Change {
     let mut target = BackupTarget::new("s3://bucket/path");
-    (target.access_key_id, target.secret_access_key) = (Some("id".into()), Some("hunter2".into()));
+    target.access_key_id = Some("id".into());
+    target.secret_access_key = Some("hunter2".into());
     Change::AddTarget {
         name: nas(),
         target,
@@ -41,7 +42,8 @@ pub(crate) fn made(job: u8, at: u64) -> JobResult {
 
 /// Returns the changes of the generator, but for new VMs.
 pub(crate) fn any_change() -> impl Strategy<Value = Change> {
-    let (vm, job) = (|| (1_u8..8).prop_map(vm_id), || (0_u8..12).prop_map(id));
+    let vm = || (1_u8..8).prop_map(vm_id);
+    let job = || (0_u8..12).prop_map(id);
     let task = prop_oneof![
         prop_oneof![Just("a"), Just("b")].prop_map(snapshot),
         job().prop_map(JobTask::DeleteSnapshot),
@@ -91,7 +93,8 @@ pub(crate) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
         Change::DefineVmFrom {
             vm: new, source, ..
         } => {
-            (new.is_new, new.start) = (true, false);
+            new.is_new = true;
+            new.start = false;
             if let (RestoreSource::Vm(id), Some(original)) = (source, with_disk()) {
                 *id = original.id;
                 new.definition = state
@@ -113,7 +116,9 @@ pub(crate) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
                 ))
             });
             if let Some((vm, placed, next)) = next {
-                (*id, *node, *job) = (vm, placed, next.id);
+                *id = vm;
+                *node = placed;
+                *job = next.id;
                 if matches!(next.task, JobTask::Snapshot(_) | JobTask::Backup(_))
                     && *result == JobResult::Deleted
                 {

@@ -52,7 +52,8 @@ fn set_site(state: &mut State, node: u64, site: &str) {
 
 /// Creates a vm with an image and reports its first start on a node.
 fn start(state: &mut State, number: u8, image: u8, node: u64, now: UnixMs) {
-    let (vm, name) = (vm_id(number), format!("vm-{number}").parse().unwrap());
+    let vm = vm_id(number);
+    let name = format!("vm-{number}").parse().unwrap();
     let spec = VmSpec {
         memory_mib: 16,
         ..spec(image)
@@ -310,10 +311,8 @@ fn a_needed_image_is_fetched_instead_of_prefetched() {
             .filter(|action| !matches!(action, Action::Propose(_)))
             .collect::<Vec<_>>()
     };
-    let (ahead, coming) = (
-        Action::Prefetch { image: id(0) },
-        Some(LocalImage::Prefetching),
-    );
+    let ahead = Action::Prefetch { image: id(0) };
+    let coming = Some(LocalImage::Prefetching);
     assert_eq!(plan(&state, None), [ahead]);
     assert_eq!(plan(&state, coming.clone()), []);
     let mut wanted = state.clone();
@@ -376,7 +375,8 @@ proptest! {
             start(&mut state, number, image, node, NOW);
         }
         for (node, image) in &refused {
-            let (image, node) = (id(*image), NodeId(*node));
+            let image = id(*image);
+            let node = NodeId(*node);
             let _ = state.apply(&by_node(1, Change::Prefetch { image, node, reason: PrefetchReason::Site("even".into()) }));
             let _ = state.apply(&at(NOW, node.0, Change::EndPrefetch { image, node, is_refused: true }));
         }

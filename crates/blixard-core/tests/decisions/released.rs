@@ -30,15 +30,20 @@ fn line(command: &Command, outcome: &Outcome, state: &State) -> String {
 
 /// Generates logs, and keeps each up to its last outcome that is of a new kind.
 fn record() -> String {
-    let (mut runner, mut seen, mut logs) =
-        (TestRunner::deterministic(), BTreeSet::new(), Vec::new());
+    let mut runner = TestRunner::deterministic();
+    let mut seen = BTreeSet::new();
+    let mut logs = Vec::new();
     for _ in 0..LOGS_SEARCHED {
-        let (mut state, mut at, mut lines, mut kept) = (State::default(), 10_000, Vec::new(), 0);
+        let mut state = State::default();
+        let mut at = 10_000;
+        let mut lines = Vec::new();
+        let mut kept = 0;
         for command in upgraded_prelude(3) {
             lines.push(line(&command, &state.apply(&command), &state));
         }
         for step in steps(150).new_tree(&mut runner).unwrap().current() {
-            let (command, mut next) = (step.command(&state, &mut at), state.clone());
+            let command = step.command(&state, &mut at);
+            let mut next = state.clone();
             let outcome = next.apply(&command);
             let kind = match &outcome {
                 Ok(_) => format!("{:?}", discriminant(&command.change)),

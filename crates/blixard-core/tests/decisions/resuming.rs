@@ -15,7 +15,8 @@ fn host_with(count: u8, found: &LocalVmState, for_ms: u64) -> (State, LocalView)
         ..LocalView::default()
     };
     for number in 1..=count {
-        let (id, name) = (vm_id(number), format!("web-{number}").parse().unwrap());
+        let id = vm_id(number);
+        let name = format!("web-{number}").parse().unwrap();
         let spec = VmSpec {
             restart: RestartPolicy::Never,
             memory_mib: 64,

@@ -124,7 +124,8 @@ proptest! {
                 prop_assert!(verdicts.iter().all(|v| matches!(v.verdict, Verdict::Refused(_))));
             }
         }
-        let (mut reported, mut compared) = (BTreeSet::new(), Vec::new());
+        let mut reported = BTreeSet::new();
+        let mut compared = Vec::new();
         state.explain_waiting(&reachable, |vm, verdicts| {
             reported.insert(vm.id);
             compared.push((verdicts, state.explain(vm, &reachable)));
@@ -180,7 +181,8 @@ fn all(state: &State) -> BTreeSet<NodeId> {
 }
 
 fn create(state: &mut State, index: u8, spec: VmSpec) -> VmId {
-    let (id, name) = (vm_id(index), format!("vm-{index}").parse().unwrap());
+    let id = vm_id(index);
+    let name = format!("vm-{index}").parse().unwrap();
     state
         .apply(&by_user(
             5_000 + u64::from(index),

@@ -50,7 +50,8 @@ impl World {
             .map(NodeId)
             .map(|id| (id, Host::new(id)))
             .collect();
-        let (log, proposals) = (Vec::new(), Vec::new());
+        let log = Vec::new();
+        let proposals = Vec::new();
         let rng = Rng::new(seed);
         let mut world = Self {
             rng,
@@ -71,7 +72,8 @@ impl World {
                 SITE_LABEL.to_owned(),
                 if id % 2 == 0 { "even" } else { "odd" }.to_owned(),
             );
-            let (by, change) = (Actor::Node(NodeId(id)), Change::UpdateNode(node));
+            let by = Actor::Node(NodeId(id));
+            let change = Change::UpdateNode(node);
             world.apply_command(Command {
                 request: None,
                 at: UnixMs(world.now),

@@ -113,7 +113,8 @@ impl World {
     }
 
     fn create_vm(&mut self, number: u8, node: Option<u64>) {
-        let (id, name) = (vm_id(number), format!("vm{number}").parse().unwrap());
+        let id = vm_id(number);
+        let name = format!("vm{number}").parse().unwrap();
         let spec = blixard_core::VmSpec {
             node: node.map(NodeId),
             ..spec(1)
@@ -139,10 +140,8 @@ impl World {
     }
 
     pub(crate) fn fail_over(&mut self, id: DiskId, to: u64) -> Outcome {
-        let (group, to) = (
-            self.state.group_for_failover(id),
-            self.promotion(NodeId(to)),
-        );
+        let group = self.state.group_for_failover(id);
+        let to = self.promotion(NodeId(to));
         let from = group.as_ref().and_then(|group| group.node);
         let answer = self.ask(Change::FailOver(Failover::new(id, from, to, UnixMs(1))))?;
         for disk in group.unwrap().disks {
@@ -168,7 +167,8 @@ impl World {
     }
 
     pub(crate) fn lead(&mut self) {
-        let (present, leader) = (self.present(), self.state.nodes.keys().next().unwrap().0);
+        let present = self.present();
+        let leader = self.state.nodes.keys().next().unwrap().0;
         let placements = self
             .state
             .schedule(&present)
@@ -192,7 +192,9 @@ impl World {
     /// Lets the guests of a node write, and deletes VMs. A guest must find what was written last.
     fn run_guests(&mut self, node: NodeId) {
         for vm in self.state.vms_on(node).cloned().collect::<Vec<_>>() {
-            let (id, own, epoch) = (vm.id, DiskId::of_vm(vm.id), vm.epoch);
+            let id = vm.id;
+            let own = DiskId::of_vm(vm.id);
+            let epoch = vm.epoch;
             if vm.desired.deleting {
                 self.disks.remove(&(node, own));
                 self.apply(&by_node(node.0, Change::ForgetVm { id, node, epoch }))
@@ -365,10 +367,8 @@ impl World {
             }
         ));
         if group.destination == Some(node) && group.vm().is_none() {
-            let (releases, promotion) = (
-                self.state.storage.volumes[&id].releases,
-                self.promotion(node).id,
-            );
+            let releases = self.state.storage.volumes[&id].releases;
+            let promotion = self.promotion(node).id;
             assert!(self.report(
                 node,
                 StorageReport::VolumeArrived {
@@ -382,7 +382,8 @@ impl World {
 
     /// Takes the next step of a move, if that is this node's.
     fn take_step(&mut self, node: NodeId, vm: VmId, migration: Migration) {
-        let (own, is_new) = (DiskId::of_vm(vm), migration.to == node);
+        let own = DiskId::of_vm(vm);
+        let is_new = migration.to == node;
         let step = match migration.stage {
             MoveStage::Stopping if migration.from.node == node => MoveStep::Stopped,
             MoveStage::Committed if is_new => {
@@ -465,7 +466,10 @@ impl World {
         world.create_vm(1, Some(1));
         world.ask(define(1, 100, 0)).unwrap();
         world
-            .edit(1, |vm| (vm.replicas, vm.volumes) = (1, vec![name(1)]))
+            .edit(1, |vm| {
+                vm.replicas = 1;
+                vm.volumes = vec![name(1)];
+            })
             .unwrap();
         world.settle();
         world

@@ -82,7 +82,8 @@ fn running() -> State {
         ..spec(0)
     };
     for (number, spec) in [(1, first), (2, second)] {
-        let (id, name) = (vm_id(number), format!("vm-{number}").parse().unwrap());
+        let id = vm_id(number);
+        let name = format!("vm-{number}").parse().unwrap();
         apply(
             &mut state,
             Change::CreateVm {

@@ -144,7 +144,8 @@ impl Links {
         let bridge = self.usable(name, port.vlan).map_err(io::Error::other)?;
         // A bridge takes the lowest hardware address and the lowest MTU of its ports. Both must stay as they are.
         let [_, b, c, d, e, f] = port.mac;
-        let (mac, mtu) = (MacAddress([0xfe, !b, c, d, e, f]), bridge.mtu);
+        let mac = MacAddress([0xfe, !b, c, d, e, f]);
+        let mtu = bridge.mtu;
         ip(&format!(
             "link set {tap} down\nlink set {tap} address {mac} mtu {mtu}\nlink set {tap} master {name}\n"
         ))?;

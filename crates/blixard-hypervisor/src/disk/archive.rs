@@ -74,11 +74,13 @@ pub(super) struct Archive {
 
 impl Archive {
     pub(super) fn tar(file: File) -> Result<Self, Flaw> {
-        let (file_bytes, mut entries) = (file.metadata()?.len(), Vec::new());
+        let file_bytes = file.metadata()?.len();
+        let mut entries = Vec::new();
         let mut archive = tar::Archive::new(&file);
         for (index, entry) in archive.entries_with_seek()?.enumerate() {
             let mut entry = entry.map_err(damaged)?;
-            let (name, kind) = (entry.path_bytes().into_owned(), entry.header().entry_type());
+            let name = entry.path_bytes().into_owned();
+            let kind = entry.header().entry_type();
             if !kind.is_file() && !kind.is_gnu_sparse() && !kind.is_contiguous() {
                 continue;
             }
@@ -117,13 +119,15 @@ impl Archive {
     }
 
     pub(super) fn zip(file: File) -> Result<Self, Flaw> {
-        let (mut archive, mut entries) = (zip::ZipArchive::new(file).map_err(damaged)?, Vec::new());
+        let mut archive = zip::ZipArchive::new(file).map_err(damaged)?;
+        let mut entries = Vec::new();
         for index in 0..archive.len() {
             let mut entry = archive
                 .by_index(index)
                 .map_err(|error| Flaw::Refused(format!("{error}; unpack it first")))?;
             if entry.is_file() {
-                let (name, bytes) = (entry.name_raw().to_owned(), entry.size());
+                let name = entry.name_raw().to_owned();
+                let bytes = entry.size();
                 add(&mut entries, Entry::new(index, &name, bytes, &mut entry)?)?;
             }
         }

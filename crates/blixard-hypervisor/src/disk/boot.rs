@@ -214,7 +214,8 @@ mod tests {
     /// Inspects a disk with these bytes at these offsets, as a raw and as a compressed qcow2 image.
     fn inspect(parts: &[&[(usize, &[u8])]]) -> Result<(bool, bool), String> {
         let dir = tempfile::tempdir().unwrap();
-        let (raw, qcow2) = (dir.path().join("raw"), dir.path().join("qcow2"));
+        let raw = dir.path().join("raw");
+        let qcow2 = dir.path().join("qcow2");
         let mut disk = vec![0; 1 << 20];
         for (at, bytes) in parts.concat() {
             disk[at..at + bytes.len()].copy_from_slice(bytes);

@@ -98,7 +98,8 @@ pub(super) fn join(
     extents: &[Extent],
     scratch: &Scratch,
 ) -> Result<File, Flaw> {
-    let (disk, mut start) = (scratch.file()?, 0);
+    let disk = scratch.file()?;
+    let mut start = 0;
     for Extent { bytes, storage } in extents {
         match storage {
             Storage::Zeros => {}

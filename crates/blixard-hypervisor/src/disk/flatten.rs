@@ -169,10 +169,8 @@ impl<'a> Writer<'a> {
         while blocks * BLOCK_CLUSTERS < used + blocks + table_clusters(blocks) {
             blocks += 1;
         }
-        let (clusters, mut table) = (
-            used + blocks + table_clusters(blocks),
-            vec![0; blocks as usize * 8],
-        );
+        let clusters = used + blocks + table_clusters(blocks);
+        let mut table = vec![0; blocks as usize * 8];
         for block in 0..blocks {
             let counted = clusters
                 .saturating_sub(block * BLOCK_CLUSTERS)

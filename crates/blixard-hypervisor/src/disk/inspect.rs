@@ -243,7 +243,8 @@ mod tests {
     fn qemu_img_confirms_or_rejects_an_image() {
         use std::os::unix::fs::PermissionsExt;
         let dir = tempfile::tempdir().unwrap();
-        let (image, tool) = (dir.path().join("image"), dir.path().join("tool"));
+        let image = dir.path().join("image");
+        let tool = dir.path().join("tool");
         super::super::overlay::create(&image, 1 << 20, None).unwrap();
         let answer = |script: &str| {
             std::fs::write(&tool, format!("#!/bin/sh\n{script}\n")).unwrap();

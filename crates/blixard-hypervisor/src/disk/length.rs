@@ -69,7 +69,8 @@ fn partitions_end(head: &[u8]) -> Option<u64> {
         gpt_end_sector(head)?
     } else {
         let end = |entry: &[u8]| {
-            let (first, count) = (little_endian(entry, 8, 4)?, little_endian(entry, 12, 4)?);
+            let first = little_endian(entry, 8, 4)?;
+            let count = little_endian(entry, 12, 4)?;
             // A partition that includes its own table is a placeholder, as in the boot sectors of BSD and of CDs.
             (entry[4] != 0 && first != 0 && count != 0).then_some(first + count)
         };
@@ -81,7 +82,9 @@ fn partitions_end(head: &[u8]) -> Option<u64> {
 /// The backup table is not required: publishers shrink images to their last partition, and guests restore it.
 fn gpt_end_sector(head: &[u8]) -> Option<u64> {
     let field = |at, length| usize::try_from(little_endian(head, GPT_AT + at, length)?).ok();
-    let (first_sector, count, entry_bytes) = (field(72, 8)?, field(80, 4)?, field(84, 4)?);
+    let first_sector = field(72, 8)?;
+    let count = field(80, 4)?;
+    let entry_bytes = field(84, 4)?;
     if !has(head, GPT_AT, b"EFI PART") || entry_bytes < GPT_ENTRY_BYTES_MIN {
         return None;
     }

@@ -192,7 +192,8 @@ pub(crate) fn create(path: &Path, disk_bytes: u64, base: Option<&BaseDisk>) -> i
                 "the path of the base has more than {BACKING_NAME_BYTES_MAX} bytes"
             )));
         }
-        let (offset, bytes) = (header.len() as u64, name.len() as u32);
+        let offset = header.len() as u64;
+        let bytes = name.len() as u32;
         header[BACKING_AT..BACKING_AT + 8].copy_from_slice(&offset.to_be_bytes());
         header[BACKING_AT + 8..BACKING_AT + 12].copy_from_slice(&bytes.to_be_bytes());
         header.extend_from_slice(name);

@@ -10,7 +10,8 @@ pub(super) struct DiskFile {
 
 /// Returns the files of the disks, as far as the text is valid XML.
 pub(super) fn disk_files(text: &str) -> Vec<DiskFile> {
-    let (mut files, mut disk_ids) = (Vec::new(), std::collections::HashSet::new());
+    let mut files = Vec::new();
+    let mut disk_ids = std::collections::HashSet::new();
     for event in EventReader::from_str(text)
         .into_iter()
         .map_while(Result::ok)

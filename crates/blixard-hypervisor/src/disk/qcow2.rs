@@ -99,7 +99,8 @@ impl Header {
                 incompatible & !known
             ));
         }
-        let (backing_offset, backing_bytes) = (u64_at(8), u32_at(16) as usize);
+        let backing_offset = u64_at(8);
+        let backing_bytes = u32_at(16) as usize;
         let backing_name = match backing_offset {
             0 => None,
             _ if !(1..=BACKING_NAME_BYTES_MAX).contains(&backing_bytes) => {
@@ -201,7 +202,8 @@ pub(crate) fn check(file: &mut (impl Read + Seek), file_bytes: u64) -> Result<Ch
             within("a block of reference counts", entry & OFFSET_MASK, cluster)?;
         }
     }
-    let (mut seen, mut has_compressed_clusters) = (HashSet::new(), false);
+    let mut seen = HashSet::new();
+    let mut has_compressed_clusters = false;
     for (l1_index, entry) in
         (0_u64..).zip(read_table(file, header.l1_offset, header.l1_entries * 8)?)
     {

@@ -40,7 +40,8 @@ impl Candidate {
             Content::Unpacked(file) => Ok(file.try_clone()?),
             Content::Extents(list) => extents::join(archive, list, scratch),
             Content::Stored(chunks) => {
-                let (file, mut end) = (scratch.file()?, 0);
+                let file = scratch.file()?;
+                let mut end = 0;
                 for chunk in chunks {
                     end = archive.read(chunk, |content| {
                         scratch.write(UNPACKING, &file, end, content)
@@ -109,8 +110,9 @@ pub(super) fn disk(
 
 /// Groups the files: a descriptor with its extents, and the chunks of one file.
 fn candidates(archive: &mut Archive) -> Result<Vec<Candidate>, Flaw> {
-    let (entries, mut candidates, mut extent_names) =
-        (archive.entries().to_vec(), Vec::new(), HashSet::new());
+    let entries = archive.entries().to_vec();
+    let mut candidates = Vec::new();
+    let mut extent_names = HashSet::new();
     for descriptor in entries
         .iter()
         .filter(|entry| entry.role == Role::Descriptor)
@@ -121,7 +123,8 @@ fn candidates(archive: &mut Archive) -> Result<Vec<Candidate>, Flaw> {
                 .filter_map(Extent::file)
                 .map(|file| file.name.clone()),
         );
-        let (name, bytes) = (descriptor.name.clone(), descriptor.bytes);
+        let name = descriptor.name.clone();
+        let bytes = descriptor.bytes;
         candidates.push(Candidate {
             name,
             role: Role::Image,
@@ -131,13 +134,11 @@ fn candidates(archive: &mut Archive) -> Result<Vec<Candidate>, Flaw> {
     }
 
     let stored = |name: String, chunks: Vec<Entry>| {
-        let (role, bytes) = (
-            chunks[0].role,
-            chunks
-                .iter()
-                .map(|chunk| chunk.bytes)
-                .fold(0, u64::saturating_add),
-        );
+        let role = chunks[0].role;
+        let bytes = chunks
+            .iter()
+            .map(|chunk| chunk.bytes)
+            .fold(0, u64::saturating_add);
         Candidate {
             name,
             role,

@@ -111,7 +111,9 @@ fn unpack(mut file: File, layers: usize, scratch: &Scratch) -> Result<Option<Fil
 }
 
 fn gunzip(file: File, scratch: &Scratch) -> Result<File, Flaw> {
-    let (mut input, output, mut end) = (BufReader::new(file), scratch.file()?, 0);
+    let mut input = BufReader::new(file);
+    let output = scratch.file()?;
+    let mut end = 0;
     while input.fill_buf()?.first() == Some(&0x1f) {
         end = scratch.write(
             UNPACKING,

@@ -35,7 +35,9 @@ impl Shared {
             let end = log::span(folder.path())?.end.0;
             let past = LogPosition(end.saturating_sub(REPLAY_BYTES_MAX));
             (&ours).write_all(&log::read(folder.path(), past, REPLAY_BYTES_MAX as usize)?.bytes)?;
-            let (input, shared_state, vm_id) = (ours.try_clone()?, self.clone(), vm.to_owned());
+            let input = ours.try_clone()?;
+            let shared_state = self.clone();
+            let vm_id = vm.to_owned();
             std::thread::Builder::new()
                 .name("fake-console".into())
                 .spawn(move || shared_state.listen(&vm_id, input))?;

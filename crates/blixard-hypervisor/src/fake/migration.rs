@@ -31,7 +31,8 @@ impl Migrator for FakeDriver {
     }
 
     fn describe(&self, vm: &str) -> Result<(RunHardware, GuestDescription), GuestError> {
-        let (folder, mut hardware) = (self.running(vm)?, RunHardware::default());
+        let folder = self.running(vm)?;
+        let mut hardware = RunHardware::default();
         hardware.accelerator = Accelerator::Fake.to_string();
         let since_ms = run_record(&folder)?.map(|record| record.since_ms);
         Ok((

@@ -189,7 +189,8 @@ impl Console {
                 Err(_) => viewer.sends = false,
             }
         } else if happened.intersects(PollFlags::POLLHUP | PollFlags::POLLERR) {
-            (viewer.sends, viewer.reads) = (false, false);
+            viewer.sends = false;
+            viewer.reads = false;
         }
         self.write_input();
     }

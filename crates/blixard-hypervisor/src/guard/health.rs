@@ -129,7 +129,8 @@ impl Health {
 
     /// Records that the hypervisor lets the guest continue.
     pub(super) fn resumed(&mut self, now: Instant) {
-        (self.awaits_lease_since, self.awaits_move_from) = (None, None);
+        self.awaits_lease_since = None;
+        self.awaits_move_from = None;
         if let Some(pause) = &mut self.pause {
             pause.resumed_at = Some(now);
         }
@@ -299,7 +300,8 @@ mod tests {
 
     #[test]
     fn a_guest_on_a_full_disk_stays_halted_between_its_attempts() {
-        let (mut health, now) = (Health::default(), Instant::now());
+        let mut health = Health::default();
+        let now = Instant::now();
         assert!(!health.stopped("io-error".into()));
         health.resumed(now);
         assert!(health.halt(now).is_some_and(|halt| halt.is_temporary));

@@ -59,11 +59,13 @@ impl LeaseThread {
         run: Run,
         spawn: impl FnOnce() -> io::Result<Child> + Send + 'static,
     ) -> io::Result<(Self, Child)> {
-        let ((wake, woken), (messages, received)) = (UnixStream::pair()?, mpsc::channel());
+        let (wake, woken) = UnixStream::pair()?;
+        let (messages, received) = mpsc::channel();
         [&wake, &woken]
             .into_iter()
             .try_for_each(|end| end.set_nonblocking(true))?;
-        let ((spawned, child), has_enforced) = (mpsc::sync_channel(1), run.terms.is_some());
+        let (spawned, child) = mpsc::sync_channel(1);
+        let has_enforced = run.terms.is_some();
 
         std::thread::Builder::new()
             .name("lease".into())

@@ -41,7 +41,8 @@ fn cannot_write(error: &io::Error) -> String {
 
 impl Migration {
     pub(super) fn new(epoch: u64, origin: Origin) -> Self {
-        let (is_held, is_loading) = (origin != Origin::Boot, matches!(origin, Origin::File(_)));
+        let is_held = origin != Origin::Boot;
+        let is_loading = matches!(origin, Origin::File(_));
         Self {
             epoch,
             is_held,

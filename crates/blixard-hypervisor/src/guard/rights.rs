@@ -100,7 +100,8 @@ fn maps(map: &str, id: u32) -> bool {
         let mut numbers = line
             .split_ascii_whitespace()
             .filter_map(|number| number.parse::<u64>().ok());
-        let (first, _, count) = (numbers.next(), numbers.next(), numbers.next());
+        let first = numbers.next();
+        let count = numbers.nth(1);
         first
             .zip(count)
             .is_some_and(|(first, count)| (first..first + count).contains(&u64::from(id)))

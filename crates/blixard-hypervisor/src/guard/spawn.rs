@@ -58,11 +58,9 @@ pub(super) fn hypervisor(
         monitor: pause_monitor,
     };
 
-    let (program, argv, rights) = (
-        plan.program.clone(),
-        plan.argv.clone(),
-        isolation.rights.clone(),
-    );
+    let program = plan.program.clone();
+    let argv = plan.argv.clone();
+    let rights = isolation.rights.clone();
     let spawn = move || {
         process::spawn_hypervisor(
             &program,

@@ -187,7 +187,8 @@ fn read_limits(group: &Path) -> Result<Limits, String> {
         number(Some(&read("memory.max")?)).ok_or("its control group does not limit memory")?;
     let processors = read("cpu.max")?;
     let mut processors = processors.split_ascii_whitespace();
-    let (quota, period) = (number(processors.next()), number(processors.next()));
+    let quota = number(processors.next());
+    let period = number(processors.next());
     let quota = quota.ok_or("its control group does not limit processors")?;
     Ok(Limits {
         memory_mib: memory_bytes >> 20,
@@ -356,7 +357,8 @@ mod tests {
     fn only_lost_limits_of_existing_groups_are_restored() {
         let parent = tempfile::tempdir().unwrap();
         fs::write(parent.path().join("cgroup.controllers"), "cpu memory\n").unwrap();
-        let (launch, group) = (sample(), parent.path().join(group_name(&sample().vm)));
+        let launch = sample();
+        let group = parent.path().join(group_name(&sample().vm));
         restore(&group, &launch).unwrap();
         assert!(!group.exists(), "a VM that does not run got a group");
 

@@ -346,7 +346,8 @@ mod tests {
             .expect("every Linux has this group")
             .gid
             .as_raw();
-        let (denied, missing) = (nix::libc::EACCES, nix::libc::ENOENT);
+        let denied = nix::libc::EACCES;
+        let missing = nix::libc::ENOENT;
         assert!(closed(denied, "denied", Some(group)).contains("usermod -aG tty USER"));
         for (errno, group) in [(denied, Some(0)), (denied, None), (missing, Some(group))] {
             assert_eq!(closed(errno, "no", group), "open /dev/kvm: no");

@@ -191,8 +191,8 @@ mod tests {
                 serde_json::json!({ "inode": inode, "changed_s": 1, "changed_ns": 2 }),
             )
         };
-        let (tested_device, other): (kvm::Device, kvm::Device) =
-            (device(1).unwrap(), device(2).unwrap());
+        let tested_device: kvm::Device = device(1).unwrap();
+        let other: kvm::Device = device(2).unwrap();
         let works = Probed {
             boot_id: String::new(),
             device: Some(tested_device),

@@ -64,7 +64,8 @@ impl Watchdog {
     /// Returns the timeout that the device has chosen. Some have a fixed one.
     #[allow(unsafe_code)]
     fn set_timeout(&self) -> nix::Result<Duration> {
-        let (fd, mut seconds) = (self.device.as_raw_fd(), TIMEOUT_S.into());
+        let fd = self.device.as_raw_fd();
+        let mut seconds = TIMEOUT_S.into();
         // SAFETY: both requests read and write one `int`, which lives until they have returned.
         unsafe {
             requests::set_timeout(fd, &raw mut seconds)

@@ -141,7 +141,8 @@ impl Builder<'_> {
 
     /// Adds the machine type, the CPUs and the memory.
     fn board(&mut self) {
-        let (machine, launch) = (self.machine, self.backends.launch);
+        let machine = self.machine;
+        let launch = self.backends.launch;
         self.option("name", launch.name.replace(',', ",,"));
 
         let flash = if machine.has_uefi {
@@ -476,7 +477,8 @@ mod tests {
 
     #[test]
     fn command_lines_match_the_test_data() {
-        let (tcg, kvm) = (&host(Accelerator::Tcg), &host(Accelerator::Kvm));
+        let tcg = &host(Accelerator::Tcg);
+        let kvm = &host(Accelerator::Kvm);
         check("kernel-tcg.txt", &sample(), tcg, true);
         let mut routed = sample();
         routed.hardware.rtc = true;
@@ -544,13 +546,12 @@ mod tests {
         check("cdrom-uefi-kvm.txt", &installer, kvm, true);
 
         let hardware = &mut installer.hardware;
-        (hardware.disk_bus, hardware.secure_boot) = (blixard_core::DiskBus::Sata, Some(true));
-        (
-            hardware.tpm,
-            hardware.local_time,
-            hardware.hyperv,
-            hardware.huge_pages,
-        ) = (true, true, true, true);
+        hardware.disk_bus = blixard_core::DiskBus::Sata;
+        hardware.secure_boot = Some(true);
+        hardware.tpm = true;
+        hardware.local_time = true;
+        hardware.hyperv = true;
+        hardware.huge_pages = true;
         hardware.cds = vec![
             installer.cdrom.clone(),
             None,

@@ -182,10 +182,8 @@ pub(super) fn ask<T>(
 }
 
 fn read(program: Program, output: &[u8]) -> Option<Features> {
-    let (machines, schema) = (
-        answer_in::<QueryMachines>(output)?,
-        answer_in::<QueryQmpSchema>(output)?,
-    );
+    let machines = answer_in::<QueryMachines>(output)?;
+    let schema = answer_in::<QueryQmpSchema>(output)?;
     let newest_pc = machines
         .iter()
         .find(|machine| machine.alias.as_deref() == Some(Q35));

@@ -37,7 +37,8 @@ impl QemuDriver {
         let vm_lock = self.root.vm_lock(vm);
         let lock = || vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let (folder, run) = {
-            let (_locked, folder) = (lock(), self.running(vm)?);
+            let _locked = lock();
+            let folder = self.running(vm)?;
             let launch = recorded_launch(&folder)?;
             if (launch.vcpus, launch.memory_mib) == (vcpus, memory_mib) {
                 return Ok(());
@@ -111,8 +112,8 @@ fn wait_until_online(folder: &Folder, vcpus: u32, memory_mib: u64) -> Result<(),
         let attempt = || {
             let mut agent =
                 agent(folder)?.ok_or_else(|| io::Error::other("its agent has ended"))?;
-            let (has_vcpus, has_mib) =
-                (switch_on_vcpus(&mut agent)?, switch_on_memory(&mut agent)?);
+            let has_vcpus = switch_on_vcpus(&mut agent)?;
+            let has_mib = switch_on_memory(&mut agent)?;
             if has_vcpus < vcpus as usize || has_mib < memory_mib {
                 return Err(io::Error::other(format!(
                     "it has {has_vcpus} processors and {has_mib} MiB"

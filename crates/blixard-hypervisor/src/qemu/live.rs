@@ -156,7 +156,8 @@ impl QemuDriver {
             publish
         };
         let published = &launch.network_cards[0].publish;
-        let (removed, added) = (missing(published, publish), missing(publish, published));
+        let removed = missing(published, publish);
+        let added = missing(publish, published);
         let larger =
             disk_bytes.filter(|_| disk_bytes > launch.disks.first().and_then(|disk| disk.bytes));
         if removed.is_empty() && added.is_empty() && larger.is_none() {

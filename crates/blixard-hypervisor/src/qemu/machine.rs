@@ -140,7 +140,9 @@ impl PluggedVolume {
     }
 
     pub(super) fn device(&self) -> ScsiDisk {
-        let (id, serial, lun) = (self.node(), self.serial.clone(), self.lun);
+        let id = self.node();
+        let serial = self.serial.clone();
+        let lun = self.lun;
         ScsiDisk {
             driver: "scsi-hd",
             drive: id.clone(),
@@ -477,7 +479,8 @@ pub(super) mod tests {
 
     #[test]
     fn kernel_arguments_of_the_user_take_precedence() {
-        let (kvm, tcg) = (&host(Accelerator::Kvm), host(Accelerator::Tcg));
+        let kvm = &host(Accelerator::Kvm);
+        let tcg = host(Accelerator::Tcg);
         assert_eq!(kernel_arguments("", kvm), "console=ttyS0 panic=-1 reboot=t");
         assert_eq!(
             kernel_arguments("console=ttyS0 panic=0", kvm),

@@ -46,7 +46,8 @@ fn change_cd(
     index: usize,
     image: Option<&BaseDisk>,
 ) -> io::Result<()> {
-    let (id, fdset_id) = (|| cd_device(index), FIRST_SET + index as u32);
+    let id = || cd_device(index);
+    let fdset_id = FIRST_SET + index as u32;
     let opened = image
         .map(|image| File::open(&image.path).map(|file| (image, file)))
         .transpose()?;
@@ -95,10 +96,8 @@ fn change_cd(
 /// Sets the limits of all disks that the guest can write to, and gives QEMU the memory for their tables.
 pub(super) fn limit_disks(folder: &Folder, limits: DiskLimits) -> Result<(), GuestError> {
     let mut monitor = monitor(folder)?;
-    let (bps, iops) = (
-        limits.bytes_per_s.unwrap_or(0),
-        limits.operations_per_s.unwrap_or(0),
-    );
+    let bps = limits.bytes_per_s.unwrap_or(0);
+    let iops = limits.operations_per_s.unwrap_or(0);
     let mut sizes = Vec::new();
     for drive in monitor.execute(&QueryBlock {})? {
         let Some(disk) = drive

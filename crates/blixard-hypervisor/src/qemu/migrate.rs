@@ -134,7 +134,8 @@ impl Migrator for QemuDriver {
 
     fn describe(&self, vm: &str) -> Result<(RunHardware, GuestDescription), GuestError> {
         let folder = self.running(vm)?;
-        let (machine, mut hardware) = (machine_of(&folder)?, RunHardware::default());
+        let machine = machine_of(&folder)?;
+        let mut hardware = RunHardware::default();
         // QEMU 10.0 then resets the record of writes for the wrong memory. It may miss some, or abort.
         if machine.accelerator == Accelerator::Tcg && !machine.dimms.is_empty() {
             return Err(GuestError::NeedsRestart(
@@ -143,8 +144,8 @@ impl Migrator for QemuDriver {
         }
         hardware.version = monitor(&folder)?.execute(&QueryVersion {})?.series();
         hardware.cpu_model = Some(cpu::model_in(&machine.cpu).to_owned());
-        (hardware.accelerator, hardware.machine_type) =
-            (machine.accelerator.to_string(), Some(machine.machine_type));
+        hardware.accelerator = machine.accelerator.to_string();
+        hardware.machine_type = Some(machine.machine_type);
         Ok((hardware, GuestDescription::read(&folder)?))
     }
 
@@ -176,7 +177,8 @@ impl Migrator for QemuDriver {
             return Err(ended_early(info));
         }
 
-        let (ram, is_paused) = (&info.ram, info.status == PRE_SWITCHOVER);
+        let ram = &info.ram;
+        let is_paused = info.status == PRE_SWITCHOVER;
         let mut dirty_bytes_per_s = ram.dirty_pages_rate.saturating_mul(ram.page_size);
         if !is_paused && dirty_bytes_per_s == 0 {
             let estimate = monitor
@@ -341,7 +343,8 @@ impl Migrator for QemuDriver {
 
     fn take_over(&self, vm: &str, tracking: Option<(&str, &str)>) -> Result<bool, GuestError> {
         self.with_guest(vm, |folder| {
-            let (mut monitor, mark) = (monitor(folder)?, folder.path().join(ARRIVAL_FILE));
+            let mut monitor = monitor(folder)?;
+            let mark = folder.path().join(ARRIVAL_FILE);
             if let Some((receiver, point)) = tracking.filter(|_| mark.exists()) {
                 // Without the record, the receiver compares the disks.
                 let _ = bitmaps::begin(&mut monitor, receiver, point);

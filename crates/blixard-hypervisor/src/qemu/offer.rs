@@ -174,10 +174,8 @@ impl QemuDriver {
 
 fn read(output: &[u8], accelerator: Accelerator) -> Option<Hypervisor> {
     let mut hypervisor = Hypervisor::default();
-    (hypervisor.accelerator, hypervisor.version) = (
-        accelerator.to_string(),
-        answer_in::<QueryVersion>(output)?.series(),
-    );
+    hypervisor.version = answer_in::<QueryVersion>(output)?.series();
+    hypervisor.accelerator = accelerator.to_string();
 
     let names = answer_in::<QueryMachines>(output)?
         .into_iter()

@@ -280,7 +280,8 @@ fn unsuitable(detail: String) -> LaunchError {
 
 /// Creates the vm's disk on its first run. On later runs it checks the disk, and grows it to the wanted size.
 fn prepare_disk(folder: &Folder, disk: &Disk) -> Result<(), LaunchError> {
-    let (path, base) = (&folder.path().join(DISK_FILE), disk.base.as_ref());
+    let path = &folder.path().join(DISK_FILE);
+    let base = disk.base.as_ref();
     let base_bytes = base.map(base_bytes).transpose()?.unwrap_or(0);
     let disk_bytes = disk
         .bytes
@@ -307,13 +308,11 @@ fn prepare_disk(folder: &Folder, disk: &Disk) -> Result<(), LaunchError> {
     };
     // The folder of the images can change, but the image itself must not: the overlay would then show a mixture of two
     // images.
-    let (had, wanted) = (
-        header
-            .backing_name
-            .as_deref()
-            .and_then(|had| name(Path::new(had))),
-        base.and_then(|base| name(&base.path)),
-    );
+    let had = header
+        .backing_name
+        .as_deref()
+        .and_then(|had| name(Path::new(had)));
+    let wanted = base.and_then(|base| name(&base.path));
     if had != wanted {
         let shown = |name: Option<String>| name.unwrap_or_else(|| "no image".into());
         return Err(unsuitable(format!(

@@ -44,7 +44,8 @@ impl QemuDriver {
     pub(super) fn copy_image(&self, image: &BaseDisk, volume: &Volume) -> io::Result<()> {
         volume.validate().map_err(io::Error::other)?;
         let folder = self.root.stored(Place::Volumes, &volume.id)?;
-        let (copy, path) = (folder.path().join(COPY_FILE), folder.path().join(DISK_FILE));
+        let copy = folder.path().join(COPY_FILE);
+        let path = folder.path().join(DISK_FILE);
         if path.try_exists()? {
             return Ok(());
         }
@@ -133,7 +134,8 @@ impl QemuDriver {
                 .program()
                 .and_then(|program| self.features(&program).ok());
             let uses_io_uring = features.is_some_and(|features| features.can_use_io_uring());
-            let (mut monitor, fdset_id) = (monitor(folder)?, FIRST_SET + u32::from(volume.lun));
+            let mut monitor = monitor(folder)?;
+            let fdset_id = FIRST_SET + u32::from(volume.lun);
             // QEMU refuses this unless an earlier call has left the set behind.
             let _ = monitor.execute(&RemoveFd { fdset_id });
             monitor.execute_with_fd(&AddFd { fdset_id }, file.as_fd())?;

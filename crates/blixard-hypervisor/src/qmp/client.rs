@@ -54,11 +54,10 @@ impl Client {
         // The descriptor must not arrive before the end of an earlier request.
         self.flush()?;
 
-        let (line, fds) = (request.line(), [fd.as_raw_fd()]);
-        let (parts, with) = (
-            [IoSlice::new(line.as_bytes())],
-            [ControlMessage::ScmRights(&fds)],
-        );
+        let line = request.line();
+        let fds = [fd.as_raw_fd()];
+        let parts = [IoSlice::new(line.as_bytes())];
+        let with = [ControlMessage::ScmRights(&fds)];
         let sent = sendmsg::<()>(
             self.stream.as_raw_fd(),
             &parts,

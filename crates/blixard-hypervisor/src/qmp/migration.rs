@@ -60,7 +60,8 @@ impl SetCapabilities {
 
 impl SetParameters {
     pub(crate) fn new(downtime_limit: u64) -> Self {
-        let (cpu_throttle_initial, cpu_throttle_increment) = (THROTTLE_STEP, THROTTLE_STEP);
+        let cpu_throttle_initial = THROTTLE_STEP;
+        let cpu_throttle_increment = THROTTLE_STEP;
         Self {
             max_bandwidth: BYTES_PER_S_MAX,
             downtime_limit,

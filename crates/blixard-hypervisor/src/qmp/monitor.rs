@@ -146,10 +146,8 @@ impl Monitor {
             .with_id(SAVE_ID),
             socket,
         )?;
-        let (capabilities, parameters) = (
-            Request::new(&SetCapabilities::new(false)),
-            Request::new(&SetParameters::new(1)),
-        );
+        let capabilities = Request::new(&SetCapabilities::new(false));
+        let parameters = Request::new(&SetParameters::new(1));
         for request in [
             capabilities,
             parameters,

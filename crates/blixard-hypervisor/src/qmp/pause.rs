@@ -81,7 +81,8 @@ impl PauseMonitor {
     fn send_wish(&mut self) {
         match self.unsent.take_if(|_| self.is_idle) {
             Some(Wish::Resume) => {
-                (self.is_idle, self.is_pausing) = (false, false);
+                self.is_idle = false;
+                self.is_pausing = false;
                 self.send(&Request::new(&Cont {}).with_id(RESUME_ID));
             }
             Some(Wish::Pause) => {

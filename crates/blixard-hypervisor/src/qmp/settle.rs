@@ -96,10 +96,8 @@ mod tests {
         // Plans of all releases have their requests in this form.
         let request =
             |name| serde_json::from_value(json!({ "execute": name, "arguments": {} })).unwrap();
-        let (steps, undo) = (
-            ["one", "two", "three"].map(request).into(),
-            vec![request("back")],
-        );
+        let steps = ["one", "two", "three"].map(request).into();
+        let undo = vec![request("back")];
         let mut monitor = Monitor::new(
             ours,
             Some(Settling {

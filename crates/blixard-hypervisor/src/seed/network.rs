@@ -23,7 +23,8 @@ pub(super) fn config(cards: &[NetworkCard]) -> Option<String> {
 
 fn ethernet(index: usize, card: &NetworkCard) -> (String, Value) {
     // `set-name` would rename a card even in a boot that still has the last configuration, which then misses it.
-    let (name, mac) = (format!("eth{index}"), MacAddress(card.mac).to_string());
+    let name = format!("eth{index}");
+    let mac = MacAddress(card.mac).to_string();
     let mut ethernet = json!({ "match": { "macaddress": mac }, "dhcp4": true });
     let Some(lan) = &card.lan else {
         return (name, ethernet);
@@ -32,8 +33,8 @@ fn ethernet(index: usize, card: &NetworkCard) -> (String, Value) {
     let metric = METRIC_FIRST + index;
     match lan.address {
         Some(address) => {
-            (ethernet["dhcp4"], ethernet["addresses"]) =
-                (json!(false), json!([address.to_string()]));
+            ethernet["dhcp4"] = json!(false);
+            ethernet["addresses"] = json!([address.to_string()]);
             if let Some(gateway) = lan.gateway {
                 let mut route = json!({ "to": "0.0.0.0/0", "via": gateway, "metric": metric });
                 if !address.contains(gateway) {

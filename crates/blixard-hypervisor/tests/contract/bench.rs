@@ -134,7 +134,8 @@ impl FakeBench {
         let bench = FakeBench {
             root: tempfile::tempdir().unwrap(),
         };
-        let (unresponsive, (failing, word)) = (bench.unresponsive(), bench.failing());
+        let unresponsive = bench.unresponsive();
+        let (failing, word) = bench.failing();
         let script = FakeScript {
             launch_failures: [(failing.name, format!("the script has no {word} for it"))].into(),
             // One entry by name and one by id, because a script accepts both.

@@ -243,7 +243,8 @@ fn type_command(driver: &dyn Driver, vm: &str, command: &str, number: u32) {
 
 /// Waits for the output of the command with this number.
 fn command_output(driver: &dyn Driver, vm: &str, number: u32) -> String {
-    let (begin, end) = (format!("<{number}\r\n"), format!("{number}>"));
+    let begin = format!("<{number}\r\n");
+    let end = format!("{number}>");
     eventually("the guest's answer", || {
         let text = log_text(driver, vm);
         let from = text.find(&begin)? + begin.len();
@@ -270,7 +271,8 @@ fn a_guest_sees_its_whole_base(bench: &QemuBench) {
         bench.responsive(),
         lazy_image.base(BASE_BYTES as u64, DiskFormat::Raw),
     );
-    let (driver, vm) = (bench.driver(), &launch.vm.clone());
+    let driver = bench.driver();
+    let vm = &launch.vm.clone();
     driver.start(&launch).unwrap();
     await_log(&driver, vm, READY);
     const READ: &str = "echo 3 > /proc/sys/vm/drop_caches; md5sum < /dev/vda | cut -c1-32";
@@ -303,7 +305,8 @@ fn a_lazy_qcow2_boots_and_is_settled(bench: &QemuBench) {
     let lazy_image = LazyImage::new(image);
     let server = nbd_server(&lazy_image.server(), &lazy_image.served_file());
     let launch = crate::bench::from_disk(7, lazy_image.base(virtual_bytes, DiskFormat::Qcow2));
-    let (driver, vm) = (bench.driver(), &launch.vm.clone());
+    let driver = bench.driver();
+    let vm = &launch.vm.clone();
     driver.start(&launch).unwrap();
     // The switch happens while the guest still reads its kernel.
     lazy_image.complete_file();

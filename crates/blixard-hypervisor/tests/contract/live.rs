@@ -43,7 +43,8 @@ fn is_changed_and_its_records_follow(bench: &QemuBench) {
     let script = bench.scratch().join("agent");
     std::fs::write(&script, AGENT).unwrap();
     let mut launch = bench.responsive();
-    (launch.memory_mib, launch.screen) = (1024, true);
+    launch.memory_mib = 1024;
+    launch.screen = true;
     launch
         .disks
         .push(Disk::new(Some(raw_image(script)), Some(1 << 20)));

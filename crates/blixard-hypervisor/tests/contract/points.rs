@@ -86,7 +86,9 @@ impl Guest<'_> {
     fn fill(&mut self, start: usize, length: usize, byte: u8) {
         self.model[start * KIB..][..length * KIB].fill(byte);
         self.writes += 1;
-        let (seek, bytes, number) = (start / 4, length * KIB, self.writes);
+        let seek = start / 4;
+        let bytes = length * KIB;
+        let number = self.writes;
         let line = format!(
             "head -c {bytes} /dev/zero | tr '\\0' '\\{byte:o}' | dd of=/dev/vda obs=4k seek={seek} conv=fsync; echo ':'wrote {number}."
         );
@@ -124,7 +126,8 @@ fn read(
     launch: &Launch,
     meanwhile: impl FnOnce(),
 ) -> (Vec<Piece>, GuestActivity) {
-    let (mut pieces, mut meanwhile) = (Vec::new(), Some(meanwhile));
+    let mut pieces = Vec::new();
+    let mut meanwhile = Some(meanwhile);
     let activity = driver.read_point(launch, None, &mut |piece| {
         meanwhile.take().into_iter().for_each(|act| act());
         pieces.push(piece);
@@ -155,7 +158,8 @@ fn read_by_qemu_img(disk: &Path) -> Vec<u8> {
 }
 
 fn keeps_its_instant_and_is_restored(bench: &QemuBench) {
-    let (driver, image_path) = (bench.driver(), bench.scratch().join("image"));
+    let driver = bench.driver();
+    let image_path = bench.scratch().join("image");
     let mut image: Vec<u8> = (0..IMAGE_BYTES).map(|at| (at / 509) as u8 | 1).collect();
     image[..AGENT.len()].copy_from_slice(AGENT.as_bytes());
     std::fs::write(&image_path, &image).unwrap();
@@ -257,10 +261,8 @@ fn keeps_its_instant_and_is_restored(bench: &QemuBench) {
     );
 
     let flat = bench.scratch().join("flat.qcow2");
-    let (image, output) = (
-        File::open(bench.scratch().join("image")).unwrap(),
-        File::create(&flat).unwrap(),
-    );
+    let image = File::open(bench.scratch().join("image")).unwrap();
+    let output = File::create(&flat).unwrap();
     flatten(Some(&image), &mut whole().into_iter(), &output).unwrap();
     assert!(
         read_by_qemu_img(&flat) == at_the_point,
@@ -289,8 +291,11 @@ impl Receiver {
     /// Reads a point, and compares the result with the model. Returns the chunks of an incremental one.
     #[track_caller]
     fn update(&mut self, guest: &mut Guest<'_>, meanwhile: fn(&mut Guest<'_>)) -> Option<u64> {
-        let (tracking, expected, mut pieces) = (self.tracking(), guest.model.clone(), Vec::new());
-        let (driver, launch) = (guest.driver, guest.launch.clone());
+        let tracking = self.tracking();
+        let expected = guest.model.clone();
+        let mut pieces = Vec::new();
+        let driver = guest.driver;
+        let launch = guest.launch.clone();
         let read = driver.read_point(&launch, Some(&tracking), &mut |piece| {
             if pieces.is_empty() {
                 meanwhile(guest);
@@ -309,19 +314,19 @@ impl Receiver {
             panic!("{:?}", pieces[0])
         };
         assert_eq!(chunks, pieces.len() as u64 - 1);
-        (self.copy, self.mark) = (
-            disk_of(&pieces, if is_incremental { &self.copy } else { &[] }),
-            Some(tracking.mark),
-        );
+        self.copy = disk_of(&pieces, if is_incremental { &self.copy } else { &[] });
+        self.mark = Some(tracking.mark);
         assert!(self.copy == expected, "the copy differs from the disk");
         is_incremental.then_some(chunks)
     }
 }
 
 fn has_only_the_changes(bench: &QemuBench) {
-    let (driver, mut launch) = (bench.driver(), bench.responsive());
+    let driver = bench.driver();
+    let mut launch = bench.responsive();
     launch.disks.push(Disk::new(None, Some(16 * MIB as u64)));
-    let (vm, mut boots) = (launch.vm.clone(), 0);
+    let vm = launch.vm.clone();
+    let mut boots = 0;
     let mut boot = |guest: &mut Guest<'_>| {
         boots += 1;
         guest.launch.run = boots as u64;
@@ -330,15 +335,13 @@ fn has_only_the_changes(bench: &QemuBench) {
             (crate::bench::log_text(&driver, &vm).matches(READY).count() == boots).then_some(())
         });
     };
-    let (mut guest, mut receiver) = (
-        Guest {
-            driver: &driver,
-            launch,
-            model: vec![0; 16 * MIB],
-            writes: 0,
-        },
-        Receiver::default(),
-    );
+    let mut guest = Guest {
+        driver: &driver,
+        launch,
+        model: vec![0; 16 * MIB],
+        writes: 0,
+    };
+    let mut receiver = Receiver::default();
     boot(&mut guest);
     guest.fill(0, 3 * 1024, b'a');
     assert_eq!(receiver.update(&mut guest, |_| ()), None);
@@ -399,11 +402,9 @@ fn has_only_the_changes(bench: &QemuBench) {
 }
 
 fn overlap_and_have_the_volumes(bench: &QemuBench) {
-    let (driver, mut launch, image_path) = (
-        bench.driver(),
-        bench.responsive(),
-        bench.scratch().join("image"),
-    );
+    let driver = bench.driver();
+    let mut launch = bench.responsive();
+    let image_path = bench.scratch().join("image");
     let image = vec![b'i'; 8 * MIB];
     std::fs::write(&image_path, &image).unwrap();
     launch
@@ -435,7 +436,8 @@ fn overlap_and_have_the_volumes(bench: &QemuBench) {
 
     // Each read returns the pieces of the VM's own disk. The empty volume has only one.
     let read = |mark: &str, since: Option<&str>, meanwhile: &mut dyn FnMut()| {
-        let (mut tracking, mut pieces) = (Tracking::new("replica1", mark.to_owned()), Vec::new());
+        let mut tracking = Tracking::new("replica1", mark.to_owned());
+        let mut pieces = Vec::new();
         tracking.is_replica = true;
         tracking
             .since
@@ -526,10 +528,8 @@ fn overlap_and_have_the_volumes(bench: &QemuBench) {
     assert_eq!(usage(), before);
 
     // QEMU closes the file of a volume that it has had from its start, so that another one can open it.
-    let (pid, volume) = (
-        hypervisor_pid(bench, &launch.vm),
-        bench.root().join("volumes/0a/disk.qcow2"),
-    );
+    let pid = hypervisor_pid(bench, &launch.vm);
+    let volume = bench.root().join("volumes/0a/disk.qcow2");
     let is_open = || {
         std::fs::read_dir(format!("/proc/{pid}/fd"))
             .unwrap()

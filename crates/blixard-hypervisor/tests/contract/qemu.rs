@@ -299,7 +299,8 @@ fn missing_confinement_is_reported_without_root(bench: &QemuBench) {
         .permissions(Permissions::from_mode(0o755))
         .tempdir()
         .unwrap();
-    let (program, root) = (folder.path().join("contract"), folder.path().join("vms"));
+    let program = folder.path().join("contract");
+    let root = folder.path().join("vms");
     std::fs::copy(std::env::current_exe().unwrap(), &program).unwrap();
     for file in ["vmlinuz", "initrd.gz"] {
         std::fs::copy(guest_dir().join(file), folder.path().join(file)).unwrap();
@@ -571,10 +572,8 @@ fn a_disk_keeps_its_data_across_runs(bench: &QemuBench) {
 fn a_folder_shows_that_its_disk_was_lost(bench: &QemuBench) {
     let driver = bench.driver();
     let launch = with_empty_disk(bench.unresponsive());
-    let (folder, backup) = (
-        bench.root().join(&launch.vm),
-        bench.scratch().join("backup"),
-    );
+    let folder = bench.root().join(&launch.vm);
+    let backup = bench.scratch().join("backup");
     driver.start(&launch).unwrap();
 
     // The folder of an older release has a plan, but no mark.

@@ -126,15 +126,16 @@ fn an_old_driver_gets_each_launch() {
     let spec = old_spec(Boot::Disk(raw_image("/installer")));
     let mut launch = Launch::from(&spec);
     launch.cdrom = launch.disks[0].base.take();
-    (
-        launch.uefi,
-        launch.screen,
-        launch.uuid,
-        launch.login_authority,
-    ) = (true, true, Some([7; 16]), Some("key".into()));
+    launch.uefi = true;
+    launch.screen = true;
+    launch.uuid = Some([7; 16]);
+    launch.login_authority = Some("key".into());
     let mut equipment = Equipment::default();
-    (equipment.cdrom, equipment.uefi, equipment.screen) = (true, true, true);
-    (equipment.uuid, equipment.login_authority) = (Some([7; 16]), Some("key".into()));
+    equipment.cdrom = true;
+    equipment.uefi = true;
+    equipment.screen = true;
+    equipment.uuid = Some([7; 16]);
+    equipment.login_authority = Some("key".into());
     assert_eq!(received(&launch).unwrap(), (spec, equipment));
 
     launch.disks.push(Disk::new(None, Some(512)));
@@ -146,7 +147,8 @@ fn an_old_driver_gets_each_launch() {
 
 fn an_old_caller_launches_a_fake_guest() {
     let bench = FakeBench::new();
-    let (driver, spec) = (bench.open(), old_spec(Boot::Disk(raw_image("/image"))));
+    let driver = bench.open();
+    let spec = old_spec(Boot::Disk(raw_image("/image")));
     driver.launch(&spec).unwrap();
     assert!(matches!(state(&*driver, &spec.vm), VmState::Running(_)));
 
@@ -159,8 +161,10 @@ fn an_old_caller_gets_its_equipment() {
     let bench = QemuBench::new();
     let image = bench.scratch().join("cd");
     std::fs::write(&image, [0; 4096]).unwrap();
-    let (spec, mut equipment) = (old_spec(Boot::Disk(raw_image(image))), Equipment::default());
-    (equipment.cdrom, equipment.uefi) = (true, true);
+    let spec = old_spec(Boot::Disk(raw_image(image)));
+    let mut equipment = Equipment::default();
+    equipment.cdrom = true;
+    equipment.uefi = true;
     bench.driver().launch_with(&spec, &equipment).unwrap();
 
     let machine =

@@ -241,11 +241,13 @@ fn an_end_is_reported_after_another_caller_has_listed_it(bench: &dyn Bench) {
 fn old_orders_are_refused(bench: &dyn Bench) {
     let driver = bench.open();
     let mut launch = bench.unresponsive();
-    (launch.epoch, launch.run) = (5, 2);
+    launch.epoch = 5;
+    launch.run = 2;
     driver.start(&launch).unwrap();
     let start = |epoch, run| {
         let mut launch = launch.clone();
-        (launch.epoch, launch.run) = (epoch, run);
+        launch.epoch = epoch;
+        launch.run = run;
         driver.start(&launch)
     };
     assert!(matches!(
@@ -392,7 +394,8 @@ fn a_disk_that_was_made_is_not_created_again(bench: &dyn Bench) {
     assert!(!driver.has_disk(&launch.vm));
     driver.start(&launch).unwrap();
     driver.kill(&launch.vm).unwrap();
-    (launch.run, launch.disks[0].may_create) = (2, false);
+    launch.run = 2;
+    launch.disks[0].may_create = false;
     driver.start(&launch).unwrap();
     driver.kill(&launch.vm).unwrap();
     assert!(driver.has_disk(&launch.vm));

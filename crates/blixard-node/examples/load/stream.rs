@@ -102,16 +102,20 @@ async fn connect(from: &Transport, to: &Transport) -> anyhow::Result<Connection>
 /// Reads `mib` MiB, and reports the throughput and the median time of an empty answer. With `is_through`, the reader
 /// has only IPv4, the sender has only IPv6, and a third endpoint has both.
 pub(crate) async fn measure(mib: u32, is_through: bool) -> anyhow::Result<Report> {
-    let (v4, v6): (SocketAddr, SocketAddr) = ("127.0.0.1:0".parse()?, "[::1]:0".parse()?);
+    let v4: SocketAddr = "127.0.0.1:0".parse()?;
+    let v6: SocketAddr = "[::1]:0".parse()?;
     let reader = open(&[v4]).await?;
     let binds = if is_through {
         vec![vec![v6], vec![v4, v6]]
     } else {
         vec![vec![v4]]
     };
-    let (mut all, mut ends, mut threads) = (vec![reader.clone()], vec![], vec![]);
+    let mut all = vec![reader.clone()];
+    let mut ends = vec![];
+    let mut threads = vec![];
     for bind in binds {
-        let ((opened, transport), (end, done)) = (oneshot::channel(), oneshot::channel());
+        let (opened, transport) = oneshot::channel();
+        let (end, done) = oneshot::channel();
         threads.push(thread::spawn(move || run_endpoint(&bind, opened, done)));
         ends.push(end);
         all.push(transport.await.context("open another endpoint")?);

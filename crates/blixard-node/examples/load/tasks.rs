@@ -73,7 +73,8 @@ async fn one_client(
     begin: Instant,
     end: Instant,
 ) -> (Vec<Duration>, u64) {
-    let (mut times, mut failures) = (Vec::new(), 0);
+    let mut times = Vec::new();
+    let mut failures = 0;
     for round in 0.. {
         let started = Instant::now();
         if started >= end {
@@ -105,7 +106,8 @@ pub(crate) async fn failover(target: &Target, pid: i32) -> anyhow::Result<Report
     let mut succeeded = 0;
     let deadline = Instant::now() + TIMEOUT;
     for number in 0.. {
-        let (member, answers) = (members[number % members.len()].clone(), answers.clone());
+        let member = members[number % members.len()].clone();
+        let answers = answers.clone();
         tokio::spawn(async move {
             let started = Instant::now();
             let result = member.do_one(Operation::Write, number as u64).await;

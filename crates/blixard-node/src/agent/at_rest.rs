@@ -18,14 +18,12 @@ impl Agent {
                 .placement
                 .filter(|placement| placement.node == self.inner.me)?
                 .epoch;
-            let (numbers, image) = (
-                LaunchNumbers {
-                    epoch,
-                    run: vm.desired.run,
-                    restarts: 0,
-                },
-                state.images.get(&vm.image())?,
-            );
+            let numbers = LaunchNumbers {
+                epoch,
+                run: vm.desired.run,
+                restarts: 0,
+            };
+            let image = state.images.get(&vm.image())?;
             Some((
                 numbers,
                 state.definition(vm).into_owned(),

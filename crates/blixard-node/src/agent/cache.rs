@@ -79,10 +79,8 @@ impl Agent {
     }
 
     fn copies(&self) -> BTreeMap<ImageId, Cached> {
-        let (complete, uses) = (
-            self.agent_state().complete.clone(),
-            self.inner.images.uses(),
-        );
+        let complete = self.agent_state().complete.clone();
+        let uses = self.inner.images.uses();
         let copy = |image: ImageId| Cached {
             used_at: uses.used_at(image).unwrap_or(clock::now()),
             is_pinned: uses.is_pinned(image),

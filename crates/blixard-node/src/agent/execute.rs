@@ -199,7 +199,8 @@ impl Agent {
                 )
                 .await?;
             tracing::info!(%vm, name = %launch.name, epoch, run, restarts, "launching a vm");
-            let (metrics, start) = (agent.inner.metrics.clone(), Instant::now());
+            let metrics = agent.inner.metrics.clone();
+            let start = Instant::now();
             let launch = agent.blocking(move |driver| driver.start(&launch));
             let launched = launch
                 .instrument(trace::here(|| info_span!(target: trace::TARGET, "driver")))
@@ -317,7 +318,8 @@ impl Agent {
         let agent = self.clone();
         tokio::spawn(async move {
             for batch in reports.chunks(REPORTS_AT_ONCE) {
-                let (at, by) = (clock::now(), Actor::Node(agent.inner.me));
+                let at = clock::now();
+                let by = Actor::Node(agent.inner.me);
                 let current = batch
                     .iter()
                     .filter(|change| !agent.agent_state().is_outdated(change));
@@ -396,7 +398,8 @@ mod tests {
     async fn a_failed_order_is_not_repeated_immediately() {
         let node = TestNode::start().await;
         let raft = testing::single_leader(&node.dir.join("raft"), &node.transport).await;
-        let (agent, vm) = (agent(&node, raft), VmId([1; 16]));
+        let agent = agent(&node, raft);
+        let vm = VmId([1; 16]);
         let mut started = Vec::new();
         for order in [
             Order::Stop,
@@ -431,7 +434,8 @@ mod tests {
 
     #[test]
     fn a_copy_that_was_evicted_since_the_observation_is_not_reported() {
-        let (image, node) = (ImageId([7; 32]), NodeId(1));
+        let image = ImageId([7; 32]);
+        let node = NodeId(1);
         let seen = Change::ReportCopy {
             image,
             node,

@@ -154,7 +154,8 @@ impl Agent {
             })
         };
         if let Some(report) = report.filter(is_news) {
-            let (node, run) = (self.inner.me, visits.wanted.0.run);
+            let node = self.inner.me;
+            let run = visits.wanted.0.run;
             let change = Change::ReportGuest {
                 id: vm,
                 node,

@@ -105,12 +105,16 @@ pub(super) fn describe(
     files: ImageFiles,
 ) -> Option<Launch> {
     let vm = state.vms.get(&id)?;
-    let (size, mode) = (state.size_in_run(vm, numbers.run), state.boot_mode(vm));
+    let size = state.size_in_run(vm, numbers.run);
+    let mode = state.boot_mode(vm);
     let definition = state.definition(vm);
     let mut launch = launch_of(vm, &definition, files, mode.cdrom);
 
-    (launch.epoch, launch.run, launch.restarts) = (numbers.epoch, numbers.run, numbers.restarts);
-    (launch.vcpus, launch.memory_mib) = (size.vcpus, size.memory_mib);
+    launch.epoch = numbers.epoch;
+    launch.run = numbers.run;
+    launch.restarts = numbers.restarts;
+    launch.vcpus = size.vcpus;
+    launch.memory_mib = size.memory_mib;
     for disk in &mut launch.disks {
         disk.may_create = !state.is_disk_made(id);
     }
@@ -118,14 +122,13 @@ pub(super) fn describe(
         let Some(name) = card.lan() else { continue };
         let defined = state.lan(name).ok()?;
         let mut lan = Lan::new(&defined.bridge, defined.vlan);
-        (lan.address, lan.gateway) = (card.ip, card.gateway);
+        lan.address = card.ip;
+        lan.gateway = card.gateway;
         launch
             .network_cards
             .insert(index, NetworkCard::new(card.lan_mac(id).0));
-        (
-            launch.network_cards[index].lan,
-            launch.network_cards[index].model,
-        ) = (Some(lan), card.model);
+        launch.network_cards[index].lan = Some(lan);
+        launch.network_cards[index].model = card.model;
     }
     launch.volumes = listed_volumes(state, id);
     launch.uefi = mode.firmware == Firmware::Uefi;
@@ -194,18 +197,24 @@ pub(crate) fn check(
 
 /// Returns the parts of a launch that are known before the VM is in the state.
 fn launch_of(vm: &Vm, definition: &VmDefinition, files: ImageFiles, is_cdrom: bool) -> Launch {
-    let (id, name) = (vm.id, &vm.name);
+    let id = vm.id;
+    let name = &vm.name;
     let mut launch = Launch::new(
         id.to_string(),
         name.to_string(),
         definition.vcpus,
         definition.memory.0,
     );
-    let (wanted, hardware) = (&definition.hardware, &mut launch.hardware);
-    (hardware.disk_bus, hardware.boot, hardware.tpm) = (wanted.disk_bus, wanted.boot, wanted.tpm);
-    (hardware.secure_boot, hardware.local_time, hardware.hyperv) =
-        (wanted.secure_boot, wanted.local_time, wanted.hyperv);
-    (hardware.balloon, hardware.huge_pages) = (wanted.balloon == Some(true), wanted.huge_pages);
+    let wanted = &definition.hardware;
+    let hardware = &mut launch.hardware;
+    hardware.disk_bus = wanted.disk_bus;
+    hardware.boot = wanted.boot;
+    hardware.tpm = wanted.tpm;
+    hardware.secure_boot = wanted.secure_boot;
+    hardware.local_time = wanted.local_time;
+    hardware.hyperv = wanted.hyperv;
+    hardware.balloon = wanted.balloon == Some(true);
+    hardware.huge_pages = wanted.huge_pages;
     launch.uuid = Some(wanted.uuid.map_or_else(|| system_uuid(id), |uuid| uuid.0));
     launch.kernel = files.kernel;
 
@@ -225,7 +234,8 @@ fn launch_of(vm: &Vm, definition: &VmDefinition, files: ImageFiles, is_cdrom: bo
             .mac
             .map_or_else(|| mac_address(id), |mac| mac.0),
     );
-    (card.publish, card.model) = (port_forwards(definition), definition.card().model);
+    card.publish = port_forwards(definition);
+    card.model = definition.card().model;
     launch.network_cards.push(card);
 
     launch.seed = definition.first_boot.enabled.then(|| hypervisor::Seed {
@@ -268,7 +278,8 @@ pub(crate) async fn boot_mode_of(
     let Manifest::Disk(disk) = manifest else {
         return Ok(Ok(BootMode::default()));
     };
-    let (path, format) = (images.path(disk.part.hash).await?, disk_format(disk));
+    let path = images.path(disk.part.hash).await?;
+    let format = disk_format(disk);
     let needs = blixard_runtime::tasks::blocking(move || {
         hypervisor::inspect_boot(&path, format, "qemu-img".as_ref())
     })

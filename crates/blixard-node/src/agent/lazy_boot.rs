@@ -58,7 +58,8 @@ impl Agent {
     pub(super) fn prioritise_boot_ranges(&self, image: ImageId) {
         let found = self.inner.raft.read(|state| {
             let manifest = booted_lazily(state, self.inner.me, image)?;
-            let (disk, record) = (manifest.disk()?, state.boots.get(&image)?);
+            let disk = manifest.disk()?;
+            let record = state.boots.get(&image)?;
             // Lock order: the replicated state before `AgentState`.
             let is_known = self
                 .agent_state()
@@ -91,7 +92,8 @@ impl Agent {
             return BTreeMap::new();
         }
         let (boots, blobs) = self.inner.raft.read(|state| {
-            let (mut boots, mut blobs) = (BTreeMap::new(), BTreeSet::new());
+            let mut boots = BTreeMap::new();
+            let mut blobs = BTreeSet::new();
             for image in state.images.values() {
                 let Some(disk) = image.manifest.disk() else {
                     continue;
@@ -157,10 +159,8 @@ impl Agent {
 
     fn wait_to_boot(&self, manifest: Manifest) -> PendingBoot {
         let wanted = self.inner.images.prioritize_boot(&manifest);
-        let (agent, images) = (
-            std::sync::Arc::downgrade(&self.inner),
-            self.inner.images.clone(),
-        );
+        let agent = std::sync::Arc::downgrade(&self.inner);
+        let images = self.inner.images.clone();
         let waking = spawn_tied(async move {
             while let Some(pause) = next_check(images.is_bootable(&manifest).await) {
                 tokio::time::sleep(pause).await;

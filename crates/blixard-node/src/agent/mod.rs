@@ -335,7 +335,8 @@ impl Agent {
 
     /// Adds a note to the cluster's history, and retries until that succeeds.
     async fn add_note(self, note: Note) {
-        let (by, change) = (Actor::Node(self.inner.me), Change::Note(note));
+        let by = Actor::Node(self.inner.me);
+        let change = Change::Note(note);
         // The command has no request id, because the state would keep the id with its answer. All retries have the same
         // time, by which the cluster recognises duplicates.
         let command = Command {
@@ -502,7 +503,8 @@ pub(crate) mod tests {
 
     /// Creates an agent with the fake driver.
     pub(crate) fn agent(node: &TestNode, raft: Raft) -> Agent {
-        let (file, images) = (node.dir.join("transfers.json"), node.images.clone());
+        let file = node.dir.join("transfers.json");
+        let images = node.images.clone();
         let transfers = Transfers::open(&file, 1, images.clone(), Arc::default()).unwrap();
         let disks = LazyDisks::open(
             &node.dir.join("lazy"),
@@ -548,7 +550,8 @@ pub(crate) mod tests {
         let node = TestNode::start().await;
         let (raft, _) = testing::panicking_leader(&node.dir.join("raft"), &node.transport).await;
         let agent = agent(&node, raft);
-        let (first, second) = (VmId([1; 16]), VmId([2; 16]));
+        let first = VmId([1; 16]);
+        let second = VmId([2; 16]);
         let (start, started) = oneshot::channel::<()>();
         agent.order(first, Order::Launch, Some((1, 1, 0)), async move |_| {
             Ok(started.await?)
@@ -583,7 +586,8 @@ pub(crate) mod tests {
         let (raft, _) = testing::panicking_leader(&node.dir.join("raft"), &node.transport).await;
         let agent = agent(&node, raft);
         let image = ImageId([7; 32]);
-        let (pulled, refused) = (agent.importing(image), agent.importing(image));
+        let pulled = agent.importing(image);
+        let refused = agent.importing(image);
         drop(refused);
         assert_eq!(
             agent.observe().await.unwrap().images,

@@ -28,7 +28,8 @@ impl LaunchFailure {
     /// Returns true if the vm's state on this host is newer than the failure. The restarts do not show that: they are
     /// reset after a guest has run for long.
     fn is_outdated(&self, found: &LocalVm) -> bool {
-        let (seen, failed) = ((found.epoch, found.run), (self.epoch, self.run));
+        let seen = (found.epoch, found.run);
+        let failed = (self.epoch, self.run);
         seen > failed || (seen == failed && matches!(found.state, LocalVmState::Running { .. }))
     }
 }

@@ -171,7 +171,8 @@ mod tests {
             added_at: UnixMs(0),
             role: ClientRole::Admin,
         };
-        let (cluster, settings) = (ClusterId([1; 32]), Settings::default());
+        let cluster = ClusterId([1; 32]);
+        let settings = Settings::default();
         let manifest = disk(Part {
             hash: BlobHash([1; 32]),
             bytes: 7,

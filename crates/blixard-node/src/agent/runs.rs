@@ -24,7 +24,8 @@ impl Agent {
         vm: VmId,
         numbers: LaunchNumbers,
     ) -> anyhow::Result<Launch> {
-        let (inner, gone) = (&self.inner, "the vm no longer exists");
+        let inner = &self.inner;
+        let gone = "the vm no longer exists";
         let found = inner.raft.read(|state| {
             state
                 .vms
@@ -71,7 +72,8 @@ impl Agent {
                 .iter_mut()
                 .find(|card| card.lan.is_none()),
         ) {
-            (card.router, card.publish) = (Some(router), Vec::new());
+            card.router = Some(router);
+            card.publish = Vec::new();
         }
         Ok(launch)
     }

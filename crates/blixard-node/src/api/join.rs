@@ -398,7 +398,8 @@ async fn serve(
             .context("wait for a slot to decide the request")?;
         let request = JoinRequest::decode(&request)?;
         let caller = EndpointId(*connection.remote_id().as_bytes());
-        let (node, address) = (request.node.id, request.node.addresses.clone());
+        let node = request.node.id;
+        let address = request.node.addresses.clone();
         let was_member = raft.read(|state| state.node_of(&caller).is_some());
         let is_rehearsal = request.is_rehearsal;
         let answer = decide(&raft, &transport, request, caller).await;
@@ -457,7 +458,8 @@ pub(crate) fn handler(
     transport: Transport,
     metrics: Arc<Metrics>,
 ) -> blixard_transport::Handler {
-    let (reading, deciding) = (Semaphore::new(READING_MAX), Semaphore::new(DECIDING_MAX));
+    let reading = Semaphore::new(READING_MAX);
+    let deciding = Semaphore::new(DECIDING_MAX);
     let slots = Arc::new(Slots { reading, deciding });
     blixard_transport::handler(move |connection| {
         serve(
@@ -536,7 +538,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_second_process_with_a_members_key_is_rejected_and_recorded() {
         let dir = tempfile::tempdir().unwrap();
-        let (member, running) = (testing::transport().await, testing::transport().await);
+        let member = testing::transport().await;
+        let running = testing::transport().await;
         let raft = testing::single_leader(&dir.path().join("raft"), &member).await;
         let known = node(running.id());
         let cluster = testing::create_cluster(&raft, known.clone()).await;
@@ -584,7 +587,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_replaced_process_returns_only_when_its_successor_stays_silent() {
         let dir = tempfile::tempdir().unwrap();
-        let (member, copy) = (testing::transport().await, testing::transport().await);
+        let member = testing::transport().await;
+        let copy = testing::transport().await;
         let raft = testing::single_leader(&dir.path().join("raft"), &member).await;
         let known = Node {
             addresses: copy.address().addresses,
@@ -635,13 +639,15 @@ mod tests {
     #[tokio::test]
     async fn a_connection_that_stays_open_delays_no_other_request() {
         let dir = tempfile::tempdir().unwrap();
-        let (member, caller) = (testing::transport().await, testing::transport().await);
+        let member = testing::transport().await;
+        let caller = testing::transport().await;
         let raft = testing::single_leader(&dir.path().join("raft"), &member).await;
         let slots = Arc::new(Slots {
             reading: Semaphore::new(1),
             deciding: Semaphore::new(1),
         });
-        let (transport, shared) = (member.clone(), slots.clone());
+        let transport = member.clone();
+        let shared = slots.clone();
         let serving = blixard_transport::handler(move |connection| {
             serve(
                 raft.clone(),
@@ -652,7 +658,8 @@ mod tests {
             )
         });
         member.serve(vec![(Protocol::Join, serving)]);
-        let (cluster, node) = (ClusterId([1; 32]), node(caller.id()));
+        let cluster = ClusterId([1; 32]);
+        let node = node(caller.id());
         let request = JoinRequest {
             cluster,
             node,

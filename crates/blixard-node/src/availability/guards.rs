@@ -25,7 +25,8 @@ impl Availability {
             tokio::time::sleep(LOOK_WAIT_MIN).await;
         }
 
-        let (mut applied, mut done) = (raft.watch(), BTreeMap::new());
+        let mut applied = raft.watch();
+        let mut done = BTreeMap::new();
         loop {
             applied.notice();
             let mut due = raft.read(|state| state.guard_orders(*me));
@@ -65,7 +66,8 @@ impl Availability {
         if matches!(order, GuardOrder::Enforce(..)) && self.left_ms() == 0 {
             return None;
         }
-        let (driver, permit) = (driver.clone(), permit.clone());
+        let driver = driver.clone();
+        let permit = permit.clone();
         let given = tasks::blocking(move || match order {
             GuardOrder::Enforce(at, number) => {
                 driver.enforce_lease(&vm.to_string(), at.epoch, &permit.terms(number))

@@ -69,7 +69,8 @@ enum Work {
 
 impl Availability {
     pub(crate) fn new(services: AvailabilityServices) -> anyhow::Result<Self> {
-        let (last, mut random) = (services.permit.read(), HolderId([0; 16]));
+        let last = services.permit.read();
+        let mut random = HolderId([0; 16]);
         getrandom::fill(&mut random.0)
             .map_err(|error| anyhow::anyhow!("get random bytes: {error}"))?;
         let (holder, end_ms) = last.map_or((random, 0), |permit| (permit.holder, permit.end_ms));
@@ -147,7 +148,8 @@ impl LeaseHost for Availability {
 
     /// The leader also waits for the watchdog, which resets the host some time after the end of a permit.
     fn renew(&self, mut wanted: LeaseRequest) -> BoxFuture<'_, Option<u64>> {
-        let (inner, watchdog_ms) = (&self.inner, self.inner.watchdog_ms.load(Ordering::Relaxed));
+        let inner = &self.inner;
+        let watchdog_ms = self.inner.watchdog_ms.load(Ordering::Relaxed);
         let is_stopping = inner.is_stopping.load(Ordering::Relaxed);
         wanted.length_ms = if is_stopping {
             stop::LONG_LEASE_MS + watchdog_ms

@@ -74,7 +74,8 @@ impl Availability {
         let AvailabilityServices {
             driver, replicas, ..
         } = &self.inner.services;
-        let (driver, id) = (driver.clone(), vm.to_string());
+        let driver = driver.clone();
+        let id = vm.to_string();
         let shut_down = move || {
             // The guard may have got the order from the service manager already, or the guest has ended.
             let _ = driver.stop(&id, GUEST_TIMEOUT);

@@ -133,7 +133,8 @@ impl Catalogs {
         name: &ImageName,
         image: &PublishedImage,
     ) -> Result<(), DocumentError> {
-        let (documents, own) = (&self.inner.services.documents, DocumentName::catalog());
+        let documents = &self.inner.services.documents;
+        let own = DocumentName::catalog();
         documents.create(&own).await?;
         documents
             .set(&own, &image_key(name)?, image.encode())

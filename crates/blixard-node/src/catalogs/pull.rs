@@ -490,11 +490,9 @@ mod tests {
     async fn content_shared_with_another_image_is_registered_for_a_pulled_image() {
         let node = TestNode::start().await;
         let raft = testing::single_leader(&node.dir.join("raft"), &node.transport).await;
-        let (images, transport, key) = (
-            node.images.clone(),
-            node.transport.clone(),
-            SecretKey::generate(),
-        );
+        let images = node.images.clone();
+        let transport = node.transport.clone();
+        let key = SecretKey::generate();
         let dir = node.dir.join("documents");
         let documents = Documents::open(&dir, &key, transport.clone(), Arc::default())
             .await

@@ -48,10 +48,8 @@ impl Catalogs {
             connection.close(REFUSED.into(), b"the ticket is not valid here");
             return;
         };
-        let (images, published) = (
-            &self.inner.services.images,
-            self.inner.published.subscribe(),
-        );
+        let images = &self.inner.services.images;
+        let published = self.inner.published.subscribe();
         let is_published = {
             let catalogs = self.clone();
             // Checked for each request, because a ticket can be stopped and an image withdrawn during a connection.

@@ -95,10 +95,8 @@ mod tests {
 
     #[test]
     fn contradictory_relay_settings_are_rejected() {
-        let (some, own) = (
-            vec!["https://relay.example".to_owned()],
-            Some("http://192.0.2.1:3340".to_owned()),
-        );
+        let some = vec!["https://relay.example".to_owned()];
+        let own = Some("http://192.0.2.1:3340".to_owned());
         let config = |mode, urls: &[String], serve: &Option<String>| {
             let config = RelayConfig {
                 mode,

@@ -18,7 +18,8 @@ pub fn describe_syntax_error(text: &str, error: &toml::de::Error) -> String {
 /// Describes the first character outside of strings and comments that looks like one of TOML's, or is invisible. Web
 /// pages and word processors put them into text.
 fn pasted_character(line: &str) -> Option<String> {
-    let (mut quote, mut is_escaped) = (None, false);
+    let mut quote = None;
+    let mut is_escaped = false;
     for (c, column) in line.chars().zip(1..) {
         if let Some(open) = quote {
             quote = quote.filter(|_| c != open || is_escaped);

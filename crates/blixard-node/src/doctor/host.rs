@@ -185,7 +185,8 @@ fn flush_time(dir: &Path) -> io::Result<Duration> {
         .open(&path)?;
     // The kernel deletes the unlinked file when this process ends, however it ends.
     std::fs::remove_file(&path)?;
-    let (begun, mut times) = (Instant::now(), Vec::with_capacity(FLUSHES));
+    let begun = Instant::now();
+    let mut times = Vec::with_capacity(FLUSHES);
     // Measures at least once, even if the process was paused for longer than the time limit.
     loop {
         let start = Instant::now();

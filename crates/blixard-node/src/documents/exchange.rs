@@ -27,7 +27,9 @@ const PRESENT: u8 = 1;
 impl Documents {
     /// Returns the handlers of the three protocols.
     pub(crate) fn handlers(&self) -> Vec<(Protocol, Handler)> {
-        let (entries, values, shared) = (self.clone(), self.clone(), self.clone());
+        let entries = self.clone();
+        let values = self.clone();
+        let shared = self.clone();
         let entries = handler(move |connection| entries.clone().serve_entries(connection));
         let values = handler(move |connection| values.clone().serve_values(connection));
         let shared = handler(move |connection| shared.clone().serve_ticket_holder(connection));

@@ -113,10 +113,8 @@ impl Documents {
                 self.1.abort();
             }
         }
-        let (mut sharing_state, mut changes) = (
-            self.inner.sharing_state.subscribe(),
-            self.inner.changes.subscribe(),
-        );
+        let mut sharing_state = self.inner.sharing_state.subscribe();
+        let mut changes = self.inner.changes.subscribe();
         let mut following: BTreeMap<DocumentName, Following> = BTreeMap::new();
         let mut failures = 0;
         loop {
@@ -171,7 +169,9 @@ impl Documents {
 
     /// Follows one document until its task is aborted.
     async fn follow(&self, link: &Link) {
-        let (mut failures, mut seen, mut pause) = (0, None, Duration::ZERO);
+        let mut failures = 0;
+        let mut seen = None;
+        let mut pause = Duration::ZERO;
         loop {
             let change_count = self.change_count(link.space.id);
             let comparing = async move {
@@ -184,14 +184,16 @@ impl Documents {
                 () = self.wait_for_change(link.space.id, change_count),
                     if link.space.secret.is_some() && seen.is_some() =>
                 {
-                    (seen, pause) = (None, Duration::ZERO);
+                    seen = None;
+                    pause = Duration::ZERO;
                     sleep(BATCH_TIME).await;
                     continue;
                 }
             };
             match synced {
                 Ok((now, omitted)) => {
-                    (failures, seen) = (0, Some(now));
+                    failures = 0;
+                    seen = Some(now);
                     // Entries that were omitted keep the two sides different, so the other node would send them at once
                     // with each answer.
                     pause = if omitted.is_some() {
@@ -212,7 +214,9 @@ impl Documents {
                     }
                     link.contact().failure = Some(reason);
                     *link.connection() = None;
-                    (failures, seen, pause) = (failures + 1, None, Duration::ZERO);
+                    failures += 1;
+                    seen = None;
+                    pause = Duration::ZERO;
                     sleep(after(failures, BACKOFF_MIN, BACKOFF_MAX)).await;
                 }
             }
@@ -271,7 +275,8 @@ impl Documents {
     /// Checks once that a ticket gives access. One node that knows the ticket is enough: the others may not have
     /// received it yet.
     pub(super) async fn check_ticket(&self, ticket: &DocumentTicket) -> Result<(), DocumentError> {
-        let (mut reasons, mut is_refused) = (Vec::new(), false);
+        let mut reasons = Vec::new();
+        let mut is_refused = false;
         for node in &ticket.nodes {
             let asked = async {
                 let connection = self
@@ -312,7 +317,9 @@ impl Documents {
         let own = sums(&all);
         let known: BTreeSet<Vec<u8>> = all.iter().map(|entry| entry.entry().to_vec()).collect();
         let mut names: BTreeSet<Vec<u8>> = all.iter().map(name_of).collect();
-        let (mut skip, mut stamps, mut has_room) = (0u32, BTreeMap::new(), true);
+        let mut skip = 0u32;
+        let mut stamps = BTreeMap::new();
+        let mut has_room = true;
         let peer = EndpointId(*connection.remote_id().as_bytes());
         loop {
             rest(began).await;

@@ -247,7 +247,8 @@ impl Documents {
         transport: Transport,
         metrics: Arc<Metrics>,
     ) -> anyhow::Result<Self> {
-        let (database, values) = (dir.join(DATABASE), dir.join(VALUES));
+        let database = dir.join(DATABASE);
+        let values = dir.join(VALUES);
         let opened =
             blixard_runtime::tasks::blocking(move || -> anyhow::Result<(Store, Values)> {
                 let values = Values::open(&values)?;
@@ -344,14 +345,16 @@ impl Documents {
 
     /// Opens the index (the list of documents), the sharing state, and `config`, which every cluster has.
     async fn open_first(&self, secret: &DocumentsSecret) -> anyhow::Result<()> {
-        let (index, sharing_state) = (Space::index(secret), Space::sharing_state(secret));
+        let index = Space::index(secret);
+        let sharing_state = Space::sharing_state(secret);
         let config = Space::named(secret, &DocumentName::config());
         for space in [&index, &sharing_state, &config] {
             self.open_space(space).await?;
         }
         let ids = [index.id, sharing_state.id, config.id];
         self.inner.open.send_modify(|open| {
-            (open.index, open.sharing_state) = (Some(index), Some(sharing_state));
+            open.index = Some(index);
+            open.sharing_state = Some(sharing_state);
             open.own.insert(DocumentName::config(), config);
         });
         // Members that were known before the secret have not been asked for these documents.

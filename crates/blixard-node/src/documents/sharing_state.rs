@@ -207,7 +207,8 @@ impl Documents {
         name: &DocumentName,
         ticket: &DocumentTicket,
     ) -> Result<(), DocumentError> {
-        let (spaces, space) = (self.spaces_for(name).await?, ticket.space());
+        let spaces = self.spaces_for(name).await?;
+        let space = ticket.space();
         let known = spaces
             .own
             .iter()

@@ -151,7 +151,8 @@ mod tests {
     use super::*;
 
     fn entry(key: &str, author: u8, stamp_us: u64) -> Entry {
-        let (author, hash) = (EndpointId([author; 32]), BlobHash([author; 32]));
+        let hash = BlobHash([author; 32]);
+        let author = EndpointId([author; 32]);
         Entry {
             key: key.parse().unwrap(),
             author,
@@ -218,7 +219,8 @@ mod tests {
 
     #[test]
     fn document_ids_depend_on_the_name_and_the_secret_of_the_cluster() {
-        let (secret, other) = (DocumentsSecret([1; 32]), DocumentsSecret([2; 32]));
+        let secret = DocumentsSecret([1; 32]);
+        let other = DocumentsSecret([2; 32]);
         let name = DocumentName::config();
         assert_eq!(
             Space::named(&secret, &name).id,

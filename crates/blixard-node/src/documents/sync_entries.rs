@@ -214,7 +214,9 @@ impl Documents {
                 return;
             }
             sync_peer.is_running = true;
-            let (documents, peer, due) = (self.clone(), *peer, std::mem::take(&mut sync_peer.due));
+            let documents = self.clone();
+            let peer = *peer;
+            let due = std::mem::take(&mut sync_peer.due);
             running.spawn(async move { documents.compare(peer, due).await });
         }
     }
@@ -329,7 +331,8 @@ fn apply_pending(pending: PendingChanges, sync_peers: &mut BTreeMap<EndpointId, 
             .get_mut(&peer)
             .filter(|sync_peer| sync_peer.is_unreached)
         {
-            (sync_peer.failures, sync_peer.not_before) = (0, Instant::now());
+            sync_peer.failures = 0;
+            sync_peer.not_before = Instant::now();
         }
     }
     for (space, change_origin) in pending.changed {
@@ -424,10 +427,8 @@ mod tests {
 
     #[test]
     fn changes_from_several_members_are_sent_to_all() {
-        let (one, two) = (
-            ChangeOrigin::From(EndpointId([1; 32])),
-            ChangeOrigin::From(EndpointId([2; 32])),
-        );
+        let one = ChangeOrigin::From(EndpointId([1; 32]));
+        let two = ChangeOrigin::From(EndpointId([2; 32]));
         assert_eq!(one.and(one), one);
         assert_eq!(one.and(two), ChangeOrigin::Here);
         assert_eq!(ChangeOrigin::Here.and(one), ChangeOrigin::Here);

@@ -37,7 +37,8 @@ impl Documents {
     pub(super) async fn sync_values(&self) {
         let mut changes = self.inner.changes.subscribe();
         let mut failures = 0;
-        let (mut scanned, mut next_full) = (BTreeMap::new(), Instant::now());
+        let mut scanned = BTreeMap::new();
+        let mut next_full = Instant::now();
         loop {
             changes.borrow_and_update();
             let begin = Instant::now();
@@ -108,8 +109,10 @@ impl Documents {
 
     /// Fetches values, up to `FETCHES_MAX` at a time. Returns true when all of them have arrived.
     async fn fetch_all(&self, missing: Vec<(NamespaceId, Entry)>) -> bool {
-        let (mut fetching, mut waiting) = (JoinSet::new(), missing.into_iter());
-        let (mut arrived, mut has_all) = (BTreeSet::new(), true);
+        let mut fetching = JoinSet::new();
+        let mut waiting = missing.into_iter();
+        let mut arrived = BTreeSet::new();
+        let mut has_all = true;
         loop {
             while fetching.len() < FETCHES_MAX
                 && let Some((space, entry)) = waiting.next()
@@ -190,7 +193,8 @@ impl Documents {
         let is_whole = self.has_all_open(&open).await?;
         let files = self.inner.values.all();
         let is_present = |hash: &BlobHash| files.get(hash) == Some(&true);
-        let (mut named, mut missing) = (BTreeSet::new(), BTreeMap::new());
+        let mut named = BTreeSet::new();
+        let mut missing = BTreeMap::new();
         for space in open.sharing_state.iter().chain(open.named()) {
             let is_own = open
                 .sharing_state
@@ -344,7 +348,8 @@ mod tests {
 
     #[test]
     fn a_change_after_the_rest_is_scanned_at_once() {
-        let (begin, ms) = (Instant::now(), Duration::from_millis);
+        let begin = Instant::now();
+        let ms = Duration::from_millis;
         let end = begin + ms(80);
         let after = |changed| next_scan(begin, end, end + ms(changed)) - end;
         assert_eq!(

@@ -205,10 +205,8 @@ fn cut_off(node: &TestNode) {
 #[tokio::test]
 async fn writes_reach_all_members_and_the_last_write_wins() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (
-        TestNode::start(&dir.path().join("a")).await,
-        TestNode::start(&dir.path().join("b")).await,
-    );
+    let a = TestNode::start(&dir.path().join("a")).await;
+    let b = TestNode::start(&dir.path().join("b")).await;
     introduce(&[&a, &b]);
     a.set("app.conf", "of a").await;
     b.has("app.conf", Some("of a")).await;
@@ -259,7 +257,8 @@ async fn a_deletion_wins_over_an_older_value_from_another_member() {
     let node = TestNode::start(dir.path()).await;
     introduce(&[&node]);
     node.set("key", "value").await;
-    let (documents, author) = (&node.documents, node.documents.inner.author.id());
+    let documents = &node.documents;
+    let author = node.documents.inner.author.id();
     let space = documents.space(&config()).await.unwrap();
     let before = documents.signed_entries(&space).await.unwrap();
     documents.delete(&config(), &name("key")).await.unwrap();
@@ -291,10 +290,8 @@ async fn a_deletion_wins_over_an_older_value_from_another_member() {
 #[tokio::test]
 async fn both_sides_of_a_partition_have_all_writes_after_it() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (
-        TestNode::start(&dir.path().join("a")).await,
-        TestNode::start(&dir.path().join("b")).await,
-    );
+    let a = TestNode::start(&dir.path().join("a")).await;
+    let b = TestNode::start(&dir.path().join("b")).await;
     introduce(&[&a, &b]);
     a.set("before", "1").await;
     b.has("before", Some("1")).await;
@@ -343,10 +340,8 @@ async fn both_sides_of_a_partition_have_all_writes_after_it() {
 #[tokio::test]
 async fn a_new_member_gets_all_documents_without_their_author() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (
-        TestNode::start(&dir.path().join("a")).await,
-        TestNode::start(&dir.path().join("b")).await,
-    );
+    let a = TestNode::start(&dir.path().join("a")).await;
+    let b = TestNode::start(&dir.path().join("b")).await;
     introduce(&[&a, &b]);
     let web: DocumentName = "web".parse().unwrap();
     a.documents.create(&web).await.unwrap();
@@ -391,10 +386,8 @@ async fn a_new_member_gets_all_documents_without_their_author() {
 #[tokio::test]
 async fn documents_survive_a_restart_and_catch_up() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (
-        TestNode::start(&dir.path().join("a")).await,
-        TestNode::start(&dir.path().join("b")).await,
-    );
+    let a = TestNode::start(&dir.path().join("a")).await;
+    let b = TestNode::start(&dir.path().join("b")).await;
     introduce(&[&a, &b]);
     a.set("kept", "1").await;
     b.has("kept", Some("1")).await;
@@ -414,10 +407,8 @@ async fn documents_survive_a_restart_and_catch_up() {
 #[tokio::test]
 async fn damaged_values_are_fetched_again_and_unused_ones_removed() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (
-        TestNode::start(&dir.path().join("a")).await,
-        TestNode::start(&dir.path().join("b")).await,
-    );
+    let a = TestNode::start(&dir.path().join("a")).await;
+    let b = TestNode::start(&dir.path().join("b")).await;
     introduce(&[&a, &b]);
     a.set("one", "first").await;
     b.has("one", Some("first")).await;
@@ -481,10 +472,8 @@ async fn a_change_causes_a_scan_of_only_its_document() {
 #[tokio::test]
 async fn a_node_that_is_no_member_gets_no_documents() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (
-        TestNode::start(&dir.path().join("a")).await,
-        TestNode::start(&dir.path().join("b")).await,
-    );
+    let a = TestNode::start(&dir.path().join("a")).await;
+    let b = TestNode::start(&dir.path().join("b")).await;
     introduce(&[&a]);
     a.set("secret", "1").await;
     // The node knows the other's address and even the secret, but is not a member.

@@ -194,7 +194,9 @@ impl Documents {
         let differing = all
             .into_iter()
             .filter(|entry| !is_equal(bucket(entry), &own, theirs));
-        let (mut left, mut entries, mut bytes) = (differing.skip(skip).peekable(), Vec::new(), 0);
+        let mut left = differing.skip(skip).peekable();
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         while bytes < PAGE_BYTES
             && let Some(entry) = left.next()
         {
@@ -311,7 +313,8 @@ impl Documents {
         value: Option<Vec<u8>>,
         added: DocumentSize,
     ) -> anyhow::Result<bool> {
-        let (documents, space) = (self.clone(), space.clone());
+        let documents = self.clone();
+        let space = space.clone();
         let keeping = async move {
             let _lock = turn;
             // Locked only after the value has arrived: a client may send slowly, and all tasks that write on this node
@@ -351,10 +354,8 @@ fn has_room(mut size: DocumentSize, added: DocumentSize) -> bool {
 /// author.
 pub(super) fn verify_entry(space: &Space, entry: &SignedEntry) -> Option<Entry> {
     let read = Entry::read(entry).filter(|_| entry.entry().namespace() == space.id)?;
-    let (document, author) = (
-        space.id.into_public_key().ok()?,
-        entry.author_bytes().into_public_key().ok()?,
-    );
+    let document = space.id.into_public_key().ok()?;
+    let author = entry.author_bytes().into_public_key().ok()?;
     entry
         .signature()
         .verify(entry.entry(), &document, &author)

@@ -149,10 +149,8 @@ mod tests {
     async fn a_damaged_value_is_never_returned() {
         let dir = tempfile::tempdir().unwrap();
         let values = Values::open(dir.path()).unwrap();
-        let (one, two) = (
-            values.put(b"one".to_vec()).await.unwrap(),
-            values.put(b"two".to_vec()).await.unwrap(),
-        );
+        let one = values.put(b"one".to_vec()).await.unwrap();
+        let two = values.put(b"two".to_vec()).await.unwrap();
         assert_eq!(values.get(one).await.as_deref(), Some(&b"one"[..]));
         fs::write(values.path(two), "tw0").unwrap();
         assert_eq!(values.get(two).await, None);
@@ -170,7 +168,8 @@ mod tests {
         let values = Values::open(dir.path()).unwrap();
         let hash = values.put(b"one".to_vec()).await.unwrap();
         // A folder can be opened but not read, like a file on a failing disk.
-        let (path, moved) = (values.path(hash), dir.path().join("aside"));
+        let path = values.path(hash);
+        let moved = dir.path().join("aside");
         fs::rename(&path, &moved).unwrap();
         fs::create_dir(&path).unwrap();
         assert_eq!(values.get(hash).await, None);

@@ -23,7 +23,8 @@ fn ticks_in(stat: &str) -> Option<HostTicks> {
     let ticks: Vec<u64> = columns
         .map(|column| column.parse().ok())
         .collect::<Option<_>>()?;
-    let (all, idle) = (ticks.iter().sum::<u64>(), ticks.get(3)? + ticks.get(4)?);
+    let all = ticks.iter().sum::<u64>();
+    let idle = ticks.get(3)? + ticks.get(4)?;
     Some(HostTicks {
         busy: all - idle,
         all,

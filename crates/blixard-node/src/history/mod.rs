@@ -82,7 +82,8 @@ impl History {
         let path = self
             .folder
             .join(vm.map_or_else(|| NODE_FILE.to_owned(), |vm| vm.to_string()));
-        let (now, span_s) = (clock::now(), span_s.clamp(STEP_S, KEPT_S));
+        let now = clock::now();
+        let span_s = span_s.clamp(STEP_S, KEPT_S);
         let from = UnixMs(now.0.saturating_sub(u64::from(span_s) * 1000));
         let samples = tasks::blocking(move || ring::read(&path, from, now)).await??;
         let step_s = span_s.div_ceil(SAMPLES_MAX).next_multiple_of(STEP_S);
@@ -97,9 +98,12 @@ impl History {
     pub(crate) async fn record(self, measured: Measured) {
         let measured = Arc::new(measured);
         *self.measured.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(&measured);
-        let (mut earlier, mut is_failing) = (None, false);
+        let mut earlier = None;
+        let mut is_failing = false;
         loop {
-            let (history, measured, is_first) = (self.clone(), measured.clone(), earlier.is_none());
+            let history = self.clone();
+            let measured = measured.clone();
+            let is_first = earlier.is_none();
             let step = tasks::blocking(move || history.step(&measured, earlier.as_ref()));
             let Ok((counters, stored)) = step.await else {
                 return;
@@ -107,7 +111,8 @@ impl History {
             if let (Err(error), false) = (&stored, is_failing) {
                 tracing::warn!(%error, "failed to store the figures of this node; its graphs will have a gap");
             }
-            (earlier, is_failing) = (Some(counters), stored.is_err());
+            earlier = Some(counters);
+            is_failing = stored.is_err();
             self.recorded.send_replace(());
             tokio::time::sleep(if is_first {
                 FIRST_WAIT
@@ -120,7 +125,8 @@ impl History {
 
     /// Reads the counters, and stores the samples since the earlier ones.
     fn step(&self, measured: &Measured, earlier: Option<&Counters>) -> (Counters, io::Result<()>) {
-        let (traffic, at) = (measured.transport.traffic(), clock::now());
+        let traffic = measured.transport.traffic();
+        let at = clock::now();
         let mut now = Counters {
             at: Instant::now(),
             host: kernel::host_ticks().unwrap_or_default(),
@@ -200,10 +206,8 @@ fn node_sample(folder: &Path, at: UnixMs, earlier: &Counters, now: &Counters) ->
             elapsed_ms(earlier, now),
         ))
     };
-    let (busy, all) = (
-        now.host.busy.saturating_sub(earlier.host.busy),
-        now.host.all.saturating_sub(earlier.host.all),
-    );
+    let busy = now.host.busy.saturating_sub(earlier.host.busy);
+    let all = now.host.all.saturating_sub(earlier.host.all);
     SampleView {
         at,
         cpu_permille: per_thousand(busy, all).min(1000),

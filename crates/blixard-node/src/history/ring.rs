@@ -40,16 +40,15 @@ pub(super) fn write(path: &Path, sample: &SampleView) -> io::Result<()> {
         sent_bytes_per_s,
         received_bytes_per_s,
     } = *sample;
-    let (sent, received) = (
-        sent_bytes_per_s.unwrap_or(NONE),
-        received_bytes_per_s.unwrap_or(NONE),
-    );
+    let sent = sent_bytes_per_s.unwrap_or(NONE);
+    let received = received_bytes_per_s.unwrap_or(NONE);
     let mut record = [at.0, cpu_permille, memory_bytes, disk_bytes, sent, received]
         .map(u64::to_le_bytes)
         .concat();
     record.extend(checksum(&record));
     let step = |ms: u64| ms / 1000 / u64::from(STEP_S);
-    let (offset, mut stored_at) = (step(at.0) % SLOTS * RECORD_BYTES as u64, [0; 8]);
+    let offset = step(at.0) % SLOTS * RECORD_BYTES as u64;
+    let mut stored_at = [0; 8];
     let file = File::options()
         .read(true)
         .write(true)

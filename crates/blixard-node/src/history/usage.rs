@@ -39,7 +39,8 @@ impl History {
 }
 
 fn usage(measured: &Measured, baselines: &Baselines, vm: &ObservedVm) -> Option<UsageView> {
-    let (id, folder) = (vm.vm.parse().ok()?, measured.vms.join(&vm.vm));
+    let id = vm.vm.parse().ok()?;
+    let folder = measured.vms.join(&vm.vm);
     let mut view = UsageView::new(id, kernel::folder_bytes(&folder)?);
     let VmState::Running(running) = &vm.state else {
         return folder.join("disk.qcow2").exists().then_some(view);

@@ -142,10 +142,8 @@ fn group(now: &mut Registry, view: &GroupView) {
         "Last index in a snapshot",
         view.snapshot,
     );
-    let (lag, silence) = (
-        Family::<Labels<1>, Gauge>::default(),
-        Fractions::<1>::default(),
-    );
+    let lag = Family::<Labels<1>, Gauge>::default();
+    let silence = Fractions::<1>::default();
     for (node, matched) in view.matched.iter().filter(|(node, _)| **node != view.node) {
         let entries = i64::try_from(view.last_log.saturating_sub(*matched)).unwrap_or(i64::MAX);
         lag.get_or_create(&[("node", node.to_string().into())])
@@ -253,10 +251,8 @@ fn replicas(now: &mut Registry, state: &State, me: NodeId) {
 
 /// Adds the backups of the VMs on this node that have a schedule or a backup.
 fn backups(now: &mut Registry, state: &State, me: NodeId) {
-    let (times, failing) = (
-        Family::<Labels<1>, Gauge>::default(),
-        Family::<Labels<1>, Gauge>::default(),
-    );
+    let times = Family::<Labels<1>, Gauge>::default();
+    let failing = Family::<Labels<1>, Gauge>::default();
     for vm in state.vms_on(me) {
         let points = state.points_of(vm.id);
         if state.definition(vm).backup.is_some()
@@ -320,10 +316,8 @@ fn traffic(
         }
         family
     };
-    let (sent, received) = (
-        by_carrier(&traffic.sent_bytes),
-        by_carrier(&traffic.received_bytes),
-    );
+    let sent = by_carrier(&traffic.sent_bytes);
+    let received = by_carrier(&traffic.received_bytes);
     now.register_with_unit(
         "transport_sent",
         "Bytes sent over IPv4, IPv6 and relays",
@@ -386,7 +380,8 @@ fn paths(
     nodes: &BTreeMap<blixard_core::EndpointId, NodeId>,
 ) {
     let kinds = Family::<Labels<2>, Gauge>::default();
-    let (round_trips, losses) = (Fractions::<1>::default(), Fractions::<1>::default());
+    let round_trips = Fractions::<1>::default();
+    let losses = Fractions::<1>::default();
     for (endpoint, with) in &traffic.peers {
         let Some(node) = nodes.get(endpoint).map(NodeId::to_string) else {
             continue;

@@ -127,7 +127,9 @@ impl LazyDisks {
     ) -> anyhow::Result<Self> {
         create_folder(dir, 0o700).with_context(|| format!("create {}", dir.display()))?;
         let dir = std::path::absolute(dir).with_context(|| format!("use {}", dir.display()))?;
-        let (served, boot_records, begun) = (Mutex::default(), Mutex::default(), Instant::now());
+        let served = Mutex::default();
+        let boot_records = Mutex::default();
+        let begun = Instant::now();
         let disks = Self {
             inner: Arc::new(Inner {
                 dir,
@@ -187,12 +189,11 @@ impl LazyDisks {
         let folder = self.inner.dir.join(vm.to_string());
         let listener =
             listen(&folder).with_context(|| format!("listen in {}", folder.display()))?;
-        let (arriving, read_timeout) = (
-            Arc::new(self.inner.images.open_partial(part)),
-            self.inner.read_timeout,
-        );
+        let arriving = Arc::new(self.inner.images.open_partial(part));
+        let read_timeout = self.inner.read_timeout;
         let recorder = Arc::new(Mutex::new(recorder));
-        let (begun, metrics) = (self.inner.begun, self.inner.metrics.clone());
+        let begun = self.inner.begun;
+        let metrics = self.inner.metrics.clone();
         let stats = ReadStats {
             recorder: recorder.clone(),
             begun,

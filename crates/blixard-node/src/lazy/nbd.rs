@@ -123,7 +123,8 @@ async fn negotiate(
         if stream.read_u64().await? != OPTION_MAGIC {
             return Err(protocol_error("expected an option"));
         }
-        let (option, length) = (stream.read_u32().await?, stream.read_u32().await?);
+        let option = stream.read_u32().await?;
+        let length = stream.read_u32().await?;
         if length > OPTION_BYTES_MAX {
             return Err(protocol_error("the option is too long"));
         }
@@ -209,16 +210,12 @@ pub(super) async fn read_request(
     }
     stream.read_exact(&mut head[1..]).await?;
     let mut fields = &head[..];
-    let (magic, flags, command) = (
-        fields.read_u32().await?,
-        fields.read_u16().await?,
-        fields.read_u16().await?,
-    );
-    let (cookie, offset, length) = (
-        fields.read_u64().await?,
-        fields.read_u64().await?,
-        fields.read_u32().await?,
-    );
+    let magic = fields.read_u32().await?;
+    let flags = fields.read_u16().await?;
+    let command = fields.read_u16().await?;
+    let cookie = fields.read_u64().await?;
+    let offset = fields.read_u64().await?;
+    let length = fields.read_u32().await?;
     if magic != REQUEST_MAGIC {
         return Err(protocol_error("expected a request"));
     }

@@ -148,7 +148,8 @@ fn merge_closest(mut ranges: Vec<Range<u64>>) -> Option<Vec<Range<u64>>> {
         .windows(2)
         .min_by_key(|pair| gap(pair))
         .filter(|pair| gap(pair) <= GAP_BYTES_MAX)?;
-    let (first, second) = (pair[0].min(pair[1]), pair[0].max(pair[1]));
+    let first = pair[0].min(pair[1]);
+    let second = pair[0].max(pair[1]);
     let joined = ranges[pair[0]].start..ranges[pair[1]].end;
     ranges[first] = joined;
     ranges.remove(second);

@@ -35,7 +35,8 @@ pub(super) async fn accept(
         tokio::select! {
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
                 Ok((stream, _)) => {
-                    let (disk, stats) = (disk.clone(), stats.clone());
+                    let disk = disk.clone();
+                    let stats = stats.clone();
                     connections.spawn(async move {
                         if let Err(error) = serve(stream, disk, stats, read_timeout).await {
                             tracing::debug!(%error, "a hypervisor's connection to its disk ended");
@@ -64,7 +65,8 @@ async fn serve(
         return Ok(());
     }
     let (requests, replies) = stream.into_split();
-    let (mut requests, replies) = (BufReader::new(requests), Arc::new(Mutex::new(replies)));
+    let mut requests = BufReader::new(requests);
+    let replies = Arc::new(Mutex::new(replies));
     let read_slots = Arc::new(Semaphore::new(READS_MAX));
     // The reads end with the connection.
     let mut reads = JoinSet::new();
@@ -85,7 +87,9 @@ async fn serve(
                     .acquire_owned()
                     .await
                     .map_err(std::io::Error::other)?;
-                let (disk, stats, replies) = (disk.clone(), stats.clone(), replies.clone());
+                let disk = disk.clone();
+                let stats = stats.clone();
+                let replies = replies.clone();
                 reads.spawn(async move {
                     answer(
                         &disk,
@@ -123,7 +127,8 @@ async fn answer(
         None => Err(NbdError::Invalid),
         Some(end) => {
             let range = offset.min(disk.bytes())..end.min(disk.bytes());
-            let (is_present, begun) = (disk.has(&range), Instant::now());
+            let is_present = disk.has(&range);
+            let begun = Instant::now();
             let read = disk.read(range, read_timeout).await;
             stats.count(is_present, read.is_ok(), begun.elapsed());
             let read = read.map(|mut content| {

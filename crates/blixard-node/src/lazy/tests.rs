@@ -80,11 +80,9 @@ fn fetch(
     manifest: &Manifest,
     holders: watch::Receiver<Vec<blixard_blobs::Holder>>,
 ) -> Fetching {
-    let (images, manifest, progress) = (
-        node.images.clone(),
-        manifest.clone(),
-        watch::Sender::<Progress>::default(),
-    );
+    let images = node.images.clone();
+    let manifest = manifest.clone();
+    let progress = watch::Sender::<Progress>::default();
     let seen = progress.subscribe();
     let task = spawn_tied(async move {
         images.keep(manifest.id(), &manifest).await.unwrap();

@@ -104,7 +104,8 @@ fn urls(collector: &Collector) -> Vec<Url> {
         Collector::Otlp(url) => (url, "/otlp", "/v1/logs"),
     };
 
-    let (completed, base) = (with_path(given, path), given.path().trim_end_matches('/'));
+    let completed = with_path(given, path);
+    let base = given.path().trim_end_matches('/');
     if base.is_empty() || base.ends_with(path) {
         vec![completed]
     } else if base.ends_with(usual_base) {

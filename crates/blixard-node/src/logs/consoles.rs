@@ -45,7 +45,8 @@ struct Console {
 
 impl Console {
     fn new(name: VmName, position: u64) -> Self {
-        let (now, wait) = (Instant::now(), READ_WAIT_MIN);
+        let now = Instant::now();
+        let wait = READ_WAIT_MIN;
         Self {
             name,
             observed: None,
@@ -65,7 +66,8 @@ impl Console {
 
     /// Stores the new lines, and sets the time of the next read.
     fn read(&mut self, vm: VmId, driver: &dyn Driver, queue: &Queue, now: Instant) {
-        let (before, id) = (self.position, vm.to_string());
+        let before = self.position;
+        let id = vm.to_string();
         let seconds =
             u32::try_from(now.duration_since(self.allowance.1).as_secs()).unwrap_or(u32::MAX);
         self.allowance.0 = self
@@ -153,7 +155,8 @@ fn update(
         console.name.clone_from(&vm.name);
         if console.observed != vm.observed {
             console.observed.clone_from(&vm.observed);
-            (console.due, console.wait) = (Some(Instant::now()), READ_WAIT_MIN);
+            console.due = Some(Instant::now());
+            console.wait = READ_WAIT_MIN;
         }
     }
 }
@@ -167,13 +170,16 @@ impl Logs {
             .await
             .ok()
             .and_then(|json| serde_json::from_slice(&json).ok());
-        let (mut saved, mut saved_at): (BTreeMap<VmId, u64>, _) =
-            (saved.unwrap_or_default(), Instant::now());
-        let (mut consoles, mut applied) = (BTreeMap::new(), raft.watch());
+        let mut saved: BTreeMap<VmId, u64> = saved.unwrap_or_default();
+        let mut saved_at = Instant::now();
+        let mut consoles = BTreeMap::new();
+        let mut applied = raft.watch();
         loop {
             applied.notice();
             raft.read(|state| update(&mut consoles, &saved, state, me));
-            let (now, driver, queue) = (Instant::now(), driver.clone(), self.inner.queue.clone());
+            let now = Instant::now();
+            let driver = driver.clone();
+            let queue = self.inner.queue.clone();
             let is_due = move |console: &Console| {
                 console
                     .due

@@ -110,11 +110,9 @@ mod tests {
 
     #[test]
     fn a_line_has_the_format_of_each_collector() {
-        let (at, guest, message) = (
-            UnixMs(1_700_000_000_500),
-            "web".parse().ok(),
-            "a\nb".to_owned(),
-        );
+        let at = UnixMs(1_700_000_000_500);
+        let guest = "web".parse().ok();
+        let message = "a\nb".to_owned();
         let fields = [("vm".to_owned(), "0a".to_owned())].into();
         let lines = [LogLine {
             number: 1_700_000_000_500_002,
@@ -124,7 +122,9 @@ mod tests {
             message,
             fields,
         }];
-        let (node, text, time) = (NodeId(2), r#"a\nb vm="0a""#, "1700000000500002000");
+        let node = NodeId(2);
+        let text = r#"a\nb vm="0a""#;
+        let time = "1700000000500002000";
         assert_eq!(
             syslog(node, &lines[0]),
             format!("<28>1 2023-11-14T22:13:20.500Z node-2 vm-web - - - {text}")

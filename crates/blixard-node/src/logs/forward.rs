@@ -134,7 +134,8 @@ impl Logs {
             failing: None,
         };
 
-        let (path, mut filter) = (self.inner.folder.join(POSITION_FILE), Filter::default());
+        let path = self.inner.folder.join(POSITION_FILE);
+        let mut filter = Filter::default();
         filter.search.wait = true;
         filter.search.after = tokio::fs::read_to_string(&path)
             .await

@@ -96,9 +96,11 @@ async fn read_cursor(path: &Path) -> Option<String> {
 impl Logs {
     /// Stores the journal's entries about a unit. Never returns.
     pub(crate) async fn follow_journal(self, unit: String) {
-        let (path, mut failures) = (self.inner.folder.join(CURSOR_FILE), 0);
+        let path = self.inner.folder.join(CURSOR_FILE);
+        let mut failures = 0;
         loop {
-            let (started, cursor) = (Instant::now(), read_cursor(&path).await);
+            let started = Instant::now();
+            let cursor = read_cursor(&path).await;
             let Err(error) = self.read_journal(&unit, cursor.as_deref(), &path).await;
             let has_worked = started.elapsed() > MINUTE || read_cursor(&path).await != cursor;
             failures = if has_worked { 1 } else { failures + 1 };
@@ -155,7 +157,10 @@ impl Logs {
                 .take()
                 .context("open the output of journalctl")?,
         );
-        let (mut text, mut minute, mut stored, mut skipped) = (Vec::new(), Instant::now(), 0, 0u64);
+        let mut text = Vec::new();
+        let mut minute = Instant::now();
+        let mut stored = 0;
+        let mut skipped = 0u64;
         loop {
             text.clear();
             if (&mut entries)
@@ -179,7 +184,8 @@ impl Logs {
             };
 
             if minute.elapsed() >= MINUTE {
-                (minute, stored) = (Instant::now(), 0);
+                minute = Instant::now();
+                stored = 0;
             }
             if stored == ENTRIES_PER_MINUTE {
                 skipped += 1;

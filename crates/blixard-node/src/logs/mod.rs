@@ -85,23 +85,20 @@ impl Logs {
     pub(crate) fn open(folder: &Path, bytes_max: u64) -> anyhow::Result<Self> {
         // A full disk must not keep the node from starting: the writer tries again for each line.
         let _ = std::fs::DirBuilder::new().mode(0o700).create(folder);
-        let (node, guests) = (folder.join(NODE_FOLDER), folder.join(GUESTS_FOLDER));
+        let node = folder.join(NODE_FOLDER);
+        let guests = folder.join(GUESTS_FOLDER);
         let newest =
             || Ok::<_, io::Error>(segments::newest(&node)?.max(segments::newest(&guests)?));
         let (sender, newest) =
             watch::channel(newest().with_context(|| format!("read {}", folder.display()))?);
-        let (node, guests) = (
-            Appender::new(node, bytes_max / 2),
-            Appender::new(guests, bytes_max / 2),
-        );
-        let (writer, queue) = (
-            Writer {
-                node,
-                guests,
-                newest: sender,
-            },
-            Arc::<Queue>::default(),
-        );
+        let node = Appender::new(node, bytes_max / 2);
+        let guests = Appender::new(guests, bytes_max / 2);
+        let writer = Writer {
+            node,
+            guests,
+            newest: sender,
+        };
+        let queue = Arc::<Queue>::default();
         let lines = queue.clone();
         let writer = std::thread::Builder::new()
             .name("logs".into())
@@ -131,13 +128,12 @@ impl Logs {
 
     /// Returns the next page of a search.
     pub(crate) async fn page(&self, node: NodeId, mut filter: Filter) -> io::Result<LogPage> {
-        let (mut changes, deadline) = (
-            self.inner.newest.clone(),
-            tokio::time::Instant::now() + WAIT_MAX,
-        );
+        let mut changes = self.inner.newest.clone();
+        let deadline = tokio::time::Instant::now() + WAIT_MAX;
         loop {
             let newest = *changes.borrow_and_update();
-            let (folder, asked) = (self.inner.folder.clone(), filter.clone());
+            let folder = self.inner.folder.clone();
+            let asked = filter.clone();
             let (lines, next): (Vec<LogLine>, _) =
                 tasks::blocking(move || search::page(&folder, &asked, newest)).await??;
             let waits = filter.search.wait && lines.is_empty() && next == newest;

@@ -77,7 +77,9 @@ pub(super) fn page(folder: &Path, filter: &Filter, newest: u64) -> io::Result<(V
         let mut reader = Reader::open(&folder.join(name), next)?;
         logs.push((reader.advance()?, reader));
     }
-    let (mut lines, mut page_bytes, mut read_bytes) = (Vec::new(), 0, 0);
+    let mut lines = Vec::new();
+    let mut page_bytes = 0;
+    let mut read_bytes = 0;
     while page_bytes < PAGE_BYTES && read_bytes < READ_BYTES_MAX {
         let unread = logs
             .iter_mut()

@@ -55,7 +55,9 @@ fn read_line(file: &mut BufReader<File>, line: &mut Vec<u8>) -> io::Result<bool>
 
 /// Moves to a place shortly before the first line with a number above `after`.
 fn seek(file: &mut BufReader<File>, after: u64) -> io::Result<()> {
-    let (mut low, mut high, mut line) = (0, file.get_ref().metadata()?.len(), Vec::new());
+    let mut low = 0;
+    let mut high = file.get_ref().metadata()?.len();
+    let mut line = Vec::new();
     while high - low > SEARCH_BYTES_MIN {
         let middle = low.midpoint(high);
         file.seek(SeekFrom::Start(middle))?;
@@ -136,7 +138,9 @@ pub(super) fn newest(folder: &Path) -> io::Result<u64> {
     let Some((first, path)) = list(folder)?.pop() else {
         return Ok(0);
     };
-    let (mut file, mut line, mut newest) = (BufReader::new(File::open(path)?), Vec::new(), first);
+    let mut file = BufReader::new(File::open(path)?);
+    let mut line = Vec::new();
+    let mut newest = first;
     seek(&mut file, u64::MAX)?;
     while read_line(&mut file, &mut line)? {
         newest = newest.max(number_of(&line).unwrap_or(0));

@@ -10,7 +10,8 @@ use super::*;
 const WEB: VmId = VmId([7; 16]);
 
 fn line(second: u64, level: LogLevel, message: &str) -> LogLine {
-    let (at, message) = (UnixMs(second * 1000), message.to_owned());
+    let at = UnixMs(second * 1000);
+    let message = message.to_owned();
     LogLine {
         number: 0,
         at,
@@ -38,11 +39,13 @@ async fn found(logs: &Logs, change: impl FnOnce(&mut LogSearch)) -> (Vec<String>
         vm: Some(WEB),
     };
     change(&mut filter.search);
-    let (mut messages, mut pages) = (Vec::new(), 0);
+    let mut messages = Vec::new();
+    let mut pages = 0;
     loop {
         let page = logs.page(NodeId(1), filter.clone()).await.unwrap();
         messages.extend(page.lines.into_iter().map(|line| line.message));
-        (filter.search.after, pages) = (page.next, pages + 1);
+        filter.search.after = page.next;
+        pages += 1;
         if page.next == page.newest {
             return (messages, pages);
         }
@@ -127,7 +130,8 @@ async fn a_waiting_search_gets_the_next_matching_line() {
     let dir = tempfile::tempdir().unwrap();
     let logs = stored(dir.path(), [line(1, LogLevel::Info, "old")]);
     let mut filter = Filter::default();
-    (filter.search.wait, filter.search.level) = (true, Some(LogLevel::Warn));
+    filter.search.wait = true;
+    filter.search.level = Some(LogLevel::Warn);
     let write = async {
         logs.inner.queue.push(line(2, LogLevel::Info, "other"));
         logs.inner
@@ -176,7 +180,8 @@ async fn stored_lines_have_no_tickets_and_a_limited_length() {
 async fn lines_that_the_disk_did_not_take_are_counted() {
     let dir = tempfile::tempdir().unwrap();
     let logs = Logs::open(dir.path(), 64 << 20).unwrap();
-    let (blocker, mut newest) = (dir.path().join(NODE_FOLDER), logs.inner.newest.clone());
+    let blocker = dir.path().join(NODE_FOLDER);
+    let mut newest = logs.inner.newest.clone();
     std::fs::write(&blocker, "not a folder").unwrap();
     logs.inner.queue.push(line(1, LogLevel::Info, "lost"));
     newest.changed().await.unwrap();

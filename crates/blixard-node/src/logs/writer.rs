@@ -80,7 +80,8 @@ pub(super) struct Writer {
 impl Writer {
     /// Writes lines until the queue is closed.
     pub(super) fn run(mut self, queue: &Queue) {
-        let (mut number, mut lost) = (*self.newest.borrow(), 0);
+        let mut number = *self.newest.borrow();
+        let mut lost = 0;
         while let Some((lines, dropped)) = queue.take() {
             for line in lines {
                 lost += u64::from(!self.write(line, &mut number));

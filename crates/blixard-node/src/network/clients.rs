@@ -28,7 +28,8 @@ impl GuestNetwork {
             let _ = earlier.await;
         }
 
-        let (status, inner) = (self.update().await, self.inner.clone());
+        let status = self.update().await;
+        let inner = self.inner.clone();
         if let Some(StartError::Failed(reason) | StartError::Unsupported(reason)) = &status.failure
         {
             anyhow::bail!("{reason}");
@@ -39,10 +40,8 @@ impl GuestNetwork {
                     .client_device(place.address)?,
             )
         };
-        let (device, network) = (
-            devices::watch(tasks::blocking(create).await??)?,
-            self.clone(),
-        );
+        let device = devices::watch(tasks::blocking(create).await??)?;
+        let network = self.clone();
         self.inner.metrics.client_connections.inc();
 
         let carry = async move {

@@ -115,9 +115,10 @@ impl Mesh {
     }
 
     async fn read_device(self, device: Arc<AsyncFd<OwnedFd>>) {
-        let (hasher, space) = (RandomState::new(), Arc::new(Semaphore::new(QUEUES_BYTES)));
-        let (mut queues, mut writers) =
-            (HashMap::<(EndpointId, u64), Queue>::new(), JoinSet::new());
+        let hasher = RandomState::new();
+        let space = Arc::new(Semaphore::new(QUEUES_BYTES));
+        let mut queues = HashMap::<(EndpointId, u64), Queue>::new();
+        let mut writers = JoinSet::new();
         let mut frame = Frame::default();
         while frame.read_device(&device, self.0.clock).await.is_ok() {
             let Some(flow) = Flow::of(frame.packet()) else {
@@ -143,7 +144,8 @@ impl Mesh {
                             queues.remove(&ended);
                         }
                     }
-                    let ((frames, queued), mesh) = (mpsc::unbounded_channel(), self.clone());
+                    let (frames, queued) = mpsc::unbounded_channel();
+                    let mesh = self.clone();
                     queues.insert(
                         (node, stream),
                         Queue {
@@ -207,7 +209,8 @@ impl Mesh {
     }
 
     async fn serve(self, connection: Connection) {
-        let (base, mut readers) = (Arc::new(Mutex::new(BaseDelay::default())), JoinSet::new());
+        let base = Arc::new(Mutex::new(BaseDelay::default()));
+        let mut readers = JoinSet::new();
         while let Ok((_, stream)) = connection.accept_bi().await {
             while readers.try_join_next().is_some() {}
             readers.spawn(
@@ -224,13 +227,12 @@ impl Mesh {
         base: Arc<Mutex<BaseDelay>>,
     ) -> io::Result<()> {
         let node = EndpointId(*connection.remote_id().as_bytes());
-        let (mut stream, mut dropper) = (
-            BufReader::with_capacity(BATCH_BYTES, stream),
-            Dropper::default(),
-        );
+        let mut stream = BufReader::with_capacity(BATCH_BYTES, stream);
+        let mut dropper = Dropper::default();
         let mut frame = Frame::default();
         loop {
-            let (sent_ms, now_ms) = (frame.read_stream(&mut stream).await?, self.0.clock.now_ms());
+            let sent_ms = frame.read_stream(&mut stream).await?;
+            let now_ms = self.0.clock.now_ms();
             self.0
                 .metrics
                 .guest_received_bytes

@@ -117,7 +117,8 @@ impl GuestNetwork {
                 metrics.clone(),
             )
         });
-        let (router, (status, can_route, clients)) = (router.map(Mutex::new), Default::default());
+        let router = router.map(Mutex::new);
+        let (status, can_route, clients) = Default::default();
         let inner = Inner {
             me,
             raft,
@@ -154,7 +155,8 @@ impl GuestNetwork {
 
     /// Follows the state, and replaces a router that has ended.
     async fn keep_router(&self) {
-        let (mut applied, mut failures) = (self.inner.raft.watch(), 0);
+        let mut applied = self.inner.raft.watch();
+        let mut failures = 0;
         loop {
             applied.notice();
             let status = self.update().await;

@@ -54,9 +54,12 @@ impl GuestNetwork {
 
     /// Follows the LANs of the state, and the devices of the host.
     pub(super) async fn keep_offers(&self) {
-        let (mut applied, mut can_route) =
-            (self.inner.raft.watch(), self.inner.can_route.subscribe());
-        let (mut surveyed, mut usable, mut events, mut failures) = (None, BTreeSet::new(), None, 0);
+        let mut applied = self.inner.raft.watch();
+        let mut can_route = self.inner.can_route.subscribe();
+        let mut surveyed = None;
+        let mut usable = BTreeSet::new();
+        let mut events = None;
+        let mut failures = 0;
         loop {
             applied.notice();
             let defined = self.inner.raft.read(|state| state.lans.defined.clone());
@@ -138,7 +141,8 @@ impl GuestNetwork {
         mut networks: BTreeSet<Network>,
         can_route: Option<bool>,
     ) -> anyhow::Result<()> {
-        let (node, raft) = (self.inner.me, &self.inner.raft);
+        let node = self.inner.me;
+        let raft = &self.inner.raft;
         // A node without real guests has no router, and takes every VM.
         let is_assumed = |state: &State| {
             state.lans.is_offered(node, &Network::Private)

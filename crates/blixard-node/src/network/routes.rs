@@ -140,10 +140,8 @@ mod tests {
 
     /// The VM 10.0.0.2 is here, and two nodes listen for its port 80. This node listens for port 443 of 10.0.0.3.
     fn routes() -> Routes {
-        let (mut routes, [here, there]) = (
-            Routes::default(),
-            [2, 3].map(|host| Ipv4Addr::new(10, 0, 0, host)),
-        );
+        let mut routes = Routes::default();
+        let [here, there] = [2, 3].map(|host| Ipv4Addr::new(10, 0, 0, host));
         routes.table.local.insert(here);
         routes.table.hosts.insert(there, NODES[0]);
         routes
@@ -178,7 +176,8 @@ mod tests {
 
     #[test]
     fn a_reply_goes_to_the_node_of_its_client_or_else_to_all_that_listen() {
-        let (mut routes, request) = (routes(), tcp("203.0.113.5:9", "10.0.0.2:80"));
+        let mut routes = routes();
+        let request = tcp("203.0.113.5:9", "10.0.0.2:80");
         assert_eq!(
             routes.receivers(request.reversed()),
             [NODES[0], NODES[1]].into()

@@ -40,13 +40,12 @@ impl CoreServices {
         is_in_use: bool,
     ) -> anyhow::Result<Self> {
         // Damaged files are reported before the node contacts any peer.
-        let (raft_dir, images_dir, documents_dir) = (
-            data.join("raft"),
-            data.join("images"),
-            data.join("documents"),
-        );
-        let (raft_files, image_files, document_files) =
-            (raft_dir.clone(), images_dir.clone(), documents_dir.clone());
+        let raft_dir = data.join("raft");
+        let images_dir = data.join("images");
+        let documents_dir = data.join("documents");
+        let raft_files = raft_dir.clone();
+        let image_files = images_dir.clone();
+        let document_files = documents_dir.clone();
         let checks = tokio::task::spawn_blocking(move || {
             blixard_consensus::prepare(&raft_files, is_in_use)?;
             Images::prepare(&image_files)?;
@@ -77,7 +76,8 @@ impl CoreServices {
             let documents =
                 Documents::open(&documents_dir, &author, transport.clone(), metrics.clone())
                     .await?;
-            let (transport, metrics) = (transport.clone(), metrics.clone());
+            let transport = transport.clone();
+            let metrics = metrics.clone();
             Ok(Self {
                 transport,
                 raft,
@@ -106,7 +106,9 @@ impl CoreServices {
             ..
         } = self;
         let rewrite = raft.pending_rewrite();
-        let (port, state, log) = (transport.hold(), raft.held_state(), raft.held_log());
+        let port = transport.hold();
+        let state = raft.held_state();
+        let log = raft.held_log();
         raft.shutdown().await;
         tracing::debug!("consensus has stopped");
         transport.close().await;
@@ -125,11 +127,9 @@ impl CoreServices {
             .await
             .is_err()
         {
-            let (state, log, port) = (
-                state.strong_count() > 0,
-                log.strong_count() > 0,
-                !port.is_free(),
-            );
+            let state = state.strong_count() > 0;
+            let log = log.strong_count() > 0;
+            let port = !port.is_free();
             tracing::warn!(
                 state,
                 log,

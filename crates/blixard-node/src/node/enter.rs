@@ -415,7 +415,10 @@ pub(super) async fn hello(
     is_lost: bool,
 ) -> Result<(), HelloError> {
     let incarnation = transport.incarnation();
-    let (node, secret, is_blank, is_rehearsal) = (me.clone(), None, false, false);
+    let node = me.clone();
+    let secret = None;
+    let is_blank = false;
+    let is_rehearsal = false;
     let request = JoinRequest {
         cluster,
         node,
@@ -488,7 +491,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn only_a_node_without_a_leader_learns_members_from_another_member() {
         let dir = tempfile::tempdir().unwrap();
-        let (member, caller) = (testing::transport().await, testing::transport().await);
+        let member = testing::transport().await;
+        let caller = testing::transport().await;
         let raft = testing::single_leader(&dir.path().join("raft"), &member).await;
         // The state names only the caller.
         let me = record(NodeId(2), caller.id());
@@ -499,7 +503,8 @@ mod tests {
         )]);
 
         for is_lost in [false, true] {
-            let (begin, others) = (watch::channel(None).0, [member.address()]);
+            let begin = watch::channel(None).0;
+            let others = [member.address()];
             hello(
                 &caller,
                 raft.generation(),

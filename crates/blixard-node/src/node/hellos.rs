@@ -41,7 +41,8 @@ impl Hellos {
             last => is_past(last, NAT_EVERY) && may_be_behind_nat(),
         };
         if is_for_all {
-            (self.last, self.last_to_all) = (Some(now), Some(now));
+            self.last = Some(now);
+            self.last_to_all = Some(now);
             return Some(BTreeSet::new());
         }
         if silent.is_empty() || !is_past(self.last, SILENT_EVERY) {
@@ -58,7 +59,8 @@ mod tests {
 
     #[test]
     fn a_leader_with_a_silent_member_still_asks_the_others_for_its_own_address() {
-        let (begin, silent) = (Instant::now(), BTreeSet::from([NodeId(3)]));
+        let begin = Instant::now();
+        let silent = BTreeSet::from([NodeId(3)]);
         let mut hellos = Hellos::default();
         let mut due = |second: u64, is_urgent: bool| {
             let recipients = hellos.due(

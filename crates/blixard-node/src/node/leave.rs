@@ -48,14 +48,12 @@ pub(super) async fn leave(
 }
 
 async fn record_removal(me: &ThisNode, data: &Arc<DataDir>) {
-    let (writing, removed) = (
-        data.clone(),
-        Membership {
-            node: me.record.id,
-            cluster: me.cluster,
-            removed: true,
-        },
-    );
+    let writing = data.clone();
+    let removed = Membership {
+        node: me.record.id,
+        cluster: me.cluster,
+        removed: true,
+    };
     let written = tasks::blocking(move || writing.set_membership(&removed)).await;
     if let Err(error) = written
         .map_err(anyhow::Error::from)
@@ -108,7 +106,9 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_removed_node_kills_its_guests_before_the_group_has_changed() {
         let node = TestNode::start().await;
-        let (id, cluster, transport) = (testing::NODE, ClusterId([1; 32]), node.transport.clone());
+        let id = testing::NODE;
+        let cluster = ClusterId([1; 32]);
+        let transport = node.transport.clone();
         // The only voter of a group stays in it, so the wait for the group takes the whole time.
         let raft = testing::single_leader(&node.dir.join("raft"), &transport).await;
         let agent = agent(&node, raft.clone());

@@ -132,7 +132,8 @@ impl MembershipTask {
             return;
         }
 
-        let (data, writing) = (self.data.clone(), fresh.clone());
+        let data = self.data.clone();
+        let writing = fresh.clone();
         let written = tasks::blocking(move || writing.write(data.path())).await;
         match written
             .map_err(anyhow::Error::from)
@@ -216,8 +217,10 @@ impl MembershipTask {
 
     /// Sends a hello. Breaks when an answer shows that the node has to end.
     async fn send_hello(&self, targets: &[PeerAddress], is_lost: bool) -> ControlFlow<Ended> {
-        let (me, begin) = (&self.me, &self.signals.begin);
-        let (generation, current) = (me.raft.generation(), me.current());
+        let me = &self.me;
+        let begin = &self.signals.begin;
+        let generation = me.raft.generation();
+        let current = me.current();
         let result = enter::hello(
             &me.transport,
             generation,
@@ -299,7 +302,8 @@ mod tests {
         let [node, founder] = members;
         let raft = testing::single_leader(dir, transport).await;
         let cluster = testing::create_cluster(&raft, founder).await;
-        let (id, secret_hash) = (TokenId([1; 8]), SecretHash([1; 32]));
+        let id = TokenId([1; 8]);
+        let secret_hash = SecretHash([1; 32]);
         let token = Token {
             id,
             secret_hash,
@@ -325,9 +329,11 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn members_confirm_a_departure_that_the_leader_has_not_reported() {
-        let (node, member) = (TestNode::start().await, testing::transport().await);
+        let node = TestNode::start().await;
+        let member = testing::transport().await;
         let transport = node.transport.clone();
-        let (id, own) = (NodeId(3), transport.address());
+        let id = NodeId(3);
+        let own = transport.address();
         let mine = NodeRecord {
             addresses: own.addresses,
             ..record(id, transport.id())
@@ -351,7 +357,8 @@ mod tests {
         )]);
         let data = Arc::new(DataDir::open(&node.dir.join("data")).unwrap());
         let driver: Arc<dyn Driver> = Arc::new(FakeDriver::new(&node.dir.join("vms")).unwrap());
-        let (signals, agent) = (Signals::new(), agent(&node, raft.clone()));
+        let signals = Signals::new();
+        let agent = agent(&node, raft.clone());
         signals.contact.send_replace(true);
         let me = ThisNode {
             record: mine,
@@ -390,7 +397,8 @@ mod tests {
         let node = TestNode::start().await;
         let transport = node.transport.clone();
         let (raft, is_over) = testing::panicking_leader(&dir.path().join("raft"), &transport).await;
-        let (id, cluster) = (testing::NODE, ClusterId([1; 32]));
+        let id = testing::NODE;
+        let cluster = ClusterId([1; 32]);
         let record = record(id, transport.id());
         let me = ThisNode {
             record,

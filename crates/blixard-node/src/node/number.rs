@@ -40,8 +40,9 @@ pub async fn choose_node_id(config: &NodeConfig, user: &UserState) -> anyhow::Re
         return Ok(NodeId(1));
     }
     let transport = explain::open_transport(config).await?;
-    let (mut known, mut failures, mut last_problem) =
-        (enter::known_peers(&config.data_dir), 0, String::new());
+    let mut known = enter::known_peers(&config.data_dir);
+    let mut failures = 0;
+    let mut last_problem = String::new();
     loop {
         let mut problems = Vec::new();
         for result in join_targets::find(&config.peers, ticket.as_ref(), user, &mut known).await {
@@ -101,13 +102,13 @@ async fn is_taken(
 
 /// Returns 1 if it is free, or else a free number after a taken one. Takes 20 questions in a cluster of 1,000 nodes.
 async fn free_number(is_taken: impl AsyncFn(u64) -> anyhow::Result<bool>) -> anyhow::Result<u64> {
-    let (mut taken, mut free) = (0, 1_u64);
+    let mut taken = 0;
+    let mut free = 1_u64;
     while is_taken(free).await? {
-        (taken, free) = (
-            free,
-            free.checked_mul(2)
-                .context("the cluster claims that all numbers are taken")?,
-        );
+        taken = free;
+        free = free
+            .checked_mul(2)
+            .context("the cluster claims that all numbers are taken")?;
     }
     while free - taken > 1 {
         let middle = taken.midpoint(free);

@@ -75,7 +75,8 @@ fn log_changes(logged: &mut BTreeMap<NodeId, PathKind>, paths: &BTreeMap<NodeId,
 
 /// Checks the paths as long as the node runs. Of two nodes, the one with the lower number reports.
 pub(super) async fn watch_paths(me: NodeId, raft: Raft, transport: Transport) {
-    let (mut history, mut logged) = (PathHistory::default(), BTreeMap::new());
+    let mut history = PathHistory::default();
+    let mut logged = BTreeMap::new();
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
         let traffic = transport.traffic();
@@ -111,7 +112,8 @@ mod tests {
     #[test]
     fn a_lasting_path_change_is_reported_once_and_a_short_one_is_not() {
         let mut history = PathHistory::default();
-        let (mut indirect, mut reported) = (BTreeSet::new(), vec![]);
+        let mut indirect = BTreeSet::new();
+        let mut reported = vec![];
         let kinds = [
             [PathKind::Relay, PathKind::DirectV4].as_slice(),
             &[

@@ -34,7 +34,8 @@ fn partners(me: NodeId, members: &BTreeSet<NodeId>, voters: &BTreeSet<NodeId>) -
 pub(super) async fn keep_connections(me: NodeId, raft: Raft, transport: Transport) {
     loop {
         tokio::time::sleep(RENEW_EVERY).await;
-        let (voters, connected) = (raft.view().voters, transport.round_trips());
+        let voters = raft.view().voters;
+        let connected = transport.round_trips();
         let peers: Vec<_> = raft.read(|state| {
             let partners = partners(me, &state.nodes.keys().copied().collect(), &voters);
             // The lower number keeps the connection. Without one both dial, because a firewall may stop one of them.
@@ -63,10 +64,8 @@ mod tests {
     #[test]
     fn all_pairs_of_a_small_cluster_stay_connected_and_the_voters_of_a_large_one() {
         let pairs = |size: u64| {
-            let (members, voters) = (
-                (1..=size).map(NodeId).collect(),
-                [2, 5, 9].map(NodeId).into(),
-            );
+            let members = (1..=size).map(NodeId).collect();
+            let voters = [2, 5, 9].map(NodeId).into();
             let of = |me| {
                 partners(NodeId(me), &members, &voters)
                     .into_iter()

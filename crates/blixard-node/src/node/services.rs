@@ -188,7 +188,8 @@ impl Services {
             shares_images: config.shares_images(),
         };
         let catalogs = Catalogs::open(&data.join(PULLS_FILE), catalog_services)?;
-        let (signals, history) = (Signals::new(), History::new(&data.join(HISTORY_DIR)));
+        let signals = Signals::new();
+        let history = History::new(&data.join(HISTORY_DIR));
         let notifier = Notifier::new(config.id, raft.clone());
         let dashboard =
             Dashboard::open(&config.ui, &data.join(CERTIFICATE_FILE), config.id, tools).await?;
@@ -284,7 +285,8 @@ impl Services {
             )
         });
         tasks.keep("relays", self, |s| {
-            let (relays, contact) = (s.config.relay.clone(), s.signals.contact.subscribe());
+            let relays = s.config.relay.clone();
+            let contact = s.signals.contact.subscribe();
             keep_relays(relays, s.core.raft, s.core.transport, s.data, contact)
         });
         tasks.keep("documents", self, |s| s.core.documents.run());

@@ -89,7 +89,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_task_restarts_with_the_same_state_after_a_panic() {
-        let (metrics, runs) = (Arc::new(Metrics::default()), watch::Sender::new(0));
+        let metrics = Arc::new(Metrics::default());
+        let runs = watch::Sender::new(0);
         let mut tasks = Tasks::new(metrics.clone());
         tasks.keep("test", &runs, |runs| async move {
             runs.send_modify(|count| *count += 1);

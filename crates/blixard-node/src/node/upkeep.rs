@@ -175,7 +175,8 @@ pub(super) async fn keep_access(
             .filter(|address| address.endpoint != own)
             .for_each(|address| transport.learn(address));
         if caught_up && members != saved {
-            let (data, saving) = (data.clone(), members.clone());
+            let data = data.clone();
+            let saving = members.clone();
             // Runs in the background pool, because it waits for the disk.
             if let Err(error) = tasks::blocking(move || enter::keep_members(&data, &saving)).await {
                 tracing::warn!(%error, "failed to save the members for the next start");
@@ -228,7 +229,8 @@ pub(super) async fn keep_document_peers(
                 .await
                 .unwrap_or_default();
         }
-        let (secret, count) = (raft.read(|state| state.documents_secret), members.len());
+        let secret = raft.read(|state| state.documents_secret);
+        let count = members.len();
         let members = members
             .into_iter()
             .map(|member| member.address.endpoint)
@@ -309,7 +311,8 @@ pub(super) mod tests {
         let dir = tempfile::tempdir().unwrap();
         let transport = testing::transport().await;
         let raft = testing::single_leader(&dir.path().join("raft"), &transport).await;
-        let (removed, current) = (SecretKey::generate().id(), SecretKey::generate().id());
+        let removed = SecretKey::generate().id();
+        let current = SecretKey::generate().id();
         let cluster = testing::create_cluster(&raft, record(NodeId(2), removed)).await;
         let me = ThisNode {
             record: record(NodeId(4), transport.id()),
@@ -342,7 +345,8 @@ pub(super) mod tests {
     #[tokio::test]
     async fn a_node_stops_with_a_reason_when_its_document_store_fails() {
         let dir = tempfile::tempdir().unwrap();
-        let (transport, key) = (testing::transport().await, SecretKey::generate());
+        let transport = testing::transport().await;
+        let key = SecretKey::generate();
         let documents = Documents::open(dir.path(), &key, transport.clone(), Arc::default())
             .await
             .unwrap();

@@ -58,7 +58,8 @@ mod tests {
     #[test]
     fn one_stalled_loop_is_enough_to_stop_the_reports() {
         let mut turns = LoopCounts::default();
-        let (first, last) = (LOOPS[0], LOOPS[LOOPS.len() - 1]);
+        let first = LOOPS[0];
+        let last = LOOPS[LOOPS.len() - 1];
         assert_eq!(
             turns.all_advanced([0; LOOPS.len()]),
             Err(first),

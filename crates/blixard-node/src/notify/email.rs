@@ -48,7 +48,8 @@ impl Email {
                 .ok()
                 .with_context(|| format!("{text:?} is no email address"))
         };
-        let (mut from, mut to) = (None, Vec::new());
+        let mut from = None;
+        let mut to = Vec::new();
         for (name, value) in url.query_pairs() {
             match (&*name, &*value) {
                 ("from", _) => from = Some(mailbox(&value)?),

@@ -91,7 +91,8 @@ impl WebhookFormat {
 
     /// Returns the body for a message.
     pub(super) fn body(self, message: &Message) -> Vec<u8> {
-        let (title, text) = (message.title(), shortened(&message.text, TEXT_BYTES_MAX));
+        let title = message.title();
+        let text = shortened(&message.text, TEXT_BYTES_MAX);
         // Markdown has no effect in a block of code, and only backticks can end one.
         let markdown = || format!("**{title}**\n```\n{}\n```", text.replace('`', "'"));
 

@@ -38,7 +38,8 @@ impl HttpRecipient {
         options.set_query(url.fragment());
         url.set_fragment(None);
 
-        let (mut format, mut headers) = (None, Vec::new());
+        let mut format = None;
+        let mut headers = Vec::new();
         for (name, value) in options.query_pairs() {
             match &*name {
                 "format" => {
@@ -152,7 +153,9 @@ impl HttpRecipient {
     }
 
     async fn post(self, message: &Message) -> anyhow::Result<()> {
-        let (format, mut url, mut headers) = (self.format(), self.url, HeaderMap::new());
+        let format = self.format();
+        let mut url = self.url;
+        let mut headers = HeaderMap::new();
         let body = if let Some(format) = format {
             headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
             format.body(message)

@@ -32,10 +32,8 @@ impl Message {
             vm,
             text,
         } = notification;
-        let (id, at) = (
-            format!("{}-{number}", cluster.short()),
-            outbound::rfc3339(at),
-        );
+        let id = format!("{}-{number}", cluster.short());
+        let at = outbound::rfc3339(at);
         Self {
             id,
             cluster,
@@ -49,10 +47,8 @@ impl Message {
     }
 
     pub(super) fn test(cluster: ClusterId, leader: NodeId, at: UnixMs) -> Self {
-        let (id, text) = (
-            format!("{}-test-{}", cluster.short(), at.0),
-            format!("this is a test from node {leader}"),
-        );
+        let id = format!("{}-test-{}", cluster.short(), at.0);
+        let text = format!("this is a test from node {leader}");
         let at = outbound::rfc3339(at);
         Self {
             id,

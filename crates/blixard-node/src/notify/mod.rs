@@ -111,10 +111,8 @@ impl Notifier {
             .raft
             .read(|state| state.cluster)
             .context("find the cluster's id")?;
-        let (destination, message) = (
-            Destination::parse(recipient)?,
-            Message::test(cluster, self.me, clock::now()),
-        );
+        let destination = Destination::parse(recipient)?;
+        let message = Message::test(cluster, self.me, clock::now());
 
         let send = async move {
             let count = destination.addresses().len();
@@ -137,8 +135,9 @@ impl Notifier {
 
     /// Sends notifications as they are queued. Never returns.
     pub(crate) async fn run(self) {
-        let (mut applied, mut running, mut busy) =
-            (self.raft.watch(), FuturesUnordered::new(), BTreeSet::new());
+        let mut applied = self.raft.watch();
+        let mut running = FuturesUnordered::new();
+        let mut busy = BTreeSet::new();
         loop {
             applied.notice();
             let waiting = self.waiting_recipients();
@@ -174,7 +173,8 @@ impl Notifier {
     /// those that another leader has served since.
     fn waiting_recipients(&self) -> Vec<RecipientName> {
         self.raft.read(|state| {
-            let (notifications, mut deliveries) = (&state.notifications, self.deliveries());
+            let notifications = &state.notifications;
+            let mut deliveries = self.deliveries();
             let recipients = &notifications.recipients;
             deliveries.retain(|name, known| {
                 recipients.get(name).is_some_and(|(to, done)| {
@@ -199,7 +199,8 @@ impl Notifier {
     /// Returns the action that is due for a recipient.
     fn next_step(&self, name: &RecipientName) -> Option<Step> {
         self.raft.read(|state| {
-            let (notifications, deliveries) = (&state.notifications, self.deliveries());
+            let notifications = &state.notifications;
+            let deliveries = self.deliveries();
             let (recipient, _) = notifications.recipients.get(name)?;
             let progress = &deliveries
                 .get(name)
@@ -257,7 +258,8 @@ impl Notifier {
             return;
         };
 
-        let (number, text) = (notification.number, notification.text.clone());
+        let number = notification.number;
+        let text = notification.text.clone();
         let results = match destination {
             Ok(destination) => {
                 destination

@@ -114,10 +114,12 @@ impl Progress {
             Retry::Never => true,
         };
 
-        let (reason, mut wait) = (error.reason.clone(), error.retry_after.unwrap_or_default());
+        let reason = error.reason.clone();
+        let mut wait = error.retry_after.unwrap_or_default();
         address.error = Some((error, since));
         let report = if address.has_given_up {
-            (address.done, address.failures) = (number, 0);
+            address.done = number;
+            address.failures = 0;
             Some(Report::GivenUp(reason))
         } else {
             address.failures = address.failures.saturating_add(1);
@@ -169,7 +171,8 @@ mod tests {
             (Retry::Briefly, 4),
             (Retry::Always, 1000),
         ] {
-            let (mut progress, start) = (Progress::new(1, 0), Instant::now());
+            let mut progress = Progress::new(1, 0);
+            let start = Instant::now();
             let mut times = (0..1000).map(|attempt| start + RETRY_WAIT_MAX * attempt);
             let mut made = 0;
             while let Some(now) = times
@@ -185,7 +188,8 @@ mod tests {
 
     #[test]
     fn a_refusal_after_a_long_outage_is_retried_too() {
-        let (mut progress, start) = (Progress::new(1, 0), Instant::now());
+        let mut progress = Progress::new(1, 0);
+        let start = Instant::now();
         progress.record(0, 1, failed(Retry::Always), start);
         progress.record(0, 1, failed(Retry::Briefly), start + HOUR);
         assert_eq!(progress.done(), 0);
@@ -193,7 +197,8 @@ mod tests {
 
     #[test]
     fn an_address_that_fails_does_not_hold_up_the_others() {
-        let (mut progress, start) = (Progress::new(2, 0), Instant::now());
+        let mut progress = Progress::new(2, 0);
+        let start = Instant::now();
         assert_eq!(progress.next(&[3, 5], start), Some((3, vec![0, 1])));
         assert_eq!(
             progress.record(0, 3, failed(Retry::Always), start),

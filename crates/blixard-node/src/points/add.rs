@@ -41,14 +41,14 @@ impl PointWorker {
             )
             .await;
 
-        let (services, runtime) = (self.services.clone(), tokio::runtime::Handle::current());
+        let services = self.services.clone();
+        let runtime = tokio::runtime::Handle::current();
         let add = move || {
+            // The closure owns the whole turn, so that the disk stays locked until the work ends.
+            let turn = turn;
+            let store = services.snapshots_of(vm);
             // All attempts use one id, so that each finds what an earlier one has left.
-            let (turn, store, temporary) = (
-                turn,
-                services.snapshots_of(vm),
-                PointId(id.0.map(|byte| !byte)),
-            );
+            let temporary = PointId(id.0.map(|byte| !byte));
             let work = Work {
                 services: &services,
                 runtime,

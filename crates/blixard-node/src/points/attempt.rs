@@ -106,8 +106,9 @@ impl PointWorker {
         }
 
         let is_interrupted = Arc::new(AtomicBool::new(false));
-        let (worker, services, flag) =
-            (self.clone(), self.services.clone(), is_interrupted.clone());
+        let worker = self.clone();
+        let services = self.services.clone();
+        let flag = is_interrupted.clone();
         let check = move || {
             let is_wanted = |vm: &VmId| {
                 (needs.is_background && worker.is_disk_wanted(*vm))
@@ -212,11 +213,9 @@ impl PointWorker {
 
         self.show(vm, job, Ok(turn.progress.clone()));
         let is_interrupted = turn.is_interrupted.clone();
-        let (services, runtime, job) = (
-            self.services.clone(),
-            tokio::runtime::Handle::current(),
-            job.clone(),
-        );
+        let services = self.services.clone();
+        let runtime = tokio::runtime::Handle::current();
+        let job = job.clone();
         let work = move || {
             // The thread keeps the whole turn until it ends.
             let turn = turn;

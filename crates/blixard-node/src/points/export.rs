@@ -34,7 +34,8 @@ impl PointWorker {
         snapshot: Option<PointId>,
         volume: Option<String>,
     ) -> mpsc::Receiver<io::Result<Bytes>> {
-        let (worker, (frames, received)) = (self.clone(), mpsc::channel(FRAMES_WAITING_MAX));
+        let worker = self.clone();
+        let (frames, received) = mpsc::channel(FRAMES_WAITING_MAX);
         tokio::spawn(async move {
             let result = tokio::select! {
                 result = worker.send_pieces(vm, snapshot, volume, frames.clone()) => result,
@@ -55,13 +56,16 @@ impl PointWorker {
         volume: Option<String>,
         frames: Frames,
     ) -> io::Result<()> {
-        let (services, runtime) = (self.services.clone(), Handle::current());
+        let services = self.services.clone();
+        let runtime = Handle::current();
         if let Some(point) = snapshot {
             let turn = self
                 .turn(Vec::new(), Needs::EXPORT, CancellationToken::new())
                 .await;
             let read = move || {
-                let (turn, store) = (turn, services.snapshots_of(vm));
+                // The closure owns the whole turn, so that it lasts until the export ends.
+                let turn = turn;
+                let store = services.snapshots_of(vm);
                 let mut pieces = store.pieces(
                     &store.manifest(point)?,
                     &|serial| serial == volume.as_deref(),

@@ -81,10 +81,8 @@ struct WorkerState {
 
 impl PointWorker {
     pub(crate) fn new(services: PointServices) -> Self {
-        let (backups, other_jobs) = (
-            Semaphore::new(BACKUPS_MAX).into(),
-            Semaphore::new(OTHER_JOBS_MAX).into(),
-        );
+        let backups = Semaphore::new(BACKUPS_MAX).into();
+        let other_jobs = Semaphore::new(OTHER_JOBS_MAX).into();
         Self {
             services: Arc::new(services),
             backups,
@@ -119,10 +117,14 @@ impl PointWorker {
         self.end_points_of_earlier_process().await;
         self.catch_up().await;
 
-        let (mut applied, mut running, mut jobs) = (raft.watch(), BTreeSet::new(), JoinSet::new());
+        let mut applied = raft.watch();
+        let mut running = BTreeSet::new();
+        let mut jobs = JoinSet::new();
         loop {
             applied.notice();
-            let (mut queued, mut due, mut has_schedules) = (Vec::new(), None, false);
+            let mut queued = Vec::new();
+            let mut due = None;
+            let mut has_schedules = false;
             raft.read(|state| {
                 for vm in state.vms_on(*me).filter(|vm| !vm.desired.deleting) {
                     queued.extend(

@@ -175,7 +175,9 @@ impl Work<'_> {
             return Ok(manifest.point);
         }
 
-        let (launch, subject, mark) = (self.launch_of(self.vm)?, self.subject()?, random_id()?);
+        let launch = self.launch_of(self.vm)?;
+        let subject = self.subject()?;
+        let mark = random_id()?;
         let is_backup = task.and_then(JobTask::target).is_some();
         let image_files = subject.image_files().into_iter().filter(|_| is_backup);
         let image: Vec<_> = image_files
@@ -287,11 +289,9 @@ impl Work<'_> {
     }
 
     fn copy_from(&self, original: VmId) -> io::Result<JobResult> {
-        let (driver, from, to) = (
-            &self.services.driver,
-            self.launch_of(original)?,
-            self.launch_of(self.vm)?,
-        );
+        let driver = &self.services.driver;
+        let from = self.launch_of(original)?;
+        let to = self.launch_of(self.vm)?;
         let (send, received) = mpsc::sync_channel(PIECES_WAITING_MAX);
         std::thread::scope(|scope| {
             scope.spawn(move || {

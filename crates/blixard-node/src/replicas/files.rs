@@ -246,7 +246,8 @@ impl ReplicaFiles {
 
     /// Returns the point that all these disks have, or will have once their journals are applied. It needs no lock.
     pub(super) fn point_of(&self, disks: &[DiskId]) -> io::Result<Option<PointInfo>> {
-        let (journals, mut points) = (self.ready_journals(disks)?, Vec::new());
+        let journals = self.ready_journals(disks)?;
+        let mut points = Vec::new();
         for disk in disks {
             let journal = journals
                 .iter()
@@ -277,10 +278,8 @@ impl ReplicaFiles {
             sync_parent(&folder)?;
         }
         let first = head.disks.first().map_or(group, |(disk, _)| *disk);
-        let (path, ready) = (
-            folder.join(format!("{group}.{PARTIAL}")),
-            folder.join(format!("{first}.{}.{READY}", head.point.mark)),
-        );
+        let path = folder.join(format!("{group}.{PARTIAL}"));
+        let ready = folder.join(format!("{first}.{}.{READY}", head.point.mark));
         let file = File::options()
             .create(true)
             .write(true)

@@ -52,7 +52,8 @@ pub(super) struct Link {
 impl Link {
     /// Waits for a future, unless the work has to end or the time is over.
     pub(super) fn wait<T>(&self, future: impl Future<Output = T>) -> io::Result<T> {
-        let (deadline, mut future) = (Instant::now() + STALL_TIMEOUT, std::pin::pin!(future));
+        let deadline = Instant::now() + STALL_TIMEOUT;
+        let mut future = std::pin::pin!(future);
         while Instant::now() < deadline {
             if let Ok(output) = self
                 .runtime
@@ -71,7 +72,8 @@ impl Link {
 
 /// Returns the channel of the byte at a position, and the number of bytes that it takes from there on.
 fn channel_at(position: u64) -> (usize, usize) {
-    let (step, within) = (position / STEP_BYTES as u64, position % STEP_BYTES as u64);
+    let step = position / STEP_BYTES as u64;
+    let within = position % STEP_BYTES as u64;
     (
         if position < CREDIT_BYTES_FIRST {
             0
@@ -246,7 +248,8 @@ impl Window {
     /// keeps a rate limit too.
     fn grant(&mut self, read_bytes: u64, now: Instant) -> u64 {
         if now - self.since >= self.period {
-            (self.since, self.read_bytes) = (now, [0, self.read_bytes[0], self.read_bytes[1]]);
+            self.since = now;
+            self.read_bytes = [0, self.read_bytes[0], self.read_bytes[1]];
         }
         self.read_bytes[0] += read_bytes;
         let wanted = self
@@ -281,10 +284,8 @@ impl Incoming {
         recv: RecvStream,
     ) -> Self {
         let credit_bytes = Arc::new(AtomicU64::new(CREDIT_BYTES_FIRST));
-        let (channels, window) = (
-            vec![Channel::new(&link, recv, credit_bytes.clone())],
-            Window::new(link.round_trip, Instant::now()),
-        );
+        let channels = vec![Channel::new(&link, recv, credit_bytes.clone())];
+        let window = Window::new(link.round_trip, Instant::now());
         Self {
             link,
             connection,

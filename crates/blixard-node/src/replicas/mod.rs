@@ -126,10 +126,8 @@ impl Replicas {
             recovery: Mutex::default(),
             promised_bytes: Default::default(),
         };
-        let (whole_copies, updates) = (
-            Semaphore::new(WHOLE_COPIES_MAX),
-            Semaphore::new(UPDATES_MAX),
-        );
+        let whole_copies = Semaphore::new(WHOLE_COPIES_MAX);
+        let updates = Semaphore::new(UPDATES_MAX);
         let (locks, receivers, refreshes, failures, sides) = Default::default();
         let inner = Inner {
             me,
@@ -170,10 +168,8 @@ impl Replicas {
             tokio::time::sleep(LOOK_WAIT_MIN).await;
         }
 
-        let (mut applied, mut running) = (
-            self.inner.raft.watch(),
-            BTreeMap::<DiskDuty, TaskGuard>::new(),
-        );
+        let mut applied = self.inner.raft.watch();
+        let mut running = BTreeMap::<DiskDuty, TaskGuard>::new();
         loop {
             applied.notice();
             let duties = self.inner.raft.read(|state| {
@@ -215,7 +211,8 @@ impl Replicas {
                 Ok(Some(report)) => _ = self.report(report).await,
                 Ok(None) => {}
                 Err(error) => {
-                    let (failures, text) = (&self.inner.failures, error.to_string());
+                    let failures = &self.inner.failures;
+                    let text = error.to_string();
                     if failures
                         .lock()
                         .unwrap_or_else(PoisonError::into_inner)
@@ -246,7 +243,8 @@ impl Replicas {
 
     /// Returns true if the cluster has accepted a report.
     async fn report(&self, report: StorageReport) -> bool {
-        let (node, at) = (self.inner.me, clock::now());
+        let node = self.inner.me;
+        let at = clock::now();
         let command = Command {
             request: None,
             at,
@@ -313,7 +311,8 @@ impl Replicas {
 
     /// Takes the locks of the replicas of some disks.
     async fn lock(&self, disks: &[DiskId]) -> Vec<OwnedMutexGuard<()>> {
-        let (mut sorted, mut guards) = (disks.to_vec(), Vec::new());
+        let mut sorted = disks.to_vec();
+        let mut guards = Vec::new();
         sorted.sort();
         for disk in sorted {
             let lock = {
@@ -359,7 +358,8 @@ impl Replicas {
 
     /// Returns the point that this node's replica of a group has.
     async fn own_point(&self, group: &DiskGroup) -> Option<PointInfo> {
-        let (replicas, disks) = (self.clone(), ids_of(group));
+        let replicas = self.clone();
+        let disks = ids_of(group);
         tasks::blocking(move || replicas.inner.files.point_of(&disks))
             .await
             .ok()?

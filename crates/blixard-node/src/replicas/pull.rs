@@ -95,7 +95,8 @@ impl Replicas {
                 continue;
             };
 
-            let (started, delay) = (Instant::now(), Mutex::new(None));
+            let started = Instant::now();
+            let delay = Mutex::new(None);
             let superseded = async {
                 let mut told_at = started;
                 while wanted().is_some_and(|it| {
@@ -308,18 +309,17 @@ impl Replicas {
     ) -> io::Result<T> {
         let locks = self.lock(&ids_of(&wanted.group)).await;
         let (peer, connection) = self.connect(wanted.source).await?;
-        let (cancel, me, root) = (
-            CancellationToken::new(),
-            self.inner.me,
-            self.inner.files.root.clone(),
-        );
+        let cancel = CancellationToken::new();
+        let me = self.inner.me;
+        let root = self.inner.files.root.clone();
         let _cancel_on_drop = cancel.clone().drop_guard();
         let check = move || match cancel.is_cancelled() {
             true => Err(io::Error::other("it was interrupted")),
             false => check_space(me, &root, RESERVE_BYTES),
         };
 
-        let (replicas, wanted) = (self.clone(), wanted.clone());
+        let replicas = self.clone();
+        let wanted = wanted.clone();
         let session = Session {
             link: self.link(peer, Progress::new(check)),
             connection,
@@ -338,7 +338,8 @@ impl Replicas {
         session: &Session,
         compares: bool,
     ) -> io::Result<Option<PointInfo>> {
-        let (files, progress) = (&self.inner.files, &session.link.progress);
+        let files = &self.inner.files;
+        let progress = &session.link.progress;
         let base_of = |disk| self.base_of(&session.link.runtime, disk);
         if files.recover(&ids_of(group), &base_of).is_err() {
             // The group's node answers, so it can replace what a damaged journal had.
@@ -346,7 +347,8 @@ impl Replicas {
             files.recover(&ids_of(group), &base_of)?;
         }
 
-        let (mut held, mut stored) = (BTreeMap::new(), Vec::new());
+        let mut held = BTreeMap::new();
+        let mut stored = Vec::new();
         for disk in &group.disks {
             let mut file = StoredDisk::new(
                 Place::Replicas,

@@ -57,7 +57,8 @@ impl Replicas {
 
     /// Returns the snapshot of a salvage, which moves with the VM's folder.
     async fn saved_point(&self, id: PointId, salvage: &Salvage) -> io::Result<Option<Point>> {
-        let (files, disk) = (&self.inner.files, DiskId::of_vm(salvage.vm));
+        let files = &self.inner.files;
+        let disk = DiskId::of_vm(salvage.vm);
         let own = files.root.join(disk.to_string());
         // The folder may move in either direction between two looks.
         let folders = [own.clone(), files.folder(Place::Replicas, disk), own];
@@ -80,7 +81,8 @@ impl Replicas {
             );
         }
 
-        let (replicas, vm) = (self.clone(), salvage.vm);
+        let replicas = self.clone();
+        let vm = salvage.vm;
         let look = move || {
             let files = &replicas.inner.files;
             let found = files
@@ -133,7 +135,8 @@ impl Replicas {
             }
         }
 
-        let (replicas, disks) = (self.clone(), self.disks_left(&salvage));
+        let replicas = self.clone();
+        let disks = self.disks_left(&salvage);
         // The VM's own folder goes last, because it shows that work is left.
         let order = disks.clone().into_iter().rev();
         let own_point = self.point_of_old_disks(id, &salvage);
@@ -179,16 +182,14 @@ impl Replicas {
     }
 
     async fn save(&self, id: PointId, salvage: &Salvage, at: UnixMs) -> io::Result<Point> {
-        let (
-            Inner {
-                raft,
-                me,
-                agent,
-                files,
-                ..
-            },
-            disks,
-        ) = (&*self.inner, self.disks_left(salvage));
+        let Inner {
+            raft,
+            me,
+            agent,
+            files,
+            ..
+        } = &*self.inner;
+        let disks = self.disks_left(salvage);
         let subject = raft.read(|state| {
             let vm = state.vms.get(&salvage.vm)?;
             let mut subject = Subject::of(state, vm)?;
@@ -218,16 +219,12 @@ impl Replicas {
             .map(|(id, it)| Volume::new(id.to_string(), it.serial.as_str(), 0))
             .collect();
 
-        let (cancel, me, root, driver) = (
-            CancellationToken::new(),
-            *me,
-            files.root.clone(),
-            files.driver.clone(),
-        );
-        let (_cancel_on_drop, store) = (
-            cancel.clone().drop_guard(),
-            VmStore::of_snapshots(&root.join(&launch.vm)),
-        );
+        let cancel = CancellationToken::new();
+        let me = *me;
+        let root = files.root.clone();
+        let driver = files.driver.clone();
+        let _cancel_on_drop = cancel.clone().drop_guard();
+        let store = VmStore::of_snapshots(&root.join(&launch.vm));
         let progress = Progress::new(move || match cancel.is_cancelled() {
             true => Err(io::Error::other("it was interrupted")),
             false => check_space(me, &root, RESERVE_BYTES),

@@ -63,7 +63,8 @@ impl Receiver {
 
     /// Returns the time for which the replica has lacked writes, if its point is known.
     fn age_ms(&mut self, version: Option<BlobHash>) -> Option<u64> {
-        let (point, now) = (self.news.point?, clock::now());
+        let point = self.news.point?;
+        let now = clock::now();
         let current_at = if point.is_current(version) {
             now
         } else {
@@ -117,14 +118,13 @@ impl Replicas {
     }
 
     pub(super) async fn serve(self, connection: Connection) {
-        let (peer, mut requests) = (
-            EndpointId(*connection.remote_id().as_bytes()),
-            JoinSet::new(),
-        );
+        let peer = EndpointId(*connection.remote_id().as_bytes());
+        let mut requests = JoinSet::new();
         let channels = Channels::default();
         while let Ok((send, recv)) = connection.accept_bi().await {
             while requests.try_join_next().is_some() {}
-            let (replicas, channels) = (self.clone(), channels.clone());
+            let replicas = self.clone();
+            let channels = channels.clone();
             requests.spawn(async move {
                 if let Err(error) = replicas.answer(peer, send, recv, channels).await {
                     tracing::debug!(peer = %peer.short(), %error, "a request for a replica has failed");
@@ -232,12 +232,10 @@ impl Replicas {
 
     /// Returns the folder with the snapshots of a VM, for one of its replicas, or for its node after a failover from here.
     fn folder_for(&self, vm: VmId, node: NodeId) -> io::Result<PathBuf> {
-        let (
-            Inner {
-                raft, me, files, ..
-            },
-            id,
-        ) = (&*self.inner, DiskId::of_vm(vm));
+        let Inner {
+            raft, me, files, ..
+        } = &*self.inner;
+        let id = DiskId::of_vm(vm);
         raft.read(|state| {
             let has_vm = state
                 .vms
@@ -261,7 +259,8 @@ impl Replicas {
 
     /// Waits until the whole replicas of a VM on nodes that answer have a point from after this call.
     pub(crate) async fn refresh(&self, vm: VmId) {
-        let (group, asked_at) = (DiskId::of_vm(vm), clock::now());
+        let group = DiskId::of_vm(vm);
+        let asked_at = clock::now();
         let nodes = self
             .inner
             .raft
@@ -338,7 +337,8 @@ impl Replicas {
             .await
             .map_err(wire::lost)?;
 
-        let (planned, replicas) = (planned?, self.clone());
+        let planned = planned?;
+        let replicas = self.clone();
         let progress = self.interruption(&planned);
         self.with_receiver(id, node, |receiver| {
             receiver.progress = Some(progress.clone())
@@ -379,7 +379,8 @@ impl Replicas {
                     group.name
                 )));
             }
-            let (version, login) = (state.version_at_rest(&group), login_of(state, &group));
+            let version = state.version_at_rest(&group);
+            let login = login_of(state, &group);
             Ok((
                 group,
                 PointInfo {
@@ -409,16 +410,13 @@ impl Replicas {
                 .retain(|volume| disks.iter().any(|disk| disk.to_string() == volume.id));
         }
 
-        let (mut tracking, mut hashes) = (
-            Tracking::new(replica_receiver(node), mark.to_string()),
-            BTreeMap::new(),
-        );
-        (tracking.is_replica, tracking.receivers) = (true, receivers);
+        let mut tracking = Tracking::new(replica_receiver(node), mark.to_string());
+        let mut hashes = BTreeMap::new();
+        tracking.is_replica = true;
+        tracking.receivers = receivers;
         for disk in &group.disks {
-            let (serial, held) = (
-                disk.serial.as_ref().map(ToString::to_string),
-                held.remove(&disk.id).unwrap_or_default(),
-            );
+            let serial = disk.serial.as_ref().map(ToString::to_string);
+            let held = held.remove(&disk.id).unwrap_or_default();
             let own: BTreeMap<u64, ChunkHash> = held.hashes.into_iter().flatten().collect();
             tracking
                 .since
@@ -439,8 +437,9 @@ impl Replicas {
 
     /// Returns the progress of a point. It ends the point when other work needs disks that no guest has open.
     fn interruption(&self, planned: &Planned) -> Progress {
-        let (replicas, group, version) =
-            (self.clone(), planned.group.clone(), planned.info.version);
+        let replicas = self.clone();
+        let group = planned.group.clone();
+        let version = planned.info.version;
         Progress::new(move || {
             let inner = &replicas.inner;
             let has_changed = || {
@@ -474,7 +473,8 @@ impl Replicas {
             tracking,
             hashes,
         } = planned;
-        let (mut known, mut is_cut) = (None, false);
+        let mut known = None;
+        let mut is_cut = false;
         let mut sink = |piece: Piece| {
             progress.count(&piece)?;
             let is_known = |chunk: &u64, content: &[u8]| {
@@ -530,7 +530,8 @@ impl Replicas {
     /// Returns what this node knows of the replicas of a group.
     pub(super) async fn status(&self, id: DiskId) -> Status {
         let found = self.inner.raft.read(|state| {
-            let (group, needed) = (state.disk_group(id)?, state.group_for_failover(id)?);
+            let group = state.disk_group(id)?;
+            let needed = state.group_for_failover(id)?;
             Some((
                 state.version_at_rest(&group),
                 state.replicas_of(&group),
@@ -556,7 +557,8 @@ impl Replicas {
         for (node, state) in replicas {
             let mut view = ReplicaView::new(node, state);
             let (point, snapshots) = self.with_receiver(id, node, |receiver| {
-                (view.age_ms, view.delay) = (receiver.age_ms(version), receiver.news.delay.clone());
+                view.age_ms = receiver.age_ms(version);
+                view.delay = receiver.news.delay.clone();
                 (view.bytes_done, view.bytes_total) =
                     receiver.progress.as_ref().map_or((0, 0), Progress::bytes);
                 (receiver.news.point, receiver.news.snapshots.clone())
@@ -568,8 +570,8 @@ impl Replicas {
             view.bytes_at_risk = match point {
                 Some(point) if point.is_current(version) => Some(0),
                 Some(point) => {
-                    let (driver, receiver) =
-                        (self.inner.files.driver.clone(), replica_receiver(node));
+                    let driver = self.inner.files.driver.clone();
+                    let receiver = replica_receiver(node);
                     let count = move || {
                         driver.changed_bytes(&id.to_string(), &receiver, &point.mark.to_string())
                     };

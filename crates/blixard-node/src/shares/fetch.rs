@@ -155,7 +155,8 @@ pub(super) async fn fetch_over(
         }
         None => PathBuf::from(shown(&listing.name)),
     };
-    let (hash, copy) = (ticket.listing.hash, listing.clone());
+    let hash = ticket.listing.hash;
+    let copy = listing.clone();
     let opening = tasks::blocking(move || Staging::open(copy, hash, &target, is_replacing));
     let mut staging = opening.await.map_err(anyhow::Error::from)??;
     let found_bytes = staging.done_bytes();

@@ -203,7 +203,8 @@ impl Staging {
         let mut left = self.done_bytes;
         for piece in &self.pieces {
             let file = reopen(&piece.path)?;
-            let (mut at, end) = (0, left.min(piece.end - piece.begin));
+            let mut at = 0;
+            let end = left.min(piece.end - piece.begin);
             while at < end {
                 let length = READ_BYTES.min(usize::try_from(end - at).unwrap_or(READ_BYTES));
                 file.read_exact_at(&mut buffer[..length], at)

@@ -207,11 +207,9 @@ impl Transfers {
         images: Images,
         metrics: Arc<Metrics>,
     ) -> anyhow::Result<Self> {
-        let (counted, limits, settings_file) = (
-            metrics.clone(),
-            images.limits().clone(),
-            KeptFile::open(file, &FILE_KIND)?,
-        );
+        let counted = metrics.clone();
+        let limits = images.limits().clone();
+        let settings_file = KeptFile::open(file, &FILE_KIND)?;
         let settings: TransferSettings = settings_file.read();
         limits.set(None, settings.limits);
         settings

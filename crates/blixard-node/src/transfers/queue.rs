@@ -229,7 +229,8 @@ impl Queue {
     /// Cancels an operator's request for an image, which may not be in the queue.
     pub(super) fn cancel_request(&mut self, image: ImageId) -> Cancelled {
         if let Some(transfer) = self.transfers.get_mut(&image) {
-            (transfer.is_requested, transfer.deadline) = (false, None);
+            transfer.is_requested = false;
+            transfer.deadline = None;
             if let Some(priority) = transfer.wanted {
                 return Cancelled::Wanted(priority);
             }
@@ -419,13 +420,12 @@ impl Queue {
         next.meter = Meter::default();
         next.progress.send_modify(|progress| {
             progress.bytes_sparse = progress.bytes_sparse.saturating_sub(progress.bytes_zero);
-            (
-                progress.bytes_received,
-                progress.bytes_reused,
-                progress.bytes_zero,
-            ) = (0, 0, 0);
+            progress.bytes_received = 0;
+            progress.bytes_reused = 0;
+            progress.bytes_zero = 0;
         });
-        let (manifest, sources) = (next.manifest.clone(), next.sources.subscribe());
+        let manifest = next.manifest.clone();
+        let sources = next.sources.subscribe();
         Some((
             attempt,
             FetchRequest {

@@ -310,7 +310,9 @@ async fn failures_have_the_class_that_explains_them_best() {
     )]);
     strict.transport.access().set_members([honest.id()]);
     let unreachable = whole(SecretKey::generate().id());
-    let (lying, strict, lacking) = (whole(lying.id()), whole(strict.id()), whole(empty.id()));
+    let lying = whole(lying.id());
+    let strict = whole(strict.id());
+    let lacking = whole(empty.id());
     let fetching = Holder {
         is_whole: false,
         ..lacking
@@ -404,11 +406,10 @@ async fn a_damaged_copy_is_replaced() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_preempted_transfer_keeps_its_content() {
     let [source, target] = members().await;
-    let (large, small) = (random(3, 12 * MIB), random(4, MIB));
-    let (copy, urgent) = (
-        source.import_disk(&large).await,
-        source.import_disk(&small).await,
-    );
+    let large = random(3, 12 * MIB);
+    let small = random(4, MIB);
+    let copy = source.import_disk(&large).await;
+    let urgent = source.import_disk(&small).await;
     let limit = |bytes_per_s| Rates {
         up_bytes_per_s: bytes_per_s,
         ..Rates::default()

@@ -108,10 +108,8 @@ async fn the_audit_trail_has_every_write_on_every_node() {
         (Some("olga"), AuditOperation::DeleteVm, true)
     );
 
-    let (here, there) = (
-        admin.audit(1000).await.unwrap(),
-        operator.audit(1000).await.unwrap(),
-    );
+    let here = admin.audit(1000).await.unwrap();
+    let there = operator.audit(1000).await.unwrap();
     assert_eq!(here, there);
     let numbers: Vec<u64> = here.iter().map(|entry| entry.number).collect();
     assert_eq!(numbers, (1..=here.len() as u64).collect::<Vec<_>>());

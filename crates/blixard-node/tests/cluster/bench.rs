@@ -341,7 +341,8 @@ impl Host {
     /// Ends all tasks of the node at once, without a transfer, a flush or a message. Returns the configuration of a
     /// host that starts with the disk's content at that moment, at another address.
     pub(crate) async fn kill(mut self) -> NodeConfig {
-        let (runtime, mut config) = (self.runtime.take().unwrap(), self.config.clone());
+        let runtime = self.runtime.take().unwrap();
+        let mut config = self.config.clone();
         let (done, ended) = tokio::sync::oneshot::channel();
         // A runtime must not be shut down within another one.
         std::thread::spawn(move || {

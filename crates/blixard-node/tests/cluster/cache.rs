@@ -218,7 +218,7 @@ async fn a_damaged_copy_is_replaced_if_another_copy_exists() {
         VerifiedState::Sound
     );
 
-    let (bench, image) = (Bench::new(), image);
+    let bench = Bench::new();
     let (_, _node, client) = bench.one(&[("cache.max", "14MiB")]).await;
     import(&client, "big", content.clone()).await;
     let path = blob_of(&bench, 1);

@@ -51,13 +51,12 @@ async fn pull(client: &Client, image: &str, asked: &PullImage) -> PullView {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_published_image_can_be_pulled_from_any_holder() {
-    let (theirs, ours) = (Bench::new(), Bench::new());
+    let theirs = Bench::new();
+    let ours = Bench::new();
     let (_, mut nodes, first) = theirs.three().await;
     let (_, _node, client) = ours.one(&[]).await;
-    let (tiny, hidden) = (
-        import(&first, "tiny", kernel(1, 3 << 20)).await,
-        import(&first, "hidden", kernel(2, 4096)).await,
-    );
+    let tiny = import(&first, "tiny", kernel(1, 3 << 20)).await;
+    let hidden = import(&first, "hidden", kernel(2, 4096)).await;
     let note = PublishImage {
         note: Some("of May".to_owned()),
     };
@@ -196,7 +195,8 @@ async fn a_published_image_can_be_pulled_from_any_holder() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pull_survives_restarts_and_can_be_cancelled() {
-    let (theirs, ours) = (Bench::new(), Bench::new());
+    let theirs = Bench::new();
+    let ours = Bench::new();
     let (their_config, their_node, first) = theirs.one(&[]).await;
     let (config, node, client) = ours.one(&[]).await;
     let tiny = import(&first, "tiny", kernel(1, 1 << 20)).await;
@@ -373,10 +373,8 @@ async fn sent_to_unknown_client(node: &Node, secret: [u8; 32], blob: BlobHash) -
 async fn a_catalog_ticket_gives_access_only_to_published_images() {
     let bench = Bench::new();
     let (_, node, client) = bench.one(&[]).await;
-    let (tiny, hidden) = (
-        import(&client, "tiny", kernel(1, 1 << 20)).await,
-        import(&client, "hidden", kernel(2, 1 << 20)).await,
-    );
+    let tiny = import(&client, "tiny", kernel(1, 1 << 20)).await;
+    let hidden = import(&client, "hidden", kernel(2, 1 << 20)).await;
     client
         .publish_image(&tiny.name, &PublishImage { note: None })
         .await
@@ -447,7 +445,8 @@ async fn a_catalog_ticket_gives_access_only_to_published_images() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_image_can_be_pulled_right_after_its_catalog_was_followed() {
-    let (theirs, ours) = (Bench::new(), Bench::new());
+    let theirs = Bench::new();
+    let ours = Bench::new();
     let (_, _their_node, publisher) = theirs.one(&[]).await;
     let (_, _our_node, client) = ours.one(&[]).await;
     let tiny = import(&publisher, "tiny", kernel(1, 4096)).await;

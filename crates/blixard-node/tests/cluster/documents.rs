@@ -196,7 +196,8 @@ async fn a_vm_gets_current_values_and_reports_later_changes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_joined_document_needs_no_leader_and_survives_restarts() {
-    let (theirs, ours) = (Bench::new(), Bench::new());
+    let theirs = Bench::new();
+    let ours = Bench::new();
     let (_, mut nodes, first) = theirs.three().await;
     let (config_of_ours, node, client) = ours.one(&[]).await;
     set(&first, "app.conf", "one").await;

@@ -96,7 +96,8 @@ async fn abuse_http(connection: &Connection, path: &str) {
     let request = |method: &str, rest: &str| {
         format!("{method} {path} HTTP/1.1\r\nhost: x\r\n{rest}").into_bytes()
     };
-    let (slow, endless) = (SLOW_INTERVAL, Duration::ZERO);
+    let slow = SLOW_INTERVAL;
+    let endless = Duration::ZERO;
     let slow_head = send_until_cut(
         connection.clone(),
         request("GET", "x-slow: "),
@@ -219,7 +220,8 @@ async fn malformed_and_endless_messages_of_members_are_cut_off() {
     let peer = connect(&member, &nodes[0], Protocol::Peer).await;
 
     let frame = |kind: u8, length: u32| [&[kind][..], &length.to_le_bytes()].concat();
-    let (slow, endless) = (SLOW_INTERVAL, Duration::ZERO);
+    let slow = SLOW_INTERVAL;
+    let endless = Duration::ZERO;
     let abusive = async {
         tokio::join!(
             send_until_cut(raft.clone(), frame(1, 1000), vec![0], slow),

@@ -273,7 +273,8 @@ async fn a_data_directory_belongs_to_one_node_of_one_cluster() {
 async fn a_joining_node_waits_for_its_peer_and_never_creates_a_cluster() {
     let bench = Bench::new();
     let first = bench.config(1, &[]);
-    let (absent, peer) = (format!("127.0.0.1:{}", free_port()), first.bind.to_string());
+    let absent = format!("127.0.0.1:{}", free_port());
+    let peer = first.bind.to_string();
     let joiner = bench.config(2, &[("peers", &format!("{absent},{peer}"))]);
     let starting = tokio::spawn(Node::start(joiner.clone(), bench.user("user")));
     until("the joining node to report that it waits", async || {
@@ -580,7 +581,8 @@ async fn a_node_that_was_removed_while_down_kills_its_guests() {
 async fn a_connection_attempt_continues_after_its_caller_times_out() {
     let bench = Bench::new();
     let (_, node, _) = bench.one(&[]).await;
-    let (unknown_endpoint, peer) = (unknown_endpoint(&node).await, address(&node).endpoint);
+    let unknown_endpoint = unknown_endpoint(&node).await;
+    let peer = address(&node).endpoint;
     // A timeout of zero never suffices to connect, so an attempt must continue after its caller has given up. An append
     // over a slow link has the same problem, because it waits less than a heartbeat.
     until("a connection", async || {

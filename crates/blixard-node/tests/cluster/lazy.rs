@@ -161,7 +161,9 @@ fn blob(data_dir: &Path, hash: &str) -> Option<Vec<u8>> {
 async fn ranges_that_a_boot_read_on_one_node_are_fetched_first_on_another() {
     const MIB: usize = 1 << 20;
     // The read block is far behind the start. An earlier block is never read.
-    let (read_at, unread_at, bytes) = (10 * MIB, 8 * MIB, 256 << 10);
+    let read_at = 10 * MIB;
+    let unread_at = 8 * MIB;
+    let bytes = 256 << 10;
     let bench = Bench::new();
     let (configs, _nodes, client) = bench.cluster(3, &[("cluster.copies", "1")], 3).await;
     let image = import_disk(&client, "big").await;
@@ -218,7 +220,8 @@ async fn ranges_that_a_boot_read_on_one_node_are_fetched_first_on_another() {
         let Some(file) = blob(&configs[2].data_dir, &hash) else {
             return false;
         };
-        let (is_first, is_rest) = (is_there(&file, read_at), is_there(&file, unread_at));
+        let is_first = is_there(&file, read_at);
+        let is_rest = is_there(&file, unread_at);
         assert!(is_first || !is_rest, "other ranges were fetched first");
         is_first && !is_rest
     })

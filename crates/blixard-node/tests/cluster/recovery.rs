@@ -52,10 +52,8 @@ async fn a_cluster_recovers_with_one_of_three_nodes_and_refuses_the_others() {
     let bench = Bench::new();
     let configs = bench.configs(3, &[]);
     let first = bench.start(&configs[0]).await;
-    let (second, third) = (
-        Host::start(&bench, &configs[1]).await,
-        Host::start(&bench, &configs[2]).await,
-    );
+    let second = Host::start(&bench, &configs[1]).await;
+    let third = Host::start(&bench, &configs[2]).await;
     let client = bench.client(&first).await;
     until("three voters", async || voters(&client).await == Some(3)).await;
     import(&client, "tiny", kernel(1, 2048)).await;

@@ -79,8 +79,10 @@ async fn a_repeated_request_has_one_effect_and_one_answer() {
     let (_, nodes, client) = bench.cluster(2, &[], 1).await;
     import(&client, "base", kernel(1, 4096)).await;
     let (_transport, connections) = connections(&bench, &nodes).await;
-    let (here, there) = (&connections[0], &connections[1]);
-    let (web, create) = (created("web"), "POST /v1/vms");
+    let here = &connections[0];
+    let there = &connections[1];
+    let web = created("web");
+    let create = "POST /v1/vms";
     let first = viewed(&done(here, &id(1), create, &web).await);
     // The retry goes to another node, as after a failure of the first one.
     let again = viewed(&done(there, &id(1), create, &web).await);
@@ -168,7 +170,8 @@ async fn reusing_a_request_id_for_another_request_is_rejected() {
     let (_, nodes, client) = bench.cluster(2, &[], 1).await;
     import(&client, "base", kernel(1, 4096)).await;
     let (_transport, connections) = connections(&bench, &nodes).await;
-    let (here, there) = (&connections[0], &connections[1]);
+    let here = &connections[0];
+    let there = &connections[1];
     for (byte, name) in [(1, "web"), (2, "db")] {
         done(here, &id(byte), "POST /v1/vms", &created(name)).await;
     }
@@ -322,11 +325,9 @@ async fn a_client_with_an_earlier_list_of_vms_gets_only_its_changes() {
             .unwrap()
             .id
     };
-    let (kept, changed, deleted) = (
-        create("kept").await,
-        create("changed").await,
-        create("deleted").await,
-    );
+    let kept = create("kept").await;
+    let changed = create("changed").await;
+    let deleted = create("deleted").await;
     let (_transport, connections) = connections(&bench, &nodes).await;
     let changes = async |since: &str| {
         let answer = done(
@@ -375,7 +376,8 @@ async fn a_client_with_an_earlier_list_of_vms_gets_only_its_changes() {
 async fn a_node_on_the_same_host_reads_an_offered_file() {
     let bench = Bench::new();
     let (_, _nodes, client) = bench.cluster(1, &[], 1).await;
-    let (path, content) = (bench.path("kernel"), kernel(1, 3 << 20));
+    let path = bench.path("kernel");
+    let content = kernel(1, 3 << 20);
     std::fs::write(&path, &content).unwrap();
     let blob = client
         .offer_file(&std::fs::File::open(path).unwrap(), drop)

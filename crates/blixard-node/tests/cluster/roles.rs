@@ -406,7 +406,8 @@ async fn roles_apply_to_forwarded_requests() {
         .grant_client(operator, &grant(Operator, "olga"))
         .await
         .unwrap();
-    let (operator, unknown) = (operator.to_string(), EndpointId([7; 32]).to_string());
+    let operator = operator.to_string();
+    let unknown = EndpointId([7; 32]).to_string();
     for (path, client, is_forbidden) in [
         (format!("/vms/{}/console", web.id), &id, true),
         (format!("/vms/{}/tunnel?port=22", web.id), &id, true),

@@ -542,11 +542,9 @@ async fn a_restarted_node_adopts_its_running_vms() {
         client.create_vm(&request).await.unwrap();
         until_phase(&client, text, "running").await
     };
-    let (steady, fallen, unwanted) = (
-        create("steady").await,
-        create("fallen").await,
-        create("unwanted").await,
-    );
+    let steady = create("steady").await;
+    let fallen = create("fallen").await;
+    let unwanted = create("unwanted").await;
     nodes.pop().unwrap().shutdown().await;
     // The node finds these changes when it returns.
     bench.end_run(2, &fallen, ExitReason::GuardDied);
@@ -596,7 +594,8 @@ async fn a_vm_can_move_right_after_it_has_got_the_first_rule_of_its_cluster() {
     client.create_vm(&vm("web", "tiny")).await.unwrap();
     let from = until_phase(&client, "web", "running").await.node;
     let mut request = Migrate::default();
-    (request.is_cold, request.dry_run) = (true, true);
+    request.is_cold = true;
+    request.dry_run = true;
 
     let mut definition = client.definition(&name("web")).await.unwrap().definition;
     definition.card_mut().isolate = true;

@@ -77,10 +77,8 @@ async fn snapshot_and_log_give_the_digest_of_the_release() -> Result<()> {
 
 async fn check_digest(release: &str) -> Result<()> {
     let dir = unpack(release)?;
-    let (files, status) = (
-        dir.path().join("node/raft"),
-        listed(dir.path(), "cluster status")?,
-    );
+    let files = dir.path().join("node/raft");
+    let status = listed(dir.path(), "cluster status")?;
     blixard_consensus::prepare(&files, true)?;
     let config = RaftConfig::default();
     let raft = Raft::start(

@@ -22,7 +22,8 @@ impl BaseDelay {
         let delay = now_ms.wrapping_sub(sent_ms);
         let (since_ms, shortest) = self.periods.get_or_insert((now_ms, [delay; 2]));
         if now_ms.wrapping_sub(*since_ms) > BASE_PERIOD_MS {
-            (*since_ms, *shortest) = (now_ms, [delay, shortest[0]]);
+            *since_ms = now_ms;
+            *shortest = [delay, shortest[0]];
         }
         let excess = shortest.map(|base| delay.wrapping_sub(base).cast_signed());
         if excess[0] < 0 {
@@ -70,7 +71,8 @@ mod tests {
 
     /// Returns the times of the drops among packets that arrive every 10 ms, from a node whose clock is about to wrap.
     fn drops(round_trip_ms: u64, delay_ms: impl Fn(u32) -> u32) -> Vec<u32> {
-        let (mut base, mut dropper) = (BaseDelay::default(), Dropper::default());
+        let mut base = BaseDelay::default();
+        let mut dropper = Dropper::default();
         let is_dropped = |now: &u32| {
             let lateness =
                 base.lateness_ms(now.wrapping_sub(delay_ms(*now)).wrapping_sub(300), *now);

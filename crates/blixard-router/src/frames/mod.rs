@@ -61,7 +61,8 @@ impl Frame {
         &mut self,
         stream: &mut BufReader<impl AsyncRead + Unpin>,
     ) -> io::Result<u32> {
-        let (length, sent_ms) = (stream.read_u32().await? as usize, stream.read_u32().await?);
+        let length = stream.read_u32().await? as usize;
+        let sent_ms = stream.read_u32().await?;
         if !(VIRTIO_HEADER_BYTES..=BODY_BYTES_MAX).contains(&length) {
             return Err(io::ErrorKind::InvalidData.into());
         }
@@ -95,7 +96,8 @@ impl Frame {
 ///
 /// While the stream is full, the device's own queue drops packets.
 pub async fn carry(device: &AsyncFd<OwnedFd>, stream: impl AsyncRead + AsyncWrite) -> io::Error {
-    let ((reader, mut writer), clock) = (tokio::io::split(stream), Clock::start());
+    let (reader, mut writer) = tokio::io::split(stream);
+    let clock = Clock::start();
     let send = async {
         let mut frame = Frame::default();
         loop {
@@ -104,13 +106,13 @@ pub async fn carry(device: &AsyncFd<OwnedFd>, stream: impl AsyncRead + AsyncWrit
         }
     };
     let receive = async {
-        let (mut reader, mut frame) = (
-            BufReader::with_capacity(BATCH_BYTES, reader),
-            Frame::default(),
-        );
-        let (mut base, mut dropper) = (BaseDelay::default(), Dropper::default());
+        let mut reader = BufReader::with_capacity(BATCH_BYTES, reader);
+        let mut frame = Frame::default();
+        let mut base = BaseDelay::default();
+        let mut dropper = Dropper::default();
         loop {
-            let (sent_ms, now_ms) = (frame.read_stream(&mut reader).await?, clock.now_ms());
+            let sent_ms = frame.read_stream(&mut reader).await?;
+            let now_ms = clock.now_ms();
             if !dropper.drops(base.lateness_ms(sent_ms, now_ms), now_ms, Duration::default) {
                 // The kernel refuses a malformed packet, which is then lost.
                 let _ = frame.write_device(device);

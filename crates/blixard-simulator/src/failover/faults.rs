@@ -101,8 +101,10 @@ async fn pause(world: &World, number: u64, time: Duration) {
 }
 
 async fn harsh(world: &Arc<World>, number: u64) {
-    let (kind, time_ms) = (world.rng.between(0, 11), world.rng.between(2_500, 9_000));
-    let (time, until_ms) = (Duration::from_millis(time_ms), true_ms() + time_ms);
+    let kind = world.rng.between(0, 11);
+    let time_ms = world.rng.between(2_500, 9_000);
+    let time = Duration::from_millis(time_ms);
+    let until_ms = true_ms() + time_ms;
     world.with_oracle(|oracle| {
         oracle.note(&format!("fault {kind} on host {number} for {time_ms} ms"))
     });

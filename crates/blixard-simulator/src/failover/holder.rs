@@ -51,10 +51,8 @@ impl Host {
                 .raft_of(*number)
                 .is_some_and(|(raft, _)| raft.view().is_leader())
         };
-        let (leader, node) = (
-            self.world.numbers().into_iter().find(leads)?,
-            id(self.number),
-        );
+        let leader = self.world.numbers().into_iter().find(leads)?;
+        let node = id(self.number);
         let read = move |raft: Raft| async move {
             raft.read(|state| state.availability.leases.get(&node).copied())
         };
@@ -103,7 +101,8 @@ impl LeaseHost for Host {
             {
                 wanted.length_ms = LONG_LEASE_MS;
             }
-            let (asked_ms, length_ms) = (self.now_ms(), self.request(wanted).await?);
+            let asked_ms = self.now_ms();
+            let length_ms = self.request(wanted).await?;
             if let Some(time) = self
                 .world
                 .with_fleet(|fleet| fleet.host(self.number).stall_after_grant.take())
@@ -164,7 +163,8 @@ pub(super) async fn fence_at_once(world: Arc<World>, raft: Raft, number: u64) {
         }
         for (node, lease) in raft.read(|state| state.availability.leases.clone()) {
             if !world.network.deliver(node.0, number).await {
-                let (epoch, length_ms) = (lease.epoch, lease.length_ms);
+                let epoch = lease.epoch;
+                let length_ms = lease.length_ms;
                 propose_once(
                     &raft,
                     Change::Availability(AvailabilityChange::SetHolder {

@@ -127,11 +127,10 @@ fn definition(world: &World, number: u8) -> VmDefinition {
     // The VMs of a lost node do not always fit on the others.
     definition.memory = Mebibytes(world.rng.between(1, 3) * 512);
     definition.set_disk_size(Mebibytes(1024));
-    (definition.restart, definition.ha) = (RestartPolicy::Always, number < VMS);
-    (definition.replicas, definition.priority) = (
-        u8::from(world.rng.percent(40)) + 1,
-        (number % 3).cast_signed(),
-    );
+    definition.restart = RestartPolicy::Always;
+    definition.ha = number < VMS;
+    definition.replicas = u8::from(world.rng.percent(40)) + 1;
+    definition.priority = (number % 3).cast_signed();
     definition
 }
 

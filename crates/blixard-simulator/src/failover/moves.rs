@@ -38,14 +38,10 @@ pub(super) fn are_wanted(world: &World) -> bool {
 pub(super) async fn request(world: Arc<World>, vms: u8) {
     while !world.faults_ended() {
         SimRuntime::sleep(world.rng.millis(200, 2_500)).await;
-        let (vm, node) = (
-            super::vm_id(world.rng.between(1, vms.into()) as u8),
-            any_node(&world),
-        );
-        let (new_id, is_live) = (
-            PointId(world.rng.between(0, u64::MAX - 1).to_be_bytes()),
-            world.rng.percent(80),
-        );
+        let vm = super::vm_id(world.rng.between(1, vms.into()) as u8);
+        let node = any_node(&world);
+        let new_id = PointId(world.rng.between(0, u64::MAX - 1).to_be_bytes());
+        let is_live = world.rng.percent(80);
         let plan = |state: &State| match state.moves.active.get(&vm) {
             Some(active) => Some(MoveChange::Step(
                 vm,
@@ -90,7 +86,9 @@ struct Side<'a> {
 
 fn release(guard: &mut Guard) {
     guard.enforcer.end_hold();
-    (guard.held_for, guard.is_arriving, guard.look_ms) = (None, false, Some(0));
+    guard.held_for = None;
+    guard.is_arriving = false;
+    guard.look_ms = Some(0);
 }
 
 impl Side<'_> {
@@ -194,14 +192,12 @@ impl Side<'_> {
 
     /// Takes the next step of a move to this node.
     async fn arrive(&self, vm: VmId, migration: Migration) -> Option<()> {
-        let (disk, worker) = (
-            DiskId::of_vm(vm),
-            Worker {
-                world: self.world,
-                raft: self.raft,
-                number: self.number,
-            },
-        );
+        let disk = DiskId::of_vm(vm);
+        let worker = Worker {
+            world: self.world,
+            raft: self.raft,
+            number: self.number,
+        };
         let report = |report| {
             propose_once(
                 self.raft,
@@ -277,7 +273,8 @@ impl Side<'_> {
         }) {
             return Some(());
         }
-        let (world, from) = (self.world.clone(), migration.from);
+        let world = self.world.clone();
+        let from = migration.from;
         let hold = move |raft: Raft| async move {
             raft.read(|state| {
                 state
@@ -293,7 +290,8 @@ impl Side<'_> {
                     .iter_mut()
                     .find(|it| it.is_of(from.node.0, vm) && !is_stopped)?;
                 guard.enforcer.hold();
-                (guard.held_for, guard.executes) = (Some(migration.id), false);
+                guard.held_for = Some(migration.id);
+                guard.executes = false;
                 Some((
                     guard.guest.number,
                     fleet.oracle.steps_of(guard.guest.number),

@@ -105,15 +105,13 @@ impl Worker<'_> {
 
     /// Gets a point. Returns the report that the state still lacks.
     pub(super) async fn replicate(&self, disk: DiskId) -> Option<StorageReport> {
-        let (
-            &Self {
-                world,
-                raft,
-                number,
-            },
-            vm,
-            asked_at,
-        ) = (self, VmId(disk.0), Some(wall_clock()));
+        let &Self {
+            world,
+            raft,
+            number,
+        } = self;
+        let vm = VmId(disk.0);
+        let asked_at = Some(wall_clock());
         let source = raft.read(|state| state.disk_group(disk)?.node)?;
         let ask = world.ask(number, source.0, |raft| async move { raft });
         let there = within(ANSWER_TIMEOUT, ask).await.ok()?;
@@ -126,7 +124,8 @@ impl Worker<'_> {
 
         let has_lost_point = with_copy(world, number, vm, |copy| {
             let has_lost_point = copy.written < copy.confirmed;
-            (copy.flushed, copy.written) = (copy.written, copy.written.max(asked_at));
+            copy.flushed = copy.written;
+            copy.written = copy.written.max(asked_at);
             has_lost_point
         });
         if has_lost_point {
@@ -157,10 +156,8 @@ impl Worker<'_> {
     }
 
     pub(super) fn promote(&self, state: &State, disk: DiskId) -> Option<StorageReport> {
-        let (vm, promotion) = (
-            state.vms.get(&VmId(disk.0))?,
-            state.storage.promotions.get(&disk)?,
-        );
+        let vm = state.vms.get(&VmId(disk.0))?;
+        let promotion = state.storage.promotions.get(&disk)?;
         if !has_disk(self.world, state, vm.id) {
             self.remove_old_disk(vm.id, vm.epoch - 1).then_some(())?;
             let copy = self
@@ -215,7 +212,8 @@ impl Worker<'_> {
     }
 
     fn delete(&self, state: &State, disk: DiskId) -> Option<StorageReport> {
-        let (order, vm) = (state.replica(disk, id(self.number))?, VmId(disk.0));
+        let order = state.replica(disk, id(self.number))?;
+        let vm = VmId(disk.0);
         self.world
             .with_fleet(|fleet| fleet.host(self.number).replicas.remove(&vm));
         if state

@@ -41,7 +41,8 @@ impl Oracle {
         if index <= self.index {
             return;
         }
-        let (leases, protections) = (&state.availability.leases, &state.availability.protections);
+        let leases = &state.availability.leases;
+        let protections = &state.availability.protections;
         let place = |vm: &VmId| {
             state.vms[vm]
                 .placement
@@ -66,7 +67,8 @@ impl Oracle {
     }
 
     pub(crate) fn executes(&mut self, guest: Guest, is_gentle: bool) -> Result<(), String> {
-        let (vm, host) = (guest.vm.short(), guest.host);
+        let vm = guest.vm.short();
+        let host = guest.host;
         if self
             .latest
             .get(&guest.vm)

@@ -108,7 +108,8 @@ impl AdaptiveController {
                     .window()
                     .max(self.controller.initial_window()),
             );
-            (self.controller, self.is_near) = (Arc::new(config).build(now, self.mtu), true);
+            self.controller = Arc::new(config).build(now, self.mtu);
+            self.is_near = true;
         }
     }
 }
@@ -273,7 +274,8 @@ mod tests {
 
     #[test]
     fn cubic_begins_with_the_window_of_bbr() {
-        let (now, mut config) = (Instant::now(), Bbr3Config::default());
+        let now = Instant::now();
+        let mut config = Bbr3Config::default();
         config.initial_window(1 << 20);
         let mut chosen = AdaptiveController {
             controller: Arc::new(config).build(now, 1452),
@@ -324,8 +326,8 @@ mod tests {
 
         fn metrics(&self) -> ControllerMetrics {
             let mut metrics = ControllerMetrics::default();
-            (metrics.pacing_rate, metrics.bandwidth_estimate) =
-                (Some(self.pacing_percent * 1000), Some(800_000));
+            metrics.pacing_rate = Some(self.pacing_percent * 1000);
+            metrics.bandwidth_estimate = Some(800_000);
             metrics
         }
 
@@ -407,7 +409,8 @@ mod tests {
             .await
             .unwrap()
         };
-        let (caller, peer) = (open().await, open().await);
+        let caller = open().await;
+        let peer = open().await;
         let echo = handler(|connection| async move {
             while let Ok((mut send, mut recv)) = connection.accept_bi().await {
                 tokio::spawn(async move { tokio::io::copy(&mut recv, &mut send).await });

@@ -70,7 +70,8 @@ impl Round {
 impl QueueLimit {
     /// Creates a limit whose periods count from `epoch`.
     pub(super) fn new(epoch: Instant) -> Self {
-        let (shortest, round) = ([Duration::MAX; 2], Round::new(epoch));
+        let shortest = [Duration::MAX; 2];
+        let round = Round::new(epoch);
         Self {
             epoch,
             period: 0,
@@ -109,9 +110,11 @@ impl QueueLimit {
             .saturating_duration_since(sent)
             .max(Duration::from_micros(1));
         let age_ms = now.saturating_duration_since(self.epoch).as_millis();
-        let (period, offset_ms) = (age_ms / PERIOD.as_millis(), age_ms % PERIOD.as_millis());
+        let period = age_ms / PERIOD.as_millis();
+        let offset_ms = age_ms % PERIOD.as_millis();
         if period != self.period {
-            (self.period, self.shortest) = (period, [Duration::MAX, self.shortest[0]]);
+            self.period = period;
+            self.shortest = [Duration::MAX, self.shortest[0]];
             self.is_draining = self.has_queue;
         }
         self.shortest[0] = self.shortest[0].min(round_trip);
@@ -139,7 +142,8 @@ impl QueueLimit {
         } else {
             self.limit_bytes * factor.sqrt()
         };
-        (self.limit_bytes, self.round_bytes) = (limit_bytes + STEP_BYTES, round.bytes);
+        self.limit_bytes = limit_bytes + STEP_BYTES;
+        self.round_bytes = round.bytes;
     }
 }
 
@@ -159,8 +163,11 @@ mod tests {
         let epoch = Instant::now();
         let at = |ms| epoch + Duration::from_millis(ms);
         let mut limits = vec![QueueLimit::new(epoch); senders];
-        let (mut in_flight, mut delivered) = (vec![0; senders], vec![0; senders]);
-        let (mut packets, mut round_trips, mut free_ms) = (VecDeque::new(), Vec::new(), 0);
+        let mut in_flight = vec![0; senders];
+        let mut delivered = vec![0; senders];
+        let mut packets = VecDeque::new();
+        let mut round_trips = Vec::new();
+        let mut free_ms = 0;
         for now in 0..120_000 {
             while let Some((_, sent, sender)) =
                 packets.pop_front_if(|(due, _, _): &mut (u64, u64, usize)| *due <= now)

@@ -217,10 +217,8 @@ impl Hops {
         )
         .await?;
         let mut returning = Frames::new(back);
-        let ((forward_queue, going), (return_queue, coming)) = (
-            mpsc::channel(QUEUE_FRAMES_MAX),
-            mpsc::channel(QUEUE_FRAMES_MAX),
-        );
+        let (forward_queue, going) = mpsc::channel(QUEUE_FRAMES_MAX);
+        let (return_queue, coming) = mpsc::channel(QUEUE_FRAMES_MAX);
         // Frames that do not fit into the queue are dropped.
         let pass = |queue: &mpsc::Sender<Frame>, frame: Frame| {
             self.shared

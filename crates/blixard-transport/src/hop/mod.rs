@@ -179,7 +179,8 @@ impl Hops {
 
     /// Returns the handler for requests of other members.
     pub(super) fn handler(&self, endpoint: &Endpoint) -> Handler {
-        let (hops, endpoint) = (self.clone(), endpoint.clone());
+        let hops = self.clone();
+        let endpoint = endpoint.clone();
         handler(move |connection| hops.clone().serve(endpoint.clone(), connection))
     }
 
@@ -190,7 +191,8 @@ impl Hops {
             tokio::select! {
                 accepted = connection.accept_bi() => {
                     let Ok((send, recv)) = accepted else { return };
-                    let (hops, endpoint) = (self.clone(), endpoint.clone());
+                    let hops = self.clone();
+                    let endpoint = endpoint.clone();
                     streams.spawn(async move {
                         if let Err(error) = hops.serve_stream(&endpoint, caller, send, recv).await {
                             let error = format!("{error:#}");
@@ -275,7 +277,8 @@ impl Hops {
             }
             searches.insert(member, Search::Running);
         }
-        let (hops, endpoint) = (self.clone(), transport.endpoint.clone());
+        let hops = self.clone();
+        let endpoint = transport.endpoint.clone();
         tokio::spawn(async move {
             let was_open = hops.maintain_route(&endpoint, member).await;
             // The endpoint holds the port, so release it before the wait.
@@ -299,11 +302,13 @@ impl Hops {
 
     /// Keeps a route open as long as connections need it. Returns true if there ever was one.
     async fn maintain_route(&self, endpoint: &Endpoint, member: EndpointId) -> bool {
-        let (mut was_open, mut failures) = (false, 0);
+        let mut was_open = false;
+        let mut failures = 0;
         loop {
             match self.open_best(endpoint, member, None).await {
                 Ok((end, cost_us)) => {
-                    (was_open, failures) = (true, 0);
+                    was_open = true;
+                    failures = 0;
                     self.run_best_route(endpoint, member, end, cost_us).await;
                 }
                 Err(error) => {
@@ -381,7 +386,8 @@ impl Hops {
         // Dropping the set ends the tasks in it.
         let mut running = JoinSet::new();
         let run = |running: &mut JoinSet<()>, end: End| {
-            let (hops, open) = (self.clone(), end.open.clone());
+            let hops = self.clone();
+            let open = end.open.clone();
             running.spawn(async move {
                 if let Err(error) = hops.run(end).await {
                     tracing::debug!(peer = %member.short(), error = format!("{error:#}"), "a route failed");
@@ -405,7 +411,8 @@ impl Hops {
             {
                 let mut next = JoinSet::new();
                 open = run(&mut next, better);
-                (running, cost_us) = (next, better_cost_us);
+                running = next;
+                cost_us = better_cost_us;
             }
         }
     }

@@ -291,7 +291,8 @@ impl CustomEndpoint for RouteReceiver {
             let length = room.min(arrival.packets.len());
             buffers[filled][..length].copy_from_slice(&arrival.packets[..length]);
             metas[filled] = RecvMeta::default();
-            (metas[filled].len, metas[filled].stride) = (length, arrival.packet_bytes.min(length));
+            metas[filled].len = length;
+            metas[filled].stride = arrival.packet_bytes.min(length);
             from[filled] = RecvInfo::new(address(arrival.from), None);
             filled += 1;
             arrival.packets.advance(length);

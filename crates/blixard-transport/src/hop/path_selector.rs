@@ -86,10 +86,8 @@ mod tests {
             remote: CustomAddr::from_parts(1, &[1]),
             local: None,
         };
-        let (key, url) = (
-            iroh::SecretKey::from_bytes(&[1; 32]).public(),
-            "https://relay.example".parse().unwrap(),
-        );
+        let key = iroh::SecretKey::from_bytes(&[1; 32]).public();
+        let url = "https://relay.example".parse().unwrap();
         let relay = FourTuple::Relay {
             url,
             endpoint_id: key,

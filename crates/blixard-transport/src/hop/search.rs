@@ -66,7 +66,8 @@ impl Hops {
         let mut answers: FuturesUnordered<_> = helpers.iter().copied().map(asking).collect();
         // A helper that asks others does so in two rounds, so each further level doubles the time.
         let mut deadline = Instant::now() + ANSWER_TIMEOUT * (1 << further);
-        let (mut found, mut answered) = (vec![], vec![]);
+        let mut found = vec![];
+        let mut answered = vec![];
         while let Ok(Some((helper, answer))) = timeout_at(deadline, answers.next()).await {
             match answer {
                 Ok(reached) => {

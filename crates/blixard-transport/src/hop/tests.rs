@@ -74,11 +74,10 @@ async fn reach(from: &Transport, to: &Transport) -> Connection {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_route_changes_to_another_member_when_its_forwarder_dies() {
-    let (old, new) = (echo(&["127.0.0.1:0"]).await, echo(&["[::1]:0"]).await);
-    let (first, second) = (
-        echo(&["127.0.0.1:0", "[::1]:0"]).await,
-        echo(&["127.0.0.1:0", "[::1]:0"]).await,
-    );
+    let old = echo(&["127.0.0.1:0"]).await;
+    let new = echo(&["[::1]:0"]).await;
+    let first = echo(&["127.0.0.1:0", "[::1]:0"]).await;
+    let second = echo(&["127.0.0.1:0", "[::1]:0"]).await;
     connect_members(&[&old, &new, &first]);
     let connection = reach(&old, &new).await;
     let through = |transport: &Transport, to: &Transport| {
@@ -165,7 +164,8 @@ async fn a_route_through_two_members_is_found_and_replaced_by_a_direct_path() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_search_starts_for_a_member_that_has_answered() {
-    let (seeker, member) = (echo(&["127.0.0.1:0"]).await, echo(&["127.0.0.1:0"]).await);
+    let seeker = echo(&["127.0.0.1:0"]).await;
+    let member = echo(&["127.0.0.1:0"]).await;
     connect_members(&[&seeker, &member]);
     // The wait begins before the connection and ends after it, however slow the host is.
     let mut sought = std::pin::pin!(seeker.inner.hops.clone().wait_for_route(member.id()));

@@ -197,7 +197,8 @@ impl Frame {
         let Some(mut head) = received.get(..HEAD_BYTES) else {
             return Ok(None);
         };
-        let (length, packet_bytes) = (usize::from(head.get_u16()), usize::from(head.get_u16()));
+        let length = usize::from(head.get_u16());
+        let packet_bytes = usize::from(head.get_u16());
         ensure!(
             length <= FRAME_BYTES_MAX,
             "a frame of {length} bytes; the longest has {FRAME_BYTES_MAX}"

@@ -154,7 +154,8 @@ pub fn read(message: &[u8]) -> Option<Received> {
             .queries
             .iter()
             .any(|query| is_about_nodes(query.name()));
-        let (id, queries) = (message.metadata.id, message.queries);
+        let id = message.metadata.id;
+        let queries = message.queries;
         return is_asked.then_some(Received::Question(Question {
             id,
             queries,

@@ -467,7 +467,8 @@ mod tests {
     #[tokio::test]
     async fn a_query_from_another_port_is_answered_to_that_port() {
         let open = async || UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let (socket, program) = (open().await, open().await);
+        let socket = open().await;
+        let program = open().await;
         program
             .send_to(&message::question().unwrap(), socket.local_addr().unwrap())
             .await
@@ -477,11 +478,9 @@ mod tests {
         node.shared
             .announced
             .send_replace(Some((ClusterId([3; 32]), NodeId(2))));
-        let (sockets, mut schedule, mut buffer) = (
-            Sockets::with_socket(socket),
-            Schedule::default(),
-            vec![0; PACKET_BYTES_MAX],
-        );
+        let sockets = Sockets::with_socket(socket);
+        let mut schedule = Schedule::default();
+        let mut buffer = vec![0; PACKET_BYTES_MAX];
         let (length, from) = sockets.receive_packet(&mut buffer).await.unwrap();
         let own = [SocketAddr::from(([192, 0, 2, 7], 7001))];
         node.shared
@@ -505,7 +504,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_wanted_peer_answers_a_query() {
-        let (one, other) = (neighbours(7001), neighbours(7002));
+        let one = neighbours(7001);
+        let other = neighbours(7002);
         let key = other.shared.own;
         assert_eq!(
             one.shared.find(key).await,

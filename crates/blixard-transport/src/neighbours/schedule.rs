@@ -57,7 +57,8 @@ impl Schedule {
 
     /// Records that the answer was sent.
     pub(super) fn answered(&mut self, now: Instant) {
-        (self.answer_at, self.answered_at) = (None, Some(now));
+        self.answer_at = None;
+        self.answered_at = Some(now);
         if std::mem::take(&mut self.repeats) {
             self.answer_after(now);
         }
@@ -97,7 +98,8 @@ mod tests {
 
     #[test]
     fn programs_get_at_most_ten_answers_per_second() {
-        let (mut schedule, start) = (Schedule::default(), Instant::now());
+        let mut schedule = Schedule::default();
+        let start = Instant::now();
         let answered = (0..1000)
             .filter(|ms| schedule.may_reply(start + Duration::from_millis(*ms)))
             .count();
@@ -106,7 +108,8 @@ mod tests {
 
     #[test]
     fn answers_are_limited_to_one_per_second() {
-        let (mut schedule, begin) = (Schedule::default(), Instant::now());
+        let mut schedule = Schedule::default();
+        let begin = Instant::now();
         let mut answers = 0;
         for ms in 0..10_000 {
             let now = begin + Duration::from_millis(ms);
@@ -121,7 +124,8 @@ mod tests {
 
     #[test]
     fn announcements_are_sent_twice() {
-        let (mut schedule, now) = (Schedule::default(), Instant::now());
+        let mut schedule = Schedule::default();
+        let now = Instant::now();
         schedule.announce(now);
         assert_eq!(schedule.answer_at(), Some(now));
         schedule.answered(now);
@@ -132,7 +136,8 @@ mod tests {
 
     #[test]
     fn queries_for_an_absent_peer_back_off() {
-        let (mut schedule, begin) = (Schedule::default(), Instant::now());
+        let mut schedule = Schedule::default();
+        let begin = Instant::now();
         let asked = |schedule: &mut Schedule, seconds: std::ops::Range<u64>| {
             seconds
                 .filter(|second| schedule.may_ask(begin + Duration::from_secs(*second)))

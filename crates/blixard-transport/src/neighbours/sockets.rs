@@ -100,10 +100,8 @@ impl Sockets {
     /// # Errors
     /// When it cannot be sent.
     pub(super) async fn send_to(&self, message: &[u8], to: SocketAddr) -> io::Result<()> {
-        let (v4, v6) = (
-            self.v4.as_ref().map(|(socket, _)| socket),
-            self.v6.as_ref().map(|(socket, _)| socket),
-        );
+        let v4 = self.v4.as_ref().map(|(socket, _)| socket);
+        let v6 = self.v6.as_ref().map(|(socket, _)| socket);
         let socket = if to.is_ipv4() { v4 } else { v6 };
         socket
             .ok_or(io::ErrorKind::NetworkUnreachable)?
@@ -121,10 +119,8 @@ impl Sockets {
         buffer: &mut [u8],
     ) -> io::Result<(usize, SocketAddr)> {
         loop {
-            let (v4, v6) = (
-                self.v4.as_ref().map(|(socket, _)| socket),
-                self.v6.as_ref().map(|(socket, _)| socket),
-            );
+            let v4 = self.v4.as_ref().map(|(socket, _)| socket);
+            let v6 = self.v6.as_ref().map(|(socket, _)| socket);
             let socket = tokio::select! {
                 ready = wait_readable(v4) => ready?,
                 ready = wait_readable(v6) => ready?,

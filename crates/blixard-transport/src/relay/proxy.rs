@@ -83,7 +83,8 @@ async fn serve(listener: TcpListener, expected: Arc<str>) {
         let permit = Arc::new(permit);
         let expected = expected.clone();
         let service = service_fn(move |request: Request<Incoming>| {
-            let (expected, permit) = (expected.clone(), permit.clone());
+            let expected = expected.clone();
+            let permit = permit.clone();
             async move {
                 // Any program on this host can connect, so check the password.
                 if !is_allowed(request.headers(), &expected) {

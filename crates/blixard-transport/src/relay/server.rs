@@ -209,7 +209,8 @@ impl RelayPort {
         while let Ok(permit) = permits.clone().acquire_owned().await {
             match self.listener.accept().await {
                 Ok((stream, _)) => {
-                    let (service, tls) = (service.clone(), tls.clone());
+                    let service = service.clone();
+                    let tls = tls.clone();
                     tokio::spawn(async move {
                         service
                             .handle_connection(stream, tls, HANDSHAKE_TIMEOUT)
@@ -295,7 +296,9 @@ mod tests {
             }],
             access.clone(),
         ));
-        let (member, unknown_peer, joiner) = (endpoint().await, endpoint().await, endpoint().await);
+        let member = endpoint().await;
+        let unknown_peer = endpoint().await;
+        let joiner = endpoint().await;
         access.set_members([member.id()]);
         member.serve(vec![(
             Protocol::Join,

@@ -104,7 +104,8 @@ pub async fn carry(
     let mut last_answer = None;
 
     let result = {
-        let (mut last_question, is_regular) = (None, std::future::ready(Ok(())));
+        let mut last_question = None;
+        let is_regular = std::future::ready(Ok(()));
         let sending = pass(
             from_client,
             &mut to_guest,

@@ -35,11 +35,9 @@ impl Bench {
             .await
             .unwrap()
         };
-        let (client, node, guests) = (
-            open().await,
-            open().await,
-            TcpListener::bind("127.0.0.1:0").await.unwrap(),
-        );
+        let client = open().await;
+        let node = open().await;
+        let guests = TcpListener::bind("127.0.0.1:0").await.unwrap();
         node.access()
             .set_clients([(client.id(), blixard_core::ClientRole::Operator)]);
         client.learn(&node.address());

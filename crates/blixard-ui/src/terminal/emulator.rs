@@ -113,7 +113,8 @@ pub(super) struct Emulator {
 
 impl Emulator {
     pub(super) fn new(size: Size) -> Self {
-        let (size, (sender, answers)) = (size.limited(), mpsc::channel());
+        let size = size.limited();
+        let (sender, answers) = mpsc::channel();
         let terminal = Term::new(
             Config {
                 scrolling_history: HISTORY_LINES,
@@ -151,7 +152,8 @@ impl Emulator {
             .filter(|it| it.width() == Some(0))
             .count();
         if self.marks > MARKS_MAX {
-            (self.marks, self.filter) = (0, Filter::default());
+            self.marks = 0;
+            self.filter = Filter::default();
             passed.extend(b"\x1bc");
         }
         self.parser.advance(&mut self.terminal, &passed);
@@ -171,9 +173,11 @@ impl Emulator {
     }
 
     pub(super) fn frame(&mut self) -> Frame {
-        let (grid, mode, Size { columns, rows }) =
-            (self.terminal.grid(), *self.terminal.mode(), self.size);
-        let (offset, cursor) = (grid.display_offset() as i32, grid.cursor.point);
+        let grid = self.terminal.grid();
+        let mode = *self.terminal.mode();
+        let Size { columns, rows } = self.size;
+        let offset = grid.display_offset() as i32;
+        let cursor = grid.cursor.point;
         let all =
             Vec::from_iter((0..i32::from(rows)).map(|row| spans(&grid[Line(row - offset)][..])));
         let changed = all
@@ -219,10 +223,8 @@ fn spans(cells: &[Cell]) -> Vec<Span> {
         } else {
             [cell.c].into_iter().chain(marks).collect()
         };
-        let (ink, paper) = (
-            rgb(cell.fg, cell.flags.contains(Flags::BOLD)),
-            rgb(cell.bg, false),
-        );
+        let ink = rgb(cell.fg, cell.flags.contains(Flags::BOLD));
+        let paper = rgb(cell.bg, false);
         let (ink, paper) = if cell.flags.contains(Flags::INVERSE) {
             (paper, ink)
         } else {

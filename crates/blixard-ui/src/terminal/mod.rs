@@ -82,7 +82,8 @@ pub(crate) async fn show(
     let Some(Input::Size(size)) = socket.receive().await? else {
         return Ok(());
     };
-    let (mut emulator, answers_from) = (Emulator::new(size), Instant::now() + replay_time);
+    let mut emulator = Emulator::new(size);
+    let answers_from = Instant::now() + replay_time;
     sizes.send_replace(emulator.size());
 
     let (typed, mut waiting) = mpsc::channel::<String>(INPUTS_MAX);
@@ -94,14 +95,18 @@ pub(crate) async fn show(
         }
         std::io::Result::Ok(())
     });
-    let (mut output, mut chunk) = (std::pin::pin!(output), [0; CHUNK_BYTES]);
-    let (mut is_drawn, mut has_changed, mut has_ended) = (true, true, false);
+    let mut output = std::pin::pin!(output);
+    let mut chunk = [0; CHUNK_BYTES];
+    let mut is_drawn = true;
+    let mut has_changed = true;
+    let mut has_ended = false;
     loop {
         if has_changed && (is_drawn || has_ended) {
             socket
                 .send(serde_json::to_vec(&emulator.frame()).map_err(unavailable)?)
                 .await?;
-            (is_drawn, has_changed) = (false, false);
+            is_drawn = false;
+            has_changed = false;
         }
         if has_ended {
             return Ok(());
@@ -115,7 +120,8 @@ pub(crate) async fn show(
                     // A guest that asks and never reads gets no more answers.
                     let _ = typed.try_send(answer);
                 }
-                (has_changed, has_ended) = (true, count == 0);
+                has_changed = true;
+                has_ended = count == 0;
                 tokio::task::yield_now().await;
             }
             input = socket.receive() => match input? {

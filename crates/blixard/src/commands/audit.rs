@@ -121,7 +121,9 @@ mod tests {
             "{shown}"
         );
         assert!(!shown.contains('\u{1b}'), "{shown:?}");
-        (entry.client_name, entry.client, entry.node) = (None, None, Some(NodeId(3)));
+        entry.client_name = None;
+        entry.client = None;
+        entry.node = Some(NodeId(3));
         entry.at = UnixMs(1 << 53);
         assert!(line(&entry).contains("node 3"));
     }

@@ -277,10 +277,8 @@ async fn pull(
 }
 
 fn progress(image: &ImageName, pulled: &PullView) -> String {
-    let (done, total) = (
-        output::bytes(pulled.bytes_done),
-        output::bytes(pulled.bytes_total),
-    );
+    let done = output::bytes(pulled.bytes_done);
+    let total = output::bytes(pulled.bytes_total);
     match &pulled.failure {
         Some(failure) => format!("pulling {image}: {}; retrying", output::clean(failure)),
         None if pulled.bytes_total == 0 => format!("pulling {image}: searching for sources"),

@@ -41,7 +41,8 @@ pub(super) struct Grant {
 pub(super) fn run(verb: Verb) -> anyhow::Result<()> {
     let Verb::Id { output } = verb;
     let user = UserState::locate()?;
-    let (id, name) = (user.client_key()?.id(), user.user_name());
+    let id = user.client_key()?.id();
+    let name = user.user_name();
     // Standard output has only the id, for scripts. The advice goes to standard error.
     output.show(
         &serde_json::json!({ "id": id, "name": name }),

@@ -351,7 +351,8 @@ mod tests {
 
     #[test]
     fn tickets_among_the_peers_are_not_shown() {
-        let (good, mistyped) = (joining_ticket(), joining_ticket()[1..].to_uppercase());
+        let good = joining_ticket();
+        let mistyped = joining_ticket()[1..].to_uppercase();
         let peers = format!("{good},{mistyped},a:1");
         let layers = Layers::defaults()
             .flag("--id", "id", "1")
@@ -378,10 +379,8 @@ mod tests {
     #[test]
     fn the_default_file_is_read_unless_another_is_named() {
         let dir = tempfile::tempdir().unwrap();
-        let (default_file, other) = (
-            dir.path().join("default_file.toml"),
-            dir.path().join("other.toml"),
-        );
+        let default_file = dir.path().join("default_file.toml");
+        let other = dir.path().join("other.toml");
         let id = |settings: &NodeSettings| {
             let layers = settings.combine(&default_file, |_| None).unwrap();
             layers

@@ -130,11 +130,10 @@ pub(super) async fn export(
     let mut frames = StreamReader::new(Box::pin(
         client.export_disk(&vm.name, snapshot, volume).await?,
     ));
-    let (runtime, output) = (
-        tokio::runtime::Handle::current(),
-        file.as_file().try_clone()?,
-    );
-    let (bar, progress) = (NodeBar::start("disk"), Progress::new(|| Ok(())));
+    let runtime = tokio::runtime::Handle::current();
+    let output = file.as_file().try_clone()?;
+    let bar = NodeBar::start("disk");
+    let progress = Progress::new(|| Ok(()));
     let write = move || {
         let mut read_exact = |buffer: &mut [u8]| {
             let read = runtime.block_on(frames.read_exact(buffer));
@@ -179,7 +178,8 @@ async fn raw_image(
     let path = downloads.path().join(part);
     download_part(client, &image.name, (part, disk.part), &path).await?;
 
-    let (file, folder) = (File::open(path)?, folder.to_owned());
+    let file = File::open(path)?;
+    let folder = folder.to_owned();
     drop(downloads);
     let convert = move || hypervisor::raw_image(file, format_of(disk.format), &folder);
     Ok(Some(

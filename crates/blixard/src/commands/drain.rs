@@ -211,10 +211,8 @@ fn table(moves: &[PlannedMove]) -> String {
             .reason
             .iter()
             .chain(line.obstacle.as_ref().map(|obstacle| &obstacle.reason));
-        let (mode, reasons) = (
-            line.mode.map(|mode| mode.to_string()),
-            Vec::from_iter(reasons.cloned()),
-        );
+        let mode = line.mode.map(|mode| mode.to_string());
+        let reasons = Vec::from_iter(reasons.cloned());
         table.row([
             &line.kind,
             &line.name,

@@ -158,11 +158,9 @@ fn text(event: &EventView) -> String {
 
 /// Formats an event as one line of a stream.
 fn line(event: &EventView) -> String {
-    let (time, kind, text) = (
-        time(event),
-        output::clean(&event.kind),
-        output::clean(&text(event)),
-    );
+    let time = time(event);
+    let kind = output::clean(&event.kind);
+    let text = output::clean(&text(event));
     format!("{time:TIME_WIDTH$}  {kind:KIND_WIDTH$}  {text}\n")
 }
 

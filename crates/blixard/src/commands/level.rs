@@ -98,7 +98,8 @@ impl LevelStatus {
 
     /// Explains until when nodes can return to an older release, if the level can still rise.
     pub(super) fn way_back(&self) -> Option<String> {
-        let (level, next) = (self.level, self.next?);
+        let level = self.level;
+        let next = self.next?;
         Some(
             if self
                 .held_back_by

@@ -252,8 +252,8 @@ async fn explain(
                     "{}, but node {from} does not reach node {to}: {error}",
                     reach.reason
                 );
-                (reach.is_allowed, reach.advice) =
-                    (false, Some("see `blixard cluster status`".to_owned()));
+                reach.is_allowed = false;
+                reach.advice = Some("see `blixard cluster status`".to_owned());
             }
             Err(_) => {}
         }
@@ -273,8 +273,8 @@ async fn explain(
             None => continue,
         };
         reach.reason = format!("{}, but {obstacle}", reach.reason);
-        (reach.is_allowed, reach.advice) =
-            (false, Some(format!("see `blixard doctor --node {node}`")));
+        reach.is_allowed = false;
+        reach.advice = Some(format!("see `blixard doctor --node {node}`"));
     }
     Ok(Explained { reach, path })
 }

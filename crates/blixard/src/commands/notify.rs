@@ -223,7 +223,8 @@ async fn test(client: &Client, name: Option<RecipientName>, output: Output) -> a
                 .next_step("add one with `blixard notify add`")
         );
     }
-    let (mut accepted, mut failure) = (Vec::new(), None::<anyhow::Error>);
+    let mut accepted = Vec::new();
+    let mut failure = None::<anyhow::Error>;
     for name in names {
         match test_one(client, &name).await {
             Ok(()) => accepted.push(name),

@@ -133,7 +133,8 @@ fn text(peers: &[PeerView]) -> String {
         let round_trip = peer.round_trip_us.map(milliseconds).unwrap_or_default();
         let loss = peer.lost_permille.map(percent).unwrap_or_default();
         let rate = |bytes_per_s| output::bytes(bytes_per_s) + "/s";
-        let (sent, received) = (rate(peer.sent_bytes_per_s), rate(peer.received_bytes_per_s));
+        let sent = rate(peer.sent_bytes_per_s);
+        let received = rate(peer.received_bytes_per_s);
         let content = output::bytes(peer.content_bytes);
         let reasons: Vec<&str> = peer
             .path_reason

@@ -38,7 +38,8 @@ impl FailoverArgs {
             .require(&format!("{}{host} Fail over?", loss(of, &plan)))
             .await?;
 
-        (request.to, request.is_confirmed) = (Some(plan.to), true);
+        request.to = Some(plan.to);
+        request.is_confirmed = true;
         let done = client.fail_over(of, &request).await?;
         output::note(&loss(of, &done));
         Ok(done)
@@ -46,7 +47,8 @@ impl FailoverArgs {
 }
 
 fn loss(of: &GroupName, failover: &FailoverView) -> String {
-    let (to, age) = (failover.to, output::age(failover.point_at));
+    let to = failover.to;
+    let age = output::age(failover.point_at);
     let snapshots = &failover.lacking_snapshots;
     let mut text = if !failover.is_current {
         format!("The replica on node {to} lacks what {of} has written in the last {age}.")

@@ -113,12 +113,16 @@ async fn create(
     ttl_ms: Option<u64>,
     output: Output,
 ) -> anyhow::Result<()> {
-    let (name, bytes, files) = (packed.name(), packed.bytes(), packed.files());
+    let name = packed.name();
+    let bytes = packed.bytes();
+    let files = packed.files();
     let content = match bytes {
         0 => None,
         bytes => {
-            let (bar, failure) = (ByteBar::start(&name, Some(bytes)), ReadFailure::default());
-            let (counted, noted) = (bar.clone(), failure.clone());
+            let bar = ByteBar::start(&name, Some(bytes));
+            let failure = ReadFailure::default();
+            let counted = bar.clone();
+            let noted = failure.clone();
             let content = packed.content().map(move |chunk| match chunk {
                 Ok(chunk) => {
                     counted.add(chunk.len());
@@ -228,7 +232,8 @@ fn text(views: &[NodeSharesView]) -> String {
             } else {
                 share.name.clone()
             };
-            let (bytes, age) = (output::bytes(share.bytes), output::age(share.created_at));
+            let bytes = output::bytes(share.bytes);
+            let age = output::age(share.created_at);
             table.row([
                 &view.node,
                 &share.id,

@@ -102,10 +102,8 @@ fn text(
     } else {
         String::new()
     };
-    let (vms, images) = (
-        plural(view.vms, "vm", "vms"),
-        plural(view.images, "image", "images"),
-    );
+    let vms = plural(view.vms, "vm", "vms");
+    let images = plural(view.images, "image", "images");
     facts.row([&"contents", &format!("{vms}{unknown}, {images}")]);
     facts.row([&"in use", &use_text(view)]);
     facts.row([
@@ -385,7 +383,8 @@ pub(super) mod tests {
         let mut nodes: Vec<NodeView> = (1..=nodes).map(node).collect();
         for id in unreachable {
             let node = &mut nodes[*id as usize - 1];
-            (node.state, node.last_contact_ms) = (NodeState::Unreachable, Some(3 * 60_000));
+            node.state = NodeState::Unreachable;
+            node.last_contact_ms = Some(3 * 60_000);
         }
         ClusterView {
             cluster_id: ClusterId([9; 32]),
@@ -485,7 +484,8 @@ pub(super) mod tests {
     #[test]
     fn advice_depends_on_the_nodes_and_the_leader() {
         let mut view = cluster(2, &[]);
-        (view.nodes[1].role, view.voters) = (Some(Role::Leader), 1);
+        view.nodes[1].role = Some(Role::Leader);
+        view.voters = 1;
         assert!(
             text(&view, false).contains("While node 2 is down")
                 && text(&view, false).contains("--witness")

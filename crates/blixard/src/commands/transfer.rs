@@ -240,10 +240,8 @@ fn rate_text(bytes_per_s: Option<u64>) -> String {
 
 fn limits_text(view: &LimitsView) -> String {
     let mut table = Table::new(&["NODE", "PEER", "SENDS AT MOST", "RECEIVES AT MOST"]);
-    let (up, down) = (
-        rate_text(view.up_bytes_per_s),
-        rate_text(view.down_bytes_per_s),
-    );
+    let up = rate_text(view.up_bytes_per_s);
+    let down = rate_text(view.down_bytes_per_s);
     table.row([&view.node, &"all", &up, &down]);
     for limits in &view.peers {
         let peer = limits
@@ -278,7 +276,8 @@ mod tests {
         let ends = |view: NodeTransfersView, silence| {
             end_of_watch(&[view], silence).map(|end| end.is_ok())
         };
-        let (now, long) = (Duration::ZERO, SILENCE_MAX);
+        let now = Duration::ZERO;
+        let long = SILENCE_MAX;
         assert_eq!(ends(view(None, vec![]), now), Some(true));
         for state in [
             QueuedState::Queued,

@@ -68,17 +68,13 @@ async fn serve(client: &Client, ui: &Ui, flags: Vec<String>) -> anyhow::Result<(
         Failure::new(Exit::Failure, format!("listen on {}: {error}", ui.listen))
             .next_step("choose another port with --listen")
     })?;
-    let (address, logins) = (
-        listener.local_addr().context("read the port")?,
-        Logins::default(),
-    );
+    let address = listener.local_addr().context("read the port")?;
+    let logins = Logins::default();
     let user = UserState::locate()?.client_key()?.id();
     let new_link = || logins.link(&format!("http://{address}"), user, Duration::MAX);
     let dashboard = Dashboard::of_client(client, logins.clone(), address.port(), flags);
-    let (dashboard, link) = (
-        dashboard.with_tools(Some(super::image::dashboard::tools())),
-        new_link()?,
-    );
+    let dashboard = dashboard.with_tools(Some(super::image::dashboard::tools()));
+    let link = new_link()?;
     output::note(
         "The dashboard acts with your rights until Ctrl-C. This link logs in one browser:",
     );

@@ -254,7 +254,8 @@ mod tests {
             .iter_mut()
             .for_each(|node| node.version = "0.2.0".into());
         assert_eq!(order(&view), (vec![1, 6, 10, 8, 9, 7], vec![]));
-        (view.nodes[8].state, view.voters_reachable) = (NodeState::Unreachable, Some(2));
+        view.nodes[8].state = NodeState::Unreachable;
+        view.voters_reachable = Some(2);
         assert_eq!(order(&view), (vec![9, 1, 6, 10, 8, 7], vec![8, 7]));
     }
 
@@ -273,10 +274,8 @@ mod tests {
                 "manifest": { "kernel": { "kernel": { "hash": id, "bytes": 1 }, "cmdline": "" } },
                 "wanted": [], "prefetches": [], "used_by": [], "added_at": 0,
             });
-            let (vm, image) = (
-                serde_json::from_value(vm).unwrap(),
-                serde_json::from_value(image).unwrap(),
-            );
+            let vm = serde_json::from_value(vm).unwrap();
+            let image = serde_json::from_value(image).unwrap();
             dependent_vms(&[vm], &[image])
                 .into_keys()
                 .map(|node| node.0)

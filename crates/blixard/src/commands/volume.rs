@@ -181,14 +181,16 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             replicas,
         } => {
             let mut request = PutVolume::default();
-            (request.size, request.replicas) = (size.map(Mebibytes), replicas);
+            request.size = size.map(Mebibytes);
+            request.replicas = replicas;
             let view = client.put_volume(&volume.name, &request).await?;
             let later = if size.is_some() {
                 update_guest(client, &view).await?
             } else {
                 String::new()
             };
-            let (size, replicas) = (output::mebibytes(view.size_mib), view.replicas);
+            let size = output::mebibytes(view.size_mib);
+            let replicas = view.replicas;
             volume.show(&view, &format!("has {size}, replicas: {replicas}{later}"))
         }
         Verb::Delete {
@@ -198,10 +200,8 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         } => {
             let view = client.volume(&volume.name).await?;
             if view.vm.is_none() {
-                let (size, age) = (
-                    output::mebibytes(view.size_mib),
-                    output::age(view.created_at),
-                );
+                let size = output::mebibytes(view.size_mib);
+                let age = output::age(view.created_at);
                 let what = format!("volume {} ({size}, {age} old)", view.name);
                 let question = if purge {
                     format!("This erases {what}. Delete?")
@@ -248,22 +248,18 @@ pub(super) async fn create(
         _ => size_mib,
     };
     let mut request = PutVolume::default();
-    (
-        request.size,
-        request.image,
-        request.replicas,
-        request.only_new,
-    ) = (size_mib.map(Mebibytes), image, replicas, true);
+    request.size = size_mib.map(Mebibytes);
+    request.image = image;
+    request.replicas = replicas;
+    request.only_new = true;
     client.put_volume(name, &request).await
 }
 
 fn table(volumes: &[VolumeView]) -> String {
     let mut table = Table::new(&["NAME", "STATE", "SIZE", "VM", "NODE", "AGE", "REPLICAS"]);
     for view in volumes {
-        let (size, age) = (
-            output::mebibytes(view.size_mib),
-            output::age(view.created_at),
-        );
+        let size = output::mebibytes(view.size_mib);
+        let age = output::age(view.created_at);
         let copies = output::list(
             Some(replicas::copies_text(&view.copies, 0)).filter(|text| !text.is_empty()),
         );

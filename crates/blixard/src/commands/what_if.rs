@@ -30,10 +30,8 @@ impl WhatIf {
 }
 
 fn text(view: &WhatIfView) -> String {
-    let (nodes, moving) = (
-        output::list(&view.lost),
-        view.vms.iter().filter(|vm| vm.to.is_some()).count(),
-    );
+    let nodes = output::list(&view.lost);
+    let moving = view.vms.iter().filter(|vm| vm.to.is_some()).count();
     let mut text = format!(
         "without node {nodes}: {moving} of {} running VMs would restart elsewhere\n",
         view.vms.len()

@@ -120,7 +120,8 @@ impl Source {
             return Ok(source);
         }
         let folder = scratch_folder();
-        let (path, line) = (path.to_owned(), StatusLine::start());
+        let path = path.to_owned();
+        let line = StatusLine::start();
         let report =
             move |step: &str, bytes| line.set(&format!("{step}: {}", output::bytes(bytes)));
         match tokio::task::spawn_blocking(move || unpack_disk(&path, &folder, &report)).await? {
@@ -179,7 +180,8 @@ impl Source {
         let chunks = ReaderStream::with_capacity(reader, CHUNK_BYTES);
         let failure = self.failure;
         futures::stream::try_unfold((chunks, true), move |(mut chunks, is_empty)| {
-            let (bar, failure) = (bar.clone(), failure.clone());
+            let bar = bar.clone();
+            let failure = failure.clone();
             async move {
                 match chunks.next().await {
                     Some(Ok(chunk)) => {

@@ -328,8 +328,9 @@ impl Table {
 
     /// Returns a copy that fits this width: without the columns that may be dropped, and with the last column cut.
     fn fitted(&self, width_max: usize) -> Self {
-        let (mut rows, has_head, dropped_first) =
-            (self.rows.clone(), self.has_head, self.dropped_first);
+        let mut rows = self.rows.clone();
+        let has_head = self.has_head;
+        let dropped_first = self.dropped_first;
         let total = |rows: &Vec<Vec<String>>| {
             let widths = Self {
                 rows: rows.clone(),
@@ -470,7 +471,8 @@ mod tests {
         let mut table = Table::new(&["NAME", "STATE", "AGE"]);
         table.row([&"running", &"failed", &"1d"]);
         table.row([&"b", &"stopped", &"2d"]);
-        let (plain, coloured) = (table.render_with(false), table.render_with(true));
+        let plain = table.render_with(false);
+        let coloured = table.render_with(true);
         assert_eq!(
             plain,
             "NAME     STATE    AGE\nrunning  failed   1d\nb        stopped  2d\n"

@@ -108,7 +108,8 @@ mod tests {
     #[test]
     fn usage_errors_hide_tickets() {
         let ticket = format!("blixard{}", "a2b3c4d5".repeat(16));
-        let (capitals, part) = (ticket.to_uppercase(), &ticket[100..]);
+        let capitals = ticket.to_uppercase();
+        let part = &ticket[100..];
         let cases: [&[&str]; 6] = [
             &["blixard", "node", "--join", &ticket],
             &["blixard", "node", "--join", part],

@@ -47,10 +47,8 @@ fn a_file_creates_changes_and_prunes_only_its_own_vms() {
     run(&env, "vm create other --image base --memory 64M").ends_with(0);
 
     let writes = || run(&env, "cluster log -n 1000").stdout;
-    let (before, id) = (
-        writes(),
-        run(&env, "vm status web -o json").json()["id"].clone(),
-    );
+    let before = writes();
+    let id = run(&env, "vm status web -o json").json()["id"].clone();
     assert_eq!(
         apply(&env, &both.replace("8M", "8192 kib"), "")
             .ends_with(0)

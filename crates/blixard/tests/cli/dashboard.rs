@@ -163,17 +163,13 @@ fn requests_need_host_origin_cookie_and_csrf_token() {
         csrf,
     } = &session(&dashboard);
     let status = |line, headers: &[&str]| request(dashboard.address(), line, headers, "").status;
-    let (token, protocol) = (
-        &format!("x-blixard-csrf: {csrf}"),
-        &format!("Sec-WebSocket-Protocol: {csrf}"),
-    );
+    let token = &format!("x-blixard-csrf: {csrf}");
+    let protocol = &format!("Sec-WebSocket-Protocol: {csrf}");
     let upgrade =
         "Connection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==";
-    let (read, write, socket) = (
-        "GET /v1/vms",
-        "PUT /v1/documents/notes",
-        "GET /socket/v1/events/watch",
-    );
+    let read = "GET /v1/vms";
+    let write = "PUT /v1/documents/notes";
+    let socket = "GET /socket/v1/events/watch";
 
     for (line, token) in [
         (read, token),
@@ -212,7 +208,8 @@ fn requests_need_host_origin_cookie_and_csrf_token() {
             );
         }
         for name in ["site.example", "127.0.0.1.example", "localhost.example"] {
-            let (host, origin) = (format!("Host: {name}"), format!("Origin: http://{name}"));
+            let host = format!("Host: {name}");
+            let origin = format!("Origin: http://{name}");
             assert_eq!(
                 status(line, &[&host, &origin, cookie, token]),
                 403,

@@ -161,10 +161,8 @@ fn one_ticket_covers_images_that_are_published_later() {
 #[test]
 fn invalid_values_and_keys_fail_before_a_node_is_contacted() {
     let env = TestEnv::new();
-    let (empty, large) = (
-        env.write("empty", ""),
-        env.write("large", vec![b'x'; (1 << 20) + 1]),
-    );
+    let empty = env.write("empty", "");
+    let large = env.write("large", vec![b'x'; (1 << 20) + 1]);
     let set = |key: &str, file: &str| {
         env.run(&["doc", "set", "config", key, file, "--addr", "127.0.0.1:1"])
     };
@@ -206,8 +204,10 @@ fn watching_a_document_prints_changes_until_interrupted() {
 
 #[test]
 fn a_ticket_lets_another_cluster_follow_a_document() {
-    let (theirs, ours) = (TestEnv::new(), TestEnv::new());
-    let (_their_node, _our_node) = (theirs.node(), ours.node());
+    let theirs = TestEnv::new();
+    let ours = TestEnv::new();
+    let _their_node = theirs.node();
+    let _our_node = ours.node();
     let file = theirs.write("value", "hello\n");
     theirs
         .run(&["doc", "set", "config", "motd", &file])

@@ -29,7 +29,8 @@ impl Site {
             "/insecure.raw" => response("302 Found\r\nlocation: http://127.0.0.1:1/disk", ""),
             "/SUMS" => response("200 OK", &self.sums),
             "/mirror/disk" => {
-                let (tag, total) = (format!("\"{}\"", self.version), self.disk.len());
+                let tag = format!("\"{}\"", self.version);
+                let total = self.disk.len();
                 let range =
                     range_start(request).filter(|_| request.header("if-range") == Some(&tag));
                 let start = range.unwrap_or(0);
@@ -65,7 +66,9 @@ fn publish(env: &TestEnv, site: &Mutex<Site>, seed: u8) {
     let disk = std::fs::read(env.disk("tiny-1.raw", seed)).unwrap();
     let sums = env.shell("sha512sum trusted.pem tiny-1.raw").stdout;
     let mut site = site.lock().unwrap();
-    (site.disk, site.sums, site.version) = (disk, sums, seed.into());
+    site.disk = disk;
+    site.sums = sums;
+    site.version = seed.into();
 }
 
 /// Asserts that an image has the content of a file and that no download is left. Deletes the image.
@@ -81,8 +84,10 @@ fn assert_imported(env: &TestEnv, name: &str, file: &str) {
 
 #[test]
 fn a_download_is_resumed_and_verified() {
-    let (env, site) = (TestEnv::new(), Arc::new(Mutex::new(Site::default())));
-    let (_node, served) = (env.node(), site.clone());
+    let env = TestEnv::new();
+    let site = Arc::new(Mutex::new(Site::default()));
+    let _node = env.node();
+    let served = site.clone();
     let server = WebServer::start(&env, move |request, _| {
         served.lock().unwrap().answer(request)
     });
@@ -101,7 +106,8 @@ fn a_download_is_resumed_and_verified() {
                 .contains("continues the download")
         );
         let mut site = site.lock().unwrap();
-        (site.breaks_at, site.starts) = (None, vec![]);
+        site.breaks_at = None;
+        site.starts = vec![];
     };
 
     publish(&env, &site, 1);
@@ -155,10 +161,8 @@ fn a_download_is_resumed_and_verified() {
 #[test]
 fn a_download_survives_bad_mirrors() {
     let env = TestEnv::new();
-    let (disk, outdated) = (
-        std::fs::read(env.disk("d.raw", 1)).unwrap(),
-        std::fs::read(env.disk("old", 2)).unwrap(),
-    );
+    let disk = std::fs::read(env.disk("d.raw", 1)).unwrap();
+    let outdated = std::fs::read(env.disk("old", 2)).unwrap();
     let sums = env.shell("sha256sum d.raw").stdout;
     let server = WebServer::start(&env, move |request, earlier| {
         match (request.path(), earlier) {
@@ -177,7 +181,8 @@ fn a_download_survives_bad_mirrors() {
             ("/behind/d.raw", 0) => response("307 Temporary Redirect\r\nlocation: /old", ""),
             ("/old", _) => response("200 OK", &outdated),
             ("/pieces/d.raw", _) => {
-                let (start, total) = (range_start(request).unwrap_or(0), disk.len());
+                let start = range_start(request).unwrap_or(0);
+                let total = disk.len();
                 let end = total.min(start + (1 << 20));
                 let range = format!("content-range: bytes {start}-{}/{total}", end - 1);
                 response(
@@ -216,7 +221,8 @@ fn a_download_survives_bad_mirrors() {
 fn the_hash_comes_from_the_right_line() {
     let env = TestEnv::new();
     env.shell("mkdir bios uefi");
-    let (_, disk) = (env.disk("bios/disk.raw", 1), env.disk("uefi/disk.raw", 2));
+    env.disk("bios/disk.raw", 1);
+    let disk = env.disk("uefi/disk.raw", 2);
     env.shell(
         r"cp uefi/disk.raw 'my disk+1.raw'; sha256sum ./bios/disk.raw ./uefi/disk.raw 'my disk+1.raw' >SUMS
           { printf '\357\273\277'; sha256sum uefi/disk.raw bios/disk.raw; } >BOM
@@ -377,10 +383,8 @@ fn no_message_shows_a_secret_of_a_url() {
 #[test]
 fn downloads_use_the_proxy_of_the_environment() {
     let env = TestEnv::new();
-    let (_node, server) = (
-        env.node(),
-        WebServer::start(&env, |_, _| response("404 Not Found", "")),
-    );
+    let _node = env.node();
+    let server = WebServer::start(&env, |_, _| response("404 Not Found", ""));
     let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("http://{}", proxy.local_addr().unwrap());
     let (send, asked) = std::sync::mpsc::channel();

@@ -112,7 +112,8 @@ fn an_import_shows_the_amount_of_new_content() {
         .collect();
     disk[510..512].copy_from_slice(&[0x55, 0xaa]);
     disk[MIB..3 * MIB].fill(0);
-    let (old, mut new) = (env.write("old.raw", &disk), disk);
+    let old = env.write("old.raw", &disk);
+    let mut new = disk;
     // Changes blocks 1 to 8. The last two of them are equal.
     new[4096..9 * 4096]
         .iter_mut()

@@ -183,7 +183,8 @@ fn write_list(env: &TestEnv, text: &str) {
 #[test]
 fn every_built_in_name_leads_to_the_current_release() {
     let env = TestEnv::new();
-    let (_node, server) = (env.node(), publishers(&env));
+    let _node = env.node();
+    let server = publishers(&env);
     let mut names = PUBLISHED.map(|(name, ..)| format!("{name}\n"));
     names.sort();
     assert_eq!(
@@ -209,10 +210,8 @@ fn every_built_in_name_leads_to_the_current_release() {
 #[test]
 fn a_moved_image_points_to_the_list_of_the_user() {
     let env = TestEnv::new();
-    let (_node, server) = (
-        env.node(),
-        WebServer::start(&env, |_, _| response("404 Not Found", "")),
-    );
+    let _node = env.node();
+    let server = WebServer::start(&env, |_, _| response("404 Not Found", ""));
     let failed = server.run(&env, "run fedora").ends_with(1).stderr;
     assert!(
         failed.contains("warning: the current release of fedora is unknown"),
@@ -236,7 +235,8 @@ fn a_moved_image_points_to_the_list_of_the_user() {
 #[test]
 fn run_refuses_a_system_without_cloud_init_before_the_download() {
     let env = TestEnv::new();
-    let (_node, server) = (env.node(), publishers(&env));
+    let _node = env.node();
+    let server = publishers(&env);
     let refused = server.run(&env, "run flatcar").ends_with(2).stderr;
     assert!(
         refused.contains("no cloud-init") && refused.contains("`blixard image import flatcar`"),
@@ -265,7 +265,8 @@ fn vms_get_the_sizes_that_their_system_needs() {
         ("BLIXARD_CAPACITY_MEMORY_MIB", "8192"),
         ("BLIXARD_CAPACITY_DISK_MIB", "65536"),
     ];
-    let (_node, server) = (env.node_with("data", &capacity), publishers(&env));
+    let _node = env.node_with("data", &capacity);
+    let server = publishers(&env);
     // Guests of the fake driver have no network, so ssh fails after the VM has started.
     for name in ["debian", "debian-2"] {
         let ran = server.run(&env, "run debian -- true").ends_with(255).stderr;
@@ -316,11 +317,10 @@ fn vms_get_the_sizes_that_their_system_needs() {
 
 #[test]
 fn names_come_from_the_lists_of_the_user() {
-    let (env, is_down) = (TestEnv::new(), Arc::new(AtomicBool::new(true)));
-    let (disk, down) = (
-        std::fs::read(env.disk("d.raw", 1)).unwrap(),
-        is_down.clone(),
-    );
+    let env = TestEnv::new();
+    let is_down = Arc::new(AtomicBool::new(true));
+    let disk = std::fs::read(env.disk("d.raw", 1)).unwrap();
+    let down = is_down.clone();
     let server = WebServer::start(&env, move |request, _| {
         match (request.path(), request.header("host")) {
             ("/list.toml", _) if down.load(Ordering::SeqCst) => {
@@ -335,7 +335,8 @@ fn names_come_from_the_lists_of_the_user() {
             _ => response("200 OK", &disk),
         }
     });
-    let (_node, url) = (env.node(), &server.url);
+    let _node = env.node();
+    let url = &server.url;
     write_list(
         &env,
         &format!(

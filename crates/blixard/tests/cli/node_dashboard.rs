@@ -130,7 +130,8 @@ fn address(link: &str) -> &str {
 
 #[test]
 fn a_session_has_the_rights_of_the_client_that_asked_for_its_link() {
-    let (env, friend) = (TestEnv::new(), TestEnv::new());
+    let env = TestEnv::new();
+    let friend = TestEnv::new();
     let mut node = env.node_with("data", &[LISTEN]);
     let key = friend
         .run(&["client", "id", "-o", "name"])
@@ -150,7 +151,8 @@ fn a_session_has_the_rights_of_the_client_that_asked_for_its_link() {
         "blixard-node-1",
         "data/dashboard.pem",
     );
-    let (read, write) = ("GET /v1/vms", "PUT /v1/documents/notes");
+    let read = "GET /v1/vms";
+    let write = "PUT /v1/documents/notes";
     assert_eq!([visitor.status("GET /"), visitor.status(read)], [200, 401]);
     assert_eq!([visitor.log_in(&first), visitor.log_in(&first)], [200, 401]);
     assert_eq!(

@@ -147,7 +147,8 @@ fn a_wrong_value_that_only_the_start_finds_has_the_exit_code_of_wrong_settings()
         ("join = 'blixardabc'", "copy it again"),
         ("cluster.voters = 0", "0 voters"),
     ] {
-        let (file, address) = (env.write("node.toml", setting), free_address());
+        let file = env.write("node.toml", setting);
+        let address = free_address();
         let ran = env.run(&[
             "node",
             "--config",

@@ -128,7 +128,8 @@ fn errors_output_and_logs_hide_tickets() {
     }
 
     // The registry file is missing, so the node logs its name.
-    let (path, address) = (env.path("node.log"), free_address());
+    let path = env.path("node.log");
+    let address = free_address();
     let arguments = [
         "node",
         "--config",

@@ -67,7 +67,8 @@ impl TestEnv {
 
     /// Starts another node of the cluster, and waits until it is ready.
     pub(crate) fn join(&self, first: &Node, id: &str) -> Node {
-        let (address, data_dir) = (free_address(), format!("data-{id}"));
+        let address = free_address();
+        let data_dir = format!("data-{id}");
         let mut command = self.command(&[
             "node",
             "--id",

@@ -16,10 +16,8 @@ pub(crate) struct Listening(Child, PathBuf);
 impl Listening {
     /// Starts a command, and waits until it says where it listens.
     pub(crate) fn start(cluster: &Cluster, line: &str) -> Self {
-        let (mut command, notes) = (
-            cluster.env.command(&line.split(' ').collect::<Vec<_>>()),
-            cluster.env.path("notes"),
-        );
+        let mut command = cluster.env.command(&line.split(' ').collect::<Vec<_>>());
+        let notes = cluster.env.path("notes");
         command
             .args(["--addr", &cluster.registry(1)])
             .stderr(std::fs::File::create(&notes).unwrap());
@@ -62,7 +60,8 @@ fn a_running_guest_is_reached_and_changed_through_another_node() {
     cluster.wait_for_boots(1, "web", 1);
     let hello = Some("hello from web\n".to_owned());
 
-    let (web, closed) = (free_tcp_port(), free_tcp_port());
+    let web = free_tcp_port();
+    let closed = free_tcp_port();
     let _forward = Listening::start(&cluster, &format!("vm forward web {web}:80 {closed}:81"));
     assert_eq!((page(web), page(closed)), (hello.clone(), None));
     let mut console = cluster.console(1, "web");
@@ -143,7 +142,8 @@ fn a_running_guest_is_reached_and_changed_through_another_node() {
     assert!(memory_kib > 256 << 10, "{memory_kib} KiB");
 
     // The node has measured the guest's process, and stored the lines of its console.
-    let ((runtime, client), name) = (cluster.client(1), "shop".parse().unwrap());
+    let (runtime, client) = cluster.client(1);
+    let name = "shop".parse().unwrap();
     eventually("figures of the vm", || {
         let samples = runtime
             .block_on(client.vm_history(&name, TIMEOUT * 10))

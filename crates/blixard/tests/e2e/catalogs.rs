@@ -8,7 +8,8 @@ const IMAGE_BYTES: usize = 3 << 20;
 
 #[test]
 fn another_cluster_follows_a_catalog_and_pulls_an_image() {
-    let (publisher, follower) = (Cluster::start(Plan::fake(1)), Cluster::start(Plan::fake(1)));
+    let publisher = Cluster::start(Plan::fake(1));
+    let follower = Cluster::start(Plan::fake(1));
     let mut content: Vec<u8> = (0..IMAGE_BYTES).map(|at| ((at * at) >> 5) as u8).collect();
     content[510..512].copy_from_slice(&[0x55, 0xaa]);
     let file = publisher.env.write("appliance.raw", &content);

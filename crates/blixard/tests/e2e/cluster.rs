@@ -320,7 +320,8 @@ impl Cluster {
         environment: &[(&str, &str)],
     ) {
         self.open_clients.close(id);
-        let (number, data_dir) = (id.to_string(), self.data_dir(id));
+        let number = id.to_string();
+        let data_dir = self.data_dir(id);
         let log = File::options()
             .create(true)
             .append(true)
@@ -437,7 +438,8 @@ impl Cluster {
 
     /// Runs a command that contacts this node.
     pub(crate) fn run(&self, id: usize, arguments: &[&str]) -> CommandResult {
-        let (env, registry) = (&self.env, self.registry(id));
+        let env = &self.env;
+        let registry = self.registry(id);
         self.on_host(id, || {
             env.run(&[arguments, &["--addr", &registry]].concat())
         })

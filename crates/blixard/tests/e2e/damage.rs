@@ -272,7 +272,8 @@ fn flipped_bits_in_the_last_write_are_reported() {
     });
     grant(&cluster, LAST);
     cluster.kill(&[1]);
-    let (data_dir, good) = (cluster.data_dir(1), cluster.env.path("good"));
+    let data_dir = cluster.data_dir(1);
+    let good = cluster.env.path("good");
     copy(&data_dir, &good);
     // The first command has the version of the node, and is always written before the journal exists.
     let version = env!("CARGO_PKG_VERSION");

@@ -66,7 +66,8 @@ pub(crate) fn files(folder: &Path) -> Vec<PathBuf> {
 impl Guest {
     pub(crate) fn start(nodes: usize) -> Self {
         let cluster = Cluster::start(Plan::qemu(nodes));
-        let (raw, root) = (cluster.env.path("root.raw"), cluster.env.path("root.qcow2"));
+        let raw = cluster.env.path("root.raw");
+        let root = cluster.env.path("root.qcow2");
         let mut model = vec![b'i'; 4 * MIB];
         fs::write(&raw, &model).unwrap();
         convert(&raw, &root, "qcow2");
@@ -77,7 +78,8 @@ impl Guest {
             model,
             boots: 1,
         };
-        let (kernel, initrd) = (guest_file("vmlinuz"), guest_file("initrd.gz"));
+        let kernel = guest_file("vmlinuz");
+        let initrd = guest_file("initrd.gz");
         let import = format!(
             "image import --name tiny --kernel {kernel} --initrd {initrd} --root {}",
             as_text(&root)

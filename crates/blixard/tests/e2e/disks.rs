@@ -46,10 +46,8 @@ fn imported_disks_boot_and_are_exported_unchanged() {
         .run(1, &["image", "import", "--name", "raw", &raw, "-o", "json"])
         .ends_with(0)
         .json();
-    let (bytes, disk_bytes) = (
-        imported["bytes"].as_u64().unwrap(),
-        std::fs::metadata(&raw).unwrap().len(),
-    );
+    let bytes = imported["bytes"].as_u64().unwrap();
+    let disk_bytes = std::fs::metadata(&raw).unwrap().len();
     // The size of the disk, plus the index of its chunks.
     assert!(
         (disk_bytes..disk_bytes + disk_bytes / 100).contains(&bytes),
@@ -110,11 +108,9 @@ fn imported_disks_boot_and_are_exported_unchanged() {
 fn incomplete_disks_are_rejected() {
     let cluster = Cluster::start(Plan::fake(1));
     let path = |name: &str| as_text(&cluster.env.path(name)).to_owned();
-    let (backing, outside, data) = (
-        path("backing.qcow2"),
-        path("outside.qcow2"),
-        path("outside.data"),
-    );
+    let backing = path("backing.qcow2");
+    let outside = path("outside.qcow2");
+    let data = path("outside.data");
     let disk = guest_file("disk.qcow2");
     qemu_img(&[
         "create", "-q", "-f", "qcow2", "-b", &disk, "-F", "qcow2", &backing,

@@ -80,10 +80,8 @@ impl Watched {
     #[track_caller]
     fn protected(&self) -> (Boot, Value) {
         eventually_within(PROTECTION_TIMEOUT, "the protection of db", || {
-            let (view, boot) = (
-                self.cluster.vm(1, "db")?,
-                self.observer.boots_of("db").pop()?,
-            );
+            let view = self.cluster.vm(1, "db")?;
+            let boot = self.observer.boots_of("db").pop()?;
             let is_protected =
                 view["options"]["protection"]["is_protected"] == true && view["phase"] == "running";
             let is_known = view["node"] == boot.host && view["live"]["accelerator"].is_string();
@@ -133,7 +131,8 @@ impl Watched {
         self.protected();
         let written_at = self.observer.running("db").last_at;
         eventually("a point with a write", || {
-            let (write_age, view) = (written_at.elapsed(), self.cluster.vm(1, "db")?);
+            let write_age = written_at.elapsed();
+            let view = self.cluster.vm(1, "db")?;
             let is_newer = |it: &Value| {
                 it["age_ms"]
                     .as_u64()
@@ -234,7 +233,8 @@ fn a_vm_comes_back_with_its_data_and_its_old_host_keeps_the_rest() {
             .contains("not protected: ")
     );
     let (boot, view) = watched.protected();
-    let (host, spare) = (boot.host, view["options"]["replicas"][0]["node"].clone());
+    let host = boot.host;
+    let spare = view["options"]["replicas"][0]["node"].clone();
     assert_eq!(boot.first_at, first.first_at);
     assert!(watched.run(1, "vm list").stdout.contains(" protected "));
     assert!(
@@ -252,7 +252,8 @@ fn a_vm_comes_back_with_its_data_and_its_old_host_keeps_the_rest() {
         "{plan}"
     );
 
-    let (via, lost) = (other_than(host), watched.observer.running("db"));
+    let via = other_than(host);
+    let lost = watched.observer.running("db");
     watched.kill_host(host);
     let second = watched.boot_after(&first);
     assert!(
@@ -318,10 +319,8 @@ fn a_host_that_shuts_down_hands_over_all_writes(watched: &mut Watched, programs:
     watched.cluster.signal(before.host, Signal::SIGTERM);
     assert_eq!(watched.cluster.ends(before.host), Some(0));
 
-    let (after, raw) = (
-        watched.boot_after(&before),
-        watched.cluster.env.path("left.raw"),
-    );
+    let after = watched.boot_after(&before);
+    let raw = watched.cluster.env.path("left.raw");
     let counter_in = |file: PathBuf| {
         assert!(
             Command::new("qemu-img")
@@ -473,7 +472,8 @@ fn only_the_loss_of_the_majority_pauses_a_guest_and_only_one_with_ha() {
     watched.run(1, "vm create plain --image beat --memory 128M --disk 4M");
     watched.observer.running("plain");
     let (boot, _) = watched.protected();
-    let (host, observer) = (boot.host, watched.observer.clone());
+    let host = boot.host;
+    let observer = watched.observer.clone();
     let check = |what: &str| {
         let gap = observer.take_gap("db");
         println!("longest gap after {what}: {gap:?}");

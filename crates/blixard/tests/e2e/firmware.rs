@@ -35,7 +35,9 @@ pub(crate) fn installer() -> Vec<u8> {
     catalog[0] = 1;
     // The checksum and the signature of the first entry, then a bootable entry of one sector in sector 19.
     catalog[28..32].copy_from_slice(&[0xaa, 0x55, 0x55, 0xaa]);
-    (catalog[32], catalog[38], catalog[40]) = (0x88, 4, 19);
+    catalog[32] = 0x88;
+    catalog[38] = 4;
+    catalog[40] = 19;
     let code = boot_code("CD!");
     let mut cd = vec![0; 512 * CD_SECTOR];
     let parts: [(usize, &[u8]); 5] = [

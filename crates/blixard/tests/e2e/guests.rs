@@ -70,7 +70,8 @@ impl Cluster {
 
     /// Imports the test guest as image `tiny`, with one of its initial ramdisks.
     pub(crate) fn import_guest(&self, id: usize, initrd: &str) {
-        let (kernel, initrd) = (guest_file("vmlinuz"), guest_file(initrd));
+        let kernel = guest_file("vmlinuz");
+        let initrd = guest_file(initrd);
         let import = [
             "image", "import", "--name", "tiny", "--kernel", &kernel, "--initrd", &initrd,
         ];
@@ -84,10 +85,8 @@ impl Cluster {
         let mut whole = std::fs::read(guest_file("initrd.gz")).unwrap();
         whole.resize(whole.len().next_multiple_of(4), 0);
         whole.extend(archive(files));
-        let (kernel, initrd) = (
-            guest_file("vmlinuz"),
-            self.env.write(&format!("{name}.initrd"), whole),
-        );
+        let kernel = guest_file("vmlinuz");
+        let initrd = self.env.write(&format!("{name}.initrd"), whole);
         let import = [
             "image",
             "import",
@@ -148,7 +147,8 @@ impl Cluster {
 
     /// Starts a command that contacts this node, in a terminal.
     pub(crate) fn session(&self, id: usize, arguments: &[&str]) -> Session {
-        let (env, registry) = (&self.env, self.registry(id));
+        let env = &self.env;
+        let registry = self.registry(id);
         self.on_host(id, || {
             Session::start(env, &[arguments, &["--addr", &registry]].concat())
         })
@@ -232,7 +232,8 @@ pub(crate) fn kill_guests(data_dir: &Path) {
 pub(crate) fn run_in_guest(console: &mut Session, marker: &str, command: &str) -> String {
     // The quotes distinguish the echo of the typed command from its output.
     console.press(format!("echo \"<\"'{marker}:'\"$({command})\"':{marker}'\">\"\r").as_bytes());
-    let (begin, end) = (format!("<{marker}:"), format!(":{marker}>"));
+    let begin = format!("<{marker}:");
+    let end = format!(":{marker}>");
     console.finds(command, |seen| {
         let answer = seen.split(&begin).nth(1)?;
         Some(answer.split_once(&end)?.0.trim().to_owned())

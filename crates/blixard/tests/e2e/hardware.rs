@@ -64,7 +64,8 @@ fn the_state_of_a_tpm_follows_its_vm() {
     guest.keep_secret("11111111");
     guest.run("vm snapshot create db first").ends_with(0);
     guest.keep_secret("22222222");
-    let (folder, disk) = (guest.folder(), guest.folder().join("disk.qcow2"));
+    let folder = guest.folder();
+    let disk = guest.folder().join("disk.qcow2");
     let qemu = format!("/proc/{}", guest.json("vm status db")["live"]["pid"]);
     assert_eq!(
         folder.join("tpm").metadata().unwrap().uid(),
@@ -127,10 +128,8 @@ fn a_guest_returns_what_it_frees_and_keeps_its_limits() {
     );
     assert!(guest.output("ip -o -4 addr show eth0").contains("inet "));
 
-    let (status, mib) = (
-        format!("/proc/{}/status", guest.json("vm status db")["live"]["pid"]),
-        MIB as u64,
-    );
+    let status = format!("/proc/{}/status", guest.json("vm status db")["live"]["pid"]);
+    let mib = MIB as u64;
     let resident = || {
         let status = fs::read_to_string(&status).unwrap();
         status

@@ -92,15 +92,13 @@ impl HttpServer {
         let (status, body) = if self.is_failing.load(Ordering::Relaxed) {
             ("503 Service Unavailable", String::new())
         } else {
-            let (earlier, request) = (
-                self.posts(&path).len(),
-                Request {
-                    path,
-                    headers,
-                    body,
-                    at: Instant::now(),
-                },
-            );
+            let earlier = self.posts(&path).len();
+            let request = Request {
+                path,
+                headers,
+                body,
+                at: Instant::now(),
+            };
             self.requests.lock().unwrap().push(request.clone());
             (self.rules)(&request, earlier)
         };

@@ -58,12 +58,10 @@ fn vm_is_restarted_after_each_failure_until_it_is_deleted() {
     let cluster = Cluster::start(Plan::qemu(2));
     cluster.import_tiny(1);
     let port = free_port("127.0.0.1");
-    let (publish, user_data) = (
-        format!("{port}:80"),
-        cluster
-            .env
-            .write("user-data", "#cloud-config\nbrought: along\n"),
-    );
+    let publish = format!("{port}:80");
+    let user_data = cluster
+        .env
+        .write("user-data", "#cloud-config\nbrought: along\n");
     let create = [
         "vm",
         "create",
@@ -117,7 +115,8 @@ fn vm_is_restarted_after_each_failure_until_it_is_deleted() {
         (answer.status, answer.body.as_str()),
         (200, "hello from web\n")
     );
-    let (mut one, mut two) = (cluster.console(1, "web"), cluster.console(2, "web"));
+    let mut one = cluster.console(1, "web");
+    let mut two = cluster.console(2, "web");
     assert_eq!(
         run_in_guest(&mut one, "seed", "sed -n 2p /seed/user-data"),
         "brought: along"

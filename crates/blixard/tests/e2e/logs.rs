@@ -31,7 +31,8 @@ fn now_ms() -> u64 {
 
 #[test]
 fn logs_of_all_nodes_are_merged_in_order_despite_a_wrong_clock() {
-    let (mut cluster, began) = (Cluster::planned(Plan::fake(3)), now_ms());
+    let mut cluster = Cluster::planned(Plan::fake(3));
+    let began = now_ms();
     let clock = Clock::set(&cluster, "-7200s\n");
     let environment = clock.environment();
     for id in 1..=3 {
@@ -209,11 +210,10 @@ fn a_guest_cannot_flood_the_log() {
 
 #[test]
 fn collectors_get_the_lines_from_the_time_when_they_were_away() {
-    let (mut cluster, loki) = (Cluster::planned(Plan::fake(3)), HttpServer::start());
-    let (syslog, token) = (
-        TcpListener::bind("127.0.0.1:0").unwrap(),
-        cluster.env.write("token", "Bearer abc\r\n"),
-    );
+    let mut cluster = Cluster::planned(Plan::fake(3));
+    let loki = HttpServer::start();
+    let syslog = TcpListener::bind("127.0.0.1:0").unwrap();
+    let token = cluster.env.write("token", "Bearer abc\r\n");
     loki.set_failing(true);
     let to_loki = format!("loki+{}", loki.url);
     cluster.spawn_with(

@@ -64,10 +64,8 @@ impl MailServer {
 
     fn converse(&self, mut stream: &TcpStream) -> io::Result<()> {
         stream.write_all(b"220 test\r\n")?;
-        let (mut lines, mut to) = (
-            BufReader::new(stream).lines().map_while(Result::ok),
-            Vec::new(),
-        );
+        let mut lines = BufReader::new(stream).lines().map_while(Result::ok);
+        let mut to = Vec::new();
 
         while let Some(command) = lines.next() {
             self.commands.lock().unwrap().push(command.clone());

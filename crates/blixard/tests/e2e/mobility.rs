@@ -77,7 +77,8 @@ fn transfers_continue_after_address_changes_disconnections_and_sleep() {
     // Each event has its own transfer, because a transfer may end before the cluster has reported the event.
     for (number, (event, id, run_event)) in (0..).zip(events) {
         // The size identifies the file of an image.
-        let (name, bytes) = (format!("big-{number}"), DISK_BYTES + number * 4096);
+        let name = format!("big-{number}");
+        let bytes = DISK_BYTES + number * 4096;
         let disk = random_disk(&cluster, bytes);
         cluster
             .run(3, &["image", "import", "--name", &name, &disk])

@@ -10,7 +10,8 @@ const PANIC_LINES_MAX: usize = 4;
 /// Returns the report about the logs of nodes 1 to n. Panics come first. They also come last, because some readers get
 /// only the end of the output.
 pub(crate) fn report(logs: &[String]) -> String {
-    let (mut panics, mut last_lines) = (String::new(), String::new());
+    let mut panics = String::new();
+    let mut last_lines = String::new();
     for (id, log) in (1..).zip(logs) {
         let lines: Vec<&str> = log.lines().filter(|line| !is_backtrace(line)).collect();
         for at in (0..lines.len())

@@ -15,10 +15,8 @@ fn notifications_reach_each_kind_of_recipient_and_outlast_their_leader() {
     let mut cluster = Cluster::planned(Plan::fake(3));
     let disk = SmallDisk::mount(&cluster.data_dir(3));
     cluster = cluster.started();
-    let (server, mail) = (
-        HttpServer::start(),
-        MailServer::start("127.0.0.1", |_| None),
-    );
+    let server = HttpServer::start();
+    let mail = MailServer::start("127.0.0.1", |_| None);
     let add = |kind: &str, url: String, more: &[&str]| {
         cluster.run(2, &[&["notify", "add", kind, &url], more].concat())
     };

@@ -61,10 +61,8 @@ impl Observer {
 
     /// Listens on the present host of a node.
     pub(crate) fn listen(&self, cluster: &Cluster, host: usize) {
-        let (listener, observer) = (
-            cluster.on_host(host, || TcpListener::bind("127.0.0.1:7777").unwrap()),
-            self.clone(),
-        );
+        let listener = cluster.on_host(host, || TcpListener::bind("127.0.0.1:7777").unwrap());
+        let observer = self.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let observer = observer.clone();
@@ -84,10 +82,8 @@ impl Observer {
             return;
         };
         let mut words = first.split(' ');
-        let (vm, found) = (
-            words.next().unwrap().to_owned(),
-            words.map(|word| word.parse().unwrap()).collect(),
-        );
+        let vm = words.next().unwrap().to_owned();
+        let found = words.map(|word| word.parse().unwrap()).collect();
         let position = {
             let mut boots = self.boots();
             boots.push(Boot {
@@ -102,9 +98,11 @@ impl Observer {
             boots.len() - 1
         };
         for line in lines {
-            let (boot, now) = (&mut self.boots()[position], Instant::now());
+            let boot = &mut self.boots()[position];
+            let now = Instant::now();
             boot.gap_max = boot.gap_max.max(now - boot.last_at);
-            (boot.count, boot.last_at) = (line.parse().unwrap_or(boot.count), now);
+            boot.count = line.parse().unwrap_or(boot.count);
+            boot.last_at = now;
         }
     }
 

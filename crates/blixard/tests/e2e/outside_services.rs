@@ -157,7 +157,8 @@ fn a_mail_server_gets_the_name_of_the_host_unless_it_refuses_that() {
     );
     cluster.run(1, &["notify", "test"]).ends_with(0);
 
-    let (names, host) = (strict.commands("EHLO"), nix::unistd::gethostname().unwrap());
+    let names = strict.commands("EHLO");
+    let host = nix::unistd::gethostname().unwrap();
     assert!(
         names[0].starts_with(&format!("EHLO {}", host.display())),
         "{names:?}"
@@ -170,10 +171,8 @@ fn a_mail_server_gets_the_name_of_the_host_unless_it_refuses_that() {
 
 #[test]
 fn each_service_gets_the_body_that_it_asks_for() {
-    let (cluster, server) = (
-        Cluster::planned(Plan::fake(1)).started(),
-        HttpServer::start(),
-    );
+    let cluster = Cluster::planned(Plan::fake(1)).started();
+    let server = HttpServer::start();
     let headers = cluster
         .env
         .write("headers", "\u{feff}# Gotify\r\nX-Gotify-Key: a+b&c\r\n");
@@ -220,7 +219,8 @@ fn each_service_gets_the_body_that_it_asks_for() {
     cluster.run(1, &["notify", "test"]).ends_with(0);
 
     let body = |path: &str| json_of(&server.posts(path)[0]);
-    let (own, text) = (body("/hooks/alerts"), "this is a test from node 1");
+    let own = body("/hooks/alerts");
+    let text = "this is a test from node 1";
     let fields = |body: &Value| {
         body.as_object()
             .unwrap()
@@ -372,10 +372,8 @@ fn a_collector_with_tenants_and_limits_gets_the_log() {
                 _ => accepted(),
             },
         );
-    let (headers, login) = (
-        cluster.env.write("headers", ""),
-        cluster.env.write("login", "ada:a/b\n"),
-    );
+    let headers = cluster.env.write("headers", "");
+    let login = cluster.env.write("login", "ada:a/b\n");
     let variables = [
         ("BLIXARD_LOGS_FORWARD", &*format!("otlp+{}/otlp", loki.url)),
         ("BLIXARD_LOGS_HEADERS_FILE", &headers),

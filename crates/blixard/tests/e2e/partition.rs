@@ -160,7 +160,8 @@ fn partitioned_leader_steps_down_and_no_write_is_lost() {
         let healed = Instant::now();
         cluster.wait_complete();
         old_side.wait_for_writes(5);
-        let (old_side, new_side) = (old_side.stop(), new_side.stop());
+        let old_side = old_side.stop();
+        let new_side = new_side.stop();
         let next_write = new_side
             .answers
             .iter()

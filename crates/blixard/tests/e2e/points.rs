@@ -114,7 +114,8 @@ fn snapshots_bring_back_a_disk_and_survive_a_killed_node() {
 fn backups_restore_in_this_cluster_in_another_and_without_any() {
     let mut guest = Guest::start(1);
     let nas = tempfile::tempdir().unwrap();
-    let (folder, key) = (nas.path().join("backups"), nas.path().join("nas.key"));
+    let folder = nas.path().join("backups");
+    let key = nas.path().join("nas.key");
     let access = format!("{} --key-file {}", as_text(&folder), as_text(&key));
     assert!(
         guest
@@ -138,13 +139,11 @@ fn backups_restore_in_this_cluster_in_another_and_without_any() {
     );
 
     guest.write(20, "a-secret-of-the-guest");
-    let (first, first_disk) = (
-        guest.json("backup create db")["job"]
-            .as_str()
-            .unwrap()
-            .to_owned(),
-        guest.model.clone(),
-    );
+    let first = guest.json("backup create db")["job"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    let first_disk = guest.model.clone();
     guest.write(21, "more");
     guest.run("backup create db").ends_with(0);
     assert_eq!(
@@ -185,10 +184,8 @@ fn backups_restore_in_this_cluster_in_another_and_without_any() {
         fs::read(extracted.join("kernel")).unwrap() == fs::read(guest_file("vmlinuz")).unwrap()
     );
 
-    let (id, authority) = (
-        guest.json("vm status db")["id"].clone(),
-        "grep -o 'nistp256 [A-Za-z0-9+/=]*' /seed/vendor-data | md5sum",
-    );
+    let id = guest.json("vm status db")["id"].clone();
+    let authority = "grep -o 'nistp256 [A-Za-z0-9+/=]*' /seed/vendor-data | md5sum";
     let trusted = guest.output(authority);
     guest
         .run(&format!("backup restore {first} --name copy"))

@@ -37,7 +37,8 @@ impl FollowedLog {
 
     pub(crate) fn start_command(cluster: &Cluster, through: usize, arguments: &[&str]) -> Self {
         let registry = cluster.registry(through);
-        let (output, errors) = (cluster.env.path("followed"), cluster.env.path("errors"));
+        let output = cluster.env.path("followed");
+        let errors = cluster.env.path("errors");
         let verb = [arguments, &["--addr", &registry]].concat();
         let mut command = cluster.env.command(&verb);
         command
@@ -206,7 +207,8 @@ fn consoles_survive_other_nodes_and_report_the_loss_of_their_own() {
     let mut cluster = Cluster::with_disk(Plan::fake(3));
     let leader = eventually("a leader", || cluster.leader_seen_by(1));
     let others: Vec<usize> = (1..=3).filter(|id| *id != leader).collect();
-    let (proxy, host) = (others[0], others[1]);
+    let proxy = others[0];
+    let host = others[1];
     let host_text = host.to_string();
     cluster
         .run(

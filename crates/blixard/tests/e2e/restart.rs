@@ -124,7 +124,8 @@ fn changed_arguments_are_applied_or_rejected() {
 #[track_caller]
 fn fails_beside_running_node(cluster: &Cluster, id: usize) -> String {
     let address = free_address();
-    let (number, data_dir) = (id.to_string(), cluster.data_dir(id));
+    let number = id.to_string();
+    let data_dir = cluster.data_dir(id);
     let arguments = [
         "node",
         "--id",

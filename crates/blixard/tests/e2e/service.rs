@@ -156,7 +156,8 @@ fn node_reports_readiness_and_the_steps_of_its_shutdown() {
 
 /// Starts node 1 with the variables that systemd gives to the main process of a service with a `RuntimeDirectory=`.
 fn spawn_as_service(cluster: &mut Cluster) {
-    let (script, folder) = (cluster.env.path("service"), cluster.env.path("run"));
+    let script = cluster.env.path("service");
+    let folder = cluster.env.path("run");
     if !script.exists() {
         fs::create_dir(&folder).unwrap();
         // A file that this process has open for writing cannot be executed, and other tests fork meanwhile.

@@ -79,7 +79,8 @@ fn image_reaches_eight_nodes_despite_dead_and_damaged_sources() {
         holders(&cluster, 1).filter(|holders| holders.len() == 3)
     });
     let others: Vec<usize> = first.iter().copied().filter(|id| *id != 1).collect();
-    let (damaged_source, killed_source) = (others[0], others[1]);
+    let damaged_source = others[0];
+    let killed_source = others[1];
     let receivers: Vec<usize> = (1..=NODES).filter(|id| !first.contains(id)).collect();
     let through = receivers[0];
     for holder in &first {

@@ -59,8 +59,10 @@ fn spans_in(body: &[u8]) -> Vec<Span> {
             .into_iter()
             .flat_map(|scope| scope.spans)
         {
-            let (name, trace, id, parent) =
-                (span.name, span.trace_id, span.span_id, span.parent_span_id);
+            let name = span.name;
+            let trace = span.trace_id;
+            let id = span.span_id;
+            let parent = span.parent_span_id;
             spans.push(Span {
                 process: process.clone(),
                 name,
@@ -92,7 +94,8 @@ fn one_trace_covers_a_command_up_to_the_launch() {
         .ends_with(0);
     let leader = eventually("a leader", || cluster.leader_seen_by(1));
     // The command contacts one follower, and the guest runs on the other. So all three nodes take part.
-    let (asked, placed) = (1 + leader % 3, 1 + (leader + 1) % 3);
+    let asked = 1 + leader % 3;
+    let placed = 1 + (leader + 1) % 3;
     let node = placed.to_string();
     let create = [
         "vm", "create", "web", "--image", "base", "--memory", "64M", "--node", &node, "--addr",
@@ -123,11 +126,9 @@ fn one_trace_covers_a_command_up_to_the_launch() {
     for span in &spans {
         by_name.entry(&span.name).or_default().push(&span.process);
     }
-    let (leader, asked, placed) = (
-        format!("node {leader}"),
-        format!("node {asked}"),
-        format!("node {placed}"),
-    );
+    let leader = format!("node {leader}");
+    let asked = format!("node {asked}");
+    let placed = format!("node {placed}");
     let of = |name: &str| by_name.get(name).cloned().unwrap_or_default();
     assert_eq!(of("blixard vm create"), ["command"], "{by_name:#?}");
     assert_eq!(of("PUT /v1/definitions/{name}"), [&asked], "{by_name:#?}");

@@ -111,11 +111,11 @@ impl Writer {
     }
 
     fn with_client(runtime: tokio::runtime::Runtime, client: Client, prefix: &str) -> Self {
-        let (stop, count) = (
-            Arc::new(AtomicBool::new(false)),
-            Arc::new(AtomicUsize::new(0)),
-        );
-        let (stopped, counted, prefix) = (stop.clone(), count.clone(), prefix.to_owned());
+        let stop = Arc::new(AtomicBool::new(false));
+        let count = Arc::new(AtomicUsize::new(0));
+        let stopped = stop.clone();
+        let counted = count.clone();
+        let prefix = prefix.to_owned();
         let thread = std::thread::spawn(move || {
             let acked = runtime.block_on(write(&client, &prefix, &stopped, &counted));
             runtime.block_on(client.close());

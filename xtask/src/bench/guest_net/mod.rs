@@ -109,11 +109,9 @@ fn outbound(request: &Request, results: &mut Results) -> Result<()> {
         site.cluster.ask(1, &["vm", "delete", vm])?;
     }
 
-    let (ours, nat, (pasta, _process)) = (
-        site.namespace_guest(1)?,
-        peers::kernel_nat(&site)?,
-        peers::pasta(&site)?,
-    );
+    let ours = site.namespace_guest(1)?;
+    let nat = peers::kernel_nat(&site)?;
+    let (pasta, _process) = peers::pasta(&site)?;
     let all = measure(
         request,
         rates("outside", ["namespace", "kernel NAT", "pasta"]),
@@ -164,10 +162,8 @@ fn in_guest(site: &Site, vm: &str, server: End, is_sent: bool) -> Result<f64> {
 
 fn between_near_hosts(request: &Request, results: &mut Results) -> Result<()> {
     let mut site = Site::new(request, 2, Link::default())?;
-    let (ours, wireguard) = (
-        [site.namespace_guest(1)?, site.namespace_guest(2)?],
-        peers::WireGuard::start(&site)?,
-    );
+    let ours = [site.namespace_guest(1)?, site.namespace_guest(2)?];
+    let wireguard = peers::WireGuard::start(&site)?;
     let all = measure(
         request,
         rates("LAN", ["between hosts", "wireguard-go", "bare stream"]),
@@ -200,10 +196,8 @@ fn under_loss(request: &Request, results: &mut Results) -> Result<()> {
         queue: None,
     };
     let mut site = Site::new(request, 2, link)?;
-    let (ours, wireguard) = (
-        [site.namespace_guest(1)?, site.namespace_guest(2)?],
-        peers::WireGuard::start(&site)?,
-    );
+    let ours = [site.namespace_guest(1)?, site.namespace_guest(2)?];
+    let wireguard = peers::WireGuard::start(&site)?;
     let hosts = [site.host(0)?, site.host(1)?];
     let all = measure(
         request,
@@ -277,10 +271,8 @@ fn beside_a_transfer(request: &Request, results: &mut Results) -> Result<()> {
             ..Link::default()
         },
     )?;
-    let (ours, hosts) = (
-        [site.namespace_guest(1)?, site.namespace_guest(2)?],
-        [site.host(0)?, site.host(1)?],
-    );
+    let ours = [site.namespace_guest(1)?, site.namespace_guest(2)?];
+    let hosts = [site.host(0)?, site.host(1)?];
     let series = ["between hosts", "bare link"]
         .map(|what| Samples::of(&format!("ping beside a transfer: {what}"), "ms"));
     let all = measure(request, series, || {

@@ -26,7 +26,8 @@ pub(super) fn print_versions() {
 
 /// Puts a namespace behind the kernel's NAT on the first host.
 pub(super) fn kernel_nat(site: &Site) -> Result<End> {
-    let (host, address) = (site.spare[2], Ipv4Addr::new(192, 168, 77, 2));
+    let host = site.spare[2];
+    let address = Ipv4Addr::new(192, 168, 77, 2);
     let rules = "table ip bench { chain out { type nat hook postrouting priority 100; ip saddr 192.168.77.2 masquerade; }; }";
     let outer = format!(
         "ip link add nat0 type veth peer name eth0 netns {}; ip address add 192.168.77.1/24 dev nat0
@@ -43,7 +44,8 @@ pub(super) fn kernel_nat(site: &Site) -> Result<End> {
 
 /// Connects a namespace through pasta on the first host, with the defaults of that program.
 pub(super) fn pasta(site: &Site) -> Result<(End, KillOnDrop)> {
-    let (host, address) = (site.spare[3], site.host(0)?.address);
+    let host = site.spare[3];
+    let address = site.host(0)?.address;
     // It copies the host's default route, whose gateway must not be the server.
     let gateway = Ipv4Addr::from_bits(address.to_bits() & !0xff | 0xfe);
     site.shell(
@@ -102,7 +104,8 @@ impl WireGuard {
 
         let mut processes = Vec::new();
         for (own, other) in [(0, 1), (1, 0)] {
-            let (device, End { host, address }) = (&devices[own], ends[own]);
+            let device = &devices[own];
+            let End { host, address } = ends[own];
             let mut command = site.lab.command(host, "wireguard-go".as_ref());
             command
                 .args(["-f", device])

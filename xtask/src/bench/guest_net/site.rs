@@ -27,15 +27,14 @@ pub(super) struct Site {
 impl Site {
     pub(super) fn new(request: &Request, nodes: u64, link: Link) -> Result<Self> {
         let mut lab = Lab::new()?;
-        let (internet, unused) = (lab.segment(Family::V4)?, lab.segment(Family::V4)?);
+        let internet = lab.segment(Family::V4)?;
+        let unused = lab.segment(Family::V4)?;
         let hosts = [lab.host(internet, link)?, lab.host(internet, link)?];
         let mut namespace = || lab.host(unused, Link::default());
         let spare = [namespace()?, namespace()?, namespace()?, namespace()?];
 
-        let (lab, mut cluster) = (
-            Arc::new(lab),
-            Cluster::new(request.binary, request.interrupt)?,
-        );
+        let lab = Arc::new(lab);
+        let mut cluster = Cluster::new(request.binary, request.interrupt)?;
         cluster.set("BLIXARD_CAPACITY_VCPUS", "100");
         cluster.set("BLIXARD_CAPACITY_MEMORY_MIB", "20000");
         for (node, host) in (1..=nodes).zip(hosts) {
@@ -115,13 +114,15 @@ impl Site {
 
     /// Connects a namespace to a node's router, in place of the guest of a stopped VM.
     pub(super) fn namespace_guest(&mut self, node: u64) -> Result<End> {
-        let (name, host) = (format!("guest{node}"), self.spare[node as usize - 1]);
+        let name = format!("guest{node}");
+        let host = self.spare[node as usize - 1];
         self.halted_guest(node, &name)?;
         self.cluster.ask(1, &["vm", "stop", &name, "--force"])?;
         let status = self.cluster.ask_json(1, &["vm", "status", &name])?;
         let address: Ipv4Addr = cluster::text(&status, "/options/network/address")?.parse()?;
 
-        let ([_, subnet, high, low], router) = (address.octets(), self.router(node)?);
+        let [_, subnet, high, low] = address.octets();
+        let router = self.router(node)?;
         self.shell(
             host,
             &format!(

@@ -31,7 +31,9 @@ fn mbit_per_s(bytes: usize, begun: Instant) -> f64 {
 /// Reads for a time, and returns the rate in Mbit/s. Unread data then resets the sender.
 pub(super) fn receive(mut stream: TcpStream, time: Duration) -> io::Result<f64> {
     stream.set_read_timeout(Some(TIMEOUT))?;
-    let (mut buffer, mut bytes, begun) = (vec![0; 1 << 18], 0, Instant::now());
+    let mut buffer = vec![0; 1 << 18];
+    let mut bytes = 0;
+    let begun = Instant::now();
     while begun.elapsed() < time {
         bytes += stream.read(&mut buffer)?;
     }
@@ -41,7 +43,9 @@ pub(super) fn receive(mut stream: TcpStream, time: Duration) -> io::Result<f64> 
 /// Writes for a time, waits until the receiver has read all, and returns the rate in Mbit/s.
 pub(super) fn send_to_the_end(mut stream: TcpStream, time: Duration) -> io::Result<f64> {
     stream.set_read_timeout(Some(TIMEOUT))?;
-    let (buffer, mut bytes, begun) = (vec![7; 1 << 18], 0, Instant::now());
+    let buffer = vec![7; 1 << 18];
+    let mut bytes = 0;
+    let begun = Instant::now();
     while begun.elapsed() < time {
         bytes += stream.write(&buffer)?;
     }
@@ -73,10 +77,8 @@ pub(super) fn tcp(lab: &Lab, from: End, to: End, algorithm: &str, time: Duration
 }
 
 fn udp_pair(lab: &Lab, [from, to]: [End; 2]) -> Result<[UdpSocket; 2]> {
-    let (client, server) = (
-        lab.on(from.host, || UdpSocket::bind((from.address, 0)))??,
-        lab.on(to.host, || UdpSocket::bind((to.address, 0)))??,
-    );
+    let client = lab.on(from.host, || UdpSocket::bind((from.address, 0)))??;
+    let server = lab.on(to.host, || UdpSocket::bind((to.address, 0)))??;
     client.connect(server.local_addr()?)?;
     server.connect(client.local_addr()?)?;
     client.set_read_timeout(Some(SILENCE))?;
@@ -118,7 +120,8 @@ pub(super) fn small_packets(lab: &Lab, ends: [End; 2], per_s: u32, time: Duratio
     setsockopt(&server, RcvBufForce, &(32 << 20))?;
     thread::scope(|scope| {
         let arrived = scope.spawn(|| std::iter::from_fn(|| server.recv(&mut [0; 16]).ok()).count());
-        let (mut sent, begun) = (0_u32, Instant::now());
+        let mut sent = 0_u32;
+        let begun = Instant::now();
         while begun.elapsed() < time {
             if f64::from(sent) > begun.elapsed().as_secs_f64() * f64::from(per_s) {
                 thread::sleep(Duration::from_millis(1));

@@ -68,10 +68,8 @@ fn measure(request: &Request, path: &Path, results: &mut Results) -> Result<()> 
     let mut lab = Lab::new()?;
     let segment = lab.segment(Family::V4)?;
     let hosts = [lab.host(segment, path.link)?, lab.host(segment, path.link)?];
-    let (lab, mut cluster) = (
-        Arc::new(lab),
-        Cluster::new(request.binary, request.interrupt)?,
-    );
+    let lab = Arc::new(lab);
+    let mut cluster = Cluster::new(request.binary, request.interrupt)?;
     for (node, host) in (1..).zip(hosts) {
         cluster.assign_host(node, &lab, host, 7001)?;
         cluster.start(
@@ -87,7 +85,8 @@ fn measure(request: &Request, path: &Path, results: &mut Results) -> Result<()> 
         })?;
     }
     cluster.import_guest(1, "tiny", guest::LOGIN_INITRD)?;
-    let (memory, disk) = (format!("{MEMORY_MIB}M"), format!("{}M", path.disk_mib));
+    let memory = format!("{MEMORY_MIB}M");
+    let disk = format!("{}M", path.disk_mib);
     let fill_disk = format!(
         "for n in $(seq 0 {}); do dd if=/tmp/random of=/dev/vda bs=8M seek=$n oflag=direct; done",
         path.disk_mib / PIECE_MIB - 1
@@ -108,7 +107,8 @@ fn measure(request: &Request, path: &Path, results: &mut Results) -> Result<()> 
         cluster::text(&status, "/live/accelerator")?,
     )?;
 
-    let (is_lan, name) = (path.link.delay.is_zero(), path.name);
+    let is_lan = path.link.delay.is_zero();
+    let name = path.name;
     for (guest, script, replicas) in [
         ("idle", REST, 0),
         ("writing", WRITE, 0),

@@ -45,10 +45,8 @@ impl<'a> Hosts<'a> {
         disk_mib: u32,
         accelerator: &'a str,
     ) -> Result<Self> {
-        let (raw, disks) = (
-            folder.join("random.raw"),
-            ["old.qcow2", "new.qcow2"].map(|name| folder.join(name)),
-        );
+        let raw = folder.join("random.raw");
+        let disks = ["old.qcow2", "new.qcow2"].map(|name| folder.join(name));
         std::io::copy(
             &mut File::open("/dev/urandom")?.take(u64::from(disk_mib) << 20),
             &mut File::create(&raw)?,
@@ -69,10 +67,8 @@ impl<'a> Hosts<'a> {
     }
 
     fn start(&self, side: usize) -> Result<(KillOnDrop, Qmp)> {
-        let (disk, socket) = (
-            self.disks[side].display(),
-            self.disks[side].with_extension("qmp"),
-        );
+        let disk = self.disks[side].display();
+        let socket = self.disks[side].with_extension("qmp");
         let mut qemu = self
             .lab
             .command(self.hosts[side], "qemu-system-x86_64".as_ref());
@@ -150,12 +146,11 @@ impl<'a> Hosts<'a> {
         )?;
         rustix::fs::sync();
 
-        let (begun, host) = (Instant::now(), self.lab.ipv4(self.hosts[1])?.to_string());
+        let begun = Instant::now();
+        let host = self.lab.ipv4(self.hosts[1])?.to_string();
         let (_target, mut new) = self.start(1)?;
-        let (uri, server) = (
-            json!({ "uri": format!("tcp:{host}:4444") }),
-            json!({ "type": "inet", "host": host, "port": "10809" }),
-        );
+        let uri = json!({ "uri": format!("tcp:{host}:4444") });
+        let server = json!({ "type": "inet", "host": host, "port": "10809" });
         new.call(
             "nbd-server-start",
             json!({ "addr": { "type": "inet", "data": { "host": host, "port": "10809" } } }),

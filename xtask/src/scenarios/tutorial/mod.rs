@@ -60,7 +60,8 @@ pub fn run(program: Option<PathBuf>) -> Result<()> {
         .context("make a temporary folder")?;
     write_files(folder.path(), &program)?;
 
-    let (started, interrupt) = (Instant::now(), Interrupt::listen()?);
+    let started = Instant::now();
+    let interrupt = Interrupt::listen()?;
     let mut lab = Lab::new()?;
     let hosts = start_hosts(&mut lab, folder.path())?;
     let result = follow(&steps, &hosts, &interrupt);

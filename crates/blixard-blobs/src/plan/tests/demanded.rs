@@ -153,11 +153,9 @@ fn demanded_content_is_fetched_from_the_best_source_that_is_not_busy() {
 #[test]
 fn expected_reads_are_fetched_after_demanded_content_and_before_the_rest() {
     let mut plan = plan(64 * PIECE, &[(1, Tier::Near)]);
-    let (late, early, far) = (
-        50 * PIECE..50 * PIECE + GROUP,
-        3 * PIECE..8 * PIECE,
-        60 * PIECE..60 * PIECE + GROUP,
-    );
+    let late = 50 * PIECE..50 * PIECE + GROUP;
+    let early = 3 * PIECE..8 * PIECE;
+    let far = 60 * PIECE..60 * PIECE + GROUP;
     plan.expect(&[ahead(1, [late.clone(), early.clone(), far.clone()])]);
     plan.demand([(HASH, 40 * PIECE..40 * PIECE + 1)].into_iter(), 10);
     let demanded = fetch(plan.take(id(1), 10));

@@ -59,7 +59,8 @@ impl Enforcer {
         } else {
             Guest::Running
         };
-        let (number, is_enforced) = (protection.unwrap_or(0), protection.is_some());
+        let number = protection.unwrap_or(0);
+        let is_enforced = protection.is_some();
         Self {
             number,
             is_enforced,
@@ -98,7 +99,8 @@ impl Enforcer {
     /// Begins to enforce the lease. Returns false for an outdated order, and for one that would pause the guest at once.
     pub fn enforce(&mut self, number: u64, now_ms: u64) -> bool {
         if number > self.number && (self.is_enforced || self.is_valid(now_ms)) {
-            (self.number, self.is_enforced) = (number, true);
+            self.number = number;
+            self.is_enforced = true;
         }
         self.is_enforced && self.number == number
     }
@@ -106,7 +108,8 @@ impl Enforcer {
     /// Ends all protections up to this number. An order that was delayed cannot end a later one.
     pub fn release(&mut self, number: u64) {
         if number >= self.number {
-            (self.number, self.is_enforced) = (number, false);
+            self.number = number;
+            self.is_enforced = false;
         }
     }
 
@@ -133,10 +136,8 @@ impl Enforcer {
 
     /// Returns the actions that are due.
     pub fn steps(&mut self, now_ms: u64) -> Vec<GuardStep> {
-        let (may_run, has_retry) = (
-            !self.is_enforced || self.is_valid(now_ms),
-            std::mem::take(&mut self.has_retry),
-        );
+        let may_run = !self.is_enforced || self.is_valid(now_ms);
+        let has_retry = std::mem::take(&mut self.has_retry);
         let (guest, step) = match self.guest {
             Guest::Paused if may_run && !self.is_held => (Guest::Running, Some(GuardStep::Resume)),
             Guest::Running if !may_run => (Guest::Pausing, Some(GuardStep::Pause)),

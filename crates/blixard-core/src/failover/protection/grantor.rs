@@ -151,7 +151,8 @@ impl Grantor {
         usual_ms: u64,
     ) -> bool {
         if term > self.term {
-            (self.term, self.nodes) = (term, BTreeMap::new());
+            self.term = term;
+            self.nodes = BTreeMap::new();
         }
         let gap_ms = self
             .confirmed_ms
@@ -245,10 +246,12 @@ impl Grantor {
         self.nodes
             .retain(|node, _| state.availability.leases.contains_key(node));
 
-        let (mut changes, mut fences) = (Vec::new(), Vec::new());
+        let mut changes = Vec::new();
+        let mut fences = Vec::new();
         for (&node, lease) in &state.availability.leases {
             let outage_end_ms = self.outage_ends_ms.get(&node).copied();
-            let (grants, epoch) = (self.grants(node, lease, now_ms), lease.epoch);
+            let grants = self.grants(node, lease, now_ms);
+            let epoch = lease.epoch;
             if grants.needed_since_ms.is_none() {
                 grants.stalled_ms = 0;
             }

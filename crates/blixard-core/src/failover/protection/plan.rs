@@ -262,7 +262,8 @@ impl State {
             .into_iter()
             .filter_map(|vm| Some((vm, vm.placement?)))
         {
-            let (is_stateless, definition) = (self.is_stateless(vm), self.definition(vm));
+            let is_stateless = self.is_stateless(vm);
+            let definition = self.definition(vm);
             let nodes = if is_stateless {
                 self.nodes.keys().copied().collect()
             } else {
@@ -294,7 +295,8 @@ impl State {
                     Some(copy(vm.id, node).ok_or("it reports no point")?)
                 };
                 if copy.is_some_and(|copy| copy.age_ms > age_ms_max) {
-                    let (limit, name) = (definition.max_loss(), &vm.name);
+                    let limit = definition.max_loss();
+                    let name = &vm.name;
                     return Err(format!(
                         "its replica lacks more than {limit}; `blixard vm failover {name}` accepts that"
                     ));
@@ -419,7 +421,8 @@ impl State {
         if let Some(gap) = self.lacks_for_failover(vm, voters) {
             return Some(gap);
         }
-        let (name, definition) = (&vm.name, self.definition(vm));
+        let name = &vm.name;
+        let definition = self.definition(vm);
         let protection = self
             .availability
             .protections

@@ -34,7 +34,8 @@ const ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 /// Computes a table of pseudo-random numbers.
 const fn gear() -> [u64; 256] {
     let mut table = [0; 256];
-    let (mut at, mut number) = (0, 0_u64);
+    let mut at = 0;
+    let mut number = 0_u64;
     while at < table.len() {
         // SplitMix64 with the seed 0.
         number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -77,10 +78,8 @@ pub struct Chunker {
 impl Chunker {
     /// Creates a chunker for a new blob.
     pub fn new(rule: Rule) -> Self {
-        let (block, open) = (
-            Vec::with_capacity(BLOCK_BYTES),
-            Vec::with_capacity(CHUNK_BYTES_MAX + BLOCK_BYTES),
-        );
+        let block = Vec::with_capacity(BLOCK_BYTES);
+        let open = Vec::with_capacity(CHUNK_BYTES_MAX + BLOCK_BYTES);
         Self {
             rule,
             chunks: Vec::new(),
@@ -179,7 +178,8 @@ impl Chunker {
                 print: fingerprint,
             });
         }
-        (self.seen_bytes, self.rolling) = (0, 0);
+        self.seen_bytes = 0;
+        self.rolling = 0;
     }
 
     fn end_zeros(&mut self) {

@@ -164,7 +164,8 @@ impl State {
             loads
                 .entry(*to)
                 .and_modify(|load| load.add_moving(self, vm, self.mib_to_copy(vm, *to)));
-            let (facts, mut id) = (format!("{} {} {}", vm.id, at.epoch, now.0), PointId([0; 8]));
+            let facts = format!("{} {} {}", vm.id, at.epoch, now.0);
+            let mut id = PointId([0; 8]);
             blake3::Hasher::new()
                 .update(facts.as_bytes())
                 .finalize_xof()
@@ -255,10 +256,8 @@ impl State {
             );
         }
 
-        let (held, can_send) = (
-            self.held_bytes(),
-            !image.holders.is_disjoint(&self.sharing_nodes(open)),
-        );
+        let held = self.held_bytes();
+        let can_send = !image.holders.is_disjoint(&self.sharing_nodes(open));
         match takers
             .into_iter()
             .min_by_key(|to| held.get(to))

@@ -88,7 +88,8 @@ impl<'a> Rebalancing<'a> {
     /// Adds the move that lowers the share of a node the most, without making another node as full. Returns false if
     /// there is none.
     fn relieve(&mut self, from: NodeId, vms: &[&Vm]) -> bool {
-        let (state, share) = (self.state, self.share(from));
+        let state = self.state;
+        let share = self.share(from);
         let emptier: Vec<NodeId> = self
             .loads
             .keys()
@@ -143,7 +144,8 @@ impl<'a> Rebalancing<'a> {
         let Some(((.., to), vm, mode)) = choices.into_iter().min_by_key(|(rank, ..)| *rank) else {
             return false;
         };
-        let (full, empty) = (share / PPM_PER_PERCENT, self.share(to) / PPM_PER_PERCENT);
+        let full = share / PPM_PER_PERCENT;
+        let empty = self.share(to) / PPM_PER_PERCENT;
         let reason = format!("node {from} is {full} % full, and node {to} {empty} %");
         self.add(vm, PlannedMove::of_vm(vm, from, Ok((to, mode))), reason);
         true

@@ -103,7 +103,9 @@ impl PlannedMove {
         from: NodeId,
         to: Result<NodeId, Obstacle>,
     ) -> Self {
-        let (name, to, obstacle) = (name.to_owned(), to.as_ref().ok().copied(), to.err());
+        let name = name.to_owned();
+        let obstacle = to.as_ref().err().cloned();
+        let to = to.ok();
         Self {
             kind,
             name,
@@ -195,7 +197,8 @@ impl State {
 
     /// Checks all that does not depend on the new node.
     pub(crate) fn move_mode(&self, vm: &Vm, is_cold: bool) -> Result<MoveMode, Obstacle> {
-        let (id, name) = (vm.id, &vm.name);
+        let id = vm.id;
+        let name = &vm.name;
         let at = vm
             .placement
             .ok_or_else(|| Obstacle::lasting("it has no node"))?;
@@ -295,10 +298,8 @@ impl State {
         open: &BTreeSet<NodeId>,
         run: Option<&RunHardware>,
     ) -> Result<NodeId, Obstacle> {
-        let (strategy, from) = (
-            self.definition(vm).placement.strategy,
-            vm.placement.map(|at| at.node),
-        );
+        let strategy = self.definition(vm).placement.strategy;
+        let from = vm.placement.map(|at| at.node);
         if let Some(node) = from.filter(|node| !open.contains(node)) {
             return Err(Obstacle::lasting(format!(
                 "its node {node} does not answer"

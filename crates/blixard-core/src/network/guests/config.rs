@@ -120,10 +120,8 @@ impl RouterConfig {
     /// Returns a configuration with one isolated guest, `sample`, with which a router tests its host.
     pub fn sample(subnet: Subnet) -> Self {
         let address = subnet.address(0);
-        let (guests, names) = (
-            vec![RoutedGuest::client(address)],
-            [("sample".to_owned(), address)].into(),
-        );
+        let guests = vec![RoutedGuest::client(address)];
+        let names = [("sample".to_owned(), address)].into();
         Self {
             subnet,
             guests,
@@ -136,7 +134,8 @@ impl RouterConfig {
 impl RoutedGuest {
     /// Describes a client. It reaches only VMs, and none of them can connect to it.
     fn client(address: Ipv4Addr) -> Self {
-        let (grants, remote_ports) = (Some(Vec::new()), BTreeSet::new());
+        let grants = Some(Vec::new());
+        let remote_ports = BTreeSet::new();
         Self {
             vm: None,
             address,
@@ -158,11 +157,9 @@ impl Member<'_> {
 impl State {
     /// Returns the configuration of a node's router and its routes, or none while the cluster has no private network.
     pub fn network_of(&self, me: NodeId) -> Option<(RouterConfig, MeshRoutes)> {
-        let (subnet, node, members) = (
-            self.network.subnet()?,
-            self.nodes.get(&me)?,
-            self.network_members(),
-        );
+        let subnet = self.network.subnet()?;
+        let node = self.nodes.get(&me)?;
+        let members = self.network_members();
         let mut config = RouterConfig {
             subnet,
             node: me.0,
@@ -173,7 +170,8 @@ impl State {
             ..MeshRoutes::default()
         };
         for member in &members {
-            let (address, is_here) = (member.address, member.node() == Some(me));
+            let address = member.address;
+            let is_here = member.node() == Some(me);
             config.names.insert(member.vm.name.to_string(), address);
             if is_here {
                 config.guests.push(self.routed_guest(member, &members));
@@ -238,7 +236,8 @@ impl State {
 
     fn network_members(&self) -> Vec<Member<'_>> {
         let member = |id: &VmId| {
-            let (vm, address) = (self.vms.get(id)?, self.network.address(*id)?);
+            let vm = self.vms.get(id)?;
+            let address = self.network.address(*id)?;
             Some(Member {
                 vm,
                 definition: self.definition(vm),

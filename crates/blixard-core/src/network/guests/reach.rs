@@ -70,7 +70,9 @@ impl State {
             return Err((format!("{name} is not in the private network"), advice));
         }
 
-        let (client, server, name) = (self.definition(from), self.definition(to), &to.name);
+        let client = self.definition(from);
+        let server = self.definition(to);
+        let name = &to.name;
         let covers = |rule: &&Allow| {
             rule.ports
                 .zip(ports)

@@ -171,7 +171,8 @@ impl FromStr for Retention {
     type Err = String;
 
     fn from_str(given: &str) -> Result<Self, String> {
-        let (text, mut retention) = (given.trim().to_ascii_lowercase(), Self::ALL);
+        let text = given.trim().to_ascii_lowercase();
+        let mut retention = Self::ALL;
         if text == "all" {
             return Ok(retention);
         }
@@ -186,7 +187,8 @@ impl FromStr for Retention {
                 .position(|known| *known == unit)
                 .filter(|unit| retention.0[*unit] == 0);
             let Some((count @ 1.., unit)) = count.parse::<u16>().ok().zip(unit) else {
-                let (given, expected) = (shortened(given), Self::EXPECTED);
+                let given = shortened(given);
+                let expected = Self::EXPECTED;
                 return Err(format!(
                     "{given:?} is not {expected}: use 1 to 65535 of h, d, w, mo and y, each at most once"
                 ));

@@ -145,10 +145,16 @@ impl VmDefinition {
     /// Sets what Windows 11 requires, with devices for which its installer has drivers.
     pub fn equip_for_windows(&mut self) {
         let hardware = &mut self.hardware;
-        (hardware.disk_bus, hardware.tpm, hardware.secure_boot) = (DiskBus::Sata, true, Some(true));
-        (hardware.local_time, hardware.hyperv, hardware.balloon) = (true, true, Some(false));
-        (self.firmware, self.screen) = (Some(Firmware::Uefi), true);
-        (self.first_boot.enabled, self.first_boot.login) = (false, false);
+        hardware.disk_bus = DiskBus::Sata;
+        hardware.tpm = true;
+        hardware.secure_boot = Some(true);
+        hardware.local_time = true;
+        hardware.hyperv = true;
+        hardware.balloon = Some(false);
+        self.firmware = Some(Firmware::Uefi);
+        self.screen = true;
+        self.first_boot.enabled = false;
+        self.first_boot.login = false;
         self.network_cards
             .iter_mut()
             .for_each(|card| card.model = CardModel::E1000e);

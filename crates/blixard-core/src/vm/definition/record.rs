@@ -51,7 +51,8 @@ impl Record {
             stop_timeout_ms: STOP_TIMEOUT_MS_DEFAULT,
             deleting: false,
         };
-        let (name, spec) = (definition.name.clone(), definition.to_spec(image, files));
+        let name = definition.name.clone();
+        let spec = definition.to_spec(image, files);
         let vm = Vm {
             id,
             name,
@@ -119,6 +120,7 @@ impl Vm {
     }
 
     pub(crate) fn reserve(&mut self, size: GuestSize) {
-        (self.spec.vcpus, self.spec.memory_mib) = (size.vcpus, size.memory_mib);
+        self.spec.vcpus = size.vcpus;
+        self.spec.memory_mib = size.memory_mib;
     }
 }

@@ -19,12 +19,14 @@ impl VmDefinition {
             memory_mib: spec.memory_mib,
         };
         let size = options.resize.map_or(reserved, |resize| resize.to);
-        (definition.vcpus, definition.memory) = (size.vcpus, Mebibytes(size.memory_mib));
+        definition.vcpus = size.vcpus;
+        definition.memory = Mebibytes(size.memory_mib);
         if spec.disk_mib > 0 {
             definition.set_disk_size(Mebibytes(spec.disk_mib));
         }
         definition.publish(&spec.publish);
-        (definition.lazy, definition.restart) = (spec.lazy, spec.restart);
+        definition.lazy = spec.lazy;
+        definition.restart = spec.restart;
 
         let first_boot = &mut definition.first_boot;
         first_boot.user_data.clone_from(&spec.seed.user_data);
@@ -37,14 +39,16 @@ impl VmDefinition {
         first_boot.login = !options.no_login;
 
         let placement = &mut definition.placement;
-        (placement.node, placement.strategy) = (spec.node, spec.strategy);
+        placement.node = spec.node;
+        placement.strategy = spec.strategy;
         placement.require.clone_from(&spec.require);
         placement.anti_affinity.clone_from(&spec.anti_affinity);
 
         definition.labels.clone_from(&options.labels);
         definition.description.clone_from(&options.description);
-        (definition.firmware, definition.cdrom, definition.screen) =
-            (options.firmware, options.cdrom, options.screen);
+        definition.firmware = options.firmware;
+        definition.cdrom = options.cdrom;
+        definition.screen = options.screen;
         definition
     }
 

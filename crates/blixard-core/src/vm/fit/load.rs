@@ -52,7 +52,8 @@ impl<'a> Load<'a> {
 
     /// Returns the larger of the shares of processors and memory that would be reserved, in millionths.
     pub(crate) fn guest_share_ppm(&self, capacity: &Capacity, more: Resources) -> u64 {
-        let (used, offered) = (self.used.plus(more), capacity.allocatable());
+        let used = self.used.plus(more);
+        let offered = capacity.allocatable();
         share(used.vcpus, offered.vcpus).max(share(used.memory_mib, offered.memory_mib))
     }
 

@@ -162,17 +162,14 @@ fn vm_change() -> impl Strategy<Value = VmChange> {
             )| {
                 let mut change = VmChange::default();
                 change.name = name.map(|number| format!("vm-{number}").parse().unwrap());
-                (change.vcpus, change.memory_mib) = (
-                    vcpus.then_some(spec.vcpus),
-                    memory.then_some(spec.memory_mib),
-                );
-                (change.disk_mib, change.restart) = (
-                    disk.then_some(spec.disk_mib),
-                    restart.then_some(spec.restart),
-                );
+                change.vcpus = vcpus.then_some(spec.vcpus);
+                change.memory_mib = memory.then_some(spec.memory_mib);
+                change.disk_mib = disk.then_some(spec.disk_mib);
+                change.restart = restart.then_some(spec.restart);
                 change.publish = if ports { spec.publish } else { Vec::new() };
-                (change.unpublish, change.labels, change.description) =
-                    (unpublish.into_iter().collect(), labels, description);
+                change.unpublish = unpublish.into_iter().collect();
+                change.labels = labels;
+                change.description = description;
                 (change.firmware, change.cdrom, change.screen, change.login) = devices;
                 change
             },
@@ -193,21 +190,18 @@ fn define() -> impl Strategy<Value = DefineVm> {
     )
         .prop_map(
             |(id, name, image, spec, change, [is_new, start, protect], revision)| {
-                let (name, image) = (
-                    format!("vm-{name}").parse().unwrap(),
-                    format!("image-{image}").parse().unwrap(),
-                );
+                let name = format!("vm-{name}").parse().unwrap();
+                let image = format!("image-{image}").parse().unwrap();
                 let mut definition = VmDefinition::new(name, image);
                 definition.memory = Mebibytes(spec.memory_mib);
-                (definition.protect, definition.ha) = (protect && start, !protect);
+                definition.protect = protect && start;
+                definition.ha = !protect;
                 definition.backup =
                     (protect && !is_new).then(|| BackupPolicy::new(crate::points::nas()));
-                (definition.placement.node, definition.placement.require) =
-                    (spec.node, spec.require);
-                (
-                    definition.placement.anti_affinity,
-                    definition.placement.strategy,
-                ) = (spec.anti_affinity, spec.strategy);
+                definition.placement.node = spec.node;
+                definition.placement.require = spec.require;
+                definition.placement.anti_affinity = spec.anti_affinity;
+                definition.placement.strategy = spec.strategy;
                 definition
                     .volumes
                     .extend((protect && !start).then(|| crate::storage::name(1)));
@@ -218,7 +212,8 @@ fn define() -> impl Strategy<Value = DefineVm> {
                 } else {
                     DefineVm::change(id, definition)
                 };
-                (command.start, command.revision) = (start, revision);
+                command.start = start;
+                command.revision = revision;
                 command
             },
         )

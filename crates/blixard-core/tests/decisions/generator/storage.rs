@@ -31,10 +31,8 @@ pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
         Change::SetReplicas { group, nodes } => {
             let Some(found) = groups.next() else { return };
             let members = nodes.iter().map(|node| nearest(&state.nodes, *node));
-            (*group, *nodes) = (
-                found.id,
-                members.filter(|node| Some(*node) != found.node).collect(),
-            );
+            *group = found.id;
+            *nodes = members.filter(|node| Some(*node) != found.node).collect();
             *by = Actor::Node(nearest(&state.nodes, NodeId(1)));
         }
         Change::FailOver(failover) => {
@@ -44,8 +42,9 @@ pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
                     .into_iter()
                     .find(|(_, it)| it.is_whole())
                 {
-                    (failover.group, failover.from, failover.to.node) =
-                        (group.id, group.node, node);
+                    failover.group = group.id;
+                    failover.from = group.node;
+                    failover.to.node = node;
                 }
             }
         }

@@ -328,7 +328,9 @@ impl ForeignFiles {
         bytes: Option<u64>,
         scratch: &Scratch,
     ) -> Result<File, Flaw> {
-        let (file, mut end, mut index) = (scratch.file()?, 0, 0);
+        let file = scratch.file()?;
+        let mut end = 0;
+        let mut index = 0;
         while let Some(chunk) = self.archive.find(&chunk_name(name, index))? {
             end = self.archive.read(&chunk, |content| {
                 scratch.write(UNPACKING, &file, end, content)

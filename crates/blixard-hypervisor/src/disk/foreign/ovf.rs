@@ -132,11 +132,9 @@ fn read_items(
             .filter_map(|it| Some((it.attribute(id)?, it)))
             .collect()
     };
-    let (files, disks, items) = (
-        by_id("References", "id"),
-        by_id("DiskSection", "diskId"),
-        items(envelope, section),
-    );
+    let files = by_id("References", "id");
+    let disks = by_id("DiskSection", "diskId");
+    let items = items(envelope, section);
     let controllers: ById = items
         .iter()
         .filter_map(|item| Some((item.text_at("InstanceID")?, *item)))

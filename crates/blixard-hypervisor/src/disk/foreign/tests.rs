@@ -58,10 +58,8 @@ fn ovf_of_vmware_and_virtualbox() {
         "the secrets in the TPM",
         "the UEFI variables",
     ];
-    let (cards, disks) = (
-        ["e1000e 00:50:56:8a:1b:2c"],
-        ["Mail%20Server-1.vmdk", "3221225472"],
-    );
+    let cards = ["e1000e 00:50:56:8a:1b:2c"];
+    let disks = ["Mail%20Server-1.vmdk", "3221225472"];
     assert_eq!(
         summary(&example("vmware.ovf")),
         json!(["Mail Server", 4, 6144, "uefi", hardware, cards, disks, lost])
@@ -152,10 +150,8 @@ fn proxmox_configuration() {
 fn vmx_file() {
     let hardware = json!({ "disk_bus": "sata", "uuid": "02014d56-0403-0605-0708-090a0b0c0d0e" });
     let cards = ["e1000e 00:50:56:01:02:03", "e1000e 00:0c:29:bb:bb:bb"];
-    let (text, disks) = (
-        example("vmware.vmx"),
-        ["office.vmdk", "D:/VMs/other/logs.vmdk"],
-    );
+    let text = example("vmware.vmx");
+    let disks = ["office.vmdk", "D:/VMs/other/logs.vmdk"];
     assert_eq!(
         summary(&text),
         json!(["Büro \"A\"", 2, 3072, "bios", hardware, cards, disks, []])
@@ -168,7 +164,8 @@ fn vmx_file() {
 
 #[test]
 fn unusable_descriptions_are_refused_with_their_cause() {
-    let (domain, proxmox) = (example("libvirt.xml"), example("proxmox.conf"));
+    let domain = example("libvirt.xml");
+    let proxmox = example("proxmox.conf");
     for (text, cause) in [
         (
             format!("<!DOCTYPE d [<!ENTITY e SYSTEM 'file:///etc/passwd'>]>{domain}"),
@@ -236,7 +233,8 @@ fn run(folder: &Path, script: &str) {
 #[test]
 fn no_file_outside_the_folder_is_opened() {
     let dir = tempfile::tempdir().unwrap();
-    let (folder, secret) = (dir.path().join("vm"), dir.path().join("secret.raw"));
+    let folder = dir.path().join("vm");
+    let secret = dir.path().join("secret.raw");
     run(
         dir.path(),
         "mkdir vm; truncate -s 1M secret.raw vm/own.raw; ln -s ../secret.raw vm/link.raw; ln -s .. vm/up",

@@ -105,7 +105,8 @@ pub(super) fn parse(text: &str) -> Result<Element, String> {
         .trim_whitespace(true)
         .cdata_to_characters(true);
 
-    let (mut open, mut count) = (Vec::<Element>::new(), 0);
+    let mut open = Vec::<Element>::new();
+    let mut count = 0;
     for event in config.create_reader(body.as_bytes()) {
         match event.map_err(|error| format!("it is not valid XML at {:.200}", error.to_string()))? {
             XmlEvent::StartElement {

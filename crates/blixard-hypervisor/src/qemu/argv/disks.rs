@@ -41,7 +41,8 @@ impl Builder<'_> {
     }
 
     pub(super) fn own_disk(&mut self, index: usize, is_boot_disk: bool) {
-        let (name, disk) = (disk_node(index), self.backends.launch.disks.get(index));
+        let name = disk_node(index);
+        let disk = self.backends.launch.disks.get(index);
         for node in self.drives.disk(
             &name,
             disk.and_then(|disk| disk.base.as_ref()),
@@ -79,7 +80,8 @@ impl Builder<'_> {
         if self.machine.disk_bus == DiskBus::Nvme {
             return self.option("device", format!("nvme,{properties}"));
         }
-        let (controller, port) = (self.sata_disks / SATA_PORTS, self.sata_disks % SATA_PORTS);
+        let controller = self.sata_disks / SATA_PORTS;
+        let port = self.sata_disks % SATA_PORTS;
         if port == 0 {
             self.option("device", format!("ich9-ahci,id=sata{controller}"));
         }

@@ -84,8 +84,8 @@ impl PausedQemu {
             program.display().to_string(),
         ];
         let argv = [&shell[..], &line.argv].concat();
-        let ((monitor, their_monitor), (serial, their_serial)) =
-            (UnixStream::pair().unwrap(), UnixStream::pair().unwrap());
+        let (monitor, their_monitor) = UnixStream::pair().unwrap();
+        let (serial, their_serial) = UnixStream::pair().unwrap();
         let rights = Rights {
             account: None,
             keeps_bind: false,
@@ -172,10 +172,8 @@ fn the_stored_record_of_a_grown_machine_gives_the_same_devices() {
 
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("cd"), [0; 4096]).unwrap();
-    let (disks, cdrom) = (
-        vec![Disk::new(None, Some(1 << 20))],
-        Some(image(dir.path().join("cd"))),
-    );
+    let disks = vec![Disk::new(None, Some(1 << 20))];
+    let cdrom = Some(image(dir.path().join("cd")));
     let launch = Launch {
         vcpus: 1,
         memory_mib: 1024,

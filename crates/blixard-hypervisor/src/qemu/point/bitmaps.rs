@@ -76,7 +76,8 @@ pub(super) fn plan(
         if let Some(old) =
             old_of(source).filter(|old| remaining.contains(&(source.node.clone(), old.clone())))
         {
-            let (node, target) = (source.node.clone(), changes.to_owned());
+            let node = source.node.clone();
+            let target = changes.to_owned();
             actions.extend([
                 add(target.clone(), false),
                 Action::BlockDirtyBitmapMerge {
@@ -165,10 +166,8 @@ pub(in crate::qemu) fn marked_bytes(
     receiver: &str,
     mark: &str,
 ) -> Option<u64> {
-    let (nodes, name) = (
-        monitor.execute(&QueryNamedBlockNodes { flat: true }).ok()?,
-        Some(name_of(receiver, mark)),
-    );
+    let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true }).ok()?;
+    let name = Some(name_of(receiver, mark));
     let own = nodes
         .into_iter()
         .flat_map(|node| node.dirty_bitmaps)

@@ -51,11 +51,9 @@ pub(super) fn connect(
     bitmap: Option<&str>,
     writable: bool,
 ) -> io::Result<Export> {
-    let (id, node_name, bitmaps) = (
-        id_of(node),
-        node.to_owned(),
-        bitmap.into_iter().map(str::to_owned).collect(),
-    );
+    let id = id_of(node);
+    let node_name = node.to_owned();
+    let bitmaps = bitmap.into_iter().map(str::to_owned).collect();
     monitor.execute(&BlockExportAdd {
         protocol: "nbd",
         id,
@@ -82,7 +80,8 @@ pub(super) fn read_disk(
     tracking: Option<&Tracking>,
     sink: Sink<'_>,
 ) -> io::Result<()> {
-    let (bytes, is_incremental) = (export.bytes, export.has_bitmap());
+    let bytes = export.bytes;
+    let is_incremental = export.has_bitmap();
     if bytes > DISK_BYTES_MAX {
         return Err(io::Error::other(format!(
             "QEMU reports a disk of {bytes} bytes"
@@ -104,7 +103,9 @@ pub(super) fn read_disk(
     };
 
     // The ranges are found twice, so that only those of one window are in memory.
-    let (all, mut windows, mut wanted_bytes) = (bytes.div_ceil(CHUNK_BYTES), Vec::new(), 0);
+    let all = bytes.div_ceil(CHUNK_BYTES);
+    let mut windows = Vec::new();
+    let mut wanted_bytes = 0;
     for window in (0..all)
         .step_by(WINDOW_CHUNKS as usize)
         .map(|first| first..all.min(first + WINDOW_CHUNKS))
@@ -116,7 +117,8 @@ pub(super) fn read_disk(
             .sum::<u64>();
         windows.extend((!ranges.is_empty()).then_some(window));
     }
-    let (volume, chunks) = (source.volume.clone(), wanted_bytes.div_ceil(CHUNK_BYTES));
+    let volume = source.volume.clone();
+    let chunks = wanted_bytes.div_ceil(CHUNK_BYTES);
     sink(Piece::Disk {
         volume,
         bytes,
@@ -207,7 +209,8 @@ fn write_pieces(
             .filter(|range| !range.is_empty())
             .ok_or_else(outside)
     };
-    let (mut flushed_at, mut cached_bytes) = (Instant::now(), 0);
+    let mut flushed_at = Instant::now();
+    let mut cached_bytes = 0;
     loop {
         if flushed_at.elapsed() >= flush_every {
             export.flush()?;
@@ -247,7 +250,8 @@ fn matching(
     for _ in 0..2 {
         export.status(context, bytes.clone(), |range, value| {
             if matches(value) {
-                let (first, end) = (range.start / CHUNK_BYTES, range.end.div_ceil(CHUNK_BYTES));
+                let first = range.start / CHUNK_BYTES;
+                let end = range.end.div_ceil(CHUNK_BYTES);
                 found[(first - chunks.start) as usize..(end - chunks.start) as usize].fill(true);
             }
         })?;

@@ -216,10 +216,8 @@ impl QemuDriver {
         tracking: Option<&Tracking>,
         sink: Sink<'_>,
     ) -> io::Result<()> {
-        let (folder, disk_lock) = (
-            self.root.stored(disk.place, &disk.id)?,
-            self.root.vm_lock(&format!("disk {}", disk.id)),
-        );
+        let folder = self.root.stored(disk.place, &disk.id)?;
+        let disk_lock = self.root.vm_lock(&format!("disk {}", disk.id));
         let _locked = lock(&disk_lock, tracking)?;
         stopped::read(
             self,

@@ -104,10 +104,8 @@ impl QemuDriver {
                 _ => return Err(misplaced()),
             };
             let Some(size) = size.filter(|size| *size >= bytes) else {
-                let (what, mib) = (
-                    volume.map_or("disk".to_owned(), |it| format!("volume {it}")),
-                    bytes.div_ceil(1 << 20),
-                );
+                let what = volume.map_or("disk".to_owned(), |it| format!("volume {it}"));
+                let mib = bytes.div_ceil(1 << 20);
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidInput,
                     format!("the VM needs a {what} of at least {mib} MiB"),

@@ -206,11 +206,9 @@ pub(super) fn take(
         .chain(variables)
         .enumerate()
     {
-        let (name, fdset_id, file) = (
-            point_name(slot, index),
-            set_of(slot, index),
-            scratch_file(folder, bytes)?,
-        );
+        let name = point_name(slot, index);
+        let fdset_id = set_of(slot, index);
+        let file = scratch_file(folder, bytes)?;
         let mut monitor = monitor(folder)?;
         monitor.execute_with_fd(&AddFd { fdset_id }, file.as_fd())?;
         monitor.execute(&BlockdevAdd {

@@ -56,10 +56,8 @@ impl OpenDisk {
             ["-chardev", "socket,id=monitor0,fd=0"],
             ["-qmp", "chardev:monitor0"],
         ];
-        let (input, output) = (
-            File::from(OwnedFd::from(theirs)),
-            OpenOptions::new().write(true).open("/dev/null")?,
-        );
+        let input = File::from(OwnedFd::from(theirs));
+        let output = OpenOptions::new().write(true).open("/dev/null")?;
         let qemu = Converter::start(
             &program.to_string_lossy(),
             arguments.as_flattened(),

@@ -159,7 +159,8 @@ async fn survey(
         .inner
         .raft
         .read(|state| Some(state.vm_named(filter.vm.as_ref()?)?.id));
-    (selection.vm, selection.backup) = (filter.vm, filter.backup);
+    selection.vm = filter.vm;
+    selection.backup = filter.backup;
 
     Ok(respond_with(|lines, progress| async move {
         if reads_chunks {

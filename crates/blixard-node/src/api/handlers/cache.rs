@@ -50,7 +50,8 @@ pub(crate) async fn local_view(server: &Server) -> NodeCacheView {
         };
         cached.into_iter().filter_map(known).collect()
     });
-    let (used_bytes, max_bytes) = (usage.used_bytes, usage.max_bytes);
+    let used_bytes = usage.used_bytes;
+    let max_bytes = usage.max_bytes;
     NodeCacheView {
         node: server.inner.me,
         silent: None,
@@ -174,10 +175,14 @@ pub(crate) async fn verification(
             parts,
             is_refetched,
         } => {
-            (view.state, view.damaged, view.refetched) =
-                (VerifiedState::Damaged, parts, is_refetched);
+            view.state = VerifiedState::Damaged;
+            view.damaged = parts;
+            view.refetched = is_refetched;
         }
-        VerifyState::Failed(why) => (view.state, view.failure) = (VerifiedState::Failed, Some(why)),
+        VerifyState::Failed(why) => {
+            view.state = VerifiedState::Failed;
+            view.failure = Some(why);
+        }
     }
     Ok(Json(view))
 }

@@ -123,7 +123,8 @@ async fn router(server: &Server) -> Router {
     let fallbacks = server.inner.network.fallbacks().await;
     let mut lans = Vec::new();
     for status in server.inner.network.lans().await.unwrap_or_default() {
-        let (me, name) = (server.inner.me, status.lan.name.clone());
+        let me = server.inner.me;
+        let name = status.lan.name.clone();
         lans.push(server.inner.raft.read(|state| {
             Lan {
                 is_used_here: state
@@ -270,9 +271,11 @@ async fn probe_network(server: &Server) -> Net {
         .buffer_unordered(CONCURRENT_PROBES_MAX)
         .collect()
         .await;
-    let (transport, view) = (&server.inner.transport, server.inner.raft.view());
+    let transport = &server.inner.transport;
+    let view = server.inner.raft.view();
     let traffic = transport.traffic();
-    let (mut peers, mut mtus) = (Vec::new(), Vec::new());
+    let mut peers = Vec::new();
+    let mut mtus = Vec::new();
     for Probe {
         node,
         endpoint,

@@ -55,7 +55,8 @@ async fn tunnel(
     request: Request,
 ) -> Result<Response, Fault> {
     require_tunnel(&request)?;
-    let (slot, agent) = (server.inner.tunnels.slot()?, server.inner.agent.clone());
+    let slot = server.inner.tunnels.slot()?;
+    let agent = server.inner.agent.clone();
     let guest = server
         .inner
         .tunnels
@@ -123,7 +124,8 @@ pub(crate) async fn log_in(
         .key
         .parse()
         .map_err(|error| Fault::invalid_field("key", format!("key: {error}")))?;
-    let ((source, vm), client) = (vm_lookup::find(&server, &name).await?, context.caller.0);
+    let (source, vm) = vm_lookup::find(&server, &name).await?;
+    let client = context.caller.0;
     let login = server.inner.raft.read(|state| login_authority::trusted(state, &vm)).ok_or_else(|| {
         let text = format!("vm {name} was created with --no-login: log in with a key of your own, as USER@{name}");
         Fault::new(FaultKind::Conflict, text)
@@ -131,10 +133,8 @@ pub(crate) async fn log_in(
     let mut nonce = [0; 32];
     getrandom::fill(&mut nonce).map_err(|error| Fault::new(FaultKind::Internal, error))?;
     server.record_access(client, DataAccess::Login(name));
-    let (holder, end) = (
-        format!("blixard client {client}"),
-        clock::now().plus_ms(CERTIFICATE_MS),
-    );
+    let holder = format!("blixard client {client}");
+    let end = clock::now().plus_ms(CERTIFICATE_MS);
     let certificate = login_authority::key(login, vm.id).certificate(key, &holder, end, nonce);
     Ok((source, Json(LoginView { certificate })))
 }

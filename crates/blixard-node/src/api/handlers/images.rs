@@ -65,7 +65,8 @@ pub(crate) async fn upload_file(
     })?;
     let mut reserve = space_reserver(&server);
     let admit = move |bytes| {
-        let (reported, reserved) = (progress.add(bytes), reserve(bytes));
+        let reported = progress.add(bytes);
+        let reserved = reserve(bytes);
         async move { reported.and(reserved.await) }
     };
     keep_upload(&server, server.inner.images.import_file(file, admit))
@@ -150,16 +151,15 @@ async fn keep_upload(
 fn space_reserver(
     server: &Server,
 ) -> impl FnMut(usize) -> BoxFuture<'static, std::io::Result<()>> + Send + use<> {
-    let (agent, images, mut reserved_bytes) = (
-        server.inner.agent.clone(),
-        server.inner.images.clone(),
-        0u64,
-    );
+    let agent = server.inner.agent.clone();
+    let images = server.inner.images.clone();
+    let mut reserved_bytes = 0u64;
     move |bytes| {
         let bytes = bytes as u64;
         let wanted_bytes = (reserved_bytes < bytes).then_some(bytes.max(SPACE_STEP_BYTES));
         reserved_bytes = wanted_bytes.unwrap_or(reserved_bytes).saturating_sub(bytes);
-        let (agent, coming_bytes) = (agent.clone(), images.pending_bytes());
+        let agent = agent.clone();
+        let coming_bytes = images.pending_bytes();
         Box::pin(async move {
             let Some(wanted_bytes) = wanted_bytes else {
                 return Ok(());

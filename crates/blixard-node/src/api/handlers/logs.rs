@@ -158,7 +158,8 @@ mod tests {
     async fn a_log_that_is_not_followed_ends_where_it_ended_at_the_request() {
         let node = TestNode::start().await;
         let (raft, _) = testing::panicking_leader(&node.dir.join("raft"), &node.transport).await;
-        let (agent, vm) = (agent(&node, raft.clone()), VmId([1; 16]));
+        let agent = agent(&node, raft.clone());
+        let vm = VmId([1; 16]);
         let folder = node.dir.join("vms").join(vm.to_string());
         std::fs::create_dir(&folder).unwrap();
         // The guest has printed the second word since the request.

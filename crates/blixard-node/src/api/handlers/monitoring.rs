@@ -67,7 +67,8 @@ pub(crate) async fn usage(
     State(server): State<Server>,
     context: RequestContext,
 ) -> Json<Vec<UsageView>> {
-    let (hosts, me) = (server.inner.raft.read(hosts_of_vms), server.inner.me);
+    let hosts = server.inner.raft.read(hosts_of_vms);
+    let me = server.inner.me;
     let ask = |host: (NodeId, EndpointId)| {
         let server = server.clone();
         async move {
@@ -111,7 +112,8 @@ fn hosts_of_vms(state: &blixard_core::State) -> BTreeMap<NodeId, EndpointId> {
 
 /// Lists the use of the VMs that are placed on this node.
 pub(crate) async fn local_usage(server: &Server) -> Vec<UsageView> {
-    let (history, me) = (server.inner.history.clone(), server.inner.me);
+    let history = server.inner.history.clone();
+    let me = server.inner.me;
     let mut views = blixard_runtime::tasks::blocking(move || history.usage())
         .await
         .unwrap_or_default();

@@ -51,11 +51,9 @@ pub(crate) async fn begin(
     Path(name): Path<VmName>,
     Body(context, request): Body<Migrate>,
 ) -> Result<Json<MovePlan>, Fault> {
-    let (vm, id, raft) = (
-        current(&server, &name).await?,
-        PointId(new_id(context)?),
-        &server.inner.raft,
-    );
+    let vm = current(&server, &name).await?;
+    let id = PointId(new_id(context)?);
+    let raft = &server.inner.raft;
     if let Some(answer) = server.earlier_answer(context) {
         return answer
             .and_then(|_| {
@@ -124,7 +122,8 @@ async fn target(
     open: &BTreeSet<NodeId>,
     hardware: Option<&RunHardware>,
 ) -> Result<(NodeId, MoveMode), Obstacle> {
-    let (raft, deadline) = (&server.inner.raft, Instant::now() + ROUTER_TIMEOUT);
+    let raft = &server.inner.raft;
+    let deadline = Instant::now() + ROUTER_TIMEOUT;
     let lacks_router = |state: &blixard_core::State| {
         let mut targets = open
             .iter()
@@ -198,7 +197,8 @@ pub(crate) async fn show(
     State(server): State<Server>,
     Path(name): Path<VmName>,
 ) -> Result<Json<MoveView>, Fault> {
-    let (vm, mut view) = (current(&server, &name).await?.id, MoveView::default());
+    let vm = current(&server, &name).await?.id;
+    let mut view = MoveView::default();
     let active = server.inner.raft.read(|state| {
         view.ended = state.moves.ended.get(&vm).cloned();
         view.is_vacating = view

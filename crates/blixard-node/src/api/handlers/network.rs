@@ -44,7 +44,8 @@ pub(crate) async fn reach(
 }
 
 pub(crate) async fn router(State(server): State<Server>) -> Result<Json<RouterView>, Fault> {
-    let (status, mut view) = (server.inner.network.status(), RouterView::default());
+    let status = server.inner.network.status();
+    let mut view = RouterView::default();
     view.failure = status
         .failure
         .map(|(StartError::Unsupported(reason) | StartError::Failed(reason))| reason);
@@ -79,7 +80,8 @@ pub(crate) async fn restart(State(server): State<Server>) -> Result<Json<NodeId>
 }
 
 fn lan_view(state: &blixard_core::State, lan: &LanDefinition) -> LanView {
-    let (mut view, network) = (LanView::new(lan), Network::Lan(lan.name.clone()));
+    let mut view = LanView::new(lan);
+    let network = Network::Lan(lan.name.clone());
     view.nodes = state
         .nodes
         .keys()
@@ -171,7 +173,8 @@ pub(crate) async fn join(
         },
     ): Body<JoinNetwork>,
 ) -> Result<Json<JoinedNetworkView>, Fault> {
-    let (node, raft) = (server.inner.me, &server.inner.raft);
+    let node = server.inner.me;
+    let raft = &server.inner.raft;
     let place = || {
         raft.read(|state| {
             state
@@ -219,7 +222,8 @@ pub(crate) async fn tunnel(
     request: Request,
 ) -> Result<Response, Fault> {
     require_tunnel(&request)?;
-    let (key, node) = (context.caller.0, server.inner.me);
+    let key = context.caller.0;
+    let node = server.inner.me;
     let place = server
         .inner
         .raft

@@ -70,10 +70,8 @@ pub(crate) async fn test(
         .read(|state| state.notifications.recipients.get(&name).cloned());
     let (recipient, _) = recipient.ok_or_else(|| Rejection::UnknownRecipient(name.clone()))?;
 
-    let (me, outcome) = (
-        server.inner.me,
-        server.inner.notifier.test(&name, &recipient).await,
-    );
+    let me = server.inner.me;
+    let outcome = server.inner.notifier.test(&name, &recipient).await;
     match outcome.unwrap_or_else(|error| TestOutcome::Failed(format!("{error:#}"))) {
         TestOutcome::Accepted => Ok(Json(())),
         TestOutcome::Failed(reason) => Err(Fault::new(

@@ -31,10 +31,8 @@ fn path_reason(server: &Server, node: &Node, path: PathKind) -> Option<String> {
 
 /// Returns all other members, as this node sees them.
 pub(crate) fn views(server: &Server) -> Vec<PeerView> {
-    let (peer_scores, traffic) = (
-        server.inner.images.peer_scores(),
-        server.inner.transport.traffic(),
-    );
+    let peer_scores = server.inner.images.peer_scores();
+    let traffic = server.inner.transport.traffic();
     let now = Instant::now();
     let me = server.inner.me;
     server.inner.raft.read(|state| {

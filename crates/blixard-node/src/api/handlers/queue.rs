@@ -48,7 +48,8 @@ pub(crate) async fn list(
 
 /// Returns the transfers of this node.
 pub(crate) fn local_view(server: &Server) -> NodeTransfersView {
-    let (listed, now) = (server.inner.transfers.list(), Instant::now());
+    let listed = server.inner.transfers.list();
+    let now = Instant::now();
     let pulled = server.inner.catalogs.names();
     let transfers = server.inner.raft.read(|state| {
         let known = |(image, status)| queued(state, &pulled, image, status, now);
@@ -154,10 +155,8 @@ fn stats(server: &Server) -> TransferStatsView {
         )
     };
     let limits = server.inner.transfers.limits();
-    let (sent, received) = (
-        limits.moved_bytes(Direction::Up).read(),
-        limits.moved_bytes(Direction::Down).read(),
-    );
+    let sent = limits.moved_bytes(Direction::Up).read();
+    let received = limits.moved_bytes(Direction::Down).read();
     let keys: BTreeSet<EndpointId> = sent.keys().chain(received.keys()).copied().collect();
     let of =
         |bytes: &BTreeMap<EndpointId, u64>, key: &EndpointId| bytes.get(key).copied().unwrap_or(0);
@@ -257,7 +256,8 @@ async fn order(
     order: TransferOrder,
     by: Deadline,
 ) -> Result<Json<NodeId>, Fault> {
-    let (me, transfers) = (server.inner.me, &server.inner.transfers);
+    let me = server.inner.me;
+    let transfers = &server.inner.transfers;
     let no_transfer = || Fault::not_found(format!("node {me} has no transfer of the image"));
     match order {
         TransferOrder::Fetch => fetch_here(server, image, by).await?,

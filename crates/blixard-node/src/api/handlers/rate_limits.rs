@@ -78,7 +78,8 @@ pub(crate) async fn set_limits(
     let with = peer.map_or_else(String::new, |peer| format!(" peer={peer}"));
     let rate =
         |rate: Option<u64>| rate.map_or_else(|| "none".to_owned(), |rate| format!("{rate}B/s"));
-    let (up, down) = (rate(up_bytes_per_s), rate(down_bytes_per_s));
+    let up = rate(up_bytes_per_s);
+    let down = rate(down_bytes_per_s);
     let object = format!("node={}{with} up={up} down={down}", server.inner.me);
     server.record(context.caller.0, AuditOperation::LimitTransfers, object);
     Ok(Json(view(&server)))

@@ -92,7 +92,8 @@ pub(crate) async fn replicas(server: &Server, id: DiskId) -> Vec<ReplicaView> {
         view.lacking_snapshots = lacked.len();
         match status.map(|status| status.point) {
             Some(Some(point)) if point.is_current(version) => {
-                (view.age_ms, view.bytes_at_risk) = (Some(0), Some(0))
+                view.age_ms = Some(0);
+                view.bytes_at_risk = Some(0);
             }
             Some(point) => view.age_ms = point.map(|point| clock::now().since_ms(point.at)),
             None => view.delay = Some("its node does not answer".to_owned()),
@@ -101,7 +102,8 @@ pub(crate) async fn replicas(server: &Server, id: DiskId) -> Vec<ReplicaView> {
     }));
     let from_own =
         async { Some(status_at(own?).await?.replicas).filter(|views| !views.is_empty()) };
-    let (from_own, from_replicas) = (std::pin::pin!(from_own), std::pin::pin!(from_replicas));
+    let from_own = std::pin::pin!(from_own);
+    let from_replicas = std::pin::pin!(from_replicas);
     match futures::future::select(from_own, from_replicas).await {
         futures::future::Either::Left((Some(views), _)) => views,
         futures::future::Either::Left((None, from_replicas)) => from_replicas.await,

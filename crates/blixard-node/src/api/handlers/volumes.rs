@@ -92,7 +92,8 @@ pub(crate) async fn put(
                 .and(state.check_volume(id, &definition))
         })?;
         let mut view = present.unwrap_or_else(|_| VolumeView::new(id, &definition, clock::now()));
-        (view.size_mib, view.replicas) = (definition.size.0, definition.replicas);
+        view.size_mib = definition.size.0;
+        view.replicas = definition.replicas;
         return Ok(Json(view));
     }
     server.change(context, change).await?;

@@ -49,7 +49,8 @@ pub(crate) async fn show(
     Query(loss): Query<Loss>,
 ) -> Result<Json<WhatIfView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    let (seen, raft) = (server.group_status().await, &server.inner.raft);
+    let seen = server.group_status().await;
+    let raft = &server.inner.raft;
     let (lost, movable) = raft.read(|state| {
         let named = loss
             .lose

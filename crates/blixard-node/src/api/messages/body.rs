@@ -209,10 +209,8 @@ mod tests {
                              "publish": [{ "host_port": 80, "guest_port": 80, "protocol": "tcp" }], "restart": restart });
             vm.to_string()
         };
-        let (seed, restart) = (
-            json!({ "user_data": null, "ssh_keys": [] }),
-            json!({ "on-failure": { "limit": 2 } }),
-        );
+        let seed = json!({ "user_data": null, "ssh_keys": [] });
+        let restart = json!({ "on-failure": { "limit": 2 } });
         let read_back = read::<CreateVm>(&vm(seed.clone(), restart.clone()))
             .await
             .unwrap();

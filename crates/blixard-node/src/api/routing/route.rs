@@ -57,7 +57,8 @@ pub(crate) fn route<T: Inputs + 'static>(
 ) -> Route {
     let filter = MethodFilter::try_from(method.clone())
         .expect("the methods of this table are those of HTTP");
-    let (handler, reader) = (on(filter, BoxedHandler::new(handler)), reader::<T>(filter));
+    let handler = on(filter, BoxedHandler::new(handler));
+    let reader = reader::<T>(filter);
     let rule = Rule {
         method,
         path,

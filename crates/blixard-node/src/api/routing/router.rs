@@ -28,7 +28,8 @@ const REQUESTS_PER_MEMBER_MAX: usize = 4096;
 impl Server {
     /// Returns the handler of the control API.
     pub(crate) fn handler(&self) -> Handler {
-        let (app, requests) = (self.routes(), Requests::new(REQUESTS_PER_CLIENT_MAX));
+        let app = self.routes();
+        let requests = Requests::new(REQUESTS_PER_CLIENT_MAX);
         blixard_transport::handler(move |connection| {
             transport_http::serve(requests.clone(), connection, app.clone())
         })
@@ -41,10 +42,8 @@ impl Server {
 
     /// Returns the handler of requests between members.
     pub(crate) fn peer_handler(&self) -> Handler {
-        let (app, requests) = (
-            peer::router(self.clone()),
-            Requests::new(REQUESTS_PER_MEMBER_MAX),
-        );
+        let app = peer::router(self.clone());
+        let requests = Requests::new(REQUESTS_PER_MEMBER_MAX);
         blixard_transport::handler(move |connection| {
             transport_http::serve(requests.clone(), connection, app.clone())
         })

@@ -21,7 +21,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the round trip to another node, and how many milliseconds its clock is ahead of this node's.
 pub(crate) async fn compare(connection: &Connection) -> Result<(Duration, i64), Fault> {
-    let (start, at) = (Instant::now(), clock::now());
+    let start = Instant::now();
+    let at = clock::now();
     let its_clock = peer_client::clock(connection).await?;
     let round_trip = start.elapsed();
     // Assumes that the node read its clock after half of the round trip.
@@ -35,7 +36,8 @@ pub(crate) async fn compare(connection: &Connection) -> Result<(Duration, i64), 
 /// Returns the median of the differences. Of two values in the middle, returns the one closer to this host's clock.
 fn median(mut ahead: Vec<i64>) -> Option<i64> {
     ahead.sort_unstable();
-    let (last, half) = (ahead.len().checked_sub(1)?, ahead.len() / 2);
+    let last = ahead.len().checked_sub(1)?;
+    let half = ahead.len() / 2;
     ahead[last / 2..=half.min(last)]
         .iter()
         .copied()

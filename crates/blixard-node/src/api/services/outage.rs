@@ -96,7 +96,8 @@ impl Server {
 
     /// Returns the nodes as this node knows them without the leader, for the request of a client.
     pub(crate) async fn own_contacts(&self) -> NodeContacts {
-        let (raft, liveness) = (&self.inner.raft, &self.inner.liveness);
+        let raft = &self.inner.raft;
+        let liveness = &self.inner.liveness;
         liveness.tracker().doubt_leader();
         if raft.read(|state| liveness.tracker().demand(state, Instant::now())) {
             self.probe_all(&raft.read(|state| state.nodes.keys().copied().collect()))
@@ -107,7 +108,9 @@ impl Server {
 
     /// Tracks the leader and the other nodes for as long as the node runs. Sends nothing while all is well.
     pub(crate) async fn track_liveness(self) {
-        let (me, raft, liveness) = (self.inner.me, &self.inner.raft, &self.inner.liveness);
+        let me = self.inner.me;
+        let raft = &self.inner.raft;
+        let liveness = &self.inner.liveness;
         let started = Instant::now();
         loop {
             sleep(tasks::until_next_second()).await;
@@ -182,7 +185,8 @@ impl Server {
 
     /// Returns the VMs whose guests run on this node.
     pub(crate) async fn running_here(&self) -> RunningVms {
-        let (me, driver) = (self.inner.me, self.inner.driver.clone());
+        let me = self.inner.me;
+        let driver = self.inner.driver.clone();
         let recent = self
             .inner
             .liveness

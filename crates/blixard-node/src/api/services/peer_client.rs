@@ -368,7 +368,8 @@ mod tests {
             .await
             .unwrap()
         };
-        let (member, node) = (open().await, open().await);
+        let member = open().await;
+        let node = open().await;
         node.access().set_members([member.id()]);
         let app = axum::Router::new()
             .fallback(async || Fault::new(FaultKind::Unavailable, "node 3 is unreachable"));

@@ -66,7 +66,8 @@ mod tests {
         b.write_all(b"to a").await.unwrap();
         a.shutdown().await.unwrap();
         b.shutdown().await.unwrap();
-        let (mut at_a, mut at_b) = (String::new(), String::new());
+        let mut at_a = String::new();
+        let mut at_b = String::new();
         a.read_to_string(&mut at_a).await.unwrap();
         b.read_to_string(&mut at_b).await.unwrap();
         assert_eq!((at_a.as_str(), at_b.as_str()), ("to a", "to b"));

@@ -56,7 +56,8 @@ impl Server {
         name: &TargetName,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> Result<T, Fault> {
-        let (me, seconds) = (self.inner.me, CALL_TIMEOUT.as_secs());
+        let me = self.inner.me;
+        let seconds = CALL_TIMEOUT.as_secs();
         let late = |_| {
             Fault::new(
                 FaultKind::Unknown,
@@ -133,7 +134,8 @@ where
         };
         let _ = send
             .send(encoded(|line| {
-                (line.is_last, line.failure) = (true, result.err())
+                line.is_last = true;
+                line.failure = result.err();
             }))
             .await;
     });

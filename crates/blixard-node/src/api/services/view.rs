@@ -377,7 +377,8 @@ fn vm_view(
 }
 
 fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
-    let (definition, mut view) = (state.definition(vm), VmOptionsView::default());
+    let definition = state.definition(vm);
+    let mut view = VmOptionsView::default();
     view.boot_mode = state.boot_mode(vm);
     let manifest = state.images.get(&vm.image()).map(|image| &image.manifest);
     view.screen = definition.screen || matches!(manifest, Some(blixard_core::Manifest::Disk(_)));
@@ -385,7 +386,8 @@ fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
     view.size_until_restart = state
         .pending_resize(vm)
         .and_then(|resize| Some(reported.unwrap_or(resize.from)).filter(|size| *size != resize.to));
-    (view.labels, view.description) = (definition.labels.clone(), definition.description.clone());
+    view.labels = definition.labels.clone();
+    view.description = definition.description.clone();
 
     let run = state
         .runs
@@ -402,12 +404,10 @@ fn options_view(state: &State, vm: &Vm) -> VmOptionsView {
     view.is_suspended = state.moves.suspended.contains_key(&vm.id);
 
     let points = state.points_of(vm.id);
-    (view.snapshots, view.jobs) = (
-        points.snapshots.len(),
-        points.jobs.iter().map(|job| job.task.to_string()).collect(),
-    );
-    (view.last_backup, view.backup_failure) =
-        (points.last_backup.clone(), points.backup_failure.clone());
+    view.snapshots = points.snapshots.len();
+    view.jobs = points.jobs.iter().map(|job| job.task.to_string()).collect();
+    view.last_backup = points.last_backup.clone();
+    view.backup_failure = points.backup_failure.clone();
     view.retention_failure = points.retention_failure.clone();
     view.last_verification = points.last_verification.clone();
     view.backup_obstacle = state.backup_obstacle(vm);
@@ -453,11 +453,9 @@ fn show_run(view: &mut VmOptionsView, state: &State, vm: &Vm, run: Option<&RunRe
 pub(crate) fn volume_view(state: &State, (id, volume): (DiskId, &Volume)) -> VolumeView {
     let mut view = VolumeView::new(id, &volume.definition, volume.created_at);
     let vm = volume.vm.and_then(|vm| state.vms.get(&vm));
-    (view.serial, view.node, view.vm) = (
-        volume.serial.clone(),
-        volume.node,
-        vm.map(|vm| vm.name.clone()),
-    );
+    view.serial = volume.serial.clone();
+    view.node = volume.node;
+    view.vm = vm.map(|vm| vm.name.clone());
     let replicas = state
         .storage
         .replicas

@@ -377,7 +377,8 @@ mod tests {
             let mut transitions = Vec::new();
             for _ in 0..seconds {
                 self.second += 1;
-                let (end, targets) = (self.now(), self.targets(has_leader));
+                let end = self.now();
+                let targets = self.targets(has_leader);
                 for node in targets.iter().filter(|node| !dead.contains(&node.0)) {
                     self.tracker.record_answer(*node, None, end);
                 }

@@ -153,17 +153,23 @@ async fn run_console<V: AsyncRead + AsyncWrite>(
     set_detached_at: impl Fn(Option<Instant>),
 ) {
     let (mut from_guest, mut to_guest) = tokio::io::split(guest);
-    let (mut output, mut input, mut input_position) = (RecentOutput::default(), VecDeque::new(), 0);
+    let mut output = RecentOutput::default();
+    let mut input = VecDeque::new();
+    let mut input_position = 0;
     let mut is_running = true;
     // The connected client, the position up to which it has received the output, and a client that is about to connect.
-    let (mut client, mut at, mut attaching) = (None, 0, None::<oneshot::Receiver<V>>);
+    let mut client = None;
+    let mut at = 0;
+    let mut attaching = None::<oneshot::Receiver<V>>;
     let mut detached_at = None;
-    let (mut output_chunk, mut input_chunk) = (vec![0; CHUNK_BYTES], vec![0; CHUNK_BYTES]);
+    let mut output_chunk = vec![0; CHUNK_BYTES];
+    let mut input_chunk = vec![0; CHUNK_BYTES];
     loop {
         let is_behind = at < output.begin();
         if is_behind || (!is_running && at == output.end) {
             // The client reconnects. It then gets the output that is left, or learns that there is no more.
-            (client, at) = (None, at.max(output.begin()));
+            client = None;
+            at = at.max(output.begin());
         }
         let is_detached = client.is_none() && attaching.is_none();
         if is_detached != detached_at.is_some() {
@@ -178,7 +184,8 @@ async fn run_console<V: AsyncRead + AsyncWrite>(
             request = attach_requests.recv() => {
                 let Some(AttachRequest { output_position, answer }) = request else { return };
                 // Input that is still in flight on the previous connection does not count. The client sends it again.
-                (client, at) = (None, output_position.clamp(output.begin(), output.end));
+                client = None;
+                at = output_position.clamp(output.begin(), output.end);
                 if !is_running && at == output.end {
                     return;
                 }
@@ -187,7 +194,10 @@ async fn run_console<V: AsyncRead + AsyncWrite>(
                 let _ = answer.send((ConsolePosition { output: at, input: input_position }, stream_sender));
                 attaching = Some(stream_receiver);
             }
-            attached = attached(&mut attaching) => (client, attaching) = (attached.map(tokio::io::split), None),
+            attached = attached(&mut attaching) => {
+                client = attached.map(tokio::io::split);
+                attaching = None;
+            }
             count = read(reader, &mut input_chunk) => match count {
                 Ok(0) | Err(_) => client = None,
                 Ok(count) => {

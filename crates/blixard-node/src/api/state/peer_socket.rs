@@ -30,7 +30,9 @@ pub(crate) fn is_open(own: SocketAddr, peer: SocketAddr) -> Option<bool> {
 
 /// Returns the inode of a socket. It is 0 for a socket that no process holds.
 fn inode(local: SocketAddrV4, remote: SocketAddrV4) -> Option<u32> {
-    let (any_state, any_interface, no_cookie) = ([0xff; 4], [0; 4], [0xff; 8]);
+    let any_state = [0xff; 4];
+    let any_interface = [0; 4];
+    let no_cookie = [0xff; 8];
     let request = [
         &REQUEST_BYTES.to_ne_bytes()[..],
         &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),

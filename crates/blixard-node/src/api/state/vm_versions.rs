@@ -56,7 +56,8 @@ impl VmVersions {
     }
 
     fn record(&mut self, all: &[VmView]) -> serde_json::Result<()> {
-        let (version, mut json) = (self.version + 1, Vec::new());
+        let version = self.version + 1;
+        let mut json = Vec::new();
         let entry = |view: &VmView| {
             json.clear();
             serde_json::to_writer(&mut json, view)?;
@@ -84,7 +85,8 @@ impl VmVersions {
             .drain(..excess)
             .next_back()
             .map_or(self.oldest, |(at, _)| at);
-        (self.version, self.views) = (version, views);
+        self.version = version;
+        self.views = views;
         Ok(())
     }
 }

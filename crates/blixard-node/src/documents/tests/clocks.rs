@@ -18,7 +18,8 @@ fn ahead(node: &TestNode, space: &Space, key: &str, value: Option<&[u8]>) -> Sig
     let record = value.map_or(Record::empty(stamp), |value| {
         Record::new(Hash::new(value), value.len() as u64, stamp)
     });
-    let (secret, author) = (space.secret.as_ref().unwrap(), &node.documents.inner.author);
+    let secret = space.secret.as_ref().unwrap();
+    let author = &node.documents.inner.author;
     SignedEntry::from_parts(secret, author, stored_key(key), record)
 }
 
@@ -84,10 +85,8 @@ async fn a_value_that_was_written_with_a_fast_clock_replaces_an_earlier_one() {
 #[tokio::test]
 async fn a_node_with_a_wrong_clock_cannot_stop_a_ticket() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (
-        TestNode::start(&dir.path().join("a")).await,
-        TestNode::start(&dir.path().join("b")).await,
-    );
+    let a = TestNode::start(&dir.path().join("a")).await;
+    let b = TestNode::start(&dir.path().join("b")).await;
     introduce(&[&a, &b]);
     let ticket = ticket(&a, 1, false, None).await;
     a.documents.compare_clock(3_600_000);

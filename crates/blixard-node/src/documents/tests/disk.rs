@@ -73,10 +73,8 @@ async fn entries_in_a_backup_are_restored_after_a_crash() {
     introduce(&[&a]);
     a.set("one", "1").await;
     // Leaves the files of a node that ended while it corrected the times of a document.
-    let (inner, space) = (
-        &a.documents.inner,
-        a.documents.space(&config()).await.unwrap(),
-    );
+    let inner = &a.documents.inner;
+    let space = a.documents.space(&config()).await.unwrap();
     let all = a.documents.signed_entries(&space).await.unwrap();
     let backup_path = a.documents.backup_path(&space);
     write_private(&backup_path, &postcard::to_stdvec(&all).unwrap()).unwrap();
@@ -108,7 +106,8 @@ async fn a_write_that_is_lost_during_a_read_is_not_acknowledged() {
     let a = TestNode::start(dir.path()).await;
     introduce(&[&a]);
     a.set("one", "1").await;
-    let (space, key) = (a.documents.space(&config()).await.unwrap(), name("lost"));
+    let space = a.documents.space(&config()).await.unwrap();
+    let key = name("lost");
     limit_file_size(true);
     // The store receives both requests before it finishes the first, and flushes new entries when it begins the second.
     let writing = a
@@ -130,10 +129,8 @@ async fn a_write_that_is_lost_during_a_read_is_not_acknowledged() {
 #[tokio::test]
 async fn a_ticket_works_again_when_its_unreadable_record_is_fetched() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (
-        TestNode::start(&dir.path().join("a")).await,
-        TestNode::start(&dir.path().join("b")).await,
-    );
+    let a = TestNode::start(&dir.path().join("a")).await;
+    let b = TestNode::start(&dir.path().join("b")).await;
     introduce(&[&a, &b]);
     let nodes = vec![a.transport.address()];
     let (ticket, _) = a
@@ -167,7 +164,8 @@ async fn a_deletion_holds_when_its_older_value_arrives_during_the_write() {
     let dir = tempfile::tempdir().unwrap();
     let a = TestNode::start(dir.path()).await;
     introduce(&[&a]);
-    let (document, inner) = (config(), &a.documents.inner);
+    let document = config();
+    let inner = &a.documents.inner;
     let mut interruptions = 0;
     for round in 0..20 {
         let key = format!("key{round}");
@@ -181,7 +179,8 @@ async fn a_deletion_holds_when_its_older_value_arrives_during_the_write() {
                     .get_exact(space, inner.author.id(), stored_key(&key).into(), true);
             found.await.unwrap().unwrap()
         };
-        let (older, key) = (stored().await, name(&key));
+        let older = stored().await;
+        let key = name(&key);
         let mut older = Some(older);
         let mut deleting = std::pin::pin!(a.documents.delete(&document, &key));
         let deleted = loop {

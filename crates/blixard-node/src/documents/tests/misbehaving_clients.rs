@@ -15,16 +15,12 @@ use blixard_transport::handler;
 #[tokio::test]
 async fn a_slow_client_does_not_block_other_writers() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (
-        TestNode::start(&dir.path().join("a")).await,
-        TestNode::start(&dir.path().join("b")).await,
-    );
+    let a = TestNode::start(&dir.path().join("a")).await;
+    let b = TestNode::start(&dir.path().join("b")).await;
     introduce(&[&a]);
     let ticket = ticket(&a, 1, true, None).await;
-    let (secret, author) = (
-        ticket.space().secret.unwrap(),
-        Author::from_bytes(&b.key.to_bytes()),
-    );
+    let secret = ticket.space().secret.unwrap();
+    let author = Author::from_bytes(&b.key.to_bytes());
     let record = Record::new(
         Hash::new(b"slow"),
         4,
@@ -79,7 +75,8 @@ async fn an_entry_is_stored_and_counted_even_if_its_client_disconnects() {
     let a = TestNode::start(dir.path()).await;
     introduce(&[&a]);
     let space = a.documents.space(&config()).await.unwrap();
-    let (secret, author) = (space.secret.as_ref().unwrap(), Author::from_bytes(&[9; 32]));
+    let secret = space.secret.as_ref().unwrap();
+    let author = Author::from_bytes(&[9; 32]);
     let record = Record::new(
         Hash::new(b"given"),
         5,
@@ -88,14 +85,12 @@ async fn an_entry_is_stored_and_counted_even_if_its_client_disconnects() {
     let entry = SignedEntry::from_parts(secret, &author, stored_key("given"), record);
     // The client disconnects while the node holds the write lock of `value_lock`.
     let exclusive = a.documents.inner.value_lock.write().await;
-    let (turn, added) = (
-        TicketLock::default().lock_owned().await,
-        DocumentSize {
-            keys: 1,
-            entries: 1,
-            bytes: 5,
-        },
-    );
+    let turn = TicketLock::default().lock_owned().await;
+    let added = DocumentSize {
+        keys: 1,
+        entries: 1,
+        bytes: 5,
+    };
     let keeping =
         a.documents
             .store_entry(turn, a.id(), &space, entry, Some(b"given".to_vec()), added);

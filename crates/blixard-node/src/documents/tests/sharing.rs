@@ -39,10 +39,8 @@ async fn follows(node: &TestNode, key: &str, value: Option<&str>) {
         }
     };
     if tokio::time::timeout(TIMEOUT, wait).await.is_err() {
-        let (has, contact) = (
-            node.get_in(&theirs(), key).await,
-            node.documents.contact(&theirs()),
-        );
+        let has = node.get_in(&theirs(), key).await;
+        let contact = node.documents.contact(&theirs());
         panic!("{key} never became {value:?}, but is {has:?}; {contact:?}");
     }
 }
@@ -74,7 +72,8 @@ async fn receives(node: &TestNode, space: &Space, key: &str, value: Option<&[u8]
     let record = value.map_or(Record::empty(stamp), |value| {
         Record::new(Hash::new(value), value.len() as u64, stamp)
     });
-    let (secret, author) = (space.secret.as_ref().unwrap(), Author::from_bytes(&[9; 32]));
+    let secret = space.secret.as_ref().unwrap();
+    let author = Author::from_bytes(&[9; 32]);
     let entry = SignedEntry::from_parts(secret, &author, stored_key(key), record);
     let member = EndpointId(*author.id().as_bytes());
     assert!(
@@ -104,10 +103,8 @@ async fn send_request(
 #[tokio::test]
 async fn a_read_ticket_gives_all_entries_but_no_write_access() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (
-        TestNode::start(&dir.path().join("a")).await,
-        TestNode::start(&dir.path().join("b")).await,
-    );
+    let a = TestNode::start(&dir.path().join("a")).await;
+    let b = TestNode::start(&dir.path().join("b")).await;
     introduce(&[&a]);
     introduce_with(OTHER, &[&b]);
     for number in 0..60 {
@@ -203,10 +200,8 @@ async fn a_read_ticket_gives_all_entries_but_no_write_access() {
 #[tokio::test]
 async fn two_clusters_with_a_write_ticket_converge_after_a_partition() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (
-        TestNode::start(&dir.path().join("a")).await,
-        TestNode::start(&dir.path().join("b")).await,
-    );
+    let a = TestNode::start(&dir.path().join("a")).await;
+    let b = TestNode::start(&dir.path().join("b")).await;
     let c = TestNode::start(&dir.path().join("c")).await;
     introduce(&[&a]);
     introduce_with(OTHER, &[&b, &c]);
@@ -259,10 +254,8 @@ async fn two_clusters_with_a_write_ticket_converge_after_a_partition() {
 #[tokio::test]
 async fn a_ticket_gives_access_only_to_its_document_until_it_is_stopped() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (
-        TestNode::start(&dir.path().join("a")).await,
-        TestNode::start(&dir.path().join("b")).await,
-    );
+    let a = TestNode::start(&dir.path().join("a")).await;
+    let b = TestNode::start(&dir.path().join("b")).await;
     introduce(&[&a]);
     introduce_with(OTHER, &[&b]);
     let web: DocumentName = "web".parse().unwrap();
@@ -298,10 +291,8 @@ async fn a_ticket_gives_access_only_to_its_document_until_it_is_stopped() {
     let DocumentRight::Write(key) = &ticket.right else {
         panic!("no key")
     };
-    let (key, other) = (
-        NamespaceSecret::from_bytes(key),
-        NamespaceSecret::from_bytes(&[5; 32]),
-    );
+    let key = NamespaceSecret::from_bytes(key);
+    let other = NamespaceSecret::from_bytes(&[5; 32]);
     let author = Author::from_bytes(&b.key.to_bytes());
     let signed = |key: &NamespaceSecret, at_us: u64, bytes: u64| {
         let record = Record::new(Hash::new(b"given"), bytes, at_us);
@@ -401,10 +392,8 @@ async fn a_ticket_gives_access_only_to_its_document_until_it_is_stopped() {
 #[tokio::test]
 async fn joined_documents_can_be_left_and_names_are_unique() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (
-        TestNode::start(&dir.path().join("a")).await,
-        TestNode::start(&dir.path().join("b")).await,
-    );
+    let a = TestNode::start(&dir.path().join("a")).await;
+    let b = TestNode::start(&dir.path().join("b")).await;
     introduce(&[&a]);
     introduce_with(OTHER, &[&b]);
     a.set("key", "of a").await;
@@ -479,10 +468,8 @@ async fn joined_documents_can_be_left_and_names_are_unique() {
 #[tokio::test]
 async fn renewing_a_ticket_keeps_the_content_of_the_document() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (
-        TestNode::start(&dir.path().join("a")).await,
-        TestNode::start(&dir.path().join("b")).await,
-    );
+    let a = TestNode::start(&dir.path().join("a")).await;
+    let b = TestNode::start(&dir.path().join("b")).await;
     introduce(&[&a]);
     introduce_with(OTHER, &[&b]);
     b.documents
@@ -526,10 +513,8 @@ async fn renewing_a_ticket_keeps_the_content_of_the_document() {
 #[tokio::test]
 async fn an_unreachable_cluster_does_not_delay_values_of_this_one() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (
-        TestNode::start(&dir.path().join("a")).await,
-        TestNode::start(&dir.path().join("b")).await,
-    );
+    let a = TestNode::start(&dir.path().join("a")).await;
+    let b = TestNode::start(&dir.path().join("b")).await;
     let c = TestNode::start(&dir.path().join("c")).await;
     introduce(&[&a]);
     introduce_with(OTHER, &[&b, &c]);
@@ -580,10 +565,8 @@ async fn ended_tickets_do_not_count_against_the_limit() {
 #[tokio::test]
 async fn tickets_of_a_joined_document_end_when_it_is_left() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (
-        TestNode::start(&dir.path().join("a")).await,
-        TestNode::start(&dir.path().join("b")).await,
-    );
+    let a = TestNode::start(&dir.path().join("a")).await;
+    let b = TestNode::start(&dir.path().join("b")).await;
     introduce(&[&a]);
     introduce_with(OTHER, &[&b]);
     let joined = ticket(&a, 1, false, None).await;
@@ -616,7 +599,8 @@ async fn tickets_of_a_joined_document_end_when_it_is_left() {
     // Another member, which does not know these tickets, leaves the document. The tickets still exist and can be
     // stopped.
     b.documents.join(&theirs(), &joined).await.unwrap();
-    let (unknown, stopped) = (pass_on(3).await, pass_on(4).await);
+    let unknown = pass_on(3).await;
+    let stopped = pass_on(4).await;
     receives(&b, &Space::sharing_state(&OTHER), "joined/theirs", None).await;
     b.documents.refresh_sharing().await.unwrap();
     assert!(
@@ -646,10 +630,8 @@ async fn tickets_of_a_joined_document_end_when_it_is_left() {
 #[tokio::test]
 async fn values_of_a_joined_document_are_fetched_up_to_a_limit() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (
-        TestNode::start(&dir.path().join("a")).await,
-        TestNode::start(&dir.path().join("b")).await,
-    );
+    let a = TestNode::start(&dir.path().join("a")).await;
+    let b = TestNode::start(&dir.path().join("b")).await;
     introduce(&[&a]);
     introduce_with(OTHER, &[&b]);
     // All keys have the same value. It is sent once, and counts for each key.
@@ -692,10 +674,8 @@ async fn values_of_a_joined_document_are_fetched_up_to_a_limit() {
 #[tokio::test]
 async fn a_new_member_does_not_create_a_document_with_the_name_of_a_joined_one() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (
-        TestNode::start(&dir.path().join("a")).await,
-        TestNode::start(&dir.path().join("b")).await,
-    );
+    let a = TestNode::start(&dir.path().join("a")).await;
+    let b = TestNode::start(&dir.path().join("b")).await;
     let c = TestNode::start(&dir.path().join("c")).await;
     introduce(&[&a]);
     introduce_with(OTHER, &[&b]);
@@ -719,10 +699,8 @@ async fn a_new_member_does_not_create_a_document_with_the_name_of_a_joined_one()
 #[tokio::test]
 async fn after_a_partition_the_clusters_own_document_keeps_a_name() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = (
-        TestNode::start(&dir.path().join("a")).await,
-        TestNode::start(&dir.path().join("b")).await,
-    );
+    let a = TestNode::start(&dir.path().join("a")).await;
+    let b = TestNode::start(&dir.path().join("b")).await;
     let c = TestNode::start(&dir.path().join("c")).await;
     introduce(&[&a]);
     introduce_with(OTHER, &[&b]);

@@ -27,7 +27,8 @@ const SLOW_POINTS_MAX: u32 = 3;
 impl Replicas {
     /// Never returns.
     pub(super) async fn arrive(&self, vm: VmId, migration: Migration) {
-        let (id, mut paused_at) = (migration.id, None);
+        let id = migration.id;
+        let mut paused_at = None;
         self.show(vm, MoveActivity::Disks);
         if !migration.is_committed() {
             let copied = tokio::select! {
@@ -185,7 +186,8 @@ impl Replicas {
 
     /// Gets the image, the snapshots, and points until one is short. Returns false if they do not get shorter.
     async fn copy_disks(&self, vm: VmId) -> io::Result<bool> {
-        let (id, me) = (DiskId::of_vm(vm), self.inner.me);
+        let id = DiskId::of_vm(vm);
+        let me = self.inner.me;
         self.show(vm, MoveActivity::Image);
         let has_image = |state: &State| {
             let is_here = |image| {
@@ -202,7 +204,9 @@ impl Replicas {
         self.until(has_image).await;
 
         self.show(vm, MoveActivity::Disks);
-        let (mut last, mut slow, mut worked_at) = (Duration::MAX, 0, Instant::now());
+        let mut last = Duration::MAX;
+        let mut slow = 0;
+        let mut worked_at = Instant::now();
         while self.inner.raft.read(|state| state.disk_group(id).is_some()) {
             let started = Instant::now();
             let round = async {
@@ -249,7 +253,8 @@ impl Replicas {
         migration: Migration,
         resumed: &mut (dyn FnMut() + Send),
     ) -> io::Result<()> {
-        let (id, files) = (DiskId::of_vm(vm), &self.inner.files);
+        let id = DiskId::of_vm(vm);
+        let files = &self.inner.files;
         let (report, mark) = self.promote(id).await?.unzip();
         if migration.is_live {
             let has_disk = self.inner.raft.read(|state| state.is_disk_made(vm));

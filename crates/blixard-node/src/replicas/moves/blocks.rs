@@ -11,7 +11,8 @@ const LEVEL: i32 = 1;
 
 /// Copies a stream to its end.
 pub(super) fn pack(mut stream: impl Read, mut blocks: impl Write) -> io::Result<()> {
-    let (mut buffer, mut compressor) = (vec![0; BLOCK_BYTES], zstd::bulk::Compressor::new(LEVEL)?);
+    let mut buffer = vec![0; BLOCK_BYTES];
+    let mut compressor = zstd::bulk::Compressor::new(LEVEL)?;
     while let length @ 1.. = stream.read(&mut buffer)? {
         blocks.write_all(&wire::counted(&compressor.compress(&buffer[..length])?))?;
     }
@@ -20,7 +21,8 @@ pub(super) fn pack(mut stream: impl Read, mut blocks: impl Write) -> io::Result<
 
 /// Copies blocks until they end or are damaged, which the hypervisor notices itself. Fails if that has stopped reading.
 pub(super) fn unpack(mut blocks: impl Read, mut hypervisor: impl Write) -> io::Result<()> {
-    let (mut buffer, mut decompressor) = (vec![0; BLOCK_BYTES], zstd::bulk::Decompressor::new()?);
+    let mut buffer = vec![0; BLOCK_BYTES];
+    let mut decompressor = zstd::bulk::Decompressor::new()?;
     while let Ok(length) = wire::read_counted(&mut blocks, 2 * BLOCK_BYTES as u64)
         .and_then(|block| decompressor.decompress_to_buffer(&block, &mut buffer[..]))
     {
@@ -36,8 +38,9 @@ mod tests {
 
     #[test]
     fn a_stream_arrives_up_to_a_block_that_is_too_large() {
-        let (stream, mut blocks, mut arrived) =
-            (b"a page ".repeat(100_000), Vec::new(), Vec::new());
+        let stream = b"a page ".repeat(100_000);
+        let mut blocks = Vec::new();
+        let mut arrived = Vec::new();
         pack(&stream[..], &mut blocks).unwrap();
         assert!(blocks.len() < 1000);
         blocks.extend(wire::counted(

@@ -180,14 +180,12 @@ impl Replicas {
             .await
             .map_err(wire::lost)?;
 
-        let (leaving, outgoing) = (
-            begun?,
-            Outgoing::new(
-                self.link(peer, Progress::new(|| Ok(()))),
-                send,
-                recv,
-                channels,
-            ),
+        let leaving = begun?;
+        let outgoing = Outgoing::new(
+            self.link(peer, Progress::new(|| Ok(()))),
+            send,
+            recv,
+            channels,
         );
         tasks::blocking(move || blocks::pack(&leaving.stream, outgoing)).await?
     }
@@ -226,7 +224,8 @@ impl Replicas {
         id: PointId,
         asking: NodeId,
     ) -> io::Result<(Duration, Duration)> {
-        let (replicas, begun) = (self.clone(), Instant::now());
+        let replicas = self.clone();
+        let begun = Instant::now();
         let complete = tokio::spawn(async move {
             let _locks = replicas.lock(&[DiskId::of_vm(vm)]).await;
             replicas.check_move(vm, id, asking).await?;
@@ -251,12 +250,14 @@ impl Replicas {
         else {
             return Ok(());
         };
-        let (replicas, own, mut locked) =
-            (self.clone(), DiskId::of_vm(left.vm), left.disks.clone());
+        let replicas = self.clone();
+        let own = DiskId::of_vm(left.vm);
+        let mut locked = left.disks.clone();
         locked.extend((!left.disks.contains(&own)).then_some(own));
 
         let demote = move || {
-            let (inner, name) = (&replicas.inner, left.vm.to_string());
+            let inner = &replicas.inner;
+            let name = left.vm.to_string();
             // An earlier try may have been reported while this one waited for the locks.
             if inner
                 .raft

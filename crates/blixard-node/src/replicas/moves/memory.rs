@@ -44,11 +44,10 @@ impl Convergence {
     /// Returns a warning if the guest changes its memory faster than the link copies it. Fails when slowing the guest
     /// down has not helped.
     fn judge(&mut self, seen: Departure, now: Instant) -> io::Result<Option<String>> {
-        let (last, elapsed) = (std::mem::replace(&mut self.last, seen), now - self.begun);
-        let (link, dirty) = (
-            seen.sent_bytes as f64 / elapsed.as_secs_f64().max(0.001),
-            seen.dirty_bytes_per_s as f64,
-        );
+        let last = std::mem::replace(&mut self.last, seen);
+        let elapsed = now - self.begun;
+        let link = seen.sent_bytes as f64 / elapsed.as_secs_f64().max(0.001);
+        let dirty = seen.dirty_bytes_per_s as f64;
         let rates = format!(
             "the guest changes {:.1} MiB/s of memory, and the link copies {:.1}",
             dirty / 1048576.0,
@@ -59,8 +58,8 @@ impl Convergence {
         if is_new_pass && seen.remaining_bytes < self.least_bytes / 10 * 9
             || seen.throttle_percent > last.throttle_percent
         {
-            (self.least_bytes, self.improved_at) =
-                (self.least_bytes.min(seen.remaining_bytes), now);
+            self.least_bytes = self.least_bytes.min(seen.remaining_bytes);
+            self.improved_at = now;
         } else if is_new_pass && now - self.improved_at > STAGNATION_MAX {
             return Err(io::Error::other(format!(
                 "the move does not converge: {rates}; try again later, or with --cold"
@@ -79,13 +78,11 @@ impl Replicas {
         vm: VmId,
         migration: Migration,
     ) -> io::Result<GuestDescription> {
-        let (request, me) = (
-            Request::Guest {
-                vm,
-                id: migration.id,
-            },
-            self.inner.me,
-        );
+        let request = Request::Guest {
+            vm,
+            id: migration.id,
+        };
+        let me = self.inner.me;
         let (hardware, guest): (RunHardware, GuestDescription) =
             self.ask(migration.from.node, &request, SILENCE_MAX).await?;
         let checked = self
@@ -104,17 +101,16 @@ impl Replicas {
         vm: VmId,
         migration: Migration,
     ) -> io::Result<(Option<PointInfo>, Instant)> {
-        let (id, me) = (migration.id, self.inner.me);
+        let id = migration.id;
+        let me = self.inner.me;
         let guest = self.describe_guest(vm, migration).await?;
         let launch = self
             .inner
             .agent
             .describe_arrival(vm, migration, guest.run)
             .await;
-        let (launch, driver) = (
-            launch.map_err(|error| io::Error::other(format!("{error:#}")))?,
-            self.inner.files.driver.clone(),
-        );
+        let launch = launch.map_err(|error| io::Error::other(format!("{error:#}")))?;
+        let driver = self.inner.files.driver.clone();
         let described = guest.clone();
         let start = move || {
             let received = driver
@@ -130,10 +126,8 @@ impl Replicas {
         };
         let hypervisor = self.with_locks(&[DiskId::of_vm(vm)], start).await?;
 
-        let ((peer, connection), cancel) = (
-            self.connect(migration.from.node).await?,
-            CancellationToken::new(),
-        );
+        let (peer, connection) = self.connect(migration.from.node).await?;
+        let cancel = CancellationToken::new();
         let _cancel_on_drop = cancel.clone().drop_guard();
         let progress = Progress::new(move || {
             if cancel.is_cancelled() {
@@ -186,9 +180,11 @@ impl Replicas {
         vm: VmId,
         migration: Migration,
     ) -> io::Result<(Option<PointInfo>, Instant)> {
-        let (id, from) = (migration.id, migration.from.node);
+        let id = migration.id;
+        let from = migration.from.node;
         self.show(vm, MoveActivity::Memory);
-        let (mut convergence, mut point_at) = (Convergence::new(Instant::now()), Instant::now());
+        let mut convergence = Convergence::new(Instant::now());
+        let mut point_at = Instant::now();
         loop {
             let seen: Departure = self
                 .ask(from, &Request::Departure { vm, id }, SILENCE_MAX)
@@ -198,10 +194,8 @@ impl Replicas {
             }
             let warning = convergence.judge(seen, Instant::now())?;
             self.note_progress(vm, |progress| {
-                (progress.bytes_done, progress.bytes_total) = (
-                    seen.total_bytes.saturating_sub(seen.remaining_bytes),
-                    seen.total_bytes,
-                );
+                progress.bytes_done = seen.total_bytes.saturating_sub(seen.remaining_bytes);
+                progress.bytes_total = seen.total_bytes;
                 progress.warning = warning.or(progress.warning.take());
             });
             if let Some(wanted) = self
@@ -243,12 +237,14 @@ mod tests {
         dirty_mib_per_s: u64,
         remaining_mib: impl Fn(u64) -> u64,
     ) -> (Option<u64>, Option<u64>) {
-        let (begun, mut warned) = (Instant::now(), None);
+        let begun = Instant::now();
+        let mut warned = None;
         let mut convergence = Convergence::new(begun);
         for second in 1..60 {
             let mut seen = Departure::default();
-            (seen.pass, seen.sent_bytes, seen.remaining_bytes) =
-                (second, second * (10 << 20), remaining_mib(second) << 20);
+            seen.pass = second;
+            seen.sent_bytes = second * (10 << 20);
+            seen.remaining_bytes = remaining_mib(second) << 20;
             seen.dirty_bytes_per_s = dirty_mib_per_s << 20;
             match convergence.judge(seen, begun + Duration::from_secs(second)) {
                 Ok(warning) => warned = warned.or(warning.map(|_| second)),

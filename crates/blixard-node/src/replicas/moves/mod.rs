@@ -64,8 +64,9 @@ impl Replicas {
             .unwrap_or_default();
         let mut due: Vec<VmId> = left.iter().filter_map(|vm| vm.parse().ok()).collect();
 
-        let (mut applied, mut followed, mut tasks) =
-            (self.inner.raft.watch(), BTreeSet::new(), JoinSet::new());
+        let mut applied = self.inner.raft.watch();
+        let mut followed = BTreeSet::new();
+        let mut tasks = JoinSet::new();
         loop {
             applied.notice();
             self.inner.raft.read(|state| {
@@ -162,7 +163,8 @@ impl Replicas {
                 should_run || state.moves.suspended.contains_key(&vm),
             )
         });
-        let (epoch, id) = (epoch.filter(|_| !sends_another()), vm.to_string());
+        let epoch = epoch.filter(|_| !sends_another());
+        let id = vm.to_string();
         self.with_migrator(move |migrator| {
             migrator.abandon(&id)?;
             epoch.map(|epoch| migrator.stay(&id, epoch)).transpose()?;

@@ -17,7 +17,8 @@ const LOST_BYTES_MAX: u64 = (256 << 10) + (16 << 10);
 
 #[tokio::test]
 async fn a_fetched_folder_equals_the_shared_one() {
-    let (sharer, fetcher) = (Sharer::start().await, Fetcher::start().await);
+    let sharer = Sharer::start().await;
+    let fetcher = Fetcher::start().await;
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("root");
     fs::create_dir_all(root.join("a/empty")).unwrap();
@@ -56,7 +57,8 @@ async fn a_fetched_folder_equals_the_shared_one() {
 
 #[tokio::test]
 async fn single_files_can_be_fetched_even_empty_ones() {
-    let (sharer, fetcher) = (Sharer::start().await, Fetcher::start().await);
+    let sharer = Sharer::start().await;
+    let fetcher = Fetcher::start().await;
     let dir = tempfile::tempdir().unwrap();
     for (id, bytes) in [
         (1, 0),
@@ -83,7 +85,8 @@ async fn single_files_can_be_fetched_even_empty_ones() {
 
 #[tokio::test]
 async fn an_existing_target_is_replaced_only_on_request() {
-    let (sharer, fetcher) = (Sharer::start().await, Fetcher::start().await);
+    let sharer = Sharer::start().await;
+    let fetcher = Fetcher::start().await;
     let dir = tempfile::tempdir().unwrap();
     let folder = folder_with(dir.path(), 1, 1000);
     let ticket = sharer.share(1, &folder, None).await;
@@ -107,7 +110,8 @@ async fn an_existing_target_is_replaced_only_on_request() {
 
 #[tokio::test]
 async fn a_file_replaces_a_file_but_never_a_folder() {
-    let (sharer, fetcher) = (Sharer::start().await, Fetcher::start().await);
+    let sharer = Sharer::start().await;
+    let fetcher = Fetcher::start().await;
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("file");
     fs::write(&file, random(1, 1000)).unwrap();
@@ -140,7 +144,8 @@ async fn a_file_replaces_a_file_but_never_a_folder() {
 
 #[tokio::test]
 async fn a_replaced_folder_that_cannot_be_removed_is_reported() {
-    let (sharer, fetcher) = (Sharer::start().await, Fetcher::start().await);
+    let sharer = Sharer::start().await;
+    let fetcher = Fetcher::start().await;
     let dir = tempfile::tempdir().unwrap();
     let folder = folder_with(dir.path(), 1, 1000);
     let ticket = sharer.share(1, &folder, None).await;
@@ -158,7 +163,8 @@ async fn a_replaced_folder_that_cannot_be_removed_is_reported() {
 
 #[tokio::test]
 async fn folders_replaced_by_killed_fetches_are_removed_by_the_next_one() {
-    let (sharer, fetcher) = (Sharer::start().await, Fetcher::start().await);
+    let sharer = Sharer::start().await;
+    let fetcher = Fetcher::start().await;
     let dir = tempfile::tempdir().unwrap();
     let folder = folder_with(dir.path(), 1, 1000);
     let ticket = sharer.share(1, &folder, None).await;
@@ -187,7 +193,8 @@ async fn folders_replaced_by_killed_fetches_are_removed_by_the_next_one() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_fetch_continues() {
-    let (sharer, fetcher) = (Sharer::start().await, Fetcher::start().await);
+    let sharer = Sharer::start().await;
+    let fetcher = Fetcher::start().await;
     let dir = tempfile::tempdir().unwrap();
     let folder = folder_with(dir.path(), 1, BYTES);
     let ticket = sharer.share(1, &folder, None).await;
@@ -267,7 +274,8 @@ async fn a_fetch_continues_after_a_restart_of_the_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_content_of_an_earlier_fetch_is_removed() {
-    let (sharer, fetcher) = (Sharer::start().await, Fetcher::start().await);
+    let sharer = Sharer::start().await;
+    let fetcher = Fetcher::start().await;
     let dir = tempfile::tempdir().unwrap();
     let folder = folder_with(dir.path(), 1, BYTES);
     let ticket = sharer.share(1, &folder, None).await;
@@ -294,7 +302,8 @@ async fn damaged_content_of_an_earlier_fetch_is_removed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_fetch_to_the_same_target_is_refused() {
-    let (sharer, fetcher) = (Sharer::start().await, Fetcher::start().await);
+    let sharer = Sharer::start().await;
+    let fetcher = Fetcher::start().await;
     let dir = tempfile::tempdir().unwrap();
     let folder = folder_with(dir.path(), 1, BYTES);
     let ticket = sharer.share(1, &folder, None).await;

@@ -90,7 +90,8 @@ async fn the_answer_to_an_invalid_secret_has_no_details() {
 
 #[tokio::test]
 async fn silent_clients_are_disconnected_and_do_not_delay_others() {
-    let (sharer, fetcher) = (Sharer::start().await, Fetcher::start().await);
+    let sharer = Sharer::start().await;
+    let fetcher = Fetcher::start().await;
     let dir = tempfile::tempdir().unwrap();
     let folder = folder_with(dir.path(), 1, 1000);
     let ticket = sharer.share(1, &folder, None).await;
@@ -114,13 +115,12 @@ async fn silent_clients_are_disconnected_and_do_not_delay_others() {
 
 #[tokio::test]
 async fn a_ticket_gives_access_only_to_its_own_share() {
-    let (sharer, fetcher) = (Sharer::start().await, Fetcher::start().await);
+    let sharer = Sharer::start().await;
+    let fetcher = Fetcher::start().await;
     let dir = tempfile::tempdir().unwrap();
     let [one, other] = [1, 2].map(|seed| folder_with(dir.path(), seed, 50_000));
-    let (one, other) = (
-        sharer.share(1, &one, None).await,
-        sharer.share(2, &other, None).await,
-    );
+    let one = sharer.share(1, &one, None).await;
+    let other = sharer.share(2, &other, None).await;
     // The listing of one share with the secret of another: the received bytes do not match the ticket.
     let mixed = ShareTicket {
         secret: one.secret,
@@ -144,7 +144,8 @@ async fn a_ticket_gives_access_only_to_its_own_share() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stopping_a_share_ends_its_fetches_and_frees_its_space() {
-    let (sharer, fetcher) = (Sharer::start().await, Fetcher::start().await);
+    let sharer = Sharer::start().await;
+    let fetcher = Fetcher::start().await;
     let dir = tempfile::tempdir().unwrap();
     let folder = folder_with(dir.path(), 1, 6 << 20);
     let ticket = sharer.share(1, &folder, None).await;
@@ -198,7 +199,8 @@ async fn stopping_a_share_ends_its_fetches_and_frees_its_space() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_share_expires() {
-    let (sharer, fetcher) = (Sharer::start().await, Fetcher::start().await);
+    let sharer = Sharer::start().await;
+    let fetcher = Fetcher::start().await;
     let dir = tempfile::tempdir().unwrap();
     let folder = folder_with(dir.path(), 1, 1000);
     let running = tokio::spawn(sharer.shares.clone().run());
@@ -236,7 +238,8 @@ async fn a_share_expires() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transfer_ends_when_its_share_expires() {
-    let (sharer, fetcher) = (Sharer::start().await, Fetcher::start().await);
+    let sharer = Sharer::start().await;
+    let fetcher = Fetcher::start().await;
     let dir = tempfile::tempdir().unwrap();
     let folder = folder_with(dir.path(), 1, 6 << 20);
     sharer.limit(Some(256 << 10));
@@ -298,7 +301,8 @@ fn forged(entries: Vec<Entry>, content: &[u8]) -> Vec<u8> {
 
 #[tokio::test]
 async fn nothing_is_written_outside_of_the_target() {
-    let (sharer, fetcher) = (Sharer::start().await, Fetcher::start().await);
+    let sharer = Sharer::start().await;
+    let fetcher = Fetcher::start().await;
     let content = b"owned";
     let entry = |path: &[u8], kind| Entry {
         path: path.to_vec(),
@@ -352,10 +356,8 @@ async fn nothing_is_written_outside_of_the_target() {
 
 #[tokio::test]
 async fn a_node_that_allows_no_streams_does_not_block_a_fetch() {
-    let (silent, fetcher) = (
-        open_transport(SecretKey::generate()).await,
-        Fetcher::start().await,
-    );
+    let silent = open_transport(SecretKey::generate()).await;
+    let fetcher = Fetcher::start().await;
     let waiting = handler(|connection| async move { drop(connection.closed().await) });
     silent.serve(vec![(Protocol::Share, waiting)]);
     fetcher.transport.learn(&silent.address());
@@ -391,8 +393,10 @@ async fn a_node_that_allows_no_streams_does_not_block_a_fetch() {
 
 #[tokio::test]
 async fn content_that_does_not_match_its_hash_is_never_written() {
-    let (sharer, fetcher) = (Sharer::start().await, Fetcher::start().await);
-    let (shared, other) = (random(1, 300_000), random(2, 300_000));
+    let sharer = Sharer::start().await;
+    let fetcher = Fetcher::start().await;
+    let shared = random(1, 300_000);
+    let other = random(2, 300_000);
     let entries = vec![Entry {
         path: Vec::new(),
         mode: 0o644,

@@ -49,7 +49,8 @@ fn state(queue: &Queue, image: ImageId) -> TransferState {
 
 #[test]
 fn urgent_transfers_start_first_then_older_ones() {
-    let (mut queue, now) = (queue(), Instant::now());
+    let mut queue = queue();
+    let now = Instant::now();
     let copies = [1, 2, 3].map(|number| want(&mut queue, number, Priority::Copy));
     let asked = want(&mut queue, 4, Priority::Operator);
     let urgent = want(&mut queue, 5, Priority::Vm);
@@ -69,7 +70,8 @@ fn urgent_transfers_start_first_then_older_ones() {
 
 #[test]
 fn an_urgent_transfer_preempts_the_least_urgent_which_resumes_first() {
-    let (mut queue, now) = (Queue::new(2, BTreeSet::new()), Instant::now());
+    let mut queue = Queue::new(2, BTreeSet::new());
+    let now = Instant::now();
     let [old, young, third] = [1, 2, 3].map(|number| want(&mut queue, number, Priority::Copy));
     let asked = want(&mut queue, 4, Priority::Operator);
     assert_eq!(
@@ -113,7 +115,8 @@ fn an_urgent_transfer_preempts_the_least_urgent_which_resumes_first() {
 
 #[test]
 fn a_waiting_vm_raises_the_priority_of_its_image() {
-    let (mut queue, now) = (Queue::new(1, BTreeSet::new()), Instant::now());
+    let mut queue = Queue::new(1, BTreeSet::new());
+    let now = Instant::now();
     let copies = [1, 2].map(|number| want(&mut queue, number, Priority::Copy));
     assert_eq!(start(&mut queue, now), Some(copies[0]));
     assert_eq!(want(&mut queue, 2, Priority::Vm), copies[1]);
@@ -128,7 +131,8 @@ fn a_waiting_vm_raises_the_priority_of_its_image() {
 
 #[test]
 fn a_failed_transfer_waits_behind_others_of_its_priority() {
-    let (mut queue, now) = (Queue::new(1, BTreeSet::new()), Instant::now());
+    let mut queue = Queue::new(1, BTreeSet::new());
+    let now = Instant::now();
     let [failing, other, last] = [1, 2, 3].map(|number| want(&mut queue, number, Priority::Copy));
     let later = |round: u32| now + BACKOFF_MAX * round;
     let mut started = Vec::new();
@@ -151,7 +155,8 @@ fn a_failed_transfer_waits_behind_others_of_its_priority() {
 
 #[test]
 fn a_failed_transfer_backs_off_until_a_new_source_is_known() {
-    let (mut queue, now) = (queue(), Instant::now());
+    let mut queue = queue();
+    let now = Instant::now();
     let id = want(&mut queue, 1, Priority::Copy);
     let (attempt, _) = queue.start(now).expect("it is queued");
     queue.ended(id, attempt, Err(gone()), now, 255);
@@ -189,7 +194,8 @@ fn a_failed_transfer_backs_off_until_a_new_source_is_known() {
 
 #[test]
 fn a_wrong_manifest_is_retried_only_on_request() {
-    let (mut queue, now) = (queue(), Instant::now());
+    let mut queue = queue();
+    let now = Instant::now();
     let id = want(&mut queue, 1, Priority::Copy);
     let (attempt, _) = queue.start(now).expect("it is queued");
     let wrong = Failure {
@@ -215,7 +221,8 @@ fn a_wrong_manifest_is_retried_only_on_request() {
 
 #[test]
 fn transfers_without_space_are_retried_when_space_is_freed() {
-    let (mut queue, now) = (queue(), Instant::now());
+    let mut queue = queue();
+    let now = Instant::now();
     let ids = [1, 2].map(|number| want(&mut queue, number, Priority::Copy));
     for (id, class) in ids
         .into_iter()
@@ -243,7 +250,8 @@ fn transfers_without_space_are_retried_when_space_is_freed() {
 
 #[test]
 fn a_failure_is_shown_until_content_arrives() {
-    let (mut queue, now) = (queue(), Instant::now());
+    let mut queue = queue();
+    let now = Instant::now();
     let id = want(&mut queue, 1, Priority::Copy);
     let failure = |queue: &Queue| queue.status(id).and_then(|status| status.failure);
     let receive = |queue: &Queue| {
@@ -268,7 +276,8 @@ fn a_failure_is_shown_until_content_arrives() {
 
 #[test]
 fn the_backoff_does_not_grow_while_content_arrives() {
-    let (mut queue, mut now) = (queue(), Instant::now());
+    let mut queue = queue();
+    let mut now = Instant::now();
     let image = want(&mut queue, 1, Priority::Copy);
     let mut waits = Vec::new();
     for bytes_received in [0, 0, 0, 5, 0] {
@@ -291,7 +300,8 @@ fn the_backoff_does_not_grow_while_content_arrives() {
 
 #[test]
 fn the_end_of_an_earlier_attempt_does_not_affect_a_later_one() {
-    let (mut queue, now) = (queue(), Instant::now());
+    let mut queue = queue();
+    let now = Instant::now();
     let id = want(&mut queue, 1, Priority::Copy);
     let (old, _) = queue.start(now).expect("it is queued");
     assert!(queue.forget(id) && !queue.forget(id));
@@ -333,7 +343,8 @@ fn a_paused_transfer_waits_until_it_is_resumed() {
 
 #[test]
 fn only_an_operators_own_request_can_be_cancelled() {
-    let (mut queue, now) = (queue(), Instant::now());
+    let mut queue = queue();
+    let now = Instant::now();
     let id = want(&mut queue, 1, Priority::Operator);
     assert!(queue.status(id).expect("it is known").is_requested);
     assert_eq!(start(&mut queue, now), Some(id));
@@ -356,7 +367,8 @@ fn only_an_operators_own_request_can_be_cancelled() {
 
 #[test]
 fn an_incomplete_transfer_expires_at_its_deadline() {
-    let (mut queue, now) = (Queue::new(1, BTreeSet::new()), Instant::now());
+    let mut queue = Queue::new(1, BTreeSet::new());
+    let now = Instant::now();
     let until = now + BACKOFF_MAX;
     let id = want(&mut queue, 1, Priority::Operator);
     queue.set_deadline(id, Some(until));
@@ -402,7 +414,8 @@ fn an_incomplete_transfer_expires_at_its_deadline() {
 
 #[test]
 fn resuming_revives_a_paused_transfer_that_has_expired() {
-    let (mut queue, now) = (queue(), Instant::now());
+    let mut queue = queue();
+    let now = Instant::now();
     let id = want(&mut queue, 1, Priority::Operator);
     queue.set_deadline(id, Some(now));
     queue.pause(id);
@@ -419,7 +432,8 @@ fn resuming_revives_a_paused_transfer_that_has_expired() {
 
 #[test]
 fn a_transfer_that_the_cluster_wants_continues_after_its_deadline() {
-    let (mut queue, now) = (queue(), Instant::now());
+    let mut queue = queue();
+    let now = Instant::now();
     let ids = [1, 2].map(|number| want(&mut queue, number, Priority::Operator));
     ids.into_iter()
         .for_each(|id| queue.set_deadline(id, Some(now)));
@@ -445,7 +459,8 @@ fn a_transfer_that_the_cluster_wants_continues_after_its_deadline() {
 #[test]
 fn prefetches_are_preempted_by_all_other_transfers() {
     for priority in [Priority::Copy, Priority::Operator, Priority::Vm] {
-        let (mut queue, now) = (queue(), Instant::now());
+        let mut queue = queue();
+        let now = Instant::now();
         let ahead = [1, 2].map(|number| want(&mut queue, number, Priority::Prefetch));
         assert_eq!(
             (start(&mut queue, now), start(&mut queue, now)),
@@ -485,7 +500,8 @@ fn prefetches_are_preempted_by_all_other_transfers() {
 
 #[test]
 fn prefetches_wait_while_another_transfer_runs() {
-    let (mut queue, now) = (queue(), Instant::now());
+    let mut queue = queue();
+    let now = Instant::now();
     let copy = want(&mut queue, 1, Priority::Copy);
     let ahead = [2, 3].map(|number| want(&mut queue, number, Priority::Prefetch));
     let (attempt, request) = queue.start(now).expect("it is alone");
@@ -499,7 +515,8 @@ fn prefetches_wait_while_another_transfer_runs() {
 
 #[test]
 fn a_transfer_that_the_cluster_no_longer_wants_continues_only_for_an_operator() {
-    let (mut queue, now) = (queue(), Instant::now());
+    let mut queue = queue();
+    let now = Instant::now();
     let [gone, asked] = [1, 2].map(|number| want(&mut queue, number, Priority::Vm));
     want(&mut queue, 2, Priority::Operator);
     assert_eq!(
@@ -537,7 +554,8 @@ fn a_transfer_that_the_cluster_no_longer_wants_continues_only_for_an_operator() 
 
 #[test]
 fn a_transfer_that_a_guest_reads_needs_no_slot() {
-    let (mut queue, now) = (Queue::new(1, BTreeSet::new()), Instant::now());
+    let mut queue = Queue::new(1, BTreeSet::new());
+    let now = Instant::now();
     let [vm, first, second] = [
         (1, Priority::Vm),
         (2, Priority::Guest),
@@ -556,7 +574,8 @@ fn a_transfer_that_a_guest_reads_needs_no_slot() {
 
 #[test]
 fn the_backoff_grows_when_the_disk_loses_content() {
-    let (mut queue, mut now) = (queue(), Instant::now());
+    let mut queue = queue();
+    let mut now = Instant::now();
     let id = want(&mut queue, 1, Priority::Copy);
     for (class, failures) in [
         (FailureClass::Storage, 1),

@@ -121,7 +121,8 @@ impl Source {
 
     fn parse(name: &str, text: &str) -> anyhow::Result<Self> {
         let (text, tabs) = normalized(text);
-        let (name, folder) = (name.to_owned(), PathBuf::from("."));
+        let name = name.to_owned();
+        let folder = PathBuf::from(".");
         let mut source = Self {
             name,
             folder,
@@ -366,7 +367,8 @@ fn read_text(content: impl Read, name: &str) -> anyhow::Result<String> {
 /// tabs for each line, too.
 fn normalized(text: &str) -> (String, Vec<usize>) {
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
-    let (mut spaced, mut counts) = (String::with_capacity(text.len()), Vec::new());
+    let mut spaced = String::with_capacity(text.len());
+    let mut counts = Vec::new();
     for line in text.split_inclusive('\n') {
         let rest = line.trim_start_matches('\t');
         counts.push(line.len() - rest.len());

@@ -259,7 +259,8 @@ fn is_refusal(error: &ClientError) -> bool {
 
 impl Step {
     fn new(name: VmName, action: Action) -> Self {
-        let (differences, warnings) = (Vec::new(), Vec::new());
+        let differences = Vec::new();
+        let warnings = Vec::new();
         Self {
             name,
             action,
@@ -287,7 +288,8 @@ impl Step {
         };
         let mut step = Self::new(name.clone(), action);
         let mut request = PutDefinition::new(vm.value.clone());
-        (request.start, request.unchecked_user_data) = (!apply.no_start, apply.no_check);
+        request.start = !apply.no_start;
+        request.unchecked_user_data = apply.no_check;
 
         // A VM keeps the project that made it, or none.
         let project = match present {
@@ -296,7 +298,8 @@ impl Step {
                 view.definition.labels.get(PROJECT_LABEL).cloned()
             }
             old => {
-                (request.only_new, step.old) = (true, old);
+                request.only_new = true;
+                step.old = old;
                 source.project.clone()
             }
         };
@@ -361,7 +364,9 @@ impl Step {
             if let Some(old) = &self.old {
                 // The old VM still has the name, its addresses and its volumes.
                 for card in &mut request.definition.network_cards {
-                    (card.ip, card.gateway, card.mac) = (None, None, None);
+                    card.ip = None;
+                    card.gateway = None;
+                    card.mac = None;
                 }
                 request
                     .definition

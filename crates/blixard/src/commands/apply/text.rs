@@ -46,19 +46,18 @@ fn describe(
         .map(|image| format!("image {image}: {import}"))
         .collect();
     for step in &plan.networks {
-        let (lan, verb) = (&step.definition, if step.is_new { create } else { change });
+        let lan = &step.definition;
+        let verb = if step.is_new { create } else { change };
         lines.push(format!("network {}: {verb} ({lan})", lan.name));
     }
     for step in &plan.volumes {
-        let (
-            VolumeDefinition {
-                name,
-                size,
-                replicas,
-                ..
-            },
-            verb,
-        ) = (&step.definition, if step.is_new { create } else { change });
+        let VolumeDefinition {
+            name,
+            size,
+            replicas,
+            ..
+        } = &step.definition;
+        let verb = if step.is_new { create } else { change };
         lines.push(format!(
             "volume {name}: {verb} (size {size}, replicas {replicas})"
         ));

@@ -84,7 +84,9 @@ pub(super) async fn write(
     {
         let mut request = PutVolume::default();
         request.image.clone_from(image);
-        (request.size, request.replicas, request.dry_run) = (Some(*size), Some(*replicas), dry_run);
+        request.size = Some(*size);
+        request.replicas = Some(*replicas);
+        request.dry_run = dry_run;
         let put = async |client: &Client| client.put_volume(name, &request).await;
         let written = retry(&mut client.clone(), RETRY_TIMEOUT, "the cluster", put).await;
         written.with_context(|| format!("{position}: volume {name}"))?;

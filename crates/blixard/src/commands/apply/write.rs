@@ -90,7 +90,8 @@ pub(super) async fn wait(
     let Some(limit) = waiting.limit() else {
         return Ok(());
     };
-    let (started, mut last) = (std::time::Instant::now(), None::<anyhow::Error>);
+    let started = std::time::Instant::now();
+    let mut last = None::<anyhow::Error>;
     for mut wait in waits {
         // The VMs start at the same time, so the limit is for all of them. Each gets time for one look.
         wait.limit.time = std::time::Duration::from_secs(
@@ -175,7 +176,9 @@ pub(super) async fn put(
 
     // A try whose answer was lost, or the last request of a killed command, may have taken effect meanwhile.
     let mut comparison = request.clone();
-    (comparison.only_new, comparison.revision, comparison.dry_run) = (false, None, true);
+    comparison.only_new = false;
+    comparison.revision = None;
+    comparison.dry_run = true;
     match patiently(client, async |client| {
         client.put_definition(name, &comparison).await
     })

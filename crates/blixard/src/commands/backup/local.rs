@@ -23,11 +23,9 @@ async fn read<T: Send + 'static>(
     label: &str,
     work: impl FnOnce(&Repository, &Progress) -> io::Result<T> + Send + 'static,
 ) -> anyhow::Result<T> {
-    let (bar, progress, location) = (
-        NodeBar::start(label),
-        Progress::new(|| Ok(())),
-        target.location.clone(),
-    );
+    let bar = NodeBar::start(label);
+    let progress = Progress::new(|| Ok(()));
+    let location = target.location.clone();
     let counter = progress.clone();
     let mut working = tokio::task::spawn_blocking(move || {
         let repository = Repository::open_read_only(&target)?;
@@ -62,7 +60,8 @@ pub(super) async fn survey(
     reads_chunks: bool,
 ) -> anyhow::Result<Vec<Backup>> {
     let mut selection = Selection::default();
-    (selection.vm, selection.backup) = (filter.vm.clone(), filter.backup);
+    selection.vm = filter.vm.clone();
+    selection.backup = filter.backup;
     let work = move |repository: &Repository, progress: &Progress| {
         let mut backups = Vec::new();
         repository.survey(&selection, reads_chunks, progress, &mut |backup| {

@@ -71,7 +71,8 @@ mod tests {
     #[test]
     fn files_change_together_or_not_at_all() {
         let dir = tempfile::tempdir().unwrap();
-        let (one, two) = (dir.path().join("one"), dir.path().join("two"));
+        let one = dir.path().join("one");
+        let two = dir.path().join("two");
         fs::write(&one, "old").unwrap();
         // A folder with the name that programs often give to an incomplete file.
         fs::create_dir(dir.path().join("one.part")).unwrap();

@@ -68,10 +68,8 @@ fn caches(views: &[NodeCacheView]) -> String {
         };
         table.row([&view.node, &"all", &used, &"", &note]);
         for cached in &view.images {
-            let (size, used) = (
-                output::bytes(cached.bytes),
-                format!("{} ago", output::age(cached.used_at)),
-            );
+            let size = output::bytes(cached.bytes);
+            let used = format!("{} ago", output::age(cached.used_at));
             table.row([&view.node, &cached.image, &size, &used, &why(cached)]);
         }
     }
@@ -86,10 +84,8 @@ pub(super) async fn collect(
 ) -> anyhow::Result<()> {
     let collected = client.collect(node).await?;
     let text = |collected: &CollectedView| {
-        let (freed, used) = (
-            output::bytes(collected.freed_bytes),
-            output::bytes(collected.used_bytes),
-        );
+        let freed = output::bytes(collected.freed_bytes);
+        let used = output::bytes(collected.used_bytes);
         format!(
             "node {} freed {freed}; its images use {used}\n",
             collected.node

@@ -52,7 +52,8 @@ fn is_supported(algorithm: &str) -> bool {
 }
 
 fn hash<D: Digest>(mut content: impl Read) -> io::Result<Checksum> {
-    let (mut hasher, mut buffer) = (D::new(), vec![0; 1 << 20]);
+    let mut hasher = D::new();
+    let mut buffer = vec![0; 1 << 20];
     loop {
         match content.read(&mut buffer)? {
             0 => return Ok(Checksum(hasher.finalize().to_vec())),

@@ -84,7 +84,8 @@ async fn remote(source: &str) -> anyhow::Result<Remote> {
 }
 
 async fn unpacked(path: &Path, progress: ImportProgress) -> anyhow::Result<File> {
-    let (file, path) = (File::open(path)?, path.to_owned());
+    let file = File::open(path)?;
+    let path = path.to_owned();
     let unpack = move || {
         unpack_disk(&path, &files::scratch_folder(), &|step, bytes| {
             progress.set(step, bytes, None)

@@ -230,7 +230,8 @@ impl Download {
     /// Repeats requests until the file is complete. Failures count only while the file does not grow.
     async fn complete(&mut self, address: &Address, list: Option<&List>) -> anyhow::Result<()> {
         let http = Http::new(list.is_some())?;
-        let (mut failures, mut most_bytes) = (0, self.bytes()?);
+        let mut failures = 0;
+        let mut most_bytes = self.bytes()?;
         while let Err(error) = self.attempt(&http, address, list).await {
             let bytes = self.bytes()?;
             failures = if bytes > most_bytes { 1 } else { failures + 1 };
@@ -373,7 +374,8 @@ impl Download {
         let line = StatusLine::start();
         line.set(&format!("verifying {}", self.name));
 
-        let (path, hashes) = (self.path.clone(), hashes.clone());
+        let path = self.path.clone();
+        let hashes = hashes.clone();
         let compared =
             tokio::task::spawn_blocking(move || Checksum::mismatch(&hashes, &path)).await?;
         let Some((found, expected)) = compared.context("read the download")? else {
@@ -415,10 +417,8 @@ fn content_range(answer: &DownloadResponse) -> Option<(u64, Option<u64>)> {
 /// Returns the values that identify this version of the file, the best first. Mirrors share the time of a file but not
 /// its tag. The time is less exact, so it comes first only if a hash verifies the result.
 fn versions_of(answer: &DownloadResponse, is_verified: bool) -> impl Iterator<Item = String> {
-    let (tag, time) = (
-        answer.header(ETAG).filter(|tag| !tag.starts_with("W/")),
-        answer.header(LAST_MODIFIED),
-    );
+    let tag = answer.header(ETAG).filter(|tag| !tag.starts_with("W/"));
+    let time = answer.header(LAST_MODIFIED);
     let ordered = if is_verified {
         [time, tag]
     } else {

@@ -21,7 +21,8 @@ struct Copy {
 /// Prints the copies of an image.
 pub(super) async fn show(client: &Client, name: &ImageName, output: Output) -> anyhow::Result<()> {
     let image = client.image(name).await?;
-    let (caches, queues) = (client.caches().await?, client.transfers().await?);
+    let caches = client.caches().await?;
+    let queues = client.transfers().await?;
     let copies_wanted = client.cluster_without_digest(false).await?.settings.copies;
     let copies = copies(&image, &caches, &queues, copies_wanted);
     output.show(
@@ -154,10 +155,8 @@ fn queued_copy(image: &ImageView, node: NodeId, queued: &QueuedView, wanted: u8)
 fn text(copies: &[Copy]) -> String {
     let mut table = Table::new(&["NODE", "COPY", "DONE", "OF", "WHY"]);
     for copy in copies {
-        let (done, total) = (
-            output::bytes(copy.bytes_done),
-            output::bytes(copy.bytes_total),
-        );
+        let done = output::bytes(copy.bytes_done);
+        let total = output::bytes(copy.bytes_total);
         table.row([&copy.node, &copy.state, &done, &total, &copy.why]);
     }
     if copies.is_empty() {

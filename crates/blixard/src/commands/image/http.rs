@@ -266,7 +266,8 @@ pub(super) async fn text(
 ) -> anyhow::Result<String> {
     let http = Http::new(false)?;
     let attempt = async || {
-        let (mut answer, mut content) = (http.get(address, &[]).await?, Vec::new());
+        let mut answer = http.get(address, &[]).await?;
+        let mut content = Vec::new();
         while let Some(piece) = answer.chunk().await? {
             content.extend_from_slice(&piece);
             ensure!(

@@ -184,7 +184,8 @@ async fn from_vm(node: &NodeAddress, vm: &VmName, mut import: Import) -> anyhow:
                     .next_step("choose another --name")
             );
         }
-        let (vm, disk) = (client.vm(vm).await?, folder.path().join("disk.qcow2"));
+        let vm = client.vm(vm).await?;
+        let disk = folder.path().join("disk.qcow2");
         disk_export::export(client, &vm, (None, None), &disk).await?;
         let Manifest::Kernel {
             kernel,
@@ -197,7 +198,8 @@ async fn from_vm(node: &NodeAddress, vm: &VmName, mut import: Import) -> anyhow:
             return Ok(());
         };
 
-        (import.root, import.cmdline) = (Some(disk), Some(cmdline));
+        import.root = Some(disk);
+        import.cmdline = Some(cmdline);
         for (word, part, path) in [
             ("kernel", Some(kernel), &mut import.kernel),
             ("initrd", initrd, &mut import.initrd),
@@ -289,7 +291,8 @@ async fn add(
         Some(path) => Source::open_disk(path, None).await.map(Some),
         None => Ok(None),
     };
-    let (kernel, initrd) = (open(kernel).await?, open(initrd).await?);
+    let kernel = open(kernel).await?;
+    let initrd = open(initrd).await?;
     let disk = match download {
         Some(download) => Some(Source::open_disk(download.path(), Some(download.name())).await?),
         None => open_disk(disk).await?,
@@ -309,7 +312,8 @@ async fn add(
         let source = match (send(disk).await?, send(kernel).await?) {
             (Some(disk), _) => ImageSource::Disk { disk },
             (None, Some(kernel)) => {
-                let (initrd, root) = (send(initrd).await?, send(root).await?);
+                let initrd = send(initrd).await?;
+                let root = send(root).await?;
                 ImageSource::Kernel {
                     kernel,
                     initrd,
@@ -491,7 +495,8 @@ fn ensure_comparable(image: &ImageView) -> anyhow::Result<()> {
 
 fn imported_text(imported: &Imported) -> String {
     let Imported { image, compared } = imported;
-    let (kind, size) = (kind_word(image.kind), output::bytes(image.bytes));
+    let kind = kind_word(image.kind);
+    let size = output::bytes(image.bytes);
     let mut text = format!(
         "image {} is imported: {kind}, {size}, id {}\n",
         image.name,
@@ -513,7 +518,8 @@ fn imported_text(imported: &Imported) -> String {
             ),
             None => format!("{fresh} are data"),
         };
-        let (repeated, zeros) = (output::bytes(*repeated_bytes), output::bytes(*zero_bytes));
+        let repeated = output::bytes(*repeated_bytes);
+        let zeros = output::bytes(*zero_bytes);
         text +=
             &format!("of its disk, {known}; {repeated} are duplicates, and {zeros} are zeros\n");
     }
@@ -524,7 +530,8 @@ pub(in crate::commands) async fn upload(
     client: &Client,
     source: Source,
 ) -> anyhow::Result<BlobView> {
-    let (name, failure) = (source.name().to_owned(), source.failure());
+    let name = source.name().to_owned();
+    let failure = source.failure();
     let bar = ByteBar::start(&name, source.bytes_total());
     let offered = match source.regular_file() {
         Some(file) => client

@@ -56,7 +56,8 @@ fn own_list() -> anyhow::Result<List> {
 }
 
 async fn load(includes: Includes) -> anyhow::Result<BTreeMap<ImageName, Entry>> {
-    let (mut images, own) = (built_in(), own_list()?);
+    let mut images = built_in();
+    let own = own_list()?;
     for include in &own.include {
         match included(include, includes).await {
             Ok(list) => images.extend(list.images),
@@ -72,10 +73,8 @@ async fn load(includes: Includes) -> anyhow::Result<BTreeMap<ImageName, Entry>> 
 
 async fn included(include: &Located, includes: Includes) -> anyhow::Result<List> {
     let address = Address::parse(&include.value)?;
-    let (origin, copy) = (
-        address.to_string(),
-        download::cache_path("lists", &address).ok(),
-    );
+    let origin = address.to_string();
+    let copy = download::cache_path("lists", &address).ok();
     let cached = copy
         .as_ref()
         .and_then(|copy| list_file::parse(&std::fs::read_to_string(copy).ok()?, &origin).ok());

@@ -47,12 +47,11 @@ fn note_missing(node: NodeId, error: ClientError) {
 }
 
 fn note_clock(source: &Source) {
-    let (node, ms) = (source.node, source.clock_ahead_ms);
+    let node = source.node;
+    let ms = source.clock_ahead_ms;
     if ms.unsigned_abs() >= CLOCK_NOTE_MS {
-        let (seconds, side) = (
-            ms.unsigned_abs() as f64 / 1000.0,
-            if ms > 0 { "ahead of" } else { "behind" },
-        );
+        let seconds = ms.unsigned_abs() as f64 / 1000.0;
+        let side = if ms > 0 { "ahead of" } else { "behind" };
         output::note(&format!(
             "the clock of node {node} is {seconds:.1} s {side} this host's; its times are corrected"
         ));
@@ -175,10 +174,8 @@ impl<'a> Merge<'a> {
 
     /// Shows new lines, and those of nodes that return or join, until an error.
     pub(super) async fn follow(mut self, show: Show<'_>) -> anyhow::Result<()> {
-        let (slots, sources) = (
-            Semaphore::new(REQUESTS_MAX),
-            std::mem::take(&mut self.sources),
-        );
+        let slots = Semaphore::new(REQUESTS_MAX);
+        let sources = std::mem::take(&mut self.sources);
         let mut followed: BTreeSet<NodeId> = sources.iter().map(|source| source.node).collect();
         let next =
             |source, count: usize| next_lines(self.client, source, &slots, count <= REQUESTS_MAX);
@@ -192,8 +189,9 @@ impl<'a> Merge<'a> {
             ticks.tick().await;
             Some((self.members().await.unwrap_or_default(), ticks))
         });
-        let (mut members, mut held, mut due) =
-            (std::pin::pin!(members), Vec::new(), Instant::now());
+        let mut members = std::pin::pin!(members);
+        let mut held = Vec::new();
+        let mut due = Instant::now();
         loop {
             tokio::select! {
                 Some((mut source, result)) = reads.next(), if held.len() < HELD_LINES_MAX => match result {
@@ -229,7 +227,8 @@ async fn next_lines(
     may_wait: bool,
 ) -> (Source, Result<(), ClientError>) {
     while source.lines.is_empty() {
-        let (slot, was_connected) = (slots.acquire().await, source.is_connected());
+        let slot = slots.acquire().await;
+        let was_connected = source.is_connected();
         let result = if was_connected {
             source.read(client, may_wait).await
         } else {

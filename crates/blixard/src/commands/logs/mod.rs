@@ -125,7 +125,9 @@ impl Selection {
         }
 
         let mut search = LogSearch::default();
-        (search.level, search.vm, search.text) = (self.level, self.vm.clone(), self.grep.clone());
+        search.level = self.level;
+        search.vm = self.vm.clone();
+        search.text = self.grep.clone();
         Merge::open(client, &self.nodes, (search, self.since), follows).await
     }
 }
@@ -190,7 +192,9 @@ async fn export(mut merge: Merge<'_>, folder: &Path) -> anyhow::Result<()> {
         file.map(BufWriter::new)
             .with_context(|| format!("create {}", path.display()))
     };
-    let (mut text, mut json, mut count) = (create(&paths[0])?, create(&paths[1])?, 0u64);
+    let mut text = create(&paths[0])?;
+    let mut json = create(&paths[1])?;
+    let mut count = 0u64;
     let writing = || format!("write the logs into {}", folder.display());
     let mut write = |line: &NodeLine| {
         count += 1;
@@ -259,10 +263,8 @@ mod tests {
         let fields = [("vm", "0a"), ("error", "no space\n")]
             .map(|(name, value)| (name.into(), value.into()))
             .into();
-        let (at, message) = (
-            UnixMs(1_700_000_000_500),
-            "\x1b[32mok\x1b[0m\r\x1b[2Jx".to_owned(),
-        );
+        let at = UnixMs(1_700_000_000_500);
+        let message = "\x1b[32mok\x1b[0m\r\x1b[2Jx".to_owned();
         let line = LogLine {
             number: 1,
             at,

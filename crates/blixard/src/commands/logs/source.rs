@@ -79,7 +79,8 @@ impl Source {
 
     /// Compares the clocks, and learns where the log ends.
     pub(super) async fn connect(&mut self, client: &Client) -> Result<(), ClientError> {
-        let (mut probe, mut shortest) = (LogSearch::default(), u64::MAX);
+        let mut probe = LogSearch::default();
+        let mut shortest = u64::MAX;
         probe.after = u64::MAX;
         let limit = if std::mem::take(&mut self.is_unreachable) {
             UNREACHABLE_TIMEOUT
@@ -125,7 +126,9 @@ impl Source {
         for mut line in page.lines {
             line.at = UnixMs(line.at.0.saturating_sub_signed(self.clock_ahead_ms));
             self.order = self.order.max(line.at);
-            let (node, clock_ahead_ms, order) = (self.node, self.clock_ahead_ms, self.order);
+            let node = self.node;
+            let clock_ahead_ms = self.clock_ahead_ms;
+            let order = self.order;
             self.lines.push_back(NodeLine {
                 node,
                 clock_ahead_ms,

@@ -73,7 +73,9 @@ async fn connect(
     client: &mut Client,
     session: u32,
 ) -> Result<(JoinedNetworkView, Stream), ClientError> {
-    let (mut wait, mut last_reason, mut refusals) = (RETRY_WAIT_MIN, String::new(), 0);
+    let mut wait = RETRY_WAIT_MIN;
+    let mut last_reason = String::new();
+    let mut refusals = 0;
     loop {
         let error = match client.join_network(JoinNetwork::new(session, true)).await {
             Ok(place) => match client.tunnel_to_network(session).await {
@@ -94,6 +96,7 @@ async fn connect(
             output::note(&format!("waiting for a node: {reason}"));
         }
         tokio::time::sleep(wait).await;
-        (wait, last_reason) = (RETRY_WAIT_MAX.min(wait * 2), reason);
+        wait = RETRY_WAIT_MAX.min(wait * 2);
+        last_reason = reason;
     }
 }

@@ -33,7 +33,8 @@ pub(in crate::commands) async fn wait_for_bridge(
     client: &Client,
     mut view: LanView,
 ) -> anyhow::Result<LanView> {
-    let (lan, begun) = (view.definition(), Instant::now());
+    let lan = view.definition();
+    let begun = Instant::now();
     while view.nodes.is_empty() && begun.elapsed() < REPORT_TIMEOUT {
         tokio::time::sleep(POLL).await;
         view = client

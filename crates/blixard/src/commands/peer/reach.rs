@@ -137,10 +137,8 @@ pub(super) fn paths(view: &PathsView) -> String {
         } else {
             String::new()
         };
-        let (sent, received) = (
-            output::bytes(path.sent_bytes),
-            output::bytes(path.received_bytes),
-        );
+        let sent = output::bytes(path.sent_bytes);
+        let received = output::bytes(path.received_bytes);
         let packets = path
             .mtu_bytes
             .map(|bytes| format!("{bytes} B"))

@@ -56,7 +56,8 @@ pub(super) async fn run(
     let OpenptyResult { master, slave } = openpty(None, None).context("open a pseudo-terminal")?;
     // Unlike the original, a copy is not inherited.
     let [master, slave] = [master, slave].map(|end| end.try_clone());
-    let (master, slave) = (master?, slave?);
+    let master = master?;
+    let slave = slave?;
     copy_size(&master);
     let mut child = Command::new(std::env::current_exe().context("find this program")?)
         .args(arguments)
@@ -70,14 +71,10 @@ pub(super) async fn run(
         child.id().context("the command has ended")?.cast_signed(),
     ));
 
-    let ((printed, mut output), (typed, mut keys)) = (
-        mpsc::channel(CHUNKS_MAX),
-        mpsc::channel::<Vec<u8>>(CHUNKS_MAX),
-    );
-    let (mut reader, mut writer) = (
-        File::from(master.try_clone()?),
-        File::from(master.try_clone()?),
-    );
+    let (printed, mut output) = mpsc::channel(CHUNKS_MAX);
+    let (typed, mut keys) = mpsc::channel::<Vec<u8>>(CHUNKS_MAX);
+    let mut reader = File::from(master.try_clone()?);
+    let mut writer = File::from(master.try_clone()?);
     std::thread::spawn(move || {
         let mut chunk = [0; 4096];
         while let Ok(count @ 1..) = reader.read(&mut chunk)
@@ -117,7 +114,8 @@ pub(super) async fn run(
         }
     }
 
-    let (status, tail) = (child.wait().await?, String::from_utf8_lossy(&tail));
+    let status = child.wait().await?;
+    let tail = String::from_utf8_lossy(&tail);
     let error = tail.rfind("error").filter(|_| !status.success());
     Ok(error.map(|at| Vec::from_iter(tail[at..].lines().map(plain_text)).join("; ")))
 }

@@ -63,7 +63,8 @@ const HELP: &[(&str, &str)] = &[
 /// Returns the frame for a screen of this size.
 pub(super) fn frame(dashboard: &mut Dashboard, area: Rect) -> Buffer {
     let mut frame = Buffer::empty(area);
-    let (width, mut rest) = (usize::from(area.width), area);
+    let width = usize::from(area.width);
+    let mut rest = area;
     if area.width < SIZE_MIN.0 || area.height < SIZE_MIN.1 {
         let text = format!(
             "The terminal is too small: enlarge it to {}x{}, or quit with q.",
@@ -86,10 +87,8 @@ pub(super) fn frame(dashboard: &mut Dashboard, area: Rect) -> Buffer {
     }
     let mut bottom = action(dashboard, width);
     bottom.push(keys(dashboard));
-    let (top_area, bottom_area) = (
-        take_top(&mut rest, top.len()),
-        take_bottom(&mut rest, bottom.len()),
-    );
+    let top_area = take_top(&mut rest, top.len());
+    let bottom_area = take_bottom(&mut rest, bottom.len());
     put(top, top_area, &mut frame);
     put(bottom, bottom_area, &mut frame);
     tabs(dashboard).render(take_top(&mut rest, 1), &mut frame);
@@ -130,7 +129,8 @@ fn take_top(area: &mut Rect, rows: usize) -> Rect {
         height: area.height.min(u16::try_from(rows).unwrap_or(u16::MAX)),
         ..*area
     };
-    (area.y, area.height) = (area.y + top.height, area.height - top.height);
+    area.y += top.height;
+    area.height -= top.height;
     top
 }
 
@@ -284,7 +284,8 @@ fn tabs(dashboard: &mut Dashboard) -> Block<'static> {
 }
 
 fn table(dashboard: &mut Dashboard, mut area: Rect, frame: &mut Buffer) {
-    let (is_loading, title) = (dashboard.is_loading(), TABS[dashboard.tab as usize].1);
+    let is_loading = dashboard.is_loading();
+    let title = TABS[dashboard.tab as usize].1;
     let listing = dashboard.listing();
     let columns = listing.columns(usize::from(area.width) - SELECTED.len());
     let mut head = listing.head.clone();

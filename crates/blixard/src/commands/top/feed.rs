@@ -148,7 +148,8 @@ impl Notices {
         if is_open {
             self.failures = 0;
         } else {
-            (self.stream, self.failures) = (None, self.failures + 1);
+            self.stream = None;
+            self.failures += 1;
         }
     }
 }
@@ -180,9 +181,12 @@ async fn read_status(
 }
 
 async fn follow_status(switch: watch::Sender<Client>, send: mpsc::Sender<Update>) {
-    let (mut before, mut failures, mut notices) = (None, 0, Notices::new(Followed::Cluster, None));
+    let mut before = None;
+    let mut failures = 0;
+    let mut notices = Notices::new(Followed::Cluster, None);
     while !send.is_closed() {
-        let (mut client, begun) = (switch.borrow().clone(), Instant::now());
+        let mut client = switch.borrow().clone();
+        let begun = Instant::now();
         let answer = {
             let mut read = std::pin::pin!(read_status(&client, before.as_ref()));
             match tokio::time::timeout(SLOW_AFTER, &mut read).await {
@@ -214,7 +218,8 @@ async fn follow_status(switch: watch::Sender<Client>, send: mpsc::Sender<Update>
             .as_ref()
             .is_some_and(|before| before.nodes.len() < cluster.nodes.len());
         let has_leader = cluster.leader.is_some();
-        (before, failures) = (Some(cluster), 0);
+        before = Some(cluster);
+        failures = 0;
         if !has_leader {
             // This node may be the only one that is cut off.
             client.switch_node().await;
@@ -233,7 +238,8 @@ async fn follow_status(switch: watch::Sender<Client>, send: mpsc::Sender<Update>
 
 /// Follows the events. Their numbers are the same on all nodes, so a new stream continues where the last one ended.
 async fn follow_events(mut clients: watch::Receiver<Client>, send: mpsc::Sender<Update>) {
-    let (mut after, mut failures) = (0, 0);
+    let mut after = 0;
+    let mut failures = 0;
     while !send.is_closed() {
         let client = clients.borrow_and_update().clone();
         match client.watch_events(&EventFilter::default(), after).await {
@@ -248,7 +254,8 @@ async fn follow_events(mut clients: watch::Receiver<Client>, send: mpsc::Sender<
                 while let Some(chunk) = chunks.next().await {
                     let events: Vec<EventView> = chunk.into_iter().map_while(Result::ok).collect();
                     let Some(last) = events.last() else { break };
-                    (after, failures) = (last.number, 0);
+                    after = last.number;
+                    failures = 0;
                     let _ = send.send(Update::Events(Ok(events))).await;
                 }
             }

@@ -51,10 +51,8 @@ struct Figure {
 }
 
 fn figures(graphed: &Graphed) -> Vec<Figure> {
-    let (percent, rate) = (
-        |permille| format!("{} %", permille / 10),
-        |rate| format!("{}/s", output::bytes(rate)),
-    );
+    let percent = |permille| format!("{} %", permille / 10);
+    let rate = |rate| format!("{}/s", output::bytes(rate));
     let memory_bytes = graphed.memory_mib.saturating_mul(1 << 20);
     let mut figures = vec![
         Figure {

@@ -180,11 +180,14 @@ impl Listing {
                 .unwrap_or(0)
         };
         self.widths = (0..cells[0].len()).map(widest).collect();
-        (self.head, self.dropped_first, self.total) = (cells.remove(0), dropped_first, items.len());
+        self.head = cells.remove(0);
+        self.dropped_first = dropped_first;
+        self.total = items.len();
         // Columns come and go. The order stays with its column while that exists.
         let kept = sorted_by.and_then(|name| self.head.iter().position(|head| *head == name));
         self.sort_column = kept.unwrap_or(0);
-        let (column, filter) = (self.sort_column, self.filter.to_lowercase());
+        let column = self.sort_column;
+        let filter = self.filter.to_lowercase();
         let rows = cells.into_iter().zip(items).map(|(cells, item)| {
             let (id, quantity, keywords) = describe(item, &self.head[column]);
             Row {

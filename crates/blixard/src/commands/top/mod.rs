@@ -129,7 +129,8 @@ impl Top {
     }
 
     async fn run(&mut self) -> anyhow::Result<Exit> {
-        let (mut decoder, mut typed_at) = (Decoder::default(), Instant::now());
+        let mut decoder = Decoder::default();
+        let mut typed_at = Instant::now();
         loop {
             let is_writing = self.terminal.is_writing();
             let draw_at = self.draw_at.filter(|_| !is_writing);
@@ -142,7 +143,8 @@ impl Top {
                 () = sleep_until(draw_at.unwrap_or(typed_at)), if draw_at.is_some() => self.draw()?,
                 bytes = self.input.recv() => {
                     let Some(bytes) = bytes else { return Ok(Exit::Interrupted) };
-                    (keys, typed_at) = (decoder.decode(&bytes), Instant::now());
+                    keys = decoder.decode(&bytes);
+                    typed_at = Instant::now();
                 }
                 () = sleep_until(typed_at + ESCAPE_TIMEOUT), if decoder.has_escape() => keys.extend(decoder.take_escape()),
                 () = sleep_until(self.drawn_at + AGE_INTERVAL), if self.draw_at.is_none() => {
@@ -190,7 +192,8 @@ impl Top {
             self.terminal.write(text);
         }
         self.feed.focus_on(self.dashboard.focus());
-        (self.drawn_at, self.draw_at) = (Instant::now(), None);
+        self.drawn_at = Instant::now();
+        self.draw_at = None;
         Ok(())
     }
 

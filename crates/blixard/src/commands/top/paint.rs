@@ -53,7 +53,8 @@ impl Painter {
                 text.push_str(CLEAR);
                 Buffer::empty(frame.area)
             });
-        let (mut cursor, mut style) = (None, String::new());
+        let mut cursor = None;
+        let mut style = String::new();
         for (x, y, cell) in shown.diff(&frame) {
             match cursor {
                 Some((column, row)) if row == y && column == x => Ok(()),
@@ -120,7 +121,8 @@ mod tests {
 
     #[test]
     fn only_differences_are_sent() {
-        let (mut painter, mut terminal) = (Painter::new(true), terminal());
+        let mut painter = Painter::new(true);
+        let mut terminal = terminal();
         let mut show = |frame| {
             let text = painter.paint(frame);
             terminal.process(text.as_bytes());

@@ -292,7 +292,8 @@ impl Dashboard {
         self.is_outdated = true;
         match update {
             Update::Cluster(cluster, vms) => {
-                (self.cluster, self.disconnected) = (Some(*cluster), None);
+                self.cluster = Some(*cluster);
+                self.disconnected = None;
                 if let Some(vms) = vms.or(self.received_vms.take()) {
                     self.vms = vms;
                     self.check_awaited();
@@ -434,9 +435,13 @@ impl Dashboard {
             Key::Char(digit @ '1'..='4') => self.show_tab(digit as usize - '1' as usize),
             Key::Tab | Key::Right => self.show_tab(self.tab as usize + 1),
             Key::BackTab | Key::Left => self.show_tab(self.tab as usize + TABS.len() - 1),
-            Key::Char('?' | 'h') => (self.mode, self.text_scroll) = (Mode::Help, 0),
+            Key::Char('?' | 'h') => {
+                self.mode = Mode::Help;
+                self.text_scroll = 0;
+            }
             Key::Enter if self.listing().selected_row().is_some() => {
-                (self.mode, self.text_scroll) = (Mode::Details, 0)
+                self.mode = Mode::Details;
+                self.text_scroll = 0;
             }
             Key::Char('/') => self.mode = Mode::Filter,
             Key::Escape if self.message.is_some() => self.message = None,
@@ -481,7 +486,8 @@ impl Dashboard {
     }
 
     fn show_tab(&mut self, index: usize) {
-        (self.tab, self.is_outdated) = (TABS[index % TABS.len()].0, true);
+        self.tab = TABS[index % TABS.len()].0;
+        self.is_outdated = true;
         if self.tab != Tab::Transfers {
             // Transfers are not read while they are hidden, so they would be out of date at the return.
             self.transfers = None;

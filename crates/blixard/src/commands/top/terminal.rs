@@ -112,7 +112,8 @@ impl Terminal {
     /// Takes over the terminal.
     pub(super) fn open() -> anyhow::Result<Self> {
         let mode = SharedMode(Arc::new(Mutex::new(Some(RawTerminal::enter()?))));
-        let (in_hook, report) = (mode.clone(), std::panic::take_hook());
+        let in_hook = mode.clone();
+        let report = std::panic::take_hook();
         // The message of a panic would vanish with the alternate screen, so the hook leaves that screen first.
         std::panic::set_hook(Box::new(move |panic| {
             in_hook.restore();
@@ -142,7 +143,8 @@ impl Terminal {
 
     /// Starts to write the text, after all earlier ones.
     pub(super) fn write(&mut self, text: impl Into<Vec<u8>>) {
-        let (text, earlier) = (text.into(), self.writing.take());
+        let text = text.into();
+        let earlier = self.writing.take();
         self.writing = Some(tokio::spawn(async move {
             if let Some(earlier) = earlier {
                 earlier.await??;

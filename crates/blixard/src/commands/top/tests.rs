@@ -38,11 +38,9 @@ fn dashboard(vms: u16) -> Dashboard {
 }
 
 fn event(number: u64, text: &str) -> EventView {
-    let (kind, by, text) = (
-        "vm started".to_owned(),
-        "node 1".to_owned(),
-        text.to_owned(),
-    );
+    let kind = "vm started".to_owned();
+    let by = "node 1".to_owned();
+    let text = text.to_owned();
     EventView {
         number,
         at: UnixMs(0),
@@ -306,7 +304,8 @@ fn transfers_are_read_only_while_they_are_shown() {
     assert_eq!(dashboard.focus(), Focus::None);
     press(&mut dashboard, "3");
     assert_eq!(dashboard.focus(), Focus::Transfers);
-    let (silent, stats) = (Some("it is down".to_owned()), TransferStatsView::default());
+    let silent = Some("it is down".to_owned());
+    let stats = TransferStatsView::default();
     let view = NodeTransfersView {
         node: NodeId(3),
         silent,

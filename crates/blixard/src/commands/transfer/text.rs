@@ -131,10 +131,8 @@ pub(super) fn stats(views: &[NodeTransfersView]) -> String {
             let name = peer
                 .peer
                 .map_or_else(|| peer.endpoint_id.short(), |node| node.to_string());
-            let (sent, received) = (
-                output::bytes(peer.sent_bytes),
-                output::bytes(peer.received_bytes),
-            );
+            let sent = output::bytes(peer.sent_bytes);
+            let received = output::bytes(peer.received_bytes);
             table.row([&view.node, &name, &sent, &received, &"", &"", &"", &""]);
         }
     }
@@ -178,7 +176,8 @@ pub(super) mod tests {
         );
         assert_eq!(why(&queued(QueuedState::Running)), "");
         assert_eq!(why(&queued(QueuedState::Paused)), "until it is resumed");
-        let (failure, failure_class) = (Some("no answer".to_owned()), Some("peer_gone".to_owned()));
+        let failure = Some("no answer".to_owned());
+        let failure_class = Some("peer_gone".to_owned());
         let failed = QueuedView {
             failure,
             failure_class,

@@ -68,7 +68,8 @@ impl Cards {
                 .all(|card| card.network.as_ref() != Some(network))
             {
                 let mut card = CardDefinition::default();
-                (card.network, card.model) = (Some(network.clone()), cards[main].model);
+                card.network = Some(network.clone());
+                card.model = cards[main].model;
                 // An installer configures the first card. A guest that has booted names its cards by their order.
                 cards.insert(if is_new { main } else { cards.len() }, card);
             }
@@ -97,11 +98,15 @@ impl Cards {
                 .next_step("add --net with a name of `blixard net list`")
         })?;
         match self.ip {
-            Some(Addressing::Dhcp) => (card.ip, card.gateway) = (None, None),
+            Some(Addressing::Dhcp) => {
+                card.ip = None;
+                card.gateway = None;
+            }
             Some(Addressing::Static(address)) => card.ip = Some(address),
             None => {}
         }
-        (card.gateway, card.mac) = (self.gateway.or(card.gateway), self.mac.or(card.mac));
+        card.gateway = self.gateway.or(card.gateway);
+        card.mac = self.mac.or(card.mac);
         Ok(())
     }
 }

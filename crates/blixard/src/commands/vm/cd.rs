@@ -78,7 +78,8 @@ pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
         if drives.is_empty() && vm.options.boot_mode.cdrom {
             drives.push(CdDrive::new(Some(definition.image.clone())));
         }
-        let (index, count) = (usize::from(number) - 1, drives.len());
+        let index = usize::from(number) - 1;
+        let count = drives.len();
         match drives.get_mut(index) {
             Some(drive) => drive.image.clone_from(&image),
             None if index == count && image.is_some() => drives.push(CdDrive::new(image.clone())),

@@ -64,10 +64,8 @@ pub(in crate::commands) enum End {
 /// Connects the console until the user leaves or the connection ends.
 pub(super) async fn run(client: &Client, name: &VmName) -> anyhow::Result<()> {
     // Fails at once if no node answers.
-    let (mut members, what) = (
-        client.with_members().await?,
-        format!("the console of vm {name}"),
-    );
+    let mut members = client.with_members().await?;
+    let what = format!("the console of vm {name}");
     let console = retry(&mut members, RETRY_TIMEOUT, &what, async |client| {
         client.vm_console(name).await
     })

@@ -190,7 +190,8 @@ impl Create {
 /// Returns the definition of a new VM for which no flag is given.
 pub(super) fn default_definition(name: VmName, image: ImageName) -> VmDefinition {
     let mut definition = VmDefinition::new(name, image);
-    (definition.vcpus, definition.memory) = (1, Mebibytes(MEMORY_MIB));
+    definition.vcpus = 1;
+    definition.memory = Mebibytes(MEMORY_MIB);
     definition
 }
 
@@ -222,7 +223,8 @@ impl Settings {
         edits.edit(&mut definition, true)?;
 
         let mut request = PutDefinition::new(definition);
-        (request.only_new, request.unchecked_user_data) = (true, edits.has_unchecked_user_data());
+        request.only_new = true;
+        request.unchecked_user_data = edits.has_unchecked_user_data();
         Ok(request)
     }
 

@@ -163,7 +163,8 @@ where
         }
     };
 
-    let (mut connections, mut accepting) = (FuturesUnordered::new(), Box::pin(accept()));
+    let mut connections = FuturesUnordered::new();
+    let mut accepting = Box::pin(accept());
     loop {
         tokio::select! {
             biased;

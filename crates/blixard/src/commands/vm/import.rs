@@ -141,9 +141,11 @@ impl Import {
         let mut definition = create::default_definition(name.clone(), name.as_str().parse()?);
         definition.vcpus = vcpus.unwrap_or(definition.vcpus);
         definition.memory = memory_mib.map_or(definition.memory, Mebibytes);
-        (definition.firmware, definition.hardware) = (firmware, hardware);
+        definition.firmware = firmware;
+        definition.hardware = hardware;
         // cloud-init would take the VM for a new instance, and replace its host keys, name and network settings.
-        (definition.first_boot.enabled, definition.first_boot.login) = (false, false);
+        definition.first_boot.enabled = false;
+        definition.first_boot.login = false;
         definition.card_mut().model = cards.first().map(|card| card.model).unwrap_or_default();
 
         not_kept.extend(changed_buses);
@@ -392,7 +394,8 @@ async fn await_volumes(
     limit: Limit,
 ) -> anyhow::Result<()> {
     for name in volumes {
-        let (line, begun) = (StatusLine::start(), Instant::now());
+        let line = StatusLine::start();
+        let begun = Instant::now();
         line.set(&format!("the node is filling volume {name}"));
         while client.volume(name).await?.state == VolumeState::Attaching {
             if begun.elapsed() > limit.time {

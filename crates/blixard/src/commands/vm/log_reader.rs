@@ -39,7 +39,8 @@ impl<'a> LogReader<'a> {
         start: LogStart,
         timeout: Duration,
     ) -> Result<Self, ClientError> {
-        let (mut client, what) = (client.clone(), format!("the log of vm {name}"));
+        let mut client = client.clone();
+        let what = format!("the log of vm {name}");
         let log = retry(&mut client, timeout, &what, async |client| {
             client.vm_logs(name, follow, start).await
         })
@@ -91,7 +92,9 @@ impl<'a> LogReader<'a> {
 
     /// Requests the log from the offset where it broke off. Retries for at most [`RETRY_TIMEOUT`].
     async fn reopen(&mut self) -> anyhow::Result<()> {
-        let (name, follow, start) = (self.name, self.follow, LogStart::At(self.at));
+        let name = self.name;
+        let follow = self.follow;
+        let start = LogStart::At(self.at);
         tokio::time::sleep(RETRY_DELAY).await;
         let reopened = retry(
             &mut self.client,
@@ -126,7 +129,9 @@ impl<'a> LogReader<'a> {
                 "[{missed} bytes are missing: the log no longer contains them]"
             ));
         }
-        (self.at, self.log, self.is_lost) = (log.position, log, false);
+        self.at = log.position;
+        self.log = log;
+        self.is_lost = false;
         Ok(())
     }
 }

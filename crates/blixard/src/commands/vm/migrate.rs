@@ -101,19 +101,17 @@ impl Moved {
     }
 
     fn text(&self) -> String {
-        let (
-            vm,
-            MovePlan {
-                id,
-                from,
-                to,
-                mode,
-                disk_mib,
-                expected_pause_ms,
-                notes,
-                ..
-            },
-        ) = (&self.vm, &self.plan);
+        let vm = &self.vm;
+        let MovePlan {
+            id,
+            from,
+            to,
+            mode,
+            disk_mib,
+            expected_pause_ms,
+            notes,
+            ..
+        } = &self.plan;
         if let Some(ms) = self.duration_ms {
             let pause = self
                 .pause_ms
@@ -125,14 +123,12 @@ impl Moved {
             );
         }
 
-        let (verb, way) = (
-            if id.is_some() { "moves" } else { "would move" },
-            match (mode, expected_pause_ms) {
-                (MoveMode::Live, Some(ms)) => format!(" live, with a pause of about {ms} ms"),
-                (MoveMode::Cold, _) => " with a reboot".to_owned(),
-                _ => String::new(),
-            },
-        );
+        let verb = if id.is_some() { "moves" } else { "would move" };
+        let way = match (mode, expected_pause_ms) {
+            (MoveMode::Live, Some(ms)) => format!(" live, with a pause of about {ms} ms"),
+            (MoveMode::Cold, _) => " with a reboot".to_owned(),
+            _ => String::new(),
+        };
         let disks = (*disk_mib > 0).then(|| {
             format!(
                 "node {to} copies what the guest has written to {}",
@@ -217,11 +213,9 @@ pub(super) async fn suspend(
     let Some(limit) = waiting.limit() else {
         return Ok(view);
     };
-    let (line, begun, events) = (
-        StatusLine::start(),
-        Instant::now(),
-        format!("`blixard events --vm {name}` shows the reason"),
-    );
+    let line = StatusLine::start();
+    let begun = Instant::now();
+    let events = format!("`blixard events --vm {name}` shows the reason");
     line.set(&format!("VM {name}: saving its memory"));
     while view.phase != VmPhase::Stopped.word() && view.options.is_suspended {
         if begun.elapsed() > limit.time {

@@ -245,7 +245,8 @@ impl Edits<'_> {
             .cloud_init
             .filter(|enabled| *enabled != first_boot.enabled)
         {
-            (first_boot.enabled, first_boot.login) = (enabled, enabled);
+            first_boot.enabled = enabled;
+            first_boot.login = enabled;
         }
         first_boot.login &= !flags.no_login;
         first_boot.user_data = files.user_data.clone().or(first_boot.user_data.take());
@@ -256,14 +257,10 @@ impl Edits<'_> {
             first_boot.files.clone_from(&flags.config_files);
         }
 
-        (definition.replicas, definition.rpo) = (
-            flags.replicas.unwrap_or(definition.replicas),
-            flags.rpo.unwrap_or(definition.rpo),
-        );
-        (definition.ha, definition.priority) = (
-            flags.ha.unwrap_or(definition.ha),
-            flags.priority.unwrap_or(definition.priority),
-        );
+        definition.replicas = flags.replicas.unwrap_or(definition.replicas);
+        definition.rpo = flags.rpo.unwrap_or(definition.rpo);
+        definition.ha = flags.ha.unwrap_or(definition.ha);
+        definition.priority = flags.priority.unwrap_or(definition.priority);
         definition.max_loss = flags.max_loss.or(definition.max_loss);
         definition.cpu = flags.cpu.clone().or(definition.cpu.take());
         definition.on_host_shutdown = flags

@@ -98,15 +98,19 @@ pub(super) struct Changes<'a> {
 
 impl Set {
     pub(super) fn changes(&self) -> anyhow::Result<Changes<'_>> {
-        let (mut change, edits) = (self.released.change(), self.properties.read()?);
-        (change.vcpus, change.memory_mib, change.disk_mib) = (self.vcpus, self.memory, self.disk);
+        let mut change = self.released.change();
+        let edits = self.properties.read()?;
+        change.vcpus = self.vcpus;
+        change.memory_mib = self.memory;
+        change.disk_mib = self.disk;
         change.publish = self
             .publish
             .iter()
             .filter(|it| it.at.is_none())
             .map(|it| it.port)
             .collect();
-        (change.unpublish, change.restart) = (self.unpublish.clone(), self.restart);
+        change.unpublish = self.unpublish.clone();
+        change.restart = self.restart;
         change
             .labels
             .extend(self.removed_labels.iter().map(|key| (key.clone(), None)));
@@ -198,7 +202,8 @@ impl Set {
             if again.id != read.id || again.revision == read.revision {
                 return Err(error.into());
             }
-            (read, tries) = (again, tries + 1);
+            read = again;
+            tries += 1;
         }
     }
 
@@ -309,7 +314,8 @@ pub(in crate::commands) async fn edit(
     vm: &VmName,
     change: impl Fn(&mut VmDefinition) -> anyhow::Result<()>,
 ) -> anyhow::Result<Vec<Difference>> {
-    let (mut read, mut tries) = (client.definition(vm).await?, 1);
+    let mut read = client.definition(vm).await?;
+    let mut tries = 1;
     loop {
         let mut request = PutDefinition::new(read.definition.clone()).expecting(&read);
         change(&mut request.definition)?;
@@ -325,7 +331,8 @@ pub(in crate::commands) async fn edit(
         if again.id != read.id || again.revision == read.revision {
             return Err(ClientError::Fault(error).into());
         }
-        (read, tries) = (again, tries + 1);
+        read = again;
+        tries += 1;
     }
 }
 

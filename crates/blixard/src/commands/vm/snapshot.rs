@@ -196,10 +196,8 @@ pub(in crate::commands) fn point_text(point: &Point) -> String {
 fn table(snapshots: &[Snapshot]) -> String {
     let mut table = Table::new(&["NAME", "AGE", "GUEST", "DATA", "ADDED"]);
     for Snapshot { name, point, .. } in snapshots {
-        let (data, added) = (
-            output::bytes(point.data_bytes),
-            output::bytes(point.added_bytes),
-        );
+        let data = output::bytes(point.data_bytes);
+        let added = output::bytes(point.added_bytes);
         table.row([
             name,
             &output::age(point.created_at),

@@ -70,7 +70,8 @@ pub(super) fn read(value: &str) -> anyhow::Result<Vec<String>> {
 
 /// Reads the lines of a key in the format that PuTTY exports, up to its last line.
 fn of_rfc_4716<'a>(lines: impl Iterator<Item = &'a str>) -> Option<String> {
-    let (mut encoded, mut continues_header) = (String::new(), false);
+    let mut encoded = String::new();
+    let mut continues_header = false;
     for line in lines.take_while(|line| !line.starts_with("---- END")) {
         if !continues_header && !line.contains(':') {
             encoded.push_str(line);

@@ -270,7 +270,8 @@ fn published(view: &VmView) -> String {
 }
 
 fn optional_rows(table: &mut Table, view: &VmView) {
-    let (options, mode) = (&view.options, view.options.boot_mode);
+    let options = &view.options;
+    let mode = view.options.boot_mode;
     let labels: Vec<String> = options
         .labels
         .iter()

@@ -47,8 +47,10 @@ pub(super) async fn run(client: &Client, name: &VmName, port: Option<u16>) -> an
         ports,
     )?;
 
-    let (password, interrupted) = (new_password()?, interrupt::listen()?);
-    let (address, text) = (listener.local_addr()?, String::from_utf8_lossy(&password));
+    let password = new_password()?;
+    let interrupted = interrupt::listen()?;
+    let address = listener.local_addr()?;
+    let text = String::from_utf8_lossy(&password);
     output::note(&format!(
         "open vnc://{address} in a VNC viewer, with the password {text}; Ctrl-C ends"
     ));
@@ -134,7 +136,8 @@ async fn check_password(
         viewer.write_u32(SECURITY_PASSWORD.into()).await?;
     }
 
-    let (mut challenge, mut answer) = ([0; 16], [0; 16]);
+    let mut challenge = [0; 16];
+    let mut answer = [0; 16];
     getrandom::fill(&mut challenge).map_err(|error| anyhow!("generate a challenge: {error}"))?;
     viewer.write_all(&challenge).await?;
     viewer

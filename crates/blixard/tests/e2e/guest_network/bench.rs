@@ -26,10 +26,8 @@ pub(crate) struct Guest {
 impl Guest {
     /// Creates VMs, each from its name and flags, and waits for their shells.
     pub(crate) fn start<const N: usize>(cluster: &Cluster, vms: [&str; N]) -> [Self; N] {
-        let (source, probe) = (
-            cluster.env.write("probe.c", include_str!("probe.c")),
-            cluster.env.path("probe"),
-        );
+        let source = cluster.env.write("probe.c", include_str!("probe.c"));
+        let probe = cluster.env.path("probe");
         assert!(
             Command::new("cc")
                 .args(["-static", "-s", &source, "-o"])
@@ -112,10 +110,8 @@ impl Cluster {
 
 /// Connects to `probe serve`. Returns the stream, and the address that the guest sees.
 pub(crate) fn connect(address: SocketAddr) -> std::io::Result<(TcpStream, String)> {
-    let (stream, mut line) = (
-        TcpStream::connect_timeout(&address, TIMEOUT / 30)?,
-        String::new(),
-    );
+    let stream = TcpStream::connect_timeout(&address, TIMEOUT / 30)?;
+    let mut line = String::new();
     stream.set_read_timeout(Some(TIMEOUT))?;
     BufReader::new(&stream).read_line(&mut line)?;
     Ok((stream, line.trim().to_owned()))
@@ -134,10 +130,8 @@ pub(crate) fn echoes(mut stream: &TcpStream) -> bool {
 ///
 /// TCP port 9000 counts the bytes up to the client's end, and answers only then. UDP port 9000 echoes. Port 53 resolves.
 pub(crate) fn serve_outside() -> Arc<AtomicUsize> {
-    let (tcp, clients) = (
-        TcpListener::bind("[::]:9000").unwrap(),
-        Arc::new(AtomicUsize::new(0)),
-    );
+    let tcp = TcpListener::bind("[::]:9000").unwrap();
+    let clients = Arc::new(AtomicUsize::new(0));
     let counted = clients.clone();
     std::thread::spawn(move || {
         for mut client in tcp.incoming().flatten() {
@@ -156,10 +150,8 @@ pub(crate) fn serve_outside() -> Arc<AtomicUsize> {
         (9000, <[u8]>::to_vec as fn(&[u8]) -> Vec<u8>),
         (53, resolve),
     ] {
-        let (socket, counted) = (
-            UdpSocket::bind(format!("[::]:{port}")).unwrap(),
-            clients.clone(),
-        );
+        let socket = UdpSocket::bind(format!("[::]:{port}")).unwrap();
+        let counted = clients.clone();
         std::thread::spawn(move || {
             let mut buffer = vec![0; 65_536];
             while let Ok((length, client)) = socket.recv_from(&mut buffer) {

@@ -27,7 +27,8 @@ impl Drop for DhcpServer {
 fn a_guest_joins_the_lan_of_its_host_and_keeps_its_private_card() {
     let (mut lab, lan) = new_lab(Family::V4);
     let [first, second, printer] = [(); 3].map(|()| lab.host(lan, Link::default()).unwrap());
-    let (own, server) = (lab.ipv4(second).unwrap(), lab.ipv4(printer).unwrap());
+    let own = lab.ipv4(second).unwrap();
+    let server = lab.ipv4(printer).unwrap();
     let leased = std::net::Ipv4Addr::from_bits(server.to_bits() & !0xff | 222);
     let bridge = format!(
         "ip link add br0 type bridge; ip address flush eth0; ip link set eth0 master br0

@@ -51,10 +51,8 @@ fn a_laptop_reaches_guests_through_any_node_until_it_loses_its_role() {
         "{calls}"
     );
     let answer = cluster.on_lab_host(laptop, || {
-        let (socket, mut answer) = (
-            std::net::UdpSocket::bind("0.0.0.0:0").unwrap(),
-            vec![0; 512],
-        );
+        let socket = std::net::UdpSocket::bind("0.0.0.0:0").unwrap();
+        let mut answer = vec![0; 512];
         socket
             .set_read_timeout(Some(crate::program::TIMEOUT))
             .unwrap();

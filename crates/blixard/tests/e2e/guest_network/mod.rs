@@ -46,15 +46,11 @@ fn metric(cluster: &Cluster, node: usize, name: &str) -> u64 {
 fn a_guest_reaches_the_outside_but_not_its_host() {
     let (mut lab, internet) = new_lab(Family::Both);
     let [host, server] = [(); 2].map(|()| lab.host(internet, Link::default()).unwrap());
-    let (v4, v6, own_v6) = (
-        lab.ipv4(server).unwrap(),
-        lab.ipv6(server).unwrap(),
-        lab.ipv6(host).unwrap(),
-    );
-    let (outside, on_own_host) = (
-        lab.on(server, serve_outside).unwrap(),
-        lab.on(host, serve_outside).unwrap(),
-    );
+    let v4 = lab.ipv4(server).unwrap();
+    let v6 = lab.ipv6(server).unwrap();
+    let own_v6 = lab.ipv6(host).unwrap();
+    let outside = lab.on(server, serve_outside).unwrap();
+    let on_own_host = lab.on(host, serve_outside).unwrap();
     let environment = vec![("BLIXARD_ROUTER_RESOLVERS", &*v4.to_string().leak())].leak();
     let mut cluster = Cluster::on_hosts(
         Plan {
@@ -124,10 +120,8 @@ fn a_guest_reaches_the_outside_but_not_its_host() {
     assert_eq!(on_own_host.load(Ordering::SeqCst), 0);
 
     // A false source, and each rule, let nothing out.
-    let (before, false_source) = (
-        outside.load(Ordering::SeqCst),
-        format!("{}.9.9", web.address.rsplitn(3, '.').last().unwrap()),
-    );
+    let before = outside.load(Ordering::SeqCst);
+    let false_source = format!("{}.9.9", web.address.rsplitn(3, '.').last().unwrap());
     web.run(&format!("ip address add {false_source}/32 dev eth0; ip route add {v4} via $(ip route | awk '/^def/ {{ print $3 }}') src {false_source}"));
     web.says(
         &format!("probe udp {v4} 9000 5; ip route del {v4}"),
@@ -184,7 +178,8 @@ fn a_guest_reaches_the_outside_but_not_its_host() {
     assert!(echoes(&local) && cluster.on_host(1, || connect(published)).is_ok());
     cluster.spawn(1);
     cluster.wait_ready(1);
-    let (mut web, first) = (Guest::open(&cluster, "web", 1), cluster.router(1).unwrap());
+    let mut web = Guest::open(&cluster, "web", 1);
+    let first = cluster.router(1).unwrap();
     assert!(echoes(&local));
 
     kill(first, Signal::SIGKILL).unwrap();
@@ -430,20 +425,16 @@ fn floods_of_one_guest_harm_neither_others_nor_the_cluster() {
     };
     let hosts = [(); 2].map(|()| lab.host(internet, lossy).unwrap());
     let server = lab.host(internet, Link::default()).unwrap();
-    let (outside, _) = (
-        lab.ipv4(server).unwrap(),
-        lab.on(server, serve_outside).unwrap(),
-    );
+    let outside = lab.ipv4(server).unwrap();
+    lab.on(server, serve_outside).unwrap();
     on_lab_host_without_icmp(&lab, server);
     let cluster = Cluster::on_hosts(Plan::qemu(2), lab, &hosts).started();
     let [mut loud, mut quiet] = Guest::start(
         &cluster,
         ["loud --node 1", "quiet --node 2 --publish 7007:7@1"],
     );
-    let (before, packets) = (
-        term(&cluster, 1),
-        number_in("BLIXARD_E2E_ROUNDS").unwrap_or(20) * 1000,
-    );
+    let before = term(&cluster, 1);
+    let packets = number_in("BLIXARD_E2E_ROUNDS").unwrap_or(20) * 1000;
     let (mut stream, seen) = eventually("a connection", || {
         cluster
             .on_host(1, || connect((Ipv4Addr::LOCALHOST, 7007).into()))

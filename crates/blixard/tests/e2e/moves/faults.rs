@@ -13,7 +13,8 @@ const FAULTS: u64 = 6;
 
 #[test]
 fn an_interrupted_move_leaves_one_guest_and_nothing_else() {
-    let (mut cluster, mut random) = (Cluster::in_lab(Plan::qemu(3)), Random::seeded(1));
+    let mut cluster = Cluster::in_lab(Plan::qemu(3));
+    let mut random = Random::seeded(1);
     let (mut web, client) = cluster.start_writing_guest();
     let boot = web.run(BOOT_ID);
     let duration_ms = cluster.migrate("web --to 3")["duration_ms"]
@@ -22,8 +23,10 @@ fn an_interrupted_move_leaves_one_guest_and_nothing_else() {
 
     let first = random.below(FAULTS);
     for round in 0..number_in("BLIXARD_E2E_ROUNDS").map_or(FAULTS, |rounds| rounds.min(50)) {
-        let (from, fault) = (cluster.settled_node(), (first + round) % FAULTS);
-        let (to, after) = (5 - from, Duration::from_millis(random.below(duration_ms)));
+        let from = cluster.settled_node();
+        let fault = (first + round) % FAULTS;
+        let to = 5 - from;
+        let after = Duration::from_millis(random.below(duration_ms));
         cluster
             .line(&format!("vm migrate web --to {to} --no-wait"))
             .ends_with(0);
@@ -71,10 +74,8 @@ fn a_guest_runs_on_when_the_new_host_rejects_its_devices() {
         .permissions(PermissionsExt::from_mode(0o755))
         .tempdir()
         .unwrap();
-    let (qemu, port) = (
-        folder.path().join("qemu"),
-        "-chardev null,id=more -device isa-serial,chardev=more,index=2",
-    );
+    let qemu = folder.path().join("qemu");
+    let port = "-chardev null,id=more -device isa-serial,chardev=more,index=2";
     let script = format!(
         "#!/bin/sh\ncase \"$*\" in *-kernel*) set -- \"$@\" {port};; esac\nexec qemu-system-x86_64 \"$@\"\n"
     );

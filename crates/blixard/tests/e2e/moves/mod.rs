@@ -62,7 +62,8 @@ impl Cluster {
 
     /// Returns what shows that a VM without replicas is not on just this node.
     fn leftovers(&self, vm: &Value, node: usize) -> Vec<PathBuf> {
-        let (id, own) = (vm["id"].as_str().unwrap(), self.vm_dir(node, vm));
+        let id = vm["id"].as_str().unwrap();
+        let own = self.vm_dir(node, vm);
         let processes = std::fs::read_dir("/proc").unwrap().flatten();
         let folders =
             processes.filter_map(|process| std::fs::read_link(process.path().join("cwd")).ok());
@@ -113,10 +114,8 @@ fn a_guest_moves_between_nats_with_its_disks_connections_and_console() {
     let cluster = start_cluster(Plan::qemu(3), ANY_ADDRESS, lab, &hosts);
     let (mut web, client) = cluster.start_writing_guest();
     let write = |text| format!("printf {text} | dd of=/dev/vda bs=1M seek=7 conv=fsync");
-    let (boot, read) = (
-        web.run(BOOT_ID),
-        "dd if=/dev/vda bs=1M skip=7 count=1 2>/dev/null | head -c 3",
-    );
+    let boot = web.run(BOOT_ID);
+    let read = "dd if=/dev/vda bs=1M skip=7 count=1 2>/dev/null | head -c 3";
     web.run(&write("old"));
     cluster.line("vm snapshot create web first").ends_with(0);
     web.run(&write("new"));
@@ -187,7 +186,8 @@ fn a_guest_moves_between_nats_with_its_disks_connections_and_console() {
 fn a_guest_keeps_its_memory_through_a_reboot_of_its_host() {
     let mut cluster = Cluster::in_lab(Plan::qemu(1));
     let [mut web] = Guest::start(&cluster, ["web --disk 8M --on-host-shutdown suspend"]);
-    let (boot, vm) = (web.run(BOOT_ID), cluster.vm(1, "web").unwrap());
+    let boot = web.run(BOOT_ID);
+    let vm = cluster.vm(1, "web").unwrap();
     let guard = cluster.processes(1, &vm).guard;
     cluster.kill(&[1]);
     kill(guard, Signal::SIGTERM).unwrap();

@@ -87,10 +87,8 @@ impl Attributes {
         } else {
             Some([fields.number()?, fields.number()?])
         };
-        let (mode, times_s) = (
-            fields.number()?,
-            [fields.number()?.into(), fields.number()?.into()],
-        );
+        let mode = fields.number()?;
+        let times_s = [fields.number()?.into(), fields.number()?.into()];
         if flags & HAS_EXTENSIONS != 0 {
             for _ in 0..fields.number()? {
                 fields.bytes().and(fields.bytes())?;
@@ -297,7 +295,11 @@ impl<'a> Files<'a> {
                 .map(File::Local);
         };
 
-        let (read, write, create, truncate, exclusive) = (0x1, 0x2, 0x8, 0x10, 0x20);
+        let read = 0x1;
+        let write = 0x2;
+        let create = 0x8;
+        let truncate = 0x10;
+        let exclusive = 0x20;
         let flags = match open {
             Open::Read => read,
             Open::Create => write | create | exclusive,
@@ -330,11 +332,9 @@ async fn read_folder(sftp: &Sftp, handle: &[u8]) -> io::Result<Vec<(PathBuf, Att
             answer => answer?,
         };
         for _ in 0..fields.number()? {
-            let (name, _line_of_ls, attributes) = (
-                fields.bytes()?,
-                fields.bytes()?,
-                Attributes::read(&mut fields)?,
-            );
+            let name = fields.bytes()?;
+            let _line_of_ls = fields.bytes()?;
+            let attributes = Attributes::read(&mut fields)?;
             // A hostile guest must not name files outside the folder.
             if name.is_empty()
                 || name.len() > NAME_BYTES_MAX
@@ -360,7 +360,8 @@ impl File<'_> {
     pub(super) async fn read(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::with_capacity(len);
         while bytes.len() < len {
-            let (at, missing) = (offset + bytes.len() as u64, len - bytes.len());
+            let at = offset + bytes.len() as u64;
+            let missing = len - bytes.len();
             let part = match self {
                 Self::Local(file) => {
                     let mut part = vec![0; missing];

@@ -115,7 +115,8 @@ impl Guest {
 pub(super) async fn run(node: &NodeAddress, arguments: CopyArgs) -> anyhow::Result<()> {
     let (sources, target) = paths::parse(&arguments.paths, |path| path.symlink_metadata().is_ok())?;
     node.ask(async |client| {
-        let (mut guests, mut signals) = (Vec::<Guest>::new(), Signals::listen()?);
+        let mut guests = Vec::<Guest>::new();
+        let mut signals = Signals::listen()?;
         for to in sources.iter().chain([&target]).filter_map(|place| place.guest.as_ref()) {
             if guests.iter().all(|guest| guest.to != *to) {
                 tokio::select! {
@@ -200,7 +201,8 @@ async fn copy_all(
         );
     }
 
-    let (to, path) = (side(target), &target.path);
+    let to = side(target);
+    let path = &target.path;
     let existing = match to.files.stat(path).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         existing => Some(existing.map_err(to.failed("write", path))?.kind),

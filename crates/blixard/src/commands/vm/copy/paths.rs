@@ -107,7 +107,8 @@ pub(super) async fn expand(files: Files<'_>, pattern: &Path) -> io::Result<Vec<P
     let mut paths = vec![PathBuf::new()];
     for part in pattern {
         let characters = |name: &OsStr| name.to_string_lossy().chars().collect::<Vec<_>>();
-        let (pattern, mut found) = (characters(part), Vec::new());
+        let pattern = characters(part);
+        let mut found = Vec::new();
         if !pattern.iter().any(|character| "*?[\\".contains(*character)) {
             paths.iter_mut().for_each(|path| path.push(part));
             continue;
@@ -138,21 +139,26 @@ pub(super) async fn expand(files: Files<'_>, pattern: &Path) -> io::Result<Vec<P
 
 /// Returns true if a name matches a pattern with `*`, `?`, `[a-z]`, `[!a-z]` and `\`.
 fn matches(pattern: &[char], name: &[char]) -> bool {
-    let (mut rest, mut at) = (pattern, 0);
+    let mut rest = pattern;
+    let mut at = 0;
     // After a mismatch, the last `*` takes one more character.
     let mut last_star = None;
     loop {
         if let ['*', after @ ..] = rest {
-            (rest, last_star) = (after, Some((after, at)));
+            rest = after;
+            last_star = Some((after, at));
         } else if rest.is_empty() && at == name.len() {
             return true;
         } else if let Some(after) = name
             .get(at)
             .and_then(|character| match_one(rest, *character))
         {
-            (rest, at) = (after, at + 1);
+            rest = after;
+            at += 1;
         } else if let Some((after, start)) = last_star.filter(|(_, start)| *start < name.len()) {
-            (rest, at, last_star) = (after, start + 1, Some((after, start + 1)));
+            rest = after;
+            at = start + 1;
+            last_star = Some((after, start + 1));
         } else {
             return false;
         }
@@ -165,7 +171,8 @@ fn match_one(pattern: &[char], character: char) -> Option<&[char]> {
         let is_negated = matches!(class.first(), Some('!' | '^'));
         let class = &class[usize::from(is_negated)..];
         if let Some(end) = class.iter().skip(1).position(|known| *known == ']') {
-            let (members, after) = (&class[..=end], &class[end + 2..]);
+            let members = &class[..=end];
+            let after = &class[end + 2..];
             let in_range = members
                 .windows(3)
                 .any(|it| it[1] == '-' && (it[0]..=it[2]).contains(&character));

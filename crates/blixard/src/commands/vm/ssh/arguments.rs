@@ -246,7 +246,8 @@ impl From<ExecArgs> for Session {
         let user = user.filter(|user| *user != to.user);
         let command = GuestCommand::of_words(&command)
             .map(|command| command.with(&env, workdir.as_deref(), user));
-        let (wants_terminal, has_no_input) = (streams.wants_terminal(), streams.no_stdin);
+        let wants_terminal = streams.wants_terminal();
+        let has_no_input = streams.no_stdin;
         Self {
             to,
             access,

@@ -68,7 +68,8 @@ pub(super) async fn wait_for_ssh(
     name: &VmName,
     limit: Duration,
 ) -> anyhow::Result<Greeted> {
-    let (mut shown, missed) = (None, Notify::new());
+    let mut shown = None;
+    let missed = Notify::new();
     let (message, next_step) = tokio::select! {
         biased;
         greeted = attempt_until_greeted(client, name, &missed) => match greeted? {
@@ -106,7 +107,8 @@ async fn attempt_until_greeted(
     name: &VmName,
     missed: &Notify,
 ) -> anyhow::Result<Result<Greeted, String>> {
-    let (begun, mut failing_since) = (Instant::now(), None);
+    let begun = Instant::now();
+    let mut failing_since = None;
     loop {
         let next_attempt = Instant::now()
             + (begun.elapsed() / ATTEMPT_EVERY_PART).clamp(ATTEMPT_EVERY, ATTEMPT_EVERY_MAX);
@@ -211,7 +213,9 @@ async fn report_progress(
         "waiting for the ssh server of VM {name}; `blixard vm logs -f {name}` shows its boot"
     ));
 
-    let (mut end, mut since, mut silence_max) = (None, Instant::now(), SILENCE_MAX);
+    let mut end = None;
+    let mut since = Instant::now();
+    let mut silence_max = SILENCE_MAX;
     loop {
         sleep(LOG_EVERY).await;
         let Some(tail) = Tail::read(client, name).await else {
@@ -220,7 +224,8 @@ async fn report_progress(
         if end.replace(tail.end) != Some(tail.end) {
             since = Instant::now();
         } else if since.elapsed() >= silence_max && shown.replace(tail.end) != Some(tail.end) {
-            let (silence_s, text) = (silence_max.as_secs(), tail.text());
+            let silence_s = silence_max.as_secs();
+            let text = tail.text();
             // A slow guest pauses often.
             silence_max *= 2;
             output::note(&format!(

@@ -80,7 +80,9 @@ pub(in crate::commands) fn write(node: &NodeAddress) -> anyhow::Result<String> {
 }
 
 fn section(node: &NodeAddress) -> anyhow::Result<String> {
-    let (own, folder, user) = (own_command(node)?, login::folder(node)?, ssh::USER);
+    let own = own_command(node)?;
+    let folder = login::folder(node)?;
+    let user = ssh::USER;
     let indented = |own: Vec<String>, fixed: &[&str]| -> String {
         own.iter()
             .map(String::as_str)
@@ -113,10 +115,8 @@ fn section(node: &NodeAddress) -> anyhow::Result<String> {
 /// present folder first, and then in `PATH`.
 fn own_command(node: &NodeAddress) -> anyhow::Result<String> {
     let program = lasting_path().context("find this program")?;
-    let (folder, name) = (
-        program.parent().unwrap_or(Path::new("/")),
-        program.file_name().unwrap_or_default(),
-    );
+    let folder = program.parent().unwrap_or(Path::new("/"));
+    let name = program.file_name().unwrap_or_default();
     let words = [folder.as_os_str(), name].map(|word| word.to_string_lossy().into_owned());
     let words: Vec<String> = words
         .into_iter()
@@ -173,7 +173,8 @@ fn with_section(configuration: &str, section: &str) -> String {
         lines.drain(earlier);
     }
 
-    let (mut at, mut is_in_section) = (lines.len(), false);
+    let mut at = lines.len();
+    let mut is_in_section = false;
     for (number, line) in lines.iter().enumerate() {
         let mut words = line
             .split([' ', '\t', '=', '"', '\r', '\n'])
@@ -199,7 +200,8 @@ fn with_section(configuration: &str, section: &str) -> String {
         is_in_section = true;
     }
 
-    let (before, after) = (lines[..at].concat(), lines[at..].concat());
+    let before = lines[..at].concat();
+    let after = lines[at..].concat();
     let parts = [
         before.trim_end(),
         section.trim_end(),

@@ -96,7 +96,8 @@ async fn fetch_certificate(client: &Client, folder: &Path, vm: &VmName) -> anyho
             },
         )
         .await?;
-    let (path, content) = (folder.join("key"), key.private_file());
+    let path = folder.join("key");
+    let content = key.private_file();
     if std::fs::read_to_string(&path).ok().as_ref() != Some(&content) {
         write_private(&path, content.as_bytes())?;
     }

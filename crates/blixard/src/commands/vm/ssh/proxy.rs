@@ -25,7 +25,8 @@ const OWN_END_TIME: Duration = Duration::from_secs(1);
 pub(in crate::commands::vm) fn pass_socket(path: &Path) -> anyhow::Result<()> {
     let socket = std::os::unix::net::UnixStream::connect(path)
         .with_context(|| format!("open {}", path.display()))?;
-    let (byte, descriptors) = ([IoSlice::new(&[0])], [socket.as_raw_fd()]);
+    let byte = [IoSlice::new(&[0])];
+    let descriptors = [socket.as_raw_fd()];
     let rights = [ControlMessage::ScmRights(&descriptors)];
     sendmsg::<()>(
         io::stdout().as_raw_fd(),
@@ -79,7 +80,8 @@ async fn pass(
     if ssh.write_all(&greeted.greeting).await.is_err() {
         return Ok(());
     }
-    let (progress, has_closed) = (Progress::default(), OnceLock::new());
+    let progress = Progress::default();
+    let has_closed = OnceLock::new();
     // ssh does not use half-closed connections, and the shutdown of a pipe does nothing.
     let check_end = async {
         has_closed.get_or_init(|| ());

@@ -229,7 +229,8 @@ mod tests {
     /// Runs the script on a file with this content. Returns the new content, or the error output.
     fn run_on(content: &str, arguments: &[&str]) -> Result<String, String> {
         let folder = tempfile::tempdir().unwrap();
-        let (file, link) = (folder.path().join("keys"), folder.path().join("link"));
+        let file = folder.path().join("keys");
+        let link = folder.path().join("link");
         std::fs::write(&file, content).unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
         // A flush of all disks of a busy host takes long.
