@@ -85,13 +85,10 @@ fn errors_are_text_on_standard_error_in_every_format() {
         let ran = env
             .run(&["vm", "status", "missing", "-o", format])
             .ends_with(5);
-        assert!(
-            ran.stdout.is_empty()
-                && ran
-                    .stderr
-                    .starts_with("error: there is no vm named missing"),
-            "{ran:?}"
-        );
+        let error = "error: there is no vm named missing";
+        assert!(ran.stderr.starts_with(error), "{ran:?}");
+        let is_for_programs = ["json", "yaml"].contains(&format);
+        assert_eq!(ran.stdout.is_empty(), !is_for_programs, "{ran:?}");
     }
 }
 

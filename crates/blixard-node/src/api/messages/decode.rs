@@ -159,7 +159,10 @@ fn explain(noun: &str, path: &str, reason: &str) -> Fault {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use blixard_api::{ErrorCode, PutDefinition};
+    use blixard_core::Firmware;
 
     use super::*;
 
@@ -177,8 +180,12 @@ mod tests {
             (r#""protect": 1"#, "protect", "must be true or false"),
             (r#""volumes": {}"#, "volumes", "must be a list"),
             (r#""hardware": 7"#, "hardware", "must be an object"),
-            (r#""firmware": "efi""#, "firmware", "must be `bios` or"),
-            (r#""firmware": 7"#, "firmware", "must be one of its"),
+            (
+                r#""firmware": "efi""#,
+                "firmware",
+                "is wrong: \"efi\" is not",
+            ),
+            (r#""firmware": 7"#, "firmware", "must be bios or uefi"),
             (r#""disks": [{}]"#, "disks[0].size", "is missing: add it"),
             (r#""name": "db""#, "name", "is given twice"),
             (r#""volumes": ["A B"]"#, "volumes[0]", "is wrong: "),
@@ -201,6 +208,20 @@ mod tests {
             ("{}", "the field `definition` is missing: add it"),
         ] {
             let fault = json::<PutDefinition>(body.as_bytes()).unwrap_err();
+            assert_eq!(fault.message, message);
+        }
+    }
+
+    #[test]
+    fn a_fault_says_which_values_are_known() {
+        for (body, message) in [
+            (r#"{"a": "efi"}"#, "the field `a` must be `bios` or `uefi`"),
+            (
+                r#"{"a": 7}"#,
+                "the field `a` must be one of its documented values",
+            ),
+        ] {
+            let fault = json::<BTreeMap<String, Firmware>>(body.as_bytes()).unwrap_err();
             assert_eq!(fault.message, message);
         }
     }

@@ -107,6 +107,35 @@ fn a_cancelled_restore_leaves_the_guest_its_disk() {
 }
 
 #[test]
+fn a_cluster_without_operations_restores_and_detaches() {
+    let mut bench = Bench::planned();
+    let level = ["--label", "feature-level=3"];
+    bench.cluster.spawn_with(1, &level, &[]);
+    bench.cluster.wait_ready(1);
+    bench.cluster.spawn(2);
+    bench.cluster.spawn_with(WITNESS, &["--witness"], &[]);
+    bench.cluster.wait_complete();
+    bench.import("counter", "");
+    bench.create("db", "");
+    bench.ok("vm snapshot create db good");
+    bench.change_count();
+
+    let restart = bench.run("vm snapshot restore db good --restart");
+    assert!(restart.ends_with(4).stderr.contains("feature level 4"));
+    bench.ok("vm stop db --force");
+    bench.ok("vm snapshot restore db good");
+
+    bench.ok("volume create data --size 1M");
+    bench.ok("volume attach data db");
+    bench.ok("volume detach data");
+    let volume = bench.run("volume status data -o json").ends_with(0).json();
+    assert_eq!(volume["vm"], Value::Null, "{volume}");
+
+    bench.ok("vm start db");
+    assert!((FIRST_COUNT..LATER_COUNT).contains(&bench.count("db")));
+}
+
+#[test]
 fn the_cluster_imports_the_image_of_a_backup_that_a_witness_was_asked_for() {
     let bench = Bench::start();
     bench.create("db", "");

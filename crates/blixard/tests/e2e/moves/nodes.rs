@@ -199,18 +199,6 @@ fn released_commands_work_in_a_cluster_without_operations() {
     let rebalance = "cluster rebalance --pace 0s --yes";
     cluster.line(rebalance).ends_with(0);
     assert_eq!(nodes_of_vms(&cluster), [1, 2, 3]);
-    for line in [
-        "vm snapshot create a good",
-        "vm stop a",
-        "vm snapshot restore a good",
-        "volume create data --size 1M",
-        "volume attach data a",
-        "volume detach data",
-        "cluster drain 3",
-    ] {
-        cluster.line(line).ends_with(0);
-    }
+    cluster.line("cluster drain 3").ends_with(0);
     assert!(!nodes_of_vms(&cluster).contains(&3));
-    let restart = cluster.line("vm snapshot restore a good --restart");
-    assert!(restart.ends_with(4).stderr.contains("feature level 4"));
 }
