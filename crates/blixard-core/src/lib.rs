@@ -56,9 +56,6 @@ pub use cluster::notification::{
 pub use cluster::recovery::{LogStatus, RecoveryPlan, RecoveryRefusal};
 pub use cluster::zones::Zone;
 pub use command::{Answer, Change, Command, Outcome, RequestKey};
-pub use compat::vm_options::{
-    BootMode, CloudInitReport, Firmware, GuestReport, GuestSize, Resize, VmChange,
-};
 pub use encoding::decode_text;
 pub use error_code::ErrorCode;
 pub use failover::availability::{
@@ -128,6 +125,9 @@ pub use vm::definition::{
     Publication, Retention, Rpo, Schedule, SystemUuid, VmDefinition, VolumeDefinition,
 };
 pub use vm::fit::{Fit, RefusalReason, Resource};
+pub use vm::options::{
+    BootMode, CloudInitReport, Firmware, GuestReport, GuestSize, Resize, VmChange,
+};
 pub use vm::record::{
     Desired, GuestHalt, LAZY_BYTES_MIN, Observed, Phase, Placement, Power, Protocol, PublishedPort,
     RestartPolicy, Seed, Strategy, Vm, VmName, VmPhase,
@@ -136,7 +136,7 @@ pub use vm::schedule::{NodeVerdict, Verdict};
 
 // Forms of a VM in releases 0.1.0 and 0.2.0.
 #[allow(deprecated, reason = "released items stay")]
-pub use {compat::vm_options::VmOptions, vm::record::VmSpec};
+pub use {vm::options::VmOptions, vm::record::VmSpec};
 
 // Names of release 0.1.0.
 #[doc(hidden)]

@@ -1,4 +1,4 @@
 //! Forms and names of earlier releases.
 
+mod definition;
 mod renamed;
-pub(crate) mod vm_options;

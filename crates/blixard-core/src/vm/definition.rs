@@ -13,7 +13,6 @@ mod cpu;
 mod hardware;
 mod lan_address;
 mod record;
-mod released;
 mod rpo;
 mod schedule;
 mod size;

@@ -3,5 +3,6 @@
 pub(crate) mod definition;
 pub(crate) mod definition_store;
 pub(crate) mod fit;
+pub(crate) mod options;
 pub(crate) mod record;
 pub(crate) mod schedule;

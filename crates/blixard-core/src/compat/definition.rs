@@ -4,8 +4,8 @@
 //! definitions needs no change here.
 #![allow(deprecated, reason = "this module converts the deprecated forms")]
 
-use super::{Mebibytes, VmDefinition};
 use crate::limits::{self, PUBLISH_MAX};
+use crate::vm::definition::{Mebibytes, VmDefinition};
 use crate::{
     ConfigFile, GuestSize, ImageId, Rejection, Resize, Seed, VmChange, VmName, VmOptions, VmSpec,
 };
