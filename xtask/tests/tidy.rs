@@ -444,7 +444,7 @@ fn only_consensus_uses_openraft_and_only_blobs_uses_iroh_blobs() {
         &[2],
     );
     assert_allowed(
-        "crates/blixard-node/src/documents/mod.rs",
+        "crates/blixard-sharing/src/documents/mod.rs",
         "//! Keeps.\nuse iroh_blobs::Hash;\n",
     );
 }

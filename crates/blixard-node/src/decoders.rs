@@ -21,8 +21,6 @@ use crate::api::{
 };
 use crate::catalogs::PublishedImage;
 use crate::config::Layers;
-use crate::documents::{self, DocumentTicket};
-use crate::shares::{self, Listing, ShareTicket};
 use blixard_api::bootstrap::Bootstrap;
 use blixard_consensus::GroupView;
 use blixard_runtime::trace::TraceContext;
@@ -142,22 +140,10 @@ pub fn disk_client(bytes: &[u8]) -> Result<Vec<u8>, String> {
         .map_err(|error| error.to_string())
 }
 
-/// Decodes a document's key, as another member stored it.
-pub fn document_key(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    let key = documents::read_stored_key(bytes).ok_or("not a key")?;
-    Ok(documents::stored_key(key.as_str()))
-}
-
 /// Decodes an image in a catalog, as another cluster wrote it.
 pub fn catalog_record(bytes: &[u8]) -> Result<Vec<u8>, String> {
     let image = PublishedImage::decode(bytes).ok_or("not an image of a catalog")?;
     Ok(image.encode())
-}
-
-/// Decodes the content of a document's ticket, without its checksum.
-pub fn document_ticket(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    let ticket = DocumentTicket::decode(bytes).map_err(|error| error.to_string())?;
-    Ok(postcard(&ticket))
 }
 
 /// Decodes a member's request to forward packets.
@@ -182,37 +168,6 @@ pub fn hop_frames(bytes: &[u8]) -> Result<Vec<u8>, String> {
         frames.extend_from_slice(frame.bytes());
     }
     Ok(frames)
-}
-
-/// Decodes the head of a request for a shared document.
-pub fn document_request(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    let request = documents::Request::decode(bytes).ok_or("not a request for a shared document")?;
-    Ok(request.encode())
-}
-
-/// Decodes the answer of another cluster's node about a document.
-pub fn document_answer(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    let answer = documents::DocumentResponse::decode(bytes)
-        .ok_or("not an answer about a shared document")?;
-    Ok(answer.encode())
-}
-
-/// Decodes the content of a share's ticket, without its checksum.
-pub fn share_ticket(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    let ticket = ShareTicket::decode(bytes).map_err(|error| error.to_string())?;
-    Ok(postcard(&ticket))
-}
-
-/// Decodes the listing of a share.
-pub fn share_listing(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    let listing = Listing::decode(bytes).map_err(|error| error.to_string())?;
-    listing.encode().map_err(|error| error.to_string())
-}
-
-/// Decodes a request of an unknown client for a part of a share.
-pub fn share_request(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    let request = shares::Request::decode(bytes).ok_or("not a request for a share")?;
-    Ok(request.encode())
 }
 
 /// Decodes the index of a blob's chunks, as another member stores it.

@@ -13,7 +13,6 @@ mod dashboard;
 #[doc(hidden)]
 pub mod decoders;
 pub mod doctor;
-mod documents;
 mod history;
 mod http;
 mod lazy;

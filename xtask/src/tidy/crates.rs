@@ -30,6 +30,16 @@ const CRATES: &[(&str, &[&str])] = &[
         &["blixard-core", "blixard-hypervisor", "blixard-runtime"],
     ),
     ("blixard-router", &["blixard-core", "blixard-hypervisor"]),
+    (
+        "blixard-sharing",
+        &[
+            "blixard-api",
+            "blixard-blobs",
+            "blixard-core",
+            "blixard-runtime",
+            "blixard-transport",
+        ],
+    ),
     ("blixard-ui", &["blixard-core", "blixard-api"]),
     (
         "blixard-simulator",
@@ -47,6 +57,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-api",
             "blixard-repository",
             "blixard-router",
+            "blixard-sharing",
             "blixard-ui",
             "blixard-lab",
         ],
@@ -73,6 +84,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-node",
             "blixard-repository",
             "blixard-router",
+            "blixard-sharing",
             "blixard-ui",
         ],
     ),

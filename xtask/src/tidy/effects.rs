@@ -60,8 +60,7 @@ const EFFECTS: &[Effect] = &[
         matches: |path| is_crate(path, &["iroh_blobs", "bao_tree"]),
         allowed_folders: &[
             "crates/blixard-blobs/src/",
-            "crates/blixard-node/src/documents/",
-            "crates/blixard-node/src/documents.rs",
+            "crates/blixard-sharing/src/documents/",
         ],
         advice: "only blixard-blobs and documents/ use iroh_blobs: use the functions of blixard-blobs",
     },

@@ -8,7 +8,6 @@ use anyhow::Result;
 const SOURCES: &str = "crates/blixard-node/src/";
 /// Each module with the modules that it may use.
 const MODULES: &[(&str, &[&str])] = &[
-    ("documents", &[]),
     ("transfers", &[]),
     ("shares", &[]),
     ("lazy", &[]),
@@ -25,7 +24,7 @@ const MODULES: &[(&str, &[&str])] = &[
         &["agent", "login_authority", "points", "transfers", "trash"],
     ),
     ("availability", &["agent", "points", "replicas"]),
-    ("catalogs", &["documents", "transfers", "agent"]),
+    ("catalogs", &["transfers", "agent"]),
     ("doctor", &[]),
     ("history", &[]),
     ("outbound", &[]),
@@ -36,9 +35,7 @@ const MODULES: &[(&str, &[&str])] = &[
     (
         "api",
         &[
-            "documents",
             "transfers",
-            "shares",
             "agent",
             "catalogs",
             "doctor",
@@ -59,15 +56,7 @@ const MODULES: &[(&str, &[&str])] = &[
     // Decoders of bytes from outside, for tests.
     (
         "decoders",
-        &[
-            "api",
-            "catalogs",
-            "documents",
-            "lazy",
-            "replicas",
-            "shares",
-            "config",
-        ],
+        &["api", "catalogs", "lazy", "replicas", "config"],
     ),
 ];
 /// Module that every module may use.

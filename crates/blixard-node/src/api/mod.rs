@@ -17,4 +17,4 @@ pub use blixard_api::*;
 pub use routing::from_routes::{openapi, rules};
 pub use routing::route::Rule;
 
-pub use crate::documents::{DocumentRight, DocumentTicket};
+pub use blixard_sharing::documents::{DocumentRight, DocumentTicket};

@@ -28,11 +28,11 @@ use blixard_core::{BlobHash, DocumentKey, DocumentName, ImageId, ImageName, Unix
 use tokio::sync::{Notify, watch};
 
 use crate::agent::Agent;
-use crate::documents::{Contact, DocumentError, Documents};
 use crate::transfers::Transfers;
 use blixard_blobs::{CatalogSecret, Holder, Images};
 use blixard_consensus::Raft;
 use blixard_runtime::kept::KeptFile;
+use blixard_sharing::documents::{Contact, DocumentError, Documents};
 use blixard_transport::{PeerAddress, Transport};
 use pull::{FILE_KIND, Pulls};
 use record::{IMAGES, NODES, image_name, node};

@@ -17,10 +17,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::{CatalogServices, Catalogs};
-use crate::documents::{Contact, DocumentError};
 use crate::transfers::{Priority, TransferStatus};
 use blixard_runtime::clock;
 use blixard_runtime::kept::FileKind;
+use blixard_sharing::documents::{Contact, DocumentError};
 
 /// Program that checks disks a second time.
 const QEMU_IMG: &str = "qemu-img";
@@ -480,10 +480,10 @@ mod tests {
     use blixard_core::Part;
 
     use super::*;
-    use crate::documents::Documents;
     use crate::transfers::Transfers;
     use blixard_blobs::testing::TestNode;
     use blixard_consensus::testing;
+    use blixard_sharing::documents::Documents;
     use blixard_transport::SecretKey;
 
     #[tokio::test(flavor = "multi_thread")]

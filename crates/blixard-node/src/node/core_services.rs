@@ -9,11 +9,11 @@ use anyhow::Context;
 use super::data_dir::DataDir;
 use super::join_targets::{bind_addresses, start_discovery};
 use crate::config::{NodeConfig, RelayMode};
-use crate::documents::Documents;
 use blixard_blobs::Images;
 use blixard_consensus::Raft;
 use blixard_runtime::metrics::Metrics;
 use blixard_runtime::tasks;
+use blixard_sharing::documents::Documents;
 use blixard_transport::{SecretKey, Transport, TransportConfig};
 
 /// Time for pending requests to end after a node has stopped. They fail as soon as they notice it.

@@ -40,10 +40,10 @@ use crate::network::{GuestNetwork, NetworkServices};
 use crate::notify::{Notifier, watch_disk};
 use crate::points::{PointServices, PointWorker};
 use crate::replicas::{ReplicaServices, Replicas};
-use crate::shares::Shares;
 use crate::transfers::Transfers;
 use crate::trash::Trash;
 use blixard_blobs::Direction;
+use blixard_sharing::shares::Shares;
 use blixard_transport::Protocol;
 
 /// Folder for the disks that are served to hypervisors while their images are transferred.

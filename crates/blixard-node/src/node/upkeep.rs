@@ -12,10 +12,10 @@ use super::Ended;
 use super::data_dir::DataDir;
 use super::enter;
 use crate::api::join::{self, Member};
-use crate::documents::{DocumentPeers, Documents};
 use blixard_api::bootstrap::Bootstrap;
 use blixard_consensus::Raft;
 use blixard_runtime::tasks;
+use blixard_sharing::documents::{DocumentPeers, Documents};
 use blixard_transport::{PeerAddress, Registry, Transport, relay};
 
 /// Number of non-voting members that receive a hello in one round.

@@ -18,14 +18,14 @@ use crate::api::messages::body::Body;
 use crate::api::messages::request::{Path, Query, RequestContext, new_id};
 use crate::api::messages::response::{BYTES, CHUNKS_WAITING_MAX, Json, streamed};
 use crate::api::state::Server;
-use crate::documents::{
-    DocumentError, DocumentShare, DocumentTicket, Entry, Found, Listed, TICKET_NODES_MAX,
-};
 use blixard_api::{
     CreateDocumentShare, CreatedDocumentShare, DocumentShareView, DocumentView, EntryView, Fault,
     FaultKind, JoinDocument, OriginView,
 };
 use blixard_runtime::clock;
+use blixard_sharing::documents::{
+    DocumentError, DocumentShare, DocumentTicket, Entry, Found, Listed, TICKET_NODES_MAX,
+};
 
 /// Time for which changes are collected before a watcher is updated, because each update reads every watched key.
 const BATCH_DELAY: Duration = Duration::from_millis(20);

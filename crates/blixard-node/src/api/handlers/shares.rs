@@ -8,11 +8,11 @@ use crate::api::messages::request::{Path, RequestContext, new_id};
 use crate::api::messages::response::Json;
 use crate::api::services::peer_client;
 use crate::api::state::Server;
-use crate::shares::{Share, ShareError, ShareTicket};
 use blixard_api::{
     CreateShare, CreatedShare, Fault, FaultKind, NodeSharesView, ShareState, ShareView,
 };
 use blixard_runtime::clock;
+use blixard_sharing::shares::{Share, ShareError, ShareTicket};
 
 async fn view(server: &Server, id: ShareId, share: Share) -> ShareView {
     let state = if share.is_expired(clock::now()) {

@@ -24,14 +24,12 @@ use crate::api::messages::response::EncodedJson;
 use crate::availability::Availability;
 use crate::catalogs::Catalogs;
 use crate::dashboard::Dashboard;
-use crate::documents::Documents;
 use crate::history::History;
 use crate::logs::Logs;
 use crate::network::GuestNetwork;
 use crate::notify::Notifier;
 use crate::points::PointWorker;
 use crate::replicas::Replicas;
-use crate::shares::Shares;
 use crate::transfers::Transfers;
 use blixard_api::{Fault, FaultKind};
 use blixard_blobs::Images;
@@ -39,6 +37,8 @@ use blixard_consensus::Raft;
 use blixard_hypervisor::Driver;
 use blixard_runtime::clock;
 use blixard_runtime::metrics::Metrics;
+use blixard_sharing::documents::Documents;
+use blixard_sharing::shares::Shares;
 use blixard_transport::{PeerAddress, Transport};
 
 /// Requests that use targets at once. The thread of each stays blocked while a network file system does not answer.

@@ -17,34 +17,34 @@ pub(super) const FILE_KIND: FileKind = FileKind {
 /// A file or folder that is shared.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Share {
+pub struct Share {
     /// Hash of the secret in the ticket.
-    pub(crate) secret_hash: SecretHash,
+    pub secret_hash: SecretHash,
     /// Blob with the listing.
-    pub(crate) listing: Part,
+    pub listing: Part,
     /// Blob with the content of all files.
-    pub(crate) content: Option<Part>,
+    pub content: Option<Part>,
     /// Name of the file or folder.
-    pub(crate) name: String,
+    pub name: String,
     /// True for a folder.
-    pub(crate) is_folder: bool,
+    pub is_folder: bool,
     /// Number of files.
-    pub(crate) files: usize,
+    pub files: usize,
     /// Time at which the share was created.
-    pub(crate) created_at: UnixMs,
+    pub created_at: UnixMs,
     /// Time from which the share can no longer be fetched.
-    pub(crate) expires_at: Option<UnixMs>,
+    pub expires_at: Option<UnixMs>,
 }
 
 impl Share {
     /// Returns true when the share has expired.
-    pub(crate) fn is_expired(&self, now: UnixMs) -> bool {
+    pub fn is_expired(&self, now: UnixMs) -> bool {
         self.expires_at.is_some_and(|at| at <= now)
     }
 }
 
 /// All shares of a node.
-pub(crate) type SharesById = BTreeMap<ShareId, Share>;
+pub type SharesById = BTreeMap<ShareId, Share>;
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

@@ -13,7 +13,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(60);
 
 impl Documents {
     /// Waits until the store has failed permanently, and returns the reason.
-    pub(crate) async fn failed(&self) -> anyhow::Error {
+    pub async fn failed(&self) -> anyhow::Error {
         loop {
             if let Err(error) = self.check_store().await {
                 return error;

@@ -37,7 +37,7 @@ pub use listing::{ENTRIES_MAX, Entry, Kind, LISTING_BYTES_MAX, Listing, ListingE
 pub use pack::{PackError, Packed};
 pub use ticket::ShareTicket;
 
-pub(crate) use share::{Share, SharesById};
+pub use share::{Share, SharesById};
 pub(crate) use wire::Request;
 
 use blixard_blobs::Images;
@@ -61,7 +61,7 @@ const CLOCK_SET_AFTER: Duration = Duration::from_secs(600);
 
 /// Reason why something cannot be shared.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ShareError {
+pub enum ShareError {
     /// The uploaded listing is not valid.
     #[error("the uploaded files cannot be shared: {0}")]
     Listing(#[from] ListingError),
@@ -83,7 +83,7 @@ pub(crate) enum ShareError {
 
 /// Shares of this node. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct Shares {
+pub struct Shares {
     inner: Arc<Inner>,
 }
 
@@ -107,11 +107,7 @@ impl Shares {
     ///
     /// # Errors
     /// With [`blixard_runtime::damage::Damage`] when the file is damaged, or when the blob store fails.
-    pub(crate) async fn open(
-        path: &Path,
-        images: Images,
-        metrics: Arc<Metrics>,
-    ) -> anyhow::Result<Self> {
+    pub async fn open(path: &Path, images: Images, metrics: Arc<Metrics>) -> anyhow::Result<Self> {
         let inner = Inner {
             shares_file: KeptFile::open(path, &FILE_KIND)?,
             images,
@@ -135,12 +131,12 @@ impl Shares {
     }
 
     /// Returns all shares.
-    pub(crate) fn list(&self) -> SharesById {
+    pub fn list(&self) -> SharesById {
         self.inner.shares_file.read()
     }
 
     /// Checks that all blobs of a share are on this node. They are missing when the blob store was lost.
-    pub(crate) async fn is_whole(&self, share: &Share) -> bool {
+    pub async fn is_whole(&self, share: &Share) -> bool {
         for part in [Some(share.listing), share.content].into_iter().flatten() {
             if !self.inner.images.has(part) {
                 return false;
@@ -154,7 +150,7 @@ impl Shares {
     ///
     /// # Errors
     /// See [`ShareError`].
-    pub(crate) async fn add(
+    pub async fn add(
         &self,
         id: ShareId,
         secret_hash: SecretHash,
@@ -220,7 +216,7 @@ impl Shares {
     ///
     /// # Errors
     /// When the list cannot be written.
-    pub(crate) async fn stop(&self, id: ShareId) -> anyhow::Result<bool> {
+    pub async fn stop(&self, id: ShareId) -> anyhow::Result<bool> {
         let mut was_shared = false;
         let remove = |shares: &mut SharesById| was_shared = shares.remove(&id).is_some();
         self.inner.shares_file.change(remove, |_| ()).await?;
@@ -231,13 +227,13 @@ impl Shares {
     }
 
     /// Returns the handler that serves the shares (see `serve.rs`).
-    pub(crate) fn handler(&self) -> Handler {
+    pub fn handler(&self) -> Handler {
         let shares = self.clone();
         blixard_transport::handler(move |connection| serve::serve(shares.clone(), connection))
     }
 
     /// Stops shares that have expired. Never returns.
-    pub(crate) async fn run(self) {
+    pub async fn run(self) {
         let mut shares = self.inner.shares_file.watch();
         let (opened_at, opened) = self.inner.opened;
         loop {

@@ -12,7 +12,7 @@ use blixard_transport::{PeerAddress, TicketError, TicketKind, decode_content};
 
 /// Limit on the nodes in a ticket. One reachable node is enough, and more nodes would make the ticket too long to paste
 /// comfortably.
-pub(crate) const TICKET_NODES_MAX: usize = 8;
+pub const TICKET_NODES_MAX: usize = 8;
 
 /// Access that a ticket gives to its document.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -26,7 +26,7 @@ const PRESENT: u8 = 1;
 
 impl Documents {
     /// Returns the handlers of the three protocols.
-    pub(crate) fn handlers(&self) -> Vec<(Protocol, Handler)> {
+    pub fn handlers(&self) -> Vec<(Protocol, Handler)> {
         let entries = self.clone();
         let values = self.clone();
         let shared = self.clone();

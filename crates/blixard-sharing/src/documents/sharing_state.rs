@@ -30,24 +30,24 @@ const JOINED: &str = "joined/";
 /// Access to a document for the holders of one ticket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct DocumentShare {
+pub struct DocumentShare {
     /// Name of the document when the ticket was made.
-    pub(crate) document: DocumentName,
+    pub document: DocumentName,
     /// Id of the document: another document may get its name later.
     pub(super) space: NamespaceId,
     /// Hash of the secret in the ticket.
-    pub(crate) secret_hash: SecretHash,
+    pub secret_hash: SecretHash,
     /// True when the ticket also allows writing.
-    pub(crate) write: bool,
+    pub write: bool,
     /// Time at which the ticket was made.
-    pub(crate) created_at: UnixMs,
+    pub created_at: UnixMs,
     /// Time from which the ticket no longer gives access.
-    pub(crate) expires_at: Option<UnixMs>,
+    pub expires_at: Option<UnixMs>,
 }
 
 impl DocumentShare {
     /// Returns true when the ticket has expired.
-    pub(crate) fn is_expired(&self, now: UnixMs) -> bool {
+    pub fn is_expired(&self, now: UnixMs) -> bool {
         self.expires_at.is_some_and(|at| at <= now)
     }
 }
@@ -102,7 +102,7 @@ impl Documents {
     ///
     /// # Errors
     /// When the document is not known, may not be shared with this right, or the store fails.
-    pub(crate) async fn share(
+    pub async fn share(
         &self,
         id: ShareId,
         document: &DocumentName,
@@ -158,7 +158,7 @@ impl Documents {
     ///
     /// # Errors
     /// When neither the document nor a ticket of it is known, or the store fails.
-    pub(crate) async fn shares(
+    pub async fn shares(
         &self,
         document: &DocumentName,
     ) -> Result<Vec<(ShareId, DocumentShare)>, DocumentError> {
@@ -182,7 +182,7 @@ impl Documents {
     ///
     /// # Errors
     /// See [`Self::shares`].
-    pub(crate) async fn stop_share(
+    pub async fn stop_share(
         &self,
         document: &DocumentName,
         id: ShareId,
@@ -202,7 +202,7 @@ impl Documents {
     ///
     /// # Errors
     /// When the name is taken, the ticket is refused, no node answers, or the store fails.
-    pub(crate) async fn join(
+    pub async fn join(
         &self,
         name: &DocumentName,
         ticket: &DocumentTicket,
@@ -247,7 +247,7 @@ impl Documents {
     ///
     /// # Errors
     /// When the document was not joined, or the store fails.
-    pub(crate) async fn leave(&self, name: &DocumentName) -> Result<(), DocumentError> {
+    pub async fn leave(&self, name: &DocumentName) -> Result<(), DocumentError> {
         self.space(name).await?;
         let mut keys = Vec::new();
         {
@@ -315,19 +315,19 @@ impl Documents {
     }
 
     /// Checks whether a secret gives access to the images that this cluster publishes.
-    pub(crate) fn grants_catalog_access(&self, secret: &[u8; 32]) -> bool {
+    pub fn grants_catalog_access(&self, secret: &[u8; 32]) -> bool {
         self.share_of(secret)
             .is_some_and(|(_, share)| share.document == DocumentName::catalog())
     }
 
     /// Returns true once this node knows all joined documents, which takes a moment after a start.
-    pub(crate) fn knows_joined(&self) -> bool {
+    pub fn knows_joined(&self) -> bool {
         let sharing_state = self.inner.sharing_state.borrow();
         sharing_state.is_read && sharing_state.unread.is_empty()
     }
 
     /// Returns the secret that gives access to the images of a catalog that this cluster follows.
-    pub(crate) fn secret_of(&self, catalog: &DocumentName) -> Option<[u8; 32]> {
+    pub fn secret_of(&self, catalog: &DocumentName) -> Option<[u8; 32]> {
         let sharing_state = self.inner.sharing_state.borrow();
         sharing_state
             .joined

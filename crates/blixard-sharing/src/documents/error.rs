@@ -1,12 +1,13 @@
 //! Errors of requests about documents.
 
+use blixard_api::{Fault, FaultKind};
 use blixard_core::{DocumentKey, DocumentName, ShareId};
 
 use super::{DOCUMENTS_MAX, KEYS_MAX, VALUE_BYTES_MAX};
 
 /// Reason why a document cannot be read or written.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum DocumentError {
+pub enum DocumentError {
     /// The node does not know the secret of its cluster yet.
     #[error("the documents are not open yet: try again in a moment")]
     NotOpen,
@@ -83,4 +84,28 @@ pub(crate) enum DocumentError {
     /// The store failed.
     #[error("the document store failed")]
     Storage(#[from] anyhow::Error),
+}
+
+impl From<DocumentError> for Fault {
+    fn from(error: DocumentError) -> Self {
+        let kind = match &error {
+            DocumentError::NoDocument(_) | DocumentError::NoKey(..) => FaultKind::NotFound,
+            DocumentError::NotOpen | DocumentError::NotHere(..) | DocumentError::Unreached(_) => {
+                FaultKind::Unavailable
+            }
+            DocumentError::Empty | DocumentError::TooLarge => FaultKind::BadRequest,
+            DocumentError::Full(_)
+            | DocumentError::TooMany
+            | DocumentError::ClockBehind
+            | DocumentError::ClockApart(_) => FaultKind::Conflict,
+            DocumentError::ReadOnly(_) | DocumentError::NameTaken(_) | DocumentError::Here(_) => {
+                FaultKind::Conflict
+            }
+            DocumentError::NotJoined(_) | DocumentError::Catalog => FaultKind::Conflict,
+            DocumentError::Refused | DocumentError::TooManyShares => FaultKind::Conflict,
+            DocumentError::ShareExists(_) => FaultKind::Unknown,
+            DocumentError::Storage(_) => FaultKind::Internal,
+        };
+        Self::new(kind, format!("{:#}", anyhow::Error::from(error)))
+    }
 }

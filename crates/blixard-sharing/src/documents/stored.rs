@@ -70,15 +70,15 @@ pub(crate) fn read_stored_key(stored: &[u8]) -> Option<DocumentKey> {
 
 /// Last entry of one author under a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Entry {
+pub struct Entry {
     /// The key.
-    pub(crate) key: DocumentKey,
+    pub key: DocumentKey,
     /// Node that wrote the entry.
-    pub(crate) author: EndpointId,
+    pub author: EndpointId,
     /// Hash of the value.
-    pub(crate) hash: BlobHash,
+    pub hash: BlobHash,
     /// Length of the value in bytes. 0 for a deletion.
-    pub(crate) bytes: u64,
+    pub bytes: u64,
     /// Time of the entry in microseconds, by the author's clock. The later of two entries wins.
     pub(super) stamp_us: u64,
 }
@@ -99,13 +99,13 @@ impl Entry {
     }
 
     /// Returns true when the entry is a deletion.
-    pub(crate) fn is_deleted(&self) -> bool {
+    pub fn is_deleted(&self) -> bool {
         self.bytes == 0
     }
 
     /// Returns the time of writing by the author's clock. It is later than that when the entry replaced one from a
     /// clock that was ahead.
-    pub(crate) fn written_at(&self) -> UnixMs {
+    pub fn written_at(&self) -> UnixMs {
         UnixMs(self.stamp_us / US_IN_MS)
     }
 

@@ -50,11 +50,11 @@ const NAME_LOST: &str = "this cluster has its own document of this name: leave t
 
 /// State of a joined document and its cluster, as this node sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Contact {
+pub struct Contact {
     /// Time at which a node of the other cluster last answered.
-    pub(crate) met_at: Option<UnixMs>,
+    pub met_at: Option<UnixMs>,
     /// Reason why no node answers, or why the document is incomplete on this node.
-    pub(crate) failure: Option<String>,
+    pub failure: Option<String>,
 }
 
 /// A document that is followed.
@@ -445,7 +445,7 @@ impl Documents {
     }
 
     /// Returns the state of a joined document.
-    pub(crate) fn contact(&self, name: &DocumentName) -> Option<Contact> {
+    pub fn contact(&self, name: &DocumentName) -> Option<Contact> {
         let link = self.links().get(name).cloned()?;
         let mut contact = link.contact().clone();
         // These problems are reported only when the other cluster has answered without a failure. Reaching it comes

@@ -14,28 +14,28 @@ const WAITING_ENTRIES: usize = 64;
 
 /// A document in a list.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Listed {
+pub struct Listed {
     /// Name of the document.
-    pub(crate) name: DocumentName,
+    pub name: DocumentName,
     /// Number of keys.
-    pub(crate) keys: usize,
+    pub keys: usize,
     /// Total size of the values.
-    pub(crate) bytes: u64,
+    pub bytes: u64,
     /// For a document of another cluster: true when it can be written here, and the state of that cluster.
-    pub(crate) origin: Option<(bool, Contact)>,
+    pub origin: Option<(bool, Contact)>,
     /// True when images are published in it.
-    pub(crate) is_catalog: bool,
+    pub is_catalog: bool,
 }
 
 /// An entry that a query has found.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Found {
+pub struct Found {
     /// The entry.
-    pub(crate) entry: Entry,
+    pub entry: Entry,
     /// True for the current entry of its key: no other one was written later.
-    pub(crate) is_current: bool,
+    pub is_current: bool,
     /// True when its value is on this node.
-    pub(crate) has_value: bool,
+    pub has_value: bool,
 }
 
 impl Documents {
@@ -43,7 +43,7 @@ impl Documents {
     ///
     /// # Errors
     /// When the store fails.
-    pub(crate) async fn list(&self) -> Result<Vec<Listed>, DocumentError> {
+    pub async fn list(&self) -> Result<Vec<Listed>, DocumentError> {
         let mut listed = Vec::new();
         let Spaces { own, joined, .. } = self.spaces().await?;
         let own = own.into_iter().map(|(name, space)| (name, space, false));
@@ -81,7 +81,7 @@ impl Documents {
     ///
     /// # Errors
     /// When the document is not known or the store fails.
-    pub(crate) async fn entries(
+    pub async fn entries(
         &self,
         name: &DocumentName,
         prefix: &str,
@@ -110,7 +110,7 @@ impl Documents {
     ///
     /// # Errors
     /// When the document or key is not known, the value is not available, or the store fails.
-    pub(crate) async fn get(
+    pub async fn get(
         &self,
         name: &DocumentName,
         key: &DocumentKey,
@@ -138,7 +138,7 @@ impl Documents {
     ///
     /// # Errors
     /// See [`Self::get`]. Also when the cluster has its own document of this name, which would be read instead.
-    pub(crate) async fn get_joined(
+    pub async fn get_joined(
         &self,
         name: &DocumentName,
         key: &DocumentKey,
@@ -157,7 +157,7 @@ impl Documents {
     ///
     /// # Errors
     /// When the documents are not open or the store fails.
-    pub(crate) async fn hash(
+    pub async fn hash(
         &self,
         name: &DocumentName,
         key: &DocumentKey,

@@ -46,7 +46,7 @@ impl Sharer {
         let images = Images::open(
             dir.join("images"),
             transport.clone(),
-            crate::config::CacheMax::Unlimited,
+            blixard_blobs::CacheMax::Unlimited,
         )
         .await
         .unwrap();

@@ -19,7 +19,7 @@ impl Documents {
     ///
     /// # Errors
     /// When there are too many documents, or the store fails.
-    pub(crate) async fn create(&self, name: &DocumentName) -> Result<(), DocumentError> {
+    pub async fn create(&self, name: &DocumentName) -> Result<(), DocumentError> {
         let spaces = self.spaces_for(name).await?;
         if spaces.get(name).is_some() {
             return Ok(());
@@ -49,7 +49,7 @@ impl Documents {
     ///
     /// # Errors
     /// When the document is not known or full, the value too long or empty, or the store fails.
-    pub(crate) async fn set(
+    pub async fn set(
         &self,
         name: &DocumentName,
         key: &DocumentKey,
@@ -112,7 +112,7 @@ impl Documents {
     ///
     /// # Errors
     /// When the document or the key is not known, or the store fails.
-    pub(crate) async fn delete(
+    pub async fn delete(
         &self,
         name: &DocumentName,
         key: &DocumentKey,

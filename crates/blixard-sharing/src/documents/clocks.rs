@@ -56,7 +56,7 @@ fn is_ahead(stamp_us: u64, now: UnixMs) -> bool {
 
 impl Documents {
     /// Stores the measured lead of this node's clock over those of the other members.
-    pub(crate) fn compare_clock(&self, ahead_ms: i64) {
+    pub fn compare_clock(&self, ahead_ms: i64) {
         let was_right = self.has_right_clock();
         let comparison = Comparison {
             ahead_ms,

@@ -67,12 +67,13 @@ use sync_entries::ChangeOrigin;
 use ticket_server::{ANSWERING_MAX, TicketLock};
 use values::Values;
 
-pub(crate) use error::DocumentError;
-pub(crate) use follow::Contact;
-pub(crate) use read::{Found, Listed};
-pub(crate) use sharing_state::DocumentShare;
-pub(crate) use stored::{Entry, read_stored_key, stored_key};
-pub(crate) use ticket::TICKET_NODES_MAX;
+pub use error::DocumentError;
+pub use follow::Contact;
+pub use read::{Found, Listed};
+pub use sharing_state::DocumentShare;
+pub use stored::Entry;
+pub(crate) use stored::{read_stored_key, stored_key};
+pub use ticket::TICKET_NODES_MAX;
 pub use ticket::{DocumentRight, DocumentTicket};
 pub(crate) use wire::{DocumentResponse, Request};
 
@@ -98,16 +99,16 @@ const STORE_LOST: &str = "move the folder documents/ away: this node then fetche
 
 /// Members that share the documents, and the secret they share.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct DocumentPeers {
+pub struct DocumentPeers {
     /// Secret of the cluster's documents, once this node knows it.
-    pub(crate) secret: Option<DocumentsSecret>,
+    pub secret: Option<DocumentsSecret>,
     /// The other members.
-    pub(crate) members: BTreeSet<EndpointId>,
+    pub members: BTreeSet<EndpointId>,
 }
 
 /// Documents of this node. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Documents {
+pub struct Documents {
     inner: Arc<Inner>,
 }
 
@@ -218,7 +219,7 @@ impl Documents {
     ///
     /// # Errors
     /// With [`blixard_runtime::damage::Damage`] when the database is damaged.
-    pub(crate) fn prepare(dir: &Path) -> anyhow::Result<()> {
+    pub fn prepare(dir: &Path) -> anyhow::Result<()> {
         let database = dir.join(DATABASE);
         let has_values =
             std::fs::read_dir(dir.join(VALUES)).is_ok_and(|mut values| values.next().is_some());
@@ -241,7 +242,7 @@ impl Documents {
     ///
     /// # Errors
     /// When the directory cannot be used or another process has it open.
-    pub(crate) async fn open(
+    pub async fn open(
         dir: &Path,
         key: &SecretKey,
         transport: Transport,
@@ -295,7 +296,7 @@ impl Documents {
     }
 
     /// Sets the members that share the documents, in place of the previous ones.
-    pub(crate) fn set_peers(&self, document_peers: DocumentPeers) {
+    pub fn set_peers(&self, document_peers: DocumentPeers) {
         self.inner.document_peers.send_if_modified(|known| {
             let is_new = *known != document_peers;
             *known = document_peers;
@@ -304,7 +305,7 @@ impl Documents {
     }
 
     /// Keeps the documents in sync with those of the other members, for as long as the node runs.
-    pub(crate) async fn run(self) {
+    pub async fn run(self) {
         tokio::join!(
             self.sync_entries(),
             self.sync_values(),
@@ -314,12 +315,12 @@ impl Documents {
     }
 
     /// Returns a counter that rises whenever an entry or a value may have arrived, from this node or another one.
-    pub(crate) fn changes(&self) -> watch::Receiver<u64> {
+    pub fn changes(&self) -> watch::Receiver<u64> {
         self.inner.changes.subscribe()
     }
 
     /// Flushes and closes the store. Later calls fail.
-    pub(crate) async fn shutdown(&self) {
+    pub async fn shutdown(&self) {
         // No task reads the store's events now. With an open channel, the store would wait for a reader.
         self.inner.events.1.close();
         if let Err(error) = self.inner.store.shutdown().await {
