@@ -17,7 +17,6 @@ mod points;
 use blixard_hypervisor::decoders as hypervisor;
 use blixard_node::decoders as node;
 use blixard_repository::decoders as repository;
-use blixard_sharing::decoders as sharing;
 
 /// Memory that a decoder may take for any input. It covers the tables of a parser and the allocations of serde for a
 /// claimed length: 1 MiB for each open list, and few lists are nested.
@@ -147,28 +146,28 @@ pub const TARGETS: &[Target] = &[
     },
     Target {
         name: "document_answer",
-        decode: sharing::document_answer,
+        decode: node::document_answer,
         examples: examples::document_answers,
         check_accepted: checks::document_answer,
         ..PLAIN
     },
     Target {
         name: "document_key",
-        decode: sharing::document_key,
+        decode: node::document_key,
         examples: examples::document_keys,
         check_accepted: checks::document_key,
         ..PLAIN
     },
     Target {
         name: "document_request",
-        decode: sharing::document_request,
+        decode: node::document_request,
         examples: examples::document_requests,
         check_accepted: checks::document_request,
         ..PLAIN
     },
     Target {
         name: "document_ticket",
-        decode: sharing::document_ticket,
+        decode: node::document_ticket,
         examples: examples::document_tickets,
         check_accepted: checks::document_ticket,
         ..PLAIN
@@ -318,21 +317,21 @@ pub const TARGETS: &[Target] = &[
     },
     Target {
         name: "share_listing",
-        decode: sharing::share_listing,
+        decode: node::share_listing,
         examples: examples::share_listings,
         check_accepted: checks::share_listing,
         ..PLAIN
     },
     Target {
         name: "share_request",
-        decode: sharing::share_request,
+        decode: node::share_request,
         examples: examples::share_requests,
         check_accepted: checks::share_request,
         ..PLAIN
     },
     Target {
         name: "share_ticket",
-        decode: sharing::share_ticket,
+        decode: node::share_ticket,
         examples: examples::share_tickets,
         check_accepted: checks::share_ticket,
         ..PLAIN

@@ -2,7 +2,6 @@
 //! configuration file, which overrides the defaults.
 
 mod cache;
-mod logs;
 mod relay;
 mod router;
 mod shown;
@@ -27,9 +26,8 @@ pub use blixard_consensus::RaftConfig;
 use blixard_runtime::damage::read_bounded;
 pub use blixard_runtime::secret::Redacted;
 use blixard_runtime::text::decode_text;
+pub use blixard_telemetry::logs::LogsConfig;
 pub use cache::{CacheConfig, CacheMax};
-pub(crate) use logs::Collector;
-pub use logs::LogsConfig;
 pub use relay::{RelayConfig, RelayMode};
 pub use router::RouterSettings;
 #[doc(hidden)]

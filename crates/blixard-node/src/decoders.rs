@@ -27,6 +27,11 @@ use blixard_runtime::trace::TraceContext;
 use blixard_transport::http::{Caller, serve_stream};
 use blixard_transport::{Registry, Ticket, hop, read_neighbours};
 
+pub use blixard_sharing::decoders::{
+    document_answer, document_key, document_request, document_ticket, share_listing, share_request,
+    share_ticket,
+};
+
 fn message(error: anyhow::Error) -> String {
     format!("{error:#}")
 }

@@ -13,17 +13,12 @@ mod dashboard;
 #[doc(hidden)]
 pub mod decoders;
 pub mod doctor;
-mod history;
 mod http;
 mod lazy;
 mod listener;
 mod login_authority;
-mod logs;
 mod network;
 mod node;
-mod notify;
-#[doc(hidden)]
-pub mod outbound;
 mod points;
 mod replicas;
 pub mod shares;
@@ -37,11 +32,13 @@ pub use blixard_runtime::damage::Damage;
 pub use blixard_runtime::secret::without_tickets;
 pub use blixard_runtime::text::decode_text;
 pub use blixard_runtime::trace;
+pub use blixard_telemetry::logs::StoredLog;
+#[doc(hidden)]
+pub use blixard_telemetry::notify::{HttpRecipient, WebhookFormat};
+#[doc(hidden)]
+pub use blixard_telemetry::outbound;
 pub use blixard_transport as transport;
-pub use logs::StoredLog;
 pub use node::{
     Asked, Ended, Finding, JoinPlan, Node, StartError, choose_node_id, examine_host, explain_join,
     restore_limits,
 };
-#[doc(hidden)]
-pub use notify::{HttpRecipient, WebhookFormat};

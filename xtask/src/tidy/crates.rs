@@ -40,6 +40,17 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-transport",
         ],
     ),
+    (
+        "blixard-telemetry",
+        &[
+            "blixard-api",
+            "blixard-consensus",
+            "blixard-core",
+            "blixard-hypervisor",
+            "blixard-runtime",
+            "blixard-transport",
+        ],
+    ),
     ("blixard-ui", &["blixard-core", "blixard-api"]),
     (
         "blixard-simulator",
@@ -57,6 +68,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-api",
             "blixard-repository",
             "blixard-router",
+            "blixard-telemetry",
             "blixard-sharing",
             "blixard-ui",
             "blixard-lab",
@@ -84,7 +96,6 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-node",
             "blixard-repository",
             "blixard-router",
-            "blixard-sharing",
             "blixard-ui",
         ],
     ),

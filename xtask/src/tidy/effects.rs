@@ -94,7 +94,7 @@ const EFFECTS: &[Effect] = &[
             HYPERVISOR,
             "crates/blixard-lab/src/",
             "crates/blixard-router/src/",
-            "crates/blixard-node/src/logs/journal.rs",
+            "crates/blixard-telemetry/src/logs/journal.rs",
             "crates/blixard/src/commands/vm/ssh.rs",
             "crates/blixard/src/commands/top/child.rs",
             "crates/blixard/src/commands/ui.rs",

@@ -32,18 +32,18 @@ use crate::catalogs::{CatalogServices, Catalogs};
 use crate::config::NodeConfig;
 use crate::dashboard::Dashboard;
 use crate::doctor::HostProbe;
-use crate::history::{History, Measured};
 use crate::http;
 use crate::lazy::LazyDisks;
-use crate::logs::Logs;
 use crate::network::{GuestNetwork, NetworkServices};
-use crate::notify::{Notifier, watch_disk};
 use crate::points::{PointServices, PointWorker};
 use crate::replicas::{ReplicaServices, Replicas};
 use crate::transfers::Transfers;
 use crate::trash::Trash;
 use blixard_blobs::Direction;
 use blixard_sharing::shares::Shares;
+use blixard_telemetry::history::{History, Measured};
+use blixard_telemetry::logs::Logs;
+use blixard_telemetry::notify::{Notifier, watch_disk};
 use blixard_transport::Protocol;
 
 /// Folder for the disks that are served to hypervisors while their images are transferred.

@@ -18,7 +18,7 @@ use crate::api::messages::response::Json;
 use crate::api::services::forward::ById;
 use crate::api::services::peer_client::request_for_client;
 use crate::api::state::Server;
-use crate::logs::Filter;
+use blixard_telemetry::logs::Filter;
 
 /// Time for which a list of VMs waits for their use, and the number of nodes that are asked at once.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -8,7 +8,7 @@ use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, RequestContext};
 use crate::api::messages::response::Json;
 use crate::api::state::Server;
-use crate::notify::{Destination, TestOutcome};
+use blixard_telemetry::notify::{Destination, TestOutcome};
 
 /// Lists the recipients. The leader answers, because only it knows why deliveries fail.
 pub(crate) async fn list(State(server): State<Server>) -> Result<Json<Vec<RecipientView>>, Fault> {

@@ -24,10 +24,7 @@ use crate::api::messages::response::EncodedJson;
 use crate::availability::Availability;
 use crate::catalogs::Catalogs;
 use crate::dashboard::Dashboard;
-use crate::history::History;
-use crate::logs::Logs;
 use crate::network::GuestNetwork;
-use crate::notify::Notifier;
 use crate::points::PointWorker;
 use crate::replicas::Replicas;
 use crate::transfers::Transfers;
@@ -39,6 +36,9 @@ use blixard_runtime::clock;
 use blixard_runtime::metrics::Metrics;
 use blixard_sharing::documents::Documents;
 use blixard_sharing::shares::Shares;
+use blixard_telemetry::history::History;
+use blixard_telemetry::logs::Logs;
+use blixard_telemetry::notify::Notifier;
 use blixard_transport::{PeerAddress, Transport};
 
 /// Requests that use targets at once. The thread of each stays blocked while a network file system does not answer.

@@ -16,9 +16,11 @@ const READ_BYTES_MAX: usize = 4 << 20;
 
 /// A search, and the id of the vm that it names. Most lines about a vm have its id.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Filter {
-    pub(crate) search: LogSearch,
-    pub(crate) vm: Option<VmId>,
+pub struct Filter {
+    /// Search as the client has sent it.
+    pub search: LogSearch,
+    /// Id of the VM that the search names.
+    pub vm: Option<VmId>,
 }
 
 impl Filter {

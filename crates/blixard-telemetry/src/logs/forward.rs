@@ -12,7 +12,7 @@ use reqwest::StatusCode;
 
 use super::collector::Sender;
 use super::{Filter, Logs};
-use crate::config::LogsConfig;
+use crate::logs::config::LogsConfig;
 use crate::outbound::Rejected;
 
 const POSITION_FILE: &str = "forwarded";
@@ -121,7 +121,7 @@ fn status_of(error: &anyhow::Error) -> Option<StatusCode> {
 
 impl Logs {
     /// Forwards all lines that the configured collector has not got yet, and then new ones. Returns if there is none.
-    pub(crate) async fn forward(self, node: NodeId, config: LogsConfig) {
+    pub async fn forward(self, node: NodeId, config: LogsConfig) {
         let Ok(Some(collector)) = config.collector() else {
             return;
         };

@@ -33,7 +33,7 @@ const SAMPLES_MAX: u32 = 360;
 
 /// Stored figures. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct History {
+pub struct History {
     folder: Arc<Path>,
     recorded: watch::Sender<()>,
     /// Alive while the figures are being recorded.
@@ -44,12 +44,15 @@ pub(crate) struct History {
 
 /// What the figures are measured on.
 #[derive(Clone)]
-pub(crate) struct Measured {
-    pub(crate) raft: Raft,
-    pub(crate) transport: Transport,
-    pub(crate) driver: Arc<dyn Driver>,
+pub struct Measured {
+    /// State of the cluster, which lists the VMs of this node.
+    pub raft: Raft,
+    /// Endpoint that counts the traffic.
+    pub transport: Transport,
+    /// Driver that runs the guests.
+    pub driver: Arc<dyn Driver>,
     /// Root folder of the driver, with one folder for each vm.
-    pub(crate) vms: PathBuf,
+    pub vms: PathBuf,
 }
 
 /// Counters at one moment. A sample has the rates between two such moments.
@@ -63,7 +66,8 @@ struct Counters {
 }
 
 impl History {
-    pub(crate) fn new(folder: &Path) -> Self {
+    /// Creates a history that keeps its files in `folder`.
+    pub fn new(folder: &Path) -> Self {
         Self {
             folder: folder.into(),
             recorded: watch::Sender::new(()),
@@ -73,12 +77,12 @@ impl History {
     }
 
     /// Notifies when samples have been stored.
-    pub(crate) fn recorded(&self) -> watch::Receiver<()> {
+    pub fn recorded(&self) -> watch::Receiver<()> {
         self.recorded.subscribe()
     }
 
     /// Returns the figures of a vm over the last seconds, or without a vm those of the node.
-    pub(crate) async fn read(&self, vm: Option<VmId>, span_s: u32) -> io::Result<HistoryView> {
+    pub async fn read(&self, vm: Option<VmId>, span_s: u32) -> io::Result<HistoryView> {
         let path = self
             .folder
             .join(vm.map_or_else(|| NODE_FILE.to_owned(), |vm| vm.to_string()));
@@ -95,7 +99,7 @@ impl History {
     }
 
     /// Measures and stores the figures. Never returns.
-    pub(crate) async fn record(self, measured: Measured) {
+    pub async fn record(self, measured: Measured) {
         let measured = Arc::new(measured);
         *self.measured.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(&measured);
         let mut earlier = None;

@@ -163,7 +163,7 @@ fn update(
 
 impl Logs {
     /// Stores the console lines of this node's guests. Never returns.
-    pub(crate) async fn follow_consoles(self, me: NodeId, raft: Raft, driver: Arc<dyn Driver>) {
+    pub async fn follow_consoles(self, me: NodeId, raft: Raft, driver: Arc<dyn Driver>) {
         let path = self.inner.folder.join(POSITIONS_FILE);
         // Without the file, lines are stored twice, which loses nothing.
         let saved = tokio::fs::read(&path)

@@ -11,7 +11,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket};
 
 use super::formats;
-use crate::config::{Collector, LogsConfig};
+use crate::logs::config::{Collector, LogsConfig};
 use crate::outbound::{self, Client, Rejected, with_path};
 
 /// Longest syslog message in a datagram. Servers should accept this size.

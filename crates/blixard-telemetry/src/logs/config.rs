@@ -41,7 +41,8 @@ impl Default for LogsConfig {
 }
 
 impl LogsConfig {
-    pub(super) fn check(&self) -> anyhow::Result<()> {
+    /// Checks the size and the collector. The error names the setting.
+    pub fn check(&self) -> anyhow::Result<()> {
         let (least, most) = SIZES_MIB.into_inner();
         ensure!(
             SIZES_MIB.contains(&self.max_mib),

@@ -25,13 +25,13 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::Instant;
 
-pub(crate) use destination::Destination;
-pub(crate) use disk::watch_disk;
+pub use destination::Destination;
+pub use disk::watch_disk;
 pub use format::WebhookFormat;
 pub use http::HttpRecipient;
 use message::{Message, Retry, SendError};
 use progress::{Progress, Report};
-pub(crate) use test_runs::TestOutcome;
+pub use test_runs::TestOutcome;
 use test_runs::TestRuns;
 
 /// Least time between two messages to a recipient, and between two looks at the state.
@@ -41,7 +41,7 @@ const IDLE_WAIT: Duration = Duration::from_secs(1);
 
 /// Sender of notifications. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Notifier {
+pub struct Notifier {
     me: NodeId,
     raft: Raft,
     deliveries: Arc<Mutex<BTreeMap<RecipientName, Delivery>>>,
@@ -81,7 +81,8 @@ impl Delivery {
 }
 
 impl Notifier {
-    pub(crate) fn new(me: NodeId, raft: Raft) -> Self {
+    /// Creates the notifier of the node `me`.
+    pub fn new(me: NodeId, raft: Raft) -> Self {
         Self {
             me,
             raft,
@@ -97,12 +98,12 @@ impl Notifier {
     }
 
     /// Returns the reason why the last delivery to a recipient failed.
-    pub(crate) fn failure(&self, name: &RecipientName) -> Option<String> {
+    pub fn failure(&self, name: &RecipientName) -> Option<String> {
         self.deliveries().get(name)?.progress.failure()
     }
 
     /// Sends a test message, or continues to wait for the last one.
-    pub(crate) async fn test(
+    pub async fn test(
         &self,
         name: &RecipientName,
         recipient: &Recipient,
@@ -134,7 +135,7 @@ impl Notifier {
     }
 
     /// Sends notifications as they are queued. Never returns.
-    pub(crate) async fn run(self) {
+    pub async fn run(self) {
         let mut applied = self.raft.watch();
         let mut running = FuturesUnordered::new();
         let mut busy = BTreeSet::new();

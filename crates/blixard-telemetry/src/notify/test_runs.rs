@@ -19,9 +19,12 @@ const RESULT_KEPT: Duration = Duration::from_secs(15);
 
 /// State of a test.
 #[derive(Debug, Clone)]
-pub(crate) enum TestOutcome {
+pub enum TestOutcome {
+    /// The recipient has accepted the message.
     Accepted,
+    /// The delivery has failed for this reason.
     Failed(String),
+    /// The delivery has not ended yet.
     Running,
 }
 

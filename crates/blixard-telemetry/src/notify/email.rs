@@ -12,7 +12,7 @@ const EXAMPLE: &str = "smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS";
 
 /// Mail server, with the addresses of the messages that it gets.
 #[derive(Clone)]
-pub(crate) struct Email {
+pub struct Email {
     server: Server,
     from: Mailbox,
     to: Vec<Mailbox>,

@@ -8,14 +8,16 @@ use super::message::{Message, Retry, SendError};
 
 /// Parsed URL of a recipient. An email recipient may have several addresses; the others have one.
 #[derive(Clone)]
-pub(crate) enum Destination {
+pub enum Destination {
+    /// A service that takes HTTP requests.
     Http(HttpRecipient),
+    /// A mail server.
     Email(Email),
 }
 
 impl Destination {
     /// Parses the URL of a recipient. Errors do not repeat its secrets.
-    pub(crate) fn parse(recipient: &Recipient) -> anyhow::Result<Self> {
+    pub fn parse(recipient: &Recipient) -> anyhow::Result<Self> {
         match recipient.kind {
             RecipientKind::Webhook => HttpRecipient::webhook(&recipient.url).map(Self::Http),
             RecipientKind::Ntfy => HttpRecipient::ntfy(&recipient.url).map(Self::Http),
@@ -24,7 +26,7 @@ impl Destination {
     }
 
     /// Returns the part of each address that is no secret.
-    pub(crate) fn addresses(&self) -> Vec<String> {
+    pub fn addresses(&self) -> Vec<String> {
         match self {
             Self::Http(recipient) => vec![recipient.origin()],
             Self::Email(email) => email.addresses(),
@@ -32,7 +34,7 @@ impl Destination {
     }
 
     /// Returns the name of a webhook's format.
-    pub(crate) fn format(&self) -> Option<&'static str> {
+    pub fn format(&self) -> Option<&'static str> {
         match self {
             Self::Http(recipient) => recipient.format().map(|format| format.word()),
             Self::Email(_) => None,

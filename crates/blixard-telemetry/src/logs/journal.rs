@@ -95,7 +95,7 @@ async fn read_cursor(path: &Path) -> Option<String> {
 
 impl Logs {
     /// Stores the journal's entries about a unit. Never returns.
-    pub(crate) async fn follow_journal(self, unit: String) {
+    pub async fn follow_journal(self, unit: String) {
         let path = self.inner.folder.join(CURSOR_FILE);
         let mut failures = 0;
         loop {

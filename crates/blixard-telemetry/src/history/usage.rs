@@ -14,7 +14,7 @@ pub(super) type Baselines = BTreeMap<(u32, u64), (u64, u64)>;
 
 impl History {
     /// Returns the use of each VM that has a process or a disk here. It blocks.
-    pub(crate) fn usage(&self) -> Vec<UsageView> {
+    pub fn usage(&self) -> Vec<UsageView> {
         let measured = self
             .measured
             .lock()

@@ -22,7 +22,7 @@ fn is_full(free_mib: u64, size_mib: u64, was_full: bool) -> bool {
 }
 
 /// Checks the file system of a folder at intervals. Never returns.
-pub(crate) async fn watch_disk(node: NodeId, raft: Raft, folder: PathBuf) {
+pub async fn watch_disk(node: NodeId, raft: Raft, folder: PathBuf) {
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
         let (is_wanted, was_full) = raft.read(|state| {

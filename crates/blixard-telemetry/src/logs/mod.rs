@@ -13,6 +13,7 @@
 
 mod capture;
 mod collector;
+mod config;
 mod consoles;
 mod formats;
 mod forward;
@@ -37,7 +38,8 @@ use blixard_runtime::{clock, tasks};
 use tokio::sync::watch;
 
 pub use capture::StoredLog;
-pub(crate) use search::Filter;
+pub use config::LogsConfig;
+pub use search::Filter;
 use segments::Appender;
 use writer::{Queue, Writer};
 
@@ -50,7 +52,7 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Open log. Cheap to clone. It is [closed](Self::close) when the last clone is dropped.
 #[derive(Debug, Clone)]
-pub(crate) struct Logs {
+pub struct Logs {
     inner: Arc<Inner>,
 }
 
@@ -82,7 +84,7 @@ impl Drop for Inner {
 
 impl Logs {
     /// Opens the log in a folder. The lines of the node and those of its guests each take at most half of `bytes_max`.
-    pub(crate) fn open(folder: &Path, bytes_max: u64) -> anyhow::Result<Self> {
+    pub fn open(folder: &Path, bytes_max: u64) -> anyhow::Result<Self> {
         // A full disk must not keep the node from starting: the writer tries again for each line.
         let _ = std::fs::DirBuilder::new().mode(0o700).create(folder);
         let node = folder.join(NODE_FOLDER);
@@ -117,17 +119,17 @@ impl Logs {
     }
 
     /// Stores the lines that [`StoredLog`] collects in this process.
-    pub(crate) fn capture(&self) {
+    pub fn capture(&self) {
         capture::connect(&self.inner.queue);
     }
 
     /// Writes the lines that wait, and stores no later ones.
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         self.inner.close();
     }
 
     /// Returns the next page of a search.
-    pub(crate) async fn page(&self, node: NodeId, mut filter: Filter) -> io::Result<LogPage> {
+    pub async fn page(&self, node: NodeId, mut filter: Filter) -> io::Result<LogPage> {
         let mut changes = self.inner.newest.clone();
         let deadline = tokio::time::Instant::now() + WAIT_MAX;
         loop {
