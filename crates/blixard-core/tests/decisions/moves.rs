@@ -184,8 +184,8 @@ impl World {
             let group = vm.split_once('/').map(|(_, group)| group.to_owned());
             world
                 .edit(number, |it| {
-                    (it.placement.node, it.placement.anti_affinity) =
-                        (vm.contains('!').then_some(NodeId(node)), group)
+                    it.placement.node = vm.contains('!').then_some(NodeId(node));
+                    it.placement.anti_affinity = group;
                 })
                 .unwrap();
         }

@@ -45,8 +45,8 @@ fn ethernet(index: usize, card: &NetworkCard) -> (String, Value) {
         }
         // Servers reserve addresses by the hardware address.
         None => {
-            (ethernet["dhcp-identifier"], ethernet["dhcp4-overrides"]) =
-                (json!("mac"), json!({ "route-metric": metric }))
+            ethernet["dhcp-identifier"] = json!("mac");
+            ethernet["dhcp4-overrides"] = json!({ "route-metric": metric });
         }
     }
     (name, ethernet)

@@ -371,11 +371,9 @@ fn end_comparison(sync_peers: &mut BTreeMap<EndpointId, SyncPeer>, compared: Com
     sync_peer.due.extend(left);
     match failure {
         None => {
-            (
-                sync_peer.failures,
-                sync_peer.is_unreached,
-                sync_peer.not_before,
-            ) = (0, false, Instant::now())
+            sync_peer.failures = 0;
+            sync_peer.is_unreached = false;
+            sync_peer.not_before = Instant::now();
         }
         Some(Failure {
             reason,
