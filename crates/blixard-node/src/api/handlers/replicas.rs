@@ -23,14 +23,6 @@ use crate::api::state::Server;
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Server {
-    /// Returns true if a node answers a question about a VM or volume now.
-    pub(crate) async fn answers_for(&self, node: NodeId, group: DiskId) -> bool {
-        let status = self.inner.replicas.status_at(node, group, FAILOVER_TIMEOUT);
-        status.await.is_some()
-    }
-}
-
 fn conflict(text: String) -> Fault {
     Fault::new(FaultKind::Conflict, text)
 }

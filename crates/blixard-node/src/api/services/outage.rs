@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::response::{IntoResponseParts, ResponseParts};
-use blixard_core::NodeId;
+use blixard_core::{DiskId, NodeId};
 use blixard_hypervisor::VmState;
 use tokio::time::{sleep, timeout};
 
@@ -25,6 +25,8 @@ use blixard_runtime::{clock, tasks};
 const OUTAGE_CHECK_EVERY: Duration = Duration::from_millis(100);
 /// Time in which a node that starts normally reaches the leader.
 const FIRST_CONTACT_MAX: Duration = Duration::from_secs(10);
+/// Time in which a node has to answer, before a request treats it as lost.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which one list of this node's guests answers all probes.
 const OWN_LIST_LIFETIME: Duration = Duration::from_secs(2);
 
@@ -55,6 +57,12 @@ fn now() -> Moment {
 }
 
 impl Server {
+    /// Returns true if a node answers a question about a VM or volume now.
+    pub(crate) async fn answers_for(&self, node: NodeId, group: DiskId) -> bool {
+        let status = self.inner.replicas.status_at(node, group, ANSWER_TIMEOUT);
+        status.await.is_some()
+    }
+
     /// Waits like [`Self::read_barrier`] while there is a leader or an election. Returns at once during an outage.
     pub(crate) async fn read_or_fall_back(&self) -> Result<Source, Fault> {
         let outage = async {
