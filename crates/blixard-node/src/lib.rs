@@ -1,4 +1,4 @@
-//! A Blixard node: the agent, documents, shares, the control API, and the code that connects all parts.
+//! A Blixard node: the agent, the control API, and the code that connects all parts.
 //!
 //! [`Node`] is a running node, [`config`] has its settings, and [`api`] defines the protocol with clients.
 //! [`transport`] and [`user`] contain what clients need: keys, tickets and registry files. [`shares`] fetches files

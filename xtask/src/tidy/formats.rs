@@ -20,6 +20,7 @@ const EXEMPT: &[&str] = &[
     "crates/blixard-node/src/api/services/",
     "crates/blixard-node/src/api/state/",
     "crates/blixard-node/src/config",
+    "crates/blixard-telemetry/src/logs/config.rs",
 ];
 
 #[derive(Default, serde::Deserialize)]

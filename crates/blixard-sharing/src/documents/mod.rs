@@ -5,7 +5,7 @@
 //! themselves, and three protocols. With two of them, members compare entries and fetch values from each other. With
 //! the third, other clusters read and write documents for which they have a ticket: `ticket_server.rs` answers,
 //! `follow.rs` asks, and `sharing_state.rs` records which documents are shared and joined. The module never decides who
-//! is a member: `node/` sets the members (see [`DocumentPeers`]). It signs each entry with this node's key and never
+//! is a member: the node sets the members (see [`DocumentPeers`]). It signs each entry with this node's key and never
 //! writes for another node.
 //!
 //! ```text

@@ -9,7 +9,7 @@
 //! uploaded -> shared -> (stopped or expired) -> released: its space is freed
 //! ```
 //!
-//! `api/` calls this module to share, list and stop. Running fetches end when their share ends. The module stops with
+//! The API calls this module to share, list and stop. Running fetches end when their share ends. The module stops with
 //! its task and with the transport. A crash loses nothing, because a share is on the disk before it is acknowledged.
 
 mod fetch;
