@@ -9,7 +9,7 @@ use blixard_core::{BlobHash, Change, DiskId, NodeId, Settings, elections};
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
 use crate::api::messages::response::{EncodedJson, Json};
-use crate::api::services::peer_client::STATUS_TIMEOUT;
+use crate::api::services::peer_client::{STATUS_TIMEOUT, answering};
 use crate::api::services::view::{GroupStatus, margin};
 use crate::api::state::Server;
 use blixard_api::{
@@ -93,7 +93,7 @@ pub(crate) async fn losses(
     Path(node): Path<NodeId>,
 ) -> Result<Json<Vec<String>>, Fault> {
     server.read_barrier(Freshness::default()).await?;
-    let reachable = reachable_nodes(&server).await;
+    let reachable = reachable_nodes(&server, node).await;
     let copies = copies_on(&server, node, &reachable).await;
     server.inner.raft.read(|state| {
         state
@@ -111,13 +111,22 @@ pub(crate) async fn losses(
     })
 }
 
-/// Returns the nodes that the leader hears, or without its view, those that the state knows of no loss of.
-async fn reachable_nodes(server: &Server) -> BTreeSet<NodeId> {
+/// Returns the nodes that count as reachable for the removal of a node. In doubt, the choice keeps that node's copies.
+async fn reachable_nodes(server: &Server, removed: NodeId) -> BTreeSet<NodeId> {
     let seen = server.group_status().await;
-    if seen.by_leader {
-        return seen.reachable;
+    let mut heard = if seen.by_leader {
+        seen.reachable
+    } else {
+        server.inner.raft.read(blixard_core::State::nodes_in_reach)
+    };
+    let is_removed_heard = heard.remove(&removed);
+
+    // The leader still counts a node that died seconds ago, so each other node has to answer now.
+    let mut reachable = answering(server, &heard).await;
+    if is_removed_heard {
+        reachable.insert(removed);
     }
-    server.inner.raft.read(blixard_core::State::nodes_in_reach)
+    reachable
 }
 
 /// Returns the disks of which a node has an intact copy, also in its trash.
@@ -167,7 +176,7 @@ async fn remove_node(
 ) -> Result<(), Fault> {
     if !force && server.earlier_answer(context).is_none() {
         // The state learns only after seconds that a node is lost.
-        let reachable = reachable_nodes(server).await;
+        let reachable = reachable_nodes(server, node).await;
         let copies = copies_on(server, node, &reachable).await;
         let listed = copies.clone().unwrap_or_default();
         let raft = &server.inner.raft;

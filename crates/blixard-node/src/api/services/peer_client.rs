@@ -196,6 +196,28 @@ pub(crate) async fn query_others<T: DeserializeOwned>(
         .await
 }
 
+/// Returns those of some nodes that answer a request now.
+pub(crate) async fn answering(server: &Server, nodes: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    let members: Vec<(NodeId, EndpointId)> = server.inner.raft.read(|state| {
+        let members = nodes.iter().filter_map(|node| state.nodes.get(node));
+        members.map(|node| (node.id, node.endpoint)).collect()
+    });
+    futures::stream::iter(members)
+        .map(|(node, endpoint)| if_answering(server, node, endpoint))
+        .buffer_unordered(CONCURRENT_REQUESTS_MAX)
+        .filter_map(std::future::ready)
+        .collect()
+        .await
+}
+
+async fn if_answering(server: &Server, node: NodeId, endpoint: EndpointId) -> Option<NodeId> {
+    if node == server.inner.me {
+        return Some(node);
+    }
+    let answer = tokio::time::timeout(STATUS_TIMEOUT, group(server, endpoint)).await;
+    matches!(answer, Ok(Ok(_))).then_some(node)
+}
+
 async fn query_part<T: DeserializeOwned>(
     server: &Server,
     node: (NodeId, EndpointId),

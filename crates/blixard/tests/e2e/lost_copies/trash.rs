@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use super::bench::{Bench, FIRST_COUNT};
+use super::bench::{Bench, FIRST_COUNT, WITNESS};
 use crate::disk_model::files;
 use crate::full_disk::SmallDisk;
 use crate::program::eventually;
@@ -186,6 +186,21 @@ fn return_to_a_full_first_host(bench: &mut Bench, disk: &SmallDisk) -> u32 {
     bench.kill_host(2);
     bench.start_host(1);
     left
+}
+
+#[test]
+fn a_removal_spares_the_replica_of_a_host_that_has_just_died() {
+    let mut bench = Bench::start();
+    bench.create("db", "--replicas 1");
+    eventually("node 2 to lead", || {
+        let transfer = ["cluster", "transfer-leader", "2"];
+        bench.cluster.ask(WITNESS, &transfer)
+    });
+
+    // The leader counts node 1 as healthy for another three seconds.
+    bench.kill_host(1);
+    let refusal = bench.refusal("cluster remove 2");
+    assert!(refusal.contains("`blixard vm failover db`"), "{refusal}");
 }
 
 #[test]
