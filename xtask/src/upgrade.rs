@@ -14,7 +14,10 @@ pub(crate) const RELEASES: [(&str, &str); 3] = [
     ("0.3.0", "40f192c54107bf3ff2c8fd49736e58524f33a700"),
 ];
 
-/// Runs the test.
+/// Releases that have neither backups nor moves.
+const WITHOUT_JOBS: [&str; 2] = ["0.1.0", "0.2.0"];
+
+/// Runs the tests.
 pub fn run() -> Result<()> {
     setup::install_missing(setup::BOOT)?;
     guest::run(false, false)?;
@@ -30,10 +33,14 @@ fn upgrade_from(release: (&str, &str)) -> Result<()> {
         "--workspace",
         "--test",
         "e2e",
-        "upgrade::",
         "--",
         "--nocapture",
+        "--test-threads=1",
+        "upgrade::",
     ]);
+    if !WITHOUT_JOBS.contains(&release.0) {
+        cargo.arg("work_in_upgrades::");
+    }
     process::check(
         cargo
             .env("BLIXARD_E2E_RELEASE", program)

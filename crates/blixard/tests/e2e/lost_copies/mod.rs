@@ -5,6 +5,7 @@ mod operations;
 mod sequence;
 mod series;
 mod trash;
+mod work_in_upgrades;
 
 use std::fs;
 use std::time::{Duration, Instant};
