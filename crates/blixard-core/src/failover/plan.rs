@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 
 use crate::limits::listed;
 use crate::storage::last_copies::advice_on_trash;
-use crate::{BlobHash, DiskGroup, FeatureLevel, NodeId, PointId, SnapshotName, State, UnixMs};
+use crate::{
+    BlobHash, DiskGroup, FeatureLevel, NodeId, PointId, Restoration, SnapshotName, State, UnixMs,
+};
 
 /// Complete point of a replica, as its node describes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -132,6 +134,37 @@ impl State {
                 }
                 format!("no replica can take over {name}: {}", refusals.join("; "))
             })
+    }
+
+    /// Checks that no replica is newer than the entry of the trash which is about to replace a lost group. The answers
+    /// decide, because the state learns only later that a replica is whole.
+    ///
+    /// # Errors
+    /// The node with the newest replica, and the next step.
+    pub fn check_entry_is_newest(
+        &self,
+        group: &DiskGroup,
+        restoration: &Restoration,
+        answers: &BTreeMap<NodeId, ReplicaAnswer>,
+    ) -> Result<(), String> {
+        let mut newer = Vec::new();
+        for (node, answer) in answers {
+            if let ReplicaAnswer::Complete(point) = answer
+                && point.at > restoration.point_at
+            {
+                newer.push((point.at, *node));
+            }
+        }
+        let Some((_, node)) = newer.into_iter().max() else {
+            return Ok(());
+        };
+        Err(format!(
+            "node {node} has a replica of {} that is newer than the entry in the trash: run {}, or restore the entry \
+             by its id {}",
+            group.name,
+            group.name.command("failover"),
+            restoration.entry.id
+        ))
     }
 
     fn is_suspended(&self, group: &DiskGroup) -> bool {

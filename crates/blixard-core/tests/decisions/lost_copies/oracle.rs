@@ -181,6 +181,20 @@ impl World {
         self.oracle.continue_from(disk, content);
     }
 
+    /// Checks that no replica has more writes than the entry of the trash that is about to replace a lost group.
+    pub(super) fn check_entry(&mut self, group: &DiskGroup, content: Content) {
+        let disk = group.disks[0].id;
+        for node in self.state.replicas_of(group).into_keys() {
+            if self.is_up(node)
+                && self.point_on(node, group).is_some()
+                && self.hosts[&node].replicas[&disk].content > content
+            {
+                let detail = format!("disk {disk} on node {node}");
+                self.oracle.report("a restore hides a newer copy", detail);
+            }
+        }
+    }
+
     /// Notes that a node has deleted a file for good.
     pub(super) fn expect_deletion(&mut self, node: NodeId, disk: DiskId, file: &File) {
         let is_as_new = |host: &Host| host.copies(disk).any(|content| content >= file.content);
@@ -416,7 +430,13 @@ impl World {
 
     fn follow_advice_on_trash(&mut self, disk: DiskId) -> Result<(), String> {
         self.detach_everywhere(disk);
-        match self.restore_from_trash(disk) {
+        let mut result = self.restore_from_trash(disk);
+        if result.as_ref().is_err_and(|it| it.contains("by its id")) {
+            result = self
+                .fail_over(disk)
+                .or_else(|_| self.restore_entry(disk, true));
+        }
+        match result {
             Err(refusal) if refusal.contains("stop it first") => {
                 self.stop(VmId(disk.0));
                 self.settle();
@@ -426,7 +446,7 @@ impl World {
                 let node = rest.split(' ').next().unwrap().parse().unwrap();
                 self.remove(NodeId(node), true);
                 self.settle();
-                self.restore_from_trash(disk)
+                self.restore_entry(disk, true)
             }
             result => result,
         }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use blixard_core::{
-    Change, DefineVm, DiskId, DiskOwner, Failover, Job, JobTask, Migration, MoveChange, MoveStep,
-    NodeId, OperationChange, Original, PointId, Promotion, ReplicaAnswer, RestartPolicy,
+    Change, DefineVm, DiskGroup, DiskId, DiskOwner, Failover, Job, JobTask, Migration, MoveChange,
+    MoveStep, NodeId, OperationChange, Original, PointId, Promotion, ReplicaAnswer, RestartPolicy,
     Restoration, RestoreSource, SecretHash, TokenId, TrashChange, UnixMs, VmDefinition, VmId,
     VmSpec,
 };
@@ -484,12 +484,7 @@ impl World {
     /// Fails over as a user does who accepts each loss that the command names.
     pub(super) fn fail_over(&mut self, id: DiskId) -> Result<(), String> {
         let group = self.state.group_for_failover(id).ok_or("it has no disk")?;
-        let answers: BTreeMap<NodeId, ReplicaAnswer> = self
-            .state
-            .replicas_of(&group)
-            .into_keys()
-            .map(|node| (node, self.replica_answer(node, &group)))
-            .collect();
+        let answers = self.replica_answers(&group);
         let from_answers = group.node.is_some_and(|node| self.is_up(node));
         let plan = self.state.plan_failover(&group, from_answers, &answers)?;
 
@@ -514,6 +509,13 @@ impl World {
         Ok(())
     }
 
+    fn replica_answers(&self, group: &DiskGroup) -> BTreeMap<NodeId, ReplicaAnswer> {
+        let nodes = self.state.replicas_of(group).into_keys();
+        nodes
+            .map(|node| (node, self.replica_answer(node, group)))
+            .collect()
+    }
+
     pub(super) fn detach_from(&mut self, vm: VmId) {
         self.edit(vm.0[0], |it| it.volumes.clear());
     }
@@ -531,6 +533,11 @@ impl World {
 
     /// Restores the newest content of a disk that the trash of a host that is up has.
     pub(super) fn restore_from_trash(&mut self, disk: DiskId) -> Result<(), String> {
+        self.restore_entry(disk, false)
+    }
+
+    /// Restores that content. A user who names the id of its entry passes over newer replicas.
+    pub(super) fn restore_entry(&mut self, disk: DiskId, is_by_id: bool) -> Result<(), String> {
         let hosts = self.hosts.iter().filter(|(_, host)| !host.is_dead);
         let entries = hosts.flat_map(|(node, host)| host.trash.iter().map(move |it| (*node, it)));
         let (node, (id, entry)) = entries
@@ -551,6 +558,14 @@ impl World {
             && restoration.from.is_some_and(|node| self.is_up(node))
         {
             self.state.check_at_rest(&group)?;
+        } else if let Some(group) = self.state.group_for_failover(disk)
+            && !is_by_id
+            && !restoration.from.is_some_and(|node| self.is_up(node))
+        {
+            let answers = self.replica_answers(&group);
+            self.state
+                .check_entry_is_newest(&group, &restoration, &answers)?;
+            self.check_entry(&group, content);
         }
 
         let has_no_node = restoration.from.is_none();

@@ -1,5 +1,6 @@
 //! Requests about the replicas of a VM or volume, and about failovers to them.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::extract::State;
@@ -185,6 +186,22 @@ fn last_failover(server: &Server, group: &DiskGroup) -> Option<FailoverView> {
     })
 }
 
+/// Asks nodes for the points of their replicas of a group.
+pub(super) async fn ask_for_points(
+    server: &Server,
+    group: &DiskGroup,
+    nodes: Vec<NodeId>,
+) -> BTreeMap<NodeId, ReplicaAnswer> {
+    let ask = async |node| {
+        let replicas = &server.inner.replicas;
+        match replicas.status_at(node, group.id, FAILOVER_TIMEOUT).await {
+            Some(status) => (node, status.into_answer()),
+            None => (node, ReplicaAnswer::Silent),
+        }
+    };
+    BTreeMap::from_iter(join_all(nodes.into_iter().map(ask)).await)
+}
+
 /// Chooses the newest replica whose node answers and has room.
 async fn choose(
     server: &Server,
@@ -196,22 +213,12 @@ async fn choose(
         Some(node) => vec![node],
         None => raft.read(|state| state.replicas_of(group).into_keys().collect()),
     };
-    let status_at = |node| {
-        server
-            .inner
-            .replicas
-            .status_at(node, group.id, FAILOVER_TIMEOUT)
-    };
-    let asked_own = group.node.filter(|_| !nodes.is_empty());
-    let (own, statuses) = tokio::join!(
-        join_all(asked_own.map(status_at)),
-        join_all(nodes.iter().copied().map(status_at))
+    let own_node = Vec::from_iter(group.node.filter(|_| !nodes.is_empty()));
+    let (own, answers) = tokio::join!(
+        ask_for_points(server, group, own_node),
+        ask_for_points(server, group, nodes)
     );
-    let from_answers = own.iter().any(Option::is_some);
-    let answers = statuses
-        .into_iter()
-        .map(|status| status.map_or(ReplicaAnswer::Silent, |it| it.into_answer()));
-    let answers = nodes.into_iter().zip(answers).collect();
+    let from_answers = own.values().any(|answer| *answer != ReplicaAnswer::Silent);
     let plan = raft
         .read(|state| state.plan_failover(group, from_answers, &answers))
         .map_err(conflict)?;

@@ -15,7 +15,7 @@ use blixard_core::{
 };
 use futures::StreamExt;
 
-use super::volumes;
+use super::{replicas, volumes};
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, RequestContext};
 use crate::api::messages::response::Json;
@@ -231,6 +231,11 @@ pub(crate) async fn restore(
             .collect();
         restoration.from = raft.read(|state| state.node_of_disk(disk));
         silent_node = check_present_node(&server, &restoration).await?;
+
+        let is_lost = silent_node.is_some() || restoration.from.is_none();
+        if is_lost && request.entry != entry.id.to_string() {
+            check_replicas(&server, &restoration).await?;
+        }
     } else {
         let owner = item.owner.clone().ok_or_else(|| {
             conflict(format!(
@@ -306,6 +311,18 @@ async fn check_present_node(
     };
     server.inner.raft.read(check).map_err(conflict)?;
     Ok(None)
+}
+
+/// Checks that the restore of a lost disk does not pass over a newer replica.
+async fn check_replicas(server: &Server, restoration: &Restoration) -> Result<(), Fault> {
+    let raft = &server.inner.raft;
+    let Some(group) = raft.read(|state| state.group_for_failover(restoration.disk)) else {
+        return Ok(());
+    };
+    let nodes = raft.read(|state| state.replicas_of(&group).into_keys().collect());
+    let answers = replicas::ask_for_points(server, &group, nodes).await;
+    raft.read(|state| state.check_entry_is_newest(&group, restoration, &answers))
+        .map_err(conflict)
 }
 
 /// Returns a deleted VM or volume as the cluster can create it now.

@@ -189,6 +189,25 @@ fn return_to_a_full_first_host(bench: &mut Bench, disk: &SmallDisk) -> u32 {
 }
 
 #[test]
+fn a_restore_by_name_does_not_pass_over_a_newer_replica() {
+    let mut bench = Bench::start();
+    bench.create("db", "--replicas 1");
+    bench.ok("vm set db --replicas 0");
+    let entry = bench.await_trash(&["dropped"]).remove(0);
+    let id = entry["id"].as_str().unwrap();
+    bench.ok("vm set db --replicas 1");
+    bench.await_vm("db", "with a new replica", |vm| {
+        vm["options"]["replicas"][0]["state"] == "whole"
+    });
+
+    bench.kill_host(1);
+    let refusal = bench.refusal("trash restore db --yes");
+    assert!(refusal.contains("`blixard vm failover db`"), "{refusal}");
+    assert!(refusal.contains(id), "{refusal}");
+    bench.ok(&format!("trash restore {id} --yes"));
+}
+
+#[test]
 fn a_removal_spares_the_replica_of_a_host_that_has_just_died() {
     let mut bench = Bench::start();
     bench.create("db", "--replicas 1");
