@@ -40,7 +40,7 @@ impl QemuDriver {
             .folder(&launch.vm)
             .ok_or_else(|| io::Error::other("the VM's id is invalid"))?;
         folder.create()?;
-        if folder.lock()?.is_none() {
+        if self.has_guard(&launch.vm, &folder)? {
             return Err(io::Error::other("its guest still runs"));
         }
         self.root.finish_restore(&launch.vm)?;
