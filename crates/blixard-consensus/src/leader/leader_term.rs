@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use blixard_core::{HEALTHY_WITHIN_MS, NodeId, STEADY_AFTER_MS};
+use blixard_core::{HEALTHY_WITHIN_MS, MembershipStep, NodeId, STEADY_AFTER_MS};
 
 use super::vm_plan::VmPlanner;
 use crate::GroupView;
@@ -23,6 +23,8 @@ pub(super) struct LeaderTerm {
     answering: BTreeMap<NodeId, Instant>,
     /// Time at which this leader last added learners.
     added_learners: Option<Instant>,
+    /// Change of the group that the last round has planned, and the time of the first round that has planned it.
+    planned_step: Option<(MembershipStep, Instant)>,
     pub(super) planner: VmPlanner,
 }
 
@@ -34,6 +36,7 @@ impl LeaderTerm {
             others: BTreeMap::new(),
             answering: BTreeMap::new(),
             added_learners: None,
+            planned_step: None,
             planner: VmPlanner::default(),
         }
     }
@@ -83,6 +86,16 @@ impl LeaderTerm {
         let may_add = count <= LARGE_MEMBERS || !is_early;
         self.added_learners = if may_add { Some(now) } else { last };
         may_add
+    }
+
+    /// Records the step that a round has planned. Returns the milliseconds for which all rounds have planned it.
+    pub(super) fn note_step(&mut self, step: Option<&MembershipStep>, now: Instant) -> u64 {
+        let since = match &self.planned_step {
+            Some((known, since)) if Some(known) == step => *since,
+            _ => now,
+        };
+        self.planned_step = step.map(|step| (step.clone(), since));
+        ms_from(since, now)
     }
 
     /// Returns the nodes that have answered for [`STEADY_AFTER_MS`].

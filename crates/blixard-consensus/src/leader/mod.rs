@@ -230,6 +230,7 @@ async fn run_round<E: Environment>(
                 facts,
             )
         });
+    let planned_ago_ms = leader_term.note_step(step.as_ref(), now);
     let replication = leader_term
         .planner
         .replication(facts, raft)
@@ -268,7 +269,9 @@ async fn run_round<E: Environment>(
         return Ok(());
     }
     if let Some(step) = step {
-        change_membership(raft, view, step).await?;
+        if raft_view(view, leader_term, now).is_confirmed(&step, planned_ago_ms) {
+            change_membership(raft, view, step).await?;
+        }
     } else if raft.is_joint() {
         // Until the change is complete, every write needs a majority of the old voters and one of the new voters.
         tracing::info!("completing a change of voters that the previous leader started");

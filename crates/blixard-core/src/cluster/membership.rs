@@ -122,6 +122,23 @@ impl RaftView {
 
     /// Returns true if the voters after a step have a healthy majority. Steps that change no voter are always safe.
     fn is_safe(&self, step: &MembershipStep) -> bool {
+        self.has_majority_after(step, |id| self.is_healthy(id))
+    }
+
+    /// Returns true if a majority of the voters that remain after a step has answered since the step was planned. A voter
+    /// counts as healthy for seconds after its death, so [`State::plan_membership`] alone could give up the majority.
+    pub fn is_confirmed(&self, step: &MembershipStep, planned_ago_ms: u64) -> bool {
+        // A promotion takes no vote away.
+        if matches!(step, MembershipStep::Promote(_)) {
+            return true;
+        }
+        self.has_majority_after(step, |id| {
+            let silent_ms = self.silent_ms.get(&id);
+            id == self.leader || silent_ms.is_some_and(|silent_ms| *silent_ms < planned_ago_ms)
+        })
+    }
+
+    fn has_majority_after(&self, step: &MembershipStep, counts: impl Fn(NodeId) -> bool) -> bool {
         let mut voters = self.voters.clone();
         match step {
             MembershipStep::AddLearners(_) | MembershipStep::StepDown { .. } => return true,
@@ -138,8 +155,7 @@ impl RaftView {
                 voters.insert(*learner);
             }
         }
-        let healthy = voters.iter().filter(|id| self.is_healthy(**id)).count();
-        healthy * 2 > voters.len()
+        voters.iter().filter(|id| counts(**id)).count() * 2 > voters.len()
     }
 }
 

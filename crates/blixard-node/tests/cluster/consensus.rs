@@ -376,6 +376,26 @@ async fn the_number_of_voters_follows_the_settings() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_removal_of_a_voter_just_after_the_death_of_another_keeps_the_majority() {
+    let bench = Bench::new();
+    let mut hosts = Vec::new();
+    for config in bench.configs(3, &[]) {
+        hosts.push(Host::start(&bench, &config).await);
+    }
+    let client = bench.client(&hosts[0].node).await;
+    until("three voters", async || voters(&client).await == Some(3)).await;
+    let leader = the_leader(&client).await;
+    hosts.sort_by_key(|host| host.config.id.0 != leader);
+    let client = bench.client(&hosts[0].node).await;
+
+    // The leader counts the dead voter as healthy for another three seconds.
+    hosts.pop().unwrap().kill().await;
+    client.remove_node(hosts[1].config.id, true).await.unwrap();
+    until("one voter", async || voters(&client).await == Some(1)).await;
+    write(&client).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn any_node_can_leave_or_be_removed_even_the_leader() {
     let bench = Bench::new();
     let (_, mut nodes, client) = bench.three().await;
