@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
 use std::io;
 use std::net::Shutdown;
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,20 +24,24 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use crate::driver::{
-    Capabilities, ConsoleError, Driver, GuestError, LaunchError, ListError, LogError, RemoveError,
-    SettleError, StopError,
+    Capabilities, ConsoleError, DiskControl, GuestControl, GuestError, LaunchError, ListError,
+    LogError, RemoveError, RunControl, SettleError, StopError, VmDriver,
 };
 use crate::exit::ExitRecord;
 use crate::folder::{DISK_FILE, Folder, SPEC_FILE, now_ms, read_record, write_record};
+use crate::guest::{GuestFacts, TunnelEnd};
 use crate::launch::Launch;
+use crate::launch::Volume;
 use crate::log::{self, LogChunk, LogPosition, LogSpan};
+use crate::observed::Halt;
 use crate::observed::{Accelerator, Confinement, ExitReason, ObservedVm, Running, VmState};
 use crate::order::{LaunchCheck, check_launch};
 use crate::permit::LeaseTerms;
 use crate::point::{GuestActivity, Piece, StoredDisk, Tracking};
-use crate::released::{StoredLaunch, deprecated_launch_methods};
+use crate::released::StoredLaunch;
 use crate::root::Root;
 use crate::spec::LAZY_SOCKET;
+use crate::spec::PortForward;
 use steady::SteadyRuns;
 
 const SCRIPT_FILE: &str = "script.json";
@@ -342,9 +347,9 @@ fn interrupted() -> VmState {
     }
 }
 
-impl Driver for FakeDriver {
-    deprecated_launch_methods!();
+impl VmDriver for FakeDriver {}
 
+impl RunControl for FakeDriver {
     fn start(&self, launch: &Launch) -> Result<(), LaunchError> {
         launch.validate()?;
         let context = |doing: &'static str| {
@@ -426,75 +431,6 @@ impl Driver for FakeDriver {
             .map_err(context("write the console log"))
     }
 
-    fn has_disk(&self, vm: &str) -> bool {
-        self.shared.has_disk(&self.shared.lock(), vm)
-    }
-
-    fn enforce_lease(&self, vm: &str, epoch: u64, _: &LeaseTerms) -> Result<(), GuestError> {
-        let seen = self.shared.observe(&mut self.shared.lock(), vm);
-        seen.filter(|seen| is_running(seen) && seen.epoch == epoch)
-            .map(drop)
-            .ok_or(GuestError::NotRunning)
-    }
-
-    fn read_point(
-        &self,
-        launch: &Launch,
-        tracking: Option<&Tracking>,
-        sink: &mut dyn FnMut(Piece) -> io::Result<()>,
-    ) -> Result<GuestActivity, GuestError> {
-        let tracking = tracking
-            .filter(|tracking| tracking.is_replica)
-            .ok_or(GuestError::Unsupported)?;
-        let bytes = launch.disks.iter().find_map(|disk| disk.bytes);
-        let is_incremental = !tracking.since.is_empty();
-        sink(Piece::Disk {
-            volume: None,
-            bytes: bytes.unwrap_or(0),
-            chunks: 0,
-            is_incremental,
-        })?;
-        Ok(GuestActivity::Running)
-    }
-
-    fn read_stored(
-        &self,
-        _: &StoredDisk,
-        _: Option<&Tracking>,
-        _: &mut dyn FnMut(Piece) -> io::Result<()>,
-    ) -> Result<(), GuestError> {
-        Ok(())
-    }
-
-    fn write_stored(
-        &self,
-        disk: &StoredDisk,
-        content: &mut dyn Iterator<Item = io::Result<Piece>>,
-    ) -> Result<(), GuestError> {
-        let folder = self.shared.root.stored(disk.place, &disk.id)?;
-        content
-            .collect::<io::Result<Vec<_>>>()
-            .and_then(|_| folder.create())?;
-        Ok(std::fs::write(folder.path().join(DISK_FILE), [])?)
-    }
-
-    fn promote(&self, id: &str, vm: Option<&Launch>) -> Result<(), GuestError> {
-        Ok(self
-            .shared
-            .change(id, || self.shared.root.promote(id, vm))?)
-    }
-
-    fn demote(&self, id: &str, is_vm: bool) -> Result<(), GuestError> {
-        self.shared.write_disk_file(id)?;
-        Ok(self
-            .shared
-            .change(id, || self.shared.root.demote(id, is_vm))?)
-    }
-
-    fn migrator(&self) -> Option<&dyn crate::Migrator> {
-        Some(self)
-    }
-
     fn stop(&self, vm: &str, timeout: Duration) -> Result<(), StopError> {
         let shared = &self.shared;
         let mut guests = shared.lock();
@@ -530,13 +466,18 @@ impl Driver for FakeDriver {
         })
     }
 
-    fn capabilities(&self) -> Capabilities {
-        let lazy_boot =
-            match read_record::<Option<String>>(&self.shared.root.path().join(NOT_LAZY_FILE)) {
-                Ok(why) => why.flatten().map_or(Ok(()), Err),
-                Err(error) => Err(error.to_string()),
-            };
-        Capabilities { lazy_boot }
+    fn kill(&self, vm: &str) -> Result<(), StopError> {
+        let shared = &self.shared;
+        shared
+            .folder(vm)
+            .ok_or_else(|| StopError::Unknown { vm: vm.to_owned() })?;
+        shared
+            .end_run(&mut shared.lock(), vm, ExitReason::Killed)
+            .map(drop)
+            .map_err(|source| StopError::Guard {
+                doing: format!("kill vm {vm}"),
+                source,
+            })
     }
 
     fn settle(&self, vm: &str) -> Result<(), SettleError> {
@@ -565,20 +506,6 @@ impl Driver for FakeDriver {
             doing: format!("settle vm {vm}"),
             source,
         })
-    }
-
-    fn kill(&self, vm: &str) -> Result<(), StopError> {
-        let shared = &self.shared;
-        shared
-            .folder(vm)
-            .ok_or_else(|| StopError::Unknown { vm: vm.to_owned() })?;
-        shared
-            .end_run(&mut shared.lock(), vm, ExitReason::Killed)
-            .map(drop)
-            .map_err(|source| StopError::Guard {
-                doing: format!("kill vm {vm}"),
-                source,
-            })
     }
 
     fn list(&self) -> Result<Vec<ObservedVm>, ListError> {
@@ -651,6 +578,85 @@ impl Driver for FakeDriver {
         }
     }
 
+    fn halt(&self, _vm: &str) -> Option<Halt> {
+        None
+    }
+
+    fn run_report(&self, _vm: &str) -> Result<blixard_core::RunReport, GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        let lazy_boot =
+            match read_record::<Option<String>>(&self.shared.root.path().join(NOT_LAZY_FILE)) {
+                Ok(why) => why.flatten().map_or(Ok(()), Err),
+                Err(error) => Err(error.to_string()),
+            };
+        Capabilities { lazy_boot }
+    }
+
+    fn enforce_lease(&self, vm: &str, epoch: u64, _: &LeaseTerms) -> Result<(), GuestError> {
+        let seen = self.shared.observe(&mut self.shared.lock(), vm);
+        seen.filter(|seen| is_running(seen) && seen.epoch == epoch)
+            .map(drop)
+            .ok_or(GuestError::NotRunning)
+    }
+
+    fn release_lease(&self, _vm: &str, _number: u64) -> Result<(), GuestError> {
+        Ok(())
+    }
+}
+
+impl GuestControl for FakeDriver {
+    fn adjust(
+        &self,
+        _vm: &str,
+        _publish: &[PortForward],
+        _disk_bytes: Option<u64>,
+    ) -> Result<(), GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
+    fn grow(&self, _vm: &str, _vcpus: u32, _memory_mib: u64) -> Result<(), GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
+    fn tunnel(&self, _vm: &str, _end: TunnelEnd) -> Result<OwnedFd, GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
+    fn guest_facts(&self, _vm: &str) -> Result<Option<GuestFacts>, GuestError> {
+        Ok(None)
+    }
+
+    fn change_cds(&self, _vm: &str, cds: &[Option<crate::BaseDisk>]) -> Result<(), GuestError> {
+        if cds.is_empty() {
+            Ok(())
+        } else {
+            Err(GuestError::Unsupported)
+        }
+    }
+
+    fn limit_disks(&self, _vm: &str, limits: crate::DiskLimits) -> Result<(), GuestError> {
+        if limits == crate::DiskLimits::default() {
+            Ok(())
+        } else {
+            Err(GuestError::Unsupported)
+        }
+    }
+
+    fn plug_volumes(&self, _vm: &str, _volumes: &[Volume]) -> Result<(), GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
+    fn volume_mounts(&self, _vm: &str, _volume: &str) -> Result<Option<Vec<String>>, GuestError> {
+        Ok(Some(Vec::new()))
+    }
+
+    fn unplug_volume(&self, _vm: &str, _volume: &str) -> Result<(), GuestError> {
+        Ok(())
+    }
+
     fn console(&self, vm: &str) -> Result<UnixStream, ConsoleError> {
         self.shared.open_console(vm)
     }
@@ -674,5 +680,93 @@ impl Driver for FakeDriver {
             .folder(vm)
             .ok_or_else(|| LogError::Unknown { vm: vm.to_owned() })?;
         log::read(folder.path(), from, bytes_max).map_err(LogError::Read)
+    }
+
+    fn migrator(&self) -> &dyn crate::Migrator {
+        self
+    }
+}
+
+impl DiskControl for FakeDriver {
+    fn has_disk(&self, vm: &str) -> bool {
+        self.shared.has_disk(&self.shared.lock(), vm)
+    }
+
+    fn create_volume(&self, _volume: &Volume) -> Result<(), GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
+    fn copy_to_volume(&self, _image: &crate::BaseDisk, _volume: &Volume) -> Result<(), GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
+    fn read_point(
+        &self,
+        launch: &Launch,
+        tracking: Option<&Tracking>,
+        sink: &mut dyn FnMut(Piece) -> io::Result<()>,
+    ) -> Result<GuestActivity, GuestError> {
+        let tracking = tracking
+            .filter(|tracking| tracking.is_replica)
+            .ok_or(GuestError::Unsupported)?;
+        let bytes = launch.disks.iter().find_map(|disk| disk.bytes);
+        let is_incremental = !tracking.since.is_empty();
+        sink(Piece::Disk {
+            volume: None,
+            bytes: bytes.unwrap_or(0),
+            chunks: 0,
+            is_incremental,
+        })?;
+        Ok(GuestActivity::Running)
+    }
+
+    fn read_stored(
+        &self,
+        _: &StoredDisk,
+        _: Option<&Tracking>,
+        _: &mut dyn FnMut(Piece) -> io::Result<()>,
+    ) -> Result<(), GuestError> {
+        Ok(())
+    }
+
+    fn write_stored(
+        &self,
+        disk: &StoredDisk,
+        content: &mut dyn Iterator<Item = io::Result<Piece>>,
+    ) -> Result<(), GuestError> {
+        let folder = self.shared.root.stored(disk.place, &disk.id)?;
+        content
+            .collect::<io::Result<Vec<_>>>()
+            .and_then(|_| folder.create())?;
+        Ok(std::fs::write(folder.path().join(DISK_FILE), [])?)
+    }
+
+    fn promote(&self, id: &str, vm: Option<&Launch>) -> Result<(), GuestError> {
+        Ok(self
+            .shared
+            .change(id, || self.shared.root.promote(id, vm))?)
+    }
+
+    fn demote(&self, id: &str, is_vm: bool) -> Result<(), GuestError> {
+        self.shared.write_disk_file(id)?;
+        Ok(self
+            .shared
+            .change(id, || self.shared.root.demote(id, is_vm))?)
+    }
+
+    fn changed_bytes(&self, _vm: &str, _receiver: &str, _mark: &str) -> Option<u64> {
+        None
+    }
+
+    fn end_point(&self, _vm: &str) -> Result<(), GuestError> {
+        Ok(())
+    }
+
+    fn restore_point(
+        &self,
+        _launch: &Launch,
+        _pieces: &mut dyn Iterator<Item = io::Result<Piece>>,
+    ) -> Result<(), GuestError> {
+        Err(GuestError::Unsupported)
     }
 }

@@ -35,7 +35,7 @@ pub struct Launch {
     pub epoch: u64,
     /// Number of the start within an epoch; rises with each start that a user requests.
     pub run: u64,
-    /// Number of restarts of this run after it had ended. The driver records it and [`list`](crate::Driver::list)
+    /// Number of restarts of this run after it had ended. The driver records it and [`list`](crate::control::RunControl::list)
     /// returns it.
     pub restarts: u32,
     /// Virtual CPUs.

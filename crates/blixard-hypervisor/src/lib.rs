@@ -8,13 +8,13 @@
 //!
 //! The node's agent calls this crate:
 //!
-//! - [`Driver::start`], [`stop`](Driver::stop), [`kill`](Driver::kill) and [`remove`](Driver::remove) change vms.
-//! - [`settle`](Driver::settle) switches a guest from the image server to the image file, once the file is complete.
-//! - [`read_point`](Driver::read_point) and [`restore_point`](Driver::restore_point) copy and replace a VM's disks.
-//! - [`enforce_lease`](Driver::enforce_lease) lets a guest execute only while a [`PermitFile`] allows it.
-//! - [`migrator`](Driver::migrator) moves a running guest to another host, or into a file.
+//! - [`start`](control::RunControl::start), [`stop`](control::RunControl::stop), [`kill`](control::RunControl::kill) and [`remove`](control::RunControl::remove) change vms.
+//! - [`settle`](control::RunControl::settle) switches a guest from the image server to the image file, once the file is complete.
+//! - [`read_point`](control::DiskControl::read_point) and [`restore_point`](control::DiskControl::restore_point) copy and replace a VM's disks.
+//! - [`enforce_lease`](control::RunControl::enforce_lease) lets a guest execute only while a [`PermitFile`] allows it.
+//! - [`migrator`](control::GuestControl::migrator) moves a running guest to another host, or into a file.
 //! - Volumes and replicas have folders of their own: see [`Place`].
-//! - [`list`](Driver::list) returns the state of all vms, and [`wait_change`](Driver::wait_change) blocks until it may
+//! - [`list`](control::RunControl::list) returns the state of all vms, and [`wait_change`](control::RunControl::wait_change) blocks until it may
 //!   have changed.
 //!
 //! A driver needs no shutdown. Its vms keep running after it is dropped, and the next driver on the same root folder
@@ -131,8 +131,8 @@ pub use disk::{
 };
 pub use driver::migrator::Migrator;
 pub use driver::{
-    Capabilities, ConsoleError, Driver, GuestError, LaunchError, ListError, LogError, RemoveError,
-    SettleError, StopError,
+    Capabilities, ConsoleError, GuestError, LaunchError, ListError, LogError, RemoveError,
+    SettleError, StopError, VmDriver,
 };
 pub use fake::{FakeDriver, FakeScript};
 pub use guest::{GuestFacts, TunnelEnd};
@@ -159,9 +159,14 @@ pub use spec::{
     SpecError, USER_DATA_BYTES_MAX, VCPUS_MAX, VM_ID_CHARS_MAX, is_vm_id,
 };
 
-// Forms of a launch in releases 0.1.0 and 0.2.0.
+/// The parts of a [`VmDriver`]. They stay out of the root, whose [`Driver`] has methods of the same names.
+pub mod control {
+    pub use crate::driver::{DiskControl, GuestControl, RunControl};
+}
+
+// Items of earlier releases.
 #[allow(deprecated)]
-pub use released::{Boot, Equipment, LaunchSpec};
+pub use released::{Boot, Equipment, LaunchSpec, driver::Driver};
 
 // Name of release 0.1.0.
 #[doc(hidden)]

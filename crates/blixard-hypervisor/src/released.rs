@@ -4,6 +4,8 @@
 //! releases must be able to read. They never gain a field.
 #![allow(deprecated, reason = "this module converts the deprecated forms")]
 
+pub(crate) mod driver;
+
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -209,23 +211,3 @@ impl StoredLaunch {
         Launch::from(&self.0)
     }
 }
-
-/// Implements the deprecated methods of `Driver` by its method `start`.
-macro_rules! deprecated_launch_methods {
-    () => {
-        #[allow(deprecated)]
-        fn launch(&self, spec: &$crate::released::LaunchSpec) -> Result<(), LaunchError> {
-            self.start(&spec.into())
-        }
-
-        #[allow(deprecated)]
-        fn launch_with(
-            &self,
-            spec: &$crate::released::LaunchSpec,
-            equipment: &$crate::released::Equipment,
-        ) -> Result<(), LaunchError> {
-            self.start(&$crate::released::join(spec, equipment))
-        }
-    };
-}
-pub(crate) use deprecated_launch_methods;

@@ -43,7 +43,7 @@ pub struct BaseDisk {
 }
 
 /// Image that is still being transferred to this host. The guest reads it from a server until
-/// [`settle`](crate::Driver::settle).
+/// [`settle`](crate::control::RunControl::settle).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LazyBase {
     /// Absolute path of a folder with a socket named [`LAZY_SOCKET`], on which an NBD server serves the content of the

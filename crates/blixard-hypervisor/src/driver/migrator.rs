@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! old host:  describe -> send -> departure ... -> complete -> (killed), or at any time: stay
-//! new host:           receive -> await_loaded -> Driver::promote -> take_over, or before the promotion: abandon
+//! new host:           receive -> await_loaded -> DiskControl::promote -> take_over, or before the promotion: abandon
 //! ```
 //!
 //! A guest that arrives runs in the folder of its replica, where no list shows it. Its guard holds it paused.
@@ -11,7 +11,7 @@ use std::io;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use blixard_core::{Hypervisor, RunHardware, RunReport};
+use blixard_core::{Hypervisor, RunHardware};
 
 use super::GuestError;
 use crate::{Departure, GuestDescription, Launch, LaunchError};
@@ -20,11 +20,6 @@ use crate::{Departure, GuestDescription, Launch, LaunchError};
 pub trait Migrator {
     /// Returns what this host's hypervisor can run.
     fn hypervisor(&self) -> io::Result<Hypervisor>;
-
-    /// Returns what the last guest of a VM has got from this host. It reads only files.
-    fn run_report(&self, _vm: &str) -> Result<RunReport, GuestError> {
-        Err(GuestError::Unsupported)
-    }
 
     /// Describes a running guest.
     fn describe(&self, vm: &str) -> Result<(RunHardware, GuestDescription), GuestError>;

@@ -99,12 +99,8 @@ impl QemuDriver {
     }
 }
 
-impl Migrator for QemuDriver {
-    fn hypervisor(&self) -> io::Result<Hypervisor> {
-        self.query_hypervisor()
-    }
-
-    fn run_report(&self, vm: &str) -> Result<RunReport, GuestError> {
+impl QemuDriver {
+    pub(super) fn read_run_report(&self, vm: &str) -> Result<RunReport, GuestError> {
         let folder = self.folder(vm).ok_or(GuestError::NotRunning)?;
         let plan = folder.plan().map_err(io::Error::other)?;
         let plan = plan.ok_or(GuestError::NotRunning)?;
@@ -130,6 +126,12 @@ impl Migrator for QemuDriver {
             report.needs_large_uefi = uefi::needs_large_firmware(&variables);
         }
         Ok(report)
+    }
+}
+
+impl Migrator for QemuDriver {
+    fn hypervisor(&self) -> io::Result<Hypervisor> {
+        self.query_hypervisor()
     }
 
     fn describe(&self, vm: &str) -> Result<(RunHardware, GuestDescription), GuestError> {

@@ -32,8 +32,8 @@ use nix::poll::{PollFd, PollFlags, PollTimeout};
 
 use crate::disk::search_path;
 use crate::driver::{
-    Capabilities, ConsoleError, Driver, GuestError, LaunchError, ListError, LogError, RemoveError,
-    SettleError, StopError,
+    Capabilities, ConsoleError, DiskControl, GuestControl, GuestError, LaunchError, ListError,
+    LogError, RemoveError, RunControl, SettleError, StopError, VmDriver,
 };
 use crate::folder::{CONSOLE_SOCKET, DISK_FILE, Folder, read_record, write_record};
 use crate::guard;
@@ -46,7 +46,6 @@ use crate::observe::{Observation, observe};
 use crate::observed::{Halt, ObservedVm, VmState};
 use crate::permit::LeaseTerms;
 use crate::point::{GuestActivity, StoredDisk, Tracking};
-use crate::released::deprecated_launch_methods;
 use crate::root::Root;
 use crate::spec::{BaseDisk, PortForward};
 use features::Features;
@@ -270,9 +269,9 @@ fn find_qemu(wanted: &Path, find: fn(&Path) -> Option<PathBuf>) -> Option<PathBu
     })
 }
 
-impl Driver for QemuDriver {
-    deprecated_launch_methods!();
+impl VmDriver for QemuDriver {}
 
+impl RunControl for QemuDriver {
     fn start(&self, launch: &Launch) -> Result<(), LaunchError> {
         launch.validate()?;
         let vm_lock = self.root.vm_lock(&launch.vm);
@@ -280,124 +279,6 @@ impl Driver for QemuDriver {
         let result = self.launch_locked(launch);
         self.wake();
         result
-    }
-
-    fn adjust(
-        &self,
-        vm: &str,
-        publish: &[PortForward],
-        disk_bytes: Option<u64>,
-    ) -> Result<(), GuestError> {
-        self.adjust_running(vm, publish, disk_bytes)
-    }
-
-    fn grow(&self, vm: &str, vcpus: u32, memory_mib: u64) -> Result<(), GuestError> {
-        self.grow_running(vm, vcpus, memory_mib)
-    }
-
-    fn tunnel(&self, vm: &str, end: TunnelEnd) -> Result<OwnedFd, GuestError> {
-        self.open_tunnel(vm, end)
-    }
-
-    fn guest_facts(&self, vm: &str) -> Result<Option<GuestFacts>, GuestError> {
-        self.ask_guest(vm)
-    }
-
-    fn halt(&self, vm: &str) -> Option<Halt> {
-        self.root.folder(vm)?.halt()
-    }
-
-    fn enforce_lease(&self, vm: &str, epoch: u64, terms: &LeaseTerms) -> Result<(), GuestError> {
-        self.enforce_running(vm, epoch, terms)
-    }
-
-    fn release_lease(&self, vm: &str, number: u64) -> Result<(), GuestError> {
-        self.release_running(vm, number)
-    }
-
-    fn demote(&self, id: &str, is_vm: bool) -> Result<(), GuestError> {
-        self.folder(id)
-            .filter(|_| is_vm)
-            .inspect(|folder| self.remove_group(folder));
-        Ok(self.root.demote(id, is_vm).inspect(|()| self.wake())?)
-    }
-
-    fn read_point(
-        &self,
-        launch: &Launch,
-        tracking: Option<&Tracking>,
-        sink: Sink<'_>,
-    ) -> Result<GuestActivity, GuestError> {
-        self.read_any_point(launch, tracking, sink)
-    }
-
-    fn end_point(&self, vm: &str) -> Result<(), GuestError> {
-        self.end_earlier_points(vm)
-    }
-
-    fn create_volume(&self, volume: &Volume) -> Result<(), GuestError> {
-        Ok(self.create_empty_volume(volume)?)
-    }
-
-    fn copy_to_volume(&self, image: &BaseDisk, volume: &Volume) -> Result<(), GuestError> {
-        Ok(self.copy_image(image, volume)?)
-    }
-
-    fn change_cds(&self, vm: &str, cds: &[Option<BaseDisk>]) -> Result<(), GuestError> {
-        self.with_guest(vm, |folder| media::change_cds(folder, cds))
-    }
-
-    fn limit_disks(&self, vm: &str, limits: crate::DiskLimits) -> Result<(), GuestError> {
-        self.with_guest(vm, |folder| media::limit_disks(folder, limits))
-    }
-
-    fn plug_volumes(&self, vm: &str, volumes: &[Volume]) -> Result<(), GuestError> {
-        self.plug_all(vm, volumes)
-    }
-
-    fn volume_mounts(&self, vm: &str, volume: &str) -> Result<Option<Vec<String>>, GuestError> {
-        self.mounts_of(vm, volume)
-    }
-
-    fn unplug_volume(&self, vm: &str, volume: &str) -> Result<(), GuestError> {
-        self.unplug(vm, volume)
-    }
-
-    fn read_stored(
-        &self,
-        disk: &StoredDisk,
-        tracking: Option<&Tracking>,
-        sink: Sink<'_>,
-    ) -> Result<(), GuestError> {
-        Ok(self.read_stored_disk(disk, tracking, sink)?)
-    }
-
-    fn write_stored(&self, disk: &StoredDisk, content: Pieces<'_>) -> Result<(), GuestError> {
-        Ok(self.write_stored_disk(disk, content)?)
-    }
-
-    fn promote(&self, id: &str, vm: Option<&Launch>) -> Result<(), GuestError> {
-        Ok(self.promote_replica(id, vm).inspect(|()| self.wake())?)
-    }
-
-    fn changed_bytes(&self, vm: &str, receiver: &str, mark: &str) -> Option<u64> {
-        point::bitmaps::marked_bytes(
-            &mut crate::sessions::monitor(&self.running(vm).ok()?).ok()?,
-            receiver,
-            mark,
-        )
-    }
-
-    fn restore_point(&self, launch: &Launch, pieces: Pieces<'_>) -> Result<(), GuestError> {
-        let restored = self.restore_stopped(launch, pieces);
-        self.wake();
-        Ok(restored?)
-    }
-
-    fn has_disk(&self, vm: &str) -> bool {
-        self.root
-            .folder(vm)
-            .is_some_and(|folder| folder.path().join(DISK_FILE).exists())
     }
 
     fn stop(&self, vm: &str, timeout: Duration) -> Result<(), StopError> {
@@ -454,26 +335,6 @@ impl Driver for QemuDriver {
             }
             std::thread::sleep(SETTLE_POLL);
         }
-    }
-
-    fn migrator(&self) -> Option<&dyn crate::Migrator> {
-        Some(self)
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        // A QEMU that is missing or does not answer counts as able. The launch hits the same error and reports it.
-        let is_too_old = |program: &PathBuf| {
-            self.features(program)
-                .is_ok_and(|features| !features.can_boot_lazily())
-        };
-        let lazy_boot = match self.options.program().filter(is_too_old) {
-            None => Ok(()),
-            Some(program) => Err(format!(
-                "{} cannot safely switch a running guest to another file; QEMU 7.0 and later can",
-                program.display()
-            )),
-        };
-        Capabilities { lazy_boot }
     }
 
     fn list(&self) -> Result<Vec<ObservedVm>, ListError> {
@@ -536,6 +397,81 @@ impl Driver for QemuDriver {
         has_changed
     }
 
+    fn halt(&self, vm: &str) -> Option<Halt> {
+        self.root.folder(vm)?.halt()
+    }
+
+    fn run_report(&self, vm: &str) -> Result<blixard_core::RunReport, GuestError> {
+        self.read_run_report(vm)
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        // A QEMU that is missing or does not answer counts as able. The launch hits the same error and reports it.
+        let is_too_old = |program: &PathBuf| {
+            self.features(program)
+                .is_ok_and(|features| !features.can_boot_lazily())
+        };
+        let lazy_boot = match self.options.program().filter(is_too_old) {
+            None => Ok(()),
+            Some(program) => Err(format!(
+                "{} cannot safely switch a running guest to another file; QEMU 7.0 and later can",
+                program.display()
+            )),
+        };
+        Capabilities { lazy_boot }
+    }
+
+    fn enforce_lease(&self, vm: &str, epoch: u64, terms: &LeaseTerms) -> Result<(), GuestError> {
+        self.enforce_running(vm, epoch, terms)
+    }
+
+    fn release_lease(&self, vm: &str, number: u64) -> Result<(), GuestError> {
+        self.release_running(vm, number)
+    }
+}
+
+impl GuestControl for QemuDriver {
+    fn adjust(
+        &self,
+        vm: &str,
+        publish: &[PortForward],
+        disk_bytes: Option<u64>,
+    ) -> Result<(), GuestError> {
+        self.adjust_running(vm, publish, disk_bytes)
+    }
+
+    fn grow(&self, vm: &str, vcpus: u32, memory_mib: u64) -> Result<(), GuestError> {
+        self.grow_running(vm, vcpus, memory_mib)
+    }
+
+    fn tunnel(&self, vm: &str, end: TunnelEnd) -> Result<OwnedFd, GuestError> {
+        self.open_tunnel(vm, end)
+    }
+
+    fn guest_facts(&self, vm: &str) -> Result<Option<GuestFacts>, GuestError> {
+        self.ask_guest(vm)
+    }
+
+    fn change_cds(&self, vm: &str, cds: &[Option<BaseDisk>]) -> Result<(), GuestError> {
+        self.with_guest(vm, |folder| media::change_cds(folder, cds))
+    }
+
+    fn limit_disks(&self, vm: &str, limits: crate::DiskLimits) -> Result<(), GuestError> {
+        self.with_guest(vm, |folder| media::limit_disks(folder, limits))
+    }
+
+    fn plug_volumes(&self, vm: &str, volumes: &[Volume]) -> Result<(), GuestError> {
+        self.plug_all(vm, volumes)
+    }
+
+    fn volume_mounts(&self, vm: &str, volume: &str) -> Result<Option<Vec<String>>, GuestError> {
+        self.mounts_of(vm, volume)
+    }
+
+    fn unplug_volume(&self, vm: &str, volume: &str) -> Result<(), GuestError> {
+        self.unplug(vm, volume)
+    }
+
     fn console(&self, vm: &str) -> Result<UnixStream, ConsoleError> {
         let unknown = || ConsoleError::Unknown { vm: vm.to_owned() };
         let folder = self.folder(vm).ok_or_else(unknown)?;
@@ -564,6 +500,77 @@ impl Driver for QemuDriver {
             .folder(vm)
             .ok_or_else(|| LogError::Unknown { vm: vm.to_owned() })?;
         log::read(folder.path(), from, bytes_max).map_err(LogError::Read)
+    }
+
+    fn migrator(&self) -> &dyn crate::Migrator {
+        self
+    }
+}
+
+impl DiskControl for QemuDriver {
+    fn has_disk(&self, vm: &str) -> bool {
+        self.root
+            .folder(vm)
+            .is_some_and(|folder| folder.path().join(DISK_FILE).exists())
+    }
+
+    fn create_volume(&self, volume: &Volume) -> Result<(), GuestError> {
+        Ok(self.create_empty_volume(volume)?)
+    }
+
+    fn copy_to_volume(&self, image: &BaseDisk, volume: &Volume) -> Result<(), GuestError> {
+        Ok(self.copy_image(image, volume)?)
+    }
+
+    fn read_point(
+        &self,
+        launch: &Launch,
+        tracking: Option<&Tracking>,
+        sink: Sink<'_>,
+    ) -> Result<GuestActivity, GuestError> {
+        self.read_any_point(launch, tracking, sink)
+    }
+
+    fn read_stored(
+        &self,
+        disk: &StoredDisk,
+        tracking: Option<&Tracking>,
+        sink: Sink<'_>,
+    ) -> Result<(), GuestError> {
+        Ok(self.read_stored_disk(disk, tracking, sink)?)
+    }
+
+    fn write_stored(&self, disk: &StoredDisk, content: Pieces<'_>) -> Result<(), GuestError> {
+        Ok(self.write_stored_disk(disk, content)?)
+    }
+
+    fn promote(&self, id: &str, vm: Option<&Launch>) -> Result<(), GuestError> {
+        Ok(self.promote_replica(id, vm).inspect(|()| self.wake())?)
+    }
+
+    fn demote(&self, id: &str, is_vm: bool) -> Result<(), GuestError> {
+        self.folder(id)
+            .filter(|_| is_vm)
+            .inspect(|folder| self.remove_group(folder));
+        Ok(self.root.demote(id, is_vm).inspect(|()| self.wake())?)
+    }
+
+    fn changed_bytes(&self, vm: &str, receiver: &str, mark: &str) -> Option<u64> {
+        point::bitmaps::marked_bytes(
+            &mut crate::sessions::monitor(&self.running(vm).ok()?).ok()?,
+            receiver,
+            mark,
+        )
+    }
+
+    fn end_point(&self, vm: &str) -> Result<(), GuestError> {
+        self.end_earlier_points(vm)
+    }
+
+    fn restore_point(&self, launch: &Launch, pieces: Pieces<'_>) -> Result<(), GuestError> {
+        let restored = self.restore_stopped(launch, pieces);
+        self.wake();
+        Ok(restored?)
     }
 }
 

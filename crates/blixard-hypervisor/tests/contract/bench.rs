@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use blixard_hypervisor::control::RunControl;
 use blixard_hypervisor::{
-    AcceleratorChoice, BaseDisk, Disk, DiskFormat, Driver, FakeDriver, FakeScript, Kernel, Launch,
-    LogPosition, NetworkCard, ObservedVm, QemuDriver, QemuOptions, VmState,
+    AcceleratorChoice, BaseDisk, Disk, DiskFormat, FakeDriver, FakeScript, Kernel, Launch,
+    LogPosition, NetworkCard, ObservedVm, QemuDriver, QemuOptions, VmDriver, VmState,
 };
 
 /// First argument that makes this program a guard.
@@ -21,10 +22,10 @@ pub(crate) const READY: &str = "blixard-guest: ready";
 /// Time limit of each wait in the tests, long enough for a busy host.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Driver under test, with the launches that the contract needs.
+/// VmDriver under test, with the launches that the contract needs.
 pub(crate) trait Bench {
     /// Opens a driver on this bench's root folder, like a new process does.
-    fn open(&self) -> Box<dyn Driver>;
+    fn open(&self) -> Box<dyn VmDriver>;
     /// Returns a vm that prints the ready line, offers a console, and obeys a stop.
     fn responsive(&self) -> Launch;
     /// Returns a vm that runs but never obeys a stop.
@@ -94,7 +95,7 @@ impl QemuBench {
 }
 
 impl Bench for QemuBench {
-    fn open(&self) -> Box<dyn Driver> {
+    fn open(&self) -> Box<dyn VmDriver> {
         Box::new(self.driver())
     }
 
@@ -150,7 +151,7 @@ impl FakeBench {
 }
 
 impl Bench for FakeBench {
-    fn open(&self) -> Box<dyn Driver> {
+    fn open(&self) -> Box<dyn VmDriver> {
         Box::new(FakeDriver::new(self.root.path()).unwrap())
     }
 
@@ -289,7 +290,7 @@ pub(crate) fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> 
 }
 
 /// Returns the observed vm, if the driver lists it.
-pub(crate) fn seen(driver: &dyn Driver, vm: &str) -> Option<ObservedVm> {
+pub(crate) fn seen(driver: &dyn VmDriver, vm: &str) -> Option<ObservedVm> {
     driver
         .list()
         .unwrap()
@@ -298,14 +299,14 @@ pub(crate) fn seen(driver: &dyn Driver, vm: &str) -> Option<ObservedVm> {
 }
 
 /// Returns the state of a vm, and panics if it is not listed.
-pub(crate) fn state(driver: &dyn Driver, vm: &str) -> VmState {
+pub(crate) fn state(driver: &dyn VmDriver, vm: &str) -> VmState {
     seen(driver, vm)
         .unwrap_or_else(|| panic!("vm {vm} is not listed"))
         .state
 }
 
 /// Waits for the end of a run with the driver's `wait_change`.
-pub(crate) fn await_exit(driver: &dyn Driver, vm: &str) -> blixard_hypervisor::ExitReason {
+pub(crate) fn await_exit(driver: &dyn VmDriver, vm: &str) -> blixard_hypervisor::ExitReason {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         match state(driver, vm) {
@@ -320,13 +321,13 @@ pub(crate) fn await_exit(driver: &dyn Driver, vm: &str) -> blixard_hypervisor::E
 }
 
 /// Returns the whole log of a vm.
-pub(crate) fn log_text(driver: &dyn Driver, vm: &str) -> String {
+pub(crate) fn log_text(driver: &dyn VmDriver, vm: &str) -> String {
     let chunk = driver.read_log(vm, LogPosition(0), usize::MAX).unwrap();
     String::from_utf8_lossy(&chunk.bytes).into_owned()
 }
 
 /// Waits until a vm's log contains a text.
-pub(crate) fn await_log(driver: &dyn Driver, vm: &str, text: &str) {
+pub(crate) fn await_log(driver: &dyn VmDriver, vm: &str, text: &str) {
     eventually(&format!("`{text}` in the log"), || {
         log_text(driver, vm).contains(text).then_some(())
     });

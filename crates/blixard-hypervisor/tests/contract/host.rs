@@ -1,6 +1,7 @@
 //! Tests of the host under QEMU: shutdown and restart, deleted folders, accelerators, and QEMU's features.
 
-use blixard_hypervisor::{Accelerator, AcceleratorChoice, Driver, ExitReason, VmState};
+use blixard_hypervisor::control::RunControl;
+use blixard_hypervisor::{Accelerator, AcceleratorChoice, ExitReason, VmState};
 use nix::sys::signal::{Signal, kill};
 
 use crate::Case;

@@ -8,8 +8,9 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use blixard_hypervisor::control::RunControl;
 use blixard_hypervisor::{
-    BaseDisk, Disk, DiskFormat, Driver, FakeDriver, LAZY_SOCKET, Launch, LazyBase, SettleError,
+    BaseDisk, Disk, DiskFormat, FakeDriver, LAZY_SOCKET, Launch, LazyBase, SettleError, VmDriver,
     VmState,
 };
 
@@ -182,7 +183,7 @@ fn with_base(mut launch: Launch, base: BaseDisk) -> Launch {
     launch
 }
 
-fn is_lazy(driver: &dyn Driver, vm: &str) -> bool {
+fn is_lazy(driver: &dyn VmDriver, vm: &str) -> bool {
     match state(driver, vm) {
         VmState::Running(running) => running.lazy,
         state => panic!("it does not run: {state:?}"),
@@ -232,7 +233,7 @@ fn settled(bench: &dyn Bench, serve: Start<'_>) {
 }
 
 /// Types a command between two markers. The quotes make the echoed input differ from the printed markers.
-fn type_command(driver: &dyn Driver, vm: &str, command: &str, number: u32) {
+fn type_command(driver: &dyn VmDriver, vm: &str, command: &str, number: u32) {
     let line = format!("echo '<'{number}; {command}; echo {number}'>'\n");
     driver
         .console(vm)
@@ -242,7 +243,7 @@ fn type_command(driver: &dyn Driver, vm: &str, command: &str, number: u32) {
 }
 
 /// Waits for the output of the command with this number.
-fn command_output(driver: &dyn Driver, vm: &str, number: u32) -> String {
+fn command_output(driver: &dyn VmDriver, vm: &str, number: u32) -> String {
     let begin = format!("<{number}\r\n");
     let end = format!("{number}>");
     eventually("the guest's answer", || {

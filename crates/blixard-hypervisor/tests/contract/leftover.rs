@@ -3,7 +3,8 @@
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command};
 
-use blixard_hypervisor::{Driver, ExitReason, VmState};
+use blixard_hypervisor::control::RunControl;
+use blixard_hypervisor::{ExitReason, VmState};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;

@@ -4,7 +4,8 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
 
-use blixard_hypervisor::{Disk, Driver, GuestError, Launch, TunnelEnd};
+use blixard_hypervisor::control::{GuestControl, RunControl};
+use blixard_hypervisor::{Disk, GuestError, Launch, TunnelEnd, VmDriver};
 use serde_json::Value;
 
 use crate::Case;
@@ -127,9 +128,9 @@ fn is_changed_and_its_records_follow(bench: &QemuBench) {
     ));
 }
 
-fn continues_with_the_right_time(bench: &QemuBench, driver: &dyn Driver, mut launch: Launch) {
+fn continues_with_the_right_time(bench: &QemuBench, driver: &dyn VmDriver, mut launch: Launch) {
     let vm = &launch.vm;
-    let migrator = driver.migrator().unwrap();
+    let migrator = driver.migrator();
     std::os::unix::fs::symlink("/dev/full", bench.root().join(vm).join("memory.img")).unwrap();
     let refusal = migrator.suspend(vm).unwrap_err().to_string();
     assert!(refusal.contains("No space left"), "{refusal}");
@@ -147,7 +148,7 @@ fn continues_with_the_right_time(bench: &QemuBench, driver: &dyn Driver, mut lau
     type_line(driver, vm, &check, ":right");
 }
 
-fn tunnels_reach_the_guest(driver: &dyn Driver, vm: &str) {
+fn tunnels_reach_the_guest(driver: &dyn VmDriver, vm: &str) {
     let mut greeting = [0; 4];
     let mut screen = UnixStream::from(driver.tunnel(vm, TunnelEnd::Screen).unwrap());
     screen.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();

@@ -5,8 +5,9 @@ use std::io;
 use std::path::Path;
 use std::process::Command;
 
+use blixard_hypervisor::control::{DiskControl, GuestControl, RunControl};
 use blixard_hypervisor::{
-    Disk, Driver, GuestActivity, GuestError, Launch, Piece, Tracking, VmState, Volume, flatten,
+    Disk, GuestActivity, GuestError, Launch, Piece, Tracking, VmDriver, VmState, Volume, flatten,
 };
 
 use crate::Case;
@@ -75,7 +76,7 @@ pub(crate) fn cases() -> Vec<Case> {
 
 /// A running guest, and what its disk must contain.
 struct Guest<'a> {
-    driver: &'a dyn Driver,
+    driver: &'a dyn VmDriver,
     launch: Launch,
     model: Vec<u8>,
     writes: u32,
@@ -122,7 +123,7 @@ fn disk_of(pieces: &[Piece], image: &[u8]) -> Vec<u8> {
 
 /// Reads a point, and calls `meanwhile` before its first piece.
 fn read(
-    driver: &dyn Driver,
+    driver: &dyn VmDriver,
     launch: &Launch,
     meanwhile: impl FnOnce(),
 ) -> (Vec<Piece>, GuestActivity) {
@@ -549,7 +550,7 @@ fn hypervisor_pid(bench: &QemuBench, vm: &str) -> i32 {
         .unwrap() as i32
 }
 
-fn failures_leave_nothing_behind(bench: &QemuBench, driver: &dyn Driver, launch: &Launch) {
+fn failures_leave_nothing_behind(bench: &QemuBench, driver: &dyn VmDriver, launch: &Launch) {
     let pid = hypervisor_pid(bench, &launch.vm);
     let open_scratch_files = || {
         let links = std::fs::read_dir(format!("/proc/{pid}/fd"))
@@ -586,7 +587,7 @@ fn failures_leave_nothing_behind(bench: &QemuBench, driver: &dyn Driver, launch:
 }
 
 /// QEMU keeps a part of one point, while another point is being read.
-fn a_stuck_point_blocks_no_later_one(bench: &QemuBench, driver: &dyn Driver, launch: &Launch) {
+fn a_stuck_point_blocks_no_later_one(bench: &QemuBench, driver: &dyn VmDriver, launch: &Launch) {
     let hold_node = r#"{"execute": "block-export-add", "id": "held",
         "arguments": {"type": "nbd", "id": "other", "name": "other", "node-name": "point1-0"}}"#;
     let mut is_first_piece = true;

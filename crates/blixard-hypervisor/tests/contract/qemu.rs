@@ -8,9 +8,10 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use blixard_hypervisor::control::{GuestControl, RunControl};
 use blixard_hypervisor::{
-    AcceleratorChoice, BaseDisk, Disk, DiskFormat, Driver, ExitReason, Launch, LaunchError,
-    PortForward, Protocol, QemuDriver, QemuOptions, Running, Seed, VmState, inspect_disk,
+    AcceleratorChoice, BaseDisk, Disk, DiskFormat, ExitReason, Launch, LaunchError, PortForward,
+    Protocol, QemuDriver, QemuOptions, Running, Seed, VmDriver, VmState, inspect_disk,
 };
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, geteuid};
@@ -122,7 +123,7 @@ fn status_field(pid: Pid, field: &str) -> String {
 }
 
 /// Types a line and waits until the guest prints a text.
-pub(crate) fn type_line(driver: &dyn Driver, vm: &str, line: &str, answer: &str) {
+pub(crate) fn type_line(driver: &dyn VmDriver, vm: &str, line: &str, answer: &str) {
     driver
         .console(vm)
         .unwrap()
@@ -186,7 +187,7 @@ fn the_hypervisor_is_confined(bench: &QemuBench) {
     );
 }
 
-fn running(driver: &dyn Driver, vm: &str) -> Running {
+fn running(driver: &dyn VmDriver, vm: &str) -> Running {
     match state(driver, vm) {
         VmState::Running(running) => running,
         state => panic!("{state:?}"),

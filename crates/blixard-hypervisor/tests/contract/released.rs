@@ -6,13 +6,13 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use blixard_hypervisor::{
-    Boot, ConsoleError, Disk, Driver, Equipment, Launch, LaunchError, LaunchSpec, ListError,
-    LogChunk, LogError, LogPosition, LogSpan, ObservedVm, RemoveError, SettleError, StopError,
-    VmState,
+    Boot, ConsoleError, Disk, Driver, Equipment, FakeDriver, Launch, LaunchError, LaunchSpec,
+    ListError, LogChunk, LogError, LogPosition, LogSpan, ObservedVm, RemoveError, SettleError,
+    StopError, VmState,
 };
 
 use crate::Case;
-use crate::bench::{Bench, FakeBench, QemuBench, raw_image, state};
+use crate::bench::{Bench, FakeBench, QemuBench, raw_image};
 use crate::qemu::tcp;
 
 pub(crate) fn cases() -> Vec<Case> {
@@ -147,10 +147,11 @@ fn an_old_driver_gets_each_launch() {
 
 fn an_old_caller_launches_a_fake_guest() {
     let bench = FakeBench::new();
-    let driver = bench.open();
+    let driver: Box<dyn Driver> = Box::new(FakeDriver::new(&bench.root()).unwrap());
     let spec = old_spec(Boot::Disk(raw_image("/image")));
     driver.launch(&spec).unwrap();
-    assert!(matches!(state(&*driver, &spec.vm), VmState::Running(_)));
+    let found = driver.list().unwrap();
+    assert!(matches!(found[0].state, VmState::Running(_)));
 
     // A node can return to an older release, which reads this file.
     let stored = std::fs::read(bench.root().join(&spec.vm).join("spec.json")).unwrap();

@@ -5,7 +5,7 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use blixard_hypervisor::{
-    ConsoleError, Driver, ExitReason, LaunchError, LogError, LogPosition, StopError, VmState,
+    ConsoleError, ExitReason, LaunchError, LogError, LogPosition, StopError, VmDriver, VmState,
 };
 
 use crate::Case;
@@ -492,7 +492,7 @@ fn calls_for_unknown_vms_fail(bench: &dyn Bench) {
 }
 
 fn an_invalid_spec_is_rejected(bench: &dyn Bench) {
-    let driver: Box<dyn Driver> = bench.open();
+    let driver: Box<dyn VmDriver> = bench.open();
     let mut launch = bench.responsive();
     launch.vcpus = 0;
     assert!(matches!(driver.start(&launch), Err(LaunchError::Spec(_))));

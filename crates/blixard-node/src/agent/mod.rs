@@ -38,7 +38,7 @@ use blixard_core::{
     NodeId, Note, Order, UnixMs, VmId,
 };
 use blixard_hypervisor::{
-    ConsoleError, Driver, LogChunk, LogError, LogPosition, LogSpan, ObservedVm, PermitFile,
+    ConsoleError, LogChunk, LogError, LogPosition, LogSpan, ObservedVm, PermitFile, VmDriver,
 };
 use tokio::sync::Notify;
 
@@ -74,7 +74,7 @@ struct Inner {
     images: Images,
     transfers: Transfers,
     disks: LazyDisks,
-    driver: Arc<dyn Driver>,
+    driver: Arc<dyn VmDriver>,
     trash: Trash,
     permit: PermitFile,
     network: GuestNetwork,
@@ -149,7 +149,7 @@ pub(crate) struct AgentServices {
     pub(crate) images: Images,
     pub(crate) transfers: Transfers,
     pub(crate) disks: LazyDisks,
-    pub(crate) driver: Arc<dyn Driver>,
+    pub(crate) driver: Arc<dyn VmDriver>,
     pub(crate) trash: Trash,
     /// File with the lease under which protected guests run.
     pub(crate) permit: PermitFile,
@@ -448,7 +448,7 @@ impl Agent {
 
     async fn blocking<T: Send + 'static>(
         &self,
-        call: impl FnOnce(&dyn Driver) -> T + Send + 'static,
+        call: impl FnOnce(&dyn VmDriver) -> T + Send + 'static,
     ) -> T {
         let driver = self.inner.driver.clone();
         let failure = match blixard_runtime::tasks::blocking(move || call(&*driver)).await {

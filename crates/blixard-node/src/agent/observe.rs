@@ -6,7 +6,7 @@ use anyhow::Context;
 use blixard_core::{
     DiskId, Halted, HolderId, LocalImage, LocalView, LocalVm, LocalVmState, Need, UnixMs, VmId,
 };
-use blixard_hypervisor::{Driver, ExitReason, Halt, ListError, ObservedVm, VmState};
+use blixard_hypervisor::{ExitReason, Halt, ListError, ObservedVm, VmDriver, VmState};
 
 use super::{Agent, AgentState};
 use crate::transfers::{Priority, TransferState, TransferStatus};
@@ -36,7 +36,7 @@ impl LaunchFailure {
 
 /// Lists the VMs of a driver, each with the reason why its guest does not execute although its hypervisor runs.
 pub(crate) fn list_with_halts(
-    driver: &dyn Driver,
+    driver: &dyn VmDriver,
 ) -> Result<Vec<(ObservedVm, Option<Halt>)>, ListError> {
     let with_halt = |found: ObservedVm| {
         let halt = matches!(found.state, VmState::Running(_))
@@ -48,7 +48,7 @@ pub(crate) fn list_with_halts(
 }
 
 /// Returns the disks of these VMs whose files exist.
-fn existing_disks(driver: &dyn Driver, vms: Vec<VmId>) -> BTreeSet<DiskId> {
+fn existing_disks(driver: &dyn VmDriver, vms: Vec<VmId>) -> BTreeSet<DiskId> {
     vms.into_iter()
         .filter(|vm| driver.has_disk(&vm.to_string()))
         .map(DiskId::of_vm)

@@ -102,12 +102,7 @@ impl Agent {
 
     /// Returns what the guest of a VM has got from this host, if the driver tells.
     pub(crate) async fn run_report(&self, vm: VmId) -> Option<RunReport> {
-        let read = self.blocking(move |driver| {
-            driver
-                .migrator()
-                .ok_or(GuestError::Unsupported)?
-                .run_report(&vm.to_string())
-        });
+        let read = self.blocking(move |driver| driver.run_report(&vm.to_string()));
         read.await.ok()
     }
 
@@ -157,12 +152,7 @@ impl Agent {
     /// Saves a guest, or tells the cluster why it runs on.
     pub(super) async fn suspend(&self, vm: VmId, run: u64) -> anyhow::Result<()> {
         tracing::info!(%vm, "suspending a vm");
-        let saved = self.blocking(move |driver| {
-            driver
-                .migrator()
-                .ok_or(GuestError::Unsupported)?
-                .suspend(&vm.to_string())
-        });
+        let saved = self.blocking(move |driver| driver.migrator().suspend(&vm.to_string()));
         let Err(error) = saved.await else {
             return Ok(());
         };

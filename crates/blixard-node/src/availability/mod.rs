@@ -20,7 +20,7 @@ use std::time::Duration;
 use blixard_consensus::Raft;
 use blixard_consensus::lease::{self, LeaseHost};
 use blixard_core::{HolderId, LeaseRequest, NodeId, Permit, VmId};
-use blixard_hypervisor::{Driver, PermitFile, boot_time_ms};
+use blixard_hypervisor::{PermitFile, VmDriver, boot_time_ms};
 use futures::future::BoxFuture;
 
 use crate::agent::Agent;
@@ -35,7 +35,7 @@ pub(crate) struct AvailabilityServices {
     pub(crate) raft: Raft,
     pub(crate) agent: Agent,
     pub(crate) replicas: Replicas,
-    pub(crate) driver: Arc<dyn Driver>,
+    pub(crate) driver: Arc<dyn VmDriver>,
     pub(crate) permit: PermitFile,
     /// Device of the hardware watchdog, if one is configured.
     pub(crate) watchdog: Option<PathBuf>,

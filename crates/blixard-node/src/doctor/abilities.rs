@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use blixard_core::{HostFeature, Hypervisor, Lack, RouterConfig};
-use blixard_hypervisor::{Driver, GuestError};
+use blixard_hypervisor::{GuestError, VmDriver};
 use blixard_router::control::{Connection, Setup, StartError};
 
 use super::Finding;
@@ -18,7 +18,7 @@ pub(super) const SCRATCH_PREFIX: &str = "probe-";
 /// Means to try this host. Clones share their results.
 #[derive(Clone)]
 pub(crate) struct HostProbe {
-    pub(super) driver: Arc<dyn Driver>,
+    pub(super) driver: Arc<dyn VmDriver>,
     /// Command that starts a router. A node without real guests has none.
     pub(super) router: Option<Vec<OsString>>,
     /// Folder for temporary files.
@@ -45,7 +45,7 @@ pub(super) fn start_router(
 
 impl HostProbe {
     pub(crate) fn new(
-        driver: Arc<dyn Driver>,
+        driver: Arc<dyn VmDriver>,
         router: Option<Vec<OsString>>,
         folder: PathBuf,
     ) -> Self {
@@ -62,9 +62,7 @@ impl HostProbe {
     /// # Errors
     /// When a test has ended without a result.
     pub(crate) fn hypervisor(&self) -> io::Result<Hypervisor> {
-        let migrator = self.driver.migrator();
-        let migrator = migrator.ok_or_else(|| io::Error::other(GuestError::Unsupported))?;
-        let mut hypervisor = migrator.hypervisor()?;
+        let mut hypervisor = self.driver.migrator().hypervisor()?;
         if let Some(host) = &mut hypervisor.abilities
             && let Err(StartError::Unsupported(reason) | StartError::Failed(reason)) =
                 self.try_router()

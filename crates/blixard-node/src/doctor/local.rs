@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use blixard_hypervisor::{Driver, QemuDriver, QemuOptions};
+use blixard_hypervisor::{QemuDriver, QemuOptions, VmDriver};
 
 use super::{Finding, Host, HostProbe, Router, router_failure, test_guest};
 
@@ -14,7 +14,7 @@ use super::{Finding, Host, HostProbe, Router, router_failure, test_guest};
 pub(crate) struct LocalHost<'a> {
     pub(crate) data_dir: &'a Path,
     /// Opens the driver on a folder.
-    pub(crate) open: &'a dyn Fn(&Path) -> anyhow::Result<Arc<dyn Driver>>,
+    pub(crate) open: &'a dyn Fn(&Path) -> anyhow::Result<Arc<dyn VmDriver>>,
     pub(crate) router: Option<Vec<OsString>>,
 }
 

@@ -144,12 +144,7 @@ impl<'a> TestGuest<'a> {
     }
 
     fn suspend(&mut self) -> anyhow::Result<&'static str> {
-        let migrator = self
-            .probe
-            .driver
-            .migrator()
-            .context("this driver cannot suspend")?;
-        migrator.suspend(&self.launch.vm)?;
+        self.probe.driver.migrator().suspend(&self.launch.vm)?;
         self.check_point()?;
         Ok("the guest's memory is saved, and its disk is complete")
     }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use blixard_core::EndpointId;
-use blixard_hypervisor::Driver;
+use blixard_hypervisor::VmDriver;
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 
 use super::guests::kill_guests;
@@ -73,7 +73,7 @@ impl Claim {
 
 /// Ends the guests of this node after another process has taken over its vms. `has_begun` is true if this process may
 /// have started guests.
-pub(super) async fn release_vms(agent: &Agent, driver: &Arc<dyn Driver>, has_begun: bool) {
+pub(super) async fn release_vms(agent: &Agent, driver: &Arc<dyn VmDriver>, has_begun: bool) {
     agent.stop_launches().await;
     // Guests outlive their node, so those of an earlier process may still run here.
     let listing = driver.clone();
@@ -88,7 +88,7 @@ pub(super) async fn release_vms(agent: &Agent, driver: &Arc<dyn Driver>, has_beg
 
 /// Returns true if a guest runs in this data directory. The records in a copy name the processes of the original, which
 /// must not be ended, but no guard listens in the copy.
-fn has_guests(driver: &dyn Driver) -> bool {
+fn has_guests(driver: &dyn VmDriver) -> bool {
     driver
         .list()
         .is_ok_and(|vms| vms.iter().any(|vm| driver.console(&vm.vm).is_ok()))
@@ -125,7 +125,8 @@ mod tests {
         let node = TestNode::start().await;
         let raft = testing::single_leader(&node.dir.join("raft"), &node.transport).await;
         let agent = agent(&node, raft);
-        let driver: Arc<dyn Driver> = Arc::new(FakeDriver::new(&node.dir.join("guests")).unwrap());
+        let driver: Arc<dyn VmDriver> =
+            Arc::new(FakeDriver::new(&node.dir.join("guests")).unwrap());
         driver.start(&small_launch()).unwrap();
         release_vms(&agent, &driver, false).await;
         assert!(matches!(

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_hypervisor::{Driver, VmState};
+use blixard_hypervisor::{VmDriver, VmState};
 use tokio::sync::watch;
 
 /// Time in which other members check whether another process uses the key of a returning node. It begins with the first
@@ -36,7 +36,7 @@ pub(super) async fn may_start(mut begin: watch::Receiver<Option<Instant>>) {
 
 /// Kills every guest on this host, because the cluster may start the same vms elsewhere. Their files stay for the
 /// operator.
-pub(super) async fn kill_guests(driver: &Arc<dyn Driver>) {
+pub(super) async fn kill_guests(driver: &Arc<dyn VmDriver>) {
     for _ in 0..KILL_ATTEMPTS_MAX {
         let driver = driver.clone();
         let ended = tokio::task::spawn_blocking(move || -> anyhow::Result<()> {

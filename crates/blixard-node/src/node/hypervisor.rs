@@ -11,7 +11,7 @@ use blixard_consensus::Raft;
 use blixard_core::{
     Actor, Change, Command, FeatureLevel, HostFeature, Hypervisor, MoveChange, NodeId, State,
 };
-use blixard_hypervisor::{AcceleratorChoice, Driver, FakeDriver, QemuDriver, QemuOptions};
+use blixard_hypervisor::{AcceleratorChoice, FakeDriver, QemuDriver, QemuOptions, VmDriver};
 use blixard_runtime::{backoff, clock, tasks};
 
 use crate::config::{AcceleratorSetting, HypervisorKind, NodeConfig};
@@ -40,7 +40,7 @@ pub(super) fn router_command(config: &NodeConfig) -> anyhow::Result<Option<Vec<O
 }
 
 /// Opens the driver on a folder of VMs.
-pub(super) fn driver(config: &NodeConfig, root: &Path) -> anyhow::Result<Arc<dyn Driver>> {
+pub(super) fn driver(config: &NodeConfig, root: &Path) -> anyhow::Result<Arc<dyn VmDriver>> {
     match config.hypervisor {
         HypervisorKind::Qemu => Ok(Arc::new(qemu_driver(config, root).context("set up QEMU")?)),
         HypervisorKind::Fake => Ok(Arc::new(FakeDriver::new(root)?)),

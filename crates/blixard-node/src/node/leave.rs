@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_hypervisor::Driver;
+use blixard_hypervisor::VmDriver;
 
 use super::data_dir::{DataDir, Membership};
 use super::enter::RemovalReason;
@@ -27,7 +27,7 @@ pub(super) async fn leave(
     data: &Arc<DataDir>,
     why: RemovalReason,
     agent: &Agent,
-    driver: &Arc<dyn Driver>,
+    driver: &Arc<dyn VmDriver>,
 ) {
     match why {
         RemovalReason::Removed => tracing::warn!("the cluster has removed this node"),
@@ -119,7 +119,8 @@ mod tests {
             raft,
         };
         let data = Arc::new(DataDir::open(&node.dir.join("data")).unwrap());
-        let driver: Arc<dyn Driver> = Arc::new(FakeDriver::new(&node.dir.join("guests")).unwrap());
+        let driver: Arc<dyn VmDriver> =
+            Arc::new(FakeDriver::new(&node.dir.join("guests")).unwrap());
         driver.start(&small_launch()).unwrap();
         let is_running = || {
             driver

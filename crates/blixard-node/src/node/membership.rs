@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use blixard_core::{Actor, Change, Command, Node as NodeRecord, NodeId, SILENT_AFTER_MS};
-use blixard_hypervisor::Driver;
+use blixard_hypervisor::VmDriver;
 
 use super::Ended;
 use super::claim::{KEEP_ONE, release_vms};
@@ -32,7 +32,7 @@ pub(super) async fn keep_membership(
     me: ThisNode,
     data: Arc<DataDir>,
     agent: Agent,
-    driver: Arc<dyn Driver>,
+    driver: Arc<dyn VmDriver>,
     signals: Signals,
 ) {
     let mut task = MembershipTask {
@@ -69,7 +69,7 @@ struct MembershipTask {
     me: ThisNode,
     data: Arc<DataDir>,
     agent: Agent,
-    driver: Arc<dyn Driver>,
+    driver: Arc<dyn VmDriver>,
     signals: Signals,
     /// True once the replica has shown this node as a member.
     was_member: bool,
@@ -356,7 +356,7 @@ mod tests {
             join::handler(others.clone(), member.clone(), Arc::default()),
         )]);
         let data = Arc::new(DataDir::open(&node.dir.join("data")).unwrap());
-        let driver: Arc<dyn Driver> = Arc::new(FakeDriver::new(&node.dir.join("vms")).unwrap());
+        let driver: Arc<dyn VmDriver> = Arc::new(FakeDriver::new(&node.dir.join("vms")).unwrap());
         let signals = Signals::new();
         let agent = agent(&node, raft.clone());
         signals.contact.send_replace(true);
@@ -407,7 +407,7 @@ mod tests {
             raft: raft.clone(),
         };
         let data = Arc::new(DataDir::open(&dir.path().join("data")).unwrap());
-        let driver: Arc<dyn Driver> = Arc::new(FakeDriver::new(&dir.path().join("vms")).unwrap());
+        let driver: Arc<dyn VmDriver> = Arc::new(FakeDriver::new(&dir.path().join("vms")).unwrap());
         let signals = Signals::new();
         signals.contact.send_replace(true);
         let agent = agent(&node, raft.clone());

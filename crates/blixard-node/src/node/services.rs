@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use blixard_consensus::{leader, lease};
-use blixard_hypervisor::{Driver, PermitFile};
+use blixard_hypervisor::{PermitFile, VmDriver};
 use futures::FutureExt;
 use tokio::net::TcpListener;
 
@@ -69,7 +69,7 @@ pub(super) struct Services {
     pub(super) core: CoreServices,
     pub(super) transfers: Transfers,
     shares: Shares,
-    driver: Arc<dyn Driver>,
+    driver: Arc<dyn VmDriver>,
     probe: HostProbe,
     trash: Trash,
     agent: Agent,

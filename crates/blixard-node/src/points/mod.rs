@@ -27,7 +27,7 @@ use blixard_api::ProgressView;
 use blixard_blobs::Images;
 use blixard_consensus::Raft;
 use blixard_core::{Actor, Change, Command, Job, NodeId, PointId, VmId};
-use blixard_hypervisor::Driver;
+use blixard_hypervisor::VmDriver;
 use blixard_repository::Progress;
 use blixard_runtime::{clock, tasks};
 use tokio::sync::Semaphore;
@@ -56,7 +56,7 @@ pub(crate) struct PointServices {
     pub(crate) images: Images,
     pub(crate) agent: Agent,
     pub(crate) trash: crate::trash::Trash,
-    pub(crate) driver: Arc<dyn Driver>,
+    pub(crate) driver: Arc<dyn VmDriver>,
     /// Folder with the folders of the VMs.
     pub(crate) vms: PathBuf,
 }

@@ -44,9 +44,7 @@ impl Replicas {
             let Some(order) = order.filter(|it| !it.is_wanted()) else {
                 return Ok(None);
             };
-            if let Some(migrator) = files.driver.migrator() {
-                migrator.abandon(&disk.to_string())?;
-            }
+            files.driver.migrator().abandon(&disk.to_string())?;
             let reason = match replicas.apply_journals(&runtime, disk) {
                 Ok(()) => TrashReason::Dropped,
                 Err(error) => {

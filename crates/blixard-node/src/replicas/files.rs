@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use blixard_api::TrashReason;
 use blixard_core::{DiskId, PointId};
-use blixard_hypervisor::{BaseDisk, Driver, FirmwareFile, Piece, Place, StoredDisk};
+use blixard_hypervisor::{BaseDisk, FirmwareFile, Piece, Place, StoredDisk, VmDriver};
 use blixard_repository::stream;
 use blixard_runtime::private_file::write_private;
 use serde::{Deserialize, Serialize};
@@ -81,7 +81,7 @@ impl Drop for Journal {
 pub(super) struct ReplicaFiles {
     /// Root folder of the driver.
     pub(super) root: PathBuf,
-    pub(super) driver: Arc<dyn Driver>,
+    pub(super) driver: Arc<dyn VmDriver>,
     pub(super) trash: Trash,
     /// Space that the journals need which are being applied.
     pub(super) promised_bytes: AtomicU64,

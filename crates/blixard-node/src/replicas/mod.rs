@@ -37,7 +37,7 @@ use blixard_core::{
     Actor, Change, Command, CopyAge, DiskDuty, DiskGroup, DiskId, EndpointId, NodeId,
     StorageReport, VmId,
 };
-use blixard_hypervisor::{BaseDisk, Driver, Place, Volume};
+use blixard_hypervisor::{BaseDisk, Place, VmDriver, Volume};
 use blixard_repository::{Progress, VmStore};
 use blixard_runtime::tasks::{self, TaskGuard};
 use blixard_runtime::{backoff, clock};
@@ -72,7 +72,7 @@ pub(crate) struct ReplicaServices {
     pub(crate) agent: Agent,
     pub(crate) points: PointWorker,
     pub(crate) trash: Trash,
-    pub(crate) driver: Arc<dyn Driver>,
+    pub(crate) driver: Arc<dyn VmDriver>,
     /// Root folder of the driver.
     pub(crate) vms: PathBuf,
 }

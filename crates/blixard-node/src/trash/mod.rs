@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use blixard_api::TrashReason;
 use blixard_consensus::Raft;
 use blixard_core::{DiskId, DiskOwner, NodeId, PointId, PointLogin, UnixMs, VmId};
-use blixard_hypervisor::{Driver, GuestError, Launch, Piece, Place, REPLACED_PREFIX};
+use blixard_hypervisor::{GuestError, Launch, Piece, Place, REPLACED_PREFIX, VmDriver};
 use blixard_runtime::clock;
 use tokio::sync::Notify;
 
@@ -42,7 +42,7 @@ pub(crate) struct Trash {
 struct Inner {
     me: NodeId,
     raft: Raft,
-    driver: Arc<dyn Driver>,
+    driver: Arc<dyn VmDriver>,
     /// Root folder of the driver.
     root: PathBuf,
     keep: Duration,
@@ -120,7 +120,7 @@ impl Trash {
     pub(crate) fn new(
         me: NodeId,
         raft: Raft,
-        driver: Arc<dyn Driver>,
+        driver: Arc<dyn VmDriver>,
         root: PathBuf,
         config: TrashConfig,
     ) -> Self {

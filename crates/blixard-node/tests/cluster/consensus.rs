@@ -475,7 +475,7 @@ async fn a_node_with_the_last_copy_of_an_image_or_with_vms_is_removed_only_by_fo
     );
     let driver = bench.driver(2);
     until("the removed node to kill its vm", async || {
-        use blixard_hypervisor::{Driver, VmState};
+        use blixard_hypervisor::{VmState, control::RunControl};
         driver
             .list()
             .unwrap()

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use blixard_core::{ClusterId, NodeId, Rejection, TokenId};
-use blixard_hypervisor::{Driver, VmState};
+use blixard_hypervisor::{VmState, control::RunControl};
 use blixard_node::api::{Client, ClientError, CreateToken, NodeState, bootstrap};
 use blixard_node::transport::{
     PeerAddress, Protocol, Registry, SecretKey, Ticket, TicketSecret, Transport, refusal,

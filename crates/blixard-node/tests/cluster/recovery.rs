@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use blixard_core::{AuditOperation, NodeId};
-use blixard_hypervisor::Driver;
+use blixard_hypervisor::control::RunControl;
 use blixard_node::api::{Client, FaultKind, RecoveryView};
 use blixard_node::config::NodeConfig;
 use blixard_node::{Ended, Node, StartError};

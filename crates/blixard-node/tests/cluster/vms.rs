@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use blixard_core::{NodeId, Power, RestartPolicy, VmName};
-use blixard_hypervisor::{Driver, ExitReason, FakeScript};
+use blixard_hypervisor::{ExitReason, FakeScript, control::RunControl};
 use blixard_node::api::{Client, FaultKind, LogStart, Migrate, PutDefinition, StopVm};
 use blixard_node::{Node, config::NodeConfig};
 use futures::{StreamExt, TryStreamExt};

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use blixard_api::{HistoryView, SampleView};
 use blixard_consensus::Raft;
 use blixard_core::{UnixMs, VmId};
-use blixard_hypervisor::{Driver, ObservedVm, VmState};
+use blixard_hypervisor::{ObservedVm, VmDriver, VmState};
 use blixard_runtime::{clock, tasks};
 use blixard_transport::Transport;
 use tokio::sync::watch;
@@ -49,8 +49,8 @@ pub struct Measured {
     pub raft: Raft,
     /// Endpoint that counts the traffic.
     pub transport: Transport,
-    /// Driver that runs the guests.
-    pub driver: Arc<dyn Driver>,
+    /// VmDriver that runs the guests.
+    pub driver: Arc<dyn VmDriver>,
     /// Root folder of the driver, with one folder for each vm.
     pub vms: PathBuf,
 }

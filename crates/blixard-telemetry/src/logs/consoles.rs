@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use blixard_api::{LogLevel, LogLine};
 use blixard_consensus::Raft;
 use blixard_core::{NodeId, Observed, Phase, State, VmId, VmName};
-use blixard_hypervisor::{Driver, LogPosition};
+use blixard_hypervisor::{LogPosition, VmDriver};
 use blixard_runtime::{clock, tasks};
 
 use super::writer::{Queue, TEXT_BYTES_MAX};
@@ -65,7 +65,7 @@ impl Console {
     }
 
     /// Stores the new lines, and sets the time of the next read.
-    fn read(&mut self, vm: VmId, driver: &dyn Driver, queue: &Queue, now: Instant) {
+    fn read(&mut self, vm: VmId, driver: &dyn VmDriver, queue: &Queue, now: Instant) {
         let before = self.position;
         let id = vm.to_string();
         let seconds =
@@ -163,7 +163,7 @@ fn update(
 
 impl Logs {
     /// Stores the console lines of this node's guests. Never returns.
-    pub async fn follow_consoles(self, me: NodeId, raft: Raft, driver: Arc<dyn Driver>) {
+    pub async fn follow_consoles(self, me: NodeId, raft: Raft, driver: Arc<dyn VmDriver>) {
         let path = self.inner.folder.join(POSITIONS_FILE);
         // Without the file, lines are stored twice, which loses nothing.
         let saved = tokio::fs::read(&path)

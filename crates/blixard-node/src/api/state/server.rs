@@ -31,7 +31,7 @@ use crate::transfers::Transfers;
 use blixard_api::{Fault, FaultKind};
 use blixard_blobs::Images;
 use blixard_consensus::Raft;
-use blixard_hypervisor::Driver;
+use blixard_hypervisor::VmDriver;
 use blixard_runtime::clock;
 use blixard_runtime::metrics::Metrics;
 use blixard_sharing::documents::Documents;
@@ -65,7 +65,7 @@ pub(crate) struct ApiServices {
     pub(crate) replicas: Replicas,
     pub(crate) availability: Availability,
     pub(crate) network: GuestNetwork,
-    pub(crate) driver: Arc<dyn Driver>,
+    pub(crate) driver: Arc<dyn VmDriver>,
     /// True if the last periodic check has reached a leader.
     pub(crate) contact: tokio::sync::watch::Receiver<bool>,
     pub(crate) liveness: Liveness,

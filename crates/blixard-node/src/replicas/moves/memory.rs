@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use blixard_api::MoveActivity;
 use blixard_core::{DiskId, Migration, RunHardware, VmId};
-use blixard_hypervisor::{Departure, GuestDescription, GuestError};
+use blixard_hypervisor::{Departure, GuestDescription};
 use blixard_repository::Progress;
 use blixard_runtime::tasks;
 use tokio_util::sync::CancellationToken;
@@ -113,10 +113,7 @@ impl Replicas {
         let driver = self.inner.files.driver.clone();
         let described = guest.clone();
         let start = move || {
-            let received = driver
-                .migrator()
-                .ok_or_else(|| io::Error::other(GuestError::Unsupported))?
-                .receive(&launch, &described);
+            let received = driver.migrator().receive(&launch, &described);
             received.map_err(|error| {
                 io::Error::other(format!(
                     "node {me} cannot start it: {:#}",

@@ -194,7 +194,7 @@ impl Replicas {
         work: impl FnOnce(&dyn Migrator) -> Result<T, GuestError> + Send + 'static,
     ) -> io::Result<T> {
         let driver = self.inner.files.driver.clone();
-        tasks::blocking(move || work(driver.migrator().ok_or(GuestError::Unsupported)?))
+        tasks::blocking(move || work(driver.migrator()))
             .await?
             .map_err(driver_error)
     }

@@ -1,0 +1,67 @@
+//! The part of a driver that creates, reads and replaces the disks of VMs, volumes and replicas.
+
+use std::io;
+
+use super::GuestError;
+use crate::launch::{Launch, Volume};
+use crate::point::{GuestActivity, Piece, StoredDisk, Tracking};
+
+/// Creates, reads and replaces the disks of VMs, volumes and replicas.
+pub trait DiskControl {
+    /// Returns true if the file of a VM's first disk exists.
+    fn has_disk(&self, vm: &str) -> bool;
+
+    /// Creates the empty file of a volume, unless it has one.
+    fn create_volume(&self, volume: &Volume) -> Result<(), GuestError>;
+
+    /// Creates the file of a volume as a copy of a complete image, unless it has one.
+    fn copy_to_volume(&self, image: &crate::BaseDisk, volume: &Volume) -> Result<(), GuestError>;
+
+    /// Passes the pieces of a point of the VM to `sink`, and ends at its first error. The pieces are valid only if the
+    /// call succeeds. A running guest continues meanwhile; the start of a stopped one waits. The image must be complete.
+    /// Only one call at a time may read a VM for one receiver.
+    fn read_point(
+        &self,
+        launch: &Launch,
+        tracking: Option<&Tracking>,
+        sink: &mut dyn FnMut(Piece) -> io::Result<()>,
+    ) -> Result<GuestActivity, GuestError>;
+
+    /// Reads a point of a volume or replica like [`read_point`](Self::read_point).
+    fn read_stored(
+        &self,
+        disk: &StoredDisk,
+        tracking: Option<&Tracking>,
+        sink: &mut dyn FnMut(Piece) -> io::Result<()>,
+    ) -> Result<(), GuestError>;
+
+    /// Writes pieces of content to a replica, and flushes them. Creates a missing file.
+    fn write_stored(
+        &self,
+        disk: &StoredDisk,
+        content: &mut dyn Iterator<Item = io::Result<Piece>>,
+    ) -> Result<(), GuestError>;
+
+    /// Turns the folder of a replica into that of a volume, or into that of this VM, which then counts as stopped unless its
+    /// guest has [arrived](Launch::arrival) there. A folder that is in the way goes to [`Place::SetAside`](crate::Place::SetAside).
+    fn promote(&self, id: &str, vm: Option<&Launch>) -> Result<(), GuestError>;
+
+    /// Turns the folder of a volume, or that of a VM whose guest has ended, into that of a replica. The folder of an
+    /// earlier replica is set aside. It does nothing if the disk has no folder.
+    fn demote(&self, id: &str, is_vm: bool) -> Result<(), GuestError>;
+
+    /// Returns an upper bound of the bytes that a running guest has written since a receiver's point, if it has a record.
+    fn changed_bytes(&self, vm: &str, receiver: &str, mark: &str) -> Option<u64>;
+
+    /// Frees what [`read_point`](Self::read_point) of an earlier process has left in a running hypervisor.
+    fn end_point(&self, vm: &str) -> Result<(), GuestError>;
+
+    /// Replaces the disks and the firmware files of a stopped VM by a point. Changes nothing before it has all pieces, and
+    /// never a volume that the point lacks. A VM without files on this host then counts as stopped in the epoch and run
+    /// of `launch`. The replaced files go to [`Place::SetAside`](crate::Place::SetAside).
+    fn restore_point(
+        &self,
+        launch: &Launch,
+        pieces: &mut dyn Iterator<Item = io::Result<Piece>>,
+    ) -> Result<(), GuestError>;
+}

@@ -1,0 +1,65 @@
+//! The part of a driver that reaches and changes running guests.
+
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+
+use super::migrator::Migrator;
+use super::{ConsoleError, GuestError, LogError};
+use crate::guest::{GuestFacts, TunnelEnd};
+use crate::launch::Volume;
+use crate::log::{LogChunk, LogPosition, LogSpan};
+use crate::spec::PortForward;
+
+/// Reaches and changes running guests.
+pub trait GuestControl {
+    /// Publishes exactly these ports of a running vm, and grows its disk to this size. Does nothing for what already
+    /// holds, so the call can be repeated after a failure.
+    fn adjust(
+        &self,
+        vm: &str,
+        publish: &[PortForward],
+        disk_bytes: Option<u64>,
+    ) -> Result<(), GuestError>;
+
+    /// Adds processors and memory to a running guest, and returns when the guest uses them. Does nothing for a guest of
+    /// this size, so the call can be repeated after a failure.
+    fn grow(&self, vm: &str, vcpus: u32, memory_mib: u64) -> Result<(), GuestError>;
+
+    /// Returns a connected stream socket into a running vm. A port on which the guest does not listen closes it.
+    fn tunnel(&self, vm: &str, end: TunnelEnd) -> Result<OwnedFd, GuestError>;
+
+    /// Asks the agent in a running guest for facts. Returns none while the guest runs no agent.
+    fn guest_facts(&self, vm: &str) -> Result<Option<GuestFacts>, GuestError>;
+
+    /// Puts these images into the CD drives that a running guest has, and empties its other drives. Does nothing for what
+    /// already holds.
+    fn change_cds(&self, vm: &str, cds: &[Option<crate::BaseDisk>]) -> Result<(), GuestError>;
+
+    /// Sets the limits for the disks that a running guest has now. Each run begins without limits.
+    fn limit_disks(&self, vm: &str, limits: crate::DiskLimits) -> Result<(), GuestError>;
+
+    /// Gives a running guest these volumes in these sizes, and leaves its others. Does nothing for what already holds.
+    fn plug_volumes(&self, vm: &str, volumes: &[Volume]) -> Result<(), GuestError>;
+
+    /// Returns the paths at which a guest has a volume mounted, or none if it has the volume and no agent that tells.
+    fn volume_mounts(&self, vm: &str, volume: &str) -> Result<Option<Vec<String>>, GuestError>;
+
+    /// Takes a volume from a guest, even while it is mounted. Succeeds if no guest of the VM has it.
+    fn unplug_volume(&self, vm: &str, volume: &str) -> Result<(), GuestError>;
+
+    /// Connects to the serial console. The stream carries raw bytes both ways, and several viewers can be connected at
+    /// once. It begins with the last few KiB of output, so that a prompt is visible. A viewer that does not read loses
+    /// old output.
+    fn console(&self, vm: &str) -> Result<UnixStream, ConsoleError>;
+
+    /// Returns the range of the console log that is still stored.
+    fn log_span(&self, vm: &str) -> Result<LogSpan, LogError>;
+
+    /// Reads at most `bytes_max` bytes of the console log from a position on. Starts at the oldest stored byte when the
+    /// position is older.
+    fn read_log(&self, vm: &str, from: LogPosition, bytes_max: usize)
+    -> Result<LogChunk, LogError>;
+
+    /// Returns the means to move guests.
+    fn migrator(&self) -> &dyn Migrator;
+}
