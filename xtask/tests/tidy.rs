@@ -5,6 +5,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+#[path = "tidy/casts.rs"]
+mod casts;
 #[path = "tidy/protocols.rs"]
 mod protocols;
 #[path = "tidy/tuples.rs"]

@@ -126,26 +126,39 @@ bytes_id!(
     DiskId, 16, "a disk id"
 );
 bytes_id!(
-    /// Identifies a snapshot or backup, and a job of a VM.
+    /// Identifies a snapshot or backup. Released records also have other ids in this type, which convert to their own.
     PointId, 8, "the id of a backup or snapshot"
 );
 bytes_id!(
     /// Identifies an operation.
     OperationId, 8, "the id of an operation"
 );
+bytes_id!(
+    /// Identifies an entry of a node's trash.
+    EntryId, 8, "the id of an entry of the trash"
+);
+bytes_id!(
+    /// Names the content that a replica has got. The hypervisor records all later writes under this name.
+    PointMark, 8, "the mark of a point"
+);
 
-// Released formats have jobs and moves, each with the id of its operation in this type.
-impl From<PointId> for OperationId {
-    fn from(id: PointId) -> Self {
-        Self(id.0)
-    }
-}
+/// Converts an id from and to the type that it has in released records.
+macro_rules! released_as_point_id {
+    ($($id:ident),*) => {$(
+        impl From<PointId> for $id {
+            fn from(id: PointId) -> Self {
+                Self(id.0)
+            }
+        }
 
-impl From<OperationId> for PointId {
-    fn from(id: OperationId) -> Self {
-        Self(id.0)
-    }
+        impl From<$id> for PointId {
+            fn from(id: $id) -> Self {
+                Self(id.0)
+            }
+        }
+    )*};
 }
+released_as_point_id!(OperationId, EntryId, PointMark);
 
 bytes_id!(
     /// Identifies one request of one user. A command that arrives twice under the same id is applied once.

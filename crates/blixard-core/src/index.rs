@@ -156,7 +156,7 @@ impl State {
     /// reserves its own disk itself.
     fn nodes_of_disk(&self, disk: DiskId) -> impl Iterator<Item = (NodeId, u64)> {
         let replicas = self.storage.replicas.get(&disk);
-        let vm = self.vms.get(&VmId(disk.0));
+        let vm = self.vm_with_disk(disk);
         let (own, mib) = match self.storage.volumes.get(&disk) {
             Some(volume) => (
                 volume.node.map(|node| (node, volume.definition.size.0)),

@@ -69,8 +69,9 @@ pub use failover::protection::{
 };
 pub use format::DecodeError;
 pub use ids::{
-    BlobHash, ClusterId, ContentHash, DiskId, EndpointId, HolderId, ImageId, NodeId, OperationId,
-    ParseIdError, PointId, RequestId, Revision, SecretHash, ShareId, TokenId, UnixMs, VmId,
+    BlobHash, ClusterId, ContentHash, DiskId, EndpointId, EntryId, HolderId, ImageId, NodeId,
+    OperationId, ParseIdError, PointId, PointMark, RequestId, Revision, SecretHash, ShareId,
+    TokenId, UnixMs, VmId,
 };
 pub use image::boot::{BootRecord, ByteRange};
 pub use image::cache::{Cached, KeepReason};

@@ -30,11 +30,9 @@ use crate::driver::{
 use crate::exit::ExitRecord;
 use crate::folder::{DISK_FILE, Folder, SPEC_FILE, now_ms, read_record, write_record};
 use crate::guest::{GuestFacts, TunnelEnd};
-use crate::launch::Launch;
-use crate::launch::Volume;
+use crate::launch::{Launch, Volume};
 use crate::log::{self, LogChunk, LogPosition, LogSpan};
-use crate::observed::Halt;
-use crate::observed::{Accelerator, Confinement, ExitReason, ObservedVm, Running, VmState};
+use crate::observed::{Accelerator, Confinement, ExitReason, Halt, ObservedVm, Running, VmState};
 use crate::order::{LaunchCheck, check_launch};
 use crate::permit::LeaseTerms;
 use crate::point::{GuestActivity, Piece, StoredDisk, Tracking};

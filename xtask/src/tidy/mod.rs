@@ -5,6 +5,7 @@
 //! programs, except `licences`, which asks cargo for the packages. The tests plant a violation of every rule, and check
 //! that the real tree has none. When a rule must change, change it here, in the commit that needs it.
 
+mod casts;
 mod crates;
 mod cycles;
 mod documents;
@@ -60,6 +61,7 @@ pub fn check(root: &Path) -> Result<Vec<Finding>> {
     let tree = Tree::read(root)?;
     let mut findings = Vec::new();
     let rules = [
+        casts::check,
         crates::check,
         modules::check,
         cycles::check,

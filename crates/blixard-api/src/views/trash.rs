@@ -1,6 +1,6 @@
 //! The trash of the nodes.
 
-use blixard_core::{DiskId, NodeId, PointId, UnixMs};
+use blixard_core::{DiskId, EntryId, NodeId, UnixMs};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +19,7 @@ pub struct TrashView {
 #[non_exhaustive]
 pub struct TrashEntry {
     /// Its id.
-    pub id: PointId,
+    pub id: EntryId,
     /// Its node.
     pub node: NodeId,
     /// Its disks. The own disk of a VM comes first.
@@ -110,7 +110,7 @@ pub struct EmptyTrash {
 
 impl TrashEntry {
     /// Describes an entry without disks, which does not expire.
-    pub fn new(id: PointId, node: NodeId, reason: TrashReason, trashed_at: UnixMs) -> Self {
+    pub fn new(id: EntryId, node: NodeId, reason: TrashReason, trashed_at: UnixMs) -> Self {
         Self {
             id,
             node,

@@ -383,7 +383,7 @@ impl State {
         for disk in disks {
             self.storage.promotions.remove(&disk);
             self.forget_replica(disk, promotion.node);
-            let vm = VmId(disk.0);
+            let vm = disk.owning_vm();
             if self.vms.contains_key(&vm) {
                 self.record_restore(vm, promotion.node, login);
                 self.keep_snapshots(vm, snapshots);
@@ -493,8 +493,7 @@ impl State {
         let node_of = |disk: &DiskId| match storage.volumes.get(disk) {
             Some(volume) => Some(volume.node),
             None => self
-                .vms
-                .get(&VmId(disk.0))
+                .vm_with_disk(*disk)
                 .map(|vm| vm.placement.map(|placement| placement.node)),
         };
         let mut replicas = storage

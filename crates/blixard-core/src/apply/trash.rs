@@ -57,7 +57,7 @@ impl State {
     /// Forgets the deleted disks of which no node has files any more.
     pub(super) fn finish_deletions(&mut self) {
         self.deletions.retain(|disk, _| {
-            self.vms.contains_key(&VmId(disk.0)) || self.storage.replicas.contains_key(disk)
+            self.vms.contains_key(&disk.owning_vm()) || self.storage.replicas.contains_key(disk)
         });
     }
 
@@ -69,7 +69,7 @@ impl State {
         self.check_promotion_id(entry.id)?;
         self.check_no_work_on(disk, node)?;
 
-        let vm = VmId(disk.0);
+        let vm = disk.owning_vm();
         let disks = match &restoration.owner {
             Some(DiskOwner::Vm(owner)) => self.add_restored_vm(vm, owner, node, at)?,
             Some(DiskOwner::Volume(definition, serial)) => {
@@ -185,7 +185,7 @@ impl State {
                 "a volume named {name} exists already: choose another name"
             ));
         }
-        if self.storage.volumes.contains_key(&id) || self.vms.contains_key(&VmId(id.0)) {
+        if self.storage.volumes.contains_key(&id) || self.vm_with_disk(id).is_some() {
             return limits::invalid(format!("a disk with the id {id} exists already"));
         }
         check_limit(self.storage.volumes.len(), VOLUMES_MAX, "volumes")?;

@@ -36,7 +36,7 @@ impl State {
         let Ok((known_id, known)) = self.volume_named(name) else {
             let is_taken =
                 self.storage.volumes.contains_key(&id) || self.storage.replicas.contains_key(&id);
-            if is_taken || self.vms.contains_key(&VmId(id.0)) {
+            if is_taken || self.vm_with_disk(id).is_some() {
                 return limits::invalid(format!("a disk with the id {id} exists already"));
             }
             self.source_of(definition)?;

@@ -69,7 +69,7 @@ pub enum DiskDuty {
 impl DiskGroup {
     /// Returns the id of the VM, if the group is one.
     pub fn vm(&self) -> Option<VmId> {
-        self.name.vm().map(|_| VmId(self.id.0))
+        self.name.vm().map(|_| self.id.owning_vm())
     }
 
     /// Returns the size of all its disks, in MiB.
@@ -209,10 +209,7 @@ impl State {
             });
         }
 
-        let vm = self
-            .vms
-            .get(&VmId(id.0))
-            .filter(|vm| !vm.desired.deleting)?;
+        let vm = self.vm_with_disk(id).filter(|vm| !vm.desired.deleting)?;
         let definition = self.definition(vm);
         let own = definition.disks.first().map(|disk| GroupDisk {
             id,
@@ -348,7 +345,7 @@ impl State {
         let without_disk = self
             .vms_moving_to(node)
             .filter(move |vm| self.replica(DiskId::of_vm(vm.id), node).is_none());
-        here.filter_map(|disk| self.vms.get(&VmId(disk.0)))
+        here.filter_map(|disk| self.vm_with_disk(disk))
             .chain(without_disk)
     }
 

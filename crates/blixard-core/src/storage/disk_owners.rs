@@ -12,7 +12,7 @@ impl State {
             let definition = volume.definition.clone();
             return Some(DiskOwner::Volume(definition, volume.serial.clone()));
         }
-        if let Some(vm) = self.vms.get(&VmId(disk.0)) {
+        if let Some(vm) = self.vm_with_disk(disk) {
             return Some(DiskOwner::Vm(Box::new(OwningVm {
                 definition: self.definition(vm).into_owned(),
                 files: vm.config_files().to_vec(),
@@ -36,7 +36,7 @@ impl State {
     pub fn node_of_disk(&self, disk: DiskId) -> Option<NodeId> {
         match self.storage.volumes.get(&disk) {
             Some(volume) => volume.node,
-            None => Some(self.vms.get(&VmId(disk.0))?.placement?.node),
+            None => Some(self.vm_with_disk(disk)?.placement?.node),
         }
     }
 

@@ -68,7 +68,7 @@ impl State {
         if let Some(volume) = self.storage.volumes.get(&disk) {
             return volume.node.map_or(Original::Missing(None), Original::On);
         }
-        let vm = self.vms.get(&VmId(disk.0));
+        let vm = self.vm_with_disk(disk);
         let Some(vm) = vm.filter(|vm| !vm.desired.deleting) else {
             return Original::Deleted;
         };
@@ -119,7 +119,7 @@ impl State {
     fn name_of_disk(&self, disk: DiskId) -> Option<GroupName> {
         match self.storage.volumes.get(&disk) {
             Some(volume) => Some(GroupName::Volume(volume.definition.name.clone())),
-            None => Some(GroupName::Vm(self.vms.get(&VmId(disk.0))?.name.clone())),
+            None => Some(GroupName::Vm(self.vm_with_disk(disk)?.name.clone())),
         }
     }
 
@@ -315,7 +315,7 @@ impl State {
     /// Returns the next step for a group with a disk that no `reachable` node has.
     pub fn way_to_recover(&self, id: DiskId, reachable: &BTreeSet<NodeId>) -> Option<String> {
         let Some(group) = self.group_for_failover(id) else {
-            return self.way_to_awaited_volume(VmId(id.0), reachable);
+            return self.way_to_awaited_volume(id.owning_vm(), reachable);
         };
         let first = group.disks[0].id;
         match self.original_of(first) {

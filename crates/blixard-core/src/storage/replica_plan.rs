@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::cluster::hosts::Fallbacks;
 use crate::index_tables::VmSet;
 use crate::vm::fit::check_labels;
-use crate::{DiskGroup, DiskId, HostFeature, Node, NodeId, Original, Replica, State, VmId};
+use crate::{DiskGroup, DiskId, HostFeature, Node, NodeId, Original, Replica, State};
 
 /// Nodes as the leader sees them, and the space that each has left in MiB.
 struct Choice<'a> {
@@ -186,7 +186,7 @@ impl State {
     }
 
     fn fallbacks_for(&self, group: &DiskGroup, node: NodeId) -> Fallbacks {
-        match self.vms.get(&VmId(group.id.0)) {
+        match self.vm_with_disk(group.id) {
             Some(vm) => self.fallbacks_on(node, &self.definition(vm)),
             None => Fallbacks::default(),
         }
@@ -194,7 +194,7 @@ impl State {
 
     /// Returns false if a host has reported that it cannot run a group's VM, or any VM.
     fn has_hardware_for(&self, group: &DiskGroup, node: NodeId) -> bool {
-        match self.vms.get(&VmId(group.id.0)) {
+        match self.vm_with_disk(group.id) {
             Some(vm) => self
                 .missing_hardware(node, vm, &self.definition(vm))
                 .is_empty(),
@@ -204,7 +204,7 @@ impl State {
 
     /// Returns true if a node can run a group's VM, and has its image or can get it.
     fn may_copy_to(&self, group: &DiskGroup, node: NodeId) -> bool {
-        let Some((vm, node)) = self.vms.get(&VmId(group.id.0)).zip(self.nodes.get(&node)) else {
+        let Some((vm, node)) = self.vm_with_disk(group.id).zip(self.nodes.get(&node)) else {
             return self.has_hardware_for(group, node);
         };
         let definition = self.definition(vm);

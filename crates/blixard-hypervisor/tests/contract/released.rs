@@ -147,7 +147,7 @@ fn an_old_driver_gets_each_launch() {
 
 fn an_old_caller_launches_a_fake_guest() {
     let bench = FakeBench::new();
-    let driver: Box<dyn Driver> = Box::new(FakeDriver::new(&bench.root()).unwrap());
+    let driver: Box<dyn Driver> = Box::new(FakeDriver::new(bench.root()).unwrap());
     let spec = old_spec(Boot::Disk(raw_image("/image")));
     driver.launch(&spec).unwrap();
     let found = driver.list().unwrap();

@@ -64,7 +64,7 @@ impl Agent {
 
     /// Returns the image below a disk, which need not be on this node. Only the own disk of a VM can have one.
     pub(crate) async fn base_of(&self, disk: DiskId) -> Result<Option<BaseDisk>, &'static str> {
-        let id = VmId(disk.0);
+        let id = disk.owning_vm();
         let found = self.inner.raft.read(|state| {
             let vm = state.vms.get(&id).filter(|vm| !state.boot_mode(vm).cdrom)?;
             let manifest =

@@ -8,7 +8,7 @@ use blixard_core::{
     Actor, Change, Command, FeatureLevel, Migration, MoveChange, OnHostShutdown, RunReport, State,
     VmId,
 };
-use blixard_hypervisor::{GuestError, Launch};
+use blixard_hypervisor::Launch;
 use blixard_runtime::clock;
 
 use super::Agent;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use blixard_core::{HostFeature, Hypervisor, Lack, RouterConfig};
-use blixard_hypervisor::{GuestError, VmDriver};
+use blixard_hypervisor::VmDriver;
 use blixard_router::control::{Connection, Setup, StartError};
 
 use super::Finding;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use blixard_api::{TrashEntry, TrashReason};
 use blixard_core::{
-    DiskId, FeatureLevel, NodeId, Original, Placement, PointId, Replica, State, StorageReport,
+    DiskId, EntryId, FeatureLevel, NodeId, Original, Placement, Replica, State, StorageReport,
 };
 use blixard_hypervisor::{Place, VmState};
 use blixard_runtime::tasks;
@@ -225,7 +225,7 @@ impl Replicas {
     }
 
     /// Returns the disks of an entry, which its node then keeps for their restore.
-    pub(crate) async fn choose_at(&self, node: NodeId, entry: PointId) -> io::Result<Vec<Item>> {
+    pub(crate) async fn choose_at(&self, node: NodeId, entry: EntryId) -> io::Result<Vec<Item>> {
         if node == self.inner.me {
             return self.on_trash(move |trash| trash.choose(entry)).await;
         }
@@ -237,7 +237,7 @@ impl Replicas {
     pub(crate) async fn empty_at(
         &self,
         node: NodeId,
-        items: Vec<(PointId, DiskId)>,
+        items: Vec<(EntryId, DiskId)>,
     ) -> io::Result<()> {
         if node != self.inner.me {
             let request = Request::EmptyTrash { items };

@@ -348,7 +348,7 @@ impl Replicas {
     /// Returns the image below a disk, or none if the state no longer has the disk. It blocks.
     fn base_of(&self, runtime: &Handle, disk: DiskId) -> io::Result<Option<Option<BaseDisk>>> {
         let exists = |state: &blixard_core::State| {
-            state.storage.volumes.contains_key(&disk) || state.vms.contains_key(&VmId(disk.0))
+            state.storage.volumes.contains_key(&disk) || state.vm_with_disk(disk).is_some()
         };
         let base = runtime
             .block_on(self.inner.agent.base_of(disk))

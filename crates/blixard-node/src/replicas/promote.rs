@@ -3,7 +3,7 @@
 use std::io;
 
 use blixard_api::TrashReason;
-use blixard_core::{DiskId, DiskOwner, PointId, StorageReport, VmId};
+use blixard_core::{DiskId, DiskOwner, PointId, StorageReport};
 use blixard_hypervisor::{Launch, Place};
 use blixard_repository::VmStore;
 use blixard_runtime::tasks;
@@ -30,7 +30,7 @@ impl Replicas {
         let failure = result.as_ref().err().filter(|_| tries > QUIET_TRIES);
         self.inner
             .agent
-            .note_promotion(VmId(group.0), failure.map(ToString::to_string));
+            .note_promotion(group.owning_vm(), failure.map(ToString::to_string));
         Ok(result?.map(|(report, _)| report))
     }
 
@@ -191,7 +191,7 @@ impl Replicas {
         vm: Option<&Launch>,
     ) -> io::Result<bool> {
         let files = &self.inner.files;
-        let mut items = files.trash.items_of(id)?;
+        let mut items = files.trash.items_of(id.into())?;
         items.retain(|(item, _)| disks.contains(&item.disk));
         let Some((first, _)) = items.first() else {
             return Ok(false);

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 
 use blixard_api::ReplicaView;
 use blixard_core::{
-    BlobHash, DiskId, PointId, PointLogin, ReplicaAnswer, ReplicaPoint, UnixMs, VmId,
+    BlobHash, DiskId, EntryId, PointId, PointLogin, ReplicaAnswer, ReplicaPoint, UnixMs, VmId,
 };
 use blixard_repository::Object;
 use blixard_transport::{Connection, RecvStream, SendStream};
@@ -53,9 +53,9 @@ pub(super) enum Request {
     /// Asks a node for the entries of its trash.
     Trash {},
     /// Asks it for the records of one entry, which it then keeps for a restore.
-    ChooseEntry { entry: PointId },
+    ChooseEntry { entry: EntryId },
     /// Asks it to delete disks of its trash, each named with its entry. The answer is `null`.
-    EmptyTrash { items: Vec<(PointId, DiskId)> },
+    EmptyTrash { items: Vec<(EntryId, DiskId)> },
     /// Asks a node for the disks of which it has an intact copy in any folder.
     Copies {},
 }

@@ -6,7 +6,7 @@ use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_api::{TrashEntry, TrashReason, TrashedDisk};
-use blixard_core::{DiskOwner, PointId, State};
+use blixard_core::{DiskOwner, EntryId, State};
 use blixard_runtime::{clock, tasks};
 
 use super::store::{Key, delete_tree};
@@ -29,13 +29,13 @@ fn may_be_last_copy(state: &State, item: &Item) -> bool {
 
 fn is_being_restored(state: &State, (entry, disk): Key) -> bool {
     let promotion = state.storage.promotions.get(&disk);
-    promotion.is_some_and(|promotion| promotion.id == entry)
+    promotion.is_some_and(|promotion| promotion.id == entry.into())
 }
 
 impl Trash {
     /// Returns the entries, oldest first.
     pub(crate) fn entries(&self) -> io::Result<Vec<TrashEntry>> {
-        let mut by_entry: BTreeMap<PointId, Vec<Item>> = BTreeMap::new();
+        let mut by_entry: BTreeMap<EntryId, Vec<Item>> = BTreeMap::new();
         for item in self.inner.store.items()? {
             by_entry.entry(item.entry).or_default().push(item);
         }
@@ -62,7 +62,7 @@ impl Trash {
         entry
     }
 
-    fn chosen(&self) -> MutexGuard<'_, BTreeMap<PointId, Instant>> {
+    fn chosen(&self) -> MutexGuard<'_, BTreeMap<EntryId, Instant>> {
         let chosen = self.inner.chosen.lock();
         let mut chosen = chosen.unwrap_or_else(PoisonError::into_inner);
         chosen.retain(|_, at| at.elapsed() < CHOSEN_FOR);
@@ -70,7 +70,7 @@ impl Trash {
     }
 
     /// Returns the items of an entry, and keeps them until their restore can have begun.
-    pub(crate) fn choose(&self, entry: PointId) -> io::Result<Vec<Item>> {
+    pub(crate) fn choose(&self, entry: EntryId) -> io::Result<Vec<Item>> {
         let _moving = self.lock();
         self.chosen().insert(entry, Instant::now());
         self.inner.store.items_of(entry)

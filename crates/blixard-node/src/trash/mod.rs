@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use blixard_api::TrashReason;
 use blixard_consensus::Raft;
-use blixard_core::{DiskId, DiskOwner, NodeId, PointId, PointLogin, UnixMs, VmId};
+use blixard_core::{DiskId, DiskOwner, EntryId, NodeId, PointId, PointLogin, UnixMs, VmId};
 use blixard_hypervisor::{GuestError, Launch, Piece, Place, REPLACED_PREFIX, VmDriver};
 use blixard_runtime::clock;
 use tokio::sync::Notify;
@@ -50,7 +50,7 @@ struct Inner {
     /// Held while folders enter or leave the trash.
     moving: Mutex<()>,
     /// Entries that a user is about to restore, with the time at which they were chosen.
-    chosen: Mutex<BTreeMap<PointId, Instant>>,
+    chosen: Mutex<BTreeMap<EntryId, Instant>>,
     added: Notify,
 }
 
@@ -74,18 +74,18 @@ impl Disposal {
     }
 
     /// Returns the id of the entry. It becomes that of a promotion, so it differs from the id of the occasion.
-    fn entry(&self) -> io::Result<PointId> {
+    fn entry(&self) -> io::Result<EntryId> {
         if let Some(occasion) = self.occasion {
             return Ok(id_from(&occasion.0));
         }
-        let mut id = PointId([0; 8]);
+        let mut id = EntryId([0; 8]);
         getrandom::fill(&mut id.0).map_err(|error| io::Error::other(error.to_string()))?;
         Ok(id)
     }
 }
 
-fn id_from(facts: &[u8]) -> PointId {
-    let mut id = PointId([0; 8]);
+fn id_from(facts: &[u8]) -> EntryId {
+    let mut id = EntryId([0; 8]);
     let mut hasher = blake3::Hasher::new();
     hasher.update(facts).finalize_xof().fill(&mut id.0);
     id
@@ -245,7 +245,7 @@ impl Trash {
         if let Some(DiskOwner::Vm(vm)) = &mut owner {
             // The record must not have the secret from which the keys of other VMs follow.
             let login = disposal.point.map_or(vm.login, |(_, login)| login);
-            vm.login = login.map(|it| login_authority::in_form_of_point(it, VmId(disk.0)));
+            vm.login = login.map(|it| login_authority::in_form_of_point(it, disk.owning_vm()));
         }
         let item = Item {
             entry: disposal.entry()?,
@@ -289,7 +289,7 @@ impl Trash {
                 continue;
             }
             let disposal = Disposal {
-                occasion: Some(id_from(name)),
+                occasion: Some(id_from(name).into()),
                 ..Disposal::new(TrashReason::Replaced)
             };
             for disk in store::folders_in(&folder)? {
@@ -334,7 +334,7 @@ impl Trash {
     }
 
     /// Returns the disks of an entry that are still in the trash, each with its folder.
-    pub(crate) fn items_of(&self, entry: PointId) -> io::Result<Vec<(Item, PathBuf)>> {
+    pub(crate) fn items_of(&self, entry: EntryId) -> io::Result<Vec<(Item, PathBuf)>> {
         let items = self.inner.store.items_of(entry)?.into_iter();
         Ok(items
             .map(|item| {

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use blixard_api::TrashReason;
-use blixard_core::{DiskId, DiskOwner, PointId, UnixMs};
+use blixard_core::{DiskId, DiskOwner, EntryId, UnixMs};
 use blixard_runtime::clock;
 use blixard_runtime::private_file::write_private;
 use serde::{Deserialize, Serialize};
@@ -25,12 +25,12 @@ const RECORD: &str = "json";
 const IMAGE: &str = "image";
 
 /// Entry and disk of an item.
-pub(crate) type Key = (PointId, DiskId);
+pub(crate) type Key = (EntryId, DiskId);
 
 /// Record of one disk in the trash.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Item {
-    pub(crate) entry: PointId,
+    pub(crate) entry: EntryId,
     pub(crate) disk: DiskId,
     pub(crate) reason: TrashReason,
     pub(crate) trashed_at: UnixMs,
@@ -145,7 +145,7 @@ impl Store {
     }
 
     /// Returns the items of an entry, with the own disk of a VM first.
-    pub(super) fn items_of(&self, entry: PointId) -> io::Result<Vec<Item>> {
+    pub(super) fn items_of(&self, entry: EntryId) -> io::Result<Vec<Item>> {
         let folders = folders_in(&self.path.join(entry.to_string()))?;
         let disks = folders.iter().filter_map(|folder| name_as(folder));
         let mut items: Vec<Item> = disks.map(|disk| self.item((entry, disk))).collect();

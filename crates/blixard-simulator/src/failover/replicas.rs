@@ -110,7 +110,7 @@ impl Worker<'_> {
             raft,
             number,
         } = self;
-        let vm = VmId(disk.0);
+        let vm = disk.owning_vm();
         let asked_at = Some(wall_clock());
         let source = raft.read(|state| state.disk_group(disk)?.node)?;
         let ask = world.ask(number, source.0, |raft| async move { raft });
@@ -156,7 +156,7 @@ impl Worker<'_> {
     }
 
     pub(super) fn promote(&self, state: &State, disk: DiskId) -> Option<StorageReport> {
-        let vm = state.vms.get(&VmId(disk.0))?;
+        let vm = state.vm_with_disk(disk)?;
         let promotion = state.storage.promotions.get(&disk)?;
         if !has_disk(self.world, state, vm.id) {
             self.remove_old_disk(vm.id, vm.epoch - 1).then_some(())?;
@@ -213,7 +213,7 @@ impl Worker<'_> {
 
     fn delete(&self, state: &State, disk: DiskId) -> Option<StorageReport> {
         let order = state.replica(disk, id(self.number))?;
-        let vm = VmId(disk.0);
+        let vm = disk.owning_vm();
         self.world
             .with_fleet(|fleet| fleet.host(self.number).replicas.remove(&vm));
         if state

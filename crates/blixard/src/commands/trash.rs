@@ -1,7 +1,7 @@
 //! `blixard trash`: lists, restores and deletes the disks that nodes keep after a deletion.
 
 use blixard_api::{Client, EmptyTrash, RestoreFromTrash, RestoredView, TrashEntry, TrashView};
-use blixard_core::PointId;
+use blixard_core::EntryId;
 use clap::Subcommand;
 
 use crate::support::confirmation::Confirmation;
@@ -166,7 +166,7 @@ fn note_silent_nodes(view: &TrashView) {
     }
 }
 
-fn ids(view: &TrashView) -> Vec<PointId> {
+fn ids(view: &TrashView) -> Vec<EntryId> {
     view.entries.iter().map(|entry| entry.id).collect()
 }
 

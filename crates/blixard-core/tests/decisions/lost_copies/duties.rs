@@ -142,7 +142,7 @@ impl World {
 
     /// Gives a replica the snapshots of its VM. Returns true if it has all.
     fn copy_snapshots(&mut self, node: NodeId, id: DiskId) -> bool {
-        let vm = VmId(id.0);
+        let vm = id.owning_vm();
         let Some((group, source)) = self.source_of(node, id) else {
             return false;
         };
@@ -197,7 +197,7 @@ impl World {
         let waiting = self.state.storage.promotions.iter();
         let waiting = waiting.filter(|(_, it)| **it == promotion);
         let disks: Vec<DiskId> = waiting.map(|(disk, _)| *disk).collect();
-        let vm = VmId(id.0);
+        let vm = id.owning_vm();
         let is_restored = self.take_from_trash(node, promotion.id);
         let host = &self.hosts[&node];
         let has_point =
@@ -233,7 +233,7 @@ impl World {
         let Some(Trashed { disk, mut file, .. }) = self.host(node).trash.remove(&entry) else {
             return false;
         };
-        let vm = VmId(disk.0);
+        let vm = disk.owning_vm();
         let epoch = self.state.vms.get(&vm).map(|vm| vm.epoch);
         let host = self.host(node);
         if host
@@ -298,7 +298,7 @@ impl World {
 
     pub(super) fn discard_strays(&mut self, node: NodeId) {
         for disk in Vec::from_iter(self.hosts[&node].disks.keys().copied()) {
-            let vm = VmId(disk.0);
+            let vm = disk.owning_vm();
             let is_known = match self.hosts[&node].vms.get(&vm) {
                 Some(found) => {
                     let epoch = found.epoch;

@@ -48,7 +48,7 @@ impl Oracle {
     fn forget(&mut self, disk: DiskId) {
         self.branches.remove(&disk);
         self.snapshots.retain(|_, vm| DiskId::of_vm(*vm) != disk);
-        self.memories.remove(&VmId(disk.0));
+        self.memories.remove(&disk.owning_vm());
     }
 
     pub(super) fn is_given_up(&self, disk: DiskId) -> bool {
@@ -401,7 +401,7 @@ impl World {
     /// Runs the commands that the status, `doctor` and the refusals name for a disk that is out of reach.
     fn follow_advice(&mut self, disk: DiskId) -> Result<(), String> {
         let up = self.up_nodes();
-        let vm = VmId(disk.0);
+        let vm = disk.owning_vm();
         self.cancel_move(vm);
         let advice = self.state.way_to_recover(disk, &up);
         if !advice.is_some_and(|advice| advice.contains("continues from")) {
@@ -438,7 +438,7 @@ impl World {
         }
         match result {
             Err(refusal) if refusal.contains("stop it first") => {
-                self.stop(VmId(disk.0));
+                self.stop(disk.owning_vm());
                 self.settle();
                 self.restore_from_trash(disk)
             }
@@ -475,7 +475,7 @@ impl World {
             }
         }
 
-        let vm = VmId(disk.0);
+        let vm = disk.owning_vm();
         if let Some(volume) = self.state.awaited_volume(vm) {
             // The failure of a start names the commands for a volume whose node was removed.
             let advice = self.state.way_to_recover(disk, &self.up_nodes());

@@ -574,7 +574,7 @@ impl World {
             .map_err(|it| it.to_string())?;
         self.expect_restore(disk, content);
         // The question names the loss of all that came after the entry.
-        self.oracle.memories.remove(&VmId(disk.0));
+        self.oracle.memories.remove(&disk.owning_vm());
         if has_no_node {
             self.oracle
                 .snapshots

@@ -9,7 +9,7 @@ use blixard_api::{
     TrashView, TrashedDisk,
 };
 use blixard_core::{
-    Change, DiskId, DiskOwner, EventKind, FeatureLevel, NodeId, Original, OwningVm, PointId,
+    Change, DiskId, DiskOwner, EntryId, EventKind, FeatureLevel, NodeId, Original, OwningVm,
     Promotion, Replica, Restoration, StorageEvent, StorageEventKind, TrashChange, VmName,
     VolumeName,
 };
@@ -108,7 +108,7 @@ async fn delete(
     entries: &[TrashEntry],
     is_selected: impl Fn(DiskId) -> bool,
 ) -> Result<(), Fault> {
-    let mut by_node: BTreeMap<NodeId, Vec<(PointId, DiskId)>> = BTreeMap::new();
+    let mut by_node: BTreeMap<NodeId, Vec<(EntryId, DiskId)>> = BTreeMap::new();
     for entry in entries {
         for disk in entry.disks.iter().filter(|disk| is_selected(disk.id)) {
             by_node
@@ -215,8 +215,11 @@ pub(crate) async fn restore(
     let item = items.iter().find(|item| item.disk == disk);
     let item = item.ok_or_else(|| no_entry(&request.entry, &view))?;
 
-    let mut restoration =
-        Restoration::new(disk, Promotion::new(entry.id, entry.node), item.content_at);
+    let mut restoration = Restoration::new(
+        disk,
+        Promotion::new(entry.id.into(), entry.node),
+        item.content_at,
+    );
     let mut silent_node = None;
     if exists(disk) {
         if request.name.is_some() {
