@@ -3,12 +3,10 @@
 
 mod cache;
 mod relay;
-mod router;
 mod shown;
 mod syntax;
 mod text;
 mod traces;
-mod trash;
 mod ui;
 mod witness;
 
@@ -22,6 +20,8 @@ use blixard_core::{NodeId, Settings};
 use serde::{Deserialize, Serialize};
 use toml::Value;
 
+pub use blixard_agent::network::RouterSettings;
+pub use blixard_agent::trash::TrashConfig;
 pub use blixard_consensus::RaftConfig;
 use blixard_runtime::damage::read_bounded;
 pub use blixard_runtime::secret::Redacted;
@@ -29,12 +29,10 @@ use blixard_runtime::text::decode_text;
 pub use blixard_telemetry::logs::LogsConfig;
 pub use cache::{CacheConfig, CacheMax};
 pub use relay::{RelayConfig, RelayMode};
-pub use router::RouterSettings;
 #[doc(hidden)]
 pub use syntax::describe_syntax_error;
 use text::{Kind, expand_home, parse};
 pub use traces::TracingConfig;
-pub use trash::TrashConfig;
 pub use ui::UiConfig;
 
 pub use blixard_api::bootstrap::HTTP_PORT_OFFSET;

@@ -4,7 +4,6 @@
 //! [`transport`] and [`user`] contain what clients need: keys, tickets and registry files. [`shares`] fetches files
 //! that users share. ARCHITECTURE.md lists the modules and their allowed dependencies.
 
-mod agent;
 pub mod api;
 mod availability;
 mod catalogs;
@@ -14,16 +13,11 @@ mod dashboard;
 pub mod decoders;
 pub mod doctor;
 mod http;
-mod lazy;
 mod listener;
-mod login_authority;
-mod network;
 mod node;
 mod points;
 mod replicas;
 pub mod shares;
-mod transfers;
-mod trash;
 
 pub use api::join::JoinRefusal;
 pub use blixard_api::{Role, user};

@@ -35,7 +35,7 @@ use crate::api::join::JoinRefusal;
 use crate::availability::Availability;
 use crate::config::NodeConfig;
 use crate::http::{self, Stage};
-use crate::transfers::Transfers;
+use blixard_agent::transfers::Transfers;
 use blixard_api::user::UserState;
 use blixard_runtime::damage::Damage;
 use blixard_telemetry::logs::Logs;

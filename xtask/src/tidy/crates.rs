@@ -51,6 +51,19 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-transport",
         ],
     ),
+    (
+        "blixard-agent",
+        &[
+            "blixard-api",
+            "blixard-blobs",
+            "blixard-consensus",
+            "blixard-core",
+            "blixard-hypervisor",
+            "blixard-router",
+            "blixard-runtime",
+            "blixard-transport",
+        ],
+    ),
     ("blixard-ui", &["blixard-core", "blixard-api"]),
     (
         "blixard-simulator",
@@ -59,6 +72,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "blixard-node",
         &[
+            "blixard-agent",
             "blixard-core",
             "blixard-hypervisor",
             "blixard-runtime",

@@ -13,9 +13,14 @@ const SIMULATED: &[&str] = &[
     "crates/blixard-consensus/src/",
     "crates/blixard-simulator/src/",
 ];
-const NODE: &str = "crates/blixard-node/src/";
-/// Modules of the node that work in the folders of disks.
-const MODULES_WITH_DISKS: &[&str] = &["agent/", "points/", "replicas/"];
+/// Crates that have a driver.
+const WITH_DRIVER: &[&str] = &[
+    "crates/blixard-agent/src/",
+    "crates/blixard-node/src/",
+    "crates/blixard-storage/src/",
+];
+/// Code that works in the folders of disks.
+const WITH_DISKS: &[&str] = &["/src/agent/", "/blixard-storage/src/"];
 /// Methods of a driver that remove or replace a disk.
 const DRIVER_REMOVALS: &[&str] = &["remove", "remove_to", "restore_point", "promote", "demote"];
 const PRINTS: &[&str] = &["print", "println", "eprint", "eprintln", "dbg"];
@@ -169,17 +174,16 @@ fn find_removals_of_disks(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     // The guest of `doctor --test` has a driver of its own, and no data of a user.
     let may_remove = |file: &&TextFile| {
-        ["trash/", "doctor/test_guest.rs"]
+        ["/src/trash/", "/src/doctor/test_guest.rs"]
             .iter()
-            .any(|path| file.path.starts_with(&format!("{NODE}{path}")))
+            .any(|path| file.path.contains(path))
     };
-    for file in tree
-        .rust_below(NODE)
+    for file in WITH_DRIVER
+        .iter()
+        .flat_map(|sources| tree.rust_below(sources))
         .filter(|file| !file.is_test && !may_remove(file))
     {
-        let has_disks = MODULES_WITH_DISKS
-            .iter()
-            .any(|it| file.path.starts_with(&format!("{NODE}{it}")));
+        let has_disks = WITH_DISKS.iter().any(|path| file.path.contains(path));
         for window in file.tokens.windows(3).filter(|window| !window[2].is_test) {
             let is_of_driver = window[0].is_word("driver")
                 && window[1].is_mark('.')

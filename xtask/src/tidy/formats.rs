@@ -13,6 +13,8 @@ const RECORD: &str = "xtask/formats.toml";
 /// Code whose types may gain fields at any time. `crates/blixard/tests/released.rs` checks that they lose none.
 const EXEMPT: &[&str] = &[
     "crates/blixard/",
+    "crates/blixard-agent/src/network/config.rs",
+    "crates/blixard-agent/src/trash/config.rs",
     "crates/blixard-api/src/views",
     "crates/blixard-node/src/api/handlers/",
     "crates/blixard-node/src/api/messages/",

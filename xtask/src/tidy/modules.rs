@@ -1,22 +1,33 @@
-//! Checks the dependencies between the top-level modules of `blixard-node`.
+//! Checks the dependencies between the top-level modules of `blixard-node` and of `blixard-agent`.
 
 use super::Finding;
 use super::paths::NamedPath;
 use super::tree::{TextFile, Tree};
 use anyhow::Result;
 
-const SOURCES: &str = "crates/blixard-node/src/";
+const SOURCES: &[&str] = &["crates/blixard-agent/src/", "crates/blixard-node/src/"];
 /// Each module with the modules that it may use.
 const MODULES: &[(&str, &[&str])] = &[
     ("transfers", &[]),
     ("shares", &[]),
+    (
+        "testing",
+        &["agent", "lazy", "network", "transfers", "trash"],
+    ),
     ("lazy", &[]),
     ("login_authority", &[]),
     ("network", &[]),
     ("trash", &["login_authority"]),
     (
         "agent",
-        &["transfers", "lazy", "login_authority", "network", "trash"],
+        &[
+            "transfers",
+            "lazy",
+            "login_authority",
+            "network",
+            "testing",
+            "trash",
+        ],
     ),
     ("points", &["agent", "login_authority", "trash"]),
     (
@@ -59,8 +70,12 @@ const COMPOSITION_ROOT: &str = "node";
 
 pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
-    for file in tree.rust_below(SOURCES) {
-        let module = module_of(SOURCES, &file.path);
+    let files_in = |sources: &&'static str| {
+        let sources = *sources;
+        tree.rust_below(sources).map(move |file| (sources, file))
+    };
+    for (sources, file) in SOURCES.iter().flat_map(files_in) {
+        let module = module_of(sources, &file.path);
         let Some(name) = module.first() else { continue };
         if name == COMPOSITION_ROOT {
             continue;

@@ -8,7 +8,7 @@ use blixard_hypervisor::{VmState, Watchdog};
 use blixard_runtime::tasks;
 
 use super::{Availability, AvailabilityServices, Work};
-use crate::agent::list_with_halts;
+use blixard_agent::agent::list_with_halts;
 
 const FEED_EVERY: Duration = Duration::from_millis(500);
 /// Wait before a device that has failed is opened again.

@@ -27,8 +27,8 @@ use anyhow::Context;
 use blixard_core::{BlobHash, DocumentKey, DocumentName, ImageId, ImageName, UnixMs};
 use tokio::sync::{Notify, watch};
 
-use crate::agent::Agent;
-use crate::transfers::Transfers;
+use blixard_agent::agent::Agent;
+use blixard_agent::transfers::Transfers;
 use blixard_blobs::{CatalogSecret, Holder, Images};
 use blixard_consensus::Raft;
 use blixard_runtime::kept::KeptFile;
@@ -95,7 +95,7 @@ struct Inner {
     published: watch::Sender<BTreeSet<BlobHash>>,
     pulls: KeptFile<Pulls>,
     /// Guards that keep the agent from removing images that are being pulled.
-    guards: Mutex<BTreeMap<ImageId, crate::agent::Importing>>,
+    guards: Mutex<BTreeMap<ImageId, blixard_agent::agent::Importing>>,
     /// Reasons why pulls have failed. Each is kept until the next request for the image.
     failures: Mutex<BTreeMap<ImageId, String>>,
     wake: Notify,

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::{CatalogServices, Catalogs};
-use crate::transfers::{Priority, TransferStatus};
+use blixard_agent::transfers::{Priority, TransferStatus};
 use blixard_runtime::clock;
 use blixard_runtime::kept::FileKind;
 use blixard_sharing::documents::{Contact, DocumentError};
@@ -337,7 +337,9 @@ impl Catalogs {
             .read(|state| state.node_of(&transport.id()).map(|node| node.id))
             .context("find this node")?;
         let mode =
-            match crate::agent::boot_mode_of(&self.inner.services.images, &pull.manifest).await? {
+            match blixard_agent::agent::boot_mode_of(&self.inner.services.images, &pull.manifest)
+                .await?
+            {
                 Ok(mode) => mode,
                 Err(error) => {
                     return Ok(PullProgress::Failed(
@@ -480,7 +482,7 @@ mod tests {
     use blixard_core::Part;
 
     use super::*;
-    use crate::transfers::Transfers;
+    use blixard_agent::transfers::Transfers;
     use blixard_blobs::testing::TestNode;
     use blixard_consensus::testing;
     use blixard_sharing::documents::Documents;
@@ -504,7 +506,7 @@ mod tests {
             Arc::default(),
         )
         .unwrap();
-        let agent = crate::agent::tests::agent(&node, raft.clone());
+        let agent = blixard_agent::testing::agent(&node, raft.clone());
         let services = CatalogServices {
             raft,
             transport,

@@ -16,7 +16,7 @@ use blixard_hypervisor::VmDriver;
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 
 use super::guests::kill_guests;
-use crate::agent::Agent;
+use blixard_agent::agent::Agent;
 use blixard_runtime::tasks;
 
 /// Advice for a node that finds another process with its key. Guests outlive their node, so it is not enough to stop
@@ -100,7 +100,7 @@ mod tests {
     use blixard_hypervisor::{FakeDriver, VmState};
 
     use super::*;
-    use crate::agent::tests::{agent, small_launch};
+    use blixard_agent::testing::{agent, small_launch};
     use blixard_blobs::testing::TestNode;
     use blixard_consensus::testing;
 

@@ -10,7 +10,7 @@ use super::data_dir::{DataDir, Membership};
 use super::enter::RemovalReason;
 use super::guests::kill_guests;
 use super::upkeep::ThisNode;
-use crate::agent::Agent;
+use blixard_agent::agent::Agent;
 use blixard_runtime::tasks;
 
 /// Maximum time for which a removed node continues, so that its vote is available until the others have changed the
@@ -99,7 +99,7 @@ mod tests {
 
     use super::super::upkeep::tests::record;
     use super::*;
-    use crate::agent::tests::{agent, small_launch};
+    use blixard_agent::testing::{agent, small_launch};
     use blixard_blobs::testing::TestNode;
     use blixard_consensus::testing;
 

@@ -18,9 +18,9 @@ use super::hellos::Hellos;
 use super::leave::leave;
 use super::signals::Signals;
 use super::upkeep::{BATCH_TIME, ThisNode};
-use crate::agent::Agent;
 use crate::api::join::Member;
 use crate::http::Stage;
+use blixard_agent::agent::Agent;
 use blixard_consensus::GroupView;
 use blixard_runtime::clock;
 use blixard_runtime::tasks;
@@ -286,8 +286,8 @@ mod tests {
 
     use super::super::upkeep::tests::record;
     use super::*;
-    use crate::agent::tests::agent;
     use crate::api::join;
+    use blixard_agent::testing::agent;
     use blixard_blobs::testing::TestNode;
     use blixard_consensus::{Raft, testing};
     use blixard_core::{ClusterId, ConsensusError, SecretHash, Token, TokenId, UnixMs};

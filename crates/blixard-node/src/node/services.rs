@@ -24,7 +24,6 @@ use super::upkeep::{
     ThisNode, end_for_recovery, end_when_documents_fail, end_when_endpoint_fails, keep_access,
     keep_contact, keep_document_peers,
 };
-use crate::agent::{Agent, AgentServices};
 use crate::api::join;
 use crate::api::state::{ApiServices, HostChecks, Server};
 use crate::availability::{Availability, AvailabilityServices};
@@ -33,12 +32,13 @@ use crate::config::NodeConfig;
 use crate::dashboard::Dashboard;
 use crate::doctor::HostProbe;
 use crate::http;
-use crate::lazy::LazyDisks;
-use crate::network::{GuestNetwork, NetworkServices};
 use crate::points::{PointServices, PointWorker};
 use crate::replicas::{ReplicaServices, Replicas};
-use crate::transfers::Transfers;
-use crate::trash::Trash;
+use blixard_agent::agent::{Agent, AgentServices};
+use blixard_agent::lazy::LazyDisks;
+use blixard_agent::network::{GuestNetwork, NetworkServices};
+use blixard_agent::transfers::Transfers;
+use blixard_agent::trash::Trash;
 use blixard_blobs::Direction;
 use blixard_sharing::shares::Shares;
 use blixard_telemetry::history::{History, Measured};

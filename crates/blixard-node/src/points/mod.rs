@@ -33,9 +33,9 @@ use blixard_runtime::{clock, tasks};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use crate::agent::Agent;
 pub(crate) use attempt::{RESERVE_BYTES, SCRATCH_RESERVE_BYTES, check_space};
 pub(crate) use backups::pacing;
+use blixard_agent::agent::Agent;
 pub(crate) use work::{driver_error, receivers_of, replica_receiver};
 
 /// Backups of one node at a time. More would only share the same disk and link.
@@ -55,7 +55,7 @@ pub(crate) struct PointServices {
     pub(crate) raft: Raft,
     pub(crate) images: Images,
     pub(crate) agent: Agent,
-    pub(crate) trash: crate::trash::Trash,
+    pub(crate) trash: blixard_agent::trash::Trash,
     pub(crate) driver: Arc<dyn VmDriver>,
     /// Folder with the folders of the VMs.
     pub(crate) vms: PathBuf,

@@ -12,7 +12,7 @@ use blixard_repository::{Pacing, PointManifest, Progress, Repository, Sink, Subj
 use blixard_runtime::clock;
 
 use super::{PointServices, random_id};
-use crate::login_authority;
+use blixard_agent::login_authority;
 
 /// Names under which the hypervisor records the changes for backups and for snapshots.
 const BACKUPS: &str = "backup";

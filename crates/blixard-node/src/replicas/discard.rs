@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 
 use super::wire::Request;
 use super::{Inner, Replicas};
-use crate::trash::{Disposal, Item, Trash};
+use blixard_agent::trash::{Disposal, Item, Trash};
 
 /// Time in which the node of a disk has to answer, before a replica counts as its last copy within reach.
 const ORIGINAL_TIMEOUT: Duration = Duration::from_secs(5);

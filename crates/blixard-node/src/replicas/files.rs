@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use super::wire::{PointInfo, counted, read_message};
 use crate::points::driver_error;
-use crate::trash::{Disposal, Trash};
+use blixard_agent::trash::{Disposal, Trash};
 
 const RECORD_FILE: &str = "replica.json";
 

@@ -46,10 +46,10 @@ use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedMutexGuard, Semaphore};
 
-use crate::agent::Agent;
 use crate::points::{PointWorker, driver_error};
-use crate::transfers::Transfers;
-use crate::trash::Trash;
+use blixard_agent::agent::Agent;
+use blixard_agent::transfers::Transfers;
+use blixard_agent::trash::Trash;
 use files::ReplicaFiles;
 use flow::Link;
 use wire::{PointInfo, Request, Status};

@@ -12,9 +12,9 @@ use tokio::runtime::Handle;
 use super::Replicas;
 use super::files::{self, Record};
 use super::wire::PointInfo;
-use crate::login_authority;
 use crate::points::driver_error;
-use crate::trash::Disposal;
+use blixard_agent::login_authority;
+use blixard_agent::trash::Disposal;
 
 /// Tries after which the status of a VM shows why its promotion fails. The first ones may wait for an earlier guest.
 const QUIET_TRIES: u32 = 5;

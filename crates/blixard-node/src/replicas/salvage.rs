@@ -19,8 +19,8 @@ use tokio_util::sync::CancellationToken;
 use super::pull::Session;
 use super::wire::PointInfo;
 use super::{Inner, Replicas};
-use crate::login_authority;
 use crate::points::{RESERVE_BYTES, check_space, driver_error, random_id};
+use blixard_agent::login_authority;
 
 /// Waits after the attempts at a snapshot that fail. After the last one, the files stay as they are.
 const RETRY_WAITS: [Duration; 3] = [

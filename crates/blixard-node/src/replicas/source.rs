@@ -22,10 +22,10 @@ use tokio::task::JoinSet;
 use super::flow::{Channels, Outgoing};
 use super::wire::{self, ChunkHash, Held, News, PointInfo, Request, Status};
 use super::{Inner, Replicas, ids_of};
-use crate::login_authority;
 use crate::points::{
     SCRATCH_RESERVE_BYTES, check_space, driver_error, random_id, receivers_of, replica_receiver,
 };
+use blixard_agent::login_authority;
 
 /// Time limit for receiving a request, which may have the hashes of a large disk.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);

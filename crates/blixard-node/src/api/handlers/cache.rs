@@ -3,12 +3,12 @@
 use axum::extract::State;
 use blixard_core::{AuditOperation, ImageId, NodeId, Rejection};
 
-use crate::agent::{CachedImage, VerifyState};
 use crate::api::messages::request::RequestContext;
 use crate::api::messages::response::Json;
 use crate::api::services::forward::ById;
 use crate::api::services::peer_client;
 use crate::api::state::Server;
+use blixard_agent::agent::{CachedImage, VerifyState};
 use blixard_api::{
     CachedView, CollectedView, Fault, FaultKind, NodeCacheView, VerificationView, VerifiedState,
 };

@@ -24,7 +24,7 @@ use crate::api::messages::response::streamed;
 use crate::api::services::peer_client;
 use crate::api::state::Server;
 use crate::api::state::server::endpoint_of;
-use crate::transfers::TransferState;
+use blixard_agent::transfers::TransferState;
 
 /// Shortest time between two notices.
 const NOTICE_GAP: Duration = Duration::from_millis(100);

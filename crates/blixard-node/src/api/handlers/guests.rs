@@ -16,7 +16,7 @@ use crate::api::services::outage::Source;
 use crate::api::services::vm_lookup;
 use crate::api::state::Server;
 use crate::api::state::tunnels::{accepted, require_tunnel};
-use crate::login_authority;
+use blixard_agent::login_authority;
 use blixard_runtime::clock;
 
 /// Lifetime of a certificate. It is used at once, but the clock of a guest may be hours ahead.

@@ -17,7 +17,6 @@ use futures::{Stream, TryFutureExt, TryStreamExt};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http_body_util::BodyExt;
 
-use crate::agent::FreeSpaceError;
 use crate::api::messages::body::Body;
 use crate::api::messages::faults::no_image;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
@@ -25,6 +24,7 @@ use crate::api::messages::response::{BYTES, Json};
 use crate::api::services::view::GroupStatus;
 use crate::api::state::Server;
 use crate::api::state::uploads::Upload;
+use blixard_agent::agent::FreeSpaceError;
 use blixard_api::{
     AddImage, BlobView, BootView, Fault, FaultKind, FileOffer, ImageSource, ImageView, PrefetchView,
 };
@@ -242,7 +242,7 @@ pub(crate) async fn add(
             )
         }
     };
-    let mode = match crate::agent::boot_mode_of(&server.inner.images, &manifest).await? {
+    let mode = match blixard_agent::agent::boot_mode_of(&server.inner.images, &manifest).await? {
         Err(InspectError::Refused { .. }) if purpose.data => blixard_core::BootMode::default(),
         mode => mode.map_err(|error| refused("disk", error))?,
     };

@@ -8,7 +8,7 @@ use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, RequestContext};
 use crate::api::messages::response::Json;
 use crate::api::state::Server;
-use crate::login_authority;
+use blixard_agent::login_authority;
 
 pub(crate) async fn show(State(server): State<Server>) -> Result<Json<RotationView>, Fault> {
     server.read_barrier(Freshness::default()).await?;

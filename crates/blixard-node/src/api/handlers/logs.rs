@@ -16,11 +16,11 @@ use http::HeaderValue;
 use serde::Deserialize;
 use tokio::sync::mpsc;
 
-use crate::agent::Agent;
 use crate::api::messages::request::Query;
 use crate::api::messages::response::{BYTES, CHUNKS_WAITING_MAX, streamed};
 use crate::api::services::forward::ById;
 use crate::api::state::Server;
+use blixard_agent::agent::Agent;
 use blixard_api::Fault;
 use blixard_api::headers::{LOG_POSITION_HEADER, VM_HEADER};
 use blixard_consensus::Raft;
@@ -150,7 +150,7 @@ async fn send_log(
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::agent::tests::agent;
+    use blixard_agent::testing::agent;
     use blixard_blobs::testing::TestNode;
     use blixard_consensus::testing;
 

@@ -14,7 +14,7 @@ use crate::api::messages::response::Json;
 use crate::api::services::forward::ById;
 use crate::api::services::peer_client;
 use crate::api::state::Server;
-use crate::transfers::{Cancelled, FailureClass, Priority, TransferState, TransferStatus};
+use blixard_agent::transfers::{Cancelled, FailureClass, Priority, TransferState, TransferStatus};
 use blixard_api::{
     Fault, FaultKind, NodeTransfersView, PeerBytesView, QueuedState, QueuedView, TransferOrder,
     TransferStatsView,

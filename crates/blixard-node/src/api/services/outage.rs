@@ -12,10 +12,10 @@ use blixard_hypervisor::VmState;
 use tokio::time::{sleep, timeout};
 
 use super::peer_client::{self, STATUS_TIMEOUT};
-use crate::agent::list_with_halts;
 use crate::api::state::Server;
 use crate::api::state::liveness::{Moment, NodeContacts, Round, RunningVms, Transition};
 use crate::api::state::server::endpoint_of;
+use blixard_agent::agent::list_with_halts;
 use blixard_api::Fault;
 use blixard_api::headers::STALE_HEADER;
 use blixard_consensus::GroupView;

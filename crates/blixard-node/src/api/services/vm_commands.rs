@@ -5,8 +5,8 @@ use blixard_core::{
     ConfigFile, ConfigSource, DefineVm, DefinitionPlan, FirstBoot, Rejection, VmDefinition, VmId,
 };
 
-use crate::agent;
 use crate::api::state::Server;
+use blixard_agent::agent;
 use blixard_api::{Fault, FaultKind};
 
 impl Server {

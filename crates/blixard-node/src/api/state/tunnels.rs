@@ -19,8 +19,8 @@ use hyper::upgrade::OnUpgrade;
 use nix::sys::resource::{Resource, getrlimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::agent::Agent;
 use crate::api::state::peer_socket;
+use blixard_agent::agent::Agent;
 
 /// Most tunnels of a node, to its own guests and to other nodes: half of the files that a hypervisor may open.
 const TUNNELS_MAX: usize = 2048;

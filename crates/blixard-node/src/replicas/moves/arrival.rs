@@ -15,7 +15,7 @@ use super::super::wire::{PointInfo, Request};
 use super::super::{LOOK_WAIT_MIN, RETRY_WAITS, Replicas, ids_of};
 use super::{ASK_EVERY, SILENCE_MAX, cancellation, lock};
 use crate::points::{driver_error, replica_receiver};
-use crate::trash::Disposal;
+use blixard_agent::trash::Disposal;
 
 /// Time for which the copy of the disks may fail again and again.
 const FAILING_MAX: Duration = Duration::from_secs(30);

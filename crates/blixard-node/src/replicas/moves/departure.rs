@@ -19,7 +19,7 @@ use super::super::Replicas;
 use super::super::flow::{Channels, Outgoing};
 use super::super::wire::{self, PointInfo, Request};
 use super::{ASK_EVERY, SILENCE_MAX, blocks, cancellation, lock};
-use crate::login_authority;
+use blixard_agent::login_authority;
 
 /// Time for which this node may lag behind the one that asks.
 const LAG_MAX: Duration = Duration::from_secs(10);

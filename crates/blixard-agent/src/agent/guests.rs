@@ -1,0 +1,259 @@
+//! Keeps running guests and the cluster in step: applies changed ports and sizes, and reports what the agents in the
+//! guests say. Also opens tunnels into guests.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::os::fd::OwnedFd;
+use std::time::{Duration, Instant};
+
+use blixard_core::limits::{GUEST_ADDRESSES_MAX, REASON_BYTES_MAX};
+use blixard_core::{
+    Actor, Change, CloudInitReport, Command, FeatureLevel, GuestReport, GuestSize, Hardware,
+    Observed, Phase, PublishedPort, State, Vm, VmId,
+};
+use blixard_hypervisor::{ConsoleError, GuestError, GuestFacts, TunnelEnd, Volume};
+use futures::StreamExt;
+
+use super::Agent;
+use super::launch::{disk_bytes, listed_volumes, port_forwards};
+use blixard_runtime::clock;
+
+/// Time between two visits of a guest whose first boot may still be in progress.
+const VISIT_EVERY_AT_FIRST: Duration = Duration::from_secs(2);
+/// Longest time of such visits. A guest without an agent never reports the end of its first boot.
+const FIRST_BOOT_MAX: Duration = Duration::from_secs(300);
+/// Time between later visits.
+const VISIT_EVERY: Duration = Duration::from_secs(60);
+/// Least time between two rounds, so that a burst of changes causes only a few.
+const ROUND_WAIT_MIN: Duration = Duration::from_millis(250);
+/// Guests that are visited at once. One that does not answer takes a place for some seconds.
+const VISITS_MAX: usize = 8;
+
+/// Launch of a guest, and the parts of its spec that can change while it runs.
+type Wanted = (
+    Observed,
+    Vec<PublishedPort>,
+    u64,
+    GuestSize,
+    Vec<Volume>,
+    Hardware,
+);
+
+/// Schedule of the visits of one guest.
+struct Visits {
+    wanted: Wanted,
+    first: Instant,
+    next: Instant,
+    /// True when the guest did not take new hardware. Each further attempt would wait for it as long.
+    has_refused_size: bool,
+}
+
+impl Agent {
+    /// Visits each running guest after a change of its spec, and at intervals. Never returns.
+    pub async fn watch_guests(self) {
+        let mut applied = self.inner.raft.watch();
+        let mut schedule: BTreeMap<VmId, Visits> = BTreeMap::new();
+        // An older replica would take back changes that a guest already has.
+        while self.inner.raft.barrier().await.is_err() {
+            tokio::time::sleep(ROUND_WAIT_MIN).await;
+        }
+        loop {
+            applied.notice();
+            let running = self.inner.raft.read(|state| self.running_guests(state));
+            schedule.retain(|vm, visits| running.get(vm) == Some(&visits.wanted));
+            let now = Instant::now();
+            for (vm, wanted) in running {
+                schedule.entry(vm).or_insert(Visits {
+                    wanted,
+                    first: now,
+                    next: now,
+                    has_refused_size: false,
+                });
+            }
+            let due = schedule.iter_mut().filter(|(_, visits)| visits.next <= now);
+            let visiting: Vec<_> = due.map(|(vm, visits)| self.visit(*vm, visits)).collect();
+            futures::stream::iter(visiting)
+                .buffer_unordered(VISITS_MAX)
+                .collect::<()>()
+                .await;
+            self.pause(ROUND_WAIT_MIN).await;
+            match schedule.values().map(|visits| visits.next).min() {
+                Some(next) => drop(tokio::time::timeout_at(next.into(), applied.changed()).await),
+                None => applied.changed().await,
+            }
+        }
+    }
+
+    fn running_guests(&self, state: &State) -> BTreeMap<VmId, Wanted> {
+        let wanted = |vm: &Vm| {
+            let observed = vm
+                .observed
+                .clone()
+                .filter(|observed| observed.phase == Phase::Running)?;
+            let definition = state.definition(vm);
+            Some((
+                vm.id,
+                (
+                    observed,
+                    definition.ports().copied().collect(),
+                    definition.disk_mib(),
+                    definition.size(),
+                    listed_volumes(state, vm.id),
+                    definition.hardware.clone(),
+                ),
+            ))
+        };
+        state.vms_on(self.inner.me).filter_map(wanted).collect()
+    }
+
+    async fn visit(&self, vm: VmId, visits: &mut Visits) {
+        self.report_run(vm).await;
+        let adjusted = self.adjust(vm).await;
+        if let Err(error) = &adjusted {
+            tracing::debug!(%vm, %error, "cannot apply the changes of a vm to its running guest");
+        }
+        if !visits.has_refused_size
+            && let Err(error) = self.grow(vm).await
+        {
+            visits.has_refused_size = matches!(error, GuestError::NotTaken(_));
+            tracing::debug!(%vm, %error, "cannot give a running guest the size of its vm");
+        }
+        let report = match self
+            .blocking(move |driver| driver.guest_facts(&vm.to_string()))
+            .await
+        {
+            Ok(facts) => facts.map(report_of),
+            Err(error) => {
+                tracing::debug!(%vm, %error, "the agent of a guest does not answer");
+                None
+            }
+        };
+        let is_configured = |report: &GuestReport| {
+            report
+                .cloud_init
+                .as_ref()
+                .is_some_and(|init| init.is_finished)
+        };
+        let is_done =
+            report.as_ref().is_some_and(is_configured) || visits.first.elapsed() > FIRST_BOOT_MAX;
+        let is_slow = match adjusted {
+            Err(GuestError::Unsupported) => true,
+            // A volume may still be open for the point of a replica.
+            Err(_) => visits.first.elapsed() > FIRST_BOOT_MAX,
+            Ok(()) => is_done,
+        };
+        visits.next = Instant::now()
+            + if is_slow {
+                VISIT_EVERY
+            } else {
+                VISIT_EVERY_AT_FIRST
+            };
+        let is_news = |report: &GuestReport| {
+            self.inner.raft.read(|state| {
+                state.level >= FeatureLevel::SECOND && state.guests.get(&vm) != Some(report)
+            })
+        };
+        if let Some(report) = report.filter(is_news) {
+            let node = self.inner.me;
+            let run = visits.wanted.0.run;
+            let change = Change::ReportGuest {
+                id: vm,
+                node,
+                run,
+                report,
+            };
+            // After a failure, the next visit reports again.
+            let command = Command {
+                request: None,
+                at: clock::now(),
+                by: Actor::Node(node),
+                change,
+            };
+            let _ = self.inner.raft.propose(&command).await;
+        }
+    }
+
+    /// Gives a running guest the ports, the disks, their limits and the CDs that the replica has for its vm.
+    pub async fn adjust(&self, vm: VmId) -> Result<(), GuestError> {
+        let devices = self.inner.raft.read(|state| {
+            let definition = state.definition(state.vms.get(&vm)?);
+            Some((
+                port_forwards(&definition),
+                disk_bytes(&definition),
+                definition.hardware.clone(),
+            ))
+        });
+        let (publish, disk_bytes, hardware) = devices.ok_or(GuestError::NotRunning)?;
+        // A part that fails does not hold back the others.
+        let results = [
+            self.blocking(move |driver| driver.adjust(&vm.to_string(), &publish, disk_bytes))
+                .await,
+            self.plug_volumes(vm).await,
+            self.limit_disks(vm, &hardware).await,
+            self.change_cds(vm).await,
+            self.inner
+                .network
+                .adjust(vm)
+                .await
+                .map_err(|error| std::io::Error::other(error).into()),
+        ];
+        results.into_iter().collect()
+    }
+
+    /// Gives a running guest the processors and memory that the replica has for its vm. They are already reserved.
+    pub async fn grow(&self, vm: VmId) -> Result<(), GuestError> {
+        let size = self
+            .inner
+            .raft
+            .read(|state| state.vms.get(&vm).map(|vm| state.wanted_size(vm)));
+        let GuestSize { vcpus, memory_mib } = size.ok_or(GuestError::NotRunning)?;
+        self.blocking(move |driver| driver.grow(&vm.to_string(), vcpus, memory_mib))
+            .await
+    }
+
+    /// Returns a socket that is connected into a running guest.
+    pub async fn tunnel(&self, vm: VmId, end: TunnelEnd) -> Result<OwnedFd, GuestError> {
+        self.blocking(move |driver| driver.tunnel(&vm.to_string(), end))
+            .await
+    }
+
+    /// Returns false if the guest has ended. The replica learns that later.
+    pub async fn is_running(&self, vm: VmId) -> bool {
+        // Only the guard of a running guest has a console.
+        let console = self
+            .blocking(move |driver| driver.console(&vm.to_string()))
+            .await;
+        !matches!(
+            console,
+            Err(ConsoleError::NotRunning | ConsoleError::Unknown { .. })
+        )
+    }
+}
+
+/// Cuts the facts of a guest down to the limits of the state.
+fn report_of(facts: GuestFacts) -> GuestReport {
+    let is_useful = |address: &IpAddr| match address {
+        IpAddr::V4(address) => !address.is_loopback() && !address.is_link_local(),
+        IpAddr::V6(address) => !address.is_loopback() && !address.is_unicast_link_local(),
+    };
+    let error = facts.configuration_error.map(|error| {
+        let line = error.replace(char::is_control, " ");
+        line[..line.floor_char_boundary(REASON_BYTES_MAX)].to_owned()
+    });
+    let error = error.filter(|error| !error.is_empty());
+    GuestReport {
+        addresses: facts
+            .addresses
+            .into_iter()
+            .filter(is_useful)
+            .take(GUEST_ADDRESSES_MAX)
+            .collect(),
+        cloud_init: facts
+            .is_configured
+            .map(|is_finished| CloudInitReport { is_finished, error }),
+        size: Some(GuestSize {
+            vcpus: facts.vcpus,
+            memory_mib: facts.memory_mib,
+        }),
+    }
+}

@@ -1,0 +1,347 @@
+//! Converts a vm of the replicated state into a launch for the driver.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
+
+use anyhow::Context;
+use blixard_core::{
+    BootMode, ConfigFile, DiskId, DiskPart, Firmware, Manifest, Part, Protocol, State, Vm,
+    VmDefinition, VmId, Volume,
+};
+use blixard_hypervisor as hypervisor;
+use data_encoding::BASE64;
+use hypervisor::{
+    BaseDisk, Disk, InspectError, Kernel, Lan, Launch, LazyBase, NetworkCard, PortForward,
+    SeedFile, SpecError,
+};
+
+use crate::lazy::LazyDisks;
+use crate::login_authority;
+use blixard_blobs::Images;
+
+/// Numbers that identify a launch of a vm.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct LaunchNumbers {
+    pub(super) epoch: u64,
+    pub(super) run: u64,
+    pub(super) restarts: u32,
+}
+
+/// Files of a VM's image on this host.
+pub(super) struct ImageFiles {
+    kernel: Option<Kernel>,
+    pub(super) disk: Option<BaseDisk>,
+}
+
+/// Finds the files of a VM's image in the blob store. For a VM that boots lazily from an incomplete image, it starts a
+/// server for the disk.
+pub(super) async fn image_files(
+    images: &Images,
+    disks: &LazyDisks,
+    vm: VmId,
+    definition: &VmDefinition,
+    manifest: &Manifest,
+) -> anyhow::Result<ImageFiles> {
+    let is_lazy = definition.is_lazy(manifest) && !images.is_complete(manifest).await;
+    let path = async |part: &Part| {
+        images
+            .path(part.hash)
+            .await
+            .context("find the image's file")
+    };
+    let disk = async |disk: &DiskPart| {
+        let format = disk_format(disk);
+        if !is_lazy {
+            return anyhow::Ok(BaseDisk {
+                path: path(&disk.part).await?,
+                format,
+                lazy: None,
+            });
+        }
+        let server = disks
+            .serve(vm, disk.part)
+            .context("serve the disk of the incomplete image")?;
+        let patience_s = u32::try_from(disks.read_timeout().as_secs()).unwrap_or(u32::MAX);
+        let lazy = LazyBase {
+            server,
+            virtual_bytes: disk.virtual_bytes,
+            patience_s,
+        };
+        Ok(BaseDisk {
+            path: images.place(disk.part.hash),
+            format,
+            lazy: Some(lazy),
+        })
+    };
+
+    let mut files = ImageFiles {
+        kernel: None,
+        disk: None,
+    };
+    if let Manifest::Kernel {
+        kernel,
+        initrd,
+        cmdline,
+        ..
+    } = manifest
+    {
+        let initrd = match initrd {
+            Some(initrd) => Some(path(initrd).await?),
+            None => None,
+        };
+        files.kernel = Some(Kernel::new(path(kernel).await?, initrd, cmdline));
+    }
+    if let Some(part) = manifest.disk() {
+        files.disk = Some(disk(&part).await?);
+    }
+    Ok(files)
+}
+
+/// Describes a run of a VM. Returns none if the state no longer has the VM.
+pub(super) fn describe(
+    state: &State,
+    id: VmId,
+    numbers: LaunchNumbers,
+    files: ImageFiles,
+) -> Option<Launch> {
+    let vm = state.vms.get(&id)?;
+    let size = state.size_in_run(vm, numbers.run);
+    let mode = state.boot_mode(vm);
+    let definition = state.definition(vm);
+    let mut launch = launch_of(vm, &definition, files, mode.cdrom);
+
+    launch.epoch = numbers.epoch;
+    launch.run = numbers.run;
+    launch.restarts = numbers.restarts;
+    launch.vcpus = size.vcpus;
+    launch.memory_mib = size.memory_mib;
+    for disk in &mut launch.disks {
+        disk.may_create = !state.is_disk_made(id);
+    }
+    for (index, card) in definition.network_cards.iter().enumerate() {
+        let Some(name) = card.lan() else { continue };
+        let defined = state.lan(name).ok()?;
+        let mut lan = Lan::new(&defined.bridge, defined.vlan);
+        lan.address = card.ip;
+        lan.gateway = card.gateway;
+        launch
+            .network_cards
+            .insert(index, NetworkCard::new(card.lan_mac(id).0));
+        launch.network_cards[index].lan = Some(lan);
+        launch.network_cards[index].model = card.model;
+    }
+    launch.volumes = listed_volumes(state, id);
+    launch.uefi = mode.firmware == Firmware::Uefi;
+    launch.screen = mode.cdrom || definition.screen;
+    launch.login_authority =
+        login_authority::trusted(state, vm).map(|login| login_authority::line(login, id));
+    Some(launch)
+}
+
+/// Describes the volumes that a VM lists, and whose files are ready.
+pub(super) fn listed_volumes(state: &State, vm: VmId) -> Vec<hypervisor::Volume> {
+    let mut volumes: Vec<_> = state
+        .ready_volumes(vm)
+        .filter(|(_, volume)| !state.is_detaching(volume))
+        .collect();
+    // A guest names its disks in this order.
+    let listed = state
+        .vms
+        .get(&vm)
+        .map(|vm| state.definition(vm).volumes.clone())
+        .unwrap_or_default();
+    volumes.sort_by_key(|(_, volume)| {
+        listed
+            .iter()
+            .position(|name| *name == volume.definition.name)
+    });
+    volumes.into_iter().map(volume_of).collect()
+}
+
+pub(super) fn volume_of((id, volume): (DiskId, &Volume)) -> hypervisor::Volume {
+    hypervisor::Volume::new(
+        id.to_string(),
+        volume.serial.as_str(),
+        volume.definition.size.0 << 20,
+    )
+}
+
+/// Rejects a vm that no driver would launch, before it is created.
+///
+/// # Errors
+/// Fails with the name of the invalid field.
+pub fn check(vm: &Vm, definition: &VmDefinition, manifest: &Manifest) -> Result<(), SpecError> {
+    // The real paths are only known at the launch.
+    let path = || PathBuf::from("/image");
+    let disk = manifest.disk().map(|disk| BaseDisk {
+        path: path(),
+        format: disk_format(&disk),
+        lazy: None,
+    });
+    let kernel = match manifest {
+        Manifest::Disk(_) => None,
+        Manifest::Kernel {
+            initrd, cmdline, ..
+        } => Some(Kernel::new(
+            path(),
+            initrd.as_ref().map(|_| path()),
+            cmdline,
+        )),
+    };
+    launch_of(vm, definition, ImageFiles { kernel, disk }, false).validate()
+}
+
+/// Returns the parts of a launch that are known before the VM is in the state.
+fn launch_of(vm: &Vm, definition: &VmDefinition, files: ImageFiles, is_cdrom: bool) -> Launch {
+    let id = vm.id;
+    let name = &vm.name;
+    let mut launch = Launch::new(
+        id.to_string(),
+        name.to_string(),
+        definition.vcpus,
+        definition.memory.0,
+    );
+    let wanted = &definition.hardware;
+    let hardware = &mut launch.hardware;
+    hardware.disk_bus = wanted.disk_bus;
+    hardware.boot = wanted.boot;
+    hardware.tpm = wanted.tpm;
+    hardware.secure_boot = wanted.secure_boot;
+    hardware.local_time = wanted.local_time;
+    hardware.hyperv = wanted.hyperv;
+    hardware.balloon = wanted.balloon == Some(true);
+    hardware.huge_pages = wanted.huge_pages;
+    launch.uuid = Some(wanted.uuid.map_or_else(|| system_uuid(id), |uuid| uuid.0));
+    launch.kernel = files.kernel;
+
+    let (base, cdrom) = if is_cdrom {
+        (None, files.disk)
+    } else {
+        (files.disk, None)
+    };
+    launch.cdrom = cdrom;
+    if base.is_some() || disk_bytes(definition).is_some() {
+        launch.disks.push(Disk::new(base, disk_bytes(definition)));
+    }
+
+    let mut card = NetworkCard::new(
+        definition
+            .card()
+            .mac
+            .map_or_else(|| mac_address(id), |mac| mac.0),
+    );
+    card.publish = port_forwards(definition);
+    card.model = definition.card().model;
+    launch.network_cards.push(card);
+
+    launch.seed = definition.first_boot.enabled.then(|| hypervisor::Seed {
+        hostname: name.to_string(),
+        user_data: definition.first_boot.user_data.clone(),
+        ssh_keys: definition.first_boot.ssh_keys.clone(),
+        instance_id: id.to_string(),
+        files: vm.config_files().iter().map(seed_file).collect(),
+    });
+    launch
+}
+
+pub(super) fn port_forwards(definition: &VmDefinition) -> Vec<PortForward> {
+    let publish = definition.ports().map(|port| PortForward {
+        host_addr: port
+            .host_address
+            .unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
+        host_port: port.host_port,
+        guest_port: port.guest_port,
+        protocol: match port.protocol {
+            Protocol::Tcp => hypervisor::Protocol::Tcp,
+            Protocol::Udp => hypervisor::Protocol::Udp,
+        },
+    });
+    publish.collect()
+}
+
+pub(super) fn disk_bytes(definition: &VmDefinition) -> Option<u64> {
+    definition.disks.first().map(|disk| disk.size.0 << 20)
+}
+
+/// Finds out how a complete and inspected image boots.
+///
+/// # Errors
+/// The inner error is the refusal of an image that cannot boot.
+pub async fn boot_mode_of(
+    images: &Images,
+    manifest: &Manifest,
+) -> anyhow::Result<Result<BootMode, InspectError>> {
+    let Manifest::Disk(disk) = manifest else {
+        return Ok(Ok(BootMode::default()));
+    };
+    let path = images.path(disk.part.hash).await?;
+    let format = disk_format(disk);
+    let needs = blixard_runtime::tasks::blocking(move || {
+        hypervisor::inspect_boot(&path, format, "qemu-img".as_ref())
+    })
+    .await?;
+    Ok(needs.map(|needs| BootMode {
+        firmware: if needs.uefi {
+            Firmware::Uefi
+        } else {
+            Firmware::Bios
+        },
+        cdrom: needs.cdrom,
+    }))
+}
+
+pub(super) fn disk_format(disk: &DiskPart) -> hypervisor::DiskFormat {
+    match disk.format {
+        blixard_core::DiskFormat::Raw => hypervisor::DiskFormat::Raw,
+        blixard_core::DiskFormat::Qcow2 => hypervisor::DiskFormat::Qcow2,
+    }
+}
+
+fn seed_file(file: &ConfigFile) -> SeedFile {
+    SeedFile {
+        path: file.source.path.to_string(),
+        content_base64: BASE64.encode(&file.content),
+    }
+}
+
+/// Returns a fixed hardware address for the vm: QEMU's prefix and three bytes of a hash of the vm's id.
+fn mac_address(id: VmId) -> [u8; 6] {
+    let hash = blake3::hash(&id.0);
+    let [a, b, c, ..] = *hash.as_bytes();
+    [0x52, 0x54, 0x00, a, b, c]
+}
+
+/// Returns the UUID that a VM's guest reads from SMBIOS: the VM's id, with the bits that mark a random UUID.
+fn system_uuid(id: VmId) -> [u8; 16] {
+    let mut uuid = id.0;
+    uuid[6] = uuid[6] & 0x0f | 0x40;
+    uuid[8] = uuid[8] & 0x3f | 0x80;
+    // cloud-init takes a UUID that begins with "ec2", in either byte order, for one of Amazon's cloud.
+    for at in [0, 3] {
+        uuid[at] += u8::from(uuid[at] == 0xec);
+    }
+    uuid
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_uuid_looks_like_one_of_ec2() {
+        let uuid = system_uuid(VmId([
+            0xec, 0x21, 0x23, 0xec, 5, 6, 0xff, 8, 0xff, 10, 11, 12, 13, 14, 15, 16,
+        ]));
+        assert_eq!(
+            uuid,
+            [
+                0xed, 0x21, 0x23, 0xed, 5, 6, 0x4f, 8, 0xbf, 10, 11, 12, 13, 14, 15, 16
+            ]
+        );
+    }
+
+    #[test]
+    fn definitions_allow_as_many_processors_as_drivers() {
+        assert_eq!(hypervisor::VCPUS_MAX, blixard_core::limits::NEW_VCPUS_MAX);
+    }
+}

@@ -1,0 +1,176 @@
+//! Completes the launch of a guest that starts on this host or moves to it, and suspends guests.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use blixard_core::limits::EVENT_REASON_BYTES_MAX;
+use blixard_core::{
+    Actor, Change, Command, FeatureLevel, Migration, MoveChange, OnHostShutdown, RunReport, State,
+    VmId,
+};
+use blixard_hypervisor::Launch;
+use blixard_runtime::clock;
+
+use super::Agent;
+use super::launch::{LaunchNumbers, describe, image_files};
+
+/// Time limit for the first report of this node about its hypervisor, which takes about a second.
+const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Agent {
+    /// Describes a run with all that depends on this host, and prepares its network.
+    pub(super) async fn describe_run(
+        &self,
+        vm: VmId,
+        numbers: LaunchNumbers,
+    ) -> anyhow::Result<Launch> {
+        let inner = &self.inner;
+        let gone = "the vm no longer exists";
+        let found = inner.raft.read(|state| {
+            state
+                .vms
+                .get(&vm)
+                .map(|record| (record.image(), state.definition(record).into_owned()))
+        });
+        let (image, definition) = found.context(gone)?;
+        let manifest = inner
+            .raft
+            .read(|state| state.images.get(&image).map(|image| image.manifest.clone()));
+        let manifest = manifest.context("the image is no longer in the catalog")?;
+        let files = image_files(&inner.images, &inner.disks, vm, &definition, &manifest).await?;
+
+        if definition.cpu.is_some() {
+            self.await_own_hypervisor().await?;
+        }
+
+        let launch = inner.raft.read(|state| {
+            let mut launch = describe(state, vm, numbers, files)?;
+            launch.lease = state
+                .availability
+                .protections
+                .get(&vm)
+                .map(|it| inner.permit.terms(it.number));
+            launch.cpu_model = state.cpu_model_on(inner.me, &definition);
+            launch.hardware.cpu_features = state.cpu_features_on(inner.me, state.vms.get(&vm)?);
+            launch.hardware.rtc = state.level >= FeatureLevel::FOURTH;
+            launch.machine_type = state
+                .moves
+                .hypervisors
+                .get(&inner.me)
+                .and(state.shared_machine_type())
+                .cloned();
+            launch.suspends_with_host = definition.on_host_shutdown == OnHostShutdown::Suspend;
+            launch.resumes_run = state.moves.suspended.get(&vm).copied();
+            Some(launch)
+        });
+        let mut launch = launch.context(gone)?;
+        launch.hardware.cds = self.cds(vm, false).await?;
+        if let (Some(router), Some(card)) = (
+            inner.network.prepare(vm).await?,
+            launch
+                .network_cards
+                .iter_mut()
+                .find(|card| card.lan.is_none()),
+        ) {
+            card.router = Some(router);
+            card.publish = Vec::new();
+        }
+        Ok(launch)
+    }
+
+    /// Waits until the state has this host's processor. Without it, `cluster` would mean `host`.
+    async fn await_own_hypervisor(&self) -> anyhow::Result<()> {
+        let is_known = |state: &State| match state.moves.hypervisors.get(&self.inner.me) {
+            // The record from before level 4 lacks the processor's defences.
+            Some(own) if own.accelerator == "kvm" && state.level >= FeatureLevel::FOURTH => {
+                own.abilities.is_some()
+            }
+            own => own.is_some(),
+        };
+        let mut applied = self.inner.raft.watch();
+        let known = async {
+            applied.notice();
+            while !self.inner.raft.read(is_known) {
+                applied.changed().await;
+                applied.notice();
+            }
+        };
+        tokio::time::timeout(FIRST_REPORT_TIMEOUT, known)
+            .await
+            .context("this node has not reported its processor yet (see `blixard doctor`)")
+    }
+
+    /// Returns what the guest of a VM has got from this host, if the driver tells.
+    pub async fn run_report(&self, vm: VmId) -> Option<RunReport> {
+        let read = self.blocking(move |driver| driver.run_report(&vm.to_string()));
+        read.await.ok()
+    }
+
+    /// Tells the cluster the same, unless it knows.
+    pub(super) async fn report_run(&self, id: VmId) {
+        let Some(report) = self.run_report(id).await else {
+            return;
+        };
+        let is_news = self.inner.raft.read(|state| {
+            let known = state.runs.reports.get(&id).cloned().unwrap_or_default();
+            state.level >= FeatureLevel::FOURTH && known != report
+        });
+        if is_news {
+            let node = self.inner.me;
+            let command = Command {
+                request: None,
+                at: clock::now(),
+                by: Actor::Node(node),
+                change: Change::ReportRun { id, node, report },
+            };
+            // After a failure, the next visit of the guest reports again.
+            let _ = self.inner.raft.propose(&command).await;
+        }
+    }
+
+    /// Describes the run of a guest that moves here.
+    pub async fn describe_arrival(
+        &self,
+        vm: VmId,
+        migration: Migration,
+        run: u64,
+    ) -> anyhow::Result<Launch> {
+        let mut launch = self
+            .describe_run(
+                vm,
+                LaunchNumbers {
+                    epoch: migration.from.epoch + 1,
+                    run,
+                    restarts: 0,
+                },
+            )
+            .await?;
+        launch.arrival = Some(migration.id.to_string());
+        Ok(launch)
+    }
+
+    /// Saves a guest, or tells the cluster why it runs on.
+    pub(super) async fn suspend(&self, vm: VmId, run: u64) -> anyhow::Result<()> {
+        tracing::info!(%vm, "suspending a vm");
+        let saved = self.blocking(move |driver| driver.migrator().suspend(&vm.to_string()));
+        let Err(error) = saved.await else {
+            return Ok(());
+        };
+
+        let reason = error.to_string().replace(char::is_control, " ");
+        let reason = reason[..reason.floor_char_boundary(EVENT_REASON_BYTES_MAX)].to_owned();
+        let change = Change::Move(MoveChange::NotSuspended(vm, run, reason));
+        // A rejection means that a user has stopped the VM meanwhile. Without an answer, the order is repeated.
+        let _ = self
+            .inner
+            .raft
+            .propose(&Command {
+                request: None,
+                at: clock::now(),
+                by: Actor::Node(self.inner.me),
+                change,
+            })
+            .await?;
+        Err(error.into())
+    }
+}

@@ -1,0 +1,73 @@
+//! Gives running guests their volumes, and takes those away that their VMs no longer list.
+
+use blixard_core::{DiskId, VmId};
+use blixard_hypervisor::GuestError;
+
+use super::Agent;
+use super::launch::listed_volumes;
+
+impl Agent {
+    pub(super) async fn plug_volumes(&self, vm: VmId) -> Result<(), GuestError> {
+        let volumes = || self.inner.raft.read(|state| listed_volumes(state, vm));
+        if volumes().is_empty() {
+            return Ok(());
+        }
+        let plugging = self.inner.plugging.clone().lock_owned().await;
+        let volumes = volumes();
+        self.blocking(move |driver| {
+            let _plugging = plugging;
+            driver.plug_volumes(&vm.to_string(), &volumes)
+        })
+        .await
+    }
+
+    /// Returns the paths at which a guest has mounted a volume, or none if it cannot tell.
+    pub async fn mounts(
+        &self,
+        vm: VmId,
+        volume: DiskId,
+    ) -> Result<Option<Vec<String>>, GuestError> {
+        self.blocking(move |driver| driver.volume_mounts(&vm.to_string(), &volume.to_string()))
+            .await
+    }
+
+    /// Takes a volume that is being detached from its guest, unless that may have it mounted and `is_forced` is false.
+    /// Returns true if no guest has it.
+    pub async fn release_volume(
+        &self,
+        vm: VmId,
+        volume: DiskId,
+        is_forced: bool,
+    ) -> Result<bool, GuestError> {
+        // A launch in progress may have read the VM's volumes earlier.
+        if self.needs_disk(vm)
+            || !is_forced
+                && self
+                    .mounts(vm, volume)
+                    .await?
+                    .is_none_or(|paths| !paths.is_empty())
+        {
+            return Ok(false);
+        }
+        let plugging = self.inner.plugging.clone().lock_owned().await;
+        // The guest may have got the volume since it was asked, but cannot have mounted it in that time.
+        let is_detaching = self.inner.raft.read(|state| {
+            state
+                .storage
+                .volumes
+                .get(&volume)
+                .is_some_and(|it| it.vm == Some(vm) && state.is_detaching(it))
+        });
+        self.blocking(move |driver| {
+            let _plugging = plugging;
+            if is_detaching {
+                driver
+                    .unplug_volume(&vm.to_string(), &volume.to_string())
+                    .map(|()| true)
+            } else {
+                Ok(false)
+            }
+        })
+        .await
+    }
+}

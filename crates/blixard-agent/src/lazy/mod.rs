@@ -1,0 +1,292 @@
+//! Disks of images that are still being fetched, served to hypervisors.
+//!
+//! The module owns a folder for each vm that reads its image while it is fetched. The folder contains a socket that
+//! serves the image's disk (`serve.rs`, `nbd.rs`), and a record of the served blob. The module decides nothing: the
+//! agent determines which vm needs a disk and for how long, and `blixard-blobs` provides the content. A read waits
+//! until its bytes are present and verified, and is fetched before everything else. If the bytes do not arrive in time,
+//! the guest gets an error, never other bytes.
+//!
+//! Only the node's user can enter the parent folder. A guest's own user reaches its socket through a descriptor of the
+//! vm's folder, which its guard provides.
+//!
+//! ```text
+//! serve --> served --(the node's process ends)--> record only --(next process: open)--> served
+//!              \------------------------ keep_only, without the vm --> (nothing) <--------/
+//! ```
+//!
+//! The ranges that a guest reads while it boots are recorded (`record.rs`), and the agent reports them to the cluster.
+//! A boot that began in an earlier process is not recorded, because its first reads are unknown.
+//!
+//! While no process serves, hypervisors wait for the socket to come back, as long as they would wait for a read.
+
+mod nbd;
+mod record;
+mod serve;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::fs::{DirBuilder, Permissions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use blixard_core::{BlobHash, BootRecord, Part, VmId};
+use blixard_hypervisor::LAZY_SOCKET;
+use tokio::net::UnixListener;
+
+use blixard_blobs::Images;
+use blixard_runtime::metrics::{Metrics, observe};
+use blixard_runtime::tasks::{TaskGuard, spawn_tied};
+
+pub use nbd::answer_with_errors;
+use record::Recorder;
+
+/// File that names the blob that a folder's socket serves.
+const RECORD_FILE: &str = "disk.json";
+/// Maximum length of the record, which has some hundred bytes.
+const RECORD_BYTES_MAX: u64 = 4096;
+
+/// Disks that this node serves to its hypervisors. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct LazyDisks {
+    inner: Arc<Inner>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    dir: PathBuf,
+    images: Images,
+    read_timeout: Duration,
+    metrics: Arc<Metrics>,
+    served: Mutex<BTreeMap<VmId, Disk>>,
+    /// Records of boots, by the blob of the disk, until they are no longer wanted.
+    boot_records: Mutex<BTreeMap<BlobHash, BootRecord>>,
+    /// Start of the clock for the records.
+    begun: Instant,
+}
+
+#[derive(Debug)]
+struct Disk {
+    part: Part,
+    recorder: Arc<Mutex<Recorder>>,
+    _server: TaskGuard,
+}
+
+/// Locks a mutex. No holder can leave a change half done, so a poisoned lock is safe to use.
+fn lock<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
+    lock.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Recorder and metrics for the reads of one disk.
+#[derive(Debug, Clone)]
+struct ReadStats {
+    recorder: Arc<Mutex<Recorder>>,
+    begun: Instant,
+    metrics: Arc<Metrics>,
+}
+
+impl ReadStats {
+    fn record_read(&self, read: std::ops::Range<u64>) {
+        lock(&self.recorder).record_read(read, ms_since(self.begun));
+    }
+
+    fn count(&self, was_present: bool, is_answered: bool, waited: Duration) {
+        let content = match (was_present, is_answered) {
+            (_, false) => "failed",
+            (true, true) => "here",
+            (false, true) => "waited",
+        };
+        self.metrics
+            .lazy_reads
+            .get_or_create(&[("content", content.into())])
+            .inc();
+        if content == "waited" {
+            observe(&self.metrics.lazy_waits, waited);
+        }
+    }
+}
+
+fn ms_since(begun: Instant) -> u64 {
+    u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX)
+}
+
+impl LazyDisks {
+    /// Opens the folder, or creates it, and serves the disks again that an earlier process served.
+    ///
+    /// # Errors
+    /// When the folder cannot be used.
+    pub fn open(
+        dir: &Path,
+        images: Images,
+        read_timeout: Duration,
+        metrics: Arc<Metrics>,
+    ) -> anyhow::Result<Self> {
+        create_folder(dir, 0o700).with_context(|| format!("create {}", dir.display()))?;
+        let dir = std::path::absolute(dir).with_context(|| format!("use {}", dir.display()))?;
+        let served = Mutex::default();
+        let boot_records = Mutex::default();
+        let begun = Instant::now();
+        let disks = Self {
+            inner: Arc::new(Inner {
+                dir,
+                images,
+                read_timeout,
+                metrics,
+                served,
+                boot_records,
+                begun,
+            }),
+        };
+        for entry in std::fs::read_dir(&disks.inner.dir).context("list the served disks")? {
+            let entry = entry.context("list the served disks")?;
+            let Some(vm) = entry
+                .file_name()
+                .to_str()
+                .and_then(|name| name.parse::<VmId>().ok())
+            else {
+                continue;
+            };
+            let served = read_record(&entry.path().join(RECORD_FILE))
+                .and_then(|part| disks.start(vm, part, Recorder::disabled()));
+            if let Err(error) = served {
+                // The agent requests the disk again before the next start of the vm. A guest that runs now gets read
+                // errors.
+                tracing::warn!(%vm, error = format!("{error:#}"), "failed to serve a disk again");
+            }
+        }
+        Ok(disks)
+    }
+
+    fn served(&self) -> MutexGuard<'_, BTreeMap<VmId, Disk>> {
+        lock(&self.inner.served)
+    }
+
+    /// Serves a blob as the disk of a vm, from now on and after restarts. Returns the folder with its socket,
+    /// [`LAZY_SOCKET`]. Changes nothing if the blob is already served.
+    ///
+    /// # Errors
+    /// When the folder cannot be written to.
+    pub fn serve(&self, vm: VmId, part: Part) -> anyhow::Result<PathBuf> {
+        let folder = self.inner.dir.join(vm.to_string());
+        if self.served().get(&vm).is_none_or(|disk| disk.part != part) {
+            let record = serde_json::to_vec(&part).context("encode the record of a disk")?;
+            let written = create_folder(&folder, 0o711).and_then(|()| {
+                let new = folder.join(RECORD_FILE).with_extension("new");
+                std::fs::write(&new, record)?;
+                std::fs::rename(&new, folder.join(RECORD_FILE))
+            });
+            written.with_context(|| format!("write {}", folder.display()))?;
+            self.start(vm, part, Recorder::new(part.bytes))?;
+        }
+        Ok(folder)
+    }
+
+    fn start(&self, vm: VmId, part: Part, recorder: Recorder) -> anyhow::Result<()> {
+        let folder = self.inner.dir.join(vm.to_string());
+        let listener =
+            listen(&folder).with_context(|| format!("listen in {}", folder.display()))?;
+        let arriving = Arc::new(self.inner.images.open_partial(part));
+        let read_timeout = self.inner.read_timeout;
+        let recorder = Arc::new(Mutex::new(recorder));
+        let begun = self.inner.begun;
+        let metrics = self.inner.metrics.clone();
+        let stats = ReadStats {
+            recorder: recorder.clone(),
+            begun,
+            metrics,
+        };
+        let server = spawn_tied(serve::accept(listener, arriving, stats, read_timeout));
+        self.served().insert(
+            vm,
+            Disk {
+                part,
+                recorder,
+                _server: server,
+            },
+        );
+        Ok(())
+    }
+
+    /// Stops serving disks to the vms for which `is_kept` returns false, and removes their folders.
+    pub(crate) fn keep_only(&self, is_kept: impl Fn(VmId) -> bool) {
+        let mut served = self.served();
+        let ended: Vec<VmId> = served.keys().copied().filter(|vm| !is_kept(*vm)).collect();
+        for vm in ended {
+            if let Some(disk) = served.remove(&vm)
+                && let Some(record) = lock(&disk.recorder).finish(ms_since(self.inner.begun))
+            {
+                self.save_boot(disk.part.hash, record);
+            }
+            let folder = self.inner.dir.join(vm.to_string());
+            if let Err(error) = std::fs::remove_dir_all(&folder) {
+                tracing::warn!(%vm, %error, "failed to remove the folder of a served disk");
+            }
+        }
+    }
+
+    /// Returns the records of boots that are still wanted, by the blob of the disk.
+    pub(crate) fn boot_records(&self) -> BTreeMap<BlobHash, BootRecord> {
+        let now_ms = ms_since(self.inner.begun);
+        for disk in self.served().values() {
+            if let Some(record) = lock(&disk.recorder).take_complete(now_ms) {
+                self.save_boot(disk.part.hash, record);
+            }
+        }
+        lock(&self.inner.boot_records).clone()
+    }
+
+    fn save_boot(&self, blob: BlobHash, record: BootRecord) {
+        let mut boot_records = lock(&self.inner.boot_records);
+        // Several vms may boot from one blob. The record of a complete boot is the most useful one.
+        if boot_records.get(&blob).is_none_or(|known| !known.is_whole) {
+            boot_records.insert(blob, record);
+        }
+    }
+
+    /// Removes the records of boots from blobs for which `is_wanted` returns false.
+    pub(crate) fn retain_boot_records(&self, is_wanted: impl Fn(BlobHash) -> bool) {
+        lock(&self.inner.boot_records).retain(|blob, _| is_wanted(*blob));
+    }
+
+    /// Longest time that a read waits. Hypervisors wait as long for this process.
+    pub fn read_timeout(&self) -> Duration {
+        self.inner.read_timeout
+    }
+}
+
+fn create_folder(path: &Path, mode: u32) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(mode).create(path)?;
+    // The mode of an existing folder is not changed above, and a strict umask restricts the mode of a new one.
+    std::fs::set_permissions(path, Permissions::from_mode(mode))
+}
+
+/// Listens on a socket in a folder. The address of a socket holds only 107 bytes, and the path of a data directory may
+/// be longer. So the address leads through a descriptor of the folder.
+fn listen(folder: &Path) -> io::Result<UnixListener> {
+    let socket = folder.join(LAZY_SOCKET);
+    match std::fs::remove_file(&socket) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let dir = std::fs::File::open(folder)?;
+    let fd = std::os::fd::AsRawFd::as_raw_fd(&dir);
+    let listener = UnixListener::bind(format!("/proc/self/fd/{fd}/{LAZY_SOCKET}"))?;
+    std::fs::set_permissions(&socket, Permissions::from_mode(0o666))?;
+    Ok(listener)
+}
+
+fn read_record(path: &Path) -> anyhow::Result<Part> {
+    let read = || -> anyhow::Result<Part> {
+        let mut text = Vec::new();
+        io::Read::read_to_end(
+            &mut io::Read::take(std::fs::File::open(path)?, RECORD_BYTES_MAX),
+            &mut text,
+        )?;
+        Ok(serde_json::from_slice(&text)?)
+    };
+    read().with_context(|| format!("read {}", path.display()))
+}

@@ -1,0 +1,360 @@
+//! The trash of this node. It is the only module that has the disk of a VM, a volume or a replica removed or replaced.
+//!
+//! Files go to the trash by a rename, and come back in the same way. Calls block, unless they are `async`.
+//!
+//! ```text
+//! mod.rs       takes disks in, and gives them back
+//! store.rs     the folders and records of the entries
+//! expiry.rs    deletes entries that are old, or whose space is needed
+//! ```
+
+mod config;
+mod expiry;
+mod store;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use blixard_api::TrashReason;
+use blixard_consensus::Raft;
+use blixard_core::{DiskId, DiskOwner, EntryId, NodeId, PointId, PointLogin, UnixMs, VmId};
+use blixard_hypervisor::{GuestError, Launch, Piece, Place, REPLACED_PREFIX, VmDriver};
+use blixard_runtime::clock;
+use tokio::sync::Notify;
+
+use crate::login_authority;
+pub use config::TrashConfig;
+pub use store::Item;
+use store::{DISK_FILE, Store, rename};
+
+/// Folder of a VM with its snapshots.
+const SNAPSHOTS_FOLDER: &str = "snapshots";
+
+/// Trash of one node. Clones share their state.
+#[derive(Clone)]
+pub struct Trash {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    me: NodeId,
+    raft: Raft,
+    driver: Arc<dyn VmDriver>,
+    /// Root folder of the driver.
+    root: PathBuf,
+    keep: Duration,
+    store: Store,
+    /// Held while folders enter or leave the trash.
+    moving: Mutex<()>,
+    /// Entries that a user is about to restore, with the time at which they were chosen.
+    chosen: Mutex<BTreeMap<EntryId, Instant>>,
+    added: Notify,
+}
+
+/// Circumstances under which a disk goes to the trash.
+#[derive(Debug, Clone, Copy)]
+pub struct Disposal {
+    /// Reason that users see.
+    pub reason: TrashReason,
+    /// Disks with the same occasion form one entry. Without one, the disk is an entry of its own.
+    pub occasion: Option<PointId>,
+    /// Instant of a replica's point, and the authority that its guest trusted then.
+    pub point: Option<(UnixMs, Option<PointLogin>)>,
+}
+
+impl Disposal {
+    /// Describes a disk that forms an entry of its own.
+    pub fn new(reason: TrashReason) -> Self {
+        Self {
+            reason,
+            occasion: None,
+            point: None,
+        }
+    }
+
+    /// Returns the id of the entry. It becomes that of a promotion, so it differs from the id of the occasion.
+    fn entry(&self) -> io::Result<EntryId> {
+        if let Some(occasion) = self.occasion {
+            return Ok(id_from(&occasion.0));
+        }
+        let mut id = EntryId([0; 8]);
+        getrandom::fill(&mut id.0).map_err(|error| io::Error::other(error.to_string()))?;
+        Ok(id)
+    }
+}
+
+fn id_from(facts: &[u8]) -> EntryId {
+    let mut id = EntryId([0; 8]);
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(facts).finalize_xof().fill(&mut id.0);
+    id
+}
+
+/// Returns false for a folder that has only records and logs.
+fn has_data(folder: &Path) -> bool {
+    // A folder that cannot be read may have anything.
+    let has = |name: &&str| fs::exists(folder.join(name)).unwrap_or(true);
+    [DISK_FILE, SNAPSHOTS_FOLDER].iter().any(has)
+}
+
+/// Returns the disk that a folder is named after. A time may follow its id.
+fn disk_of(folder: &Path) -> Option<DiskId> {
+    folder
+        .file_name()?
+        .to_str()?
+        .split('-')
+        .next()?
+        .parse()
+        .ok()
+}
+
+/// Returns the disks whose data is in the folders of a folder.
+fn disks_in(parent: &Path) -> io::Result<BTreeSet<DiskId>> {
+    let mut folders = store::folders_in(parent)?;
+    folders.retain(|folder| has_data(folder));
+    Ok(folders.iter().filter_map(|it| disk_of(it)).collect())
+}
+
+impl Trash {
+    /// Opens the trash in the driver's root folder.
+    pub fn new(
+        me: NodeId,
+        raft: Raft,
+        driver: Arc<dyn VmDriver>,
+        root: PathBuf,
+        config: TrashConfig,
+    ) -> Self {
+        let inner = Inner {
+            me,
+            raft,
+            driver,
+            keep: Duration::from_secs(u64::from(config.keep_hours) * 3600),
+            store: Store::new(&root),
+            root,
+            moving: Mutex::default(),
+            chosen: Mutex::default(),
+            added: Notify::new(),
+        };
+        Self {
+            inner: Arc::new(inner),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, ()> {
+        let moving = self.inner.moving.lock();
+        moving.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_purged(&self, disk: DiskId) -> bool {
+        self.inner.raft.read(|state| state.is_purged(disk))
+    }
+
+    /// Returns the disks in the folders of VMs and volumes, also those that the state has forgotten.
+    pub fn originals(&self) -> io::Result<BTreeSet<DiskId>> {
+        let mut disks = disks_in(&self.inner.root)?;
+        disks.extend(disks_in(&Place::Volumes.folder(&self.inner.root))?);
+        Ok(disks)
+    }
+
+    /// Returns the disks in the trash, and those that the driver has set aside for it.
+    pub fn discarded_disks(&self) -> io::Result<BTreeSet<DiskId>> {
+        let set_aside = Place::SetAside.folder(&self.inner.root);
+        let mut disks = disks_in(&set_aside)?;
+        // The disks that one restore has replaced share a folder.
+        for folder in store::folders_in(&set_aside)? {
+            disks.extend(disks_in(&folder)?);
+        }
+        disks.extend(self.inner.store.items()?.iter().map(|item| item.disk));
+        Ok(disks)
+    }
+
+    /// Ends the guest of a VM, and takes its folder. A folder without a disk has only records and logs, and is deleted.
+    pub fn discard_vm(&self, vm: VmId, reason: TrashReason) -> io::Result<()> {
+        let driver = &self.inner.driver;
+        let name = vm.to_string();
+        let disk = DiskId::of_vm(vm);
+        let folder = self.inner.root.join(&name);
+        if !(driver.has_disk(&name) || has_data(&folder)) || self.is_purged(disk) {
+            driver.remove(&name).map_err(io::Error::other)?;
+            return self.purge_earlier_entries(disk);
+        }
+
+        // The removal waits for other work on the VM. Others need not wait with it, because no entry counts before its
+        // folder has arrived.
+        let added = self.add(disk, &folder, Disposal::new(reason), |to| {
+            driver.remove_to(&name, to).map_err(io::Error::other)
+        });
+        // A user deletes a VM on a full disk to get space, and the trash would free it at once.
+        if added.is_err() && reason == TrashReason::Deleted && self.is_short_after(0)? {
+            return driver.remove(&name).map_err(io::Error::other);
+        }
+        added
+    }
+
+    /// Takes the folder of a volume or replica, if it exists. The caller holds the lock of the disk.
+    pub fn discard_stored(&self, place: Place, disk: DiskId, disposal: Disposal) -> io::Result<()> {
+        let folder = place.folder(&self.inner.root).join(disk.to_string());
+        if !fs::exists(&folder)? {
+            return Ok(());
+        }
+        // A replica without a point is a part of a first copy, which no guest could use.
+        let is_partial = place == Place::Replicas
+            && disposal.reason == TrashReason::Dropped
+            && disposal.point.is_none();
+        if is_partial || !has_data(&folder) || self.is_purged(disk) {
+            self.inner.store.delete_folder(&folder)?;
+            return self.purge_earlier_entries(disk);
+        }
+        let added = {
+            let _moving = self.lock();
+            self.add(disk, &folder, disposal, |to| rename(&folder, to))
+        };
+        let is_spare = disposal.reason != TrashReason::Forgotten
+            && !self.inner.raft.read(|state| state.needs_its_copies(disk));
+        if added.is_err() && is_spare && self.is_short_after(0)? {
+            return self.inner.store.delete_folder(&folder);
+        }
+        added
+    }
+
+    fn purge_earlier_entries(&self, disk: DiskId) -> io::Result<()> {
+        if !self.is_purged(disk) {
+            return Ok(());
+        }
+        let items = self.inner.store.items()?.into_iter();
+        self.delete(&Vec::from_iter(
+            items.map(|it| it.key()).filter(|key| key.1 == disk),
+        ))
+    }
+
+    /// Adds a folder to the trash. `take` moves it to the path that it gets.
+    fn add(
+        &self,
+        disk: DiskId,
+        folder: &Path,
+        disposal: Disposal,
+        take: impl FnOnce(&Path) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut owner = self.inner.raft.read(|state| state.owner_of(disk));
+        let written_at = store::written_at(folder).unwrap_or_else(clock::now);
+        if let Some(DiskOwner::Vm(vm)) = &mut owner {
+            // The record must not have the secret from which the keys of other VMs follow.
+            let login = disposal.point.map_or(vm.login, |(_, login)| login);
+            vm.login = login.map(|it| login_authority::in_form_of_point(it, disk.owning_vm()));
+        }
+        let item = Item {
+            entry: disposal.entry()?,
+            disk,
+            reason: disposal.reason,
+            trashed_at: clock::now(),
+            content_at: disposal.point.map_or(written_at, |(at, _)| at),
+            bytes: store::bytes_below(folder),
+            owner,
+        };
+        self.inner.store.add(&item, take)?;
+        tracing::info!(%disk, entry = %item.entry, reason = %item.reason, "moved a disk to the trash");
+        self.inner.added.notify_one();
+        Ok(())
+    }
+
+    /// Takes the folders that the driver has set aside.
+    pub fn take_set_aside(&self) -> io::Result<()> {
+        let _moving = self.lock();
+        self.take_set_aside_as(None)
+    }
+
+    /// Takes those folders. `known` describes the one of a disk that the caller has just replaced.
+    fn take_set_aside_as(&self, known: Option<(DiskId, Disposal)>) -> io::Result<()> {
+        let take = |folder: &Path, disposal: Disposal| {
+            let Some(disk) = disk_of(folder) else {
+                return Ok(());
+            };
+            let known = known.filter(|(own, _)| *own == disk);
+            let disposal = known.map_or(disposal, |(_, disposal)| disposal);
+            if !has_data(folder) {
+                return self.inner.store.delete_folder(folder);
+            }
+            self.add(disk, folder, disposal, |to| rename(folder, to))
+        };
+
+        for folder in store::folders_in(&Place::SetAside.folder(&self.inner.root))? {
+            let name = folder.file_name().unwrap_or_default().as_encoded_bytes();
+            if !name.starts_with(REPLACED_PREFIX.as_bytes()) {
+                take(&folder, Disposal::new(TrashReason::Forgotten))?;
+                continue;
+            }
+            let disposal = Disposal {
+                occasion: Some(id_from(name).into()),
+                ..Disposal::new(TrashReason::Replaced)
+            };
+            for disk in store::folders_in(&folder)? {
+                take(&disk, disposal)?;
+            }
+            fs::remove_dir(&folder)?;
+        }
+        Ok(())
+    }
+
+    /// Replaces the disks of a stopped VM by a point, and takes the earlier ones.
+    pub fn restore_point(
+        &self,
+        launch: &Launch,
+        pieces: &mut dyn Iterator<Item = io::Result<Piece>>,
+    ) -> Result<(), GuestError> {
+        self.inner.driver.restore_point(launch, pieces)?;
+        if let Err(error) = self.take_set_aside() {
+            tracing::warn!(%error, "cannot move replaced disks to the trash yet");
+        }
+        Ok(())
+    }
+
+    /// Turns a replica into its disk, and takes a folder that is in the way.
+    pub fn promote(
+        &self,
+        disk: DiskId,
+        vm: Option<&Launch>,
+        in_the_way: Disposal,
+    ) -> Result<(), GuestError> {
+        let _moving = self.lock();
+        self.inner.driver.promote(&disk.to_string(), vm)?;
+        if let Err(error) = self.take_set_aside_as(Some((disk, in_the_way))) {
+            tracing::warn!(%error, "cannot move a replaced disk to the trash yet");
+        }
+        Ok(())
+    }
+
+    /// Turns a disk into a replica. An earlier replica is set aside, and comes to the trash with the next stray folders.
+    pub fn demote(&self, disk: DiskId, is_vm: bool) -> Result<(), GuestError> {
+        self.inner.driver.demote(&disk.to_string(), is_vm)
+    }
+
+    /// Returns the disks of an entry that are still in the trash, each with its folder.
+    pub fn items_of(&self, entry: EntryId) -> io::Result<Vec<(Item, PathBuf)>> {
+        let items = self.inner.store.items_of(entry)?.into_iter();
+        Ok(items
+            .map(|item| {
+                let folder = self.inner.store.folder(item.key());
+                (item, folder)
+            })
+            .collect())
+    }
+
+    /// Moves a disk from the trash to the folder of its replica, which must not exist. With `keeps_snapshots`, it gets the
+    /// snapshots of the VM's present folder.
+    pub fn give_back(&self, item: &Item, keeps_snapshots: bool) -> io::Result<()> {
+        let Inner { root, store, .. } = &*self.inner;
+        let _moving = self.lock();
+        let name = item.disk.to_string();
+        let present = root.join(&name).join(SNAPSHOTS_FOLDER);
+        if keeps_snapshots && fs::exists(&present)? {
+            let snapshots = store.folder(item.key()).join(SNAPSHOTS_FOLDER);
+            store.delete_folder(&snapshots)?;
+            rename(&present, &snapshots)?;
+        }
+        store.take(item.key(), &Place::Replicas.folder(root).join(name))
+    }
+}

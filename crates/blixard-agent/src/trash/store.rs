@@ -1,0 +1,242 @@
+//! Folders and records of the trash.
+//!
+//! ```text
+//! vms/trash/ENTRY/DISK/          the folder that a VM, volume or replica had
+//! vms/trash/ENTRY/DISK.json      its record, which is written first
+//! vms/trash/ENTRY/DISK.image     a hard link to the image below a VM's disk
+//! vms/trash/.deleted-N/          a folder that is being deleted
+//! ```
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use blixard_api::TrashReason;
+use blixard_core::{DiskId, DiskOwner, EntryId, UnixMs};
+use blixard_runtime::clock;
+use blixard_runtime::private_file::write_private;
+use serde::{Deserialize, Serialize};
+
+pub(super) const DISK_FILE: &str = "disk.qcow2";
+const DELETED_PREFIX: &str = ".deleted-";
+const RECORD: &str = "json";
+const IMAGE: &str = "image";
+
+/// Entry and disk of an item.
+pub(crate) type Key = (EntryId, DiskId);
+
+/// Record of one disk in the trash.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Item {
+    /// Entry to which the disk belongs.
+    pub entry: EntryId,
+    /// The disk.
+    pub disk: DiskId,
+    /// Reason why it is in the trash.
+    pub reason: TrashReason,
+    /// Time at which it came there.
+    pub trashed_at: UnixMs,
+    /// Instant of its content.
+    pub content_at: UnixMs,
+    /// Space that its files take.
+    pub bytes: u64,
+    /// Its VM or volume, unless the cluster did not know that.
+    pub owner: Option<DiskOwner>,
+}
+
+impl Item {
+    pub(super) fn key(&self) -> Key {
+        (self.entry, self.disk)
+    }
+}
+
+pub(super) struct Store {
+    path: PathBuf,
+    deletions: AtomicU64,
+}
+
+fn create_folder(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+}
+
+/// Renames durably, and creates the folder that gets the new name.
+pub(super) fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    to.parent().map_or(Ok(()), create_folder)?;
+    fs::rename(from, to)?;
+    let new_parents = to.ancestors().skip(1).take(3);
+    new_parents
+        .chain(from.parent())
+        .try_for_each(|folder| File::open(folder)?.sync_all())
+}
+
+/// Returns the folders in a folder, which need not exist.
+pub(super) fn folders_in(path: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let paths = entries.map(|entry| Ok(entry?.path()));
+    let mut paths = paths.collect::<io::Result<Vec<_>>>()?;
+    paths.retain(|path| path.is_dir());
+    Ok(paths)
+}
+
+/// Returns the space that the files below a folder take, as far as they can be read.
+pub(super) fn bytes_below(folder: &Path) -> u64 {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    entries
+        .map(|entry| match entry.metadata() {
+            Ok(facts) if facts.is_dir() => bytes_below(&entry.path()),
+            Ok(facts) => facts.blocks() * 512,
+            Err(_) => 0,
+        })
+        .sum()
+}
+
+/// Returns the time of the last write to the disk in a folder.
+pub(super) fn written_at(folder: &Path) -> Option<UnixMs> {
+    let modified = fs::metadata(folder.join(DISK_FILE)).ok()?.modified().ok()?;
+    let since_epoch = modified.duration_since(std::time::UNIX_EPOCH).ok()?;
+    Some(UnixMs(u64::try_from(since_epoch.as_millis()).ok()?))
+}
+
+fn name_as<T: std::str::FromStr>(path: &Path) -> Option<T> {
+    path.file_name()?.to_str()?.parse().ok()
+}
+
+impl Store {
+    /// Describes the trash in the root folder of a driver.
+    pub(super) fn new(root: &Path) -> Self {
+        Self {
+            path: root.join("trash"),
+            deletions: AtomicU64::new(clock::now().0),
+        }
+    }
+
+    pub(super) fn folder(&self, (entry, disk): Key) -> PathBuf {
+        self.path.join(entry.to_string()).join(disk.to_string())
+    }
+
+    /// Writes the record of an item, and has `take` move its folder into the trash.
+    pub(super) fn add(
+        &self,
+        item: &Item,
+        take: impl FnOnce(&Path) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let folder = self.folder(item.key());
+        let record = folder.with_extension(RECORD);
+        folder.parent().map_or(Ok(()), create_folder)?;
+        write_private(&record, &serde_json::to_vec(item)?).map_err(io::Error::other)?;
+        take(&folder).inspect_err(|_| self.forget(item.key()))?;
+
+        // The disk is of no use without its image, which the node may evict or a user may delete.
+        if let Some(image) = blixard_hypervisor::image_below(&folder) {
+            let _ = fs::hard_link(image, folder.with_extension(IMAGE));
+        }
+        Ok(())
+    }
+
+    /// Returns all items.
+    pub(super) fn items(&self) -> io::Result<Vec<Item>> {
+        let mut items = Vec::new();
+        for entry in folders_in(&self.path)?.iter().filter_map(|it| name_as(it)) {
+            items.extend(self.items_of(entry)?);
+        }
+        Ok(items)
+    }
+
+    /// Returns the items of an entry, with the own disk of a VM first.
+    pub(super) fn items_of(&self, entry: EntryId) -> io::Result<Vec<Item>> {
+        let folders = folders_in(&self.path.join(entry.to_string()))?;
+        let disks = folders.iter().filter_map(|folder| name_as(folder));
+        let mut items: Vec<Item> = disks.map(|disk| self.item((entry, disk))).collect();
+        items.sort_by_key(|item| (!matches!(item.owner, Some(DiskOwner::Vm(_))), item.disk));
+        Ok(items)
+    }
+
+    /// Reads a record. A folder whose record is damaged counts as forgotten, so that only a user deletes it.
+    fn item(&self, key: Key) -> Item {
+        let folder = self.folder(key);
+        let json = fs::read(folder.with_extension(RECORD)).unwrap_or_default();
+        let item = serde_json::from_slice::<Item>(&json).ok();
+        item.filter(|item| item.key() == key).unwrap_or_else(|| {
+            let written_at = written_at(&folder).unwrap_or(UnixMs(0));
+            Item {
+                entry: key.0,
+                disk: key.1,
+                reason: TrashReason::Forgotten,
+                trashed_at: written_at,
+                content_at: written_at,
+                bytes: bytes_below(&folder),
+                owner: None,
+            }
+        })
+    }
+
+    /// Moves the folder of an item out of the trash.
+    pub(super) fn take(&self, key: Key, to: &Path) -> io::Result<()> {
+        rename(&self.folder(key), to)?;
+        self.forget(key);
+        Ok(())
+    }
+
+    /// Deletes what remains of an item without its folder. Files that stay are small, and describe nothing.
+    fn forget(&self, key: Key) {
+        let folder = self.folder(key);
+        let _ = fs::remove_file(folder.with_extension(IMAGE));
+        let _ = fs::remove_file(folder.with_extension(RECORD));
+        let _ = folder.parent().map(fs::remove_dir);
+    }
+
+    /// Returns a new name for a folder that is being deleted, so that a part of it never counts as a disk.
+    fn path_for_deletion(&self) -> PathBuf {
+        let number = self.deletions.fetch_add(1, Ordering::Relaxed);
+        self.path.join(format!("{DELETED_PREFIX}{number}"))
+    }
+
+    /// Takes an item out of the trash, if it is there. Returns the folder that [`delete_tree`] then has to delete.
+    pub(super) fn begin_deletion(&self, key: Key) -> io::Result<Option<PathBuf>> {
+        if !fs::exists(self.folder(key))? {
+            return Ok(None);
+        }
+        let path = self.path_for_deletion();
+        self.take(key, &path).map(|()| Some(path))
+    }
+
+    /// Deletes a folder at once, if it exists.
+    pub(super) fn delete_folder(&self, folder: &Path) -> io::Result<()> {
+        if !fs::exists(folder)? {
+            return Ok(());
+        }
+        let path = self.path_for_deletion();
+        match rename(folder, &path) {
+            Ok(()) => delete_tree(&path),
+            // A full disk may have no room for another name.
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => delete_tree(folder),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Completes the deletions that an earlier process has begun.
+    pub(super) fn finish_deletions(&self) -> io::Result<()> {
+        for folder in folders_in(&self.path)? {
+            if name_as::<String>(&folder).is_some_and(|name| name.starts_with(DELETED_PREFIX)) {
+                delete_tree(&folder)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Deletes a folder with its content, unless another thread has done so.
+pub(super) fn delete_tree(folder: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(folder) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
