@@ -15,8 +15,6 @@ pub mod doctor;
 mod http;
 mod listener;
 mod node;
-mod points;
-mod replicas;
 pub mod shares;
 
 pub use api::join::JoinRefusal;

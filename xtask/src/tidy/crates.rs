@@ -64,6 +64,20 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-transport",
         ],
     ),
+    (
+        "blixard-storage",
+        &[
+            "blixard-agent",
+            "blixard-api",
+            "blixard-blobs",
+            "blixard-consensus",
+            "blixard-core",
+            "blixard-hypervisor",
+            "blixard-repository",
+            "blixard-runtime",
+            "blixard-transport",
+        ],
+    ),
     ("blixard-ui", &["blixard-core", "blixard-api"]),
     (
         "blixard-simulator",
@@ -72,6 +86,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "blixard-node",
         &[
+            "blixard-storage",
             "blixard-agent",
             "blixard-core",
             "blixard-hypervisor",

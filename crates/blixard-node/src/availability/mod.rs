@@ -23,8 +23,8 @@ use blixard_core::{HolderId, LeaseRequest, NodeId, Permit, VmId};
 use blixard_hypervisor::{PermitFile, VmDriver, boot_time_ms};
 use futures::future::BoxFuture;
 
-use crate::replicas::Replicas;
 use blixard_agent::agent::Agent;
+use blixard_storage::replicas::Replicas;
 
 /// Time in which the node of a replica has to name its point for a failover.
 const POINT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -27,7 +27,7 @@ impl Server {
     }
 
     pub(crate) fn pacing(&self, progress: &Progress) -> Pacing {
-        crate::points::pacing(self.inner.transfers.limits(), progress)
+        blixard_storage::points::pacing(self.inner.transfers.limits(), progress)
     }
 
     /// Runs blocking work on a target.

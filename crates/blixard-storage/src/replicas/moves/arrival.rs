@@ -100,7 +100,7 @@ impl Replicas {
     }
 
     /// Asks the new node of a move for its progress.
-    pub(crate) async fn move_progress(
+    pub async fn move_progress(
         &self,
         vm: VmId,
         node: NodeId,

@@ -124,7 +124,7 @@ impl Replicas {
     }
 
     /// Asks the node of a VM for [`own_hardware`](Self::own_hardware).
-    pub(crate) async fn hardware_at(
+    pub async fn hardware_at(
         &self,
         node: NodeId,
         vm: VmId,

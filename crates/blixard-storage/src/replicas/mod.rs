@@ -24,7 +24,7 @@ mod promote;
 mod pull;
 mod salvage;
 mod source;
-pub(crate) mod wire;
+pub mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -64,22 +64,22 @@ const LOOK_WAIT_MIN: Duration = Duration::from_millis(50);
 const RETRY_WAITS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
 
 /// Modules that the duties use.
-pub(crate) struct ReplicaServices {
-    pub(crate) me: NodeId,
-    pub(crate) raft: Raft,
-    pub(crate) transport: Transport,
-    pub(crate) transfers: Transfers,
-    pub(crate) agent: Agent,
-    pub(crate) points: PointWorker,
-    pub(crate) trash: Trash,
-    pub(crate) driver: Arc<dyn VmDriver>,
+pub struct ReplicaServices {
+    pub me: NodeId,
+    pub raft: Raft,
+    pub transport: Transport,
+    pub transfers: Transfers,
+    pub agent: Agent,
+    pub points: PointWorker,
+    pub trash: Trash,
+    pub driver: Arc<dyn VmDriver>,
     /// Root folder of the driver.
-    pub(crate) vms: PathBuf,
+    pub vms: PathBuf,
 }
 
 /// Worker for the volumes and replicas of one node. Clones share their state.
 #[derive(Clone)]
-pub(crate) struct Replicas {
+pub struct Replicas {
     inner: Arc<Inner>,
 }
 
@@ -107,7 +107,7 @@ fn ids_of(group: &DiskGroup) -> Vec<DiskId> {
 }
 
 impl Replicas {
-    pub(crate) fn new(services: ReplicaServices) -> Self {
+    pub fn new(services: ReplicaServices) -> Self {
         let ReplicaServices {
             me,
             raft,
@@ -150,13 +150,13 @@ impl Replicas {
         }
     }
 
-    pub(crate) fn handler(&self) -> Handler {
+    pub fn handler(&self) -> Handler {
         let replicas = self.clone();
         blixard_transport::handler(move |connection| replicas.clone().serve(connection))
     }
 
     /// Runs the duties of this node. Never returns.
-    pub(crate) async fn run(self) {
+    pub async fn run(self) {
         let replicas = self.clone();
         if let Ok(Err(error)) =
             tasks::blocking(move || replicas.inner.files.remove_partial_journals()).await
@@ -231,7 +231,7 @@ impl Replicas {
     }
 
     /// Returns the failures of the duties that create, release, promote or delete a disk.
-    pub(crate) fn failures(&self) -> Vec<(DiskDuty, String)> {
+    pub fn failures(&self) -> Vec<(DiskDuty, String)> {
         self.inner
             .failures
             .lock()
@@ -419,12 +419,7 @@ impl Replicas {
     }
 
     /// Asks a node what it knows of the replicas of a group. Returns none if it does not answer in time.
-    pub(crate) async fn status_at(
-        &self,
-        node: NodeId,
-        group: DiskId,
-        limit: Duration,
-    ) -> Option<Status> {
+    pub async fn status_at(&self, node: NodeId, group: DiskId, limit: Duration) -> Option<Status> {
         match node == self.inner.me {
             true => Some(self.status(group).await),
             false => self.ask(node, &Request::Status { group }, limit).await.ok(),
@@ -432,12 +427,7 @@ impl Replicas {
     }
 
     /// Asks a node for the point of its replica of a VM.
-    pub(crate) async fn copy_age(
-        &self,
-        node: NodeId,
-        vm: VmId,
-        limit: Duration,
-    ) -> Option<CopyAge> {
+    pub async fn copy_age(&self, node: NodeId, vm: VmId, limit: Duration) -> Option<CopyAge> {
         let status = self.status_at(node, DiskId::of_vm(vm), limit).await?;
         Some(CopyAge::new(status.point?.at, status.age_ms?))
     }

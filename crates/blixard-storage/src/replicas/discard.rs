@@ -101,7 +101,7 @@ impl Replicas {
     }
 
     /// Moves the folders for which the state has no use to the trash. Never returns.
-    pub(crate) async fn discard_strays(self) {
+    pub async fn discard_strays(self) {
         // An older state would not know the newest VMs.
         while self.inner.raft.barrier().await.is_err() {
             tokio::time::sleep(super::LOOK_WAIT_MIN).await;
@@ -194,7 +194,7 @@ impl Replicas {
     }
 
     /// Lists the trash of a node.
-    pub(crate) async fn trash_at(&self, node: NodeId) -> io::Result<Vec<TrashEntry>> {
+    pub async fn trash_at(&self, node: NodeId) -> io::Result<Vec<TrashEntry>> {
         if node == self.inner.me {
             return self.on_trash(Trash::entries).await;
         }
@@ -203,7 +203,7 @@ impl Replicas {
 
     /// Lists the disks of which a node has an intact copy. The answer does not depend on the node's state, because a
     /// folder that the state has forgotten reaches the trash only later, and not at all on a full disk.
-    pub(crate) async fn copies_at(&self, node: NodeId) -> io::Result<BTreeSet<DiskId>> {
+    pub async fn copies_at(&self, node: NodeId) -> io::Result<BTreeSet<DiskId>> {
         if node != self.inner.me {
             return self.ask(node, &Request::Copies {}, LIST_TIMEOUT).await;
         }
@@ -225,7 +225,7 @@ impl Replicas {
     }
 
     /// Returns the disks of an entry, which its node then keeps for their restore.
-    pub(crate) async fn choose_at(&self, node: NodeId, entry: EntryId) -> io::Result<Vec<Item>> {
+    pub async fn choose_at(&self, node: NodeId, entry: EntryId) -> io::Result<Vec<Item>> {
         if node == self.inner.me {
             return self.on_trash(move |trash| trash.choose(entry)).await;
         }
@@ -234,11 +234,7 @@ impl Replicas {
     }
 
     /// Has a node delete disks of its trash.
-    pub(crate) async fn empty_at(
-        &self,
-        node: NodeId,
-        items: Vec<(EntryId, DiskId)>,
-    ) -> io::Result<()> {
+    pub async fn empty_at(&self, node: NodeId, items: Vec<(EntryId, DiskId)>) -> io::Result<()> {
         if node != self.inner.me {
             let request = Request::EmptyTrash { items };
             return self.ask(node, &request, DELETE_TIMEOUT).await;

@@ -83,7 +83,7 @@ pub(super) fn hash_of(content: &[u8]) -> ChunkHash {
 pub(crate) struct PointInfo {
     pub(super) mark: PointId,
     /// Time just before its instant, by the clock of its node.
-    pub(crate) at: UnixMs,
+    pub at: UnixMs,
     /// Version of its disks, if nothing wrote to them.
     pub(super) version: Option<BlobHash>,
     pub(super) login: Option<PointLogin>,
@@ -94,14 +94,14 @@ pub(crate) struct PointInfo {
 
 impl PointInfo {
     /// Returns true if disks of this version have not changed since the point.
-    pub(crate) fn is_current(&self, version: Option<BlobHash>) -> bool {
+    pub fn is_current(&self, version: Option<BlobHash>) -> bool {
         version.is_some() && self.version == version
     }
 }
 
 impl Status {
     /// Returns what the node has said about its own replica.
-    pub(crate) fn into_answer(self) -> ReplicaAnswer {
+    pub fn into_answer(self) -> ReplicaAnswer {
         match self.point {
             Some(it) => {
                 ReplicaAnswer::Complete(ReplicaPoint::new(it.at, it.version, self.snapshots))
@@ -126,15 +126,15 @@ pub(super) struct News {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Status {
     /// The point of the node's own replica.
-    pub(crate) point: Option<PointInfo>,
+    pub point: Option<PointInfo>,
     /// Its age. No difference between clocks changes it.
     #[serde(default)]
     pub(super) age_ms: Option<u64>,
     /// The replicas, if the node has the group itself.
-    pub(crate) replicas: Vec<ReplicaView>,
+    pub replicas: Vec<ReplicaView>,
     /// The snapshots of the node's own replica.
     #[serde(default)]
-    pub(crate) snapshots: Option<Vec<PointId>>,
+    pub snapshots: Option<Vec<PointId>>,
 }
 
 /// Encodes bytes with their length.
@@ -214,13 +214,13 @@ pub(super) fn lost(error: impl std::error::Error) -> io::Error {
 }
 
 /// Decodes a request, and encodes it again.
-pub(crate) fn reread_request(mut bytes: &[u8]) -> io::Result<Vec<u8>> {
+pub fn reread_request(mut bytes: &[u8]) -> io::Result<Vec<u8>> {
     let request: Request = read_message(&mut bytes)?;
     Ok(counted(&serde_json::to_vec(&request)?))
 }
 
 /// Decodes the answer to a request for the status, or else for a point, and encodes it again.
-pub(crate) fn reread_answer(bytes: &[u8]) -> io::Result<Vec<u8>> {
+pub fn reread_answer(bytes: &[u8]) -> io::Result<Vec<u8>> {
     fn reread<T: Serialize + DeserializeOwned>(mut bytes: &[u8]) -> io::Result<Vec<u8>> {
         let answer: Result<T, String> = read_message(&mut bytes)?;
         Ok(counted(&serde_json::to_vec(&answer)?))

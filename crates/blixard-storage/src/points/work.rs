@@ -36,7 +36,7 @@ impl PointServices {
 }
 
 /// Converts an error of the driver. The kind says whether another attempt may succeed.
-pub(crate) fn driver_error(error: GuestError) -> io::Error {
+pub fn driver_error(error: GuestError) -> io::Error {
     match error {
         GuestError::Failed(error) => error,
         GuestError::NeedsRestart(reason) => io::Error::new(

@@ -258,7 +258,7 @@ impl Replicas {
     }
 
     /// Waits until the whole replicas of a VM on nodes that answer have a point from after this call.
-    pub(crate) async fn refresh(&self, vm: VmId) {
+    pub async fn refresh(&self, vm: VmId) {
         let group = DiskId::of_vm(vm);
         let asked_at = clock::now();
         let nodes = self

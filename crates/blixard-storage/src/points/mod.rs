@@ -34,9 +34,10 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 pub(crate) use attempt::{RESERVE_BYTES, SCRATCH_RESERVE_BYTES, check_space};
-pub(crate) use backups::pacing;
+pub use backups::pacing;
 use blixard_agent::agent::Agent;
-pub(crate) use work::{driver_error, receivers_of, replica_receiver};
+pub use work::driver_error;
+pub(crate) use work::{receivers_of, replica_receiver};
 
 /// Backups of one node at a time. More would only share the same disk and link.
 const BACKUPS_MAX: usize = 2;
@@ -50,20 +51,20 @@ const LOOK_WAIT_MIN: Duration = Duration::from_millis(50);
 const REJECTED_WAIT: Duration = Duration::from_secs(5);
 
 /// Modules that the jobs use.
-pub(crate) struct PointServices {
-    pub(crate) me: NodeId,
-    pub(crate) raft: Raft,
-    pub(crate) images: Images,
-    pub(crate) agent: Agent,
-    pub(crate) trash: blixard_agent::trash::Trash,
-    pub(crate) driver: Arc<dyn VmDriver>,
+pub struct PointServices {
+    pub me: NodeId,
+    pub raft: Raft,
+    pub images: Images,
+    pub agent: Agent,
+    pub trash: blixard_agent::trash::Trash,
+    pub driver: Arc<dyn VmDriver>,
     /// Folder with the folders of the VMs.
-    pub(crate) vms: PathBuf,
+    pub vms: PathBuf,
 }
 
 /// Worker for the jobs of one node. Clones share their state.
 #[derive(Clone)]
-pub(crate) struct PointWorker {
+pub struct PointWorker {
     services: Arc<PointServices>,
     backups: Arc<Semaphore>,
     other_jobs: Arc<Semaphore>,
@@ -80,7 +81,7 @@ struct WorkerState {
 }
 
 impl PointWorker {
-    pub(crate) fn new(services: PointServices) -> Self {
+    pub fn new(services: PointServices) -> Self {
         let backups = Semaphore::new(BACKUPS_MAX).into();
         let other_jobs = Semaphore::new(OTHER_JOBS_MAX).into();
         Self {
@@ -96,7 +97,7 @@ impl PointWorker {
     }
 
     /// Returns the progress of the job on which this node works for a VM.
-    pub(crate) fn progress(&self, vm: VmId) -> ProgressView {
+    pub fn progress(&self, vm: VmId) -> ProgressView {
         let mut view = ProgressView::default();
         if let Some((job, activity)) = self.state().activities.get(&vm) {
             view.job = Some(*job);
@@ -112,7 +113,7 @@ impl PointWorker {
     }
 
     /// Runs the jobs of this node's VMs. Never returns.
-    pub(crate) async fn run(self) {
+    pub async fn run(self) {
         let PointServices { me, raft, .. } = &*self.services;
         self.end_points_of_earlier_process().await;
         self.catch_up().await;

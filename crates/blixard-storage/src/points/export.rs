@@ -28,7 +28,7 @@ type Frames = mpsc::Sender<io::Result<Bytes>>;
 impl PointWorker {
     /// Returns the frames of a VM's own disk, or of the volume with this serial number. The last one says whether the
     /// export has succeeded.
-    pub(crate) fn export(
+    pub fn export(
         &self,
         vm: VmId,
         snapshot: Option<PointId>,

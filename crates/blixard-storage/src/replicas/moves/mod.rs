@@ -54,7 +54,7 @@ fn cancellation(reason: impl ToString) -> MoveStep {
 
 impl Replicas {
     /// Follows the moves and the suspended guests of this node. Never returns.
-    pub(crate) async fn run_moves(self) {
+    pub async fn run_moves(self) {
         while self.inner.raft.barrier().await.is_err() {
             tokio::time::sleep(LOOK_WAIT_MIN).await;
         }

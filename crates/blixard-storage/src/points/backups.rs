@@ -14,7 +14,7 @@ use super::work::Work;
 const TARGETS: EndpointId = EndpointId([0; 32]);
 
 /// Returns the pace of long work on a target, within the node's limits for transfers.
-pub(crate) fn pacing(limits: &Limits, progress: &Progress) -> Pacing {
+pub fn pacing(limits: &Limits, progress: &Progress) -> Pacing {
     let limits = limits.clone();
     Pacing::new(progress).with_rate_limit(move |direction, bytes| {
         let direction = match direction {
