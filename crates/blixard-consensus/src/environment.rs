@@ -81,6 +81,11 @@ pub trait Environment: Debug + Clone + Copy + Default + Eq + Ord + Send + Sync +
         time
     }
 
+    /// Returns a time between half and all of `wait`, so that tasks which fail together do not retry together.
+    fn with_jitter(wait: Duration) -> Duration {
+        wait
+    }
+
     /// Returns the pause of a leader after each send to a learner, if a cluster with this many members needs one.
     fn learner_pause(members: usize) -> Option<Duration> {
         (members > LARGE_MEMBERS).then(|| PAUSE_PER_MEMBER * members as u32)

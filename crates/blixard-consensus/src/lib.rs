@@ -28,6 +28,8 @@ mod read_index;
 mod real;
 mod recovery;
 mod requests;
+#[doc(hidden)]
+pub mod runner;
 mod server;
 mod settings;
 #[doc(hidden)]

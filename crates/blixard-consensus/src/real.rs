@@ -64,6 +64,10 @@ impl Environment for Real {
         Ok(())
     }
 
+    fn with_jitter(wait: Duration) -> Duration {
+        blixard_runtime::backoff::spread_out(wait)
+    }
+
     fn stretched(time: Duration) -> Duration {
         raft_clock::stretched(time)
     }

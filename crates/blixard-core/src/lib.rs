@@ -27,6 +27,8 @@ mod operation;
 mod reconcile;
 mod rejection;
 mod state;
+#[doc(hidden)]
+pub mod steps;
 mod storage;
 mod vm;
 

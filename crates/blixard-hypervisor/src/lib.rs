@@ -116,6 +116,7 @@ mod process;
 mod qemu;
 mod qmp;
 mod released;
+mod released_driver;
 mod restore;
 mod root;
 #[doc(hidden)]
@@ -166,7 +167,10 @@ pub mod control {
 
 // Items of earlier releases.
 #[allow(deprecated)]
-pub use released::{Boot, Equipment, LaunchSpec, driver::Driver};
+pub use {
+    released::{Boot, Equipment, LaunchSpec},
+    released_driver::Driver,
+};
 
 // Name of release 0.1.0.
 #[doc(hidden)]

@@ -4,8 +4,6 @@
 //! releases must be able to read. They never gain a field.
 #![allow(deprecated, reason = "this module converts the deprecated forms")]
 
-pub(crate) mod driver;
-
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};

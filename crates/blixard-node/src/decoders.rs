@@ -275,10 +275,10 @@ pub fn request(bytes: &[u8]) -> Result<Vec<u8>, String> {
 
 /// Decodes a request of the protocol for replicas, moves and the trash.
 pub fn replica_request(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    blixard_storage::replicas::wire::reread_request(bytes).map_err(|error| error.to_string())
+    blixard_storage::reread_request(bytes).map_err(|error| error.to_string())
 }
 
 /// Decodes an answer of that protocol.
 pub fn replica_answer(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    blixard_storage::replicas::wire::reread_answer(bytes).map_err(|error| error.to_string())
+    blixard_storage::reread_answer(bytes).map_err(|error| error.to_string())
 }

@@ -23,6 +23,7 @@ mod signals;
 mod tasks;
 mod upkeep;
 mod watchdog;
+mod work;
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -46,17 +46,13 @@ pub(crate) fn launch(world: &World, host: u64, vm: VmId, epoch: u64, protection:
 /// Loses all that a host has only in memory.
 pub(crate) fn power_lost(world: &World, number: u64) {
     world.with_fleet(|fleet| {
-        let replicas = std::mem::take(&mut fleet.host(number).replicas);
-        let replicas = replicas
-            .into_iter()
-            .map(|(vm, copy)| (vm, copy.after_power_loss()))
-            .collect();
+        let files = std::mem::take(&mut fleet.host(number).files);
         fleet
             .guards
             .iter_mut()
             .for_each(|it| it.has_ended |= it.is_arriving && it.guest.host == number);
         *fleet.host(number) = HostState {
-            replicas,
+            files,
             ..HostState::default()
         };
     });
@@ -198,6 +194,14 @@ impl Guard {
             && !self.is_arriving
             && self.of_original.is_none()
             && (self.guest.host, self.guest.vm) == (host, vm)
+    }
+
+    /// Returns true if it holds its guest for a move, where the node of this host sees it.
+    pub(crate) fn is_held_on(&self, host: u64) -> bool {
+        !self.has_ended
+            && self.of_original.is_none()
+            && self.held_for.is_some()
+            && self.guest.host == host
     }
 
     fn read_permit(&mut self, host: &HostState) {

@@ -8,7 +8,7 @@
 //! the state of the cluster. At the end all faults are lifted; the cluster must work again and all members must agree
 //! on one state.
 //!
-//! Every third seed runs the scenario of `failover/` instead, with protected VMs and their guards.
+//! Every third seed runs the scenario of `failover/` instead, with protected VMs, their guards, replicas and moves.
 //!
 //! It does not run iroh, the blob store, hypervisors, the admission of joining nodes, the control API or the agent's
 //! own loop: those depend on sockets, threads and files. `node.rs` and `agent.rs` hold small stand-ins for admission

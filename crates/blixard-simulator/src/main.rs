@@ -16,8 +16,12 @@ const CHECK_SEEDS: u64 = 200;
 const CHECK_TWICE_EVERY: u64 = 20;
 /// Seeds of the sample. The last one runs twice.
 const SAMPLE_SEEDS: Range<u64> = 5..CHECK_TWICE_EVERY + 1;
-/// Planted bugs of the sample, which early seeds find: one in consensus, and one in leases.
-const SAMPLE_PLANTED: [Planted; 2] = [Planted::StaleRead, Planted::NoTimer];
+/// Planted bugs of the sample, which early seeds find: one each in consensus, leases and moves.
+const SAMPLE_PLANTED: [Planted; 3] = [
+    Planted::StaleRead,
+    Planted::NoTimer,
+    Planted::CommitBeforeHold,
+];
 /// Largest number of seeds until a planted bug must be found. Some bugs need a fault at the right moment.
 const PLANTED_SEEDS_MAX: u64 = 80;
 

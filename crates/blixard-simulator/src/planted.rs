@@ -1,5 +1,7 @@
-//! Planted bugs, with which the simulator shows that it finds them. They live in the simulator's wrappers around
-//! storage, network and requests; the product has no switch for any of them.
+//! Planted bugs, with which the simulator shows that it finds them. Those of replicas and moves sit in the product's
+//! steps. The others live in the simulator's wrappers around storage, network and requests.
+
+use blixard_core::steps::PlantedBug;
 
 /// A bug that the simulator can plant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,13 +54,15 @@ pub enum Planted {
     ResumeAfterFullDisk,
     /// A replica confirms a point before it has flushed it.
     ConfirmedBeforeFlush,
-    /// The old node of a move resumes its guest after a read of the state, and not after a cancellation.
+    /// The old node of a move resumes its guest without a cancellation.
     ResumeWithoutCancel,
+    /// The new node commits a live move before the old one holds its guest.
+    CommitBeforeHold,
 }
 
 impl Planted {
     /// All bugs.
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 26] = [
         Self::NoFsync,
         Self::ForgottenVote,
         Self::StaleRead,
@@ -84,11 +88,22 @@ impl Planted {
         Self::ResumeAfterFullDisk,
         Self::ConfirmedBeforeFlush,
         Self::ResumeWithoutCancel,
+        Self::CommitBeforeHold,
     ];
 
     /// Returns true for a bug that only the scenario with protected VMs can find.
     pub(crate) fn concerns_failover(self) -> bool {
         self >= Self::NoTimer
+    }
+
+    /// Returns the form of a bug that sits in the product's steps.
+    pub(crate) fn in_steps(self) -> Option<PlantedBug> {
+        match self {
+            Self::ConfirmedBeforeFlush => Some(PlantedBug::ConfirmedBeforeFlush),
+            Self::ResumeWithoutCancel => Some(PlantedBug::ResumeWithoutCancel),
+            Self::CommitBeforeHold => Some(PlantedBug::CommitBeforeHold),
+            _ => None,
+        }
     }
 
     /// Returns the bug's name on the command line.
@@ -119,6 +134,7 @@ impl Planted {
             Self::ResumeAfterFullDisk => "resume-after-full-disk",
             Self::ConfirmedBeforeFlush => "confirmed-before-flush",
             Self::ResumeWithoutCancel => "resume-without-cancel",
+            Self::CommitBeforeHold => "commit-before-hold",
         }
     }
 }

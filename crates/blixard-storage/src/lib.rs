@@ -1,7 +1,161 @@
-//! Carries out the work of a node on disks: [`points`] and [`replicas`].
+//! Carries out the work of a node on disks: snapshots, backups, volumes, replicas and moves.
+//!
+//! The runner of `blixard-consensus` starts the tasks, and `steps/` of `blixard-core` decides their order. This crate
+//! moves the data.
+//!
+//! ```text
+//! points/            snapshots, backups, restores, clones and exports
+//! volumes.rs         creates volumes, and takes them from guests
+//! replicas/          updates, serves, promotes and deletes replicas
+//! moves/             both sides of the move of a VM
+//! queries.rs         questions to any node about its replicas, moves and trash
+//! server.rs          answers other nodes
+//! wire/              the messages between nodes, and their streams
+//! replica_files.rs   records and journals of replicas
+//! context.rs         the parts of the node that all of these use
+//! ```
 //!
 //! This crate is a part of `blixard-node`, which re-exports the items that other programs may rely on.
-#![allow(missing_docs)]
 
-pub mod points;
-pub mod replicas;
+mod context;
+mod failure;
+mod moves;
+mod points;
+mod queries;
+mod replica_files;
+mod replicas;
+mod server;
+mod volumes;
+mod wire;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+
+use blixard_consensus::runner::Repeat;
+use blixard_core::steps::NodeTask;
+use blixard_core::{DiskDuty, OperationId, State, VmId};
+use blixard_runtime::tasks;
+use blixard_transport::Handler;
+
+use context::Context;
+pub use context::{Activity, Runner, StorageServices};
+pub use failure::driver_error;
+use moves::Moves;
+pub use points::{PointWorker, pacing};
+pub use queries::Queries;
+use replicas::{Receivers, ReplicaCopier, collect, discard, promote, salvage};
+use server::Server;
+pub use wire::Status;
+#[doc(hidden)]
+pub use wire::{reread_answer, reread_request};
+
+/// The work of one node on disks. Clones share their state.
+#[derive(Clone)]
+pub struct Storage {
+    context: Arc<Context>,
+    /// Snapshots, backups and exports.
+    pub points: PointWorker,
+    /// Questions to any node.
+    pub queries: Queries,
+    copier: ReplicaCopier,
+    receivers: Receivers,
+    moves: Moves,
+}
+
+impl Storage {
+    /// Connects the parts. They do nothing before the runner starts their tasks.
+    pub fn new(services: StorageServices) -> Self {
+        let context = Arc::new(Context::new(services));
+        let copier = ReplicaCopier::new(context.clone());
+        let receivers = Receivers::new(context.clone());
+        Self {
+            points: PointWorker::new(context.clone()),
+            queries: Queries::new(context.clone(), receivers.clone()),
+            moves: Moves::new(context.clone(), copier.clone()),
+            copier,
+            receivers,
+            context,
+        }
+    }
+
+    /// Returns the handler of the protocol for replicas, moves and the trash.
+    pub fn handler(&self) -> Handler {
+        let server = Server {
+            context: self.context.clone(),
+            queries: self.queries.clone(),
+            receivers: self.receivers.clone(),
+            departures: self.moves.departures(),
+        };
+        blixard_transport::handler(move |connection| server.clone().serve(connection))
+    }
+
+    /// Deals with what an earlier process has left. Call this before the first task.
+    pub async fn recover(&self) {
+        self.points.end_points_of_earlier_process().await;
+        let context = self.context.clone();
+        let removed = tasks::blocking(move || context.files.remove_partial_journals()).await;
+        if let Ok(Err(error)) = removed {
+            tracing::warn!(%error, "cannot delete the incomplete journals of replicas");
+        }
+        self.moves.note_unfinished().await;
+    }
+
+    /// Returns all tasks of this node.
+    pub fn tasks(&self, state: &State) -> BTreeSet<NodeTask> {
+        self.receivers.forget_others(state);
+        let mut tasks = state.tasks_of(self.context.me);
+        tasks.extend(self.moves.tasks(state));
+        tasks
+    }
+
+    /// Makes an attempt at the job of a VM, after this number of failed ones.
+    pub async fn attempt_job(
+        &self,
+        vm: VmId,
+        id: OperationId,
+        failures: u32,
+    ) -> io::Result<Repeat> {
+        self.points.attempt_job(vm, id, failures).await
+    }
+
+    /// Follows the move or suspension of a VM to its end.
+    pub async fn follow_move(&self, vm: VmId) -> io::Result<Repeat> {
+        self.moves.follow(vm).await
+    }
+
+    /// Makes an attempt at the work on a volume or replica, after this number of failed ones.
+    pub async fn attempt_duty(&self, duty: DiskDuty, failures: u32) -> io::Result<Repeat> {
+        let context = &self.context;
+        let report = match duty {
+            DiskDuty::Replicate(group) => return self.copier.update(group).await,
+            DiskDuty::Watch(group) => match self.receivers.watch(group).await {},
+            DiskDuty::Create(volume) => volumes::create(context, volume).await?,
+            DiskDuty::Release(volume, vm) => volumes::release(context, volume, vm).await?,
+            DiskDuty::Promote(group) => promote::attempt(context, group, failures).await?,
+            DiskDuty::Delete(disk) => discard::delete(context, disk).await?,
+            DiskDuty::Salvage(id) => salvage::salvage(context, id, failures).await?,
+            DiskDuty::Collect(id) => collect::collect(context, &self.points, id).await?,
+            DiskDuty::Vacate(id) => {
+                salvage::vacate(context, id).await?;
+                None
+            }
+            _ => return Err(io::Error::other("this node does not know the work")),
+        };
+        if let Some(report) = report {
+            // The state lists the duty until it has this report.
+            context.runner.report(report).await;
+        }
+        Ok(Repeat::Later)
+    }
+
+    /// Moves the folders for which the state has no use to the trash. Never returns.
+    pub async fn discard_strays(self) {
+        discard::discard_strays(self.context).await;
+    }
+
+    /// Waits until the whole replicas of a VM on nodes that answer have a point from after this call.
+    pub async fn refresh_replicas(&self, vm: VmId) {
+        self.receivers.refresh(vm).await;
+    }
+}

@@ -46,5 +46,6 @@ fn is_first_field(tokens: &[Token]) -> bool {
     let [.., dot, field] = &rest[..end] else {
         return false;
     };
-    open.is_mark('(') && dot.is_mark('.') && field.kind == Kind::Literal("0".to_owned())
+    let has_call = rest[..end].iter().any(|token| token.is_mark('('));
+    open.is_mark('(') && !has_call && dot.is_mark('.') && field.kind == Kind::Literal("0".to_owned())
 }

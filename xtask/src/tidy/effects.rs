@@ -61,6 +61,15 @@ const EFFECTS: &[Effect] = &[
         advice: "only blixard-consensus and the simulator use openraft: use the handle of blixard-consensus",
     },
     Effect {
+        rule: "planted",
+        matches: |path| path.contains(&["PlantedBug"]),
+        allowed_folders: &[
+            "crates/blixard-core/src/steps/",
+            "crates/blixard-simulator/src/",
+        ],
+        advice: "only the simulator plants bugs in the steps",
+    },
+    Effect {
         rule: "blobs",
         matches: |path| is_crate(path, &["iroh_blobs", "bao_tree"]),
         allowed_folders: &[

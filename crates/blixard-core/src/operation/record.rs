@@ -269,6 +269,14 @@ impl Operation {
         }
     }
 
+    /// Returns the node that has to import an image for it now.
+    pub fn importing_node(&self) -> Option<NodeId> {
+        match self.restore_step()? {
+            RestoreStep::Importing(node, _) => Some(*node),
+            RestoreStep::Stopping(..) | RestoreStep::Restoring => None,
+        }
+    }
+
     /// Returns the time at which it ends if it has not taken its next step.
     pub(crate) fn deadline(&self) -> Option<UnixMs> {
         /// Time for which a forced detachment waits for the VM's node.

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{DiskId, NodeId, State, Vm, VmId};
+use crate::{DiskId, NodeId, VmId};
 
 /// Record of a disk. Each placed VM has one for its own disk, even while that has no size.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,12 +50,5 @@ impl DiskId {
     /// Returns the id of the VM, for a disk that is known to be the own disk of one.
     pub fn owning_vm(self) -> VmId {
         VmId(self.0)
-    }
-}
-
-impl State {
-    /// Returns the VM that has this disk as its own.
-    pub fn vm_with_disk(&self, disk: DiskId) -> Option<&Vm> {
-        self.vms.get(&disk.owning_vm())
     }
 }

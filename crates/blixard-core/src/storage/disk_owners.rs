@@ -6,6 +6,11 @@ use crate::{
 };
 
 impl State {
+    /// Returns the VM that has this disk as its own.
+    pub fn vm_with_disk(&self, disk: DiskId) -> Option<&crate::Vm> {
+        self.vms.get(&disk.owning_vm())
+    }
+
     /// Returns the owner of a disk that exists, or that was deleted and is on its way to the trash.
     pub fn owner_of(&self, disk: DiskId) -> Option<DiskOwner> {
         if let Some(volume) = self.storage.volumes.get(&disk) {

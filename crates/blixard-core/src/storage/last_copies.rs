@@ -116,7 +116,7 @@ impl State {
             .collect()
     }
 
-    fn name_of_disk(&self, disk: DiskId) -> Option<GroupName> {
+    pub(crate) fn name_of_disk(&self, disk: DiskId) -> Option<GroupName> {
         match self.storage.volumes.get(&disk) {
             Some(volume) => Some(GroupName::Volume(volume.definition.name.clone())),
             None => Some(GroupName::Vm(self.vm_with_disk(disk)?.name.clone())),

@@ -9,7 +9,7 @@ use blixard_runtime::{clock, tasks};
 use futures::StreamExt;
 
 use super::{Availability, AvailabilityServices, Work};
-use blixard_storage::points::driver_error;
+use blixard_storage::driver_error;
 
 /// Shortest time between two looks at the state, and the wait before an order is repeated.
 const LOOK_WAIT_MIN: Duration = Duration::from_millis(100);

@@ -24,7 +24,7 @@ use blixard_hypervisor::{PermitFile, VmDriver, boot_time_ms};
 use futures::future::BoxFuture;
 
 use blixard_agent::agent::Agent;
-use blixard_storage::replicas::Replicas;
+use blixard_storage::Storage;
 
 /// Time in which the node of a replica has to name its point for a failover.
 const POINT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,7 +34,7 @@ pub(crate) struct AvailabilityServices {
     pub(crate) me: NodeId,
     pub(crate) raft: Raft,
     pub(crate) agent: Agent,
-    pub(crate) replicas: Replicas,
+    pub(crate) storage: Storage,
     pub(crate) driver: Arc<dyn VmDriver>,
     pub(crate) permit: PermitFile,
     /// Device of the hardware watchdog, if one is configured.
@@ -94,9 +94,9 @@ impl Availability {
 
     /// Moves the VMs of fenced nodes whenever this node leads. Never returns.
     pub(crate) async fn move_vms(self) {
-        let AvailabilityServices { raft, replicas, .. } = &self.inner.services;
+        let AvailabilityServices { raft, storage, .. } = &self.inner.services;
         lease::move_vms(raft.clone(), |node, vm| {
-            replicas.copy_age(node, vm, POINT_TIMEOUT)
+            storage.queries.copy_age(node, vm, POINT_TIMEOUT)
         })
         .await;
     }

@@ -72,7 +72,7 @@ impl Availability {
     /// Shuts a guest down, and waits until its replicas have all its writes. It fails over when the lease ends.
     async fn hand_over(&self, vm: VmId) {
         let AvailabilityServices {
-            driver, replicas, ..
+            driver, storage, ..
         } = &self.inner.services;
         let driver = driver.clone();
         let id = vm.to_string();
@@ -90,7 +90,7 @@ impl Availability {
             }
         };
         if tasks::blocking(shut_down).await.is_ok() {
-            replicas.refresh(vm).await;
+            storage.refresh_replicas(vm).await;
         }
     }
 }

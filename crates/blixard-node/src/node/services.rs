@@ -39,8 +39,7 @@ use blixard_agent::transfers::Transfers;
 use blixard_agent::trash::Trash;
 use blixard_blobs::Direction;
 use blixard_sharing::shares::Shares;
-use blixard_storage::points::{PointServices, PointWorker};
-use blixard_storage::replicas::{ReplicaServices, Replicas};
+use blixard_storage::{Runner, Storage, StorageServices};
 use blixard_telemetry::history::{History, Measured};
 use blixard_telemetry::logs::Logs;
 use blixard_telemetry::notify::{Notifier, watch_disk};
@@ -73,8 +72,8 @@ pub(super) struct Services {
     probe: HostProbe,
     trash: Trash,
     agent: Agent,
-    points: PointWorker,
-    replicas: Replicas,
+    runner: Runner,
+    storage: Storage,
     pub(super) availability: Availability,
     network: GuestNetwork,
     catalogs: Catalogs,
@@ -149,22 +148,14 @@ impl Services {
             permit: permit.clone(),
         };
         let agent = Agent::new(config.id, raft.clone(), agent_services, metrics.clone());
-        let points = PointWorker::new(PointServices {
-            me: config.id,
+        let runner = Runner::new(raft.clone());
+        let storage = Storage::new(StorageServices {
             raft: raft.clone(),
-            images: images.clone(),
-            agent: agent.clone(),
-            trash: trash.clone(),
-            driver: driver.clone(),
-            vms: data.join(VMS_DIR),
-        });
-        let replicas = Replicas::new(ReplicaServices {
-            me: config.id,
-            raft: raft.clone(),
+            runner: runner.clone(),
             transport: transport.clone(),
+            images: images.clone(),
             transfers: transfers.clone(),
             agent: agent.clone(),
-            points: points.clone(),
             trash: trash.clone(),
             driver: driver.clone(),
             vms: data.join(VMS_DIR),
@@ -173,7 +164,7 @@ impl Services {
             me: config.id,
             raft: raft.clone(),
             agent: agent.clone(),
-            replicas: replicas.clone(),
+            storage: storage.clone(),
             driver: driver.clone(),
             permit,
             watchdog: config.watchdog.clone(),
@@ -204,8 +195,8 @@ impl Services {
             catalogs: catalogs.clone(),
             agent: agent.clone(),
             driver: driver.clone(),
-            points: points.clone(),
-            replicas: replicas.clone(),
+            runner: runner.clone(),
+            storage: storage.clone(),
             availability: availability.clone(),
             network: network.clone(),
             contact: signals.contact.subscribe(),
@@ -232,8 +223,8 @@ impl Services {
             probe,
             trash,
             agent,
-            points,
-            replicas,
+            runner,
+            storage,
             availability,
             network,
             catalogs,
@@ -333,21 +324,15 @@ impl Services {
         tasks.keep("guests", self, |s| {
             may_start(s.signals.begin.subscribe()).then(|()| s.agent.watch_guests())
         });
-        tasks.keep("points", self, |s| {
-            may_start(s.signals.begin.subscribe()).then(|()| s.points.run())
+        tasks.keep("runner", self, |s| {
+            may_start(s.signals.begin.subscribe())
+                .then(|()| super::work::run(s.runner, s.storage, s.server))
         });
-        tasks.keep("replicas", self, |s| {
-            may_start(s.signals.begin.subscribe()).then(|()| s.replicas.run())
-        });
-        tasks.keep("imports", self, |s| s.server.run_restore_imports());
         tasks.keep("trash", self, |s| {
             may_start(s.signals.begin.subscribe()).then(|()| s.trash.run())
         });
         tasks.keep("strays", self, |s| {
-            may_start(s.signals.begin.subscribe()).then(|()| s.replicas.discard_strays())
-        });
-        tasks.keep("moves", self, |s| {
-            may_start(s.signals.begin.subscribe()).then(|()| s.replicas.run_moves())
+            may_start(s.signals.begin.subscribe()).then(|()| s.storage.discard_strays())
         });
         tasks.keep("hypervisor", self, |s| {
             super::hypervisor::report(s.core.raft, s.config, s.probe)
@@ -400,7 +385,7 @@ impl Services {
                 join::handler(raft.clone(), transport.clone(), metrics.clone()),
             ),
             (Protocol::Share, self.shares.handler()),
-            (Protocol::Replicas, self.replicas.handler()),
+            (Protocol::Replicas, self.storage.handler()),
             (Protocol::Guests, self.network.handler()),
         ];
         handlers.extend(documents.handlers());

@@ -1,10 +1,12 @@
-//! The scenario with protected VMs. It runs the product's code for leases, fences, failovers and the decisions of guards.
+//! The scenario with protected VMs. It runs the product's code for leases, fences, failovers, replicas, moves and
+//! the decisions of guards.
 //!
 //! ```text
 //! mod.rs        creates the VMs, changes them, and checks that they run once the faults have ended
 //! holder.rs     the node's side of the lease, and its orders to guards
-//! replicas.rs   a stand-in for replicas, whose points are only times
-//! moves.rs      a stand-in for both sides of a move, whose memory is a count of steps
+//! worker.rs     the product's runner, and the requests between nodes
+//! replicas.rs   the product's steps of replicas, on disks whose content is only a mark
+//! moves.rs      the product's steps of moves, on guests whose memory is a count of steps
 //! faults.rs     random faults, and faults at the moment of a fence
 //! ```
 //!
@@ -14,6 +16,7 @@ mod faults;
 mod holder;
 mod moves;
 mod replicas;
+mod worker;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,18 +67,11 @@ fn start_tasks(world: &Arc<World>, raft: &Raft, number: u64) {
         raft.clone(),
         number,
     )));
-    drop(runtime::spawn(replicas::run(
+    drop(runtime::spawn(worker::run(
         world.clone(),
         raft.clone(),
         number,
     )));
-    if moves::are_wanted(world) {
-        drop(runtime::spawn(moves::run(
-            world.clone(),
-            raft.clone(),
-            number,
-        )));
-    }
 }
 
 /// Creates the VMs, and then injects faults for this time.
@@ -105,9 +101,9 @@ pub(crate) async fn run(world: &Arc<World>, time: Duration) {
         SimRuntime::spawn(faults::run(world.clone())),
         SimRuntime::spawn(change_vms(world.clone())),
     ];
-    tasks.extend(
-        moves::are_wanted(world).then(|| SimRuntime::spawn(moves::request(world.clone(), VMS))),
-    );
+    if moves::are_wanted(world) {
+        tasks.push(SimRuntime::spawn(moves::request(world.clone(), VMS)));
+    }
     SimRuntime::sleep(time).await;
     world.end_faults();
     for task in tasks {

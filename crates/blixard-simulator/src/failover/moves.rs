@@ -1,37 +1,41 @@
-//! Requests moves, and takes their steps in the order of the product. Apply, the agent's plan and the guards are the
-//! product's.
+//! Requests moves, and carries out the product's steps of both their nodes. The memory of a guest is only the number of
+//! steps that it has executed.
 
-use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use blixard_consensus::AppliedWatch;
+use blixard_consensus::runner::Repeat;
+use blixard_core::steps::{
+    Arrival, ArrivalResult, ArrivalStep, CopyRound, DepartureStep, DepartureWatch, FollowedMoves,
+    MoveRole, SILENCE_MS_MAX,
+};
 use blixard_core::{
-    Change, DiskId, Enforcer, LocalVmState, Migration, MoveChange, MoveStage, MoveStep, PointId,
-    State, VmId,
+    Change, Enforcer, Migration, MoveChange, MoveStep, NodeId, PointId, State, VmId,
 };
 use openraft::AsyncRuntime;
 use openraft_rt_sim::SimRuntime;
 
-use super::replicas::{Worker, with_copy};
+use super::worker::Worker;
 use crate::clients::{any_node, client_command, write};
-use crate::fleet::{Guard, Guest, true_ms};
-use crate::member::Raft;
-use crate::node::{OUTSIDE, propose_once};
+use crate::fleet::{Guard, Guest, Leaving, true_ms};
+use crate::node::OUTSIDE;
 use crate::planted::Planted;
-use crate::runtime::{self, wall_clock};
-use crate::world::{World, id, within};
+use crate::world::{World, id};
+use crate::{guards, runtime};
 
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
-/// Times after which the old node cancels a move: with a held guest, and at all.
-const HELD_MS_MAX: u64 = 2_000;
-const MOVE_MS_MAX: u64 = 20_000;
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+const ASK_EVERY: Duration = Duration::from_secs(1);
+/// Longest delay of a slow new node before its commit. The old node cancels the move after half of it.
+const SLOW_COMMIT_MS_MAX: u64 = 10_000;
 
 /// Moves would only delay the search for other planted bugs.
 pub(super) fn are_wanted(world: &World) -> bool {
-    world
-        .planted
-        .is_none_or(|bug| bug == Planted::ResumeWithoutCancel)
+    let bugs = [Planted::ResumeWithoutCancel, Planted::CommitBeforeHold];
+    world.planted.is_none_or(|bug| bugs.contains(&bug))
 }
 
 /// Begins and cancels moves of the VMs up to this number, until the faults end.
@@ -67,243 +71,289 @@ pub(super) async fn request(world: Arc<World>, vms: u8) {
     }
 }
 
-/// Never returns.
-pub(super) async fn run(world: Arc<World>, raft: Raft, number: u64) {
-    while raft.barrier().await.is_err() {}
-    let side = Side {
-        world: &world,
-        raft: &raft,
-        number,
-    };
-    futures::future::join(side.arrivals(), side.departures()).await;
+/// The guest on the old node, and the steps that it has executed.
+type Origin = (usize, u64);
+
+/// Request of the new node of a live move.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Sending {
+    Describe,
+    Begin,
+    Complete,
 }
 
-struct Side<'a> {
-    world: &'a Arc<World>,
-    raft: &'a Raft,
-    number: u64,
+fn clock_ms(world: &World, node: NodeId) -> u64 {
+    world.with_host(node.0, |host| host.hardware.boot_ms())
+}
+
+/// Answers a request on the old node.
+fn send(
+    world: &World,
+    state: &State,
+    vm: VmId,
+    migration: Migration,
+    request: Sending,
+) -> Result<Origin, &'static str> {
+    let node = migration.from.node;
+    let id = migration.id.into();
+    state.check_sending(vm, id, node, migration.to, guards::holder(world, node.0))?;
+    let now_ms = clock_ms(world, node);
+    world.with_fleet(|fleet| {
+        let host = fleet.hosts.entry(node.0).or_default();
+        let guard = fleet.guards.iter_mut().find(|it| it.is_of(node.0, vm));
+        let guard = guard.ok_or("the guest does not run")?;
+        match request {
+            Sending::Describe => {}
+            Sending::Begin => {
+                host.followed.note(vm);
+                host.leaving.insert(vm, Leaving { id, held_ms: None });
+            }
+            Sending::Complete if true_ms() < host.guards_stopped_until_ms => {
+                return Err("the guard does not answer");
+            }
+            Sending::Complete => {
+                let leaving = host.leaving.get_mut(&vm).filter(|it| it.id == id);
+                leaving.ok_or("the stream has ended")?.held_ms = Some(now_ms);
+                guard.enforcer.hold();
+                guard.held_for = Some(migration.id);
+                guard.executes = false;
+            }
+        }
+        Ok((
+            guard.guest.number,
+            fleet.oracle.steps_of(guard.guest.number),
+        ))
+    })
 }
 
 fn release(guard: &mut Guard) {
     guard.enforcer.end_hold();
     guard.held_for = None;
-    guard.is_arriving = false;
     guard.look_ms = Some(0);
 }
 
-impl Side<'_> {
-    fn moves(&self, is_own: impl Fn(&Migration) -> bool) -> Vec<(VmId, Migration)> {
-        self.raft.read(|state| {
-            state
-                .moves
-                .active
-                .iter()
-                .filter(|(_, it)| is_own(it))
-                .map(|(vm, it)| (*vm, *it))
-                .collect()
-        })
-    }
-
-    fn with_held<T>(&self, act: impl FnOnce(&mut dyn Iterator<Item = &mut Guard>) -> T) -> T {
-        let is_held =
-            |it: &&mut Guard| !it.has_ended && it.of_original.is_none() && it.held_for.is_some();
+impl Worker {
+    /// Changes each guard of a VM on this host that holds its guest for a move.
+    fn for_held_guards(&self, vm: VmId, change: impl FnMut(&mut Guard)) {
         self.world.with_fleet(|fleet| {
-            act(&mut fleet
+            let guards = fleet
                 .guards
                 .iter_mut()
-                .filter(is_held)
-                .filter(|it| it.guest.host == self.number))
-        })
+                .filter(|it| it.is_held_on(self.number));
+            guards.filter(|it| it.guest.vm == vm).for_each(change);
+        });
     }
 
-    async fn step(&self, vm: VmId, migration: Migration, step: MoveStep) {
-        propose_once(
-            self.raft,
-            Change::Move(MoveChange::Step(vm, migration.id, step)),
-        )
-        .await;
+    /// Forgets what an earlier process had in memory, and follows the guests that it has left paused.
+    pub(super) fn note_unfinished_moves(&self) {
+        self.world.with_fleet(|fleet| {
+            let mut followed = FollowedMoves::default();
+            for guard in fleet.guards.iter().filter(|it| it.is_held_on(self.number)) {
+                followed.note(guard.guest.vm);
+            }
+            fleet.host(self.number).followed = followed;
+            fleet.host(self.number).leaving.clear();
+        });
     }
 
-    async fn departures(&self) {
-        let mut deadlines = BTreeMap::new();
+    pub(super) async fn follow_move(&self, vm: VmId) -> Repeat {
+        let me = self.me();
+        let role = self
+            .raft
+            .read(|state| self.with_files(|host| host.followed.next_role(state, vm, me)));
+        let ended = |id| {
+            self.runner
+                .until(move |state| !state.takes_part_in(vm, id, me))
+        };
+        match role {
+            Some(MoveRole::NewNode(migration)) => tokio::select! {
+                biased;
+                () = ended(migration.id.into()) => {}
+                () = self.arrive(vm, migration) => {}
+            },
+            Some(MoveRole::OldNode(migration)) => self.watch_departure(vm, migration).await,
+            Some(MoveRole::Suspended) | None => {}
+        }
+
+        self.with_files(|host| host.followed.begin_clean_up(vm));
+        self.clean_up(vm).await;
+        if self.with_files(|host| host.followed.end_clean_up(vm)) {
+            return Repeat::After(Duration::ZERO);
+        }
+        self.runner.wake();
+        Repeat::Later
+    }
+
+    async fn clean_up(&self, vm: VmId) {
+        let _locks = self.lock(vm).await;
+        let sending = self.with_files(|host| Some(host.leaving.get(&vm)?.id));
+        let plan = self
+            .raft
+            .read(|state| state.plan_clean_up(vm, self.me(), sending));
+        self.for_held_guards(vm, |guard| {
+            if guard.is_arriving {
+                guard.has_ended = true;
+            } else if plan.resumed_epoch == Some(guard.guest.epoch) {
+                release(guard);
+            }
+        });
+    }
+
+    async fn watch_departure(&self, vm: VmId, migration: Migration) {
+        let id = migration.id.into();
+        let now_ms = || clock_ms(&self.world, self.me());
+        let heard_ms = AtomicU64::new(0);
+        let mut watch = DepartureWatch::new(vm, migration, now_ms()).with_bug(self.bug());
+        let take_steps = async {
+            loop {
+                watch.heard(heard_ms.load(Ordering::Relaxed));
+                let held_ms =
+                    self.with_files(|host| host.leaving.get(&vm).filter(|it| it.id == id)?.held_ms);
+                match self.raft.read(|state| watch.next(state, held_ms, now_ms())) {
+                    DepartureStep::Wait => runtime::sleep(LOOK_EVERY).await,
+                    DepartureStep::CloseStream => {
+                        self.with_files(|host| host.leaving.retain(|_, it| it.id != id))
+                    }
+                    DepartureStep::Propose(step) => drop(self.runner.take_step(vm, id, step).await),
+                    DepartureStep::CleanUp => return,
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = take_steps => {}
+            never = self.probe(migration.to, &heard_ms) => match never {},
+        }
+    }
+
+    /// Records the time of each answer of a node.
+    async fn probe(&self, node: NodeId, heard_ms: &AtomicU64) -> Infallible {
         loop {
-            runtime::sleep(LOOK_EVERY).await;
-            self.raft.read(|state| {
-                self.with_held(|held| held.for_each(|guard| self.clean_up(state, guard)))
-            });
-            for (vm, migration) in
-                self.moves(|it| it.from.node == id(self.number) && !it.is_committed())
-            {
-                let is_held = self.with_held(|held| {
-                    held.filter_map(|it| it.held_for)
-                        .any(|id| id == migration.id)
-                });
-                let limit_ms = true_ms() + if is_held { HELD_MS_MAX } else { MOVE_MS_MAX };
-                let deadline_ms = deadlines.entry(migration.id).or_insert(limit_ms);
-                *deadline_ms = limit_ms.min(*deadline_ms);
-                if true_ms() < *deadline_ms {
+            runtime::sleep(ASK_EVERY).await;
+            if self.answers(node).await {
+                heard_ms.store(clock_ms(&self.world, self.me()), Ordering::Relaxed);
+            }
+        }
+    }
+
+    async fn await_silence(&self, node: NodeId) {
+        let mut heard_ms = self.runner.now_ms();
+        while self.runner.now_ms() < heard_ms + SILENCE_MS_MAX {
+            runtime::sleep(ASK_EVERY).await;
+            if self.answers(node).await {
+                heard_ms = self.runner.now_ms();
+            }
+        }
+    }
+
+    async fn arrive(&self, vm: VmId, migration: Migration) {
+        let mut applied = self.raft.watch();
+        let mut arrival = Arrival::new(vm, migration).with_bug(self.bug());
+        let mut silence = std::pin::pin!(self.await_silence(migration.from.node));
+        loop {
+            applied.notice();
+            let step = self
+                .raft
+                .read(|state| arrival.next(state, self.runner.now_ms()));
+            if step == ArrivalStep::CleanUp {
+                return;
+            }
+            let result = tokio::select! {
+                biased;
+                result = self.take_arrival_step(vm, migration, step, &mut applied) => result,
+                () = &mut silence, if arrival.needs_old_node() => {
+                    arrival.give_up();
                     continue;
                 }
-                if !is_held || !self.world.is_planted(Planted::ResumeWithoutCancel) {
-                    self.step(
-                        vm,
-                        migration,
-                        MoveStep::Cancel("the new node is late".to_owned()),
-                    )
-                    .await;
-                } else if self.raft.barrier().await.is_ok()
-                    && !self.moves(|it| *it == migration).is_empty()
-                {
-                    self.with_held(|held| {
-                        held.filter(|it| it.held_for == Some(migration.id))
-                            .for_each(release)
-                    });
+            };
+            let failed = |error: io::Error| ArrivalResult::Failed {
+                reason: error.to_string(),
+                is_lasting: false,
+            };
+            arrival.record(result.unwrap_or_else(failed), self.runner.now_ms());
+        }
+    }
+
+    async fn take_arrival_step(
+        &self,
+        vm: VmId,
+        migration: Migration,
+        step: ArrivalStep,
+        applied: &mut AppliedWatch,
+    ) -> io::Result<ArrivalResult> {
+        let rng = &self.world.rng;
+        let copied = |point| ArrivalResult::Copied {
+            point,
+            has_snapshots: true,
+        };
+        let ask = |request| {
+            self.ask(migration.from.node, move |world, state| {
+                send(world, state, vm, migration, request)
+            })
+        };
+        match step {
+            ArrivalStep::AwaitImage
+            | ArrivalStep::AwaitShutdown
+            | ArrivalStep::AwaitState
+            | ArrivalStep::CleanUp => {
+                applied.changed().await;
+            }
+            ArrivalStep::Sleep(ms) => runtime::sleep(Duration::from_millis(ms)).await,
+            ArrivalStep::CheckGuest => {
+                // The old node of the product waits until it knows the move.
+                runtime::sleep(rng.millis(50, 200)).await;
+                ask(Sending::Describe).await?;
+            }
+            ArrivalStep::CopyDisks(source) => return self.copy_once(*source).await.map(copied),
+            ArrivalStep::ReceiveGuest => {
+                self.start_held_guest(vm, migration, ask(Sending::Begin).await?)
+            }
+            ArrivalStep::AwaitPause => runtime::sleep(rng.millis(1, 300)).await,
+            ArrivalStep::CopyLastWrites(source) => {
+                let round = CopyRound::of_last_writes(self.me(), *source);
+                return self.take_copy_steps(round).await.map(copied);
+            }
+            ArrivalStep::HoldGuest => {
+                let origin = ask(Sending::Complete).await?;
+                self.load_guest(vm, origin)?;
+                // Some commits meet the cancellation by the old node.
+                let delay_ms_max = if rng.percent(30) {
+                    SLOW_COMMIT_MS_MAX
+                } else {
+                    50
+                };
+                runtime::sleep(rng.millis(0, delay_ms_max)).await;
+            }
+            ArrivalStep::Propose(step) => {
+                let is_last = matches!(step, MoveStep::Arrived(_));
+                self.world
+                    .with_oracle(|oracle| oracle.tally.moves += u64::from(is_last));
+                let outcome = self.runner.take_step(vm, migration.id.into(), step).await;
+                outcome.map_err(io::Error::other)?;
+            }
+            ArrivalStep::Promote => return self.promote(vm).await.map(ArrivalResult::Promoted),
+            // Each simulated VM has a disk.
+            ArrivalStep::PromoteFolder => {}
+            ArrivalStep::Resume(_) => {
+                self.for_held_guards(vm, |guard| {
+                    if !guard.is_arriving && guard.guest.epoch > migration.from.epoch {
+                        release(guard);
+                    }
+                });
+                return Ok(ArrivalResult::Resumed(None));
+            }
+            ArrivalStep::Report(report) => {
+                if !self.runner.report(report).await {
+                    return Err(io::Error::other("the cluster does not answer"));
                 }
             }
         }
+        Ok(ArrivalResult::Done)
     }
 
-    /// Ends a guest that has not arrived, and resumes one that has not left.
-    fn clean_up(&self, state: &State, guard: &mut Guard) {
-        let Guest { vm, epoch, .. } = guard.guest;
-        let at = state
-            .vms
-            .get(&vm)
-            .and_then(|vm| vm.placement)
-            .map(|at| (at.node.0, at.epoch));
-        match guard.held_for.and_then(|id| state.migration(vm, id)) {
-            None if guard.is_arriving => guard.has_ended = true,
-            None if at == Some((self.number, epoch)) => release(guard),
-            _ => {}
-        }
-    }
-
-    async fn arrivals(&self) {
-        loop {
-            runtime::sleep(LOOK_EVERY).await;
-            let own = self.moves(|it| it.to == id(self.number));
-            futures::future::join_all(
-                own.into_iter()
-                    .map(|(vm, migration)| self.arrive(vm, migration)),
-            )
-            .await;
-        }
-    }
-
-    /// Takes the next step of a move to this node.
-    async fn arrive(&self, vm: VmId, migration: Migration) -> Option<()> {
-        let disk = DiskId::of_vm(vm);
-        let worker = Worker {
-            world: self.world,
-            raft: self.raft,
-            number: self.number,
-        };
-        let report = |report| {
-            propose_once(
-                self.raft,
-                Change::ReportStorage {
-                    node: id(self.number),
-                    report,
-                },
-            )
-        };
-        if migration.is_committed() {
-            if let Some(promoted) = self.raft.read(|state| worker.promote(state, disk)) {
-                self.take_over(vm, migration);
-                report(promoted).await;
-            } else if self
-                .raft
-                .read(|state| !state.storage.promotions.contains_key(&disk))
-            {
-                self.step(vm, migration, MoveStep::Arrived(None)).await;
-                let has_ended = self
-                    .raft
-                    .read(|state| state.migration(vm, migration.id).is_none());
-                self.world
-                    .with_oracle(|oracle| oracle.tally.moves += u64::from(has_ended));
-            }
-            return None;
-        }
-
-        let begun = Some(wall_clock());
-        self.raft.read(|state| {
-            state
-                .images
-                .get(&state.vms.get(&vm)?.image())?
-                .holders
-                .get(&migration.to)
-                .copied()
-        })?;
-        if let Some(copied) = worker.replicate(disk).await {
-            report(copied).await;
-            return None;
-        }
-        with_copy(self.world, self.number, vm, |copy| copy.confirmed >= begun).then_some(())?;
-        match (migration.stage, migration.is_live) {
-            (MoveStage::Copying, true) => self.receive(vm, migration).await?,
-            (MoveStage::Copying, false) => {
-                self.step(vm, migration, MoveStep::ShutDown).await;
-                return None;
-            }
-            (stage, _) => (stage == MoveStage::Stopped).then_some(())?,
-        }
-        // Some commits meet the cancellation by the old node.
-        runtime::sleep(self.world.rng.millis(
-            0,
-            if self.world.rng.percent(30) {
-                2 * HELD_MS_MAX
-            } else {
-                50
-            },
-        ))
-        .await;
-        let commit = MoveStep::Commit {
-            disks: vec![disk],
-            point: Some((migration.id, wall_clock())),
-        };
-        self.step(vm, migration, commit).await;
-        None
-    }
-
-    /// Has the old node hold its guest, and starts a held copy of it.
-    async fn receive(&self, vm: VmId, migration: Migration) -> Option<()> {
-        if self.with_held(|held| {
-            held.filter_map(|it| it.held_for)
-                .any(|id| id == migration.id)
-        }) {
-            return Some(());
-        }
-        let world = self.world.clone();
-        let from = migration.from;
-        let hold = move |raft: Raft| async move {
-            raft.read(|state| {
-                state
-                    .migration(vm, migration.id)
-                    .filter(|it| !it.is_committed())
-            })?;
-            let holder = crate::guards::holder(&world, from.node.0);
-            raft.read(|state| state.check_handover(vm, holder)).ok()?;
-            world.with_fleet(|fleet| {
-                let is_stopped = true_ms() < fleet.host(from.node.0).guards_stopped_until_ms;
-                let guard = fleet
-                    .guards
-                    .iter_mut()
-                    .find(|it| it.is_of(from.node.0, vm) && !is_stopped)?;
-                guard.enforcer.hold();
-                guard.held_for = Some(migration.id);
-                guard.executes = false;
-                Some((
-                    guard.guest.number,
-                    fleet.oracle.steps_of(guard.guest.number),
-                ))
-            })
-        };
-        let origin = within(
-            ANSWER_TIMEOUT,
-            self.world.ask(self.number, from.node.0, hold),
-        )
-        .await
-        .ok()??;
+    /// Starts a paused copy of a guest in the folder of its replica.
+    fn start_held_guest(&self, vm: VmId, migration: Migration, origin: Origin) {
+        self.for_held_guards(vm, |guard| guard.has_ended |= guard.is_arriving);
         let protection = self
             .raft
             .read(|state| Some(state.availability.protections.get(&vm)?.number));
@@ -311,40 +361,49 @@ impl Side<'_> {
             let guest = Guest {
                 vm,
                 host: self.number,
-                epoch: from.epoch + 1,
+                epoch: migration.from.epoch + 1,
                 number: fleet.guards.len(),
             };
-            let guard = Guard::new(guest, Enforcer::held(protection));
+            let mut guard = Guard::new(guest, Enforcer::held(protection));
+            guard.held_for = Some(migration.id);
+            guard.is_arriving = true;
             fleet.oracle.arrives(guest.number, origin);
-            fleet.guards.push(Guard {
-                held_for: Some(migration.id),
-                is_arriving: true,
-                ..guard
-            });
+            fleet.guards.push(guard);
         });
-        Some(())
     }
 
-    /// Lets the guest of a promoted disk continue, unless the host has lost it.
-    fn take_over(&self, vm: VmId, migration: Migration) {
-        let has_guest = self.world.with_fleet(|fleet| {
-            let is_awaited =
-                |it: &Guard| it.is_arriving && !it.has_ended && it.held_for == Some(migration.id);
-            let position = fleet.guards.iter().position(is_awaited)?;
-            fleet
-                .guards
-                .iter_mut()
-                .for_each(|it| it.has_ended |= it.is_of(self.number, vm));
-            release(&mut fleet.guards[position]);
-            Some(())
-        });
-        self.world.with_host(self.number, |host| {
-            if let Some(found) = has_guest.and(host.guests.vms.get_mut(&vm)) {
-                found.state = LocalVmState::Running {
-                    stopping: false,
-                    since: wall_clock(),
-                };
+    /// Gives that copy the last memory of its origin.
+    fn load_guest(&self, vm: VmId, origin: Origin) -> io::Result<()> {
+        let mut number = None;
+        self.for_held_guards(vm, |guard| {
+            if guard.is_arriving {
+                number = Some(guard.guest.number);
             }
         });
+        let number = number.ok_or_else(|| io::Error::other("the hypervisor has ended"))?;
+        self.world
+            .with_fleet(|fleet| fleet.oracle.arrives(number, origin));
+        Ok(())
+    }
+
+    /// Moves the guest that waits in the folder of a replica to that of its VM. Returns false if there is none.
+    pub(super) fn adopt_arriving_guest(&self, vm: VmId) -> bool {
+        let present_move = self
+            .raft
+            .read(|state| Some(state.moves.active.get(&vm)?.id));
+        self.world.with_fleet(|fleet| {
+            let mut has_guest = false;
+            for guard in &mut fleet.guards {
+                guard.has_ended |= guard.is_of(self.number, vm);
+                if guard.is_arriving
+                    && guard.is_held_on(self.number)
+                    && guard.held_for == present_move
+                {
+                    guard.is_arriving = false;
+                    has_guest = true;
+                }
+            }
+            has_guest
+        })
     }
 }

@@ -1,31 +1,27 @@
-//! Carries out the duties that the product lists for disks. The content of a disk is the time of its point.
+//! Carries out the product's steps of replicas. The content of a disk is only the mark of its point, which is the true
+//! time at which that was read.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use blixard_consensus::runner::Repeat;
+use blixard_core::steps::{
+    CopyRound, CopyStep, DeletionFacts, DeletionStep, Demotion, OldFolder, OldGuest, PointInfo,
+    PromotionFacts, ReplicaSource, SalvageFacts, SalvageStep,
+};
 use blixard_core::{
-    Change, CopyAge, DiskDuty, DiskId, LocalVm, LocalVmState, MoveChange, NodeId, PointId, State,
-    StorageReport, VmId,
+    Change, Consistency, CopyAge, DiskDuty, DiskId, LocalVm, LocalVmState, MoveChange, NodeId,
+    Point, PointId, PointMark, State, StorageReport, VmId,
 };
 
-use crate::fleet::Copy;
-use crate::member::Raft;
-use crate::node::propose_once;
-use crate::planted::Planted;
+use super::worker::Worker;
+use crate::fleet::{Copy, true_ms};
 use crate::runtime::{self, wall_clock};
-use crate::world::{World, exited, id, within};
+use crate::world::{World, exited, within};
 
-const ROUND_WAIT: Duration = Duration::from_millis(300);
+const LOOK_EVERY: Duration = Duration::from_millis(500);
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
-
-pub(super) fn with_copy<T>(
-    world: &World,
-    number: u64,
-    vm: VmId,
-    act: impl FnOnce(&mut Copy) -> T,
-) -> T {
-    world.with_fleet(|fleet| act(fleet.host(number).replicas.entry(vm).or_default()))
-}
 
 /// Asks a node for the point of its replica.
 pub(super) async fn copy_age(
@@ -36,210 +32,338 @@ pub(super) async fn copy_age(
 ) -> Option<CopyAge> {
     let there = world.clone();
     let read = move |_| async move {
-        let at = with_copy(&there, node.0, vm, |copy| copy.confirmed)?;
-        Some(CopyAge::new(at, wall_clock().since_ms(at)))
+        let point = there.with_fleet(|fleet| fleet.host(node.0).files.point_of(vm))?;
+        let age_ms = wall_clock().since_ms(point.asked_at.unwrap_or(point.at));
+        Some(CopyAge::new(point.at, age_ms))
     };
     within(ANSWER_TIMEOUT, world.ask(from, node.0, read))
         .await
         .ok()?
 }
 
-fn has_disk(world: &World, state: &State, vm: VmId) -> bool {
-    let Some(at) = state.vms.get(&vm).and_then(|vm| vm.placement) else {
-        return false;
+fn folder_of(world: &World, node: NodeId, vm: VmId) -> Option<OldFolder> {
+    let found = world.with_host(node.0, |host| host.guests.vms.get(&vm).cloned())?;
+    let guest = match found.state {
+        LocalVmState::Running { .. } => OldGuest::Running,
+        LocalVmState::Exited { at, clean, .. } => OldGuest::Ended {
+            at,
+            is_clean: clean,
+        },
+        _ => OldGuest::Unknown,
     };
-    world.with_host(at.node.0, |host| {
-        host.guests
-            .vms
-            .get(&vm)
-            .is_some_and(|found| found.epoch == at.epoch)
+    Some(OldFolder {
+        epoch: found.epoch,
+        guest,
     })
 }
 
-/// Never returns.
-pub(super) async fn run(world: Arc<World>, raft: Raft, number: u64) {
-    while raft.barrier().await.is_err() {}
-    let worker = Worker {
-        world: &world,
-        raft: &raft,
-        number,
-    };
-    loop {
-        let duties = raft.read(|state| state.disk_duties(id(number)));
-        futures::future::join_all(duties.into_iter().map(|duty| worker.carry_out(duty))).await;
-        runtime::sleep(ROUND_WAIT).await;
-    }
+/// Reads a point on the node of a VM.
+fn read_point(
+    world: &World,
+    state: &State,
+    source: NodeId,
+    vm: VmId,
+    asking: NodeId,
+) -> Result<PointInfo, &'static str> {
+    let group = state.served_group(DiskId::of_vm(vm), source, asking);
+    let group = group.ok_or("the node does not know of this replica")?;
+    state
+        .check_source(&group)
+        .map_err(|_| "the disks are being changed")?;
+    folder_of(world, source, vm).ok_or("the disk is missing")?;
+
+    let mut point = PointInfo::new(PointMark(true_ms().to_be_bytes()), wall_clock());
+    point.version = state.version_at_rest(&group);
+    Ok(point)
 }
 
-pub(super) struct Worker<'a> {
-    pub(super) world: &'a World,
-    pub(super) raft: &'a Raft,
-    pub(super) number: u64,
-}
-
-impl Worker<'_> {
-    async fn carry_out(&self, duty: DiskDuty) {
+impl Worker {
+    pub(super) async fn attempt_duty(&self, duty: DiskDuty) -> io::Result<Repeat> {
         let report = match duty {
-            DiskDuty::Replicate(disk) => self.replicate(disk).await,
-            DiskDuty::Promote(disk) => self.raft.read(|state| self.promote(state, disk)),
-            DiskDuty::Delete(disk) => self.raft.read(|state| self.delete(state, disk)),
-            DiskDuty::Salvage(failover) => self.raft.read(|state| {
-                let salvage = state.storage.salvages.get(&failover)?;
-                self.remove_old_disk(salvage.vm, salvage.at.epoch)
-                    .then_some(StorageReport::Salvaged(failover, None))
-            }),
-            DiskDuty::Vacate(id) => return self.vacate(id).await,
-            _ => None,
+            DiskDuty::Replicate(disk) => return self.update(disk).await,
+            DiskDuty::Promote(disk) => self
+                .promote(disk.owning_vm())
+                .await?
+                .map(|(report, _)| report),
+            DiskDuty::Delete(disk) => self.delete(disk).await,
+            DiskDuty::Salvage(id) => self.salvage(id).await?,
+            DiskDuty::Collect(id) => self.collect(id).await?,
+            DiskDuty::Vacate(id) => {
+                self.vacate(id).await?;
+                None
+            }
+            // No oracle judges the reports of a lag.
+            DiskDuty::Watch(_) => None,
+            other => panic!("no simulated client causes {other:?}"),
         };
         if let Some(report) = report {
-            propose_once(
-                self.raft,
-                Change::ReportStorage {
-                    node: id(self.number),
-                    report,
-                },
-            )
-            .await;
+            self.runner.report(report).await;
         }
+        Ok(Repeat::Later)
     }
 
-    /// Gets a point. Returns the report that the state still lacks.
-    pub(super) async fn replicate(&self, disk: DiskId) -> Option<StorageReport> {
-        let &Self {
-            world,
-            raft,
-            number,
-        } = self;
-        let vm = disk.owning_vm();
-        let asked_at = Some(wall_clock());
-        let source = raft.read(|state| state.disk_group(disk)?.node)?;
-        let ask = world.ask(number, source.0, |raft| async move { raft });
-        let there = within(ANSWER_TIMEOUT, ask).await.ok()?;
-        there.read(|state| {
-            state
-                .disk_group(disk)?
-                .node
-                .filter(|node| *node == source && has_disk(world, state, vm))
-        })?;
-
-        let has_lost_point = with_copy(world, number, vm, |copy| {
-            let has_lost_point = copy.written < copy.confirmed;
-            copy.flushed = copy.written;
-            copy.written = copy.written.max(asked_at);
-            has_lost_point
-        });
-        if has_lost_point {
-            world.with_oracle(|oracle| {
-                oracle.violation(format!(
-                    "host {number} has lost a point that it had confirmed"
-                ))
-            });
-        }
-        if !world.is_planted(Planted::ConfirmedBeforeFlush) {
-            runtime::sleep(world.rng.millis(1, 50)).await;
-            // The product's lock keeps a deletion from meeting the point of a move.
-            with_copy(world, number, vm, |copy| {
-                (copy.written == asked_at).then(|| copy.flushed = asked_at)
-            })?;
-        }
-        with_copy(world, number, vm, |copy| copy.confirmed = asked_at);
-
-        let is_listed = raft.read(|state| {
-            state
-                .replica(disk, id(number))
-                .is_some_and(|it| it.is_whole())
-        });
-        (!is_listed).then(|| StorageReport::Copied {
-            disks: vec![disk],
-            is_whole: true,
-        })
-    }
-
-    pub(super) fn promote(&self, state: &State, disk: DiskId) -> Option<StorageReport> {
-        let vm = state.vm_with_disk(disk)?;
-        let promotion = state.storage.promotions.get(&disk)?;
-        if !has_disk(self.world, state, vm.id) {
-            self.remove_old_disk(vm.id, vm.epoch - 1).then_some(())?;
-            let copy = self
-                .world
-                .with_fleet(|fleet| fleet.host(self.number).replicas.remove(&vm.id));
-            if copy.is_none_or(|copy| copy.written.is_none() || copy.written < copy.confirmed) {
-                let text = format!(
-                    "{} has failed over to host {}, which lacks its point",
-                    vm.name, self.number
-                );
-                self.world.with_oracle(|oracle| oracle.violation(text));
-            }
-            let is_move = state.moves.active.contains_key(&vm.id);
-            let state = exited("it has not run here", true, wall_clock());
-            let found = LocalVm {
-                epoch: vm.epoch,
-                run: vm.desired.run,
-                restarts: 0,
-                state,
-                for_ms: 0,
-            };
-            self.world
-                .with_host(self.number, |host| host.guests.vms.insert(vm.id, found));
-            self.world
-                .with_oracle(|oracle| oracle.tally.failovers += u64::from(!is_move));
-        }
-        Some(StorageReport::Promoted {
-            id: promotion.id,
-            snapshots: Vec::new(),
-            login: None,
-        })
-    }
-
-    async fn vacate(&self, id: PointId) {
-        let Some(left) = self
+    async fn update(&self, disk: DiskId) -> io::Result<Repeat> {
+        let Some(source) = self
             .raft
-            .read(|state| state.moves.departures.get(&id).cloned())
+            .read(|state| state.replica_source(disk, self.me()))
         else {
-            return;
+            return Ok(Repeat::After(LOOK_EVERY));
         };
-        if self.remove_old_disk(left.vm, left.at.epoch) {
-            let at = left.point.map(|_| wall_clock());
-            with_copy(self.world, self.number, left.vm, |copy| {
-                *copy = Copy {
-                    written: at,
-                    flushed: at,
-                    confirmed: at,
-                }
-            });
-            propose_once(self.raft, Change::Move(MoveChange::Vacated(id))).await;
-        }
+        let period = Duration::from_millis(source.period_ms());
+        self.copy_once(source).await?;
+        Ok(Repeat::After(period))
     }
 
-    fn delete(&self, state: &State, disk: DiskId) -> Option<StorageReport> {
-        let order = state.replica(disk, id(self.number))?;
-        let vm = disk.owning_vm();
-        self.world
-            .with_fleet(|fleet| fleet.host(self.number).replicas.remove(&vm));
-        if state
-            .storage
-            .promotions
-            .get(&disk)
-            .is_some_and(|promotion| promotion.node == id(self.number))
+    pub(super) async fn copy_once(&self, source: ReplicaSource) -> io::Result<Option<PointInfo>> {
+        let vm = source.group.id.owning_vm();
+        let copy =
+            self.with_files(|host| host.files.replicas.get(&vm).copied().unwrap_or_default());
+        if copy.has_lost_a_point() {
+            self.violation("has lost a point that it had confirmed".to_owned());
+        }
+        self.take_copy_steps(CopyRound::new(self.me(), source, copy.point))
+            .await
+    }
+
+    pub(super) async fn take_copy_steps(&self, round: CopyRound) -> io::Result<Option<PointInfo>> {
+        let mut round = round.with_bug(self.bug());
+        let vm = round.source().group.id.owning_vm();
+        let source = round.source().node;
+        let me = self.me();
+        let mut unflushed = None;
+        while let Some(step) = self
+            .raft
+            .read(|state| round.next(state))
+            .map_err(io::Error::other)?
         {
-            let text = format!(
-                "host {} has deleted the newest disk of vm {}",
-                self.number,
-                vm.short()
-            );
-            self.world.with_oracle(|oracle| oracle.violation(text));
+            match step {
+                CopyStep::Report(report) => _ = self.runner.report(report).await,
+                CopyStep::Receive(_) => {
+                    let locks = self.lock(vm).await;
+                    let asked_at = Some(wall_clock());
+                    let point = self.ask(source, move |world, state| {
+                        read_point(world, state, source, vm, me)
+                    });
+                    let point = PointInfo {
+                        asked_at,
+                        ..point.await?
+                    };
+                    self.with_files(|host| _ = host.files.replicas.entry(vm).or_default());
+                    round.received(Some(point)).map_err(io::Error::other)?;
+                    unflushed = Some((point, locks));
+                }
+                CopyStep::Flush => {
+                    let (point, _locks) = unflushed.take().expect("a flush follows its point");
+                    runtime::sleep(self.world.rng.millis(1, 50)).await;
+                    self.with_files(|host| {
+                        host.files.replicas.entry(vm).or_default().point = Some(point)
+                    });
+                }
+                CopyStep::Confirm(point) => self.with_files(|host| {
+                    if let Some(copy) = host.files.replicas.get_mut(&vm) {
+                        copy.confirmed = Some(point.mark);
+                    }
+                }),
+                // Simulated disks have no image below them, and their snapshots no content.
+                CopyStep::AwaitImage | CopyStep::CopySnapshots => {}
+                CopyStep::TakeVolume(_) => panic!("no simulated client creates a volume"),
+            }
         }
-        Some(StorageReport::Deleted(disk, order))
+        Ok(round.point())
     }
 
-    /// Removes the disk of a placement up to this epoch. Returns false while its guest runs.
-    fn remove_old_disk(&self, vm: VmId, epoch: u64) -> bool {
-        self.world.with_host(self.number, |host| {
-            let is_old = |id: &VmId, found: &LocalVm| *id == vm && found.epoch <= epoch;
-            host.guests.vms.retain(|id, it| {
-                !is_old(id, it) || matches!(it.state, LocalVmState::Running { .. })
+    pub(super) async fn promote(&self, vm: VmId) -> io::Result<Option<(StorageReport, PointMark)>> {
+        let disk = DiskId::of_vm(vm);
+        let Some(pending) = self
+            .raft
+            .read(|state| state.pending_promotion(disk, self.me()))
+        else {
+            return Ok(None);
+        };
+        let _locks = self.lock(vm).await;
+        let facts = self.with_files(|host| PromotionFacts {
+            disk,
+            promoted: host.files.promoted.get(&pending.id).copied(),
+            replica: host.files.point_of(vm),
+        });
+        let plan = pending.plan(&[facts]).map_err(|error| {
+            self.violation(format!("has got vm {}, but lacks its point", vm.short()));
+            io::Error::other(error)
+        })?;
+        if !plan.disks.is_empty() {
+            self.make_disk(vm)?;
+            self.with_files(|host| host.files.promoted.insert(pending.id, plan.point));
+        }
+
+        // The node may crash between the promotion and its report.
+        runtime::sleep(self.world.rng.millis(1, 20)).await;
+        let snapshots = self.raft.read(|state| {
+            let snapshots = state.points_of(vm).snapshots.iter();
+            snapshots.map(|snapshot| snapshot.point.id).collect()
+        });
+        let report = StorageReport::Promoted {
+            id: pending.id,
+            snapshots,
+            login: None,
+        };
+        Ok(Some((report, plan.point.mark)))
+    }
+
+    /// Turns the folder of a replica into that of its VM.
+    fn make_disk(&self, vm: VmId) -> io::Result<()> {
+        self.check_no_guest(vm)?;
+        let record = self.raft.read(|state| state.vms.get(&vm).cloned());
+        let record = record.ok_or_else(|| io::Error::other("the VM was deleted"))?;
+        let copy = self.with_files(|host| host.files.replicas.remove(&vm));
+        if copy.is_some_and(|copy| copy.has_lost_a_point()) {
+            self.violation(format!(
+                "has got {}, but has lost its newest point",
+                record.name
+            ));
+        }
+
+        let state = if self.adopt_arriving_guest(vm) {
+            LocalVmState::Running {
+                stopping: false,
+                since: wall_clock(),
+            }
+        } else {
+            exited("it has not run here", true, wall_clock())
+        };
+        let found = LocalVm {
+            epoch: record.epoch,
+            run: record.desired.run,
+            restarts: 0,
+            state,
+            for_ms: 0,
+        };
+        self.world
+            .with_host(self.number, |host| host.guests.vms.insert(vm, found));
+        let is_move = self.raft.read(|state| state.moves.active.contains_key(&vm));
+        self.world
+            .with_oracle(|oracle| oracle.tally.failovers += u64::from(!is_move));
+        Ok(())
+    }
+
+    fn check_no_guest(&self, vm: VmId) -> io::Result<()> {
+        match folder_of(&self.world, self.me(), vm) {
+            Some(folder) if folder.guest == OldGuest::Running => Err(io::Error::other(
+                "the guest of an earlier placement still runs",
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    async fn delete(&self, disk: DiskId) -> Option<StorageReport> {
+        let vm = disk.owning_vm();
+        let has_point = self.with_files(|host| host.files.point_of(vm).is_some());
+        let mut facts = DeletionFacts {
+            has_point,
+            ..DeletionFacts::default()
+        };
+        let _locks = self.lock(vm).await;
+        loop {
+            match self
+                .raft
+                .read(|state| state.plan_deletion(disk, self.me(), facts))
+            {
+                DeletionStep::Wait => return None,
+                DeletionStep::Keep(report) => return Some(report),
+                DeletionStep::Ask(node) => facts.record(node, self.answers(node).await),
+                DeletionStep::Discard { report, .. } => {
+                    self.with_files(|host| host.files.replicas.remove(&vm));
+                    let promotion = self
+                        .raft
+                        .read(|state| state.storage.promotions.get(&disk).copied());
+                    if promotion.is_some_and(|promotion| promotion.node == self.me()) {
+                        self.violation(format!("has deleted the newest disk of vm {}", vm.short()));
+                    }
+                    return Some(report);
+                }
+            }
+        }
+    }
+
+    async fn salvage(&self, id: PointId) -> io::Result<Option<StorageReport>> {
+        let Some(vm) = self
+            .raft
+            .read(|state| Some(state.storage.salvages.get(&id)?.vm))
+        else {
+            return Ok(None);
+        };
+        let _locks = self.lock(vm).await;
+        let folder = folder_of(&self.world, self.me(), vm);
+        loop {
+            let facts = self.with_files(|host| SalvageFacts {
+                snapshot: host.files.snapshots.get(&id).cloned(),
+                folder,
+                has_replica: host.files.replicas.contains_key(&vm),
             });
-            !host.guests.vms.iter().any(|(id, found)| is_old(id, found))
-        })
+            match self
+                .raft
+                .read(|state| state.plan_salvage(id, self.me(), &facts))
+            {
+                SalvageStep::Wait => return Ok(None),
+                SalvageStep::GiveUp(report) => return Ok(Some(report)),
+                SalvageStep::Save(at) => {
+                    runtime::sleep(self.world.rng.millis(1, 500)).await;
+                    let snapshot = Point::new(id, at.min(wall_clock()), Consistency::Crash);
+                    self.with_files(|host| host.files.snapshots.insert(id, snapshot));
+                }
+                SalvageStep::Demote(demotion, report) => {
+                    return self.demote(&demotion).map(|()| Some(report));
+                }
+            }
+        }
+    }
+
+    async fn collect(&self, id: PointId) -> io::Result<Option<StorageReport>> {
+        let Some(node) = self
+            .raft
+            .read(|state| Some(state.storage.salvages.get(&id)?.at.node))
+        else {
+            return Ok(None);
+        };
+        self.ask(node, |_, _| Ok(())).await?;
+        Ok(Some(StorageReport::Collected(id)))
+    }
+
+    async fn vacate(&self, id: PointId) -> io::Result<()> {
+        let Some(vm) = self
+            .raft
+            .read(|state| Some(state.moves.departures.get(&id)?.vm))
+        else {
+            return Ok(());
+        };
+        let locks = self.lock(vm).await;
+        let folder = folder_of(&self.world, self.me(), vm);
+        let Some(demotion) = self.raft.read(|state| state.plan_vacating(id, folder)) else {
+            return Ok(());
+        };
+        self.demote(&demotion)?;
+        drop(locks);
+        self.runner
+            .propose(Change::Move(MoveChange::Vacated(id)))
+            .await;
+        Ok(())
+    }
+
+    fn demote(&self, demotion: &Demotion) -> io::Result<()> {
+        let vm = demotion.vm;
+        if demotion.disks.is_empty() && !demotion.discards_folder {
+            return Ok(());
+        }
+        self.check_no_guest(vm)?;
+        let folder = self
+            .world
+            .with_host(self.number, |host| host.guests.vms.remove(&vm));
+        if folder.is_some() && !demotion.discards_folder {
+            let copy = Copy {
+                point: demotion.point,
+                confirmed: None,
+            };
+            self.with_files(|host| host.files.replicas.insert(vm, copy));
+        }
+        Ok(())
     }
 }

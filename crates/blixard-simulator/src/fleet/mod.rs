@@ -5,7 +5,8 @@ mod oracle;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use blixard_core::{Enforcer, Permit, PointId, State, UnixMs, VmId};
+use blixard_core::steps::{FollowedMoves, PointInfo};
+use blixard_core::{Enforcer, OperationId, Permit, Point, PointId, PointMark, State, VmId};
 
 use super::thread::virtual_ns;
 pub(crate) use oracle::{Guest, Oracle};
@@ -32,7 +33,33 @@ pub(crate) struct HostState {
     pub(crate) stall_after_grant: Option<Duration>,
     /// True while the node asks for a long lease, as before a restart.
     pub(crate) is_stopping: bool,
+    /// What the node's process knows of its moves.
+    pub(crate) followed: FollowedMoves,
+    pub(crate) leaving: BTreeMap<VmId, Leaving>,
+    pub(crate) files: Files,
+}
+
+/// Guest that a node is sending.
+pub(crate) struct Leaving {
+    pub(crate) id: OperationId,
+    /// Time of the host's clock from which it is held.
+    pub(crate) held_ms: Option<u64>,
+}
+
+/// Flushed files of a host, which outlast a power loss.
+#[derive(Default)]
+pub(crate) struct Files {
     pub(crate) replicas: BTreeMap<VmId, Copy>,
+    /// Points of the disks that promotions have made.
+    pub(crate) promoted: BTreeMap<PointId, PointInfo>,
+    /// Snapshots of the writes that failovers have left.
+    pub(crate) snapshots: BTreeMap<PointId, Point>,
+}
+
+impl Files {
+    pub(crate) fn point_of(&self, vm: VmId) -> Option<PointInfo> {
+        self.replicas.get(&vm)?.point
+    }
 }
 
 impl Fleet {
@@ -66,21 +93,17 @@ pub(crate) struct Guard {
     pub(crate) is_arriving: bool,
 }
 
-/// A replica, with the times of its points by the clock of its host.
+/// A replica.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Copy {
-    pub(crate) written: Option<UnixMs>,
-    pub(crate) flushed: Option<UnixMs>,
-    /// Newest point that another node was told of.
-    pub(crate) confirmed: Option<UnixMs>,
+    pub(crate) point: Option<PointInfo>,
+    /// Last point that another node was told of.
+    pub(crate) confirmed: Option<PointMark>,
 }
 
 impl Copy {
-    pub(crate) fn after_power_loss(self) -> Self {
-        Self {
-            written: self.flushed,
-            ..self
-        }
+    pub(crate) fn has_lost_a_point(self) -> bool {
+        self.point.map(|point| point.mark) < self.confirmed
     }
 }
 

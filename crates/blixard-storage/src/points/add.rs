@@ -7,9 +7,10 @@ use blixard_repository::{Progress, VmStore};
 use blixard_runtime::tasks;
 use tokio_util::sync::CancellationToken;
 
-use super::attempt::Needs;
+use super::PointWorker;
+use super::turn::Needs;
 use super::work::Work;
-use super::{PointWorker, RESERVE_BYTES};
+use crate::context::RESERVE_BYTES;
 
 impl PointWorker {
     /// Lets `copy` write a snapshot, unless the VM has it. The store then has all chunks of the VM's present disks, so
@@ -21,7 +22,7 @@ impl PointWorker {
         copy: impl FnOnce(&VmStore, &Progress) -> io::Result<()> + Send + 'static,
     ) -> io::Result<()> {
         let launches = vec![
-            self.services
+            self.context
                 .agent
                 .describe_disks(vm)
                 .await
@@ -41,16 +42,16 @@ impl PointWorker {
             )
             .await;
 
-        let services = self.services.clone();
+        let context = self.context.clone();
         let runtime = tokio::runtime::Handle::current();
         let add = move || {
             // The closure owns the whole turn, so that the disk stays locked until the work ends.
             let turn = turn;
-            let store = services.snapshots_of(vm);
+            let store = context.snapshots_of(vm);
             // All attempts use one id, so that each finds what an earlier one has left.
             let temporary = PointId(id.0.map(|byte| !byte));
             let work = Work {
-                services: &services,
+                context: &context,
                 runtime,
                 vm,
                 launches,

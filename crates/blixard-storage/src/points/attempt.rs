@@ -1,199 +1,91 @@
-//! Attempts at a job. Each waits for its turn, and then runs on a thread that checks after each chunk whether to go on.
-//!
-//! An attempt is interrupted when the guest has to start, and a backup also when a user wants the disk. That is no
-//! failure: the attempt is repeated, and does not send again what it has stored.
+//! One attempt at a job, and its report. An interruption is no failure: the next attempt does not send again what this
+//! one has stored.
 
 use std::io;
-use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use blixard_core::{Job, JobResult, JobTask, NodeId, RestoreSource, VmId};
+use blixard_consensus::runner::Repeat;
+use blixard_core::steps::{NodeTask, reason_of};
+use blixard_core::{Change, Job, JobResult, JobTask, OperationId, RestoreSource, VmId};
 use blixard_hypervisor::Launch;
-use blixard_repository::Progress;
-use blixard_runtime::tasks;
-use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit};
 use tokio_util::sync::CancellationToken;
 
 use super::PointWorker;
-use super::backups::reason_of;
+use super::turn::Needs;
 use super::work::Work;
+use crate::context::{Activity, Context};
+use crate::failure::may_pass;
 
-/// Waits after the failed attempts that are repeated. A guest that stops or reboots during a point fails one.
-const RETRY_WAITS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(4)];
 /// Interval at which a job checks a condition that it waits for.
 const POLL: Duration = Duration::from_millis(500);
-/// Space that snapshots, restores and replicas leave to the guests of this node.
-pub(crate) const RESERVE_BYTES: u64 = 256 << 20;
-/// Space that other work leaves. It needs some only for what a running guest overwrites meanwhile.
-pub(crate) const SCRATCH_RESERVE_BYTES: u64 = 32 << 20;
+/// Wait before a job is repeated whose report the cluster has rejected.
+const REJECTED_WAIT: Duration = Duration::from_secs(5);
 
-/// Kind of the work on some disks.
-#[derive(Clone, Copy)]
-pub(super) struct Needs {
-    /// True if other work on the disks interrupts it.
-    pub(super) is_background: bool,
-    /// False for work that only reads a target, so that nothing interrupts it.
-    pub(super) uses_disks: bool,
-    /// Free space below which it fails.
-    pub(super) reserve_bytes: u64,
-}
-
-impl Needs {
-    pub(super) const EXPORT: Self = Self {
-        is_background: false,
-        uses_disks: true,
-        reserve_bytes: SCRATCH_RESERVE_BYTES,
-    };
-
-    fn of(task: &JobTask) -> Self {
-        let reserve_bytes = match task {
-            JobTask::Snapshot(_) | JobTask::Restore(_) => RESERVE_BYTES,
-            JobTask::DeleteSnapshot(_) | JobTask::DeleteBackup(..) | JobTask::VerifyBackups(_) => 0,
-            _ => SCRATCH_RESERVE_BYTES,
-        };
-        Self {
-            is_background: task.is_background(),
-            uses_disks: !matches!(task, JobTask::VerifyBackups(_)),
-            reserve_bytes,
-        }
-    }
-}
-
-/// Fails if the file system of a folder has less free space than this.
-pub(crate) fn check_space(node: NodeId, folder: &Path, reserve_bytes: u64) -> io::Result<()> {
-    let space = nix::sys::statvfs::statvfs(folder)?;
-    if space
-        .blocks_available()
-        .saturating_mul(space.fragment_size())
-        >= reserve_bytes
-    {
-        return Ok(());
-    }
-    let mib = reserve_bytes >> 20;
-    let text = format!(
-        "node {node} has less than {mib} MiB of free space: delete snapshots, VMs or images there"
-    );
-    Err(io::Error::new(io::ErrorKind::StorageFull, text))
-}
-
-/// The right to work on the disks of some VMs.
-pub(super) struct Turn {
-    pub(super) progress: Progress,
-    is_interrupted: Arc<AtomicBool>,
-    _permit: Option<OwnedSemaphorePermit>,
-    _locks: Vec<OwnedMutexGuard<()>>,
+enum Outcome {
+    Ended(io::Result<JobResult>),
+    /// Other work has needed the disks.
+    Interrupted,
+    /// The state no longer asks for the job.
+    Superseded,
 }
 
 impl PointWorker {
-    /// Waits for a turn. Its progress ends the work after `cancel`.
-    pub(super) async fn turn(
+    /// Makes an attempt at a job, after this number of failed ones.
+    pub(crate) async fn attempt_job(
         &self,
-        vms: Vec<VmId>,
-        needs: Needs,
-        cancel: CancellationToken,
-    ) -> Turn {
-        let permits = if needs.is_background {
-            &self.backups
-        } else {
-            &self.other_jobs
+        vm: VmId,
+        id: OperationId,
+        failures: u32,
+    ) -> io::Result<Repeat> {
+        let Some(job) = self.next_job(vm, id) else {
+            return Ok(Repeat::Later);
         };
-        let permit = permits.clone().acquire_owned().await.ok();
-        let mut locks = Vec::new();
-        for vm in &vms {
-            locks.push(self.lock_of(*vm, needs.is_background).lock_owned().await);
-        }
-
-        let is_interrupted = Arc::new(AtomicBool::new(false));
-        let worker = self.clone();
-        let services = self.services.clone();
-        let flag = is_interrupted.clone();
-        let check = move || {
-            let is_wanted = |vm: &VmId| {
-                (needs.is_background && worker.is_disk_wanted(*vm))
-                    || services.agent.needs_disk(*vm)
-            };
-            if cancel.is_cancelled() || (needs.uses_disks && vms.iter().any(is_wanted)) {
-                flag.store(true, Ordering::Relaxed);
-                return Err(io::Error::other(
-                    "the VM was started, killed or deleted meanwhile",
-                ));
+        let result = match self.carry_out(vm, &job).await {
+            Outcome::Superseded => return Ok(Repeat::Later),
+            Outcome::Interrupted => {
+                self.show_delay(vm, &job, "other work needs the disk");
+                return Ok(Repeat::After(POLL));
             }
-            check_space(services.me, &services.vms, needs.reserve_bytes)
-        };
-        Turn {
-            progress: Progress::new(check),
-            is_interrupted,
-            _permit: permit,
-            _locks: locks,
-        }
-    }
-
-    /// Returns true while work that a user waits for needs the disks of a VM.
-    pub(crate) fn is_disk_wanted(&self, vm: VmId) -> bool {
-        self.state()
-            .locks
-            .get(&(vm, false))
-            .is_some_and(|lock| lock.strong_count() > 0)
-    }
-
-    fn lock_of(&self, vm: VmId, is_background: bool) -> Arc<tokio::sync::Mutex<()>> {
-        let locks = &mut self.state().locks;
-        locks.retain(|_, lock| lock.strong_count() > 0);
-        let lock = locks
-            .get(&(vm, is_background))
-            .and_then(Weak::upgrade)
-            .unwrap_or_default();
-        locks.insert((vm, is_background), Arc::downgrade(&lock));
-        lock
-    }
-
-    /// Returns the result of a job, or none if the state no longer asks for it.
-    pub(super) async fn attempts(&self, vm: VmId, job: &Job) -> Option<JobResult> {
-        let mut waits = RETRY_WAITS.into_iter();
-        loop {
-            let (error, is_interrupted) = match self.attempt(vm, job).await? {
-                (Ok(result), _) => return Some(result),
-                (Err(error), is_interrupted) => (error, is_interrupted),
-            };
-
-            use io::ErrorKind::{InvalidData, InvalidInput, StorageFull, Unsupported};
-            let may_pass = !matches!(
-                error.kind(),
-                InvalidData | InvalidInput | StorageFull | Unsupported
-            );
-            let reason = reason_of(&error);
-            let Some(wait) = (if is_interrupted {
-                Some(POLL)
-            } else {
-                waits.next().filter(|_| may_pass)
-            }) else {
+            Outcome::Ended(Ok(result)) => result,
+            Outcome::Ended(Err(error)) => {
+                if may_pass(&error) && !NodeTask::Job(vm, id).gives_up_after(failures + 1) {
+                    self.show_delay(vm, &job, &format!("retrying: {}", reason_of(&error)));
+                    return Err(error);
+                }
                 tracing::warn!(%vm, task = %job.task, reason = %error, "a job has failed");
-                return Some(JobResult::Failed(reason));
-            };
-            tracing::debug!(%vm, task = %job.task, reason, is_interrupted, "repeating a job");
-            self.show(
-                vm,
-                job,
-                Err(if is_interrupted {
-                    "other work needs the disk".to_owned()
-                } else {
-                    format!("retrying: {reason}")
-                }),
-            );
-            tokio::time::sleep(wait).await;
+                JobResult::Failed(reason_of(error))
+            }
+        };
+
+        let node = self.context.me;
+        let change = Change::EndJob {
+            id: vm,
+            node,
+            job: job.id,
+            result,
+        };
+        if let Err(rejection) = self.context.runner.insist(change).await {
+            tracing::debug!(%rejection, "the cluster has rejected the end of a job");
         }
+        // After an accepted report, the runner drops this task.
+        Ok(Repeat::After(REJECTED_WAIT))
     }
 
-    /// Returns the result of one attempt, and whether it was interrupted.
-    async fn attempt(&self, vm: VmId, job: &Job) -> Option<(io::Result<JobResult>, bool)> {
-        let original = if let JobTask::Restore(RestoreSource::Vm(original)) = job.task {
-            Some(original)
-        } else {
-            None
-        };
-        let vms: Vec<VmId> = original.into_iter().chain([vm]).collect();
+    /// Returns a job, if it is the one that its VM needs now.
+    fn next_job(&self, vm: VmId, id: OperationId) -> Option<Job> {
+        self.context.raft.read(|state| {
+            state.vms.get(&vm).filter(|vm| !vm.desired.deleting)?;
+            let job = state.points_of(vm).next_job()?;
+            (job.id == id.into()).then(|| job.clone())
+        })
+    }
+
+    async fn carry_out(&self, vm: VmId, job: &Job) -> Outcome {
+        let mut vms = vec![vm];
+        if let JobTask::Restore(RestoreSource::Vm(original)) = job.task {
+            vms.insert(0, original);
+        }
         let launches = match job.task {
             JobTask::DeleteSnapshot(_) | JobTask::DeleteBackup(..) | JobTask::VerifyBackups(_) => {
                 Vec::new()
@@ -201,59 +93,58 @@ impl PointWorker {
             _ => self.wait_for_disks(vm, job, &vms).await,
         };
 
-        // The caller drops this future when the job is superseded, which the thread would not notice otherwise.
+        // The runner drops this future when the job is superseded, which the thread would not notice otherwise.
         let cancel = CancellationToken::new();
         let _cancel_on_drop = cancel.clone().drop_guard();
-        self.show(vm, job, Err("other jobs of the node come first".to_owned()));
+        self.show_delay(vm, job, "other jobs of the node come first");
         let turn = self.turn(vms, Needs::of(&job.task), cancel).await;
-        self.catch_up().await;
-        if !self.is_next(vm, job.id) {
-            return None;
+        // An older state may have a restore that has ended, and would repeat it.
+        self.context.runner.catch_up().await;
+        if self.next_job(vm, job.id.into()).is_none() {
+            return Outcome::Superseded;
         }
 
-        self.show(vm, job, Ok(turn.progress.clone()));
+        self.show(vm, job, Activity::Copying(turn.progress.clone()));
         let is_interrupted = turn.is_interrupted.clone();
-        let services = self.services.clone();
         let runtime = tokio::runtime::Handle::current();
         let job = job.clone();
-        let work = move || {
+        let work = move |context: &Context| {
             // The thread keeps the whole turn until it ends.
             let turn = turn;
+            let progress = &turn.progress;
             Work {
-                services: &services,
+                context,
                 runtime,
                 vm,
                 launches,
-                progress: &turn.progress,
+                progress,
             }
             .run(&job)
         };
-        let result = tasks::blocking(work).await.flatten();
-        Some((result, is_interrupted.load(Ordering::Relaxed)))
+        match self.context.blocking(work).await {
+            Err(_) if is_interrupted.load(Ordering::Relaxed) => Outcome::Interrupted,
+            result => Outcome::Ended(result),
+        }
     }
 
     /// Describes VMs once their images are complete. Leaves out one that was deleted.
     async fn wait_for_disks(&self, vm: VmId, job: &Job, vms: &[VmId]) -> Vec<Launch> {
+        let Context { raft, agent, .. } = &*self.context;
         let mut launches = Vec::new();
         for id in vms {
-            while self.services.raft.read(|state| state.vms.contains_key(id)) {
+            while raft.read(|state| state.vms.contains_key(id)) {
                 let is_restore = *id == vm && matches!(job.task, JobTask::Restore(_));
-                let lacks_volume = is_restore
-                    && self
-                        .services
-                        .raft
-                        .read(|state| state.awaited_volume(vm).is_some());
-                match self.services.agent.describe_disks(*id).await {
-                    Ok(_) if lacks_volume => self.show(
-                        vm,
-                        job,
-                        Err("a volume is not on the VM's node yet".to_owned()),
-                    ),
+                let lacks_volume =
+                    is_restore && raft.read(|state| state.awaited_volume(vm).is_some());
+                match agent.describe_disks(*id).await {
+                    Ok(_) if lacks_volume => {
+                        self.show_delay(vm, job, "a volume is not on the VM's node yet")
+                    }
                     Ok(launch) => {
                         launches.push(launch);
                         break;
                     }
-                    Err(delay) => self.show(vm, job, Err(delay.to_owned())),
+                    Err(delay) => self.show_delay(vm, job, delay),
                 }
                 tokio::time::sleep(POLL).await;
             }
@@ -261,7 +152,14 @@ impl PointWorker {
         launches
     }
 
-    fn show(&self, vm: VmId, job: &Job, activity: Result<Progress, String>) {
-        self.state().activities.insert(vm, (job.id, activity));
+    fn show_delay(&self, vm: VmId, job: &Job, reason: &str) {
+        self.show(vm, job, Activity::Delayed(reason.to_owned()));
+    }
+
+    fn show(&self, vm: VmId, job: &Job, activity: Activity) {
+        let task = NodeTask::Job(vm, job.id.into());
+        self.context
+            .runner
+            .show(task, |shown| *shown = Some(activity));
     }
 }

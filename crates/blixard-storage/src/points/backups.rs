@@ -3,7 +3,7 @@
 use std::io;
 
 use blixard_blobs::Limits;
-use blixard_core::limits::EVENT_REASON_BYTES_MAX;
+use blixard_core::steps::reason_of;
 use blixard_core::{EndpointId, FeatureLevel, JobResult, Point, Pruning, TargetName};
 use blixard_repository::{Direction, Pacing, Progress, VmStore};
 use blixard_runtime::tasks;
@@ -25,13 +25,6 @@ pub fn pacing(limits: &Limits, progress: &Progress) -> Pacing {
     })
 }
 
-/// Returns an error as the reason in a report.
-pub(super) fn reason_of(error: &io::Error) -> String {
-    let mut reason = error.to_string().replace(char::is_control, " ");
-    reason.truncate(reason.floor_char_boundary(EVENT_REASON_BYTES_MAX));
-    reason
-}
-
 impl Work<'_> {
     /// Deletes the expired backups after a scheduled one, and returns the result of that job.
     pub(super) fn finish_scheduled_backup(
@@ -47,7 +40,7 @@ impl Work<'_> {
             tracing::warn!(vm = %self.vm, %target, %error, "cannot delete expired backups");
             pruning.failure = Some(reason_of(&error));
         }
-        if self.services.raft.read(|state| state.level) < FeatureLevel::FOURTH {
+        if self.context.raft.read(|state| state.level) < FeatureLevel::FOURTH {
             return Ok(JobResult::Made(point));
         }
         Ok(JobResult::MadeAndPruned(point, pruning))
@@ -78,7 +71,7 @@ impl Work<'_> {
             }
         }
 
-        let (mut expired, has_failed) = self.services.raft.read(|state| {
+        let (mut expired, has_failed) = self.context.raft.read(|state| {
             let expired = state.expired_backups(self.vm, &backups, newest.created_at);
             let has_failed = state.points_of(self.vm).retention_failure.is_some();
             (expired, has_failed)

@@ -13,8 +13,8 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::PointWorker;
-use super::attempt::Needs;
-use super::work::driver_error;
+use super::turn::Needs;
+use crate::failure::driver_error;
 
 /// Frames that wait for a slow client.
 const FRAMES_WAITING_MAX: usize = 4;
@@ -56,7 +56,7 @@ impl PointWorker {
         volume: Option<String>,
         frames: Frames,
     ) -> io::Result<()> {
-        let services = self.services.clone();
+        let context = self.context.clone();
         let runtime = Handle::current();
         if let Some(point) = snapshot {
             let turn = self
@@ -65,7 +65,7 @@ impl PointWorker {
             let read = move || {
                 // The closure owns the whole turn, so that it lasts until the export ends.
                 let turn = turn;
-                let store = services.snapshots_of(vm);
+                let store = context.snapshots_of(vm);
                 let mut pieces = store.pieces(
                     &store.manifest(point)?,
                     &|serial| serial == volume.as_deref(),
@@ -76,7 +76,7 @@ impl PointWorker {
             return tasks::blocking(read).await?;
         }
 
-        let mut launch = services
+        let mut launch = context
             .agent
             .describe_disks(vm)
             .await
@@ -90,7 +90,7 @@ impl PointWorker {
             .await;
         let read = move || {
             let turn = turn;
-            services.driver.read_point(&launch, None, &mut |piece| {
+            context.driver.read_point(&launch, None, &mut |piece| {
                 send(&runtime, &frames, &piece, &turn.progress)
             })
         };

@@ -11,7 +11,8 @@ use blixard_hypervisor::{GuestActivity, GuestError, Launch, Piece, Tracking};
 use blixard_repository::{Pacing, PointManifest, Progress, Repository, Sink, Subject, VmStore};
 use blixard_runtime::clock;
 
-use super::{PointServices, random_id};
+use crate::context::{Context, random_id};
+use crate::failure::driver_error;
 use blixard_agent::login_authority;
 
 /// Names under which the hypervisor records the changes for backups and for snapshots.
@@ -21,31 +22,12 @@ const SNAPSHOTS: &str = "snapshot";
 const PIECES_WAITING_MAX: usize = 4;
 
 pub(super) struct Work<'a> {
-    pub(super) services: &'a PointServices,
+    pub(super) context: &'a Context,
     pub(super) runtime: tokio::runtime::Handle,
     pub(super) vm: VmId,
     /// The VMs whose disks the job uses.
     pub(super) launches: Vec<Launch>,
     pub(super) progress: &'a Progress,
-}
-
-impl PointServices {
-    pub(super) fn snapshots_of(&self, vm: VmId) -> VmStore {
-        VmStore::of_snapshots(&self.vms.join(vm.to_string()))
-    }
-}
-
-/// Converts an error of the driver. The kind says whether another attempt may succeed.
-pub fn driver_error(error: GuestError) -> io::Error {
-    match error {
-        GuestError::Failed(error) => error,
-        GuestError::NeedsRestart(reason) => io::Error::new(
-            io::ErrorKind::Unsupported,
-            format!("{reason}: restart the VM once"),
-        ),
-        GuestError::Unsupported => io::Error::new(io::ErrorKind::Unsupported, error),
-        _ => io::Error::other("the guest started or ended meanwhile"),
-    }
 }
 
 /// Returns the name under which the hypervisor records the changes for the replica on a node.
@@ -74,7 +56,7 @@ impl Work<'_> {
     pub(super) fn run(&self, job: &Job) -> io::Result<JobResult> {
         match &job.task {
             JobTask::Snapshot(_) => {
-                let store = self.services.snapshots_of(self.vm);
+                let store = self.context.snapshots_of(self.vm);
                 let made = self.make_point(&store, job.id, Some(&job.task));
                 if made.is_err() {
                     // The next deletion of a snapshot frees what remains.
@@ -94,14 +76,14 @@ impl Work<'_> {
             }
             JobTask::VerifyBackups(target) => self.verify(&self.backups_on(target)?),
             JobTask::DeleteSnapshot(point) => {
-                self.delete(&self.services.snapshots_of(self.vm), &[*point])
+                self.delete(&self.context.snapshots_of(self.vm), &[*point])
             }
             JobTask::DeleteBackup(target, point) => {
                 self.delete(&self.backups_on(target)?, &[*point])
             }
             JobTask::Restore(RestoreSource::Vm(original)) => self.copy_from(*original),
             JobTask::Restore(RestoreSource::Snapshot(of, point)) => {
-                self.restore(&self.services.snapshots_of(*of), *point)
+                self.restore(&self.context.snapshots_of(*of), *point)
             }
             JobTask::Restore(RestoreSource::Backup(target, point)) => {
                 // The request has just read this backup, so a target that fails now will return.
@@ -129,18 +111,18 @@ impl Work<'_> {
     }
 
     fn target(&self, name: &TargetName) -> io::Result<BackupTarget> {
-        let raft = &self.services.raft;
+        let raft = &self.context.raft;
         let target = raft.read(|state| state.target(name).cloned());
         target.map_err(io::Error::other)
     }
 
     fn pacing(&self) -> Pacing {
-        super::pacing(self.services.images.limits(), self.progress)
+        super::pacing(self.context.images.limits(), self.progress)
     }
 
     fn backups_on(&self, target: &TargetName) -> io::Result<VmStore> {
         let cluster = self
-            .services
+            .context
             .raft
             .read(|state| state.cluster)
             .ok_or_else(deleted)?;
@@ -153,9 +135,9 @@ impl Work<'_> {
     /// Describes the VM as the whole cluster knows it now.
     pub(super) fn subject(&self) -> io::Result<Subject> {
         self.runtime
-            .block_on(self.services.raft.barrier())
+            .block_on(self.context.raft.barrier())
             .map_err(io::Error::other)?;
-        self.services.raft.read(|state| {
+        self.context.raft.read(|state| {
             let vm = state.vms.get(&self.vm).ok_or_else(deleted)?;
             let mut subject = Subject::of(state, vm).ok_or_else(deleted)?;
             subject.login = login_authority::for_point(state, vm);
@@ -181,7 +163,7 @@ impl Work<'_> {
         let is_backup = task.and_then(JobTask::target).is_some();
         let image_files = subject.image_files().into_iter().filter(|_| is_backup);
         let image: Vec<_> = image_files
-            .map(|file| (file, self.services.images.place(file.part.hash)))
+            .map(|file| (file, self.context.images.place(file.part.hash)))
             .collect();
 
         let manifest = store.write(&image, self.progress, |since, sink| {
@@ -190,7 +172,7 @@ impl Work<'_> {
                 mark.to_string(),
             );
             tracking.receivers = self
-                .services
+                .context
                 .raft
                 .read(|state| receivers_of(state, DiskId::of_vm(self.vm)));
             tracking.since = since;
@@ -240,7 +222,7 @@ impl Work<'_> {
         tracking: &Tracking,
         sink: Sink<'_>,
     ) -> Result<GuestActivity, GuestError> {
-        let PointServices { raft, driver, .. } = self.services;
+        let Context { raft, driver, .. } = self.context;
         let is_unmade = || {
             let is_new =
                 |state: &State| Some(state.is_before_first_start(state.vms.get(&self.vm)?));
@@ -274,7 +256,7 @@ impl Work<'_> {
     fn restore(&self, store: &VmStore, point: PointId) -> io::Result<JobResult> {
         let manifest = store.manifest(point)?;
         let mut pieces = store.pieces(&manifest, &|_| true, self.progress)?;
-        self.services
+        self.context
             .trash
             .restore_point(self.launch_of(self.vm)?, &mut pieces)
             .map_err(driver_error)?;
@@ -282,14 +264,14 @@ impl Work<'_> {
         // Another VM is a new instance for cloud-init, which installs that VM's own authority.
         let login = manifest.vm.login.filter(|_| manifest.vm.id == self.vm);
         Ok(JobResult::Restored(login.map(|login| {
-            self.services
+            self.context
                 .raft
                 .read(|state| login_authority::from_point(state, self.vm, login))
         })))
     }
 
     fn copy_from(&self, original: VmId) -> io::Result<JobResult> {
-        let driver = &self.services.driver;
+        let driver = &self.context.driver;
         let from = self.launch_of(original)?;
         let to = self.launch_of(self.vm)?;
         let (send, received) = mpsc::sync_channel(PIECES_WAITING_MAX);
@@ -310,7 +292,7 @@ impl Work<'_> {
                     .flatten()
                     .transpose()
             };
-            self.services
+            self.context
                 .trash
                 .restore_point(to, &mut std::iter::from_fn(next))
                 .map_err(driver_error)

@@ -1,8 +1,9 @@
 //! The work of nodes on volumes, replicas, moves and the trash, as the product orders it.
 
+use blixard_core::steps::{DeletionFacts, DeletionStep};
 use blixard_core::{
     BlobHash, Change, DiskDuty, DiskGroup, DiskId, Migration, MoveChange, MoveStage, MoveStep,
-    NodeId, Original, Placement, PointId, Replica, StorageReport, UnixMs, VmId,
+    NodeId, Placement, PointId, Replica, StorageReport, UnixMs, VmId,
 };
 
 use super::World;
@@ -190,13 +191,10 @@ impl World {
     }
 
     fn promote(&mut self, node: NodeId, id: DiskId) {
-        let group = self.state.disk_group(id);
-        let Some(promotion) = group.and_then(|it| self.state.promotion_of(&it)) else {
+        let Some(promotion) = self.state.pending_promotion(id, node) else {
             return;
         };
-        let waiting = self.state.storage.promotions.iter();
-        let waiting = waiting.filter(|(_, it)| **it == promotion);
-        let disks: Vec<DiskId> = waiting.map(|(disk, _)| *disk).collect();
+        let disks = promotion.disks;
         let vm = id.owning_vm();
         let is_restored = self.take_from_trash(node, promotion.id);
         let host = &self.hosts[&node];
@@ -251,28 +249,32 @@ impl World {
     }
 
     fn delete(&mut self, node: NodeId, disk: DiskId) {
-        let order = self.state.replica(disk, node).unwrap();
         let replica = self.hosts[&node].replicas.get(&disk);
-        let is_complete = replica.is_some_and(|it| it.point.is_some());
-        let is_out_of_reach = match self.state.original_of(disk) {
-            Original::On(own) | Original::Promoting(own) => !self.is_up(own),
-            Original::Missing(own) => own != Some(node),
-            _ => false,
+        let has_point = replica.is_some_and(|it| it.point.is_some());
+        let mut facts = DeletionFacts {
+            has_point,
+            ..DeletionFacts::default()
         };
-        if order == Replica::Dropped && is_complete && self.state.may_use_replica(disk) {
-            if is_out_of_reach {
-                return self.report(node, StorageReport::Kept(disk));
+        let (volume, report) = loop {
+            match self.state.plan_deletion(disk, node, facts) {
+                DeletionStep::Wait => return,
+                DeletionStep::Ask(other) => facts.record(other, self.is_up(other)),
+                DeletionStep::Keep(report) => return self.report(node, report),
+                DeletionStep::Discard { volume, report } => break (volume, report),
             }
+        };
+
+        let is_dropped = self.state.replica(disk, node) == Some(Replica::Dropped);
+        if is_dropped && facts.has_point && self.state.may_use_replica(disk) {
             self.expect_drop(node, disk);
         }
-
         let replica = self.host(node).replicas.remove(&disk);
         self.discard(node, disk, replica, false);
-        if order == Replica::Retired {
+        if volume.is_some() {
             let volume = self.host(node).disks.remove(&disk);
             self.discard(node, disk, volume, false);
         }
-        self.report(node, StorageReport::Deleted(disk, order));
+        self.report(node, report);
     }
 
     /// Moves a file to the trash.

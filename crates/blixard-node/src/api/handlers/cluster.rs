@@ -139,7 +139,7 @@ async fn copies_on(
     reachable: &BTreeSet<NodeId>,
 ) -> Result<BTreeSet<DiskId>, String> {
     if reachable.contains(&node)
-        && let Ok(disks) = server.inner.replicas.copies_at(node).await
+        && let Ok(disks) = server.inner.storage.queries.copies_at(node).await
     {
         return Ok(disks);
     }

@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 
 use axum::extract::State;
+use blixard_core::DiskDuty;
+use blixard_core::steps::NodeTask;
 use blixard_core::{EndpointId, EventKind, Network, NodeId, Role};
 use futures::StreamExt;
 
@@ -159,16 +161,22 @@ async fn router(server: &Server) -> Router {
 async fn disks(server: &Server) -> Disks {
     let me = server.inner.me;
     // The task of the trash logs why it cannot read the entries.
-    let mut kept_in_trash = server.inner.replicas.trash_at(me).await.unwrap_or_default();
+    let mut kept_in_trash = server
+        .inner
+        .storage
+        .queries
+        .trash_at(me)
+        .await
+        .unwrap_or_default();
     kept_in_trash.retain(|entry| entry.expires_at.is_none());
     let seen = server.group_status().await;
-    let failed_duties = server
-        .inner
-        .replicas
-        .failures()
-        .into_iter()
-        .map(|(_, reason)| reason)
-        .collect();
+    let mut failed_duties = Vec::new();
+    for (task, reason) in server.inner.runner.failures() {
+        // The status of a replica shows why it is not updated.
+        if matches!(task, NodeTask::Disk(duty) if !matches!(duty, DiskDuty::Replicate(_))) {
+            failed_duties.push(reason);
+        }
+    }
     server.inner.raft.read(|state| {
         let missing = state
             .vms_with_missing_disk(me)

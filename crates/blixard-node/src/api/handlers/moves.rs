@@ -75,7 +75,14 @@ pub(crate) async fn begin(
         .ok_or_else(|| refusal("it has no node".to_owned()))?;
     let is_live = !request.is_cold && vm.should_run() && open.contains(&at.node);
     let asked = if is_live {
-        Some(server.inner.replicas.hardware_at(at.node, vm.id).await)
+        Some(
+            server
+                .inner
+                .storage
+                .queries
+                .hardware_at(at.node, vm.id)
+                .await,
+        )
     } else {
         None
     };
@@ -220,7 +227,8 @@ pub(crate) async fn show(
 pub(crate) async fn progress(server: &Server, vm: VmId, to: NodeId) -> Option<MoveProgress> {
     let answer = server
         .inner
-        .replicas
+        .storage
+        .queries
         .move_progress(vm, to, PROGRESS_TIMEOUT);
     let mut progress = answer.await.ok()?;
     if progress.activity == MoveActivity::Disks {

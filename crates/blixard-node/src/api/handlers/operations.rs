@@ -6,6 +6,7 @@ use axum::extract::State;
 use blixard_api::{
     BeginOperation, Fault, OperationFilter, OperationProgress, OperationView, ProgressView,
 };
+use blixard_core::steps::NodeTask;
 use blixard_core::{
     Change, EndpointId, NodeId, Operation, OperationChange, OperationId, OperationTask, RestoreStep,
 };
@@ -201,12 +202,12 @@ pub(crate) async fn progress_here(
 }
 
 fn local_progress(server: &Server, id: OperationId) -> ProgressView {
-    if let Some(view) = server.inner.image_imports.progress(id) {
-        return view;
+    if let Some(activity) = server.inner.runner.activity(NodeTask::Import(id)) {
+        return activity.view(id);
     }
     let raft = &server.inner.raft;
     match raft.read(|state| state.operations.get(id)?.vm_id()) {
-        Some(vm) => server.inner.points.progress(vm),
+        Some(vm) => server.inner.storage.points.progress(vm),
         None => ProgressView::default(),
     }
 }

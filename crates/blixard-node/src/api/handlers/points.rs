@@ -35,7 +35,7 @@ pub(crate) async fn progress(
     State(server): State<Server>,
     ById(vm): ById<VmId>,
 ) -> Json<ProgressView> {
-    Json(server.inner.points.progress(vm))
+    Json(server.inner.storage.points.progress(vm))
 }
 
 fn snapshot_of<'a>(
@@ -209,7 +209,7 @@ pub(crate) async fn export(
     })?;
     server.record_access_to(context.caller.0, id, DataAccess::ExportDisk);
     Ok(streamed(
-        server.inner.points.export(id, snapshot, volume),
+        server.inner.storage.points.export(id, snapshot, volume),
         BYTES,
     ))
 }

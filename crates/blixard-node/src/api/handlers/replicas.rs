@@ -72,7 +72,13 @@ pub(crate) async fn replicas(server: &Server, id: DiskId) -> Vec<ReplicaView> {
     else {
         return Vec::new();
     };
-    let status_at = |node| server.inner.replicas.status_at(node, id, STATUS_TIMEOUT);
+    let status_at = |node| {
+        server
+            .inner
+            .storage
+            .queries
+            .status_at(node, id, STATUS_TIMEOUT)
+    };
 
     let from_replicas = join_all(replicas.into_iter().map(async |(node, state)| {
         let mut view = ReplicaView::new(node, state);
@@ -193,8 +199,8 @@ pub(super) async fn ask_for_points(
     nodes: Vec<NodeId>,
 ) -> BTreeMap<NodeId, ReplicaAnswer> {
     let ask = async |node| {
-        let replicas = &server.inner.replicas;
-        match replicas.status_at(node, group.id, FAILOVER_TIMEOUT).await {
+        let queries = &server.inner.storage.queries;
+        match queries.status_at(node, group.id, FAILOVER_TIMEOUT).await {
             Some(status) => (node, status.into_answer()),
             None => (node, ReplicaAnswer::Silent),
         }

@@ -43,7 +43,7 @@ async fn gather(server: &Server) -> TrashView {
         .raft
         .read(|state| Vec::from_iter(state.nodes.keys().copied()));
     let answers = futures::stream::iter(nodes)
-        .map(|node| async move { (node, server.inner.replicas.trash_at(node).await) })
+        .map(|node| async move { (node, server.inner.storage.queries.trash_at(node).await) })
         .buffered(NODES_AT_ONCE);
 
     let mut view = TrashView::default();
@@ -117,12 +117,14 @@ async fn delete(
                 .push((entry.id, disk.id));
         }
     }
-    let results =
-        futures::stream::iter(by_node)
-            .map(|(node, items)| async move {
-                (node, server.inner.replicas.empty_at(node, items).await)
-            })
-            .buffered(NODES_AT_ONCE);
+    let results = futures::stream::iter(by_node)
+        .map(|(node, items)| async move {
+            (
+                node,
+                server.inner.storage.queries.empty_at(node, items).await,
+            )
+        })
+        .buffered(NODES_AT_ONCE);
     for (node, result) in results.collect::<Vec<_>>().await {
         result.map_err(|error| {
             conflict(format!(
@@ -209,7 +211,12 @@ pub(crate) async fn restore(
     let (entry, disk) =
         choose(&view, &request.entry, exists).ok_or_else(|| no_entry(&request.entry, &view))?;
 
-    let items = server.inner.replicas.choose_at(entry.node, entry.id).await;
+    let items = server
+        .inner
+        .storage
+        .queries
+        .choose_at(entry.node, entry.id)
+        .await;
     let items = items
         .map_err(|error| conflict(format!("read the trash of node {}: {error}", entry.node)))?;
     let item = items.iter().find(|item| item.disk == disk);

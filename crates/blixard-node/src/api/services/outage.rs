@@ -59,7 +59,11 @@ fn now() -> Moment {
 impl Server {
     /// Returns true if a node answers a question about a VM or volume now.
     pub(crate) async fn answers_for(&self, node: NodeId, group: DiskId) -> bool {
-        let status = self.inner.replicas.status_at(node, group, ANSWER_TIMEOUT);
+        let status = self
+            .inner
+            .storage
+            .queries
+            .status_at(node, group, ANSWER_TIMEOUT);
         status.await.is_some()
     }
 

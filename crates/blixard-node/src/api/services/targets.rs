@@ -27,7 +27,7 @@ impl Server {
     }
 
     pub(crate) fn pacing(&self, progress: &Progress) -> Pacing {
-        blixard_storage::points::pacing(self.inner.transfers.limits(), progress)
+        blixard_storage::pacing(self.inner.transfers.limits(), progress)
     }
 
     /// Runs blocking work on a target.

@@ -2,7 +2,6 @@
 
 pub(super) mod audit_queue;
 pub(super) mod departure;
-pub(super) mod import_progress;
 pub(super) mod liveness;
 pub(super) mod open_consoles;
 mod peer_socket;

@@ -12,7 +12,6 @@ use tokio::sync::Semaphore;
 
 use super::audit_queue::AuditQueue;
 use super::departure::Departure;
-use super::import_progress::ImportProgress;
 use super::liveness::Liveness;
 use super::open_consoles::Consoles;
 use super::tunnels::Tunnels;
@@ -34,8 +33,7 @@ use blixard_runtime::clock;
 use blixard_runtime::metrics::Metrics;
 use blixard_sharing::documents::Documents;
 use blixard_sharing::shares::Shares;
-use blixard_storage::points::PointWorker;
-use blixard_storage::replicas::Replicas;
+use blixard_storage::{Runner, Storage};
 use blixard_telemetry::history::History;
 use blixard_telemetry::logs::Logs;
 use blixard_telemetry::notify::Notifier;
@@ -61,8 +59,8 @@ pub(crate) struct ApiServices {
     pub(crate) shares: Shares,
     pub(crate) catalogs: Catalogs,
     pub(crate) agent: Agent,
-    pub(crate) points: PointWorker,
-    pub(crate) replicas: Replicas,
+    pub(crate) storage: Storage,
+    pub(crate) runner: Runner,
     pub(crate) availability: Availability,
     pub(crate) network: GuestNetwork,
     pub(crate) driver: Arc<dyn VmDriver>,
@@ -91,7 +89,6 @@ pub(crate) struct Inner {
     pub(crate) uploads: Uploads,
     /// Actions for clients that wait to be recorded in the audit trail.
     audit_queue: AuditQueue,
-    pub(crate) image_imports: ImportProgress,
     pub(crate) consoles: Consoles,
     pub(crate) tunnels: Tunnels,
     /// Locked from a look at the state until it is recorded, so that no older list follows a newer one.
@@ -116,7 +113,6 @@ impl Server {
                 services,
                 uploads: Uploads::default(),
                 audit_queue,
-                image_imports: ImportProgress::default(),
                 consoles: Consoles::default(),
                 tunnels: Tunnels::default(),
                 vm_versions: Arc::default(),

@@ -2,7 +2,7 @@
 
 use std::io::{self, Read, Write};
 
-use super::super::wire;
+use crate::wire;
 
 /// Most bytes of the stream in one block. A block has only what the hypervisor has written so far, so none waits.
 const BLOCK_BYTES: usize = 256 << 10;

@@ -18,10 +18,11 @@ use blixard_repository::Progress;
 use blixard_runtime::tasks::{TaskGuard, spawn_tied};
 use blixard_transport::{Connection, RecvStream, SendStream};
 use bytes::{Buf, Bytes};
+use serde::Serialize;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use super::wire::{Request, counted, lost};
+use super::{Request, counted, lost};
 
 /// Bytes that may be sent before the first grant. They all take the stream of the request.
 const CREDIT_BYTES_FIRST: u64 = 256 << 10;
@@ -41,17 +42,17 @@ const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// Means of a blocking thread to wait for a peer.
 #[derive(Clone)]
-pub(super) struct Link {
-    pub(super) runtime: Handle,
-    pub(super) limits: Limits,
-    pub(super) peer: EndpointId,
-    pub(super) round_trip: Duration,
-    pub(super) progress: Progress,
+pub(crate) struct Link {
+    pub(crate) runtime: Handle,
+    pub(crate) limits: Limits,
+    pub(crate) peer: EndpointId,
+    pub(crate) round_trip: Duration,
+    pub(crate) progress: Progress,
 }
 
 impl Link {
     /// Waits for a future, unless the work has to end or the time is over.
-    pub(super) fn wait<T>(&self, future: impl Future<Output = T>) -> io::Result<T> {
+    pub(crate) fn wait<T>(&self, future: impl Future<Output = T>) -> io::Result<T> {
         let deadline = Instant::now() + STALL_TIMEOUT;
         let mut future = std::pin::pin!(future);
         while Instant::now() < deadline {
@@ -88,14 +89,14 @@ type ChannelOffers = BTreeMap<u64, mpsc::Sender<(usize, SendStream)>>;
 
 /// Passes the channels of one connection to the answers in progress, by the index of their first stream.
 #[derive(Clone, Default)]
-pub(super) struct Channels(Arc<Mutex<ChannelOffers>>);
+pub(crate) struct Channels(Arc<Mutex<ChannelOffers>>);
 
 impl Channels {
     fn lock(&self) -> MutexGuard<'_, ChannelOffers> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn offer(&self, of: u64, number: usize, stream: SendStream) {
+    pub(crate) fn offer(&self, of: u64, number: usize, stream: SendStream) {
         if let Some(answer) = self
             .lock()
             .get(&of)
@@ -107,8 +108,31 @@ impl Channels {
     }
 }
 
+/// Streams on which the answer to one request is sent.
+pub(crate) struct AnswerStreams {
+    pub(crate) send: SendStream,
+    pub(crate) recv: RecvStream,
+    pub(crate) channels: Channels,
+}
+
+impl AnswerStreams {
+    /// Sends the first message of the answer.
+    pub(crate) async fn begin<T: Serialize>(
+        &mut self,
+        result: Result<T, &io::Error>,
+    ) -> io::Result<()> {
+        let message = super::answer(result)?;
+        self.send.write_all(&message).await.map_err(lost)
+    }
+
+    /// Returns the writer for the rest of the answer.
+    pub(crate) fn rest(self, link: Link) -> Outgoing {
+        Outgoing::new(link, self.send, self.recv, self.channels)
+    }
+}
+
 /// Rest of an answer, for a blocking writer. It is complete only after [`Write::flush`].
-pub(super) struct Outgoing {
+pub(crate) struct Outgoing {
     link: Link,
     streams: BTreeMap<usize, SendStream>,
     offers: mpsc::Receiver<(usize, SendStream)>,
@@ -119,7 +143,7 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
-    pub(super) fn new(
+    pub(crate) fn new(
         link: Link,
         send: SendStream,
         grants: RecvStream,
@@ -264,7 +288,7 @@ impl Window {
 }
 
 /// Rest of an answer, for a blocking reader.
-pub(super) struct Incoming {
+pub(crate) struct Incoming {
     link: Link,
     connection: Connection,
     grants: SendStream,
@@ -277,7 +301,7 @@ pub(super) struct Incoming {
 }
 
 impl Incoming {
-    pub(super) fn new(
+    pub(crate) fn new(
         link: Link,
         connection: Connection,
         grants: SendStream,

@@ -1,11 +1,16 @@
 //! Messages of the protocol for replicas. `docs/protocols.md` describes it.
 
+pub(crate) mod client;
+pub(crate) mod flow;
+
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 
 use blixard_api::ReplicaView;
+use blixard_core::steps::PointInfo;
 use blixard_core::{
-    BlobHash, DiskId, EntryId, PointId, PointLogin, ReplicaAnswer, ReplicaPoint, UnixMs, VmId,
+    DiskId, EndpointId, EntryId, NodeId, OperationId, PointId, PointMark, ReplicaAnswer,
+    ReplicaPoint, VmId,
 };
 use blixard_repository::Object;
 use blixard_transport::{Connection, RecvStream, SendStream};
@@ -17,7 +22,7 @@ const MESSAGE_BYTES_MAX: u64 = 192 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Request {
+pub(crate) enum Request {
     /// Asks for a new point. The answer is a [`PointInfo`], and then frames.
     Point {
         group: DiskId,
@@ -39,17 +44,17 @@ pub(super) enum Request {
     /// Asks the new node of a move for its progress.
     Arrival { vm: VmId },
     /// Asks the old node of the live move with this id for the hardware and the description of its guest.
-    Guest { vm: VmId, id: PointId },
+    Guest { vm: VmId, id: OperationId },
     /// Asks it to send that guest. The answer is `null`, and then QEMU's stream.
     Memory {
         vm: VmId,
-        id: PointId,
+        id: OperationId,
         guest: Box<blixard_hypervisor::GuestDescription>,
     },
     /// Asks it for the progress of that stream.
-    Departure { vm: VmId, id: PointId },
+    Departure { vm: VmId, id: OperationId },
     /// Asks it for the rest of its paused guest. The answer has the durations of the pause and of this step.
-    Complete { vm: VmId, id: PointId },
+    Complete { vm: VmId, id: OperationId },
     /// Asks a node for the entries of its trash.
     Trash {},
     /// Asks it for the records of one entry, which it then keeps for a restore.
@@ -60,43 +65,29 @@ pub(super) enum Request {
     Copies {},
 }
 
+/// Node that has sent a request.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Asker {
+    pub(crate) node: NodeId,
+    pub(crate) peer: EndpointId,
+}
+
 /// Content that a replica has of a disk.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Held {
+pub(crate) struct Held {
     /// Mark of its complete point.
-    pub(super) mark: Option<PointId>,
+    pub(crate) mark: Option<PointMark>,
     /// Hashes of all chunks that differ from the image, by their numbers, if the mark may be of no use.
-    pub(super) hashes: Option<Vec<(u64, ChunkHash)>>,
+    pub(crate) hashes: Option<Vec<(u64, ChunkHash)>>,
 }
 
 /// First half of the BLAKE3 hash of a chunk, as two numbers. A chunk of zeros has the hash of no bytes.
-pub(super) type ChunkHash = [u64; 2];
+pub(crate) type ChunkHash = [u64; 2];
 
-pub(super) fn hash_of(content: &[u8]) -> ChunkHash {
+pub(crate) fn hash_of(content: &[u8]) -> ChunkHash {
     let hash = blake3::hash(content);
     let words = hash.as_bytes().as_chunks().0;
     [u64::from_le_bytes(words[0]), u64::from_le_bytes(words[1])]
-}
-
-/// Facts about a point, which a replica stores with it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PointInfo {
-    pub(super) mark: PointId,
-    /// Time just before its instant, by the clock of its node.
-    pub at: UnixMs,
-    /// Version of its disks, if nothing wrote to them.
-    pub(super) version: Option<BlobHash>,
-    pub(super) login: Option<PointLogin>,
-    /// Time at which the replica has asked for it, by its own clock.
-    #[serde(default)]
-    pub(super) asked_at: Option<UnixMs>,
-}
-
-impl PointInfo {
-    /// Returns true if disks of this version have not changed since the point.
-    pub fn is_current(&self, version: Option<BlobHash>) -> bool {
-        version.is_some() && self.version == version
-    }
 }
 
 impl Status {
@@ -112,24 +103,25 @@ impl Status {
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(super) struct News {
+pub(crate) struct News {
     /// The point that all its disks have.
-    pub(super) point: Option<PointInfo>,
+    pub(crate) point: Option<PointInfo>,
     /// Reason why it waits, or why its last attempt has failed.
-    pub(super) delay: Option<String>,
-    pub(super) has_failed: bool,
+    pub(crate) delay: Option<String>,
+    pub(crate) has_failed: bool,
     /// The snapshots that it has.
     #[serde(default)]
-    pub(super) snapshots: Option<Vec<PointId>>,
+    pub(crate) snapshots: Option<Vec<PointId>>,
 }
 
+/// What a node knows of the replicas of a group.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Status {
+pub struct Status {
     /// The point of the node's own replica.
     pub point: Option<PointInfo>,
     /// Its age. No difference between clocks changes it.
     #[serde(default)]
-    pub(super) age_ms: Option<u64>,
+    pub(crate) age_ms: Option<u64>,
     /// The replicas, if the node has the group itself.
     pub replicas: Vec<ReplicaView>,
     /// The snapshots of the node's own replica.
@@ -138,11 +130,11 @@ pub(crate) struct Status {
 }
 
 /// Encodes bytes with their length.
-pub(super) fn counted(content: &[u8]) -> Vec<u8> {
+pub(crate) fn counted(content: &[u8]) -> Vec<u8> {
     [&(content.len() as u32).to_be_bytes(), content].concat()
 }
 
-pub(super) fn read_counted(reader: &mut impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
+pub(crate) fn read_counted(reader: &mut impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
     let mut length = [0; 4];
     reader.read_exact(&mut length)?;
     let length = checked_length(length, bytes_max)?;
@@ -158,7 +150,7 @@ fn cut_off() -> io::Error {
     io::Error::new(io::ErrorKind::UnexpectedEof, "a message is cut off")
 }
 
-pub(super) fn read_message<T: DeserializeOwned>(reader: &mut impl Read) -> io::Result<T> {
+pub(crate) fn read_message<T: DeserializeOwned>(reader: &mut impl Read) -> io::Result<T> {
     Ok(serde_json::from_slice(&read_counted(
         reader,
         MESSAGE_BYTES_MAX,
@@ -173,13 +165,13 @@ fn checked_length(length: [u8; 4], bytes_max: u64) -> io::Result<usize> {
 }
 
 /// Encodes the first message of an answer.
-pub(super) fn answer<T: Serialize>(result: Result<T, &io::Error>) -> io::Result<Vec<u8>> {
+pub(crate) fn answer<T: Serialize>(result: Result<T, &io::Error>) -> io::Result<Vec<u8>> {
     Ok(counted(&serde_json::to_vec(
         &result.map_err(ToString::to_string),
     )?))
 }
 
-pub(super) async fn receive<T: DeserializeOwned>(recv: &mut RecvStream) -> io::Result<T> {
+pub(crate) async fn receive<T: DeserializeOwned>(recv: &mut RecvStream) -> io::Result<T> {
     let mut length = [0; 4];
     recv.read_exact(&mut length).await.map_err(lost)?;
     let length = checked_length(length, MESSAGE_BYTES_MAX)?;
@@ -193,7 +185,7 @@ pub(super) async fn receive<T: DeserializeOwned>(recv: &mut RecvStream) -> io::R
 }
 
 /// Sends a request. Returns the first message of its answer, and the stream with the rest.
-pub(super) async fn ask<T: DeserializeOwned>(
+pub(crate) async fn ask<T: DeserializeOwned>(
     connection: &Connection,
     request: &Request,
 ) -> io::Result<(T, SendStream, RecvStream)> {
@@ -205,7 +197,7 @@ pub(super) async fn ask<T: DeserializeOwned>(
     Ok((answer.map_err(io::Error::other)?, send, recv))
 }
 
-pub(super) fn lost(error: impl std::error::Error) -> io::Error {
+pub(crate) fn lost(error: impl std::error::Error) -> io::Error {
     let cause = error
         .source()
         .map(|cause| format!(": {cause}"))

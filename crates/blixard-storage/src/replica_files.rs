@@ -14,18 +14,18 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use blixard_api::TrashReason;
+use blixard_core::steps::PointInfo;
 use blixard_core::{DiskId, PointId};
 use blixard_hypervisor::{BaseDisk, FirmwareFile, Piece, Place, StoredDisk, VmDriver};
 use blixard_repository::stream;
 use blixard_runtime::private_file::write_private;
 use serde::{Deserialize, Serialize};
 
-use super::wire::{PointInfo, counted, read_message};
-use crate::points::driver_error;
+use crate::failure::driver_error;
+use crate::wire::{counted, read_message};
 use blixard_agent::trash::{Disposal, Trash};
 
 const RECORD_FILE: &str = "replica.json";
@@ -36,33 +36,33 @@ const READY: &str = "ready";
 const PARTIAL: &str = "partial";
 
 /// Finds the image below a disk. Returns none for a disk that no longer exists.
-pub(super) type BaseOf<'a> = &'a dyn Fn(DiskId) -> io::Result<Option<Option<BaseDisk>>>;
+pub(crate) type BaseOf<'a> = &'a dyn Fn(DiskId) -> io::Result<Option<Option<BaseDisk>>>;
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct Record {
-    pub(super) point: PointInfo,
+pub(crate) struct Record {
+    pub(crate) point: PointInfo,
     /// Promotion that turns the replica into the disk. The record moves with the folder.
-    pub(super) promotion: Option<PointId>,
+    pub(crate) promotion: Option<PointId>,
 }
 
 /// First message of a journal. Frames follow, for the firmware files and for the disks that had a point before.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct JournalHead {
-    pub(super) point: PointInfo,
+pub(crate) struct JournalHead {
+    pub(crate) point: PointInfo,
     /// All disks of the group, with their serial numbers.
-    pub(super) disks: Vec<(DiskId, Option<String>)>,
+    pub(crate) disks: Vec<(DiskId, Option<String>)>,
 }
 
 /// Journal that is being written. It is deleted unless it is committed.
-pub(super) struct Journal {
-    pub(super) file: BufWriter<File>,
+pub(crate) struct Journal {
+    pub(crate) file: BufWriter<File>,
     path: PathBuf,
     ready: PathBuf,
 }
 
 impl Journal {
     /// Makes the point durable. It counts as the replica's from now on.
-    pub(super) fn commit(&mut self) -> io::Result<PathBuf> {
+    pub(crate) fn commit(&mut self) -> io::Result<PathBuf> {
         self.file.write_all(&stream::encode_end(&Ok(())))?;
         self.file.flush()?;
         self.file.get_ref().sync_all()?;
@@ -78,15 +78,13 @@ impl Drop for Journal {
     }
 }
 
-pub(super) struct ReplicaFiles {
+pub(crate) struct ReplicaFiles {
     /// Root folder of the driver.
-    pub(super) root: PathBuf,
-    pub(super) driver: Arc<dyn VmDriver>,
-    pub(super) trash: Trash,
-    /// Space that the journals need which are being applied.
-    pub(super) promised_bytes: AtomicU64,
+    root: PathBuf,
+    driver: Arc<dyn VmDriver>,
+    trash: Trash,
     /// Held while the journal of an earlier attempt is applied. It may have disks of what is another group by now.
-    pub(super) recovery: Mutex<()>,
+    recovery: Mutex<()>,
 }
 
 fn sync_parent(path: &Path) -> io::Result<()> {
@@ -105,13 +103,13 @@ fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 /// Reads the record in the folder of a disk. A damaged one, or one without its disk, counts as none.
-pub(super) fn record_in(folder: &Path) -> io::Result<Option<Record>> {
+pub(crate) fn record_in(folder: &Path) -> io::Result<Option<Record>> {
     let json = unless_missing(fs::read(folder.join(RECORD_FILE)))?
         .filter(|_| folder.join(DISK_FILE).exists());
     Ok(json.and_then(|json| serde_json::from_slice(&json).ok()))
 }
 
-pub(super) fn write_record_in(folder: &Path, record: Record) -> io::Result<()> {
+pub(crate) fn write_record_in(folder: &Path, record: Record) -> io::Result<()> {
     write_private(&folder.join(RECORD_FILE), &serde_json::to_vec(&record)?)
         .map_err(io::Error::other)
 }
@@ -122,30 +120,39 @@ fn remove_record_in(folder: &Path) -> io::Result<()> {
 }
 
 impl ReplicaFiles {
-    pub(super) fn folder(&self, place: Place, disk: DiskId) -> PathBuf {
+    pub(crate) fn new(root: PathBuf, driver: Arc<dyn VmDriver>, trash: Trash) -> Self {
+        Self {
+            root,
+            driver,
+            trash,
+            recovery: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn folder(&self, place: Place, disk: DiskId) -> PathBuf {
         place.folder(&self.root).join(disk.to_string())
     }
 
-    pub(super) fn has_content(&self, disk: DiskId) -> bool {
+    pub(crate) fn has_content(&self, disk: DiskId) -> bool {
         self.folder(Place::Replicas, disk).join(DISK_FILE).exists()
     }
 
-    pub(super) fn record(&self, disk: DiskId) -> io::Result<Option<Record>> {
+    pub(crate) fn record(&self, disk: DiskId) -> io::Result<Option<Record>> {
         record_in(&self.folder(Place::Replicas, disk))
     }
 
-    pub(super) fn write_record(&self, disk: DiskId, record: Record) -> io::Result<()> {
+    pub(crate) fn write_record(&self, disk: DiskId, record: Record) -> io::Result<()> {
         write_record_in(&self.folder(Place::Replicas, disk), record)
     }
 
     /// Returns the space that the file of a replica takes.
-    pub(super) fn allocated_bytes(&self, disk: &StoredDisk) -> u64 {
+    pub(crate) fn allocated_bytes(&self, disk: &StoredDisk) -> u64 {
         let file = disk.place.folder(&self.root).join(&disk.id).join(DISK_FILE);
         file.metadata().map_or(0, |facts| facts.blocks() * 512)
     }
 
     /// Returns the volumes and replicas that have a file.
-    pub(super) fn stored_disks(&self) -> Vec<(Place, DiskId)> {
+    pub(crate) fn stored_disks(&self) -> Vec<(Place, DiskId)> {
         let mut found = Vec::new();
         for place in [Place::Volumes, Place::Replicas] {
             let entries = fs::read_dir(place.folder(&self.root)).into_iter().flatten();
@@ -161,12 +168,12 @@ impl ReplicaFiles {
     }
 
     /// Removes the record of a disk whose file is gone. It must not describe the next file.
-    pub(super) fn remove_record(&self, disk: DiskId) -> io::Result<()> {
+    pub(crate) fn remove_record(&self, disk: DiskId) -> io::Result<()> {
         remove_record_in(&self.folder(Place::Replicas, disk))
     }
 
     /// Turns a volume, or the own disk of a VM, into a replica with this point.
-    pub(super) fn demote(
+    pub(crate) fn demote(
         &self,
         disk: DiskId,
         is_vm: bool,
@@ -229,7 +236,7 @@ impl ReplicaFiles {
     }
 
     /// Deletes the damaged journals of these disks. One may have been applied in part, so the disks lose their point.
-    pub(super) fn give_up_damaged_journals(&self, disks: &[DiskId]) -> io::Result<()> {
+    pub(crate) fn give_up_damaged_journals(&self, disks: &[DiskId]) -> io::Result<()> {
         for path in self.journals(READY)? {
             if first_disk_of(&path).is_some_and(|disk| disks.contains(&disk))
                 && let Err(error) = read_to_end(&path)
@@ -245,7 +252,7 @@ impl ReplicaFiles {
     }
 
     /// Returns the point that all these disks have, or will have once their journals are applied. It needs no lock.
-    pub(super) fn point_of(&self, disks: &[DiskId]) -> io::Result<Option<PointInfo>> {
+    pub(crate) fn point_of(&self, disks: &[DiskId]) -> io::Result<Option<PointInfo>> {
         let journals = self.ready_journals(disks)?;
         let mut points = Vec::new();
         for disk in disks {
@@ -257,18 +264,14 @@ impl ReplicaFiles {
                 None => self.record(*disk)?.map(|record| record.point),
             });
         }
-        Ok(points
-            .first()
-            .copied()
-            .flatten()
-            .filter(|first| points.iter().all(|point| *point == Some(*first))))
+        Ok(PointInfo::common(&points))
     }
 
-    pub(super) fn remove_partial_journals(&self) -> io::Result<()> {
+    pub(crate) fn remove_partial_journals(&self) -> io::Result<()> {
         self.journals(PARTIAL)?.iter().try_for_each(fs::remove_file)
     }
 
-    pub(super) fn begin_journal(&self, group: DiskId, head: &JournalHead) -> io::Result<Journal> {
+    pub(crate) fn begin_journal(&self, group: DiskId, head: &JournalHead) -> io::Result<Journal> {
         let folder = Place::Replicas.folder(&self.root).join(JOURNALS);
         if !folder.exists() {
             fs::DirBuilder::new()
@@ -298,7 +301,7 @@ impl ReplicaFiles {
     }
 
     /// Applies the complete journals of earlier attempts that have one of these disks.
-    pub(super) fn recover(&self, disks: &[DiskId], base_of: BaseOf<'_>) -> io::Result<()> {
+    pub(crate) fn recover(&self, disks: &[DiskId], base_of: BaseOf<'_>) -> io::Result<()> {
         if self.ready_journals(disks)?.is_empty() {
             return Ok(());
         }
@@ -309,7 +312,7 @@ impl ReplicaFiles {
     }
 
     /// Applies a complete journal to those of its disks that still exist, and deletes it. It can be repeated.
-    pub(super) fn apply(&self, path: &Path, base_of: BaseOf<'_>) -> io::Result<()> {
+    pub(crate) fn apply(&self, path: &Path, base_of: BaseOf<'_>) -> io::Result<()> {
         let mut file = BufReader::new(File::open(path)?);
         let head: JournalHead = read_message(&mut file)?;
         let mut existing = Vec::new();
@@ -387,7 +390,7 @@ impl ReplicaFiles {
     }
 
     /// Gives the replica of a disk to the trash.
-    pub(super) fn discard(&self, disk: DiskId, reason: TrashReason) -> io::Result<()> {
+    pub(crate) fn discard(&self, disk: DiskId, reason: TrashReason) -> io::Result<()> {
         let _recovery = self.recovery.lock().unwrap_or_else(PoisonError::into_inner);
         self.give_up_damaged_journals(&[disk])?;
         // A disk with a journal may have a part of it.
@@ -395,7 +398,7 @@ impl ReplicaFiles {
         let point = self.record(disk)?.filter(|_| is_at_rest).map(|it| it.point);
         let disposal = Disposal {
             reason,
-            occasion: point.map(|point| point.mark),
+            occasion: point.map(|point| point.mark.into()),
             point: point.map(|point| (point.at, point.login)),
         };
         self.trash.discard_stored(Place::Replicas, disk, disposal)?;
@@ -411,7 +414,7 @@ impl ReplicaFiles {
 }
 
 /// Returns the pieces up to the next disk, which it stores in `following`, or up to the end.
-pub(super) fn content_until_next_disk<'a>(
+pub(crate) fn content_until_next_disk<'a>(
     next: &'a mut dyn FnMut() -> io::Result<Option<Piece>>,
     following: &'a mut Option<Piece>,
 ) -> impl Iterator<Item = io::Result<Piece>> {

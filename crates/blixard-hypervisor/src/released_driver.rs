@@ -1,4 +1,5 @@
 //! The one trait that drivers had up to release 0.3.0. Each [`VmDriver`] implements it.
+#![allow(deprecated, reason = "this module implements the deprecated trait")]
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -16,6 +17,7 @@ use crate::log::{LogChunk, LogPosition, LogSpan};
 use crate::observed::{Halt, ObservedVm};
 use crate::permit::LeaseTerms;
 use crate::point::{GuestActivity, Piece, StoredDisk, Tracking};
+use crate::released;
 use crate::spec::PortForward;
 
 /// Runs VMs on this host. [`VmDriver`] describes the methods.
@@ -24,18 +26,18 @@ use crate::spec::PortForward;
 pub trait Driver: Send + Sync {
     fn start(&self, launch: &Launch) -> Result<(), LaunchError> {
         launch.validate()?;
-        let (spec, equipment) = super::split(launch);
+        let (spec, equipment) = released::split(launch);
         self.launch_with(&spec, &equipment)
     }
 
     #[deprecated(since = "0.3.0", note = "use `start`")]
-    fn launch(&self, spec: &super::LaunchSpec) -> Result<(), LaunchError>;
+    fn launch(&self, spec: &released::LaunchSpec) -> Result<(), LaunchError>;
 
     #[deprecated(since = "0.3.0", note = "use `start`")]
     fn launch_with(
         &self,
-        spec: &super::LaunchSpec,
-        _equipment: &super::Equipment,
+        spec: &released::LaunchSpec,
+        _equipment: &released::Equipment,
     ) -> Result<(), LaunchError> {
         self.launch(spec)
     }
@@ -196,16 +198,16 @@ impl<T: VmDriver> Driver for T {
         RunControl::start(self, launch)
     }
 
-    fn launch(&self, spec: &super::LaunchSpec) -> Result<(), LaunchError> {
+    fn launch(&self, spec: &released::LaunchSpec) -> Result<(), LaunchError> {
         RunControl::start(self, &spec.into())
     }
 
     fn launch_with(
         &self,
-        spec: &super::LaunchSpec,
-        equipment: &super::Equipment,
+        spec: &released::LaunchSpec,
+        equipment: &released::Equipment,
     ) -> Result<(), LaunchError> {
-        RunControl::start(self, &super::join(spec, equipment))
+        RunControl::start(self, &released::join(spec, equipment))
     }
 
     fn adjust(

@@ -1,0 +1,306 @@
+//! Runs the tasks that the state gives to this node: jobs, work on volumes and replicas, moves and imports.
+//!
+//! The runner starts a task when the state lists it, repeats its attempts, and drops it when the state no longer lists
+//! it. It also has what all tasks share: the barrier, the locks of disks, progress and the last failure. It does not
+//! know what an attempt does. This is no interface for other programs.
+
+mod locks;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use blixard_core::steps::{AwaitedFacts, NodeTask};
+use blixard_core::{
+    Actor, Change, Command, MoveChange, MoveStep, NodeId, OperationId, Outcome, State,
+    StorageReport, VmId,
+};
+use blixard_runtime::backoff;
+use futures::future::BoxFuture;
+use tokio::sync::Notify;
+
+use crate::environment::{TaskGuard, spawn_tied};
+use crate::{Environment, Raft, Real};
+pub use locks::{DiskLock, DiskLocks, HeldLocks};
+
+/// Minimum time between two looks at the state, and between two tries to reach the leader.
+const LOOK_WAIT_MIN: Duration = Duration::from_millis(50);
+/// The same for each VM and task of the node, so that the looks take a small share of a processor.
+const LOOK_WAIT_PER_ITEM: Duration = Duration::from_micros(200);
+/// Interval at which a waiting task compares the facts that it waits for.
+const FACTS_EVERY: Duration = Duration::from_millis(500);
+/// Shortest and longest wait of [`Repeat::Later`].
+const LATER_MIN: Duration = Duration::from_millis(200);
+const LATER_MAX: Duration = Duration::from_secs(5);
+
+/// Time of the next attempt, after one that has not failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Repeat {
+    /// After this time.
+    After(Duration),
+    /// After a wait that grows. The task is done, or waits for a condition.
+    Later,
+}
+
+/// One attempt at a task.
+pub type Attempt = BoxFuture<'static, io::Result<Repeat>>;
+
+/// Runner of one node. `A` describes what a task is doing, for its users. Clones share their state.
+pub struct Runner<A, E: Environment = Real> {
+    raft: Raft<E>,
+    shared: Arc<Shared<A>>,
+}
+
+struct Shared<A> {
+    started_at: Instant,
+    locks: DiskLocks,
+    statuses: Mutex<BTreeMap<NodeTask, TaskStatus<A>>>,
+    has_local_change: Notify,
+}
+
+struct TaskStatus<A> {
+    activity: Option<A>,
+    /// Error of the last attempt.
+    failure: Option<String>,
+    hurry: Arc<Notify>,
+}
+
+impl<A, E: Environment> Clone for Runner<A, E> {
+    fn clone(&self) -> Self {
+        Self {
+            raft: self.raft.clone(),
+            shared: self.shared.clone(),
+        }
+    }
+}
+
+impl<A: Clone + Send + 'static, E: Environment> Runner<A, E> {
+    /// Creates a runner. It starts no task before [`run`](Self::run).
+    pub fn new(raft: Raft<E>) -> Self {
+        let shared = Shared {
+            started_at: E::now(),
+            locks: DiskLocks::default(),
+            statuses: Mutex::default(),
+            has_local_change: Notify::new(),
+        };
+        Self {
+            raft,
+            shared: Arc::new(shared),
+        }
+    }
+
+    fn statuses(&self) -> MutexGuard<'_, BTreeMap<NodeTask, TaskStatus<A>>> {
+        let statuses = self.shared.statuses.lock();
+        statuses.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs the tasks that `list` returns. `attempt` gets a task, and the number of its attempts that have failed in a row.
+    /// Never returns.
+    pub async fn run(
+        self,
+        list: impl Fn(&State) -> BTreeSet<NodeTask>,
+        attempt: impl Fn(NodeTask, u32) -> Attempt + Clone + Send + Sync + 'static,
+    ) {
+        self.catch_up().await;
+        let mut applied = self.raft.watch();
+        let mut running = BTreeMap::<NodeTask, TaskGuard>::new();
+        loop {
+            applied.notice();
+            let tasks = self.raft.read(&list);
+            running.retain(|task, _| tasks.contains(task));
+            self.statuses().retain(|task, _| tasks.contains(task));
+            for task in tasks {
+                let start = || spawn_tied::<E>(self.start(task, attempt.clone()));
+                running.entry(task).or_insert_with(start);
+            }
+
+            let vms = self.raft.read(|state| state.count_vms_on(self.node()));
+            let items = u32::try_from(running.len().max(vms)).unwrap_or(u32::MAX);
+            E::sleep(LOOK_WAIT_MIN.max(LOOK_WAIT_PER_ITEM.saturating_mul(items))).await;
+            tokio::select! {
+                biased;
+                () = applied.changed() => {}
+                () = self.shared.has_local_change.notified() => {}
+            }
+        }
+    }
+
+    /// Gives a task its status, and returns its work.
+    fn start(
+        &self,
+        task: NodeTask,
+        attempt: impl Fn(NodeTask, u32) -> Attempt + Send + Sync + 'static,
+    ) -> BoxFuture<'static, ()> {
+        let hurry = Arc::new(Notify::new());
+        let status = TaskStatus {
+            activity: None,
+            failure: None,
+            hurry: hurry.clone(),
+        };
+        self.statuses().insert(task, status);
+        Box::pin(self.clone().repeat(task, attempt, hurry))
+    }
+
+    /// Repeats a task until it is dropped, also after a success. The state may list it again before the runner has seen
+    /// it disappear.
+    async fn repeat(
+        self,
+        task: NodeTask,
+        attempt: impl Fn(NodeTask, u32) -> Attempt,
+        hurry: Arc<Notify>,
+    ) {
+        let mut failures = 0;
+        let mut idle_attempts = 0;
+        loop {
+            let facts = self.awaited_facts(task);
+            let result = attempt(task, failures).await;
+            self.record(task, &result);
+
+            failures = if result.is_err() { failures + 1 } else { 0 };
+            let wait = match result {
+                Ok(Repeat::After(wait)) => {
+                    idle_attempts = 0;
+                    wait
+                }
+                Ok(Repeat::Later) => {
+                    idle_attempts += 1;
+                    E::with_jitter(backoff::doubled(idle_attempts, LATER_MIN, LATER_MAX))
+                }
+                Err(_) => E::with_jitter(Duration::from_millis(task.retry_wait_ms(failures))),
+            };
+            tokio::select! {
+                biased;
+                () = E::sleep(wait) => {}
+                () = hurry.notified() => {}
+                () = self.await_change(task, facts) => {}
+            }
+        }
+    }
+
+    /// Stores the result of an attempt. It logs a failure once, and not at each retry.
+    fn record(&self, task: NodeTask, result: &io::Result<Repeat>) {
+        let failure = result.as_ref().err().map(ToString::to_string);
+        let earlier = match self.statuses().get_mut(&task) {
+            Some(status) => std::mem::replace(&mut status.failure, failure.clone()),
+            None => return,
+        };
+        let work = || self.raft.read(|state| state.describe_task(task));
+        match (earlier, failure) {
+            (None, Some(error)) => tracing::warn!(%error, "cannot {}; retrying", work()),
+            (Some(_), Some(error)) => tracing::debug!(%error, "cannot {}; retrying", work()),
+            (Some(_), None) => tracing::info!("no longer fails to {}", work()),
+            (None, None) => {}
+        }
+    }
+
+    fn awaited_facts(&self, task: NodeTask) -> Option<AwaitedFacts> {
+        self.raft
+            .read(|state| state.awaited_facts(task, self.node()))
+    }
+
+    async fn await_change(&self, task: NodeTask, facts: Option<AwaitedFacts>) {
+        if facts.is_none() {
+            return std::future::pending().await;
+        }
+        while self.awaited_facts(task) == facts {
+            E::sleep(FACTS_EVERY).await;
+        }
+    }
+
+    /// Has the runner list the tasks again, after a change that is not in the state.
+    pub fn wake(&self) {
+        self.shared.has_local_change.notify_one();
+    }
+
+    /// Ends the present or next wait of a task.
+    pub fn hurry(&self, task: NodeTask) {
+        if let Some(status) = self.statuses().get(&task) {
+            status.hurry.notify_one();
+        }
+    }
+
+    /// Changes what a task is said to be doing.
+    pub fn show(&self, task: NodeTask, change: impl FnOnce(&mut Option<A>)) {
+        if let Some(status) = self.statuses().get_mut(&task) {
+            change(&mut status.activity);
+        }
+    }
+
+    /// Returns what a task is doing.
+    pub fn activity(&self, task: NodeTask) -> Option<A> {
+        self.statuses().get(&task)?.activity.clone()
+    }
+
+    /// Returns the tasks whose last attempt has failed, each with the error.
+    pub fn failures(&self) -> Vec<(NodeTask, String)> {
+        let failure =
+            |(task, status): (&NodeTask, &TaskStatus<A>)| Some((*task, status.failure.clone()?));
+        self.statuses().iter().filter_map(failure).collect()
+    }
+
+    /// Returns the locks of this node's disks.
+    pub fn locks(&self) -> &DiskLocks {
+        &self.shared.locks
+    }
+
+    /// Returns this node.
+    pub fn node(&self) -> NodeId {
+        self.raft.node
+    }
+
+    /// Reads the monotonic clock that the steps use.
+    pub fn now_ms(&self) -> u64 {
+        let elapsed = E::now().saturating_duration_since(self.shared.started_at);
+        u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Waits until this node has the current state. An older one may order a restore or a deletion that has ended.
+    pub async fn catch_up(&self) {
+        while self.raft.barrier().await.is_err() {
+            E::sleep(LOOK_WAIT_MIN).await;
+        }
+    }
+
+    /// Waits until the state has a property.
+    pub async fn until(&self, holds: impl Fn(&State) -> bool) {
+        let mut applied = self.raft.watch();
+        while !self.raft.read(&holds) {
+            applied.changed().await;
+        }
+    }
+
+    /// Proposes a change in the name of this node. Returns the cluster's answer, if there is one.
+    pub async fn propose(&self, change: Change) -> Option<Outcome> {
+        let command = Command {
+            request: None,
+            at: E::wall_clock(),
+            by: Actor::Node(self.node()),
+            change,
+        };
+        self.raft.propose(&command).await.ok()
+    }
+
+    /// Proposes a change until the cluster has answered.
+    pub async fn insist(&self, change: Change) -> Outcome {
+        loop {
+            match self.propose(change.clone()).await {
+                Some(outcome) => return outcome,
+                None => E::sleep(LOOK_WAIT_MIN).await,
+            }
+        }
+    }
+
+    /// Proposes a step of a move until the cluster has answered.
+    pub async fn take_step(&self, vm: VmId, id: OperationId, step: MoveStep) -> Outcome {
+        let change = MoveChange::Step(vm, id.into(), step);
+        self.insist(Change::Move(change)).await
+    }
+
+    /// Proposes a report about disks once. Returns true if the cluster has accepted it.
+    pub async fn report(&self, report: StorageReport) -> bool {
+        let node = self.node();
+        let outcome = self.propose(Change::ReportStorage { node, report }).await;
+        matches!(outcome, Some(Ok(_)))
+    }
+}

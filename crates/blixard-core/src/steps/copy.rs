@@ -1,0 +1,324 @@
+//! One update of a replica.
+//!
+//! ```text
+//!                          no record of the changes
+//!                               +-------+
+//!                               v       |
+//! report a lost point -> image -> receive -> flush -> confirm -> report whole -> take a volume over -> snapshots
+//!                          |                             ^
+//!                          +-----------------------------+  the replica has all data
+//! ```
+//!
+//! A step that fails ends the round. The replica confirms and reports only a point that it has flushed.
+
+use serde::{Deserialize, Serialize};
+
+use super::{PlantedBug, StepError};
+use crate::{
+    BlobHash, DiskGroup, DiskId, NodeId, PointId, PointLogin, PointMark, State, StorageReport,
+    UnixMs,
+};
+
+/// Facts about a point, which a replica stores with it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PointInfo {
+    /// Its name in the hypervisor's record of changes.
+    pub mark: PointMark,
+    /// Time just before its instant, by the clock of its node.
+    pub at: UnixMs,
+    /// Version of its disks, if nothing wrote to them.
+    pub version: Option<BlobHash>,
+    /// Authority that its guest trusted.
+    pub login: Option<PointLogin>,
+    /// Time at which the replica has asked for it, by its own clock.
+    #[serde(default)]
+    pub asked_at: Option<UnixMs>,
+}
+
+impl PointInfo {
+    /// Describes a point of disks that may have changed since.
+    pub fn new(mark: PointMark, at: UnixMs) -> Self {
+        Self {
+            mark,
+            at,
+            version: None,
+            login: None,
+            asked_at: None,
+        }
+    }
+
+    /// Returns true if disks of this version have not changed since the point.
+    pub fn is_current(&self, version: Option<BlobHash>) -> bool {
+        version.is_some() && self.version == version
+    }
+
+    /// Returns the point that all of some disks have, if they have the same.
+    pub fn common(points: &[Option<Self>]) -> Option<Self> {
+        let first = *points.first()?;
+        first.filter(|_| points.iter().all(|point| *point == first))
+    }
+}
+
+/// The group from which a node updates its replica.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReplicaSource {
+    /// The group.
+    pub group: DiskGroup,
+    /// Its node.
+    pub node: NodeId,
+    /// Version of its disks, if nothing writes to them.
+    pub version: Option<BlobHash>,
+    /// Snapshots of its VM.
+    pub snapshots: Vec<PointId>,
+    /// Snapshots that only the replica has so far.
+    pub uncollected: Vec<PointId>,
+    /// True if the state counts the replica as whole.
+    pub is_listed_as_whole: bool,
+}
+
+impl ReplicaSource {
+    /// Returns the time between two points. The replica meets its RPO if no update takes longer.
+    pub fn period_ms(&self) -> u64 {
+        self.group.rpo.ms() / 2
+    }
+
+    /// Returns true if a round that began with another source may go on.
+    pub fn continues(&self, earlier: &Self) -> bool {
+        self.node == earlier.node && self.group.disk_ids() == earlier.group.disk_ids()
+    }
+}
+
+impl DiskGroup {
+    /// Returns the ids of its disks.
+    #[doc(hidden)]
+    pub fn disk_ids(&self) -> Vec<DiskId> {
+        self.disks.iter().map(|disk| disk.id).collect()
+    }
+}
+
+impl State {
+    /// Returns none while no node can give this node's replica of a group a point.
+    pub fn replica_source(&self, id: DiskId, me: NodeId) -> Option<ReplicaSource> {
+        let group = self.disk_group(id)?;
+        let node = group.node?;
+        if node == me || self.promotion_of(&group).is_some() || !self.is_replica_of(&group, me) {
+            return None;
+        }
+
+        let mut snapshots = Vec::new();
+        let mut uncollected = Vec::new();
+        if let Some(vm) = group.vm() {
+            snapshots.extend(self.points_of(vm).snapshots.iter().map(|it| it.point.id));
+            uncollected = self.uncollected_snapshots(vm, me);
+        }
+        Some(ReplicaSource {
+            node,
+            version: self.version_at_rest(&group),
+            snapshots,
+            uncollected,
+            is_listed_as_whole: self.replicas_of(&group).get(&me)?.is_whole(),
+            group,
+        })
+    }
+
+    /// Returns a group of this node, if another node has to keep a replica of all its disks.
+    pub fn served_group(&self, id: DiskId, me: NodeId, asking: NodeId) -> Option<DiskGroup> {
+        let group = self.disk_group(id)?;
+        (group.node == Some(me) && self.is_replica_of(&group, asking)).then_some(group)
+    }
+
+    fn is_replica_of(&self, group: &DiskGroup, node: NodeId) -> bool {
+        let is_wanted = |disk| self.replica(disk, node).is_some_and(|it| it.is_wanted());
+        group.disks.iter().all(|disk| is_wanted(disk.id))
+    }
+
+    /// Returns the report for a replica that has a complete point, unless the state knows that.
+    pub fn report_of_whole_replica(&self, group: &DiskGroup, me: NodeId) -> Option<StorageReport> {
+        let source = self.replica_source(group.id, me);
+        if source.is_some_and(|it| it.is_listed_as_whole) {
+            return None;
+        }
+        Some(StorageReport::Copied {
+            disks: group.disk_ids(),
+            is_whole: true,
+        })
+    }
+}
+
+/// Content that a replica asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReceiveMode {
+    /// All that the replica lacks. It has no point yet.
+    FirstCopy,
+    /// The writes since its point.
+    Changes,
+    /// The chunks whose hashes differ.
+    Comparison,
+    /// The writes since its point, while the guest is paused for them.
+    LastWrites,
+}
+
+/// Action for a replica.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CopyStep {
+    /// Propose a report once. The next round repeats a lost one.
+    Report(StorageReport),
+    /// Wait until this node has the image below the disk.
+    AwaitImage,
+    /// Receive a point, and pass it to [`CopyRound::received`].
+    Receive(ReceiveMode),
+    /// Make the received point durable, and apply it.
+    Flush,
+    /// Tell the source that the replica has this point.
+    Confirm(PointInfo),
+    /// Report that the volume has arrived here, after this number of releases.
+    TakeVolume(u64),
+    /// Copy the snapshots of the VM, as far as the time allows.
+    CopySnapshots,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Begin,
+    Image,
+    Receive(ReceiveMode),
+    Flush,
+    Confirm,
+    Report,
+    Volume,
+    Snapshots,
+    End,
+}
+
+/// State of one update of a replica.
+#[derive(Debug, Clone)]
+pub struct CopyRound {
+    me: NodeId,
+    source: ReplicaSource,
+    point: Option<PointInfo>,
+    stage: Stage,
+    is_for_last_writes: bool,
+    bug: Option<PlantedBug>,
+}
+
+impl CopyRound {
+    /// Begins an update of a replica that has this point.
+    pub fn new(me: NodeId, source: ReplicaSource, point: Option<PointInfo>) -> Self {
+        Self {
+            me,
+            source,
+            point,
+            stage: Stage::Begin,
+            is_for_last_writes: false,
+            bug: None,
+        }
+    }
+
+    /// Begins an update that only gets the last writes of a paused guest.
+    pub fn of_last_writes(me: NodeId, source: ReplicaSource) -> Self {
+        Self {
+            stage: Stage::Receive(ReceiveMode::LastWrites),
+            is_for_last_writes: true,
+            ..Self::new(me, source, None)
+        }
+    }
+
+    /// Plants a bug.
+    pub fn with_bug(self, bug: Option<PlantedBug>) -> Self {
+        Self { bug, ..self }
+    }
+
+    /// Returns the source with which the round has begun.
+    pub fn source(&self) -> &ReplicaSource {
+        &self.source
+    }
+
+    /// Returns the point that the replica has at the end of the round.
+    pub fn point(&self) -> Option<PointInfo> {
+        self.point
+    }
+
+    /// Returns the next action, or none at the end of the round.
+    ///
+    /// # Errors
+    /// When a volume that moves here has changed during the round.
+    pub fn next(&mut self, state: &State) -> Result<Option<CopyStep>, StepError> {
+        while self.stage != Stage::End {
+            let (step, stage) = self.leave_stage(state)?;
+            self.stage = stage;
+            if step.is_some() {
+                return Ok(step);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the action of the present stage, if it has one, and the stage that follows.
+    fn leave_stage(&self, state: &State) -> Result<(Option<CopyStep>, Stage), StepError> {
+        let group = &self.source.group;
+        Ok(match self.stage {
+            Stage::Begin if self.point.is_none() && self.source.is_listed_as_whole => {
+                let report = StorageReport::Copied {
+                    disks: group.disk_ids(),
+                    is_whole: false,
+                };
+                (Some(CopyStep::Report(report)), Stage::Image)
+            }
+            Stage::Begin => (None, Stage::Image),
+            Stage::Image => {
+                let next = match self.point {
+                    None => Stage::Receive(ReceiveMode::FirstCopy),
+                    Some(point) if point.is_current(self.source.version) => Stage::Confirm,
+                    Some(_) => Stage::Receive(ReceiveMode::Changes),
+                };
+                (Some(CopyStep::AwaitImage), next)
+            }
+            // `received` chooses the next stage.
+            Stage::Receive(mode) => (Some(CopyStep::Receive(mode)), self.stage),
+            Stage::Flush if self.is_for_last_writes => (Some(CopyStep::Flush), Stage::End),
+            Stage::Flush if self.bug == Some(PlantedBug::ConfirmedBeforeFlush) => {
+                (None, Stage::Confirm)
+            }
+            Stage::Flush => (Some(CopyStep::Flush), Stage::Confirm),
+            Stage::Confirm => (self.point.map(CopyStep::Confirm), Stage::Report),
+            Stage::Report => {
+                let report = state.report_of_whole_replica(group, self.me);
+                (report.map(CopyStep::Report), Stage::Volume)
+            }
+            Stage::Volume if group.vm().is_none() && group.destination == Some(self.me) => {
+                let releases = self.releases_of_volume(state);
+                let releases = releases.ok_or(StepError::VolumeChanged)?;
+                (Some(CopyStep::TakeVolume(releases)), Stage::End)
+            }
+            Stage::Volume => (None, Stage::Snapshots),
+            Stage::Snapshots => (Some(CopyStep::CopySnapshots), Stage::End),
+            Stage::End => (None, Stage::End),
+        })
+    }
+
+    /// Returns how often guests have released the volume, if the replica has its last content.
+    fn releases_of_volume(&self, state: &State) -> Option<u64> {
+        let volume = self.source.group.id;
+        let version = state.version_at_rest(&state.disk_group(volume)?);
+        if !self.point?.is_current(version) {
+            return None;
+        }
+        Some(state.storage.volumes.get(&volume)?.releases)
+    }
+
+    /// Records the point that has arrived. Without one, the source has no record of the changes.
+    ///
+    /// # Errors
+    /// When the guest is paused, and cannot wait for a comparison.
+    pub fn received(&mut self, point: Option<PointInfo>) -> Result<(), StepError> {
+        if point.is_some() {
+            self.point = point;
+            self.stage = Stage::Flush;
+        } else if self.is_for_last_writes {
+            return Err(StepError::ChangesUnknown);
+        } else {
+            self.stage = Stage::Receive(ReceiveMode::Comparison);
+        }
+        Ok(())
+    }
+}

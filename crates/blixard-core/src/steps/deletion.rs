@@ -1,0 +1,91 @@
+//! The deletion of a replica. The leader may have ordered it before the disk's host was lost, or before it knew that.
+//! So a complete replica goes only after the node of the disk has answered.
+
+use crate::{DiskId, FeatureLevel, NodeId, Original, Replica, State, StorageReport};
+
+/// Facts about a replica that the state does not have.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct DeletionFacts {
+    /// True if the replica has a complete point.
+    pub has_point: bool,
+    /// Node that has answered after [`DeletionStep::Ask`].
+    pub answering: Option<NodeId>,
+    /// Node that has not.
+    pub silent: Option<NodeId>,
+}
+
+/// Reason why the file of a volume goes with its replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VolumeFate {
+    /// A user has deleted the volume.
+    Deleted,
+    /// Another node has the volume now.
+    Moved,
+}
+
+/// Action for a replica that is to be deleted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DeletionStep {
+    /// Do nothing for now.
+    Wait,
+    /// Find out whether this node answers.
+    Ask(NodeId),
+    /// Report that the replica stays, as the last copy within reach.
+    Keep(StorageReport),
+    /// Give the files to the trash, and then report that.
+    Discard {
+        /// Present if the folder of the volume goes too.
+        volume: Option<VolumeFate>,
+        /// The report.
+        report: StorageReport,
+    },
+}
+
+impl State {
+    /// Returns the next action for this node's replica of a disk.
+    pub fn plan_deletion(&self, disk: DiskId, me: NodeId, facts: DeletionFacts) -> DeletionStep {
+        let Some(order) = self.replica(disk, me).filter(|it| !it.is_wanted()) else {
+            return DeletionStep::Wait;
+        };
+        let original = self.original_of(disk);
+
+        if order == Replica::Dropped && facts.has_point && self.may_use_replica(disk) {
+            let is_last_copy = match original {
+                Original::On(node) | Original::Promoting(node) => {
+                    if ![facts.answering, facts.silent].contains(&Some(node)) {
+                        return DeletionStep::Ask(node);
+                    }
+                    facts.silent == Some(node)
+                }
+                Original::Missing(node) => node != Some(me),
+                Original::Deleted => false,
+            };
+            // Below that level, the order stays until the disk's node answers.
+            if is_last_copy && self.level < FeatureLevel::FOURTH {
+                return DeletionStep::Wait;
+            }
+            if is_last_copy {
+                return DeletionStep::Keep(StorageReport::Kept(disk));
+            }
+        }
+
+        let volume = match (order, original) {
+            (Replica::Retired, Original::Deleted) => Some(VolumeFate::Deleted),
+            (Replica::Retired, _) => Some(VolumeFate::Moved),
+            _ => None,
+        };
+        let report = StorageReport::Deleted(disk, order);
+        DeletionStep::Discard { volume, report }
+    }
+}
+
+impl DeletionFacts {
+    /// Records the result of [`DeletionStep::Ask`].
+    pub fn record(&mut self, node: NodeId, has_answered: bool) {
+        if has_answered {
+            self.answering = Some(node);
+        } else {
+            self.silent = Some(node);
+        }
+    }
+}

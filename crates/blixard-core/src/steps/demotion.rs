@@ -1,0 +1,164 @@
+//! The disks that a VM has left on its old node become a replica.
+//!
+//! After a move, they have the point that the new node has got. After a failover, they have writes that no other node
+//! has, so the old node first saves them as a snapshot.
+
+use super::{PointInfo, reason_of};
+use crate::{
+    DiskId, FeatureLevel, NodeId, Point, PointId, PointLogin, Salvage, State, StorageReport,
+    UnixMs, VmId,
+};
+
+/// Folder that a VM has on this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OldFolder {
+    /// Epoch of its last run.
+    pub epoch: u64,
+    /// State of that run.
+    pub guest: OldGuest,
+}
+
+/// State of the last run in a folder.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OldGuest {
+    /// The guest runs. The agent ends it.
+    Running,
+    /// The guest has ended.
+    Ended {
+        /// Time of the end.
+        at: UnixMs,
+        /// True if it was stopped or has shut down.
+        is_clean: bool,
+    },
+    /// The records cannot be read.
+    Unknown,
+}
+
+/// Order to turn disks into a replica.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Demotion {
+    /// Their VM.
+    pub vm: VmId,
+    /// The disks, in their order. The VM's own comes last, because its folder shows that work is left.
+    pub disks: Vec<DiskId>,
+    /// Point that they get, without its authority.
+    pub point: Option<PointInfo>,
+    /// Authority that their guest trusts, as the state has it.
+    pub login: Option<PointLogin>,
+    /// True if the VM's folder has no disk that has moved, and goes to the trash.
+    pub discards_folder: bool,
+}
+
+/// Files that the old node of a failover has.
+#[derive(Debug, Clone)]
+pub struct SalvageFacts {
+    /// The snapshot of the last writes.
+    pub snapshot: Option<Point>,
+    /// The VM's folder.
+    pub folder: Option<OldFolder>,
+    /// True if the VM's disk has a replica here.
+    pub has_replica: bool,
+}
+
+/// Action of the old node of a failover.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SalvageStep {
+    /// Do nothing for now.
+    Wait,
+    /// Report that the last writes are not saved.
+    GiveUp(StorageReport),
+    /// Save the disks as a snapshot of this instant, and add it to the facts.
+    Save(UnixMs),
+    /// Turn the disks into a replica, and then report that.
+    Demote(Box<Demotion>, StorageReport),
+}
+
+impl SalvageStep {
+    /// Returns the report that the files of a failover stay as they are.
+    pub fn failure(id: PointId, reason: impl ToString) -> StorageReport {
+        StorageReport::NotSalvaged(id, reason_of(reason))
+    }
+}
+
+impl State {
+    /// Returns the next action for the files that a failover has left on this node.
+    pub fn plan_salvage(&self, id: PointId, me: NodeId, facts: &SalvageFacts) -> SalvageStep {
+        let give_up = |reason| SalvageStep::GiveUp(SalvageStep::failure(id, reason));
+        let Some(salvage) = self.storage.salvages.get(&id) else {
+            return SalvageStep::Wait;
+        };
+        if salvage.saved.is_some() {
+            return match facts.snapshot {
+                Some(_) => SalvageStep::Wait,
+                None => give_up("the snapshot was deleted"),
+            };
+        }
+
+        match facts.folder.map(|folder| (folder.guest, folder.epoch)) {
+            Some((OldGuest::Running, _)) => return SalvageStep::Wait,
+            Some((OldGuest::Ended { at, is_clean }, epoch)) if epoch == salvage.at.epoch => {
+                let has_later_writes = !is_clean || at >= salvage.point_at;
+                if has_later_writes && facts.snapshot.is_none() {
+                    return SalvageStep::Save(at);
+                }
+            }
+            // An earlier attempt has ended before its report.
+            None if facts.has_replica => {}
+            _ => return give_up("it has no files of that placement"),
+        }
+
+        let mut demotion = Demotion {
+            vm: salvage.vm,
+            disks: self.disks_left_by(salvage, me),
+            point: None,
+            login: self.login_of_old_disks(salvage),
+            discards_folder: false,
+        };
+        demotion.disks.reverse();
+        // As a replica, the disks lack all that the VM has written since its failover.
+        if self.level >= FeatureLevel::FOURTH {
+            demotion.point = Some(PointInfo::new(id.into(), salvage.point_at));
+        }
+        let report = StorageReport::Salvaged(id, facts.snapshot.clone());
+        SalvageStep::Demote(Box::new(demotion), report)
+    }
+
+    /// Returns the VM's own disk, and then those of its old volumes that this node has not got back.
+    pub fn disks_left_by(&self, salvage: &Salvage, me: NodeId) -> Vec<DiskId> {
+        let is_back = |disk: &DiskId| {
+            let volume = self.storage.volumes.get(disk);
+            volume.is_some_and(|volume| volume.node == Some(me))
+        };
+        salvage.disks().filter(|disk| !is_back(disk)).collect()
+    }
+
+    /// Returns the authority that the guest of the old disks trusts. Later rotations have reached only the new disks.
+    pub fn login_of_old_disks(&self, salvage: &Salvage) -> Option<PointLogin> {
+        salvage.login.or_else(|| self.login_of_guest(salvage.vm))
+    }
+
+    /// Returns the order for the files that a move has left on this node, once their guest has ended.
+    pub fn plan_vacating(&self, id: PointId, folder: Option<OldFolder>) -> Option<Demotion> {
+        let left = self.moves.departures.get(&id)?;
+        // A later folder belongs to the VM's return.
+        let folder = folder.filter(|folder| folder.epoch <= left.at.epoch);
+        if folder.is_some_and(|folder| folder.guest == OldGuest::Running) {
+            return None;
+        }
+
+        let own = DiskId::of_vm(left.vm);
+        let mut disks = left.disks.clone();
+        disks.retain(|disk| *disk != own || folder.is_some());
+        disks.reverse();
+        Some(Demotion {
+            vm: left.vm,
+            disks,
+            point: left.point.map(|(mark, at)| PointInfo::new(mark.into(), at)),
+            login: self
+                .vms
+                .get(&left.vm)
+                .and_then(|vm| self.login_of_guest(vm.id)),
+            discards_folder: folder.is_some() && !left.disks.contains(&own),
+        })
+    }
+}

@@ -1,0 +1,65 @@
+//! Steps of the work that takes a node time: state and local facts in, the next action out.
+//!
+//! `blixard-storage` carries the actions out on real disks and guests, and the simulator on virtual ones. Neither
+//! decides about their order. These items are no interface for other programs.
+//!
+//! ```text
+//! tasks.rs       the tasks that the state gives to a node, and the waits between their attempts
+//! copy.rs        one update of a replica
+//! deletion.rs    the deletion of a replica
+//! promotion.rs   replicas become disks
+//! demotion.rs    disks that a failover or move has left behind become a replica
+//! arrival.rs     the new node of a move
+//! departure.rs   the old node of a move
+//! moves.rs       the moves that a node follows, and what they leave behind
+//! ```
+
+mod arrival;
+mod copy;
+mod deletion;
+mod demotion;
+mod departure;
+mod moves;
+mod promotion;
+mod tasks;
+
+pub use arrival::{Arrival, ArrivalResult, ArrivalStep};
+pub use copy::{CopyRound, CopyStep, PointInfo, ReceiveMode, ReplicaSource};
+pub use deletion::{DeletionFacts, DeletionStep, VolumeFate};
+pub use demotion::{Demotion, OldFolder, OldGuest, SalvageFacts, SalvageStep};
+pub use departure::{DepartureStep, DepartureWatch};
+pub use moves::{CleanUp, FollowedMoves, MoveRole, SILENCE_MS_MAX};
+pub use promotion::{PendingPromotion, PromotionFacts, PromotionPlan, SnapshotFates};
+pub use tasks::{AwaitedFacts, NodeTask};
+
+/// Mistake that the simulator plants in these steps, to show that it would find it. A tidy rule keeps it out of nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PlantedBug {
+    /// A replica confirms a point that it has not flushed.
+    ConfirmedBeforeFlush,
+    /// The old node of a move resumes its guest without a cancellation.
+    ResumeWithoutCancel,
+    /// The new node commits a live move before the old one holds its guest.
+    CommitBeforeHold,
+}
+
+/// Reason why the next step cannot be taken.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum StepError {
+    /// The hypervisor no longer knows which chunks have changed.
+    #[error("the record of its last writes is lost")]
+    ChangesUnknown,
+    /// The volume has been written to since the replica got its point.
+    #[error("the volume has changed meanwhile")]
+    VolumeChanged,
+    /// The disks that wait for a promotion are not from one instant.
+    #[error("the replica has lost its point: fail over to another one")]
+    PointLost,
+}
+
+/// Returns the text of an error in the form that a command may have.
+pub fn reason_of(error: impl ToString) -> String {
+    let mut reason = error.to_string().replace(char::is_control, " ");
+    reason.truncate(reason.floor_char_boundary(crate::limits::EVENT_REASON_BYTES_MAX));
+    reason
+}

@@ -1,0 +1,146 @@
+//! The moves and suspended guests that a node follows, and what they leave behind.
+//!
+//! Neither node ends its paused guest, or resumes it, before it has applied the end of the move.
+
+use std::collections::BTreeMap;
+
+use super::{NodeTask, reason_of};
+use crate::{HolderId, Migration, MoveStep, NodeId, OperationId, State, VmId};
+
+/// Time for which the other node of a move may not answer, as during its restart.
+pub const SILENCE_MS_MAX: u64 = 20_000;
+
+/// Part that a node has in what happens to a VM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MoveRole {
+    /// The VM moves here.
+    NewNode(Migration),
+    /// The VM moves away, and the move is not committed.
+    OldNode(Migration),
+    /// The VM is suspended here.
+    Suspended,
+}
+
+/// Work that follows the end of a move or suspension. A guest that waits in the folder of a replica always ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CleanUp {
+    /// Epoch of the guest that may execute again.
+    pub resumed_epoch: Option<u64>,
+    /// True if no start needs saved memory.
+    pub discards_memory: bool,
+}
+
+/// The VMs for which a node has a part in a move or suspension, or has yet to clean up after one.
+#[derive(Debug, Default)]
+pub struct FollowedMoves(BTreeMap<VmId, Followed>);
+
+#[derive(Debug, Default)]
+struct Followed {
+    is_cleaning_up: bool,
+    /// True if a move or suspension was seen after the last clean-up began.
+    has_news: bool,
+}
+
+impl FollowedMoves {
+    /// Records that a VM may have a guest or files of a move.
+    pub fn note(&mut self, vm: VmId) {
+        self.0.entry(vm).or_default().has_news = true;
+    }
+
+    /// Notes the moves that the state has for this node, and returns the tasks for all that it follows.
+    pub fn tasks(&mut self, state: &State, me: NodeId) -> impl Iterator<Item = NodeTask> {
+        let moves = &state.moves;
+        for vm in moves.active.keys().chain(moves.suspended.keys()) {
+            if state.move_role(*vm, me).is_some() {
+                self.note(*vm);
+            }
+        }
+        self.0.keys().map(|vm| NodeTask::Moves(*vm))
+    }
+
+    /// Returns the part that this node has to take next. It takes none before a failed clean-up has succeeded.
+    pub fn next_role(&self, state: &State, vm: VmId, me: NodeId) -> Option<MoveRole> {
+        if self.0.get(&vm)?.is_cleaning_up {
+            return None;
+        }
+        state.move_role(vm, me)
+    }
+
+    /// Records the start of a clean-up.
+    pub fn begin_clean_up(&mut self, vm: VmId) {
+        if let Some(followed) = self.0.get_mut(&vm) {
+            followed.is_cleaning_up = true;
+            followed.has_news = false;
+        }
+    }
+
+    /// Records the end of a clean-up. Returns true if the VM has to be followed again.
+    pub fn end_clean_up(&mut self, vm: VmId) -> bool {
+        let has_news = self.0.remove(&vm).is_some_and(|it| it.has_news);
+        if has_news {
+            self.note(vm);
+        }
+        has_news
+    }
+}
+
+pub(super) fn cancellation(reason: impl ToString) -> MoveStep {
+    MoveStep::Cancel(reason_of(reason))
+}
+
+impl State {
+    /// Returns the part that a node has in the move or suspension of a VM.
+    pub fn move_role(&self, vm: VmId, me: NodeId) -> Option<MoveRole> {
+        match self.moves.active.get(&vm) {
+            Some(it) if it.to == me => Some(MoveRole::NewNode(*it)),
+            Some(it) if it.from.node == me && !it.is_committed() => Some(MoveRole::OldNode(*it)),
+            _ if self.moves.suspended.contains_key(&vm) && self.epoch_on(vm, me).is_some() => {
+                Some(MoveRole::Suspended)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns true while a node has its part in the move with this id.
+    pub fn takes_part_in(&self, vm: VmId, id: OperationId, me: NodeId) -> bool {
+        match self.move_role(vm, me) {
+            Some(MoveRole::NewNode(it) | MoveRole::OldNode(it)) => it.id == id.into(),
+            Some(MoveRole::Suspended) | None => false,
+        }
+    }
+
+    fn epoch_on(&self, vm: VmId, node: NodeId) -> Option<u64> {
+        let placement = self.vms.get(&vm)?.placement?;
+        (placement.node == node).then_some(placement.epoch)
+    }
+
+    /// Checks that this node may send its guest to the node that asks. `holder` is the holder of its lease.
+    ///
+    /// # Errors
+    /// The reason why not.
+    pub fn check_sending(
+        &self,
+        vm: VmId,
+        id: OperationId,
+        me: NodeId,
+        asking: NodeId,
+        holder: Option<HolderId>,
+    ) -> Result<(), &'static str> {
+        match self.move_role(vm, me) {
+            Some(MoveRole::OldNode(it)) if it.id == id.into() && it.is_live && it.to == asking => {
+                self.check_handover(vm, holder)
+            }
+            _ => Err("the move has ended"),
+        }
+    }
+
+    /// Plans the clean-up for a VM. `sending` is the move for which this node sends its guest now.
+    pub fn plan_clean_up(&self, vm: VmId, me: NodeId, sending: Option<OperationId>) -> CleanUp {
+        let is_sending = sending.is_some_and(|id| self.takes_part_in(vm, id, me));
+        let should_run = self.vms.get(&vm).is_some_and(|vm| vm.should_run());
+        CleanUp {
+            resumed_epoch: self.epoch_on(vm, me).filter(|_| !is_sending),
+            discards_memory: !should_run && !self.moves.suspended.contains_key(&vm),
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! The tasks that the state gives to a node. A task is attempted again and again, until the state no longer lists it.
+
+use std::collections::BTreeSet;
+
+use super::ReplicaSource;
+use crate::{DiskDuty, DiskId, NodeId, OperationId, Replica, State, VmId};
+
+/// Work of a node that takes time. Each attempt may be interrupted at any moment, and can be repeated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NodeTask {
+    /// The next job of a VM: a snapshot, backup, restore or clone.
+    Job(VmId, OperationId),
+    /// Adds the jobs for the backups that are due.
+    Schedules,
+    /// Work on volumes or replicas.
+    Disk(DiskDuty),
+    /// Follows the move or the suspension of a VM, and cleans up after it.
+    Moves(VmId),
+    /// Imports the image that an operation needs.
+    Import(OperationId),
+}
+
+/// Facts that a task waits for between two attempts. A change ends the wait.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AwaitedFacts {
+    /// The source of a replica.
+    Source(Option<Box<ReplicaSource>>),
+    /// The node that has a snapshot from before a failover.
+    OldNode {
+        /// True while the leader does not hear from it.
+        is_lost: bool,
+        /// Its replica of the VM.
+        replica: Option<Replica>,
+    },
+}
+
+impl NodeTask {
+    /// Returns the longest wait after this number of failed attempts in a row, in milliseconds.
+    pub fn retry_wait_ms(self, failures: u32) -> u64 {
+        let doublings = failures.saturating_sub(1).min(20);
+        let (first_ms, longest_ms) = match self {
+            // These give up after a few attempts, so their waits grow faster.
+            Self::Job(..) | Self::Disk(DiskDuty::Salvage(_)) => {
+                return (1_000_u64 << (2 * doublings)).min(15_000);
+            }
+            Self::Disk(DiskDuty::Replicate(_)) => (1_000_u64, 15_000),
+            // Each attempt may read a whole disk.
+            Self::Disk(DiskDuty::Collect(_)) => (200, 600_000),
+            Self::Import(_) => (1_000, 30_000),
+            Self::Schedules | Self::Disk(_) | Self::Moves(_) => (200, 5_000),
+        };
+        (first_ms << doublings).min(longest_ms)
+    }
+
+    /// Returns true if the task has to report its failure, in place of another attempt.
+    pub fn gives_up_after(self, failures: u32) -> bool {
+        match self {
+            // A guest that stops or reboots during a point fails one attempt.
+            Self::Job(..) => failures > 2,
+            Self::Disk(DiskDuty::Salvage(_)) => failures > 3,
+            Self::Schedules | Self::Disk(_) | Self::Moves(_) | Self::Import(_) => false,
+        }
+    }
+}
+
+impl State {
+    /// Returns the tasks of a node, apart from those of its [moves](super::FollowedMoves).
+    pub fn tasks_of(&self, me: NodeId) -> BTreeSet<NodeTask> {
+        let mut tasks = BTreeSet::from_iter(self.disk_duties(me).into_iter().map(NodeTask::Disk));
+        for vm in self.vms_on(me).filter(|vm| !vm.desired.deleting) {
+            if let Some(job) = self.points_of(vm.id).next_job() {
+                tasks.insert(NodeTask::Job(vm.id, job.id.into()));
+            }
+            if self.definition(vm).backup.is_some() {
+                tasks.insert(NodeTask::Schedules);
+            }
+        }
+
+        // The leader gives the import of a witness to another node.
+        if self.nodes.get(&me).is_some_and(|node| !node.is_witness()) {
+            let imports = self.operations.running();
+            let own = imports.filter(|operation| operation.importing_node() == Some(me));
+            tasks.extend(own.map(|operation| NodeTask::Import(operation.id)));
+        }
+        tasks
+    }
+
+    /// Returns the facts whose change ends a wait of this task, if there are any.
+    pub fn awaited_facts(&self, task: NodeTask, me: NodeId) -> Option<AwaitedFacts> {
+        match task {
+            NodeTask::Disk(DiskDuty::Replicate(group)) => {
+                let mut source = self.replica_source(group, me);
+                // The replica reports this change itself.
+                if let Some(source) = &mut source {
+                    source.is_listed_as_whole = false;
+                }
+                Some(AwaitedFacts::Source(source.map(Box::new)))
+            }
+            NodeTask::Disk(DiskDuty::Collect(id)) => {
+                let salvage = self.storage.salvages.get(&id)?;
+                Some(AwaitedFacts::OldNode {
+                    is_lost: self.history.lost.contains(&salvage.at.node),
+                    replica: self.replica(DiskId::of_vm(salvage.vm), salvage.at.node),
+                })
+            }
+            _ => None,
+        }
+    }
+
+    /// Describes a task for the log.
+    pub fn describe_task(&self, task: NodeTask) -> String {
+        let own_disk = |vm: Option<VmId>| vm.map(DiskId::of_vm);
+        let salvaged = |id| own_disk(self.storage.salvages.get(&id).map(|it| it.vm));
+        let (work, disk) = match task {
+            NodeTask::Schedules => return "begin the backups that are due".to_owned(),
+            NodeTask::Import(id) => return format!("import the image for operation {id}"),
+            NodeTask::Job(vm, _) => ("carry out a job of", own_disk(Some(vm))),
+            NodeTask::Moves(vm) => ("clean up after a move of", own_disk(Some(vm))),
+            NodeTask::Disk(duty) => match duty {
+                DiskDuty::Create(disk) => ("create", Some(disk)),
+                DiskDuty::Release(disk, _) => ("detach", Some(disk)),
+                DiskDuty::Replicate(disk) => ("update the replica of", Some(disk)),
+                DiskDuty::Watch(disk) => ("watch the replicas of", Some(disk)),
+                DiskDuty::Promote(disk) => ("promote the replica of", Some(disk)),
+                DiskDuty::Delete(disk) => ("delete the replica of", Some(disk)),
+                DiskDuty::Salvage(id) => ("save the last writes of", salvaged(id)),
+                DiskDuty::Collect(id) => ("fetch a snapshot of", salvaged(id)),
+                DiskDuty::Vacate(id) => {
+                    let vm = self.moves.departures.get(&id).map(|it| it.vm);
+                    ("make a replica from the old disks of", own_disk(vm))
+                }
+            },
+        };
+        match disk.and_then(|disk| self.name_of_disk(disk)) {
+            Some(name) => format!("{work} {name}"),
+            None => format!("{work} a deleted VM or volume"),
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Carries out the requests that wait for an image, on the node that the state names for its import.
+//!
+//! The node acts in the name of the client that has begun the operation, so a revocation ends it. An import that is
+//! interrupted begins again, here or on the node that the leader chooses next.
+
+use std::io;
+
+use blixard_api::{Fault, FaultKind};
+use blixard_consensus::runner::Repeat;
+use blixard_core::steps::NodeTask;
+use blixard_core::{
+    Actor, Change, ContentHash, Operation, OperationChange, OperationFailure, OperationId,
+    RestoreStep,
+};
+use blixard_repository::Progress;
+use blixard_storage::Activity;
+use blixard_transport::http::Caller;
+use tokio_util::sync::CancellationToken;
+
+use super::restores;
+use crate::api::messages::request::RequestContext;
+use crate::api::state::Server;
+
+/// Makes one attempt at the import for an operation.
+pub(crate) async fn attempt(server: &Server, id: OperationId) -> io::Result<Repeat> {
+    let operation = server
+        .inner
+        .raft
+        .read(|state| state.operations.get(id).cloned());
+    let Some(operation) = operation.filter(|it| it.end.is_none()) else {
+        return Ok(Repeat::Later);
+    };
+    let Err(fault) = import(server, &operation).await else {
+        return Ok(Repeat::Later);
+    };
+    if matches!(
+        fault.kind,
+        FaultKind::NoLeader | FaultKind::Unknown | FaultKind::Unavailable
+    ) {
+        return Err(io::Error::other(fault.message));
+    }
+
+    let failure = OperationFailure::new(fault.code, &fault.message);
+    let end = Change::Operation(id, OperationChange::End(Some(failure)));
+    // A rejection means that the operation has ended, or has another node.
+    let _ = server.inner.runner.insist(end).await;
+    Ok(Repeat::Later)
+}
+
+async fn import(server: &Server, operation: &Operation) -> Result<(), Fault> {
+    let Actor::Client(client) = operation.by else {
+        return Err(Fault::wrong_answer());
+    };
+    let context = RequestContext {
+        caller: Caller(client),
+        id: None,
+        content: ContentHash([0; 16]),
+    };
+
+    // A thread that reads would not notice otherwise that the runner has dropped this future.
+    let cancel = CancellationToken::new();
+    let _cancel_on_drop = cancel.clone().drop_guard();
+    let progress = Progress::new(move || {
+        if cancel.is_cancelled() {
+            return Err(io::Error::other("the operation has ended"));
+        }
+        Ok(())
+    });
+    let activity = Some(Activity::Copying(progress.clone()));
+    server
+        .inner
+        .runner
+        .show(NodeTask::Import(operation.id), |shown| *shown = activity);
+
+    match operation.restore_step() {
+        Some(RestoreStep::Importing(_, request)) => {
+            restores::import_and_restore(server, context, operation.id, request, progress).await
+        }
+        // The state has gone on, and the runner drops this task in a moment.
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,44 @@
+//! Gives each task of the runner to the part of the node that carries it out.
+
+use std::io;
+use std::panic::AssertUnwindSafe;
+
+use blixard_consensus::runner::{Attempt, Repeat};
+use blixard_core::steps::NodeTask;
+use blixard_storage::{Runner, Storage};
+use futures::FutureExt;
+
+use crate::api::handlers::imports;
+use crate::api::state::Server;
+
+/// Runs the tasks that the state gives to this node. Never returns.
+pub(super) async fn run(runner: Runner, storage: Storage, server: Server) {
+    storage.recover().await;
+    let worker = storage.clone();
+    let start = move |task, failures| -> Attempt {
+        let attempt = attempt(worker.clone(), server.clone(), task, failures);
+        // Each attempt starts from the state and the files, so one that has panicked can be repeated.
+        let caught = AssertUnwindSafe(attempt).catch_unwind();
+        let panicked = |_| Err(io::Error::other("the task has panicked"));
+        caught
+            .map(move |result| result.unwrap_or_else(panicked))
+            .boxed()
+    };
+    runner.run(|state| storage.tasks(state), start).await;
+}
+
+async fn attempt(
+    storage: Storage,
+    server: Server,
+    task: NodeTask,
+    failures: u32,
+) -> io::Result<Repeat> {
+    // Each kind has a future of its own size. Most tasks only wait, and must not take the memory of the largest.
+    match task {
+        NodeTask::Job(vm, id) => storage.attempt_job(vm, id, failures).boxed().await,
+        NodeTask::Schedules => storage.points.begin_due_backup().boxed().await,
+        NodeTask::Disk(duty) => storage.attempt_duty(duty, failures).boxed().await,
+        NodeTask::Moves(vm) => storage.follow_move(vm).boxed().await,
+        NodeTask::Import(id) => imports::attempt(&server, id).boxed().await,
+    }
+}

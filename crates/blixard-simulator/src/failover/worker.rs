@@ -1,0 +1,101 @@
+//! A simulated node's side of the product's runner. It only carries out actions; `steps/` of the core chooses them.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_consensus::runner::{Attempt, DiskLock, HeldLocks, Repeat, Runner};
+use blixard_core::steps::{NodeTask, PlantedBug};
+use blixard_core::{DiskId, NodeId, State, VmId};
+
+use crate::fleet::HostState;
+use crate::member::{Raft, Simulated};
+use crate::world::{World, id, within};
+
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The process of one node.
+#[derive(Clone)]
+pub(super) struct Worker {
+    pub(super) world: Arc<World>,
+    pub(super) raft: Raft,
+    pub(super) runner: Runner<(), Simulated>,
+    pub(super) number: u64,
+}
+
+/// Never returns.
+pub(super) async fn run(world: Arc<World>, raft: Raft, number: u64) {
+    let runner = Runner::new(raft.clone());
+    let worker = Worker {
+        world,
+        raft,
+        runner: runner.clone(),
+        number,
+    };
+    worker.note_unfinished_moves();
+
+    let lister = worker.clone();
+    let list = move |state: &State| {
+        let me = lister.me();
+        let mut tasks = state.tasks_of(me);
+        lister.with_files(|host| tasks.extend(host.followed.tasks(state, me)));
+        tasks
+    };
+    let start = move |task, _| -> Attempt { Box::pin(worker.clone().attempt(task)) };
+    runner.run(list, start).await;
+}
+
+impl Worker {
+    async fn attempt(self, task: NodeTask) -> io::Result<Repeat> {
+        match task {
+            NodeTask::Disk(duty) => self.attempt_duty(duty).await,
+            NodeTask::Moves(vm) => Ok(self.follow_move(vm).await),
+            other => panic!("no simulated client causes {other:?}"),
+        }
+    }
+
+    pub(super) fn me(&self) -> NodeId {
+        id(self.number)
+    }
+
+    pub(super) fn bug(&self) -> Option<PlantedBug> {
+        self.world.planted?.in_steps()
+    }
+
+    pub(super) fn with_files<T>(&self, act: impl FnOnce(&mut HostState) -> T) -> T {
+        self.world.with_fleet(|fleet| act(fleet.host(self.number)))
+    }
+
+    pub(super) async fn lock(&self, vm: VmId) -> HeldLocks {
+        let subject = DiskLock::Folders(DiskId::of_vm(vm));
+        self.runner.locks().take([subject]).await
+    }
+
+    pub(super) fn violation(&self, text: String) {
+        let text = format!("host {} {text}", self.number);
+        self.world.with_oracle(|oracle| oracle.violation(text));
+    }
+
+    /// Has another node answer a question from its own state, which may be outdated.
+    pub(super) async fn ask<T: Send + 'static>(
+        &self,
+        node: NodeId,
+        question: impl FnOnce(&World, &State) -> Result<T, &'static str> + Send + 'static,
+    ) -> io::Result<T> {
+        let world = self.world.clone();
+        let question = move |raft: Raft| async move { raft.read(|state| question(&world, state)) };
+        match within(
+            ANSWER_TIMEOUT,
+            self.world.ask(self.number, node.0, question),
+        )
+        .await
+        {
+            Ok(answer) => answer.map_err(io::Error::other),
+            Err(_) => Err(io::Error::other(format!("node {node} does not answer"))),
+        }
+    }
+
+    pub(super) async fn answers(&self, node: NodeId) -> bool {
+        self.ask(node, |_, _| Ok(())).await.is_ok()
+    }
+}

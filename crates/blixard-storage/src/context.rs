@@ -1,0 +1,255 @@
+//! The parts of the node that all work on disks uses.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_agent::agent::Agent;
+use blixard_agent::transfers::Transfers;
+use blixard_agent::trash::Trash;
+use blixard_api::MoveProgress;
+use blixard_blobs::Images;
+use blixard_consensus::Raft;
+use blixard_consensus::runner::{DiskLock, HeldLocks};
+use blixard_core::steps::{OldFolder, OldGuest, PointInfo};
+use blixard_core::{DiskGroup, DiskId, NodeId, PointId, UnixMs, VmId};
+use blixard_hypervisor::{BaseDisk, ExitReason, GuestError, Migrator, Place, VmDriver, VmState};
+use blixard_repository::{Progress, VmStore};
+use blixard_runtime::tasks;
+use blixard_transport::Transport;
+use tokio::runtime::Handle;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::failure::driver_error;
+use crate::replica_files::ReplicaFiles;
+use crate::wire::client::Peers;
+use crate::wire::{Request, Status};
+
+/// Space that snapshots, restores and replicas leave to the guests of this node.
+pub(crate) const RESERVE_BYTES: u64 = 256 << 20;
+/// Space that other work leaves. It needs some only for what a running guest overwrites meanwhile.
+pub(crate) const SCRATCH_RESERVE_BYTES: u64 = 32 << 20;
+
+/// Runner of the tasks of a node.
+pub type Runner = blixard_consensus::runner::Runner<Activity>;
+
+/// What a task is doing.
+#[derive(Clone)]
+pub enum Activity {
+    /// It moves data.
+    Copying(Progress),
+    /// It waits, for this reason.
+    Delayed(String),
+    /// It brings a VM to this node.
+    Arriving(MoveProgress),
+}
+
+/// Parts of the node that the work on disks needs.
+pub struct StorageServices {
+    /// This node's member of the Raft group.
+    pub raft: Raft,
+    /// Runner of its tasks.
+    pub runner: Runner,
+    /// Endpoint for the connections to other nodes.
+    pub transport: Transport,
+    /// Store of the images below the disks.
+    pub images: Images,
+    /// Transfers of images, whose rate limits also apply to disks.
+    pub transfers: Transfers,
+    /// Agent that runs the guests.
+    pub agent: Agent,
+    /// Trash for the disks that are replaced.
+    pub trash: Trash,
+    /// Driver that reads and writes the disks.
+    pub driver: Arc<dyn VmDriver>,
+    /// Root folder of the driver.
+    pub vms: PathBuf,
+}
+
+pub(crate) struct Context {
+    pub(crate) me: NodeId,
+    pub(crate) raft: Raft,
+    pub(crate) runner: Runner,
+    pub(crate) peers: Peers,
+    pub(crate) images: Images,
+    pub(crate) transfers: Transfers,
+    pub(crate) agent: Agent,
+    pub(crate) trash: Trash,
+    pub(crate) driver: Arc<dyn VmDriver>,
+    pub(crate) vms: PathBuf,
+    pub(crate) files: ReplicaFiles,
+}
+
+pub(crate) fn random_id() -> io::Result<PointId> {
+    let mut id = PointId([0; 8]);
+    getrandom::fill(&mut id.0).map_err(|error| io::Error::other(error.to_string()))?;
+    Ok(id)
+}
+
+impl Context {
+    pub(crate) fn new(services: StorageServices) -> Self {
+        let StorageServices {
+            raft,
+            runner,
+            transport,
+            images,
+            transfers,
+            agent,
+            trash,
+            driver,
+            vms,
+        } = services;
+        Self {
+            me: runner.node(),
+            peers: Peers::new(raft.clone(), transport, transfers.limits().clone()),
+            files: ReplicaFiles::new(vms.clone(), driver.clone(), trash.clone()),
+            raft,
+            runner,
+            images,
+            transfers,
+            agent,
+            trash,
+            driver,
+            vms,
+        }
+    }
+
+    /// Takes the locks of the folders of some disks.
+    pub(crate) async fn lock(&self, disks: &[DiskId]) -> HeldLocks {
+        let subjects = Vec::from_iter(disks.iter().copied().map(DiskLock::Folders));
+        self.runner.locks().take(subjects).await
+    }
+
+    /// Runs blocking work.
+    pub(crate) async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let context = self.clone();
+        tasks::blocking(move || work(&context)).await?
+    }
+
+    /// Runs blocking work that keeps the locks of some disks until it ends, even if the caller has given up.
+    pub(crate) async fn with_locks<T: Send + 'static>(
+        self: &Arc<Self>,
+        disks: &[DiskId],
+        work: impl FnOnce(&Self) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let locks = self.lock(disks).await;
+        self.blocking(move |context| {
+            let _locks = locks;
+            work(context)
+        })
+        .await
+    }
+
+    pub(crate) async fn with_migrator<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&dyn Migrator) -> Result<T, GuestError> + Send + 'static,
+    ) -> io::Result<T> {
+        self.blocking(|context| work(context.driver.migrator()).map_err(driver_error))
+            .await
+    }
+
+    /// Fails if the file system of the disks has less free space than this.
+    pub(crate) fn check_space(&self, reserve_bytes: u64) -> io::Result<()> {
+        let space = nix::sys::statvfs::statvfs(&self.vms)?;
+        let free_bytes = space
+            .blocks_available()
+            .saturating_mul(space.fragment_size());
+        if free_bytes >= reserve_bytes {
+            return Ok(());
+        }
+        let text = format!(
+            "node {} has less than {} MiB of free space: delete snapshots, VMs or images there",
+            self.me,
+            reserve_bytes >> 20
+        );
+        Err(io::Error::new(io::ErrorKind::StorageFull, text))
+    }
+
+    /// Returns a counter for work that writes to disks. The work ends when the guard is dropped, or space gets short.
+    pub(crate) fn guarded_progress(self: &Arc<Self>) -> (Progress, DropGuard) {
+        let cancel = CancellationToken::new();
+        let guard = cancel.clone().drop_guard();
+        let context = self.clone();
+        let progress = Progress::new(move || {
+            if cancel.is_cancelled() {
+                return Err(io::Error::other("it was interrupted"));
+            }
+            context.check_space(RESERVE_BYTES)
+        });
+        (progress, guard)
+    }
+
+    /// Returns the image below a disk, or none if the state no longer has the disk. It blocks.
+    pub(crate) fn base_of(
+        &self,
+        runtime: &Handle,
+        disk: DiskId,
+    ) -> io::Result<Option<Option<BaseDisk>>> {
+        let base = runtime.block_on(self.agent.base_of(disk));
+        let base = base.map_err(io::Error::other)?;
+        let exists = self.raft.read(|state| {
+            state.storage.volumes.contains_key(&disk) || state.vm_with_disk(disk).is_some()
+        });
+        Ok(exists.then_some(base))
+    }
+
+    /// Returns the store of the snapshots in a VM's own folder.
+    pub(crate) fn snapshots_of(&self, vm: VmId) -> VmStore {
+        VmStore::of_snapshots(&self.vms.join(vm.to_string()))
+    }
+
+    /// Returns the store of the snapshots in the replica of a group.
+    pub(crate) fn snapshots_in_replica(&self, group: DiskId) -> VmStore {
+        VmStore::of_snapshots(&self.files.folder(Place::Replicas, group))
+    }
+
+    /// Returns the point that this node's replica of a group has.
+    pub(crate) async fn own_point(self: &Arc<Self>, group: &DiskGroup) -> Option<PointInfo> {
+        let disks = group.disk_ids();
+        let point = self.blocking(move |context| context.files.point_of(&disks));
+        point.await.ok()?
+    }
+
+    /// Returns the snapshots that this node's replica of a group has, unless they cannot be listed.
+    pub(crate) async fn own_snapshots(&self, group: DiskId) -> Option<Vec<PointId>> {
+        let store = self.snapshots_in_replica(group);
+        tasks::blocking(move || store.points()).await.ok()?.ok()
+    }
+
+    /// Describes the folder that a VM has on this node. It blocks.
+    pub(crate) fn folder_of(&self, vm: VmId) -> io::Result<Option<OldFolder>> {
+        let name = vm.to_string();
+        let all = self.driver.list().map_err(io::Error::other)?;
+        let Some(found) = all.into_iter().find(|it| it.vm == name) else {
+            return Ok(None);
+        };
+        let guest = match found.state {
+            VmState::Starting | VmState::Running(_) => OldGuest::Running,
+            VmState::Exited { reason, at_ms, .. } => OldGuest::Ended {
+                at: UnixMs(at_ms),
+                is_clean: matches!(
+                    reason,
+                    ExitReason::Stopped | ExitReason::GuestShutdown | ExitReason::Forced { .. }
+                ),
+            },
+            VmState::Damaged { .. } => OldGuest::Unknown,
+        };
+        let epoch = found.epoch;
+        Ok(Some(OldFolder { epoch, guest }))
+    }
+
+    /// Returns true if a node answers a question about a group in time.
+    pub(crate) async fn answers(&self, node: NodeId, group: DiskId, limit: Duration) -> bool {
+        let request = Request::Status { group };
+        node == self.me
+            || self
+                .peers
+                .ask::<Status>(node, &request, limit)
+                .await
+                .is_ok()
+    }
+}

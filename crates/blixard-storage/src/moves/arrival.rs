@@ -1,0 +1,297 @@
+//! The new node of a move: carries out the steps of [`Arrival`].
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use blixard_agent::trash::Disposal;
+use blixard_api::{MoveActivity, MoveProgress, TrashReason};
+use blixard_consensus::AppliedWatch;
+use blixard_core::steps::{Arrival, ArrivalResult, ArrivalStep, NodeTask};
+use blixard_core::{DiskId, Migration, PointMark, VmId};
+use blixard_hypervisor::{Departure, GuestError, Migrator, Place};
+
+use super::convergence::Convergence;
+use super::memory::{ANSWER_TIMEOUT, IncomingGuest, describe_guest};
+use crate::context::{Activity, Context};
+use crate::failure::driver_error;
+use crate::points::replica_receiver;
+use crate::replicas::{ReplicaCopier, promote};
+use crate::wire::Request;
+
+/// Interval at which the old node is asked whether it is alive.
+const ASK_EVERY: Duration = Duration::from_secs(1);
+/// Least time between two points while the memory is copied.
+const POINT_EVERY: Duration = Duration::from_millis(500);
+
+/// One move to this node.
+#[derive(Clone, Copy)]
+struct NewNode<'a> {
+    context: &'a Arc<Context>,
+    copier: &'a ReplicaCopier,
+    vm: VmId,
+    migration: Migration,
+}
+
+/// What the steps of a move have in memory.
+struct Held {
+    applied: AppliedWatch,
+    guest: Option<IncomingGuest>,
+    paused_at: Option<Instant>,
+}
+
+impl Held {
+    fn guest(&mut self) -> &mut IncomingGuest {
+        self.guest
+            .as_mut()
+            .expect("an earlier step receives the guest")
+    }
+}
+
+/// Takes the steps of a move until it has ended.
+pub(super) async fn arrive(
+    context: &Arc<Context>,
+    copier: &ReplicaCopier,
+    vm: VmId,
+    migration: Migration,
+) {
+    let node = NewNode {
+        context,
+        copier,
+        vm,
+        migration,
+    };
+    let mut held = Held {
+        applied: context.raft.watch(),
+        guest: None,
+        paused_at: None,
+    };
+    let mut arrival = Arrival::new(vm, migration);
+    let mut silence = std::pin::pin!(node.await_silence());
+    let mut has_warned = false;
+    node.show(MoveActivity::Disks);
+
+    loop {
+        held.applied.notice();
+        let step = context
+            .raft
+            .read(|state| arrival.next(state, context.runner.now_ms()));
+        if step == ArrivalStep::CleanUp {
+            return;
+        }
+        if !arrival.needs_old_node() {
+            held.guest = None;
+        }
+
+        let is_proposal = matches!(step, ArrivalStep::Propose(_));
+        let result = tokio::select! {
+            result = node.take(step, &mut held) => result,
+            () = &mut silence, if arrival.needs_old_node() => {
+                arrival.give_up();
+                continue;
+            }
+        };
+        // An earlier failure cancels the move, and is then its result.
+        if let Err(error) = &result
+            && !is_proposal
+            && !arrival.needs_old_node()
+        {
+            if !std::mem::replace(&mut has_warned, true) {
+                tracing::warn!(%vm, %error, "cannot take a VM over; retrying");
+            }
+            node.change_progress(|progress| progress.warning = Some(error.to_string()));
+        }
+
+        let result = result.unwrap_or_else(|error| ArrivalResult::Failed {
+            reason: error.to_string(),
+            is_lasting: error.kind() == io::ErrorKind::StorageFull,
+        });
+        arrival.record(result, context.runner.now_ms());
+    }
+}
+
+impl NewNode<'_> {
+    async fn take(self, step: ArrivalStep, held: &mut Held) -> io::Result<ArrivalResult> {
+        let Self {
+            context,
+            copier,
+            vm,
+            migration,
+        } = self;
+        match step {
+            ArrivalStep::AwaitImage => {
+                self.show(MoveActivity::Image);
+                held.applied.changed().await;
+            }
+            ArrivalStep::AwaitShutdown => {
+                self.show(MoveActivity::Shutdown);
+                held.applied.changed().await;
+            }
+            ArrivalStep::AwaitState | ArrivalStep::CleanUp => held.applied.changed().await,
+            ArrivalStep::Sleep(ms) => tokio::time::sleep(Duration::from_millis(ms)).await,
+            ArrivalStep::CheckGuest => drop(describe_guest(context, vm, migration).await?),
+            ArrivalStep::CopyDisks(source) => {
+                self.show(MoveActivity::Disks);
+                let point = copier.copy_once(&source).await?;
+                let has_snapshots = copier.has_snapshots(&source).await?;
+                return Ok(ArrivalResult::Copied {
+                    point,
+                    has_snapshots,
+                });
+            }
+            ArrivalStep::ReceiveGuest => {
+                held.guest = Some(IncomingGuest::receive(context, vm, migration).await?)
+            }
+            ArrivalStep::AwaitPause => held.guest().during(self.await_pause()).await?,
+            ArrivalStep::CopyLastWrites(source) => {
+                let point = held
+                    .guest()
+                    .during(copier.copy_last_writes(*source))
+                    .await?;
+                return Ok(ArrivalResult::Copied {
+                    point,
+                    has_snapshots: true,
+                });
+            }
+            ArrivalStep::HoldGuest => held.paused_at = Some(held.guest().complete().await?),
+            ArrivalStep::Propose(step) => {
+                let outcome = context
+                    .runner
+                    .take_step(vm, migration.id.into(), step)
+                    .await;
+                outcome.map_err(io::Error::other)?;
+            }
+            ArrivalStep::Promote => {
+                self.show(MoveActivity::Switchover);
+                let promoted = promote::promote(context, DiskId::of_vm(vm)).await?;
+                return Ok(ArrivalResult::Promoted(promoted));
+            }
+            ArrivalStep::PromoteFolder => self.promote_folder().await?,
+            ArrivalStep::Resume(mark) => {
+                self.resume(mark).await?;
+                let pause_ms = held.paused_at.map(|at| at.elapsed().as_millis() as u64);
+                return Ok(ArrivalResult::Resumed(pause_ms));
+            }
+            ArrivalStep::Report(report) => {
+                if !context.runner.report(report).await {
+                    return Err(io::Error::other("the cluster does not answer"));
+                }
+            }
+        }
+        Ok(ArrivalResult::Done)
+    }
+
+    fn show(self, activity: MoveActivity) {
+        self.change_progress(|progress| progress.activity = activity);
+    }
+
+    fn change_progress(self, change: impl FnOnce(&mut MoveProgress)) {
+        self.context
+            .runner
+            .show(NodeTask::Moves(self.vm), |activity| {
+                let mut progress = match activity.take() {
+                    Some(Activity::Arriving(progress)) => progress,
+                    _ => MoveProgress::default(),
+                };
+                change(&mut progress);
+                *activity = Some(Activity::Arriving(progress));
+            });
+    }
+
+    /// Tells the old node that the replica is alive. Returns when that node has been silent for too long.
+    async fn await_silence(self) {
+        let request = Request::Arrival { vm: self.vm };
+        let mut heard_at = Instant::now();
+        while heard_at.elapsed() < ANSWER_TIMEOUT {
+            tokio::time::sleep(ASK_EVERY).await;
+            let answer = self.context.peers.ask::<MoveProgress>(
+                self.migration.from.node,
+                &request,
+                ANSWER_TIMEOUT / 4,
+            );
+            if answer.await.is_ok() {
+                heard_at = Instant::now();
+            }
+            let source = self.copier.source_of(DiskId::of_vm(self.vm));
+            if let Some(source) = source.filter(|source| !source.is_listed_as_whole) {
+                self.copier.send_heartbeat(&source, None).await;
+            }
+        }
+    }
+
+    /// Keeps the disks up to date until the old hypervisor has paused its guest.
+    async fn await_pause(self) -> io::Result<()> {
+        self.show(MoveActivity::Memory);
+        let from = self.migration.from.node;
+        let request = Request::Departure {
+            vm: self.vm,
+            id: self.migration.id.into(),
+        };
+        let mut convergence = Convergence::new(Instant::now());
+        let mut point_at = Instant::now();
+        loop {
+            let seen: Departure = self
+                .context
+                .peers
+                .ask(from, &request, ANSWER_TIMEOUT)
+                .await?;
+            if seen.is_paused {
+                self.show(MoveActivity::Switchover);
+                return Ok(());
+            }
+            let warning = convergence.judge(seen, Instant::now())?;
+            self.change_progress(|progress| {
+                progress.bytes_done = seen.total_bytes.saturating_sub(seen.remaining_bytes);
+                progress.bytes_total = seen.total_bytes;
+                progress.warning = warning.or(progress.warning.take());
+            });
+
+            if point_at.elapsed() >= POINT_EVERY
+                && let Some(source) = self.copier.source_of(DiskId::of_vm(self.vm))
+            {
+                point_at = Instant::now();
+                // The last point has all changes, or fails too.
+                let _ = self.copier.copy_once(&source).await;
+            }
+        }
+    }
+
+    async fn promote_folder(self) -> io::Result<()> {
+        let context = self.context;
+        let disk = DiskId::of_vm(self.vm);
+        if !context.files.folder(Place::Replicas, disk).exists() {
+            return Ok(());
+        }
+        let described = context.agent.describe_disks(self.vm).await;
+        let mut launch = described.map_err(io::Error::other)?;
+        launch.arrival = Some(self.migration.id.to_string());
+        let promote = move |context: &Context| {
+            let in_the_way = Disposal::new(TrashReason::Forgotten);
+            context
+                .trash
+                .promote(disk, Some(&launch), in_the_way)
+                .map_err(driver_error)
+        };
+        context.with_locks(&[disk], promote).await
+    }
+
+    async fn resume(self, mark: Option<PointMark>) -> io::Result<()> {
+        let name = self.vm.to_string();
+        let mark = mark.map(|mark| mark.to_string());
+        let receiver = replica_receiver(self.migration.from.node);
+        let resume = move |migrator: &dyn Migrator| {
+            let tracking = mark.as_deref().map(|mark| (receiver.as_str(), mark));
+            match migrator.take_over(&name, tracking) {
+                // The agent reports the end of the guest, and restarts it.
+                Err(GuestError::NotRunning) => Ok(true),
+                resumed => resumed,
+            }
+        };
+        if !self.context.with_migrator(resume).await? {
+            return Err(io::Error::other(
+                "the guest waits for the lease of its new node",
+            ));
+        }
+        Ok(())
+    }
+}

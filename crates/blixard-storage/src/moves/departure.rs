@@ -1,0 +1,271 @@
+//! The old node of a move: answers the new one, and carries out the steps of [`DepartureWatch`].
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::io;
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use blixard_api::MoveProgress;
+use blixard_core::steps::{DepartureStep, DepartureWatch, FollowedMoves, SILENCE_MS_MAX};
+use blixard_core::{DiskId, Migration, NodeId, OperationId, RunHardware, State, VmId};
+use blixard_hypervisor::{Departure, GuestDescription, Migrator};
+use blixard_repository::Progress;
+use blixard_runtime::tasks;
+
+use super::blocks;
+use crate::context::Context;
+use crate::wire::flow::AnswerStreams;
+use crate::wire::{Asker, Request};
+
+/// Time for which this node may lag behind the one that asks.
+const LAG_MAX: Duration = Duration::from_secs(10);
+/// Interval at which the new node is asked whether it is alive, and the time limit of its answer.
+const ASK_EVERY: Duration = Duration::from_secs(1);
+const ASK_TIMEOUT: Duration = Duration::from_millis(SILENCE_MS_MAX / 4);
+/// Interval at which the deadlines of a move are checked.
+const WATCH_EVERY: Duration = Duration::from_millis(250);
+/// Time for which an answer waits for the pause of the guest.
+const ANSWER_AFTER: Duration = Duration::from_millis(250);
+/// Intervals at which the pause is checked: while more than some memory is left, and then.
+const SLOW_POLL: Duration = Duration::from_millis(20);
+const FAST_POLL: Duration = Duration::from_millis(5);
+const FAST_POLL_BELOW_BYTES: u64 = 64 << 20;
+
+/// Stream of a guest's memory. Dropping this ends it, even while the hypervisor waits for the link.
+struct MemoryStream(UnixStream);
+
+impl Drop for MemoryStream {
+    fn drop(&mut self) {
+        // The hypervisor may have closed it already.
+        let _ = self.0.shutdown(Shutdown::Both);
+    }
+}
+
+/// Guest that is being sent.
+struct Leaving {
+    id: OperationId,
+    _stream: MemoryStream,
+    /// Time at which the new node has asked for the rest of the guest.
+    held_ms: Option<u64>,
+}
+
+/// The guests that leave this node. Clones share their state.
+#[derive(Clone)]
+pub(crate) struct Departures {
+    context: Arc<Context>,
+    followed: Arc<Mutex<FollowedMoves>>,
+    leaving: Arc<Mutex<BTreeMap<VmId, Leaving>>>,
+}
+
+impl Departures {
+    pub(super) fn new(context: Arc<Context>, followed: Arc<Mutex<FollowedMoves>>) -> Self {
+        Self {
+            context,
+            followed,
+            leaving: Arc::default(),
+        }
+    }
+
+    fn leaving(&self) -> MutexGuard<'_, BTreeMap<VmId, Leaving>> {
+        self.leaving.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Ends the stream of a VM, unless its move goes on. Returns that move.
+    pub(super) fn close_ended_stream(&self, vm: VmId) -> Option<OperationId> {
+        let Context { raft, me, .. } = &*self.context;
+        let id = self.leaving().get(&vm)?.id;
+        if raft.read(|state| state.takes_part_in(vm, id, *me)) {
+            return Some(id);
+        }
+        self.close_stream(id);
+        None
+    }
+
+    fn close_stream(&self, id: OperationId) {
+        self.leaving().retain(|_, leaving| leaving.id != id);
+    }
+
+    /// Cancels a move whose new node is silent or slow. Returns when the move has ended.
+    pub(super) async fn watch(&self, vm: VmId, migration: Migration) {
+        let Context { raft, runner, .. } = &*self.context;
+        let id = OperationId::from(migration.id);
+        let heard_ms = AtomicU64::new(0);
+        let mut watch = DepartureWatch::new(vm, migration, runner.now_ms());
+        let take_steps = async {
+            loop {
+                watch.heard(heard_ms.load(Ordering::Relaxed));
+                let held_ms = self
+                    .leaving()
+                    .get(&vm)
+                    .filter(|it| it.id == id)
+                    .and_then(|it| it.held_ms);
+                match raft.read(|state| watch.next(state, held_ms, runner.now_ms())) {
+                    DepartureStep::Wait => tokio::time::sleep(WATCH_EVERY).await,
+                    DepartureStep::CloseStream => self.close_stream(id),
+                    DepartureStep::Propose(step) => drop(runner.take_step(vm, id, step).await),
+                    DepartureStep::CleanUp => return,
+                }
+            }
+        };
+        tokio::select! {
+            () = take_steps => {}
+            never = self.probe(vm, migration.to, &heard_ms) => match never {},
+        }
+    }
+
+    /// Records the time of each answer of the new node.
+    async fn probe(&self, vm: VmId, node: NodeId, heard_ms: &AtomicU64) -> Infallible {
+        let Context { peers, runner, .. } = &*self.context;
+        loop {
+            tokio::time::sleep(ASK_EVERY).await;
+            let request = Request::Arrival { vm };
+            if peers
+                .ask::<MoveProgress>(node, &request, ASK_TIMEOUT)
+                .await
+                .is_ok()
+            {
+                heard_ms.store(runner.now_ms(), Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Checks that a guest of this node is moving live to the node that asks.
+    async fn check_move(&self, vm: VmId, id: OperationId, asking: NodeId) -> io::Result<()> {
+        let Context {
+            raft,
+            runner,
+            agent,
+            me,
+            ..
+        } = &*self.context;
+        let is_known = |state: &State| {
+            let has_ended = state
+                .moves
+                .ended
+                .get(&vm)
+                .is_some_and(|it| it.id == id.into());
+            has_ended || state.migration(vm, id.into()).is_some()
+        };
+        // The check below fails if the time is over.
+        let _ = tokio::time::timeout(LAG_MAX, runner.until(is_known)).await;
+        let holder = agent.lease_holder();
+        let checked = raft.read(|state| state.check_sending(vm, id, *me, asking, holder));
+        checked.map_err(io::Error::other)
+    }
+
+    pub(crate) async fn describe(
+        &self,
+        vm: VmId,
+        id: OperationId,
+        asking: NodeId,
+    ) -> io::Result<(RunHardware, GuestDescription)> {
+        self.check_move(vm, id, asking).await?;
+        self.context
+            .with_migrator(move |migrator| migrator.describe(&vm.to_string()))
+            .await
+    }
+
+    pub(crate) async fn send_memory(
+        &self,
+        vm: VmId,
+        id: OperationId,
+        guest: GuestDescription,
+        asker: Asker,
+        mut streams: AnswerStreams,
+    ) -> io::Result<()> {
+        // A task of its own keeps the lock until the hypervisor has answered, even if the connection ends.
+        let begun = tokio::spawn(self.clone().begin_sending(vm, id, guest, asker.node)).await?;
+        streams.begin(begun.as_ref().map(drop)).await?;
+        let stream = begun?;
+
+        let link = self
+            .context
+            .peers
+            .link(asker.peer, Progress::new(|| Ok(())));
+        let outgoing = streams.rest(link);
+        let send = move || {
+            // The closure owns the whole value, whose drop ends the stream.
+            let stream = stream;
+            blocks::pack(&stream.0, outgoing)
+        };
+        tasks::blocking(send).await?
+    }
+
+    async fn begin_sending(
+        self,
+        vm: VmId,
+        id: OperationId,
+        guest: GuestDescription,
+        asking: NodeId,
+    ) -> io::Result<MemoryStream> {
+        let context = &self.context;
+        let _locks = context.lock(&[DiskId::of_vm(vm)]).await;
+        self.check_move(vm, id, asking).await?;
+        // The move may end before the runner has seen it, and the guest would then stay paused.
+        self.followed
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .note(vm);
+        context.runner.wake();
+
+        let sending = context.with_migrator(move |migrator| migrator.send(&vm.to_string(), &guest));
+        let stream = MemoryStream(sending.await?);
+        let leaving = Leaving {
+            id,
+            _stream: MemoryStream(stream.0.try_clone()?),
+            held_ms: None,
+        };
+        self.leaving().insert(vm, leaving);
+        Ok(stream)
+    }
+
+    /// Returns the progress of a guest as soon as it is paused, or after a moment.
+    pub(crate) async fn progress(
+        &self,
+        vm: VmId,
+        id: OperationId,
+        asking: NodeId,
+    ) -> io::Result<Departure> {
+        self.check_move(vm, id, asking).await?;
+        let deadline = Instant::now() + ANSWER_AFTER;
+        let await_pause = move |migrator: &dyn Migrator| loop {
+            let seen = migrator.departure(&vm.to_string())?;
+            if seen.is_paused || Instant::now() >= deadline {
+                return Ok(seen);
+            }
+            let is_near = seen.remaining_bytes <= FAST_POLL_BELOW_BYTES;
+            std::thread::sleep(if is_near { FAST_POLL } else { SLOW_POLL });
+        };
+        self.context.with_migrator(await_pause).await
+    }
+
+    /// Sends the rest of a paused guest. Returns the time for which it has been paused, and the time that this has taken.
+    pub(crate) async fn complete(
+        &self,
+        vm: VmId,
+        id: OperationId,
+        asking: NodeId,
+    ) -> io::Result<(Duration, Duration)> {
+        let begun = Instant::now();
+        let paused_for = tokio::spawn(self.clone().hold(vm, id, asking)).await??;
+        Ok((paused_for, begun.elapsed()))
+    }
+
+    async fn hold(self, vm: VmId, id: OperationId, asking: NodeId) -> io::Result<Duration> {
+        let context = &self.context;
+        let asked_ms = context.runner.now_ms();
+        let _locks = context.lock(&[DiskId::of_vm(vm)]).await;
+        self.check_move(vm, id, asking).await?;
+        match self.leaving().get_mut(&vm) {
+            Some(leaving) if leaving.id == id => leaving.held_ms = Some(asked_ms),
+            _ => return Err(io::Error::other("the move has ended")),
+        }
+        context
+            .with_migrator(move |migrator| migrator.complete(&vm.to_string()))
+            .await
+    }
+}

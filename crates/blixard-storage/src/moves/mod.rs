@@ -1,0 +1,132 @@
+//! Carries out this node's part in the moves of VMs.
+//!
+//! ```text
+//! mod.rs           follows each move to its end, and removes what it has left
+//! arrival.rs       the new node: copies the disks, and takes the VM over
+//! memory.rs        the new node: receives a running guest
+//! convergence.rs   judges whether the copy of its memory will end
+//! departure.rs     the old node: sends the guest
+//! blocks.rs        compresses the memory on its way
+//! ```
+
+mod arrival;
+mod blocks;
+mod convergence;
+mod departure;
+mod memory;
+
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use blixard_consensus::runner::Repeat;
+use blixard_core::steps::{FollowedMoves, MoveRole, NodeTask};
+use blixard_core::{DiskId, State, VmId};
+
+use crate::context::Context;
+use crate::replicas::ReplicaCopier;
+pub(crate) use departure::Departures;
+
+/// The moves of one node. Clones share their state.
+#[derive(Clone)]
+pub(crate) struct Moves {
+    context: Arc<Context>,
+    copier: ReplicaCopier,
+    departures: Departures,
+    followed: Arc<Mutex<FollowedMoves>>,
+}
+
+impl Moves {
+    pub(crate) fn new(context: Arc<Context>, copier: ReplicaCopier) -> Self {
+        let followed = Arc::<Mutex<FollowedMoves>>::default();
+        Self {
+            departures: Departures::new(context.clone(), followed.clone()),
+            context,
+            copier,
+            followed,
+        }
+    }
+
+    pub(crate) fn departures(&self) -> Departures {
+        self.departures.clone()
+    }
+
+    fn followed(&self) -> MutexGuard<'_, FollowedMoves> {
+        self.followed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Follows the VMs that an earlier process was sending or receiving, or that have saved memory.
+    pub(crate) async fn note_unfinished(&self) {
+        let unfinished = self
+            .context
+            .with_migrator(|migrator| Ok(migrator.unfinished()?));
+        for name in unfinished.await.unwrap_or_default() {
+            if let Ok(vm) = name.parse() {
+                self.followed().note(vm);
+            }
+        }
+    }
+
+    pub(crate) fn tasks(&self, state: &State) -> Vec<NodeTask> {
+        self.followed().tasks(state, self.context.me).collect()
+    }
+
+    /// Follows one move of a VM, or its suspension, and cleans up after it.
+    pub(crate) async fn follow(&self, vm: VmId) -> io::Result<Repeat> {
+        let Context {
+            raft, runner, me, ..
+        } = &*self.context;
+        let ended = |id| runner.until(move |state| !state.takes_part_in(vm, id, *me));
+        match raft.read(|state| self.followed().next_role(state, vm, *me)) {
+            Some(MoveRole::NewNode(migration)) => tokio::select! {
+                () = ended(migration.id.into()) => {}
+                () = arrival::arrive(&self.context, &self.copier, vm, migration) => {}
+            },
+            Some(MoveRole::OldNode(migration)) => tokio::select! {
+                () = ended(migration.id.into()) => {}
+                () = self.departures.watch(vm, migration) => {}
+            },
+            Some(role @ MoveRole::Suspended) => {
+                runner
+                    .until(|state| state.move_role(vm, *me) != Some(role))
+                    .await
+            }
+            None => {}
+        }
+
+        runner.show(NodeTask::Moves(vm), |activity| *activity = None);
+        self.followed().begin_clean_up(vm);
+        self.clean_up(vm).await?;
+        if self.followed().end_clean_up(vm) {
+            return Ok(Repeat::After(Duration::ZERO));
+        }
+        runner.wake();
+        Ok(Repeat::Later)
+    }
+
+    /// Ends a guest that has not arrived, resumes one that has not left, and deletes saved memory that no start needs.
+    async fn clean_up(&self, vm: VmId) -> io::Result<()> {
+        let context = &self.context;
+        // A request that holds the lock may be waiting for the stream, so that is closed first.
+        self.departures.close_ended_stream(vm);
+        let _locks = context.lock(&[DiskId::of_vm(vm)]).await;
+        let sending = self.departures.close_ended_stream(vm);
+        let plan = context
+            .raft
+            .read(|state| state.plan_clean_up(vm, context.me, sending));
+
+        let name = vm.to_string();
+        context
+            .with_migrator(move |migrator| {
+                migrator.abandon(&name)?;
+                if let Some(epoch) = plan.resumed_epoch {
+                    migrator.stay(&name, epoch)?;
+                }
+                if plan.discards_memory {
+                    migrator.discard_memory(&name)?;
+                }
+                Ok(())
+            })
+            .await
+    }
+}

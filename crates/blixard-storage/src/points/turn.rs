@@ -1,0 +1,104 @@
+//! Turns for the work on the disks of VMs. The work runs on a thread that checks after each chunk whether to go on.
+//!
+//! A turn is interrupted when the guest has to start, and that of a backup also when a user wants the disk.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use blixard_consensus::runner::{DiskLock, HeldLocks};
+use blixard_core::{JobTask, VmId};
+use blixard_repository::Progress;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio_util::sync::CancellationToken;
+
+use super::PointWorker;
+use crate::context::{RESERVE_BYTES, SCRATCH_RESERVE_BYTES};
+
+/// Kind of the work on some disks.
+#[derive(Clone, Copy)]
+pub(super) struct Needs {
+    /// True if other work on the disks interrupts it.
+    pub(super) is_background: bool,
+    /// False for work that only reads a target, so that nothing interrupts it.
+    pub(super) uses_disks: bool,
+    /// Free space below which it fails.
+    pub(super) reserve_bytes: u64,
+}
+
+impl Needs {
+    pub(super) const EXPORT: Self = Self {
+        is_background: false,
+        uses_disks: true,
+        reserve_bytes: SCRATCH_RESERVE_BYTES,
+    };
+
+    pub(super) fn of(task: &JobTask) -> Self {
+        let reserve_bytes = match task {
+            JobTask::Snapshot(_) | JobTask::Restore(_) => RESERVE_BYTES,
+            JobTask::DeleteSnapshot(_) | JobTask::DeleteBackup(..) | JobTask::VerifyBackups(_) => 0,
+            _ => SCRATCH_RESERVE_BYTES,
+        };
+        Self {
+            is_background: task.is_background(),
+            uses_disks: !matches!(task, JobTask::VerifyBackups(_)),
+            reserve_bytes,
+        }
+    }
+}
+
+/// The right to work on the disks of some VMs.
+pub(super) struct Turn {
+    pub(super) progress: Progress,
+    /// True once other work has ended this one.
+    pub(super) is_interrupted: Arc<AtomicBool>,
+    _permit: Option<OwnedSemaphorePermit>,
+    _locks: HeldLocks,
+}
+
+impl PointWorker {
+    /// Waits for a turn. Its progress ends the work after `cancel`.
+    pub(super) async fn turn(
+        &self,
+        vms: Vec<VmId>,
+        needs: Needs,
+        cancel: CancellationToken,
+    ) -> Turn {
+        let permits = if needs.is_background {
+            &self.backups
+        } else {
+            &self.other_jobs
+        };
+        let permit = permits.clone().acquire_owned().await.ok();
+        let lock_of = if needs.is_background {
+            DiskLock::BackgroundJob
+        } else {
+            DiskLock::Job
+        };
+        let subjects = Vec::from_iter(vms.iter().copied().map(lock_of));
+        let locks = self.context.runner.locks().take(subjects).await;
+
+        let is_interrupted = Arc::new(AtomicBool::new(false));
+        let context = self.context.clone();
+        let flag = is_interrupted.clone();
+        let check = move || {
+            let is_wanted = |vm: &VmId| {
+                let has_user = context.runner.locks().is_wanted(DiskLock::Job(*vm));
+                (needs.is_background && has_user) || context.agent.needs_disk(*vm)
+            };
+            if cancel.is_cancelled() || (needs.uses_disks && vms.iter().any(is_wanted)) {
+                flag.store(true, Ordering::Relaxed);
+                return Err(io::Error::other(
+                    "the VM was started, killed or deleted meanwhile",
+                ));
+            }
+            context.check_space(needs.reserve_bytes)
+        };
+        Turn {
+            progress: Progress::new(check),
+            is_interrupted,
+            _permit: permit,
+            _locks: locks,
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Questions about replicas, moves and the trash. Each goes to the node that it names, which may be this one.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blixard_agent::trash::Item;
+use blixard_api::{MoveProgress, TrashEntry};
+use blixard_core::steps::NodeTask;
+use blixard_core::{CopyAge, DiskId, EntryId, NodeId, RunHardware, VmId};
+use blixard_hypervisor::Place;
+
+use crate::context::{Activity, Context};
+use crate::replicas::Receivers;
+use crate::wire::{Request, Status};
+
+/// Time in which a node has to list its trash, to delete entries, and to describe a guest.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+const DELETE_TIMEOUT: Duration = Duration::from_secs(60);
+const HARDWARE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Asks nodes about their disks. Clones share their state.
+#[derive(Clone)]
+pub struct Queries {
+    context: Arc<Context>,
+    receivers: Receivers,
+}
+
+impl Queries {
+    pub(crate) fn new(context: Arc<Context>, receivers: Receivers) -> Self {
+        Self { context, receivers }
+    }
+
+    /// Asks a node what it knows of the replicas of a group. Returns none if it does not answer in time.
+    pub async fn status_at(&self, node: NodeId, group: DiskId, limit: Duration) -> Option<Status> {
+        if node == self.context.me {
+            return Some(self.receivers.status(group).await);
+        }
+        let request = Request::Status { group };
+        self.context.peers.ask(node, &request, limit).await.ok()
+    }
+
+    /// Asks a node for the point of its replica of a VM.
+    pub async fn copy_age(&self, node: NodeId, vm: VmId, limit: Duration) -> Option<CopyAge> {
+        let status = self.status_at(node, DiskId::of_vm(vm), limit).await?;
+        Some(CopyAge::new(status.point?.at, status.age_ms?))
+    }
+
+    /// Asks the new node of a move for its progress.
+    pub async fn move_progress(
+        &self,
+        vm: VmId,
+        node: NodeId,
+        limit: Duration,
+    ) -> io::Result<MoveProgress> {
+        if node != self.context.me {
+            let request = Request::Arrival { vm };
+            return self.context.peers.ask(node, &request, limit).await;
+        }
+        Ok(match self.context.runner.activity(NodeTask::Moves(vm)) {
+            Some(Activity::Arriving(progress)) => progress,
+            _ => MoveProgress::default(),
+        })
+    }
+
+    /// Asks a node for the hardware of a running guest, and for its round trip to each node that it talks to.
+    pub async fn hardware_at(
+        &self,
+        node: NodeId,
+        vm: VmId,
+    ) -> io::Result<(RunHardware, Vec<(NodeId, Duration)>)> {
+        let context = &self.context;
+        if node != context.me {
+            let request = Request::Hardware { vm };
+            return context.peers.ask(node, &request, HARDWARE_TIMEOUT).await;
+        }
+        let described = context.with_migrator(move |migrator| migrator.describe(&vm.to_string()));
+        let (hardware, _) = described.await?;
+        Ok((hardware, context.peers.round_trips()))
+    }
+
+    /// Lists the trash of a node.
+    pub async fn trash_at(&self, node: NodeId) -> io::Result<Vec<TrashEntry>> {
+        let context = &self.context;
+        if node != context.me {
+            return context
+                .peers
+                .ask(node, &Request::Trash {}, LIST_TIMEOUT)
+                .await;
+        }
+        context.blocking(|context| context.trash.entries()).await
+    }
+
+    /// Lists the disks of which a node has an intact copy. The answer does not depend on the node's state, because a
+    /// folder that the state has forgotten reaches the trash only later, and not at all on a full disk.
+    pub async fn copies_at(&self, node: NodeId) -> io::Result<BTreeSet<DiskId>> {
+        let context = &self.context;
+        if node != context.me {
+            return context
+                .peers
+                .ask(node, &Request::Copies {}, LIST_TIMEOUT)
+                .await;
+        }
+        context.blocking(own_copies).await
+    }
+
+    /// Returns the disks of an entry, which its node then keeps for their restore.
+    pub async fn choose_at(&self, node: NodeId, entry: EntryId) -> io::Result<Vec<Item>> {
+        let context = &self.context;
+        if node != context.me {
+            let request = Request::ChooseEntry { entry };
+            return context.peers.ask(node, &request, LIST_TIMEOUT).await;
+        }
+        context
+            .blocking(move |context| context.trash.choose(entry))
+            .await
+    }
+
+    /// Has a node delete disks of its trash.
+    pub async fn empty_at(&self, node: NodeId, items: Vec<(EntryId, DiskId)>) -> io::Result<()> {
+        let context = &self.context;
+        if node != context.me {
+            let request = Request::EmptyTrash { items };
+            return context.peers.ask(node, &request, DELETE_TIMEOUT).await;
+        }
+        // The node must know of each restore that has been ordered.
+        context.raft.barrier().await.map_err(io::Error::other)?;
+        context
+            .blocking(move |context| context.trash.delete(&items))
+            .await
+    }
+}
+
+fn own_copies(context: &Context) -> io::Result<BTreeSet<DiskId>> {
+    // A folder that moves meanwhile must not be missed, so the places are read in the order in which it moves.
+    let mut disks = context.trash.originals()?;
+    for (place, disk) in context.files.stored_disks() {
+        if place == Place::Replicas && context.files.record(disk)?.is_some() {
+            disks.insert(disk);
+        }
+    }
+    disks.extend(context.trash.discarded_disks()?);
+    Ok(disks)
+}

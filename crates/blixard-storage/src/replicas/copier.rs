@@ -1,0 +1,349 @@
+//! Keeps the replicas on this node up to date: asks each group's node for a point twice within the RPO, and copies the
+//! VM's snapshots in between.
+
+use std::io;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use blixard_consensus::runner::Repeat;
+use blixard_core::steps::{CopyRound, CopyStep, PointInfo, ReceiveMode, ReplicaSource};
+use blixard_core::{DiskId, PointId, StorageReport, VmId};
+use blixard_repository::{Object, Progress, VmStore};
+use blixard_runtime::tasks;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use super::receive::{self, Received};
+use crate::context::{Context, random_id};
+use crate::wire::client::Session;
+use crate::wire::{News, Request};
+
+/// Replicas of one node that get a whole disk at a time, and those that get changes. More would only share the same disk
+/// and link.
+const WHOLE_COPIES_MAX: usize = 2;
+const UPDATES_MAX: usize = 8;
+/// Interval at which a waiting or working replica looks for changes of its group.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Interval at which a replica that works on one point for long tells the group's node that it is alive.
+const HEARTBEAT_EVERY: Duration = Duration::from_secs(5);
+/// Kind of the error with which the copy of a snapshot makes way for the next point.
+const TIME_IS_OVER: io::ErrorKind = io::ErrorKind::WouldBlock;
+
+/// Updates the replicas of one node. Clones share their state.
+#[derive(Clone)]
+pub(crate) struct ReplicaCopier {
+    context: Arc<Context>,
+    whole_copies: Arc<Semaphore>,
+    updates: Arc<Semaphore>,
+    /// Space that the journals need which are being applied.
+    promised_bytes: Arc<AtomicU64>,
+}
+
+/// Reason why a round waits, for the status of its replica.
+#[derive(Default)]
+struct Delay(Mutex<Option<&'static str>>);
+
+impl Delay {
+    fn set(&self, reason: Option<&'static str>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = reason;
+    }
+
+    fn get(&self) -> Option<String> {
+        let reason = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        reason.map(str::to_owned)
+    }
+}
+
+impl ReplicaCopier {
+    pub(crate) fn new(context: Arc<Context>) -> Self {
+        Self {
+            context,
+            whole_copies: Arc::new(Semaphore::new(WHOLE_COPIES_MAX)),
+            updates: Arc::new(Semaphore::new(UPDATES_MAX)),
+            promised_bytes: Arc::default(),
+        }
+    }
+
+    pub(crate) fn source_of(&self, group: DiskId) -> Option<ReplicaSource> {
+        let Context { raft, me, .. } = &*self.context;
+        raft.read(|state| state.replica_source(group, *me))
+    }
+
+    /// Updates the replica of a group once, and returns the time until its next point.
+    pub(crate) async fn update(&self, group: DiskId) -> io::Result<Repeat> {
+        let Some(source) = self.source_of(group) else {
+            return Ok(Repeat::After(LOOK_EVERY));
+        };
+        let started = Instant::now();
+        let delay = Delay::default();
+        let result = tokio::select! {
+            result = self.round(&source, &delay) => result,
+            () = self.send_heartbeats(&source, &delay) => return Ok(Repeat::After(Duration::ZERO)),
+        };
+
+        if let Err(error) = result {
+            self.report_failure(&source, &error).await;
+            return Err(error);
+        }
+        let period = Duration::from_millis(source.period_ms());
+        Ok(Repeat::After(period.saturating_sub(started.elapsed())))
+    }
+
+    /// Tells the source that the replica is alive. Returns when the group has another node or other disks.
+    async fn send_heartbeats(&self, source: &ReplicaSource, delay: &Delay) {
+        let mut told_at = Instant::now();
+        while self
+            .source_of(source.group.id)
+            .is_some_and(|it| it.continues(source))
+        {
+            if told_at.elapsed() >= HEARTBEAT_EVERY {
+                self.send_heartbeat(source, delay.get()).await;
+                told_at = Instant::now();
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// Tells the source that the replica is alive, and why it waits.
+    pub(crate) async fn send_heartbeat(&self, source: &ReplicaSource, delay: Option<String>) {
+        let news = News {
+            point: self.context.own_point(&source.group).await,
+            delay,
+            ..News::default()
+        };
+        self.tell(source, news).await;
+    }
+
+    async fn report_failure(&self, source: &ReplicaSource, error: &io::Error) {
+        let context = &self.context;
+        let point = context.own_point(&source.group).await;
+        // The report of the first point may have been lost, and no later point may ever come. It goes first, because
+        // a source that is dead delays the next step by seconds.
+        let report = context
+            .raft
+            .read(|state| state.report_of_whole_replica(&source.group, context.me));
+        if let Some(report) = report.filter(|_| point.is_some()) {
+            context.runner.report(report).await;
+        }
+
+        let news = News {
+            point,
+            delay: Some(error.to_string()),
+            has_failed: true,
+            ..News::default()
+        };
+        self.tell(source, news).await;
+    }
+
+    /// Sends news to the source, together with the snapshots that the replica has.
+    async fn tell(&self, source: &ReplicaSource, mut news: News) {
+        let group = source.group.id;
+        news.snapshots = self.context.own_snapshots(group).await;
+        let request = Request::Confirm { group, news };
+        // The next news replace those that are lost.
+        let _ = self
+            .context
+            .peers
+            .ask::<()>(source.node, &request, HEARTBEAT_EVERY)
+            .await;
+    }
+
+    /// Updates a replica for a move. Returns its point.
+    pub(crate) async fn copy_once(&self, source: &ReplicaSource) -> io::Result<Option<PointInfo>> {
+        self.round(source, &Delay::default()).await
+    }
+
+    /// Gets the last writes of a paused guest, and nothing else.
+    pub(crate) async fn copy_last_writes(
+        &self,
+        source: ReplicaSource,
+    ) -> io::Result<Option<PointInfo>> {
+        let round = CopyRound::of_last_writes(self.context.me, source);
+        self.take_steps(round, &Delay::default()).await
+    }
+
+    /// Returns true if the replica has all snapshots of its VM.
+    pub(crate) async fn has_snapshots(&self, source: &ReplicaSource) -> io::Result<bool> {
+        let present = self.context.own_snapshots(source.group.id).await;
+        let present = present.ok_or_else(|| io::Error::other("cannot list the snapshots"))?;
+        Ok(source.snapshots.iter().all(|id| present.contains(id)))
+    }
+
+    async fn round(&self, source: &ReplicaSource, delay: &Delay) -> io::Result<Option<PointInfo>> {
+        let point = self.context.own_point(&source.group).await;
+        let round = CopyRound::new(self.context.me, source.clone(), point);
+        self.take_steps(round, delay).await
+    }
+
+    async fn take_steps(
+        &self,
+        mut round: CopyRound,
+        delay: &Delay,
+    ) -> io::Result<Option<PointInfo>> {
+        let context = &self.context;
+        let source = round.source().clone();
+        let started = Instant::now();
+        // A point that has arrived keeps its turn and its locks until it is flushed.
+        let mut unflushed: Option<(Received, Option<SemaphorePermit<'_>>)> = None;
+
+        while let Some(step) = context
+            .raft
+            .read(|state| round.next(state))
+            .map_err(io::Error::other)?
+        {
+            match step {
+                CopyStep::Report(report) => _ = context.runner.report(report).await,
+                CopyStep::AwaitImage => {
+                    while context.agent.base_of(source.group.id).await.is_err() {
+                        delay.set(Some("its node is fetching the VM's image"));
+                        tokio::time::sleep(LOOK_EVERY).await;
+                    }
+                }
+                CopyStep::Receive(mode) => {
+                    let turn = self.await_turn(mode, delay).await;
+                    let compares = mode == ReceiveMode::Comparison;
+                    let received = receive::receive(context, &source, compares).await?;
+                    let point = received.as_ref().map(Received::point);
+                    round.received(point).map_err(io::Error::other)?;
+                    unflushed = received.map(|received| (received, turn));
+                }
+                CopyStep::Flush => {
+                    let (received, _turn) = unflushed.take().expect("a flush follows its point");
+                    received.flush(context, self.promised_bytes.clone()).await?;
+                }
+                CopyStep::Confirm(point) => {
+                    delay.set(None);
+                    let point = Some(point);
+                    self.tell(
+                        &source,
+                        News {
+                            point,
+                            ..News::default()
+                        },
+                    )
+                    .await;
+                }
+                CopyStep::TakeVolume(releases) => {
+                    self.take_volume(source.group.id, releases).await?
+                }
+                CopyStep::CopySnapshots => self.copy_snapshots(&source, started).await?,
+            }
+        }
+        Ok(round.point())
+    }
+
+    async fn await_turn(&self, mode: ReceiveMode, delay: &Delay) -> Option<SemaphorePermit<'_>> {
+        let turns = match mode {
+            ReceiveMode::FirstCopy | ReceiveMode::Comparison => &self.whole_copies,
+            ReceiveMode::Changes => &self.updates,
+            // The guest is paused.
+            ReceiveMode::LastWrites => return None,
+        };
+        delay.set(Some("other replicas of its node come first"));
+        let turn = turns.acquire().await.ok();
+        delay.set(
+            (mode == ReceiveMode::Comparison).then_some("it is being compared with the disks"),
+        );
+        turn
+    }
+
+    async fn take_volume(&self, volume: DiskId, releases: u64) -> io::Result<()> {
+        let promotion = random_id()?;
+        let report = StorageReport::VolumeArrived {
+            volume,
+            releases,
+            promotion,
+        };
+        if !self.context.runner.report(report).await {
+            return Err(io::Error::other(
+                "the cluster has not accepted the move of the volume",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Copies snapshots until the next point is due, but for at least half a period.
+    async fn copy_snapshots(&self, source: &ReplicaSource, started: Instant) -> io::Result<()> {
+        let Some(vm) = source.group.vm() else {
+            return Ok(());
+        };
+        let period = Duration::from_millis(source.period_ms());
+        let until = (started + period).max(Instant::now() + period / 2);
+        match self.sync_snapshots(vm, source, until).await {
+            Err(error) if error.kind() == TIME_IS_OVER => Ok(()),
+            Err(error) => Err(io::Error::new(
+                error.kind(),
+                format!("copy a snapshot: {error}"),
+            )),
+            Ok(()) => Ok(()),
+        }
+    }
+
+    /// Gives the replica of a VM exactly the snapshots of the VM.
+    async fn sync_snapshots(
+        &self,
+        vm: VmId,
+        source: &ReplicaSource,
+        until: Instant,
+    ) -> io::Result<()> {
+        let context = &self.context;
+        let store = context.snapshots_in_replica(source.group.id);
+        let listed = store.clone();
+        let list = move || io::Result::Ok((listed.points()?, listed.points_with_lists()?));
+        let (present, mut unwanted) = tasks::blocking(list).await??;
+        unwanted.extend(&present);
+        unwanted.retain(|id| !source.snapshots.contains(id) && !source.uncollected.contains(id));
+        let mut missing = source.snapshots.clone();
+        missing.retain(|id| !present.contains(id));
+        if unwanted.is_empty() && missing.is_empty() {
+            return Ok(());
+        }
+
+        let locks = context.lock(&source.group.disk_ids()).await;
+        let (progress, _cancel_on_drop) = context.guarded_progress();
+        let session = context.peers.session(source.node, progress).await?;
+        let copy = move || {
+            let _locks = locks;
+            if !unwanted.is_empty() {
+                store.delete(&unwanted)?;
+                store.free_space(&Progress::new(|| Ok(())))?;
+            }
+            fetch_snapshots(&session, &store, vm, &missing, until)
+        };
+        tasks::blocking(copy).await??;
+        self.send_heartbeat(source, None).await;
+        Ok(())
+    }
+}
+
+/// Fetches snapshots, the newest first. It blocks.
+fn fetch_snapshots(
+    session: &Session,
+    store: &VmStore,
+    vm: VmId,
+    snapshots: &[PointId],
+    until: Instant,
+) -> io::Result<()> {
+    // Each round stores at least one chunk, and asks only for what it will store. So a snapshot arrives also over a link
+    // on which a chunk takes longer than a round.
+    let mut fetched = 0;
+    let mut fetch = |mut objects: &[Object], each: &mut dyn FnMut(Vec<u8>) -> io::Result<()>| {
+        if !matches!(objects.first(), Some(Object::Chunk(_))) {
+            return session.fetch(vm, objects, each);
+        }
+        while !objects.is_empty() {
+            if fetched > 0 && Instant::now() >= until {
+                return Err(TIME_IS_OVER.into());
+            }
+            let (batch, rest) = objects.split_at(objects.len().min(fetched.max(1)));
+            session.fetch(vm, batch, each)?;
+            fetched += batch.len();
+            objects = rest;
+        }
+        Ok(())
+    };
+    for id in snapshots.iter().rev() {
+        store.copy_point(*id, &mut fetch)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,279 @@
+//! Writes one point to a replica. A disk that has a point gets the new content by way of a journal, and another one
+//! directly.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io::{self, Read, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use blixard_consensus::runner::HeldLocks;
+use blixard_core::steps::{PointInfo, ReplicaSource};
+use blixard_core::{DiskGroup, GroupDisk};
+use blixard_hypervisor::{FirmwareFile, Piece, Place, StoredDisk};
+use blixard_repository::{Progress, stream};
+use blixard_runtime::{clock, tasks};
+
+use crate::context::{Context, RESERVE_BYTES};
+use crate::failure::driver_error;
+use crate::replica_files::{Journal, JournalHead, content_until_next_disk};
+use crate::wire::client::Session;
+use crate::wire::flow::Incoming;
+use crate::wire::{self, ChunkHash, Held, Request};
+
+/// Wait after each MiB of a whole copy while the node fetches an urgent image. A longer one could end the point.
+const YIELD_FOR: Duration = Duration::from_secs(1);
+
+/// Point that has arrived, and is not durable yet.
+pub(super) struct Received {
+    point: PointInfo,
+    journal: Journal,
+    /// Bytes by which the journal may let the files grow.
+    growth_bytes: u64,
+    /// This is the last field, so that the locks outlast the removal of the journal.
+    _locks: HeldLocks,
+}
+
+/// Disk of a replica that is about to get a point.
+struct IncomingDisk {
+    file: StoredDisk,
+    has_point: bool,
+    /// True if the source has got its hashes.
+    has_hashes: bool,
+}
+
+/// Gets a point. Returns none if the source has no record of the changes, so that the disks must be compared.
+pub(super) async fn receive(
+    context: &Arc<Context>,
+    source: &ReplicaSource,
+    compares: bool,
+) -> io::Result<Option<Received>> {
+    let locks = context.lock(&source.group.disk_ids()).await;
+    let (progress, _cancel_on_drop) = context.guarded_progress();
+    let session = context.peers.session(source.node, progress).await?;
+    let group = source.group.clone();
+    let work = move |context: &Context| receive_point(context, &group, &session, compares, locks);
+    context.blocking(work).await
+}
+
+impl Received {
+    pub(super) fn point(&self) -> PointInfo {
+        self.point
+    }
+
+    /// Makes the point durable, and applies it. `promised_bytes` counts the space that all such work needs now.
+    pub(super) async fn flush(
+        self,
+        context: &Arc<Context>,
+        promised_bytes: Arc<AtomicU64>,
+    ) -> io::Result<()> {
+        let work = move |context: &Context| {
+            let mut received = self;
+            let growth_bytes = received.growth_bytes;
+            let others_bytes = promised_bytes.fetch_add(growth_bytes, Ordering::Relaxed);
+            let applied = received.apply(context, growth_bytes + others_bytes);
+            promised_bytes.fetch_sub(growth_bytes, Ordering::Relaxed);
+            applied
+        };
+        context.blocking(work).await
+    }
+
+    fn apply(&mut self, context: &Context, needed_bytes: u64) -> io::Result<()> {
+        // A journal that cannot be applied would leave the replica without any usable point until space is freed.
+        context.trash.make_room(needed_bytes)?;
+        context.check_space(RESERVE_BYTES + needed_bytes)?;
+
+        let path = self.journal.commit()?;
+        let runtime = tasks::bulk();
+        context
+            .files
+            .apply(&path, &|disk| context.base_of(&runtime, disk))
+    }
+}
+
+fn receive_point(
+    context: &Context,
+    group: &DiskGroup,
+    session: &Session,
+    compares: bool,
+    locks: HeldLocks,
+) -> io::Result<Option<Received>> {
+    let files = &context.files;
+    let ids = group.disk_ids();
+    let base_of = |disk| context.base_of(&session.link.runtime, disk);
+    if files.recover(&ids, &base_of).is_err() {
+        // The group's node answers, so it can replace what a damaged journal had.
+        files.give_up_damaged_journals(&ids)?;
+        files.recover(&ids, &base_of)?;
+    }
+
+    let mut held = BTreeMap::new();
+    let mut disks = Vec::new();
+    for disk in &group.disks {
+        let (incoming, content) = describe(context, disk, session, compares)?;
+        disks.push(incoming);
+        held.insert(disk.id, content);
+    }
+
+    let asked_at = Some(clock::now());
+    let request = Request::Point {
+        group: group.id,
+        disks: ids.clone(),
+        held,
+    };
+    let (point, mut incoming) = session.ask(&request)?;
+    let point = PointInfo { asked_at, ..point };
+    let serials = disks.iter().map(|disk| disk.file.volume.clone());
+    let head = JournalHead {
+        point,
+        disks: ids.into_iter().zip(serials).collect(),
+    };
+
+    let mut journal = files.begin_journal(group.id, &head)?;
+    let progress = &session.link.progress;
+    let written = write_frames(context, &mut incoming, disks, &mut journal.file, progress)?;
+    Ok(written.map(|growth_bytes| Received {
+        point,
+        journal,
+        growth_bytes,
+        _locks: locks,
+    }))
+}
+
+/// Describes what the replica has of a disk.
+fn describe(
+    context: &Context,
+    disk: &GroupDisk,
+    session: &Session,
+    compares: bool,
+) -> io::Result<(IncomingDisk, Held)> {
+    let files = &context.files;
+    let serial = disk.serial.as_ref().map(ToString::to_string);
+    let mut file = StoredDisk::new(Place::Replicas, disk.id.to_string(), serial, 0);
+    file.base = context.base_of(&session.link.runtime, disk.id)?.flatten();
+
+    let mark = files.record(disk.id)?.map(|record| record.point.mark);
+    if mark.is_none() {
+        files.remove_record(disk.id)?;
+    }
+    let mut hashes = None;
+    if files.has_content(disk.id) && (compares || mark.is_none()) {
+        hashes = Some(hashes_of(context, &file, &session.link.progress)?);
+    }
+
+    let incoming = IncomingDisk {
+        file,
+        has_point: mark.is_some(),
+        has_hashes: hashes.is_some(),
+    };
+    Ok((incoming, Held { mark, hashes }))
+}
+
+fn hashes_of(
+    context: &Context,
+    disk: &StoredDisk,
+    progress: &Progress,
+) -> io::Result<Vec<(u64, ChunkHash)>> {
+    let mut hashes = Vec::new();
+    let mut add = |piece| {
+        match piece {
+            Piece::Data(chunk, content) => hashes.push((chunk, wire::hash_of(&content))),
+            Piece::Zeros(chunk) => hashes.push((chunk, wire::hash_of(&[]))),
+            _ => {}
+        }
+        progress.advance(0)
+    };
+    let read = context.driver.read_stored(disk, None, &mut add);
+    read.map_err(driver_error)?;
+    Ok(hashes)
+}
+
+fn other_disks() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        "the point has other disks than its group",
+    )
+}
+
+/// Writes the frames of a point. Returns the bytes by which the journal may let the files grow, or none if the source
+/// needs hashes.
+fn write_frames(
+    context: &Context,
+    incoming: &mut Incoming,
+    mut disks: Vec<IncomingDisk>,
+    journal: &mut dyn Write,
+    progress: &Progress,
+) -> io::Result<Option<u64>> {
+    // The journal gets each frame as it has arrived.
+    let frame = RefCell::new(Vec::new());
+    let mut next = || {
+        let mut frame = frame.borrow_mut();
+        frame.clear();
+        progress.advance(0)?;
+        stream::decode(&mut |buffer| {
+            incoming.read_exact(buffer)?;
+            frame.extend_from_slice(buffer);
+            Ok(())
+        })
+    };
+    let mut piece = next()?;
+    for _ in FirmwareFile::ALL {
+        let Some(Piece::Firmware(..)) = piece else {
+            break;
+        };
+        journal.write_all(&frame.borrow())?;
+        piece = next()?;
+    }
+
+    let mut growth_bytes = 0;
+    while let Some(head) = piece.take() {
+        let Piece::Disk {
+            volume,
+            bytes,
+            is_incremental,
+            ..
+        } = head
+        else {
+            return Err(other_disks());
+        };
+        let position = disks.iter().position(|disk| disk.file.volume == volume);
+        let mut disk = disks.swap_remove(position.ok_or_else(other_disks)?);
+        if disk.has_point && !disk.has_hashes && !is_incremental {
+            return Ok(None);
+        }
+
+        // An empty part stands for a chunk that the replica has.
+        let content = content_until_next_disk(&mut next, &mut piece)
+            .filter(|piece| !matches!(piece, Ok(Piece::Part(_, content)) if content.is_empty()));
+        let mut content = content.inspect(|piece| {
+            let is_bulk = !is_incremental && matches!(piece, Ok(Piece::Data(..)));
+            if is_bulk && context.transfers.is_urgent() {
+                std::thread::sleep(YIELD_FOR);
+            }
+        });
+        if !disk.has_point {
+            disk.file.bytes = bytes;
+            let written = context.driver.write_stored(&disk.file, &mut content);
+            written.map_err(driver_error)?;
+            continue;
+        }
+
+        journal.write_all(&frame.borrow())?;
+        // The frames are compressed, so the size of the journal says nothing about that of its content.
+        let mut content_bytes = 0;
+        for piece in content {
+            if let Piece::Data(_, data) | Piece::Part(_, data) = piece? {
+                content_bytes += data.len() as u64;
+            }
+            journal.write_all(&frame.borrow())?;
+        }
+        let unallocated_bytes = bytes.saturating_sub(context.files.allocated_bytes(&disk.file));
+        growth_bytes += content_bytes.min(unallocated_bytes);
+    }
+
+    if !disks.is_empty() {
+        return Err(other_disks());
+    }
+    Ok(Some(growth_bytes))
+}

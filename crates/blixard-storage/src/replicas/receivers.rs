@@ -1,0 +1,278 @@
+//! What this node knows of the replicas of its own VMs and volumes. It is in memory, and the next confirmation of a
+//! replica restores it.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use blixard_api::ReplicaView;
+use blixard_core::{
+    BlobHash, DiskGroup, DiskId, NodeId, Replica, State, StorageReport, UnixMs, VmId,
+};
+use blixard_repository::Progress;
+use blixard_runtime::clock;
+use tokio::sync::OwnedMutexGuard;
+
+use crate::context::Context;
+use crate::points::replica_receiver;
+use crate::wire::{News, Request, Status};
+
+/// Interval at which the ages of a group's replicas are checked.
+const WATCH_EVERY: Duration = Duration::from_secs(2);
+/// Interval at which a replica is asked for a last point.
+const REFRESH_EVERY: Duration = Duration::from_millis(500);
+/// A replica has fallen behind when it is older than twice the RPO and this time, which covers a restart of a node.
+const BEHIND_MARGIN_MS: u64 = 10_000;
+
+/// What this node knows of a replica.
+struct Receiver {
+    news: News,
+    /// Last time at which the replica lacked nothing, if it has a point.
+    current_at: Option<UnixMs>,
+    /// Last time at which the first copy made progress, or at which this node began to wait for the replica.
+    heard_at: UnixMs,
+    progress: Option<Progress>,
+    /// Held while a point for it is read.
+    turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Receiver {
+    fn new() -> Self {
+        Self {
+            news: News::default(),
+            current_at: None,
+            heard_at: clock::now(),
+            progress: None,
+            turn: Arc::default(),
+        }
+    }
+
+    /// Returns the time for which the replica has lacked writes, if its point is known.
+    fn age_ms(&mut self, version: Option<BlobHash>) -> Option<u64> {
+        let point = self.news.point?;
+        let now = clock::now();
+        let current_at = if point.is_current(version) {
+            now
+        } else {
+            point.at.max(self.current_at.unwrap_or(point.at))
+        };
+        self.current_at = Some(current_at);
+        Some(now.since_ms(current_at))
+    }
+}
+
+/// The replicas of this node's groups, by group and node. Clones share their state.
+#[derive(Clone)]
+pub(crate) struct Receivers {
+    context: Arc<Context>,
+    known: Arc<Mutex<BTreeMap<(DiskId, NodeId), Receiver>>>,
+}
+
+/// A group with its replicas, as the state has them.
+struct Listed {
+    group: DiskGroup,
+    version: Option<BlobHash>,
+    replicas: BTreeMap<NodeId, Replica>,
+}
+
+impl Listed {
+    fn of(state: &State, id: DiskId) -> Option<Self> {
+        let group = state.disk_group(id)?;
+        Some(Self {
+            version: state.version_at_rest(&group),
+            replicas: state.replicas_of(&group),
+            group,
+        })
+    }
+}
+
+/// Returns a group of this node, if the other node has to keep a replica of it.
+pub(super) fn served_group(
+    state: &State,
+    id: DiskId,
+    me: NodeId,
+    asking: NodeId,
+) -> io::Result<DiskGroup> {
+    let unknown = || io::Error::other(format!("node {me} does not know of this replica yet"));
+    state.served_group(id, me, asking).ok_or_else(unknown)
+}
+
+impl Receivers {
+    pub(crate) fn new(context: Arc<Context>) -> Self {
+        Self {
+            context,
+            known: Arc::default(),
+        }
+    }
+
+    fn known(&self) -> MutexGuard<'_, BTreeMap<(DiskId, NodeId), Receiver>> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn with<T>(&self, group: DiskId, node: NodeId, act: impl FnOnce(&mut Receiver) -> T) -> T {
+        act(self
+            .known()
+            .entry((group, node))
+            .or_insert_with(Receiver::new))
+    }
+
+    /// Forgets the replicas that the state no longer has.
+    pub(crate) fn forget_others(&self, state: &State) {
+        self.known().retain(|(group, node), receiver| {
+            let is_being_served = Arc::strong_count(&receiver.turn) > 1;
+            is_being_served || state.served_group(*group, self.context.me, *node).is_some()
+        });
+    }
+
+    /// Waits until no other point is read for a replica.
+    pub(super) async fn turn(&self, group: DiskId, node: NodeId) -> OwnedMutexGuard<()> {
+        let turn = self.with(group, node, |receiver| receiver.turn.clone());
+        turn.lock_owned().await
+    }
+
+    /// Records the progress of the point that is read for a replica.
+    pub(super) fn set_progress(&self, group: DiskId, node: NodeId, progress: Option<Progress>) {
+        self.with(group, node, |receiver| receiver.progress = progress);
+    }
+
+    /// Records what a replica has told.
+    pub(crate) fn note(&self, group: DiskId, node: NodeId, news: News) -> io::Result<()> {
+        let Context { raft, me, .. } = &*self.context;
+        raft.read(|state| served_group(state, group, *me, node))?;
+        self.with(group, node, |receiver| {
+            if !news.has_failed {
+                receiver.heard_at = clock::now();
+            }
+            receiver.news = news;
+        });
+        Ok(())
+    }
+
+    /// Waits until the whole replicas of a VM on nodes that answer have a point from after this call.
+    pub(crate) async fn refresh(&self, vm: VmId) {
+        let Context { raft, peers, .. } = &*self.context;
+        let group = DiskId::of_vm(vm);
+        let asked_at = clock::now();
+        let wait_for = async |node| {
+            while self
+                .with(group, node, |it| it.news.point)
+                .is_none_or(|point| point.at <= asked_at)
+            {
+                let request = Request::Refresh { group };
+                if peers.ask::<()>(node, &request, WATCH_EVERY).await.is_err() {
+                    return;
+                }
+                tokio::time::sleep(REFRESH_EVERY).await;
+            }
+        };
+        let nodes = raft.read(|state| state.vms.get(&vm).map(|vm| state.whole_replicas(vm)));
+        futures::future::join_all(nodes.into_iter().flatten().map(wait_for)).await;
+    }
+
+    /// Returns what this node knows of the replicas of a group.
+    pub(crate) async fn status(&self, id: DiskId) -> Status {
+        let context = &self.context;
+        let find = |state: &State| Some((Listed::of(state, id)?, state.group_for_failover(id)?));
+        let Some((listed, for_failover)) = context.raft.read(find) else {
+            return Status::default();
+        };
+
+        let mut status = Status::default();
+        if listed.group.node == Some(context.me) {
+            for (node, replica) in &listed.replicas {
+                status
+                    .replicas
+                    .push(self.view(&listed, *node, *replica).await);
+            }
+        } else {
+            status.point = context.own_point(&for_failover).await;
+            status.age_ms = status
+                .point
+                .map(|it| clock::now().since_ms(it.asked_at.unwrap_or(it.at)));
+            status.snapshots = context.own_snapshots(id).await;
+        }
+        status
+    }
+
+    async fn view(&self, listed: &Listed, node: NodeId, replica: Replica) -> ReplicaView {
+        let context = &self.context;
+        let id = listed.group.id;
+        let mut view = ReplicaView::new(node, replica);
+        let news = self.with(id, node, |receiver| {
+            view.age_ms = receiver.age_ms(listed.version);
+            if let Some(progress) = &receiver.progress {
+                (view.bytes_done, view.bytes_total) = progress.bytes();
+            }
+            receiver.news.clone()
+        });
+        view.delay = news.delay;
+        let lacked =
+            |state: &State| state.snapshots_lacked(&listed.group, news.snapshots.as_deref());
+        view.lacking_snapshots = context.raft.read(lacked).len();
+
+        view.bytes_at_risk = match news.point {
+            Some(point) if point.is_current(listed.version) => Some(0),
+            Some(point) => {
+                let count = move |context: &Context| {
+                    let receiver = replica_receiver(node);
+                    let mark = point.mark.to_string();
+                    Ok(context
+                        .driver
+                        .changed_bytes(&id.to_string(), &receiver, &mark))
+                };
+                context.blocking(count).await.ok().flatten()
+            }
+            None => None,
+        };
+        view
+    }
+
+    /// Reports the replicas of an own group that fall behind, and those that catch up.
+    pub(crate) async fn watch(&self, group: DiskId) -> Infallible {
+        let context = &self.context;
+        let started_at = clock::now();
+        loop {
+            tokio::time::sleep(WATCH_EVERY).await;
+            let Some(listed) = context.raft.read(|state| Listed::of(state, group)) else {
+                continue;
+            };
+            for (replica, state) in &listed.replicas {
+                let is_behind = self.is_behind(&listed, *replica, *state, started_at);
+                if is_behind != state.is_behind() {
+                    let replica = *replica;
+                    context
+                        .runner
+                        .report(StorageReport::Lag {
+                            group,
+                            replica,
+                            is_behind,
+                        })
+                        .await;
+                }
+            }
+        }
+    }
+
+    fn is_behind(
+        &self,
+        listed: &Listed,
+        node: NodeId,
+        replica: Replica,
+        watched_since: UnixMs,
+    ) -> bool {
+        let rpo_ms = listed.group.rpo.ms();
+        self.with(listed.group.id, node, |receiver| {
+            let silent_ms = clock::now().since_ms(receiver.heard_at);
+            let age_ms = receiver.age_ms(listed.version).unwrap_or(silent_ms);
+            if !replica.is_behind() {
+                let watched_ms = clock::now().since_ms(watched_since);
+                return age_ms.min(watched_ms) > 2 * rpo_ms + BEHIND_MARGIN_MS;
+            }
+            let gets_first_copy = !replica.is_whole() && receiver.progress.is_some();
+            let is_heard = receiver.news.point.is_some() || gets_first_copy;
+            !is_heard || age_ms > rpo_ms
+        })
+    }
+}
