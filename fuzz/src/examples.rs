@@ -689,6 +689,20 @@ pub(crate) fn requests() -> Examples {
             head("GET /v1/definitions?label=team%3Dshop&label=db", ""),
         ),
         (
+            "defaults",
+            head(
+                "GET /v1/defaults?image=debian&os=windows&cdrom=true&memory_mib=2048",
+                "",
+            ),
+        ),
+        (
+            "definition_create",
+            with_body(
+                "POST /v1/definitions",
+                json!({ "definition": { "name": "web", "image": "tiny", "vcpus": 2 }, "os": "windows" }),
+            ),
+        ),
+        (
             "definition_delete",
             head(
                 "DELETE /v1/definitions/web?dry_run=true&revision=0f0e0d0c0b0a09080706050403020100",
@@ -812,6 +826,13 @@ pub(crate) fn requests() -> Examples {
             with_body(
                 "POST /v1/operations",
                 json!({ "restore_snapshot": { "vm": "db", "snapshot": "good", "restart": true } }),
+            ),
+        ),
+        (
+            "operation_download",
+            with_body(
+                "POST /v1/operations",
+                json!({ "download": { "name": "tiny", "source": "https://example.org/tiny.raw" } }),
             ),
         ),
         (

@@ -333,7 +333,7 @@ fn allowed_modules_and_plain_text_pass() {
     assert_allowed("crates/blixard-node/src/agent/mod.rs", &text);
     assert_allowed(
         "crates/blixard-node/src/api/mod.rs",
-        "//! Serves.\nuse crate::agent::Agent;\nuse crate::transfers::Transfers;\n",
+        "//! Serves.\nuse crate::catalogs::Catalogs;\nuse crate::doctor::Finding;\n",
     );
 }
 
@@ -485,6 +485,12 @@ fn only_one_file_starts_programs() {
             "crates/blixard-hypervisor/src/qemu.rs"
         ]
     );
+}
+
+#[test]
+fn only_the_simulator_plants_bugs() {
+    let text = "use blixard_core::steps::PlantedBug;\n";
+    assert_found("crates/blixard-node/src/doctor.rs", text, "planted", &[1]);
 }
 
 #[test]

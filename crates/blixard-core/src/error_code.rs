@@ -66,6 +66,10 @@ pub enum ErrorCode {
     Damaged,
     /// Blixard itself has failed.
     Internal,
+    /// A node may not download from this address.
+    AddressNotAllowed,
+    /// The server, the network or the disk of the downloading host has failed.
+    DownloadFailed,
     /// A code that only a newer release knows.
     #[default]
     #[serde(other)]

@@ -98,8 +98,8 @@ pub use network::guests::{
 };
 pub use network::lan::{BRIDGE_PATTERN, LanDefinition, Lans};
 pub use operation::record::{
-    BackupRestore, Detach, Operation, OperationChange, OperationEnd, OperationFailure,
-    OperationTask, OperationVm, Operations, Rebalance, Restore, RestoreStep,
+    BackupRestore, Detach, ImageDownload, Operation, OperationChange, OperationEnd,
+    OperationFailure, OperationTask, OperationVm, Operations, Rebalance, Restore, RestoreStep,
 };
 pub use reconcile::{
     Action, Ages, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan,
@@ -123,9 +123,10 @@ pub use storage::volume::{
 };
 pub use vm::definition::{
     Allow, Applies, BackupPolicy, BootDevice, CardDefinition, CardModel, CdDrive, CpuModel,
-    DefineVm, Definitions, Difference, DiskBus, DiskDefinition, FirstBoot, Hardware, LanAddress,
-    Listeners, MacAddress, Mebibytes, Network, OnHostShutdown, Outbound, PlacementRules, Ports,
-    Publication, Retention, Rpo, Schedule, SystemUuid, VmDefinition, VolumeDefinition,
+    DefineVm, Definitions, Difference, DiskBus, DiskDefinition, FirstBoot, GuestSystem, Hardware,
+    ImageNeeds, LanAddress, Listeners, MacAddress, Mebibytes, Network, OnHostShutdown, Outbound,
+    PlacementRules, Ports, Publication, Retention, Rpo, Schedule, SystemUuid, VmDefinition,
+    VolumeDefinition,
 };
 pub use vm::fit::{Fit, RefusalReason, Resource};
 pub use vm::options::{

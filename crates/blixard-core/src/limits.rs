@@ -72,7 +72,9 @@ pub const ENDED_OPERATIONS_PER_VM_MAX: usize = 16;
 pub const ENDED_OPERATIONS_MAX: usize = 32_000;
 /// Ended operations that are kept apart from those of VMs.
 pub const ENDED_OTHER_OPERATIONS_MAX: usize = 256;
-/// Restores that import an image at the same time.
+/// Length of the URL or checksum of a download.
+pub const URL_BYTES_MAX: usize = 4096;
+/// Restores that import an image at the same time, and downloads.
 pub const IMPORTS_MAX: usize = 16;
 /// Moves of one rebalancing.
 pub const REBALANCE_MOVES_MAX: usize = 1000;

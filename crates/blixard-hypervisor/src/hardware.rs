@@ -1,6 +1,6 @@
 //! Optional hardware of a [`Launch`](crate::Launch).
 
-use blixard_core::{BootDevice, DiskBus};
+use blixard_core::{BootDevice, DiskBus, Hardware};
 
 use crate::spec::BaseDisk;
 
@@ -30,6 +30,23 @@ pub struct LaunchHardware {
     pub rtc: bool,
     /// Processor features that the guest gets (true) or loses (false), by QEMU's names.
     pub cpu_features: std::collections::BTreeMap<String, bool>,
+}
+
+impl LaunchHardware {
+    /// Returns the hardware that a definition asks for, apart from what depends on images and on the host.
+    pub fn of(wanted: &Hardware) -> Self {
+        Self {
+            disk_bus: wanted.disk_bus,
+            boot: wanted.boot,
+            tpm: wanted.tpm,
+            secure_boot: wanted.secure_boot,
+            local_time: wanted.local_time,
+            hyperv: wanted.hyperv,
+            balloon: wanted.balloon == Some(true),
+            huge_pages: wanted.huge_pages,
+            ..Self::default()
+        }
+    }
 }
 
 /// Limits of all disks of a guest together.

@@ -2,6 +2,7 @@
 //! configuration file, which overrides the defaults.
 
 mod cache;
+mod downloads;
 mod relay;
 mod shown;
 mod syntax;
@@ -28,6 +29,7 @@ pub use blixard_runtime::secret::Redacted;
 use blixard_runtime::text::decode_text;
 pub use blixard_telemetry::logs::LogsConfig;
 pub use cache::{CacheConfig, CacheMax};
+pub use downloads::DownloadsConfig;
 pub use relay::{RelayConfig, RelayMode};
 #[doc(hidden)]
 pub use syntax::describe_syntax_error;
@@ -180,6 +182,9 @@ pub struct NodeConfig {
     /// Limits on the trash of the node.
     #[serde(default)]
     pub trash: TrashConfig,
+    /// Servers from which the node downloads images.
+    #[serde(default)]
+    pub downloads: DownloadsConfig,
     /// Stored log of the node.
     #[serde(default)]
     pub logs: LogsConfig,
@@ -265,6 +270,7 @@ const SETTINGS: &[(&str, Kind, &str)] = &[
     ("lazy.patience_s", Kind::Number, "120"),
     ("cache.max", Kind::Text, "'50%'"),
     ("trash.keep_hours", Kind::Number, "24"),
+    ("downloads.allow", Kind::List, "[]"),
     ("logs.max_mib", Kind::Number, "128"),
     ("logs.forward", Kind::Text, ""),
     ("logs.authorization_file", Kind::Text, ""),
@@ -459,6 +465,7 @@ impl NodeConfig {
         self.logs.check()?;
         self.ui.check()?;
         self.router.check()?;
+        self.allowed_servers()?;
         if raft.heartbeat_ms == 0
             || raft.election_min_ms < 2 * raft.heartbeat_ms
             || raft.election_max_ms <= raft.election_min_ms

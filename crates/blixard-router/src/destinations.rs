@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use blixard_core::{Outbound, Protocol};
 
 use crate::control::Setup;
+use crate::host_addresses;
 
 /// Address of the host in guests, as in QEMU's user-mode network. Only tunnels come from it, and it leads to the
 /// exceptions on the host's loopback interface.
@@ -60,6 +61,12 @@ pub(crate) fn resolve(
         Some(port.protocol) == protocol && port.host_port == to.port() && is_at_address
     });
     (is_published || !is_own(to.ip())).then_some(to)
+}
+
+/// Returns true if each guest of this host could connect to an address, without an exception or a published port.
+pub fn guest_may_reach(address: SocketAddr) -> bool {
+    // An address that cannot be checked may be the host's own.
+    !is_reserved(address.ip()) && !host_addresses::contains(address.ip()).unwrap_or(true)
 }
 
 /// Returns true if a VM's own rule allows an address.

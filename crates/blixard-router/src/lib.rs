@@ -24,6 +24,7 @@ mod dns;
 mod fragments;
 pub mod frames;
 mod guests;
+mod host_addresses;
 pub mod laptop;
 mod namespace;
 mod outbound;
@@ -36,6 +37,7 @@ mod ruleset;
 mod server;
 mod sockets;
 
+pub use destinations::guest_may_reach;
 pub use server::run;
 
 /// Domain of the guests' names.

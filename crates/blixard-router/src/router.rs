@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::control::Setup;
 use crate::namespace::HostThread;
-use crate::{advertisements, destinations, sockets};
+use crate::{advertisements, destinations, host_addresses, sockets};
 
 /// Time for which the list of the host's addresses is reused.
 const ADDRESSES_MAX_AGE: Duration = Duration::from_secs(1);
@@ -122,14 +122,7 @@ impl Router {
 
     /// Returns true if the host would deliver packets for an address to itself. Only the host's thread may call this.
     fn is_host_address(&self, address: IpAddr) -> io::Result<bool> {
-        // This sends nothing. It finds new addresses and local routes, but not further addresses of a subnet.
-        let probe = sockets::new(address, Protocol::Udp)?;
-        if probe.connect(&SocketAddr::new(address, 9).into()).is_ok()
-            && probe
-                .local_addr()?
-                .as_socket()
-                .is_some_and(|source| source.ip() == address)
-        {
+        if host_addresses::is_routed_to_host(address)? {
             return Ok(true);
         }
 
@@ -138,14 +131,7 @@ impl Router {
             .as_ref()
             .is_none_or(|(at, _)| at.elapsed() > ADDRESSES_MAX_AGE)
         {
-            let addresses = nix::ifaddrs::getifaddrs()?.filter_map(|interface| {
-                let address = interface.address?;
-                address
-                    .as_sockaddr_in()
-                    .map(|it| it.ip().into())
-                    .or(address.as_sockaddr_in6().map(|it| it.ip().into()))
-            });
-            *known = Some((Instant::now(), addresses.collect()));
+            *known = Some((Instant::now(), host_addresses::list()?));
         }
         Ok(known
             .as_ref()

@@ -41,6 +41,15 @@ pub enum Activity {
     Copying(Progress),
     /// It waits, for this reason.
     Delayed(String),
+    /// It is at a step that has a name of its own.
+    Step {
+        /// The step, for people.
+        step: String,
+        /// Bytes of it that are done.
+        bytes_done: u64,
+        /// All its bytes; 0 if they are not known.
+        bytes_total: u64,
+    },
     /// It brings a VM to this node.
     Arriving(MoveProgress),
 }

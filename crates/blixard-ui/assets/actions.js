@@ -161,7 +161,8 @@ export function openDialog(kind) {
  * @param {string} form.submit
  * @param {boolean} [form.isDestructive]
  * @param {(values: Values, form: HTMLFormElement) => Action<T>} form.plan Returns the action for the fields' values.
- * @param {(form: HTMLFormElement, name: string) => void} [form.onInput] Changes fields that depend on another.
+ * @param {(form: HTMLFormElement, name: string) => void | Promise<void>} [form.onInput] Changes fields that depend on
+ * another.
  */
 export function openForm({ title, text, fields, submit, isDestructive, plan, onInput }) {
   const dialog = openDialog();
@@ -172,6 +173,8 @@ export function openForm({ title, text, fields, submit, isDestructive, plan, onI
   let [line, isBusy, timer, version] = ["", false, 0, 0];
   /** Result of the check, or the progress or error of the action. @type {Content} */
   let status;
+  /** Ends when `onInput` has changed the fields, with its errors. @type {Promise<unknown[]>} */
+  let changing = Promise.resolve([]);
 
   function draw() {
     const confirm = h("button", { class: isDestructive ? "danger" : "primary", "aria-disabled": `${isBusy}` }, submit);
@@ -193,8 +196,29 @@ export function openForm({ title, text, fields, submit, isDestructive, plan, onI
 
   /** @param {Event} [event] */
   function oninput(event) {
-    if (event) onInput?.(form(), /** @type {HTMLInputElement} */ (event.target).name);
-    const [action, own] = [planned(), ++version];
+    const change = event && onInput?.(form(), /** @type {HTMLInputElement} */ (event.target).name);
+    if (change) follow(change);
+    replan(event ? CHECK_AFTER_MS : 0);
+  }
+
+  /** Shows the fields that `onInput` changes later, or why it could not. @param {Promise<void>} change */
+  function follow(change) {
+    const earlier = changing;
+    changing = change.then(
+      () => earlier.then(() => []),
+      (error) => [error],
+    );
+    changing.then(([error]) => {
+      if (isBusy || !dialog.open) return;
+      if (error) say(problem(failureOf(error)));
+      else replan(CHECK_AFTER_MS);
+    });
+  }
+
+  /** @param {number} checkAfterMs */
+  function replan(checkAfterMs) {
+    const action = planned();
+    const own = ++version;
     line = action.command;
     draw();
     async function check() {
@@ -202,18 +226,22 @@ export function openForm({ title, text, fields, submit, isDestructive, plan, onI
       if (own === version && !isBusy) say(result);
     }
     clearTimeout(timer);
-    if (action.check) timer = setTimeout(check, event ? CHECK_AFTER_MS : 0);
+    if (action.check) timer = setTimeout(check, checkAfterMs);
   }
 
   /** @param {Event} event */
   async function onsubmit(event) {
     event.preventDefault();
     if (isBusy) return;
-    const action = planned();
+    isBusy = true;
+    version += 1;
     clearTimeout(timer);
-    [isBusy, version] = [true, version + 1];
+    const [stale] = await changing;
+    const action = planned();
+    line = action.command;
     say(null);
     try {
+      if (stale) throw stale;
       const answer = await action.run(say);
       if (action.result) {
         patch(dialog, heading, h("div.body", action.result(answer)), h("div.buttons", close("Close")));

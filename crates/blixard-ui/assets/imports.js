@@ -1,16 +1,19 @@
-// Imports of images, which the dashboard's server carries out, and their form.
+// Imports of images, and their form. A node downloads an image, and the dashboard's server what no node can.
 
 import { checkbox, choice, command, field, flag, openForm } from "./actions.js";
-import { call, login, request } from "./api.js";
+import { call, failureOf, login, needsUpgrade, request } from "./api.js";
 import { h } from "./dom.js";
+import { runOperation } from "./operations.js";
 import { pause, reloadAll, resource } from "./state.js";
 import { progress } from "./widgets.js";
 
 const POLL_MS = 500;
+/** Codes of the failures of a node after which the host of the dashboard's server may still succeed. */
+const LEFT_TO_SERVER = ["address_not_allowed", "download_failed"];
 const ENDINGS = /(\.(qcow2|img|raw|iso|vmdk|vdi|vhdx?|ova|box|tar|zip|gz|xz|zst|bz2))+$/;
 
 /** @typedef {{ name: string, status: { step: string, bytes_done: number, bytes_total: number | null, failure: string | null } }} Import */
-/** @typedef {{ name: string, description: string, memory_mib: number | null, disk_mib: number | null, cloud_init: boolean }} CatalogEntry */
+/** @typedef {{ name: string, description: string, memory_mib: number | null, disk_mib: number | null, cloud_init: boolean, built_in: boolean }} CatalogEntry */
 
 /** The user's imports that run or have failed. @type {Resource<Import[]>} */
 export let imports = { value: undefined, error: null };
@@ -28,6 +31,26 @@ export function followImports() {
 }
 
 /**
+ * Has a node download an image.
+ * @param {Api["BeginDownload"]} download
+ * @param {(content: Content) => void} say
+ * @returns {Promise<{ isDone: boolean, reason?: unknown }>} If it is not done, the dashboard's server may try.
+ */
+async function downloadOnNode(download, say) {
+  // Only the server knows the list of images of its own user.
+  const catalog = await loadCatalog();
+  if (catalog.some((entry) => entry.name === download.source && !entry.built_in)) return { isDone: false };
+  try {
+    await runOperation({ download }, say);
+    return { isDone: true };
+  } catch (error) {
+    if (needsUpgrade(error)) return { isDone: false };
+    if (!LEFT_TO_SERVER.includes(failureOf(error).code ?? "")) throw error;
+    return { isDone: false, reason: error };
+  }
+}
+
+/**
  * Imports an image, and returns when the cluster has it.
  * @param {string} name
  * @param {File | { source: string, checksum?: string }} origin
@@ -39,6 +62,9 @@ export async function importImage(name, origin, say, isData) {
   if ((await images()).some((image) => image.name === name)) {
     throw new Error(`an image named ${name} exists: choose another name`);
   }
+  const onNode = origin instanceof File ? undefined : await downloadOnNode({ name, ...origin, data: isData }, say);
+  if (onNode?.isDone) return;
+
   const own = async () => (await listImports()).find((it) => it.name === name)?.status;
   if ((await own())?.failure) await cancelImport(name);
 
@@ -53,6 +79,8 @@ export async function importImage(name, origin, say, isData) {
     const [answered, status] = [begun, await own()];
     if (turn === 1) reloadAll();
     if (status?.failure) throw new Error(status.failure);
+    // The dashboard of a node takes a URL only from an admin. Others need to know why the node has failed.
+    if (answered?.error && failureOf(answered.error).kind === "forbidden") throw onNode?.reason ?? answered.error;
     if (answered?.error) throw answered.error;
     if (status) say(progress(status.step, status.bytes_done, status.bytes_total));
     else if (answered) break;

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use blixard_api::user::UserState;
 use blixard_api::{ClientError, ErrorCode, FaultKind, next_step_for};
+use blixard_images::ImageError;
 use blixard_node::Damage;
 use blixard_node::transport::TicketError;
 use serde::Serialize;
@@ -167,6 +168,14 @@ pub(crate) fn exit_of(error: &anyhow::Error) -> Exit {
         if let Some(failure) = cause.downcast_ref::<Failure>() {
             return failure.exit;
         }
+        if let Some(error) = cause.downcast_ref::<ImageError>() {
+            return match error.code {
+                ErrorCode::InvalidRequest => Exit::Usage,
+                ErrorCode::Conflict => Exit::Conflict,
+                ErrorCode::Damaged => Exit::Damaged,
+                _ => Exit::Failure,
+            };
+        }
         if cause.is::<TicketError>() {
             return Exit::Usage;
         }
@@ -199,6 +208,9 @@ pub(crate) fn next_step_of(error: &anyhow::Error) -> Option<String> {
     for cause in error.chain() {
         if let Some(failure) = cause.downcast_ref::<Failure>() {
             return failure.next_step.clone();
+        }
+        if let Some(error) = cause.downcast_ref::<ImageError>() {
+            return error.next_step.clone();
         }
         if let Some(damage) = cause.downcast_ref::<Damage>() {
             return Some(damage.next_step.clone());
@@ -259,6 +271,10 @@ impl ErrorView {
         for cause in error.chain() {
             if let Some(failure) = cause.downcast_ref::<Failure>() {
                 view.code = failure.code;
+                break;
+            }
+            if let Some(error) = cause.downcast_ref::<ImageError>() {
+                view.code = error.code;
                 break;
             }
             if let Some(error) = cause.downcast_ref::<ClientError>() {

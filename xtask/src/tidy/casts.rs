@@ -47,5 +47,8 @@ fn is_first_field(tokens: &[Token]) -> bool {
         return false;
     };
     let has_call = rest[..end].iter().any(|token| token.is_mark('('));
-    open.is_mark('(') && !has_call && dot.is_mark('.') && field.kind == Kind::Literal("0".to_owned())
+    open.is_mark('(')
+        && !has_call
+        && dot.is_mark('.')
+        && field.kind == Kind::Literal("0".to_owned())
 }

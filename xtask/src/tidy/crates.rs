@@ -78,6 +78,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-transport",
         ],
     ),
+    ("blixard-images", &["blixard-core"]),
     ("blixard-ui", &["blixard-core", "blixard-api"]),
     (
         "blixard-simulator",
@@ -86,6 +87,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "blixard-node",
         &[
+            "blixard-images",
             "blixard-storage",
             "blixard-agent",
             "blixard-core",
@@ -106,6 +108,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "blixard",
         &[
+            "blixard-images",
             "blixard-core",
             "blixard-hypervisor",
             "blixard-api",

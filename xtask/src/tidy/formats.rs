@@ -16,6 +16,7 @@ const EXEMPT: &[&str] = &[
     "crates/blixard-agent/src/network/config.rs",
     "crates/blixard-agent/src/trash/config.rs",
     "crates/blixard-api/src/views",
+    "crates/blixard-images/",
     "crates/blixard-node/src/api/handlers/",
     "crates/blixard-node/src/api/messages/",
     "crates/blixard-node/src/api/routing/",

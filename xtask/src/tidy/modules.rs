@@ -29,39 +29,16 @@ const MODULES: &[(&str, &[&str])] = &[
             "trash",
         ],
     ),
-    ("points", &["agent", "login_authority", "trash"]),
-    (
-        "replicas",
-        &["agent", "login_authority", "points", "transfers", "trash"],
-    ),
-    ("availability", &["agent", "points", "replicas"]),
-    ("catalogs", &["transfers", "agent"]),
+    ("availability", &[]),
+    ("catalogs", &[]),
     ("doctor", &[]),
     ("listener", &[]),
     ("dashboard", &["listener"]),
-    (
-        "api",
-        &[
-            "transfers",
-            "agent",
-            "catalogs",
-            "doctor",
-            "dashboard",
-            "login_authority",
-            "points",
-            "replicas",
-            "availability",
-            "network",
-            "trash",
-        ],
-    ),
+    ("api", &["availability", "catalogs", "dashboard", "doctor"]),
     ("http", &["api", "listener"]),
     ("config", &[]),
     // Decoders of bytes from outside, for tests.
-    (
-        "decoders",
-        &["api", "catalogs", "lazy", "replicas", "config"],
-    ),
+    ("decoders", &["api", "catalogs"]),
 ];
 /// Module that every module may use.
 const ALLOWED_FOR_ALL: &str = "config";

@@ -202,15 +202,7 @@ fn launch_of(vm: &Vm, definition: &VmDefinition, files: ImageFiles, is_cdrom: bo
         definition.memory.0,
     );
     let wanted = &definition.hardware;
-    let hardware = &mut launch.hardware;
-    hardware.disk_bus = wanted.disk_bus;
-    hardware.boot = wanted.boot;
-    hardware.tpm = wanted.tpm;
-    hardware.secure_boot = wanted.secure_boot;
-    hardware.local_time = wanted.local_time;
-    hardware.hyperv = wanted.hyperv;
-    hardware.balloon = wanted.balloon == Some(true);
-    hardware.huge_pages = wanted.huge_pages;
+    launch.hardware = blixard_hypervisor::LaunchHardware::of(wanted);
     launch.uuid = Some(wanted.uuid.map_or_else(|| system_uuid(id), |uuid| uuid.0));
     launch.kernel = files.kernel;
 

@@ -1,12 +1,13 @@
 //! Requests about the definitions of VMs.
 
-use blixard_core::VmName;
+use blixard_core::{GuestSystem, VmDefinition, VmName};
 use http::Method;
 
 use super::documents::escaped;
 use super::{Client, ClientError};
 use crate::views::{
-    DefinedView, DefinitionView, DeleteDefinition, LabelFilter, PutDefinition, VmView,
+    DefaultsQuery, DefinedView, DefinitionView, DeleteDefinition, LabelFilter, PutDefinition,
+    VmView,
 };
 
 /// Number of VMs in one page of a list.
@@ -53,6 +54,32 @@ impl Client {
             Some(request),
         )
         .await
+    }
+
+    /// Returns the definition that a new VM gets unless its creator chooses otherwise.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn defaults(&self, query: &DefaultsQuery) -> Result<VmDefinition, ClientError> {
+        let DefaultsQuery {
+            image,
+            cdrom,
+            own_entry,
+            ..
+        } = query;
+        let mut path = format!("/v1/defaults?image={image}&cdrom={cdrom}&own_entry={own_entry}");
+        if query.os == GuestSystem::Windows {
+            path += "&os=windows";
+        }
+        for (name, mib) in [
+            ("memory_mib", query.memory_mib),
+            ("disk_mib", query.disk_mib),
+        ] {
+            if let Some(mib) = mib {
+                path += &format!("&{name}={mib}");
+            }
+        }
+        self.get(&path).await
     }
 
     /// Deletes a VM and all its files, if it meets the conditions.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use blixard_core::{BlobHash, Difference, Revision, VmDefinition, VmId};
+use blixard_core::{BlobHash, Difference, GuestSystem, ImageName, Revision, VmDefinition, VmId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -219,5 +219,59 @@ impl fmt::Display for LabelFilter {
         self.value
             .iter()
             .try_for_each(|value| write!(f, "={value}"))
+    }
+}
+
+/// Request to create a VM. The node chooses each property that the definition leaves out.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct NewDefinition {
+    /// Name and image of the VM, and those properties that the caller has chosen.
+    #[schemars(with = "VmDefinition")]
+    pub definition: serde_json::Value,
+    /// Operating system whose needs the VM meets.
+    #[serde(default)]
+    pub os: GuestSystem,
+    /// True to start the VM at once.
+    #[serde(default = "yes")]
+    pub start: bool,
+    /// True to check the request and describe its result, and to change nothing.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Question for the properties that a new VM would get.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DefaultsQuery {
+    /// Its image, which the cluster need not have yet.
+    pub image: ImageName,
+    /// Its operating system.
+    #[serde(default)]
+    pub os: GuestSystem,
+    /// True if it boots the image as a CD, to install on an empty disk.
+    #[serde(default)]
+    pub cdrom: bool,
+    /// True if the next two parameters replace what the built-in library lists for the image.
+    #[serde(default)]
+    pub own_entry: bool,
+    /// Memory that the caller's library lists, in MiB.
+    pub memory_mib: Option<u64>,
+    /// Disk that the caller's library lists, in MiB.
+    pub disk_mib: Option<u64>,
+}
+
+impl DefaultsQuery {
+    /// Creates the question for a Linux VM.
+    pub fn new(image: ImageName) -> Self {
+        Self {
+            image,
+            os: GuestSystem::Linux,
+            cdrom: false,
+            own_entry: false,
+            memory_mib: None,
+            disk_mib: None,
+        }
     }
 }

@@ -1,7 +1,8 @@
 //! Operations: work of the cluster that takes time.
 
 use blixard_core::{
-    BackupRestore, ErrorCode, NodeId, OperationId, SnapshotName, UnixMs, VmId, VmName, VolumeName,
+    BackupRestore, ErrorCode, ImageName, NodeId, OperationId, SnapshotName, UnixMs, VmId, VmName,
+    VolumeName,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,39 @@ pub enum BeginOperation {
     Rebalance(BeginRebalance),
     /// Takes a volume from its VM.
     Detach(BeginDetach),
+    /// Downloads a disk or CD, and adds it as an image.
+    Download(BeginDownload),
+}
+
+/// Request to download an image.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct BeginDownload {
+    /// Name of the new image.
+    pub name: ImageName,
+    /// A URL, or a name of the built-in library.
+    #[schemars(length(max = blixard_core::limits::URL_BYTES_MAX))]
+    pub source: String,
+    /// A SHA-256 or SHA-512 hash, or the URL of a list of them. A name of the library has its own.
+    #[serde(default)]
+    #[schemars(length(max = blixard_core::limits::URL_BYTES_MAX))]
+    pub checksum: Option<String>,
+    /// True for a CD or disk that need not boot.
+    #[serde(default)]
+    pub data: bool,
+}
+
+impl BeginDownload {
+    /// Creates the request for a disk that boots.
+    pub fn new(name: ImageName, source: impl ToString) -> Self {
+        Self {
+            name,
+            source: source.to_string(),
+            checksum: None,
+            data: false,
+        }
+    }
 }
 
 /// Request to restore a snapshot.
@@ -97,6 +131,8 @@ pub enum OperationKind {
     Rebalance,
     /// Takes a volume from its VM.
     Detach,
+    /// The download of an image.
+    Download,
     /// A kind that only a newer release knows.
     #[serde(other)]
     Unknown,

@@ -334,6 +334,9 @@ impl State {
                 let force = if *is_forced { " force" } else { "" };
                 format!("detach volume {}{force}", name.unwrap_or(disk.to_string()))
             }
+            OperationChange::Download(it) => {
+                format!("download image {} from={}", it.image, it.source)
+            }
             OperationChange::Cancel => format!("cancel operation {id}"),
             OperationChange::Assign(_)
             | OperationChange::Move(..)

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use crate::limits::{REBALANCE_MOVES_MAX, listed};
 use crate::{
     Change, ErrorCode, Migration, MoveMode, NodeId, Obstacle, Operation, OperationChange,
-    OperationFailure, OperationId, OperationTask, PlannedMove, PointId, Rebalance, RestoreStep,
-    State, UnixMs, Vm,
+    OperationFailure, OperationId, OperationTask, PlannedMove, PointId, Rebalance, State, UnixMs,
+    Vm,
 };
 
 /// Time for which a rebalancing waits for a move that cannot begin. It outlasts an election and the restart of a node.
@@ -25,7 +25,9 @@ impl State {
         for operation in self.operations.running() {
             let change = match &operation.task {
                 _ if operation.is_overdue(now) => Some(OperationChange::Expire),
-                OperationTask::Restore(restore) => self.plan_import(&restore.step, open, steady),
+                OperationTask::Restore(_) | OperationTask::Download(_) => {
+                    self.plan_import(operation, open, steady)
+                }
                 OperationTask::Drain(node) => self.plan_end_of_drain(*node, open),
                 OperationTask::Rebalance(it) => self.plan_next_move(operation, it, open, now),
                 // Their nodes report what they have done.
@@ -75,16 +77,21 @@ impl State {
     /// Finds another node for an import whose node is lost, or holds no images.
     fn plan_import(
         &self,
-        step: &RestoreStep,
+        operation: &Operation,
         open: &BTreeSet<NodeId>,
         steady: &BTreeSet<NodeId>,
     ) -> Option<OperationChange> {
-        let RestoreStep::Importing(node, _) = step else {
-            return None;
-        };
+        let node = &operation.importing_node()?;
         let holds_images = |id: &NodeId| self.nodes.get(id).is_some_and(|it| !it.is_witness());
         if steady.contains(node) && holds_images(node) {
             return None;
+        }
+        if matches!(&operation.task, OperationTask::Download(it) if it.has_secret) {
+            let reason = format!(
+                "node {node} does not answer, and no other node has the secret of the URL: begin again"
+            );
+            let failure = OperationFailure::new(ErrorCode::DownloadFailed, reason);
+            return Some(OperationChange::End(Some(failure)));
         }
         let mut others = open.iter().copied();
         let other = others.find(|other| other != node && holds_images(other))?;

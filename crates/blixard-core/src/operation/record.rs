@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Actor, DiskId, ErrorCode, JobTask, Migration, NodeId, OperationId, Placement, PointId,
-    RestoreSource, SnapshotName, TargetName, UnixMs, VmId, VmName, VolumeName,
+    Actor, DiskId, ErrorCode, ImageName, JobTask, Migration, NodeId, OperationId, Placement,
+    PointId, RestoreSource, SnapshotName, TargetName, UnixMs, VmId, VmName, VolumeName,
 };
 
 /// Operations that run, and the last ones that have ended.
@@ -78,6 +78,40 @@ pub enum OperationTask {
     Rebalance(Rebalance),
     /// The detachment of a volume.
     Detach(Detach),
+    /// The download of an image.
+    Download(ImageDownload),
+}
+
+/// State of the download of an image.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ImageDownload {
+    /// Name of the new image.
+    pub image: ImageName,
+    /// A URL without its secrets, or a name of the built-in library.
+    pub source: String,
+    /// A hash, or such a URL of a list of hashes.
+    pub checksum: Option<String>,
+    /// True for a CD or disk that need not boot.
+    pub is_data: bool,
+    /// Node that downloads it.
+    pub node: NodeId,
+    /// True if a URL has secrets. They do not belong in the log, so only the memory of that node has them.
+    pub has_secret: bool,
+}
+
+impl ImageDownload {
+    /// Describes the download of a disk that boots, without a checksum.
+    pub fn new(image: ImageName, source: String, node: NodeId) -> Self {
+        Self {
+            image,
+            source,
+            checksum: None,
+            is_data: false,
+            node,
+            has_secret: false,
+        }
+    }
 }
 
 /// State of a restore.
@@ -190,14 +224,16 @@ pub enum OperationChange {
     Detach(DiskId, bool),
     /// Ends the operation at a user's request.
     Cancel,
-    /// Gives the import to another node.
+    /// Gives the import or download to another node.
     Assign(NodeId),
     /// Begins the next move of a rebalancing.
     Move(VmId, Migration),
     /// Ends an operation whose deadline has passed.
     Expire,
-    /// Ends an import, a drain or a rebalancing with its result.
+    /// Ends an import, a download, a drain or a rebalancing with its result.
     End(Option<OperationFailure>),
+    /// Begins the download of an image.
+    Download(ImageDownload),
 }
 
 impl OperationChange {
@@ -208,6 +244,7 @@ impl OperationChange {
             | Self::Import(..)
             | Self::Rebalance(_)
             | Self::Detach(..)
+            | Self::Download(_)
             | Self::Cancel => true,
             Self::Assign(_) | Self::Move(..) | Self::Expire | Self::End(_) => false,
         }
@@ -271,9 +308,10 @@ impl Operation {
 
     /// Returns the node that has to import an image for it now.
     pub fn importing_node(&self) -> Option<NodeId> {
-        match self.restore_step()? {
-            RestoreStep::Importing(node, _) => Some(*node),
-            RestoreStep::Stopping(..) | RestoreStep::Restoring => None,
+        match (&self.task, self.restore_step()) {
+            (OperationTask::Download(download), _) => Some(download.node),
+            (_, Some(RestoreStep::Importing(node, _))) => Some(*node),
+            _ => None,
         }
     }
 
@@ -281,12 +319,15 @@ impl Operation {
     pub(crate) fn deadline(&self) -> Option<UnixMs> {
         /// Time for which a forced detachment waits for the VM's node.
         const FORCED_DETACH_MS: u64 = 10 * 60 * 1000;
+        /// Time for a download: a day.
+        const DOWNLOAD_MS: u64 = 24 * 60 * 60 * 1000;
 
         match &self.task {
             OperationTask::Restore(it) if it.step != RestoreStep::Restoring => Some(it.deadline),
             OperationTask::Detach(it) if it.is_forced => {
                 Some(self.begun_at.plus_ms(FORCED_DETACH_MS))
             }
+            OperationTask::Download(_) => Some(self.begun_at.plus_ms(DOWNLOAD_MS)),
             _ => None,
         }
     }

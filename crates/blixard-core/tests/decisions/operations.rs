@@ -1,10 +1,10 @@
 //! Records of operations, the steps of restores, rebalancings, drains and detachments, and the history of each VM.
 
 use blixard_core::{
-    Actor, BackupRestore, Change, ClientRole, Command, ErrorCode, FeatureLevel, Job, JobResult,
-    JobTask, MoveChange, MoveStep, NodeId, Observed, Operation, OperationChange, OperationFailure,
-    OperationId, OperationTask, Outcome, Phase, Power, RestoreSource, RestoreStep, State, UnixMs,
-    VmId,
+    Actor, BackupRestore, Change, ClientRole, Command, ErrorCode, FeatureLevel, ImageDownload, Job,
+    JobResult, JobTask, MoveChange, MoveStep, NodeId, Observed, Operation, OperationChange,
+    OperationFailure, OperationId, OperationTask, Outcome, Phase, Power, RestoreSource,
+    RestoreStep, State, UnixMs, VmId,
 };
 use proptest::prelude::*;
 
@@ -23,6 +23,12 @@ pub(crate) fn restore(vm: VmId, restart: bool) -> Change {
     Change::Operation(OPERATION, OperationChange::Restore(vm, source, restart))
 }
 
+fn download(node: NodeId, has_secret: bool) -> ImageDownload {
+    let mut download = ImageDownload::new("debian".parse().unwrap(), "debian".to_owned(), node);
+    download.has_secret = has_secret;
+    download
+}
+
 /// Returns the role that a client needs for a change, unless only nodes may propose it.
 pub(crate) fn least_role(change: &OperationChange) -> Option<ClientRole> {
     match change {
@@ -38,7 +44,7 @@ pub(crate) fn any_change(
     vm: impl Strategy<Value = VmId>,
     node: impl Strategy<Value = NodeId>,
 ) -> impl Strategy<Value = Change> {
-    (0_u8..12, vm, node, any::<u8>()).prop_map(|(kind, vm, node, byte)| {
+    (0_u8..13, vm, node, any::<u8>()).prop_map(|(kind, vm, node, byte)| {
         let failure = OperationFailure::new(ErrorCode::Failed, "full");
         let change = match kind {
             0..4 => OperationChange::Restore(vm, RestoreSource::Backup(nas(), id(1)), kind > 0),
@@ -48,6 +54,7 @@ pub(crate) fn any_change(
             7 => OperationChange::Assign(node),
             8 => OperationChange::Expire,
             9 => OperationChange::End(Some(failure)),
+            10 => OperationChange::Download(download(node, byte % 2 == 0)),
             _ => OperationChange::Cancel,
         };
         Change::Operation(OperationId([byte; 8]), change)
@@ -253,6 +260,35 @@ fn an_import_moves_to_another_node_and_a_cancelled_one_replaces_nothing() {
     world.ask(cancel).unwrap();
     assert!(world.ask(restore(vm_id(1), true)).is_err());
     assert_eq!(world.power_and_run(), (Power::On, 1));
+}
+
+/// Returns a cluster in which node 2 has begun a download, and is lost.
+fn with_lost_download(has_secret: bool) -> World {
+    let mut world = World::with_operations("1: 1024\n2:");
+    let begin = OperationChange::Download(download(NodeId(2), has_secret));
+    world.ask(Change::Operation(OPERATION, begin)).unwrap();
+    assert_eq!(world.decide_operations(6_000), 0);
+
+    world.away.insert(NodeId(2));
+    assert_eq!(world.decide_operations(6_000), 1);
+    world
+}
+
+#[test]
+fn a_download_moves_to_another_node_which_alone_ends_it() {
+    let mut world = with_lost_download(false);
+    assert_eq!(world.operation().importing_node(), Some(NodeId(1)));
+
+    let end = Change::Operation(OPERATION, OperationChange::End(None));
+    assert!(world.at(7_000, 2, end.clone()).is_err());
+    world.at(7_000, 1, end).unwrap();
+    assert_eq!(world.failure(), None);
+}
+
+#[test]
+fn a_download_with_a_secret_fails_with_its_node() {
+    let world = with_lost_download(true);
+    assert_eq!(world.failure(), Some(ErrorCode::DownloadFailed));
 }
 
 fn rebalancing() -> World {

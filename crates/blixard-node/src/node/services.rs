@@ -25,6 +25,7 @@ use super::upkeep::{
     keep_contact, keep_document_peers,
 };
 use crate::api::join;
+use crate::api::state::downloads::Downloads;
 use crate::api::state::{ApiServices, HostChecks, Server};
 use crate::availability::{Availability, AvailabilityServices};
 use crate::catalogs::{CatalogServices, Catalogs};
@@ -47,6 +48,8 @@ use blixard_transport::Protocol;
 
 /// Folder for the disks that are served to hypervisors while their images are transferred.
 const LAZY_DIR: &str = "lazy";
+/// Folder for the images that are being downloaded.
+const DOWNLOADS_DIR: &str = "downloads";
 /// Folder with the sockets of the guests' router.
 const ROUTER_DIR: &str = "router";
 /// Folder for the figures of the last two days.
@@ -197,6 +200,7 @@ impl Services {
             driver: driver.clone(),
             runner: runner.clone(),
             storage: storage.clone(),
+            downloads: Downloads::open(data.join(DOWNLOADS_DIR), config.allowed_servers()?)?,
             availability: availability.clone(),
             network: network.clone(),
             contact: signals.contact.subscribe(),

@@ -8,12 +8,15 @@ use blixard_core::steps::NodeTask;
 use blixard_storage::{Runner, Storage};
 use futures::FutureExt;
 
-use crate::api::handlers::imports;
+use crate::api::handlers::{downloads, imports};
 use crate::api::state::Server;
 
 /// Runs the tasks that the state gives to this node. Never returns.
 pub(super) async fn run(runner: Runner, storage: Storage, server: Server) {
     storage.recover().await;
+    runner.catch_up().await;
+    downloads::remove_ended(&server);
+
     let worker = storage.clone();
     let start = move |task, failures| -> Attempt {
         let attempt = attempt(worker.clone(), server.clone(), task, failures);

@@ -105,6 +105,8 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("DELETE", "/v1/documents/{document}/value", Operator),
     ("GET", "/v1/definitions", Viewer),
     ("GET", "/v1/definitions/{name}", Viewer),
+    ("GET", "/v1/defaults", Viewer),
+    ("POST", "/v1/definitions", Operator),
     ("PUT", "/v1/definitions/{name}", Operator),
     ("DELETE", "/v1/definitions/{name}", Operator),
     ("GET", "/v1/vms", Viewer),

@@ -62,6 +62,15 @@ impl Activity {
                 view.delay = progress.delay();
             }
             Self::Delayed(reason) => view.delay = Some(reason.clone()),
+            Self::Step {
+                step,
+                bytes_done,
+                bytes_total,
+            } => {
+                view.delay = Some(step.clone());
+                view.bytes_done = *bytes_done;
+                view.bytes_total = *bytes_total;
+            }
             // A move has a view of its own.
             Self::Arriving(_) => {}
         }

@@ -6,7 +6,7 @@ import { h } from "../dom.js";
 import { quote, sentence } from "../format.js";
 import { importImage, loadCatalog, openImportForm } from "../imports.js";
 import { hint, hostChoices } from "../widgets.js";
-import { PROPERTIES, SECTIONS, WINDOWS, itemsOf, valuesOf, withValues } from "./properties.js";
+import { PROPERTIES, SECTIONS, itemsOf, valuesOf, withValues } from "./properties.js";
 import { createAsReleased } from "./released.js";
 import { adjust } from "./work.js";
 
@@ -27,12 +27,17 @@ const APPLIES = {
   unknown: "later",
 };
 
+/** @type {[string, string][]} */
+const SYSTEMS = [
+  ["", "Linux"],
+  ["windows", "Windows"],
+];
+
 const loadTargets = () =>
   request("GET /v1/targets").then(
     (all) => all.map((target) => target.name),
     () => [],
   );
-const size = (/** @type {number | null | undefined} */ mib) => (mib ? (mib % 1024 ? `${mib}M` : `${mib / 1024}G`) : "");
 const changed = (/** @type {Values} */ before, /** @type {Values} */ values) =>
   PROPERTIES.filter(({ flag }) => flag in before && (values[flag] ?? "") !== before[flag]);
 
@@ -118,23 +123,32 @@ export async function openCreateForm(wanted) {
   if (!first) return openImportForm();
 
   const isCd = (/** @type {string} */ name) => images.find((image) => image.name === name)?.boot_mode?.cdrom;
-  /** Returns the values that suit an image and a system. @type {(image: string, system?: string) => Values} */
-  function suited(image, system) {
-    const [entry, disk] = [
-      whole.find(({ name }) => name === image),
-      images.find(({ name }) => name === image)?.manifest,
-    ];
-    const imageMib = disk && "disk" in disk ? Math.ceil(disk.disk.virtual_bytes / 2 ** 20) : 0;
-    const listed = catalog.some((it) => it === entry) || imageMib > 1024 ? entry : undefined;
-    const sizes = {
-      vcpus: "1",
-      memory: size(listed?.memory_mib ?? 512),
-      disk: size(listed?.disk_mib && Math.max(listed.disk_mib, imageMib)),
+  const empty = valuesOf({ name: "", image: "" });
+  /** Names of the fields that the user has changed. @type {Set<string>} */
+  const edited = new Set();
+  /** Asks the node for the values that suit an image and a system. A node of 0.3.0 has none. @type {(image: string, system?: string) => Promise<Values | undefined>} */
+  async function suited(image, system) {
+    const own = whole.find((entry) => entry.name === image && !entry.built_in);
+    const query = {
+      image,
+      os: /** @type {Api["GuestSystem"]} */ (system || "linux"),
+      cdrom: Boolean(isCd(image)),
+      own_entry: Boolean(own),
+      memory_mib: own?.memory_mib,
+      disk_mib: own?.disk_mib,
     };
-    const others = Object.fromEntries(Object.keys(WINDOWS).map((name) => [name, empty[name]]));
-    return system === "windows" ? WINDOWS : { ...others, ...sizes, ...(isCd(image) && { memory: "2G", disk: "20G" }) };
+    try {
+      const definition = await request("GET /v1/defaults", query);
+      // The image itself says that it is a CD.
+      return valuesOf({ ...definition, cdrom: false });
+    } catch (error) {
+      if (needsUpgrade(error)) return undefined;
+      throw error;
+    }
   }
-  const [empty, edited] = [valuesOf({ name: "", image: "" }), new Set()];
+  const initial = await suited(first);
+  /** Number of the last question for defaults. An answer to an earlier one is dropped. */
+  let asked = 0;
   /** @type {[string, string][]} */
   const downloads = catalog.map(({ name, description }) => [name, `${name} (download: ${description})`]);
 
@@ -143,27 +157,29 @@ export async function openCreateForm(wanted) {
     fields: [
       field("Name", "name", { required: true, ...NAME }),
       choice("Image", "image", [...images.map((image) => image.name), ...downloads], first),
-      fieldsOf({ ...empty, ...suited(first) }, targets),
-      choice("Choose the hardware for", "os", [
-        ["", "Linux"],
-        ["windows", "Windows"],
-      ]),
+      fieldsOf(initial ?? empty, targets),
+      initial
+        ? choice("Choose the hardware for", "os", SYSTEMS)
+        : hint("The node suggests sizes and hardware only after its upgrade, so check them here."),
       checkbox("Start at once", "start", true),
     ],
     submit: "Create",
-    onInput(form, name) {
+    async onInput(form, name) {
       const values = /** @type {Values} */ (Object.fromEntries(new FormData(form)));
-      if (name === "image" || name === "os") preset(form, suited(values.image, values.os), edited);
-      else edited.add(name);
+      if (name === "image" || name === "os") {
+        const own = ++asked;
+        const defaults = await suited(values.image, values.os);
+        if (defaults && own === asked) preset(form, defaults, edited);
+        return;
+      }
+      edited.add(name);
       if (name === "cloud-init") preset(form, { login: values[name] ?? "" }, new Set());
     },
     plan(values) {
       const { name, image } = values;
       const definition = withValues({ name, image }, changed(empty, values), values);
-      const [body, isDownload] = [
-        { definition, only_new: true, start: Boolean(values.start) },
-        catalog.some((it) => it.name === image),
-      ];
+      const body = { definition, only_new: true, start: Boolean(values.start) };
+      const isDownload = catalog.some((it) => it.name === image);
       const words = ["vm", "create", name || "NAME", "--image", image, ...(values.start ? [] : ["--no-start"])];
       const line = commandOf(words, empty, values, definition);
 

@@ -250,24 +250,6 @@ export const SECTIONS = {
 
 export const PROPERTIES = Object.values(SECTIONS).flat();
 
-/** Values of the fields for Windows, as `--os windows` sets them. @type {Values} */
-export const WINDOWS = {
-  vcpus: "2",
-  memory: "4G",
-  disk: "64G",
-  firmware: "uefi",
-  "secure-boot": "true",
-  "disk-bus": "sata",
-  "net-model": "e1000e",
-  balloon: "false",
-  tpm: "on",
-  screen: "on",
-  "local-time": "on",
-  hyperv: "on",
-  "cloud-init": "",
-  login: "",
-};
-
 const isLan = (/** @type {Api["CardDefinition"]} */ { network }) => !["private", "user"].includes(network ?? "private");
 
 /**

@@ -1,16 +1,11 @@
 //! `blixard image`: the images that vms boot from.
 
-mod address;
 mod cache;
-mod checksums;
 pub(super) mod dashboard;
 mod download;
 mod explain;
-mod http;
 mod import;
-pub(super) mod library;
-mod list_file;
-mod releases;
+mod library;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -28,7 +23,7 @@ use crate::support::output::{self, Output, Table};
 use crate::support::progress::ByteBar;
 use crate::support::values;
 pub(super) use import::{Purpose, import_entry, import_file, import_source, name_after, upload};
-pub(super) use list_file::Entry;
+pub(super) use library::library;
 
 /// Commands of `blixard image`.
 #[derive(Debug, Subcommand)]

@@ -162,7 +162,7 @@ async fn start(
         config.id = match Node::start_with_tools(
             config.clone(),
             user.clone(),
-            Some(super::image::dashboard::tools()),
+            Some(super::image::dashboard::tools_of_node()),
         )
         .await
         {

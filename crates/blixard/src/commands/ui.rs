@@ -73,7 +73,7 @@ async fn serve(client: &Client, ui: &Ui, flags: Vec<String>) -> anyhow::Result<(
     let user = UserState::locate()?.client_key()?.id();
     let new_link = || logins.link(&format!("http://{address}"), user, Duration::MAX);
     let dashboard = Dashboard::of_client(client, logins.clone(), address.port(), flags);
-    let dashboard = dashboard.with_tools(Some(super::image::dashboard::tools()));
+    let dashboard = dashboard.with_tools(Some(super::image::dashboard::tools_of_user()));
     let link = new_link()?;
     output::note(
         "The dashboard acts with your rights until Ctrl-C. This link logs in one browser:",

@@ -14,8 +14,8 @@ use tokio_util::io::ReaderStream;
 
 use super::output;
 use super::progress::{ByteBar, StatusLine};
-use super::secrets::without_secrets;
 use crate::failure::{Exit, Failure};
+use blixard_images::without_secrets;
 
 /// Bytes read at once from a file for an upload: large enough that reading costs little compared to sending.
 const CHUNK_BYTES: usize = 256 << 10;

@@ -8,7 +8,6 @@ pub(crate) mod interrupt;
 pub(crate) mod log;
 pub(crate) mod output;
 pub(crate) mod progress;
-pub(crate) mod secrets;
 pub(crate) mod times;
 pub(crate) mod traces;
 pub(crate) mod usage;

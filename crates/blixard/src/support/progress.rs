@@ -1,12 +1,11 @@
 //! Progress of a command that waits: a status line, a bar for bytes, and the rate of a transfer that another node runs.
 //!
-//! All of it goes to standard error, and only if that is a terminal. Within [`observe`] it goes to a function instead.
+//! All of it goes to standard error, and only if that is a terminal.
 
-use std::cell::RefCell;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle, WeakProgressBar};
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::output::{clean, note};
 
@@ -17,39 +16,8 @@ const NOTICE_AFTER: Duration = Duration::from_secs(5);
 /// Time span for measuring a rate: long enough for a steady value, short enough for a current one.
 const RATE_SPAN: Duration = Duration::from_secs(5);
 
-tokio::task_local! {
-    /// Newest bar of the work that [`observe`] runs.
-    static OBSERVED: RefCell<WeakProgressBar>;
-}
-
 fn new_bar(bytes_total: Option<u64>) -> ProgressBar {
-    let bar = ProgressBar::with_draw_target(bytes_total, ProgressDrawTarget::hidden());
-    if OBSERVED
-        .try_with(|newest| newest.replace(bar.downgrade()))
-        .is_err()
-    {
-        bar.set_draw_target(ProgressDrawTarget::stderr());
-    }
-    bar
-}
-
-/// Runs work, and passes the text, the bytes done and all bytes of its newest bar to `report`.
-pub(crate) async fn observe<T>(
-    work: impl Future<Output = T>,
-    report: impl Fn(&str, u64, Option<u64>),
-) -> T {
-    let observed = async {
-        let mut work = std::pin::pin!(work);
-        loop {
-            if let Ok(result) = tokio::time::timeout(TICK, &mut work).await {
-                return result;
-            }
-            if let Some(bar) = OBSERVED.with(|newest| newest.borrow().upgrade()) {
-                report(&bar.message(), bar.position(), bar.length());
-            }
-        }
-    };
-    OBSERVED.scope(RefCell::default(), observed).await
+    ProgressBar::with_draw_target(bytes_total, ProgressDrawTarget::stderr())
 }
 
 /// Status line that disappears when it is dropped.

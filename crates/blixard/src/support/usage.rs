@@ -85,7 +85,7 @@ fn text_without_tickets(error: &mut clap::Error) -> Option<String> {
         if let Some(ContextValue::String(url)) = error.get(kind)
             && url.contains("://")
         {
-            shown = shown.replace(url, &super::secrets::without_secrets(url));
+            shown = shown.replace(url, &blixard_images::without_secrets(url));
         }
     }
     (shown != text).then_some(shown)

@@ -448,9 +448,18 @@ fn operate_a_vm(browser: &Browser) {
     go(browser, "vms");
     browser.press("header .primary");
     browser.type_into("[name=name]", "web");
+    // The node chooses the values for the image and the system.
+    browser.sees("dialog code", "--vcpus 1 --memory 1G --disk 10G --addr");
+    browser.click("Windows");
+    browser.sees("dialog code", "--vcpus 2 --memory 4G");
+    browser.sees("dialog code", "--tpm");
+    browser.click("Linux");
+    browser.sees("dialog code", "--vcpus 1 --memory 1G --disk 10G --addr");
+    browser.fill("memory", "512M");
+    browser.fill("disk", "16M");
     browser.sees(
         "dialog code",
-        "blixard vm create web --image debian --vcpus 1 --memory 512M --addr 127.0.0.1:",
+        "blixard vm create web --image debian --vcpus 1 --memory 512M --disk 16M --addr 127.0.0.1:",
     );
     browser.submit();
     browser.sees("h1 .badge", "running");

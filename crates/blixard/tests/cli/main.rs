@@ -18,6 +18,7 @@ mod images;
 mod journal;
 mod library;
 mod node_dashboard;
+mod node_downloads;
 mod nodes;
 mod output;
 mod pasted;

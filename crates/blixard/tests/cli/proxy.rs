@@ -2,7 +2,11 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
 use std::process::{Child, Stdio};
+
+use serde_json::{Value, json};
 
 use crate::test_node::{TIMEOUT, TestEnv, eventually, free_address, terminate};
 
@@ -17,11 +21,47 @@ impl Drop for Running {
     }
 }
 
+/// A program that uses the API of the test's node, and nothing else of Blixard.
+pub(crate) struct Program {
+    socket: PathBuf,
+    _proxy: Running,
+}
+
+impl Program {
+    pub(crate) fn start(env: &TestEnv) -> Self {
+        let mut command = env.command(&["api", "proxy", "--socket", "program.sock"]);
+        let proxy = Running(command.stderr(Stdio::null()).spawn().unwrap());
+        let socket = env.path("program.sock");
+        eventually("the socket", || UnixStream::connect(&socket).ok());
+        Self {
+            socket,
+            _proxy: proxy,
+        }
+    }
+
+    /// Sends a request such as `GET /v1/vms`, and returns the status and body of the answer.
+    pub(crate) fn ask(&self, request: &str, body: Option<&Value>) -> (u16, Value) {
+        let stream = UnixStream::connect(&self.socket).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let body = body.map(Value::to_string).unwrap_or_default();
+        let headers = format!(
+            "Content-Type: application/json\r\nContent-Length: {}\r\n",
+            body.len()
+        );
+        let (status, answer) = send(stream, request, &headers, &body);
+        (status, serde_json::from_str(&answer).expect(&answer))
+    }
+}
+
 /// Sends a request, and returns the status and body of the answer.
-fn ask(mut stream: impl Read + Write, request: &str, headers: &str) -> (u16, String) {
+fn ask(stream: impl Read + Write, request: &str, headers: &str) -> (u16, String) {
+    send(stream, request, headers, "")
+}
+
+fn send(mut stream: impl Read + Write, request: &str, headers: &str, body: &str) -> (u16, String) {
     write!(
         stream,
-        "{request} HTTP/1.1\r\nHost: here\r\nConnection: close\r\n{headers}\r\n"
+        "{request} HTTP/1.1\r\nHost: here\r\nConnection: close\r\n{headers}\r\n{body}"
     )
     .unwrap();
     let mut answer = String::new();
@@ -117,9 +157,7 @@ fn the_socket_file_is_private_and_removed_with_the_proxy() {
             .spawn()
             .unwrap(),
     );
-    let stream = eventually("the socket", || {
-        std::os::unix::net::UnixStream::connect(&path).ok()
-    });
+    let stream = eventually("the socket", || UnixStream::connect(&path).ok());
     assert_eq!(
         std::fs::metadata(&path).unwrap().permissions().mode() & 0o777,
         0o600
@@ -135,11 +173,56 @@ fn the_socket_file_is_private_and_removed_with_the_proxy() {
             .spawn()
             .unwrap(),
     );
-    eventually("the socket", || {
-        std::os::unix::net::UnixStream::connect(&path).ok()
-    });
+    eventually("the socket", || UnixStream::connect(&path).ok());
     super::program::signal(&again.0, nix::sys::signal::Signal::SIGINT);
     eventually("the removal of the socket", || {
         (!path.exists()).then_some(())
     });
+}
+
+#[test]
+fn a_program_creates_a_vm_with_the_defaults_that_the_command_gives() {
+    let env = TestEnv::new();
+    let _node = env.node();
+    let program = Program::start(&env);
+    env.run(&["image", "import", "--name", "debian", &env.disk("d.raw", 0)])
+        .ends_with(0);
+    let create = |request: Value| program.ask("POST /v1/definitions", Some(&request));
+    let definition_of = |name: &str| {
+        let (_, mut answer) = program.ask(&format!("GET /v1/definitions/{name}"), None);
+        answer["definition"].take()
+    };
+
+    let (status, answer) =
+        create(json!({"definition": {"name": "a", "image": "debian"}, "start": false}));
+    assert_eq!(status, 200, "{answer}");
+    env.run(&["vm", "create", "b", "--image", "debian", "--no-start"])
+        .ends_with(0);
+    for name in ["a", "b"] {
+        assert_eq!(definition_of(name)["memory"], "1G", "{name}");
+        assert_eq!(
+            definition_of(name)["disks"],
+            json!([{"size": "10G"}]),
+            "{name}"
+        );
+    }
+
+    let chosen = json!({"name": "c", "image": "debian", "memory": "3G", "network_cards": [{"isolate": true}]});
+    let (status, answer) = create(json!({"definition": chosen, "os": "windows", "start": false}));
+    assert_eq!(status, 200, "{answer}");
+    let windows = definition_of("c");
+    assert_eq!(windows["memory"], "3G");
+    assert_eq!(windows["hardware"]["tpm"], true);
+    assert_eq!(windows["network_cards"][0]["model"], "e1000e");
+    assert_eq!(windows["network_cards"][0]["isolate"], true);
+
+    let (status, answer) =
+        create(json!({"definition": {"name": "d", "image": "debian", "vcpus": "two"}}));
+    assert_eq!(status, 400);
+    assert!(
+        answer.to_string().contains(r#""field":"definition.vcpus""#),
+        "{answer}"
+    );
+    let (status, _) = create(json!({"definition": {"name": "a", "image": "debian"}}));
+    assert_eq!(status, 409);
 }

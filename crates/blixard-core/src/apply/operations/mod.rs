@@ -5,9 +5,11 @@
 //! restore.rs     the steps of a restore
 //! rebalance.rs   the steps of a rebalancing
 //! detach.rs      the detachment of a volume
+//! download.rs    the download of an image
 //! ```
 
 mod detach;
+mod download;
 mod rebalance;
 mod records;
 mod restore;
@@ -41,6 +43,7 @@ impl State {
             OperationChange::Import(node, request) => self.check_import(id, *node, request)?,
             OperationChange::Rebalance(rebalance) => self.check_rebalance(id, rebalance)?,
             OperationChange::Detach(volume, _) => self.begin_detach(id, *volume, at)?,
+            OperationChange::Download(download) => self.check_download(id, download)?,
             OperationChange::Cancel => self.cancel_operation(id, command.by, at)?,
             OperationChange::Assign(node) => self.assign_import(id, *node)?,
             OperationChange::Move(vm, migration) => self.begin_next_move(id, *vm, *migration)?,
@@ -137,7 +140,7 @@ impl State {
                     let _ = self.step_move(vm, child.into(), &cancel_move, by);
                 }
             }
-            OperationTask::Restore(_) | OperationTask::Detach(_) => {}
+            OperationTask::Restore(_) | OperationTask::Detach(_) | OperationTask::Download(_) => {}
         }
         let failure = OperationFailure::new(ErrorCode::Cancelled, CANCELLED);
         self.end_operation(id, Some(failure), at);
@@ -166,6 +169,7 @@ impl State {
             return check_reporter(by, *node);
         }
         match &operation.task {
+            OperationTask::Download(download) => download::check_end(download, failure, by),
             OperationTask::Drain(node) if self.count_vms_on(*node) == 0 => Ok(()),
             OperationTask::Rebalance(rebalance) if rebalance.current.is_none() => Ok(()),
             _ => Err(outdated()),
@@ -181,6 +185,9 @@ fn expiry_of(operation: &Operation) -> OperationFailure {
         Some(_) => {
             "the guest did not shut down in time, and its disk was not replaced: check its node, and begin the \
              restore again"
+        }
+        None if matches!(operation.task, OperationTask::Download(_)) => {
+            "it has taken more than a day"
         }
         None => {
             "the VM's node has not taken the volume away in time, and now waits until the guest has it unmounted: \

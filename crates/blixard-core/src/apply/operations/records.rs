@@ -101,6 +101,9 @@ impl State {
                 };
                 (volume.vm, OperationTask::Detach(detach))
             }
+            OperationChange::Download(download) => {
+                (None, OperationTask::Download(download.clone()))
+            }
             OperationChange::Move(vm, migration) => {
                 let task = OperationTask::Migration(*migration);
                 let operation = self.new_operation(command, migration.id.into(), Some(*vm), task);
@@ -248,6 +251,8 @@ impl State {
             OperationTask::Drain(node) if self.moves.drain_of(*node).is_none() => {
                 failed(ErrorCode::Cancelled, "another request has ended it")
             }
+            // Its node ends it.
+            OperationTask::Download(_) => Progress::Running,
             // The leader ends these two.
             OperationTask::Drain(_) | OperationTask::Rebalance(_) => Progress::Running,
         }

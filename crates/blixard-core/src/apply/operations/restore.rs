@@ -64,8 +64,12 @@ impl State {
 
     pub(super) fn assign_import(&mut self, id: OperationId, to: NodeId) -> Checked {
         self.nodes.get(&to).ok_or(Rejection::UnknownNode(to))?;
-        match self.restore_mut(id).map(|restore| &mut restore.step) {
-            Some(RestoreStep::Importing(node, _)) => *node = to,
+        match self.operations.running.get_mut(&id).map(|it| &mut it.task) {
+            Some(OperationTask::Restore(Restore {
+                step: RestoreStep::Importing(node, _),
+                ..
+            })) => *node = to,
+            Some(OperationTask::Download(download)) if !download.has_secret => download.node = to,
             _ => return Err(outdated()),
         }
         Ok(())

@@ -6,44 +6,10 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::property::{Applies, Property};
 use super::text::Text;
-use super::{
-    CardDefinition, DiskDefinition, FirstBoot, Hardware, Network, PlacementRules, VmDefinition,
-};
-use crate::{BlobHash, CardModel};
-
-/// Time at which a change of a property takes effect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum Applies {
-    /// At once.
-    Now,
-    /// At the next start of the guest.
-    NextStart,
-    /// Only at the first boot of the guest.
-    FirstBoot,
-    /// Only when the scheduler places the VM.
-    NextPlacement,
-    /// Never: the change needs a new VM.
-    Never,
-    /// A time that only a newer release knows.
-    #[serde(other)]
-    Unknown,
-}
-
-impl fmt::Display for Applies {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Now => "now",
-            Self::NextStart => "at the next start",
-            Self::FirstBoot => "at a first boot only",
-            Self::NextPlacement => "at the next placement",
-            Self::Never => "never",
-            Self::Unknown => "later",
-        })
-    }
-}
+use super::{CardDefinition, DiskDefinition, FirstBoot, Network, PlacementRules, VmDefinition};
+use crate::CardModel;
 
 /// Property in which two definitions differ.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
@@ -59,48 +25,6 @@ pub struct Difference {
     pub applies: Applies,
     /// Consequence of the change for this VM that the user may not expect.
     pub note: Option<String>,
-}
-
-/// Property of a definition, in a form in which equal meanings are equal.
-struct Property {
-    path: &'static str,
-    applies: Applies,
-    items: Vec<String>,
-    /// Text for people, in place of the items.
-    summary: Option<String>,
-}
-
-impl Property {
-    fn new(
-        path: &'static str,
-        applies: Applies,
-        items: impl IntoIterator<Item = impl ToString>,
-    ) -> Self {
-        Self {
-            path,
-            applies,
-            items: items.into_iter().map(|item| item.to_string()).collect(),
-            summary: None,
-        }
-    }
-
-    /// Shows a count and a hash in place of a value that is long or secret.
-    fn summarized(self, count: usize, unit: &str) -> Self {
-        let hash = BlobHash(*blake3::hash(self.items.join("\n").as_bytes()).as_bytes());
-        let plural = if count == 1 { "" } else { "s" };
-        Self {
-            summary: Some(format!("{count} {unit}{plural} ({})", hash.short())),
-            ..self
-        }
-    }
-
-    fn text(self) -> String {
-        match self.summary {
-            _ if self.items.is_empty() => "none".to_owned(),
-            Some(summary) => summary,
-            None => self.items.join(", "),
-        }
-    }
 }
 
 impl VmDefinition {
@@ -177,24 +101,6 @@ impl VmDefinition {
             on_host_shutdown,
             hardware,
         } = self;
-        let Hardware {
-            disk_bus,
-            cds,
-            boot,
-            uuid,
-            tpm,
-            secure_boot,
-            local_time,
-            hyperv,
-            balloon,
-            huge_pages,
-            nested,
-            disk_bandwidth,
-            disk_iops,
-        } = hardware;
-        let cds = cds
-            .iter()
-            .map(|drive| drive.image.as_ref().map_or("empty", |image| image.as_str()));
         let models = network_cards
             .iter()
             .filter(|card| card.model != CardModel::Virtio)
@@ -220,7 +126,7 @@ impl VmDefinition {
             .iter()
             .map(|card| card.network.as_ref().unwrap_or(&Network::User));
 
-        vec![
+        let mut properties = vec![
             Property::new("name", Now, [name]),
             Property::new("image", Never, [image]),
             Property::new(
@@ -279,20 +185,9 @@ impl VmDefinition {
             Property::new("max_loss", Now, [self.max_loss()]),
             Property::new("cpu", NextStart, cpu),
             Property::new("on_host_shutdown", NextStart, [on_host_shutdown]),
-            Property::new("hardware.disk_bus", NextStart, [disk_bus]),
-            Property::new("hardware.cds", Now, cds),
-            Property::new("hardware.boot", NextStart, [boot]),
-            Property::new("hardware.uuid", NextStart, uuid),
-            Property::new("hardware.tpm", NextStart, [tpm]),
-            Property::new("hardware.secure_boot", NextStart, secure_boot),
-            Property::new("hardware.local_time", NextStart, [local_time]),
-            Property::new("hardware.hyperv", NextStart, [hyperv]),
-            Property::new("hardware.balloon", NextStart, balloon),
-            Property::new("hardware.huge_pages", NextStart, [huge_pages]),
-            Property::new("hardware.nested", NextStart, nested),
-            Property::new("hardware.disk_bandwidth", Now, disk_bandwidth),
-            Property::new("hardware.disk_iops", Now, disk_iops),
-        ]
+        ];
+        properties.extend(hardware.properties());
+        properties
     }
 }
 

@@ -7,6 +7,7 @@ use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::property::{Applies, Property};
 use super::text::{self, Text, shortened, traits_from_text};
 use super::{Mebibytes, VmDefinition, is_default};
 use crate::{Firmware, ImageName, limits};
@@ -138,6 +139,45 @@ impl Hardware {
     /// Returns the names of the images in the CD drives.
     pub fn cd_images(&self) -> impl Iterator<Item = &ImageName> {
         self.cds.iter().filter_map(|drive| drive.image.as_ref())
+    }
+
+    /// Lists all properties, for the comparison of two definitions.
+    pub(super) fn properties(&self) -> Vec<Property> {
+        use Applies::{NextStart, Now};
+
+        let Self {
+            disk_bus,
+            cds,
+            boot,
+            uuid,
+            tpm,
+            secure_boot,
+            local_time,
+            hyperv,
+            balloon,
+            huge_pages,
+            nested,
+            disk_bandwidth,
+            disk_iops,
+        } = self;
+        let cds = cds
+            .iter()
+            .map(|drive| drive.image.as_ref().map_or("empty", |image| image.as_str()));
+        vec![
+            Property::new("hardware.disk_bus", NextStart, [disk_bus]),
+            Property::new("hardware.cds", Now, cds),
+            Property::new("hardware.boot", NextStart, [boot]),
+            Property::new("hardware.uuid", NextStart, uuid),
+            Property::new("hardware.tpm", NextStart, [tpm]),
+            Property::new("hardware.secure_boot", NextStart, secure_boot),
+            Property::new("hardware.local_time", NextStart, [local_time]),
+            Property::new("hardware.hyperv", NextStart, [hyperv]),
+            Property::new("hardware.balloon", NextStart, balloon),
+            Property::new("hardware.huge_pages", NextStart, [huge_pages]),
+            Property::new("hardware.nested", NextStart, nested),
+            Property::new("hardware.disk_bandwidth", Now, disk_bandwidth),
+            Property::new("hardware.disk_iops", Now, disk_iops),
+        ]
     }
 }
 

@@ -74,6 +74,12 @@ pub(crate) async fn upload_file(
         .map(Json)
 }
 
+/// Stores a file of this node until an image uses it.
+pub(super) async fn store_file(server: &Server, file: std::fs::File) -> Result<BlobView, Fault> {
+    let admit = space_reserver(server);
+    keep_upload(server, server.inner.images.import_file(file, admit)).await
+}
+
 /// Stores a blob until an image uses it.
 pub(crate) async fn store_upload(
     server: &Server,

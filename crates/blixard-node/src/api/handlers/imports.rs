@@ -10,14 +10,14 @@ use blixard_consensus::runner::Repeat;
 use blixard_core::steps::NodeTask;
 use blixard_core::{
     Actor, Change, ContentHash, Operation, OperationChange, OperationFailure, OperationId,
-    RestoreStep,
+    OperationTask, RestoreStep,
 };
 use blixard_repository::Progress;
 use blixard_storage::Activity;
 use blixard_transport::http::Caller;
 use tokio_util::sync::CancellationToken;
 
-use super::restores;
+use super::{downloads, restores};
 use crate::api::messages::request::RequestContext;
 use crate::api::state::Server;
 
@@ -30,21 +30,30 @@ pub(crate) async fn attempt(server: &Server, id: OperationId) -> io::Result<Repe
     let Some(operation) = operation.filter(|it| it.end.is_none()) else {
         return Ok(Repeat::Later);
     };
-    let Err(fault) = import(server, &operation).await else {
-        return Ok(Repeat::Later);
+    let is_download = matches!(operation.task, OperationTask::Download(_));
+    let _clean_up = downloads::CleanUpOnDrop(server.clone());
+
+    let failure = match import(server, &operation).await {
+        Ok(()) if is_download => None,
+        // The import has begun the next step of its restore.
+        Ok(()) => return Ok(Repeat::Later),
+        Err(fault) if may_pass(&fault) => return Err(io::Error::other(fault.message)),
+        Err(fault) => Some(OperationFailure::new(fault.code, &fault.message)),
     };
-    if matches!(
+    // A rejection means that the operation has ended, or has another node.
+    let end = Change::Operation(id, OperationChange::End(failure));
+    let _ = server.inner.runner.insist(end).await;
+
+    // The clean-up needs a state that has the end.
+    server.inner.runner.catch_up().await;
+    Ok(Repeat::Later)
+}
+
+fn may_pass(fault: &Fault) -> bool {
+    matches!(
         fault.kind,
         FaultKind::NoLeader | FaultKind::Unknown | FaultKind::Unavailable
-    ) {
-        return Err(io::Error::other(fault.message));
-    }
-
-    let failure = OperationFailure::new(fault.code, &fault.message);
-    let end = Change::Operation(id, OperationChange::End(Some(failure)));
-    // A rejection means that the operation has ended, or has another node.
-    let _ = server.inner.runner.insist(end).await;
-    Ok(Repeat::Later)
+    )
 }
 
 async fn import(server: &Server, operation: &Operation) -> Result<(), Fault> {
@@ -56,6 +65,10 @@ async fn import(server: &Server, operation: &Operation) -> Result<(), Fault> {
         id: None,
         content: ContentHash([0; 16]),
     };
+
+    if let OperationTask::Download(download) = &operation.task {
+        return downloads::carry_out(server, context, operation.id, download).await;
+    }
 
     // A thread that reads would not notice otherwise that the runner has dropped this future.
     let cancel = CancellationToken::new();

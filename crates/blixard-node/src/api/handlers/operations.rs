@@ -12,7 +12,7 @@ use blixard_core::{
 };
 use http::Method;
 
-use super::{moves, points, restores, volumes};
+use super::{downloads, moves, points, restores, volumes};
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext, new_id};
 use crate::api::messages::response::Json;
@@ -68,6 +68,9 @@ pub(crate) async fn begin(
         }
         (None, BeginOperation::Detach(request)) => {
             volumes::begin_detach(&server, context, id, &request).await?;
+        }
+        (None, BeginOperation::Download(request)) => {
+            downloads::begin(&server, context, id, request).await?;
         }
         (None, _) => return Err(Fault::bad_request("this node cannot begin the operation")),
     }
@@ -157,10 +160,9 @@ async fn progress(
         _ => {}
     }
 
-    let node = match operation.restore_step() {
-        Some(RestoreStep::Importing(node, _)) => Some(*node),
-        _ => raft.read(|state| Some(state.vms.get(&operation.vm_id()?)?.placement?.node)),
-    };
+    let node_of_vm =
+        || raft.read(|state| Some(state.vms.get(&operation.vm_id()?)?.placement?.node));
+    let node = operation.importing_node().or_else(node_of_vm);
     let Some(node) = node else {
         return OperationProgress::new("waiting until the VM has a node");
     };

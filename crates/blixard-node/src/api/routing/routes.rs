@@ -15,10 +15,10 @@ use http::Method;
 
 use super::route::{Route, route};
 use crate::api::handlers::{
-    audit, backups, cache, catalogs, changes, clients, cluster, compare, console, definitions,
-    doctor, documents, events, guests, images, leadership, logins, logs, monitoring, moves,
-    network, notifications, operations, peers, points, queue, rate_limits, reach, recovery, relays,
-    replicas, restores, shares, tokens, trash, vms, volumes, what_if,
+    audit, backups, cache, catalogs, changes, clients, cluster, compare, console, defaults,
+    definitions, doctor, documents, events, guests, images, leadership, logins, logs, monitoring,
+    moves, network, notifications, operations, peers, points, queue, rate_limits, reach, recovery,
+    relays, replicas, restores, shares, tokens, trash, vms, volumes, what_if,
 };
 use crate::api::messages::openapi::{bytes, json, lines, stream};
 use crate::api::services::forward::Subject::{Image, Leader, Node, Transfer, Vm};
@@ -490,6 +490,22 @@ pub(crate) fn table() -> Vec<Route> {
             json::<DefinitionView>,
         ),
         route(
+            Viewer,
+            Method::GET,
+            "/v1/defaults",
+            defaults::show,
+            "Show the definition that a new VM of an image gets.",
+            json::<blixard_core::VmDefinition>,
+        ),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/definitions",
+            defaults::create,
+            "Create a VM with the defaults for its image and system.",
+            json::<DefinedView>,
+        ),
+        route(
             Operator,
             Method::PUT,
             "/v1/definitions/{name}",
@@ -724,7 +740,7 @@ pub(crate) fn table() -> Vec<Route> {
             Method::POST,
             "/v1/operations",
             operations::begin,
-            "Begin a restore, a rebalancing or the detachment of a volume.",
+            "Begin a restore, a rebalancing, the detachment of a volume, or the download of an image.",
             json::<OperationView>,
         ),
         route(

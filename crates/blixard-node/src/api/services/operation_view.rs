@@ -109,6 +109,10 @@ fn describe(state: &State, operation: &Operation) -> (OperationKind, String) {
             OperationKind::Migration,
             format!("move of {vm} from node {} to node {}", it.from.node, it.to),
         ),
+        OperationTask::Download(it) => (
+            OperationKind::Download,
+            format!("download of image {} from {}", it.image, it.source),
+        ),
         OperationTask::Drain(node) => (OperationKind::Drain, format!("drain of node {node}")),
         OperationTask::Rebalance(it) => {
             let moves = if it.total == 1 { "move" } else { "moves" };
@@ -147,6 +151,7 @@ fn step_of(operation: &Operation) -> String {
             RestoreStep::Restoring => "writing the disks",
         },
         OperationTask::Migration(_) => "moving",
+        OperationTask::Download(_) => "downloading",
         OperationTask::Drain(_) => "emptying the node",
         OperationTask::Rebalance(rebalance) => {
             let begun = rebalance.total.saturating_sub(rebalance.remaining.len());

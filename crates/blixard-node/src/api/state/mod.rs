@@ -2,6 +2,7 @@
 
 pub(super) mod audit_queue;
 pub(super) mod departure;
+pub(crate) mod downloads;
 pub(super) mod liveness;
 pub(super) mod open_consoles;
 mod peer_socket;

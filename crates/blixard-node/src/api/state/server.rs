@@ -61,6 +61,7 @@ pub(crate) struct ApiServices {
     pub(crate) agent: Agent,
     pub(crate) storage: Storage,
     pub(crate) runner: Runner,
+    pub(crate) downloads: super::downloads::Downloads,
     pub(crate) availability: Availability,
     pub(crate) network: GuestNetwork,
     pub(crate) driver: Arc<dyn VmDriver>,

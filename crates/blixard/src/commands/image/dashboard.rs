@@ -1,4 +1,5 @@
-//! Downloads and converts disks for the web dashboard, as `blixard image import` does.
+//! Converts the uploads of the web dashboard, and downloads what no operation of the cluster can: the names of the
+//! user's own list, and for `blixard ui` the servers that only its host reaches.
 
 use std::fs::File;
 use std::io::Seek;
@@ -6,23 +7,66 @@ use std::path::Path;
 
 use anyhow::{Context, anyhow, ensure};
 use blixard_hypervisor::{InspectError, unpack_disk};
+use blixard_images::{Downloader, Event, FREE_BYTES_MIN};
 use blixard_ui::{ImageOrigin, ImageTools, ImportProgress};
 use futures::{FutureExt, TryStreamExt};
 use tokio::io::AsyncWriteExt;
 
-use super::address::Address;
-use super::download::{self, FREE_BYTES_MIN, Hashes, Remote};
-use super::library;
+use super::library::library_with;
 use crate::failure::next_step_of;
-use crate::support::{files, progress};
+use crate::support::files;
 
-pub(in crate::commands) fn tools() -> ImageTools {
+/// Returns the tools for the dashboard of a user.
+pub(in crate::commands) fn tools_of_user() -> ImageTools {
     ImageTools::new(
-        || async { Ok(serde_json::to_value(library::all().await?)?) }.boxed(),
+        || catalog().boxed(),
         |origin, progress| {
-            async { prepare(origin, progress).await.map_err(with_next_step) }.boxed()
+            let downloader = reporting_to(progress.clone());
+            prepare(origin, downloader, progress).boxed()
         },
     )
+}
+
+/// Returns the tools for the dashboard of a node, which reaches servers that its users must not.
+pub(in crate::commands) fn tools_of_node() -> ImageTools {
+    ImageTools::new(
+        || catalog().boxed(),
+        |origin, progress| {
+            let downloader =
+                reporting_to(progress.clone()).only_from(blixard_router::guest_may_reach);
+            prepare(origin, downloader, progress).boxed()
+        },
+    )
+}
+
+async fn catalog() -> anyhow::Result<serde_json::Value> {
+    Ok(serde_json::to_value(super::library().all().await?)?)
+}
+
+fn reporting_to(progress: ImportProgress) -> Downloader {
+    Downloader::new(move |event| match event {
+        Event::Receiving {
+            name,
+            bytes_done,
+            bytes_total,
+            ..
+        } => {
+            progress.set(&format!("downloading {name}"), bytes_done, bytes_total);
+        }
+        Event::Verifying(name) => progress.set(&format!("verifying {name}"), 0, None),
+        Event::Note(text) => tracing::info!(text, "a download for the dashboard has a note"),
+        Event::Idle => {}
+    })
+}
+
+async fn prepare(
+    origin: ImageOrigin,
+    downloader: Downloader,
+    progress: ImportProgress,
+) -> anyhow::Result<File> {
+    disk_of(origin, downloader, progress)
+        .await
+        .map_err(with_next_step)
 }
 
 fn with_next_step(error: anyhow::Error) -> anyhow::Error {
@@ -31,7 +75,11 @@ fn with_next_step(error: anyhow::Error) -> anyhow::Error {
         .unwrap_or(error)
 }
 
-async fn prepare(origin: ImageOrigin, progress: ImportProgress) -> anyhow::Result<File> {
+async fn disk_of(
+    origin: ImageOrigin,
+    downloader: Downloader,
+    progress: ImportProgress,
+) -> anyhow::Result<File> {
     match origin {
         ImageOrigin::Upload(mut content) => {
             let folder = files::scratch_folder();
@@ -53,34 +101,16 @@ async fn prepare(origin: ImageOrigin, progress: ImportProgress) -> anyhow::Resul
             unpacked(file.path(), progress).await
         }
         ImageOrigin::Download { source, checksum } => {
-            let mut remote = remote(&source).await?;
-            remote.checksum = checksum
-                .as_deref()
-                .map(Hashes::parse)
-                .transpose()?
-                .or(remote.checksum);
-            let report =
-                |step: &str, done, total| progress.set(&format!("downloading {step}"), done, total);
-            let download = progress::observe(download::fetch(&remote), report).await?;
+            // A user of the dashboard cannot name a file of its host.
+            let remote = library_with(downloader.clone())
+                .locate(&source, checksum.as_deref())
+                .await?;
+            let download = blixard_images::fetch(&downloader, &remote).await?;
             let disk = unpacked(download.path(), progress).await;
             download.remove();
             disk
         }
     }
-}
-
-/// Returns the download for a URL or a name of the library. A user of the dashboard cannot name a file of its host.
-async fn remote(source: &str) -> anyhow::Result<Remote> {
-    if source.contains("://") {
-        return Ok(Remote {
-            address: Address::parse(source)?,
-            checksum: None,
-            if_missing: "check the URL".to_owned(),
-        });
-    }
-    let unknown = || anyhow!("this is no URL, and no name in the catalog");
-    let name = source.parse().map_err(|_| unknown())?;
-    library::remote(&name, &library::find(&name).await?.ok_or_else(unknown)?).await
 }
 
 async fn unpacked(path: &Path, progress: ImportProgress) -> anyhow::Result<File> {

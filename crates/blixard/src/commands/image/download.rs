@@ -1,449 +1,102 @@
-//! Downloads images to the host on which the command runs. Nodes never download anything.
-//!
-//! A download goes to the user's cache folder, and stays there until it is imported. A repeated command continues it, if
-//! the server says that its file is still the same.
+//! Has the cluster download an image. The command downloads on its own host only what the cluster cannot.
 
-use std::fs::{self, File};
-use std::io::{Seek, SeekFrom, Write};
-use std::path::{Path, PathBuf};
+use blixard_api::{BeginDownload, BeginOperation, Client, ErrorCode};
+use blixard_core::ImageName;
+use blixard_images::{Download, Remote};
 
-use anyhow::{Context, anyhow, bail, ensure};
-use reqwest::StatusCode;
-use reqwest::header::{CONTENT_DISPOSITION, CONTENT_RANGE, ETAG, IF_RANGE, LAST_MODIFIED, RANGE};
-
-use super::address::{self, Address};
-use super::checksums::{Checksum, Expected, List};
-use super::http::{self, ATTEMPTS_MAX, Cause, DownloadResponse, Http, RequestError};
-use crate::failure::{Exit, Failure};
+use super::library::downloader;
+use crate::commands::operation::follow::Follower;
+use crate::failure::{Exit, Failure, exit_of};
 use crate::support::output;
-use crate::support::progress::{ByteBar, StatusLine};
 
-/// Space that a download leaves free.
-pub(super) const FREE_BYTES_MIN: u64 = 256 << 20;
-/// Smallest download that is kept when its import is refused.
-const KEPT_BYTES_MIN: u64 = 64 << 20;
+/// Variables that name a proxy, through which the user wants downloads to go.
+const PROXIES: [&str; 3] = ["http_proxy", "https_proxy", "all_proxy"];
 
-/// File to download.
-pub(super) struct Remote {
-    pub(super) address: Address,
-    pub(super) checksum: Option<Hashes>,
-    /// Advice for the case that the server does not have the file.
-    pub(super) if_missing: String,
+/// Host that is to download an image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Host {
+    /// A node, if it can.
+    Node,
+    Own,
 }
 
-/// Place of the hash of a download.
-pub(super) enum Hashes {
-    At(Address),
-    Text(String),
+fn has_proxy() -> bool {
+    let is_set = |name: &str| std::env::var_os(name).is_some();
+    PROXIES
+        .iter()
+        .any(|name| is_set(name) || is_set(&name.to_uppercase()))
 }
 
-impl Hashes {
-    /// Parses a hash, a line of a list of hashes, or the URL of such a list.
-    pub(super) fn parse(text: &str) -> Result<Self, Failure> {
-        if address::is_url(text) {
-            return Address::parse(text).map(Self::At);
-        }
-        let unusable =
-            Failure::usage("a checksum is a SHA-256 or SHA-512 hash, or the URL of a list of them");
-        List::parse(text, vec![])
-            .map(|_| Self::Text(text.to_owned()))
-            .ok_or(unusable)
+/// Has a node download and import an image. Returns false if this host has to do that.
+pub(super) async fn on_node(
+    client: &Client,
+    name: &ImageName,
+    remote: &Remote,
+    is_data: bool,
+    host: Host,
+) -> anyhow::Result<bool> {
+    // A password or a signed link stays on this host.
+    if host == Host::Own || remote.has_secret() || has_proxy() {
+        return Ok(false);
     }
-
-    async fn load(&self) -> anyhow::Result<List> {
-        let list = match self {
-            Self::Text(text) => List::parse(text, vec![]),
-            Self::At(address) => {
-                let mut folder = address.path();
-                folder.pop();
-                List::parse(&http::text(address, false, ATTEMPTS_MAX).await?, folder)
-            }
-        };
-        list.context("the list of checksums has no SHA-256 or SHA-512 hash")
-    }
-}
-
-/// File in the cache. The lock keeps other commands from changing it.
-pub(super) struct Download {
-    path: PathBuf,
-    file: File,
-    /// Name for messages.
-    name: String,
-    /// Hashes that the file must have. They are known once the server has answered.
-    expected: Option<Expected>,
-    /// True if a mirror or an earlier request has supplied content, which may be outdated.
-    may_be_stale: bool,
-}
-
-/// Returns the file in the cache for a URL.
-pub(super) fn cache_path(folder: &str, address: &Address) -> anyhow::Result<PathBuf> {
-    let variable = |name| {
-        std::env::var_os(name)
-            .map(PathBuf::from)
-            .filter(|path| path.is_absolute())
-    };
-    let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")));
-    let folder = cache
-        .context("there is no folder for downloads: set XDG_CACHE_HOME")?
-        .join("blixard")
-        .join(folder);
-    fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
-    Ok(folder.join(&blake3::hash(address.url().as_str().as_bytes()).to_hex()[..32]))
-}
-
-/// Downloads and verifies an image.
-pub(super) async fn fetch(remote: &Remote) -> anyhow::Result<Download> {
-    let mut is_repeated = false;
-    loop {
-        let list = match &remote.checksum {
-            Some(hashes) => Some(
-                hashes
-                    .load()
-                    .await
-                    .map_err(|error| explained(error, remote, false))?,
-            ),
-            None => None,
-        };
-
-        let mut download = Download::open(&remote.address)?;
-        if let Err(error) = download.complete(&remote.address, list.as_ref()).await {
-            let can_continue = download.bytes()? > 0 && download.version_path().exists();
-            if !can_continue {
-                download.remove();
-            }
-            return Err(explained(
-                error.context(format!("download {}", remote.address)),
-                remote,
-                can_continue,
-            ));
-        }
-
-        let Some(mismatch) = download.verify().await? else {
-            return Ok(download);
-        };
-        let may_be_stale = download.may_be_stale;
-        download.remove();
-        if is_repeated || !may_be_stale {
-            bail!(mismatch);
-        }
-        output::note(&format!(
-            "note: {}; downloading it once more",
-            output::clean(&mismatch.to_string())
-        ));
-        is_repeated = true;
-    }
-}
-
-/// Adds the next step to the failure of a request.
-fn explained(error: anyhow::Error, remote: &Remote, can_continue: bool) -> anyhow::Error {
-    let Some(cause) = error
-        .downcast_ref::<RequestError>()
-        .map(|failed| failed.cause)
-    else {
-        return error;
-    };
-    let next_step = match cause {
-        Cause::Status(StatusCode::NOT_FOUND | StatusCode::GONE) => &remote.if_missing,
-        Cause::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {
-            "a URL takes a login as https://USER:PASSWORD@HOST/PATH; a signed link may have expired"
-        }
-        Cause::WebPage => "open the URL in a browser, and copy the link to the file itself",
-        Cause::Certificate => "SSL_CERT_FILE names a file with the certificates to trust",
-        _ if can_continue => "the same command continues the download",
-        Cause::Status(_) => "try again later",
-        Cause::Other => "check the URL, and `https_proxy` if this host needs a proxy",
-    };
-    let exit = if cause == Cause::WebPage {
-        Exit::Conflict
-    } else {
-        Exit::Failure
-    };
-    Failure::new(exit, format!("{error:#}"))
-        .next_step(next_step)
-        .into()
-}
-
-impl Download {
-    /// Opens and locks the file for a URL.
-    fn open(address: &Address) -> anyhow::Result<Self> {
-        let path = cache_path("downloads", address)?;
-        let opened = File::options()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(&path);
-        let file = opened.with_context(|| format!("create {}", path.display()))?;
-
-        let busy = Failure::new(
-            Exit::Conflict,
-            format!("another command downloads {address}"),
+    let mut request = BeginDownload::new(name.clone(), remote.address.url().as_str());
+    request.checksum = remote.checksum.as_ref().map(|it| it.text().to_owned());
+    request.data = is_data;
+    let is_for_this_host = |code| {
+        matches!(
+            code,
+            ErrorCode::AddressNotAllowed | ErrorCode::DownloadFailed
         )
-        .next_step("wait for it");
-        file.try_lock().map_err(|_| busy)?;
-        Ok(Self {
-            path,
-            file,
-            name: address.file_name(),
-            expected: None,
-            may_be_stale: false,
-        })
-    }
-
-    pub(super) fn path(&self) -> &Path {
-        &self.path
-    }
-
-    pub(super) fn name(&self) -> &str {
-        &self.name
-    }
-
-    fn bytes(&self) -> std::io::Result<u64> {
-        Ok(self.file.metadata()?.len())
-    }
-
-    fn version_path(&self) -> PathBuf {
-        self.path.with_extension("version")
-    }
-
-    /// Removes the file, which is no longer needed.
-    pub(super) fn remove(self) {
-        // A file that stays only takes space.
-        let _ = fs::remove_file(self.version_path());
-        let _ = fs::remove_file(&self.path);
-    }
-
-    /// Removes a file whose import was refused, unless it took long to get: the user may want to unpack it by hand.
-    pub(super) fn set_aside(self) {
-        if self.bytes().is_ok_and(|bytes| bytes < KEPT_BYTES_MIN) {
-            return self.remove();
-        }
-        if self.expected.is_none() {
-            // The content may be damaged, so the next command begins anew.
-            let _ = fs::remove_file(self.version_path());
-        }
-        output::note(&format!(
-            "note: the download stays in {}",
-            self.path.display()
-        ));
-    }
-
-    /// Repeats requests until the file is complete. Failures count only while the file does not grow.
-    async fn complete(&mut self, address: &Address, list: Option<&List>) -> anyhow::Result<()> {
-        let http = Http::new(list.is_some())?;
-        let mut failures = 0;
-        let mut most_bytes = self.bytes()?;
-        while let Err(error) = self.attempt(&http, address, list).await {
-            let bytes = self.bytes()?;
-            failures = if bytes > most_bytes { 1 } else { failures + 1 };
-            most_bytes = most_bytes.max(bytes);
-            http::back_off(error, failures, ATTEMPTS_MAX).await?;
-        }
-        Ok(())
-    }
-
-    /// Requests the missing part of the file, and writes what arrives.
-    async fn attempt(
-        &mut self,
-        http: &Http,
-        address: &Address,
-        list: Option<&List>,
-    ) -> anyhow::Result<()> {
-        let (mut answer, start) = self.request(http, address, list.is_some()).await?;
-        let bytes_total = match content_range(&answer) {
-            Some((_, total)) => total,
-            None => answer.response.content_length(),
-        };
-
-        // Nothing that has arrived earlier is given up for a page of a broken mirror.
-        let mut piece = answer.chunk().await?;
-        if start == 0 {
-            answer.ensure_no_page(piece.as_deref().unwrap_or_default())?;
-        }
-        self.expected = list
-            .map(|list| list.find(&paths_of(address, &answer)))
-            .transpose()?;
-        self.may_be_stale |= start > 0 || answer.mirror.is_some();
-
-        self.file.set_len(start)?;
-        self.file.seek(SeekFrom::Start(start))?;
-        match versions_of(&answer, list.is_some()).next() {
-            _ if start > 0 => {}
-            Some(version) => fs::write(self.version_path(), version)?,
-            None => drop(fs::remove_file(self.version_path())),
-        }
-
-        let free = nix::sys::statvfs::fstatvfs(&self.file)?;
-        let mut room =
-            (free.blocks_available() * free.fragment_size()).saturating_sub(FREE_BYTES_MIN);
-        let full = || {
-            anyhow!(
-                "the disk of {} is too full; set XDG_CACHE_HOME to another folder",
-                self.path.display()
-            )
-        };
-        ensure!(
-            bytes_total.is_none_or(|total| total.saturating_sub(start) <= room),
-            full()
-        );
-
-        let bar = ByteBar::start(&self.name, bytes_total);
-        bar.set(start, start);
-        let received = async {
-            while let Some(content) = piece {
-                room = room.checked_sub(content.len() as u64).ok_or_else(full)?;
-                (&self.file)
-                    .write_all(&content)
-                    .with_context(|| format!("write {}", self.path.display()))?;
-                bar.add(content.len());
-                piece = answer.chunk().await?;
-            }
-            anyhow::Ok(())
-        };
-        let received = received.await;
-        bar.remove();
-        received?;
-
-        // Some caches answer with a part of the requested range.
-        let bytes = self.bytes()?;
-        match bytes_total {
-            Some(total) if bytes < total => {
-                bail!(RequestError::new(
-                    format!("the server has sent {bytes} of {total} bytes"),
-                    Cause::Other,
-                    true
-                ))
-            }
-            _ if bytes == 0 => bail!(RequestError::new(
-                "the file is empty",
-                Cause::Other,
-                answer.mirror.is_some()
-            )),
-            _ => Ok(()),
-        }
-    }
-
-    /// Returns an answer with the rest of the file, or with all of it, and the offset at which it begins.
-    async fn request(
-        &self,
-        http: &Http,
-        address: &Address,
-        is_verified: bool,
-    ) -> anyhow::Result<(DownloadResponse, u64)> {
-        let version = fs::read_to_string(self.version_path()).ok();
-        // The last byte is requested again, so that a complete file is an ordinary case.
-        if let Some((version, last)) = version.zip(self.bytes()?.checked_sub(1)) {
-            let answer = http
-                .get(
-                    address,
-                    &[
-                        (RANGE, format!("bytes={last}-")),
-                        (IF_RANGE, version.clone()),
-                    ],
-                )
-                .await?;
-            let versions: Vec<String> = versions_of(&answer, is_verified).collect();
-            let is_same = versions.is_empty() || versions.contains(&version);
-            match content_range(&answer) {
-                Some((start, _)) if start <= last && is_same => return Ok((answer, start)),
-                // The server has ignored the version, and its file has changed.
-                _ if matches!(answer.response.status().as_u16(), 206 | 416) => {}
-                _ => return Ok((answer, 0)),
-            }
-        }
-
-        let answer = http.get(address, &[]).await?;
-        let is_part = answer.response.status() == StatusCode::PARTIAL_CONTENT;
-        if is_part && content_range(&answer).is_none_or(|(start, _)| start > 0) {
-            bail!(RequestError::new(
-                "the server sends a part that was not requested",
-                Cause::Other,
-                true
-            ));
-        }
-        Ok((answer, 0))
-    }
-
-    /// Returns the failure to report if the file has none of the expected hashes.
-    async fn verify(&self) -> anyhow::Result<Option<Failure>> {
-        let Some(Expected { hashes, listed_as }) = &self.expected else {
-            output::note(
-                "note: the download is not verified; --checksum takes a hash, or the URL of a list of hashes",
-            );
-            return Ok(None);
-        };
-        let line = StatusLine::start();
-        line.set(&format!("verifying {}", self.name));
-
-        let path = self.path.clone();
-        let hashes = hashes.clone();
-        let compared =
-            tokio::task::spawn_blocking(move || Checksum::mismatch(&hashes, &path)).await?;
-        let Some((found, expected)) = compared.context("read the download")? else {
-            return Ok(None);
-        };
-
-        let mut message = format!(
-            "{} has the hash {found}, and {expected} was expected",
-            self.name
-        );
-        message.extend(
-            listed_as
-                .as_ref()
-                .map(|path| format!(", which is listed for {path}")),
-        );
-        let next_step = match listed_as {
-            Some(_) => {
-                "the file is removed; check that the checksum is about this file, and try again"
-            }
-            None => {
-                "the file is removed; try again, because its publisher may just have replaced it"
-            }
-        };
-        Ok(Some(
-            Failure::new(Exit::Damaged, message).next_step(next_step),
-        ))
-    }
-}
-
-/// Returns the first byte of a partial answer, and the length of the whole file.
-fn content_range(answer: &DownloadResponse) -> Option<(u64, Option<u64>)> {
-    let range = answer
-        .header(CONTENT_RANGE)
-        .filter(|_| answer.response.status() == StatusCode::PARTIAL_CONTENT)?;
-    let (start, rest) = range.strip_prefix("bytes ")?.split_once('-')?;
-    Some((start.parse().ok()?, rest.split_once('/')?.1.parse().ok()))
-}
-
-/// Returns the values that identify this version of the file, the best first. Mirrors share the time of a file but not
-/// its tag. The time is less exact, so it comes first only if a hash verifies the result.
-fn versions_of(answer: &DownloadResponse, is_verified: bool) -> impl Iterator<Item = String> {
-    let tag = answer.header(ETAG).filter(|tag| !tag.starts_with("W/"));
-    let time = answer.header(LAST_MODIFIED);
-    let ordered = if is_verified {
-        [time, tag]
-    } else {
-        [tag, time]
     };
-    ordered
-        .into_iter()
-        .flatten()
-        .filter(|version| version.is_ascii())
+
+    let begun = match client
+        .begin_operation(&BeginOperation::Download(request))
+        .await
+    {
+        Err(error) if error.needs_upgrade() || is_for_this_host(error.code()) => return Ok(false),
+        begun => begun?,
+    };
+    if remote.checksum.is_none() {
+        output::note(
+            "note: the download is not verified; --checksum takes a hash, or the URL of a list of hashes",
+        );
+    }
+    let mut follower = Follower::start(client).await?;
+    let ended = follower.until(&begun.id.into(), |_| false).await?;
+    let Some(failure) = &ended.failure else {
+        return Ok(true);
+    };
+
+    let exit = match failure.code {
+        code if is_for_this_host(code) => {
+            let reason = output::clean(&failure.message);
+            output::note(&format!(
+                "note: this host downloads the image, because the node could not: {reason}"
+            ));
+            return Ok(false);
+        }
+        // The command had these exit codes before it began an operation.
+        ErrorCode::Damaged => Exit::Damaged,
+        ErrorCode::Conflict | ErrorCode::NameTaken | ErrorCode::LimitReached => Exit::Conflict,
+        _ => follower.exit(),
+    };
+    Err(Failure::new(exit, &failure.message)
+        .code(failure.code)
+        .into())
 }
 
-/// Returns the paths under which a list of hashes may know the file. A URL such as `get?id=7` has no name of its own.
-fn paths_of(address: &Address, answer: &DownloadResponse) -> Vec<Vec<String>> {
-    let attachment = answer.header(CONTENT_DISPOSITION).and_then(|value| {
-        let name = value
-            .split(';')
-            .find_map(|part| part.trim().strip_prefix("filename="))?;
-        Some(vec![name.trim_matches('"').to_owned()])
-    });
-    [
-        Some(address.path()),
-        answer.mirror.as_ref().map(Address::path),
-        attachment,
-    ]
-    .into_iter()
-    .flatten()
-    .collect()
+/// Downloads a file on this host for `import`. The file stays for the next attempt, unless it was imported or refused.
+pub(super) async fn here(
+    remote: &Remote,
+    import: impl AsyncFnOnce(&Download) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let download = blixard_images::fetch(&downloader(), remote).await?;
+    let imported = import(&download).await;
+    match &imported {
+        Ok(()) => download.remove(),
+        Err(error) if exit_of(error) == Exit::Success => download.remove(),
+        Err(error) if exit_of(error) == Exit::Conflict => download.set_aside(),
+        Err(_) => {}
+    }
+    imported
 }

@@ -5,19 +5,18 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use blixard_api::{AddImage, BlobView, Client, ClientError, ComparedView, ImageSource, ImageView};
 use blixard_core::{BlobHash, ImageName, Manifest, VmName};
+use blixard_images::{Download, Entry, Remote, is_url, without_secrets};
 use clap::Args;
 use serde::Serialize;
 
 use super::super::disk_export;
-use super::address::{self, Address};
-use super::download::{self, Download, Hashes, Remote};
-use super::{Entry, download_part, kind_word, library, name_of};
-use crate::failure::{Exit, Failure, exit_of};
+use super::download::{self, Host};
+use super::{download_part, kind_word, library, name_of};
+use crate::failure::{Exit, Failure};
 use crate::support::connect::NodeAddress;
 use crate::support::files::{self, Source};
 use crate::support::output::{self, Output};
 use crate::support::progress::{ByteBar, StatusLine};
-use crate::support::secrets::without_secrets;
 
 /// Endings of the files of disks, archives and compressed files.
 const ENDINGS: &str = "qcow2 img raw iso vmdk vdi vhd vhdx ova box tar zip gz xz zst bz2";
@@ -35,6 +34,9 @@ pub(in crate::commands) struct Import {
     /// Verify the download with this SHA-256 or SHA-512 hash, or with the list of hashes at this URL.
     #[arg(long, value_name = "HASH|URL", conflicts_with = "kernel")]
     checksum: Option<String>,
+    /// Download on this host, and upload the file. Without it, a node downloads if it can.
+    #[arg(long, conflicts_with = "kernel")]
+    here: bool,
     /// Use this Linux kernel instead of a bootable disk.
     #[arg(long, value_name = "FILE")]
     kernel: Option<PathBuf>,
@@ -134,14 +136,12 @@ pub(super) async fn run(node: NodeAddress, import: Import) -> anyhow::Result<()>
     };
     let name = match (&import.name, &remote) {
         (Some(name), _) => name.clone(),
-        (None, Some(remote)) if address::is_url(&given) => {
-            name_of_file(&remote.address.file_name())?
-        }
+        (None, Some(remote)) if is_url(&given) => name_of_file(&remote.address.file_name())?,
         (None, Some(_)) => given.parse()?,
         (None, None) => name_after(&given)?,
     };
 
-    let Some(mut remote) = remote else {
+    let Some(remote) = remote else {
         if import.checksum.is_some() {
             bail!(Failure::usage(
                 "--checksum is for downloads, and the disk is no URL"
@@ -149,14 +149,25 @@ pub(super) async fn run(node: NodeAddress, import: Import) -> anyhow::Result<()>
         }
         return add(&node, name, &import, None).await;
     };
-    if let Some(checksum) = &import.checksum {
-        remote.checksum = Some(Hashes::parse(checksum)?);
-    }
+    let remote = remote.with_checksum(import.checksum.as_deref())?;
+    let host = if import.here { Host::Own } else { Host::Node };
 
-    // A download takes minutes, so a cluster that cannot be reached is reported before.
-    node.ask(async |client| Ok(client.cluster_without_digest(true).await?))
-        .await?;
-    with_download(&remote, async |download| {
+    let on_node = async |client: &Client| {
+        // A download takes minutes, so a cluster that cannot be reached and a wrong base are reported before.
+        client.cluster_without_digest(true).await?;
+        if let Some(base) = &import.base {
+            ensure_comparable(&client.image(base).await?)?;
+        }
+        let is_imported = download::on_node(client, &name, &remote, import.data, host).await?;
+        if is_imported {
+            show(client, client.image(&name).await?, &import).await?;
+        }
+        Ok(is_imported)
+    };
+    if node.ask(on_node).await? {
+        return Ok(());
+    }
+    download::here(&remote, async |download| {
         add(&node, name, &import, Some(download)).await
     })
     .await
@@ -223,18 +234,13 @@ async fn from_vm(node: &NodeAddress, vm: &VmName, mut import: Import) -> anyhow:
 /// Returns the download for a URL or for a name of the library, and none for the path of a file.
 async fn locate(source: &str) -> anyhow::Result<Option<Remote>> {
     if source.contains("://") {
-        let if_missing = "check the URL".to_owned();
-        return Ok(Some(Remote {
-            address: Address::parse(source)?,
-            checksum: None,
-            if_missing,
-        }));
+        return Ok(Some(Remote::at(source)?));
     }
 
     if let Ok(name) = source.parse()
-        && let Some(entry) = library::find(&name).await?
+        && let Some(entry) = library().find(&name).await?
     {
-        return library::remote(&name, &entry).await.map(Some);
+        return library().remote(&name, &entry).await.map(Some);
     }
     if let Err(error) = std::fs::metadata(source) {
         let next_step = "a URL begins with https://; `blixard image search` lists the names that can be downloaded";
@@ -247,21 +253,6 @@ async fn locate(source: &str) -> anyhow::Result<Option<Remote>> {
         );
     }
     Ok(None)
-}
-
-/// Downloads a file for `import`. The file stays for the next attempt, unless it was imported or refused.
-async fn with_download(
-    remote: &Remote,
-    import: impl AsyncFnOnce(&Download) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    let download = download::fetch(remote).await?;
-    let imported = import(&download).await;
-    match imported.as_ref().map_or_else(exit_of, |()| Exit::Success) {
-        Exit::Success => download.remove(),
-        Exit::Conflict => download.set_aside(),
-        _ => {}
-    }
-    imported
 }
 
 /// Uploads the files, adds the image, and prints it. A download takes the place of the disk.
@@ -278,7 +269,6 @@ async fn add(
         root,
         cmdline,
         base,
-        output,
         ..
     } = import;
 
@@ -332,27 +322,36 @@ async fn add(
             Purpose::Boot
         };
         let image = purpose.add(client, &AddImage { name, source }).await?;
-        let compared = match ensure_comparable(&image) {
-            Ok(()) => {
-                let compared = client.compare_images(&image.name, base.as_ref()).await;
-                Some(
-                    compared
-                        .with_context(|| format!("image {} is imported; compare it", image.name))?,
-                )
-            }
-            // A failed comparison is reported only if the user asked for one.
-            Err(error) if base.is_some() => {
-                return Err(error.context(format!("image {} is imported", image.name)));
-            }
-            Err(_) => None,
-        };
         drop(line);
-
-        output.show(&Imported { image, compared }, imported_text, |imported| {
-            name_of(&imported.image)
-        })
+        show(client, image, import).await
     })
     .await
+}
+
+/// Compares a new image with the others, and prints it.
+async fn show(client: &Client, image: ImageView, import: &Import) -> anyhow::Result<()> {
+    let Import { base, output, .. } = import;
+    let line = StatusLine::start();
+    line.set(&format!("the node is comparing image {}", image.name));
+    let compared = match ensure_comparable(&image) {
+        Ok(()) => {
+            let compared = client.compare_images(&image.name, base.as_ref()).await;
+            Some(
+                compared
+                    .with_context(|| format!("image {} is imported; compare it", image.name))?,
+            )
+        }
+        // A failed comparison is reported only if the user asked for one.
+        Err(error) if base.is_some() => {
+            return Err(error.context(format!("image {} is imported", image.name)));
+        }
+        Err(_) => None,
+    };
+    drop(line);
+
+    output.show(&Imported { image, compared }, imported_text, |imported| {
+        name_of(&imported.image)
+    })
 }
 
 /// Downloads the image of an entry of the library, and imports it.
@@ -364,7 +363,7 @@ pub(in crate::commands) async fn import_entry(
     import_remote(
         client,
         name,
-        &library::remote(name, entry).await?,
+        &library().remote(name, entry).await?,
         Purpose::Boot,
     )
     .await
@@ -390,9 +389,8 @@ pub(in crate::commands) async fn import_source(
         (None, Some(_)) => bail!(Failure::usage(
             "a checksum is for downloads, and the disk is no URL"
         )),
-        (Some(mut remote), checksum) => {
-            remote.checksum = checksum.map(Hashes::parse).transpose()?.or(remote.checksum);
-            import_remote(client, name, &remote, purpose).await
+        (Some(remote), checksum) => {
+            import_remote(client, name, &remote.with_checksum(checksum)?, purpose).await
         }
     }
 }
@@ -403,6 +401,9 @@ async fn import_remote(
     remote: &Remote,
     purpose: Purpose,
 ) -> anyhow::Result<()> {
+    if download::on_node(client, name, remote, purpose == Purpose::Data, Host::Node).await? {
+        return Ok(());
+    }
     let import = async |download: &Download| {
         add_disk(
             client,
@@ -412,7 +413,7 @@ async fn import_remote(
         )
         .await
     };
-    with_download(remote, import).await
+    download::here(remote, import).await
 }
 
 /// Imports a disk. The same content under the same name is no error.

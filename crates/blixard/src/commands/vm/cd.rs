@@ -128,7 +128,7 @@ async fn image_of(client: &Client, cd: &str) -> anyhow::Result<ImageName> {
         let unknown = |_| {
             Failure::usage(format!(
                 "{} is neither a file nor an image",
-                crate::support::secrets::without_secrets(cd)
+                blixard_images::without_secrets(cd)
             ))
         };
         return Ok(cd.parse().map_err(unknown)?);

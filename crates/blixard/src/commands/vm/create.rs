@@ -1,40 +1,23 @@
 //! `blixard vm create`: builds the definitions of new VMs from flags and files.
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::Context;
-use blixard_api::{Client, ImageView, PutDefinition, VmView};
+use blixard_api::{Client, DefaultsQuery, PutDefinition, VmView};
 use blixard_core::{
-    CdDrive, DiskFormat, DiskPart, ImageName, Manifest, Mebibytes, Publication, RestartPolicy,
-    VmDefinition, VmName,
+    CdDrive, ImageName, ImageNeeds, Manifest, Mebibytes, Publication, RestartPolicy, VmDefinition,
+    VmName,
 };
 use blixard_hypervisor::VCPUS_MAX;
+use blixard_images::Entry;
 use clap::{ArgGroup, Args, ValueEnum};
-use tokio::io::AsyncReadExt;
-use tokio_util::io::StreamReader;
 
-use super::super::image::{self, library};
+use super::super::image;
 use super::properties::{Properties, ReleasedProperties};
 use super::{Waiting, released};
 use crate::failure::Failure;
 use crate::support::output::{self, Output};
 use crate::support::values;
-
-/// Memory of a VM whose image has no other need.
-const MEMORY_MIB: u64 = 512;
-/// Memory of a VM that boots a CD. Installers and live systems unpack themselves into it.
-const CD_MEMORY_MIB: u64 = 2048;
-/// Least processors, memory and disk that Windows 11 installs on.
-const WINDOWS_VCPUS: u32 = 2;
-const WINDOWS_MEMORY_MIB: u64 = 4096;
-const WINDOWS_DISK_MIB: u64 = 64 << 10;
-/// Size below which a hybrid CD is a tool such as a memory test, and no installer.
-const INSTALLER_BYTES_MIN: u64 = 32 << 20;
-const CD_SIGNATURE: &[u8] = b"CD001";
-const CD_SIGNATURE_AT: usize = 32_769;
-/// Longest wait for the first bytes of an image.
-const PEEK_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Arguments of `blixard vm create`.
 #[derive(Debug, Args)]
@@ -144,7 +127,7 @@ impl Create {
 
         let is_unsized = self.settings.memory.is_none() || self.settings.disk.is_none();
         let entry = if is_unsized {
-            library::find_imported(name).await
+            image::library().find_imported(name).await
         } else {
             None
         };
@@ -163,13 +146,13 @@ impl Create {
             (None, None, name) => name.parse().map_err(|_| {
                 let failure = format!(
                     "--cdrom: {} is neither a file nor an image",
-                    crate::support::secrets::without_secrets(name)
+                    blixard_images::without_secrets(name)
                 );
                 Failure::usage(failure)
                     .next_step("`blixard image import` downloads an ISO from a URL")
             })?,
         };
-        let mut definition = default_definition(self.name.clone(), image);
+        let mut definition = VmDefinition::new(self.name.clone(), image);
         definition.cdrom = self.cdrom.is_some();
         let mut vm = self.settings.vm(definition)?;
         vm.start = !self.no_start;
@@ -187,14 +170,6 @@ impl Create {
     }
 }
 
-/// Returns the definition of a new VM for which no flag is given.
-pub(super) fn default_definition(name: VmName, image: ImageName) -> VmDefinition {
-    let mut definition = VmDefinition::new(name, image);
-    definition.vcpus = 1;
-    definition.memory = Mebibytes(MEMORY_MIB);
-    definition
-}
-
 impl Settings {
     /// Builds the request: changes a definition by the flags and the files that they name.
     ///
@@ -202,12 +177,7 @@ impl Settings {
     /// Fails when a file cannot be read, or its content is invalid for its flag.
     pub(super) fn vm(&self, mut definition: VmDefinition) -> anyhow::Result<PutDefinition> {
         if self.os == Some(System::Windows) {
-            definition.equip_for_windows();
-            definition.vcpus = definition.vcpus.max(WINDOWS_VCPUS);
-            definition.memory = Mebibytes(definition.memory.0.max(WINDOWS_MEMORY_MIB));
-            if definition.cdrom {
-                definition.set_disk_size(Mebibytes(WINDOWS_DISK_MIB));
-            }
+            definition.suit_windows();
         }
         definition.vcpus = self.vcpus.unwrap_or(definition.vcpus);
         definition.memory = self.memory.map_or(definition.memory, Mebibytes);
@@ -233,7 +203,7 @@ impl Settings {
         &self,
         client: &Client,
         vms: &mut [PutDefinition],
-        entry: Option<&image::Entry>,
+        entry: Option<&Entry>,
     ) -> anyhow::Result<()> {
         // The drives of --cd come after that of an installer.
         if let Some(first) = vms
@@ -263,79 +233,71 @@ impl Settings {
         &self,
         client: &Client,
         vms: &mut [PutDefinition],
-        entry: Option<&image::Entry>,
+        entry: Option<&Entry>,
     ) -> anyhow::Result<()> {
         let is_set = self.memory.is_some() && (self.disk.is_some() || entry.is_none());
         let Some(first) = vms.first().filter(|_| !is_set) else {
             return Ok(());
         };
-        let image = client.image(&first.definition.image).await?;
-        // The library has only bootable disks, so a kernel has the name of an entry by chance.
-        let Manifest::Disk(disk) = &image.manifest else {
-            return Ok(());
-        };
-
-        let (listed_memory_mib, listed_disk_mib) =
-            entry.map_or((None, None), |entry| (entry.memory_mib, entry.disk_mib));
-        let memory_mib = match self.memory {
-            Some(mib) => mib,
-            // An installer may have been imported under the name of a cloud image, which needs less.
-            None if first.definition.cdrom || is_cd(client, &image, disk).await => {
-                listed_memory_mib.unwrap_or(0).max(CD_MEMORY_MIB)
-            }
-            None => listed_memory_mib.unwrap_or(MEMORY_MIB),
-        };
-        let disk_mib = self
-            .disk
-            .or(listed_disk_mib.map(|mib| mib.max(disk.virtual_bytes.div_ceil(1 << 20))));
+        let image = first.definition.image.clone();
+        let plain_memory = first.definition.memory;
+        let defaults = defaults_for(client, &first.definition, entry).await?;
+        let disk = defaults.disks.first().map(|disk| disk.size);
 
         // A node may be too small for sizes that the user has not asked for, so the user learns of them.
         let mut chosen = Vec::new();
-        if self.memory.is_none() && memory_mib != MEMORY_MIB {
+        if self.memory.is_none() && defaults.memory != plain_memory {
             chosen.push(format!(
                 "{} of memory (--memory)",
-                output::mebibytes(memory_mib)
+                output::mebibytes(defaults.memory.0)
             ));
+            for vm in vms.iter_mut() {
+                vm.definition.memory = defaults.memory;
+            }
         }
-        if let (None, Some(mib)) = (self.disk, disk_mib) {
-            chosen.push(format!("{} of disk (--disk)", output::mebibytes(mib)));
+        if let Some(size) = disk.filter(|_| self.disk.is_none()) {
+            chosen.push(format!("{} of disk (--disk)", output::mebibytes(size.0)));
+            for vm in vms.iter_mut() {
+                vm.definition.set_disk_size(size);
+            }
         }
         if !chosen.is_empty() {
             output::note(&format!(
-                "note: a VM of {} gets {}",
-                image.name,
+                "note: a VM of {image} gets {}",
                 chosen.join(" and ")
             ));
-        }
-
-        for vm in vms {
-            vm.definition.memory = Mebibytes(memory_mib);
-            if let Some(mib) = disk_mib {
-                vm.definition.set_disk_size(Mebibytes(mib));
-            }
         }
         Ok(())
     }
 }
 
-/// Returns true if an image is a CD. A hybrid one boots as a disk, so only its content tells.
-async fn is_cd(client: &Client, image: &ImageView, disk: &DiskPart) -> bool {
-    if image.boot_mode.cdrom
-        || disk.format != DiskFormat::Raw
-        || disk.virtual_bytes < INSTALLER_BYTES_MIN
-    {
-        return image.boot_mode.cdrom;
+/// Asks the node for the sizes of a new VM. `entry` is what the user's library lists for its image.
+async fn defaults_for(
+    client: &Client,
+    vm: &VmDefinition,
+    entry: Option<&Entry>,
+) -> anyhow::Result<VmDefinition> {
+    let mut query = DefaultsQuery::new(vm.image.clone());
+    query.cdrom = vm.cdrom;
+    query.own_entry = true;
+    query.memory_mib = entry.and_then(|entry| entry.memory_mib);
+    query.disk_mib = entry.and_then(|entry| entry.disk_mib);
+    // The node answers also for an image that the cluster lacks, which the user has to learn first.
+    let image = client.image(&vm.image).await?;
+    match client.defaults(&query).await {
+        Err(error) if error.needs_upgrade() => {}
+        answer => return Ok(answer?),
     }
 
-    let signature = async {
-        let content = client.export_image(&image.name, "disk").await.ok()?;
-        let mut head = vec![0; CD_SIGNATURE_AT + CD_SIGNATURE.len()];
-        std::pin::pin!(StreamReader::new(content))
-            .read_exact(&mut head)
-            .await
-            .ok()?;
-        Some(head.ends_with(CD_SIGNATURE))
-    };
-    // A VM can be created while no holder of its image is reachable.
-    tokio::time::timeout(PEEK_TIME_MAX, signature).await == Ok(Some(true))
+    // A node of release 0.3.0 chooses nothing.
+    let mut defaults = VmDefinition::new(vm.name.clone(), vm.image.clone());
+    if let Manifest::Disk(disk) = image.manifest {
+        let mut needs = ImageNeeds::default();
+        needs.listed_memory = query.memory_mib.map(Mebibytes);
+        needs.listed_disk = query.disk_mib.map(Mebibytes);
+        needs.virtual_bytes = disk.virtual_bytes;
+        needs.is_cd = vm.cdrom || image.boot_mode.cdrom;
+        defaults.suit_image(needs);
+    }
+    Ok(defaults)
 }

@@ -138,7 +138,7 @@ impl Import {
             .name
             .clone()
             .map_or_else(|| name_for(foreign.name.as_deref(), &self.file), Ok)?;
-        let mut definition = create::default_definition(name.clone(), name.as_str().parse()?);
+        let mut definition = blixard_core::VmDefinition::new(name.clone(), name.as_str().parse()?);
         definition.vcpus = vcpus.unwrap_or(definition.vcpus);
         definition.memory = memory_mib.map_or(definition.memory, Mebibytes);
         definition.firmware = firmware;

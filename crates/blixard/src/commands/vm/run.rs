@@ -6,7 +6,7 @@ use blixard_api::{Client, ClientError, FaultKind};
 use blixard_core::{ImageName, VmName};
 use clap::Args;
 
-use super::super::image::{self, library};
+use super::super::image;
 use super::create::{self, Settings};
 use super::ssh::{Patience, Session, boot};
 use super::text;
@@ -39,15 +39,18 @@ pub(in crate::commands) struct Run {
 }
 
 /// Downloads the image unless the cluster has it, and returns its entry in the library. Refuses one without a login.
-async fn provide_image(client: &Client, name: &ImageName) -> anyhow::Result<Option<image::Entry>> {
+async fn provide_image(
+    client: &Client,
+    name: &ImageName,
+) -> anyhow::Result<Option<blixard_images::Entry>> {
     let is_imported = match client.image(name).await {
         Err(ClientError::Fault(fault)) if fault.kind == FaultKind::NotFound => false,
         found => found.map(|_| true)?,
     };
     let entry = if is_imported {
-        library::find_imported(name).await
+        image::library().find_imported(name).await
     } else {
-        library::find(name).await?
+        image::library().find(name).await?
     };
 
     match &entry {
@@ -95,7 +98,7 @@ pub(in crate::commands) async fn run(node: NodeAddress, run: Run) -> anyhow::Res
     let name = run.name.clone().map_or_else(|| numbered(1), Ok)?;
     let mut vm = run
         .settings
-        .vm(super::create::default_definition(name, run.image.clone()))?;
+        .vm(blixard_core::VmDefinition::new(name, run.image.clone()))?;
     let start = async |client: &Client| {
         let entry = provide_image(client, &run.image).await?;
         run.settings

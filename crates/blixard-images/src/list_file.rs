@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::ImageName;
+use blixard_core::{ImageName, Mebibytes};
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::releases::Publisher;
-use crate::failure::Failure;
-use crate::support::secrets::without_secrets;
-use crate::support::values;
+use crate::error::ImageError;
+use crate::releases::Publisher;
+use crate::secrets::without_secrets;
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -32,36 +31,38 @@ struct RawEntry {
 }
 
 /// Value of a list. It is checked when it is used, so a wrong one does not affect the other images.
-pub(super) struct Located {
-    pub(super) value: String,
+pub(crate) struct Located {
+    pub(crate) value: String,
     /// File and line, for messages.
-    pub(super) place: String,
+    pub(crate) place: String,
 }
 
 /// Image that can be downloaded.
-pub(in crate::commands) struct Entry {
-    pub(super) description: String,
-    pub(super) url: Located,
+pub struct Entry {
+    pub(crate) description: String,
+    pub(crate) url: Located,
     /// Hash of the file, or URL of a list of hashes.
-    pub(super) checksum: Option<Located>,
-    pub(super) follow: Option<Publisher>,
+    pub(crate) checksum: Option<Located>,
+    pub(crate) follow: Option<Publisher>,
     /// Memory that the system needs.
-    pub(in crate::commands) memory_mib: Option<u64>,
+    pub memory_mib: Option<u64>,
     /// Disk that the system needs.
-    pub(in crate::commands) disk_mib: Option<u64>,
+    pub disk_mib: Option<u64>,
     /// False if the system cannot take the login that `blixard run` needs.
-    pub(in crate::commands) has_cloud_init: bool,
+    pub has_cloud_init: bool,
+    /// False for an entry of a user's list, which the nodes do not know.
+    pub is_built_in: bool,
 }
 
 #[derive(Default)]
-pub(super) struct List {
+pub(crate) struct List {
     /// URLs of further lists. Only those in the user's own list count.
-    pub(super) include: Vec<Located>,
-    pub(super) images: BTreeMap<ImageName, Entry>,
+    pub(crate) include: Vec<Located>,
+    pub(crate) images: BTreeMap<ImageName, Entry>,
 }
 
 /// Parses a list. `origin` is its name in messages.
-pub(super) fn parse(text: &str, origin: &str) -> Result<List, Failure> {
+pub(crate) fn parse(text: &str, origin: &str) -> Result<List, ImageError> {
     let line_at = |offset: usize| {
         text.bytes()
             .take(offset)
@@ -73,7 +74,7 @@ pub(super) fn parse(text: &str, origin: &str) -> Result<List, Failure> {
         let offset = error.span().map_or(0, |span| span.start);
         // The message repeats a value of the wrong type, in quotes.
         let parts: Vec<String> = error.message().split('"').map(shown_part).collect();
-        let failure = Failure::usage(format!("{}: {}", place(offset), parts.join("\"")));
+        let failure = ImageError::invalid(format!("{}: {}", place(offset), parts.join("\"")));
         match text.lines().nth(line_at(offset)).and_then(quoted_header) {
             Some(header) => failure.next_step(format!("a name with a dot needs quotes: {header}")),
             None => failure,
@@ -86,7 +87,12 @@ pub(super) fn parse(text: &str, origin: &str) -> Result<List, Failure> {
     };
     let size = |value: Option<Spanned<String>>| {
         let parse = |Located { value, place }| {
-            values::mebibytes(&value).map_err(|reason| Failure::usage(format!("{place}: {reason}")))
+            let reason = match value.parse() {
+                Ok(Mebibytes(0)) => "it must be at least 1M".to_owned(),
+                Ok(Mebibytes(mib)) => return Ok(mib),
+                Err(reason) => reason,
+            };
+            Err(ImageError::invalid(format!("{place}: {reason}")))
         };
         value.map(located).map(parse).transpose()
     };
@@ -100,6 +106,7 @@ pub(super) fn parse(text: &str, origin: &str) -> Result<List, Failure> {
             memory_mib: size(raw.memory)?,
             disk_mib: size(raw.disk)?,
             has_cloud_init: raw.cloud_init.unwrap_or(true),
+            is_built_in: false,
         };
         images.insert(name, entry);
     }

@@ -1,7 +1,7 @@
 //! Keeps the secrets of URLs out of messages.
 
 /// Returns a text that may be a URL, also a malformed one, without the parts that may be secret.
-pub(crate) fn without_secrets(text: &str) -> String {
+pub fn without_secrets(text: &str) -> String {
     let (scheme, rest) = text.split_at(text.find("://").map_or(0, |at| at + 3));
     let (path, query) = rest.split_once(['?', '#']).unwrap_or((rest, ""));
     match path.rsplit_once('@') {

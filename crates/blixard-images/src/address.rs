@@ -5,12 +5,12 @@ use std::fmt;
 use percent_encoding::percent_decode_str;
 use reqwest::Url;
 
-use crate::failure::Failure;
-use crate::support::secrets::without_secrets;
+use crate::error::ImageError;
+use crate::secrets::without_secrets;
 
 /// HTTP or HTTPS URL that is displayed without its secrets.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Address(Url);
+pub struct Address(Url);
 
 /// Removes what documents and mail programs put around a URL.
 fn trimmed(text: &str) -> &str {
@@ -19,7 +19,8 @@ fn trimmed(text: &str) -> &str {
     })
 }
 
-pub(super) fn is_url(text: &str) -> bool {
+/// Returns true if a text is meant as an HTTP or HTTPS URL.
+pub fn is_url(text: &str) -> bool {
     let scheme = trimmed(text)
         .split_once("://")
         .map(|(scheme, _)| scheme.to_ascii_lowercase());
@@ -27,7 +28,11 @@ pub(super) fn is_url(text: &str) -> bool {
 }
 
 impl Address {
-    pub(super) fn parse(text: &str) -> Result<Self, Failure> {
+    /// Reads a URL as users paste it.
+    ///
+    /// # Errors
+    /// When it cannot be used.
+    pub fn parse(text: &str) -> Result<Self, ImageError> {
         // Shells add backslashes to a pasted URL, and the source of a page has entities.
         let repairs = [("\\?", "?"), ("\\=", "="), ("\\&", "&"), ("&amp;", "&")];
         let text = repairs
@@ -36,7 +41,7 @@ impl Address {
                 text.replace(from, to)
             });
         let unusable = |reason: &dyn fmt::Display| {
-            Failure::usage(format!(
+            ImageError::invalid(format!(
                 "the URL {} cannot be used: {reason}",
                 without_secrets(&text)
             ))
@@ -57,12 +62,18 @@ impl Address {
         Ok(Self(file_of_page(url)))
     }
 
-    pub(super) fn url(&self) -> &Url {
+    /// Returns true if it has a login, or a query that may be signed.
+    pub fn has_secret(&self) -> bool {
+        !self.0.username().is_empty() || self.0.password().is_some() || self.0.query().is_some()
+    }
+
+    /// Returns the whole URL, with its secrets.
+    pub fn url(&self) -> &Url {
         &self.0
     }
 
     /// Returns the address that a link or a redirect leads to. Only the same server gets the password again.
-    pub(super) fn join(&self, reference: &str) -> Option<Self> {
+    pub(crate) fn join(&self, reference: &str) -> Option<Self> {
         let mut url = self
             .0
             .join(reference)
@@ -77,7 +88,7 @@ impl Address {
     }
 
     /// Returns the decoded names of the folders and of the file.
-    pub(super) fn path(&self) -> Vec<String> {
+    pub(crate) fn path(&self) -> Vec<String> {
         let segments = self
             .0
             .path()
@@ -93,7 +104,8 @@ impl Address {
         path
     }
 
-    pub(super) fn file_name(&self) -> String {
+    /// Returns the decoded name of the file.
+    pub fn file_name(&self) -> String {
         self.path().pop().unwrap_or_default()
     }
 }

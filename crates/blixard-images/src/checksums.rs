@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256, Sha512};
 
 /// Hash of a file. Its length tells the algorithm.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Checksum(Vec<u8>);
+pub(crate) struct Checksum(Vec<u8>);
 
 impl Checksum {
     /// Parses a hash in hexadecimal, also after `sha256:` or `sha512=`.
@@ -22,7 +22,7 @@ impl Checksum {
     }
 
     /// Returns the hash of a file and an expected one, unless the file has one of the `expected` hashes.
-    pub(super) fn mismatch(expected: &[Self], path: &Path) -> io::Result<Option<(Self, Self)>> {
+    pub(crate) fn mismatch(expected: &[Self], path: &Path) -> io::Result<Option<(Self, Self)>> {
         let mut mismatch = None;
         for bytes in [64, 32] {
             let Some(first) = expected.iter().find(|hash| hash.0.len() == bytes) else {
@@ -131,15 +131,15 @@ impl Line {
 
 /// Hashes of which a file must have one.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Expected {
+pub(crate) struct Expected {
     /// Several if the list has several algorithms without naming them.
-    pub(super) hashes: Vec<Checksum>,
+    pub(crate) hashes: Vec<Checksum>,
     /// Path in the list, if it is not that of the file.
-    pub(super) listed_as: Option<String>,
+    pub(crate) listed_as: Option<String>,
 }
 
 /// List of hashes.
-pub(super) struct List {
+pub(crate) struct List {
     lines: Vec<Line>,
     /// Folder on the server to which the paths are relative.
     folder: Vec<String>,
@@ -147,13 +147,13 @@ pub(super) struct List {
 
 impl List {
     /// Returns `None` if the text has no usable hash.
-    pub(super) fn parse(text: &str, folder: Vec<String>) -> Option<Self> {
+    pub(crate) fn parse(text: &str, folder: Vec<String>) -> Option<Self> {
         let lines: Vec<Line> = text.split(['\n', '\r']).filter_map(Line::parse).collect();
         (!lines.is_empty()).then_some(Self { lines, folder })
     }
 
     /// Finds the hashes of a file. `paths` are those under which its server knows it, the requested one first.
-    pub(super) fn find(&self, paths: &[Vec<String>]) -> anyhow::Result<Expected> {
+    pub(crate) fn find(&self, paths: &[Vec<String>]) -> anyhow::Result<Expected> {
         let listed: BTreeSet<&[String]> = self.lines.iter().map(|line| &line.path[..]).collect();
         let expected = |chosen: &[String], is_certain: bool| Expected {
             hashes: self

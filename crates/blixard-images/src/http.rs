@@ -1,19 +1,23 @@
 //! Requests to the servers of publishers: redirects, and the decision whether and when to retry.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::header::{ACCEPT_ENCODING, HeaderName, LOCATION, RETRY_AFTER};
 use reqwest::{Client, Response, StatusCode, redirect};
 
-use super::address::Address;
-use crate::support::output;
+use crate::address::Address;
+use crate::downloader::Downloader;
 
 /// Longest time in which a server may send nothing.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 const REDIRECTS_MAX: usize = 10;
 /// Failed attempts in a row, before a download gives up.
-pub(super) const ATTEMPTS_MAX: u32 = 6;
+pub(crate) const ATTEMPTS_MAX: u32 = 6;
 /// Wait after the first of them. It doubles each time.
 const RETRY_WAIT: Duration = Duration::from_millis(250);
 /// Longest wait that a server may ask for.
@@ -26,16 +30,16 @@ const SMALL_BYTES_MAX: usize = 4 << 20;
 /// Failure of a request, caused by the network or the server.
 #[derive(Debug, thiserror::Error)]
 #[error("{reason}")]
-pub(super) struct RequestError {
+pub(crate) struct RequestError {
     reason: String,
-    pub(super) cause: Cause,
+    pub(crate) cause: Cause,
     /// True if a retry may succeed.
     is_transient: bool,
     retry_after: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Cause {
+pub(crate) enum Cause {
     Status(StatusCode),
     WebPage,
     Certificate,
@@ -43,7 +47,7 @@ pub(super) enum Cause {
 }
 
 impl RequestError {
-    pub(super) fn new(reason: impl ToString, cause: Cause, is_transient: bool) -> Self {
+    pub(crate) fn new(reason: impl ToString, cause: Cause, is_transient: bool) -> Self {
         Self {
             reason: reason.to_string(),
             cause,
@@ -65,19 +69,19 @@ impl RequestError {
 }
 
 /// Successful response, or one with status 416.
-pub(super) struct DownloadResponse {
-    pub(super) response: Response,
+pub(crate) struct DownloadResponse {
+    pub(crate) response: Response,
     /// Address that has answered, if the request was redirected.
-    pub(super) mirror: Option<Address>,
+    pub(crate) mirror: Option<Address>,
 }
 
 impl DownloadResponse {
-    pub(super) fn header(&self, name: HeaderName) -> Option<String> {
+    pub(crate) fn header(&self, name: HeaderName) -> Option<String> {
         Some(String::from_utf8_lossy(self.response.headers().get(name)?.as_bytes()).into_owned())
     }
 
     /// Returns the next piece of the content.
-    pub(super) async fn chunk(&mut self) -> Result<Option<bytes::Bytes>, RequestError> {
+    pub(crate) async fn chunk(&mut self) -> Result<Option<bytes::Bytes>, RequestError> {
         self.response
             .chunk()
             .await
@@ -86,7 +90,7 @@ impl DownloadResponse {
 
     /// Fails if the first piece of the content is HTML or XML. Servers send disks as `text/html` too, so the type of
     /// the content says nothing.
-    pub(super) fn ensure_no_page(&self, first: &[u8]) -> Result<(), RequestError> {
+    pub(crate) fn ensure_no_page(&self, first: &[u8]) -> Result<(), RequestError> {
         let text = first
             .strip_prefix("\u{feff}".as_bytes())
             .unwrap_or(first)
@@ -143,38 +147,79 @@ impl DownloadResponse {
     }
 }
 
+/// The checked addresses of servers. The client connects to these, so that no second answer of DNS can lead elsewhere.
+#[derive(Clone, Default)]
+struct CheckedAddresses(Arc<Mutex<BTreeMap<String, Vec<SocketAddr>>>>);
+
+impl Resolve for CheckedAddresses {
+    fn resolve(&self, name: Name) -> Resolving {
+        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let checked = known.get(name.as_str()).cloned();
+        Box::pin(async move {
+            let addresses = match checked {
+                Some(checked) if checked.is_empty() => return Err("the name has no address".into()),
+                Some(checked) => checked,
+                // This is a proxy, or the downloader may reach any server.
+                None => tokio::net::lookup_host((name.as_str(), 0)).await?.collect(),
+            };
+            Ok(Box::new(addresses.into_iter()) as Addrs)
+        })
+    }
+}
+
 /// Client with the host's certificates and the proxy of the environment.
-pub(super) struct Http {
+pub(crate) struct Http {
     client: Client,
+    downloader: Downloader,
+    checked: CheckedAddresses,
     /// True if a hash verifies the content. Only then may a server redirect from HTTPS to HTTP.
     is_verified: bool,
 }
 
 impl Http {
-    pub(super) fn new(is_verified: bool) -> anyhow::Result<Self> {
+    pub(crate) fn new(downloader: &Downloader, is_verified: bool) -> anyhow::Result<Self> {
         // This fails if a provider is installed already.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let builder = Client::builder().user_agent(concat!("blixard/", env!("CARGO_PKG_VERSION")));
+        let checked = CheckedAddresses::default();
         let builder = builder
+            .dns_resolver(Arc::new(checked.clone()))
             .redirect(redirect::Policy::none())
             .connect_timeout(SILENCE_MAX)
             .read_timeout(SILENCE_MAX);
         Ok(Self {
             client: builder.build().context("prepare HTTPS")?,
+            downloader: downloader.clone(),
+            checked,
             is_verified,
         })
     }
 
+    /// Checks that a server may be reached, and fixes its addresses for the next request.
+    async fn check(&self, address: &Address) -> anyhow::Result<()> {
+        if let Some(allowed) = self.downloader.allowed_addresses(address).await? {
+            let host = address.url().host_str().unwrap_or_default().to_owned();
+            let mut checked = self
+                .checked
+                .0
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
+            checked.insert(host, allowed);
+        }
+        Ok(())
+    }
+
     /// Sends a request, and follows redirects. reqwest would pass a signed query on in `Referer`, and not tell whether
     /// a failure is that of a mirror.
-    pub(super) async fn get(
+    pub(crate) async fn get(
         &self,
         address: &Address,
         headers: &[(HeaderName, String)],
-    ) -> Result<DownloadResponse, RequestError> {
+    ) -> anyhow::Result<DownloadResponse> {
         let mut mirror: Option<Address> = None;
         for _ in 0..=REDIRECTS_MAX {
             let current = mirror.clone().unwrap_or_else(|| address.clone());
+            self.check(&current).await?;
             let request = self
                 .client
                 .get(current.url().clone())
@@ -202,7 +247,7 @@ impl Http {
                 (200 | 203 | 206, _) => return Ok(answer),
                 (416, _) if !headers.is_empty() => return Ok(answer),
                 (301..=303 | 307 | 308, Some(location)) => current.join(&location),
-                _ => return Err(answer.refusal()),
+                _ => bail!(answer.refusal()),
             };
 
             let next = next.ok_or(RequestError::new(
@@ -214,7 +259,7 @@ impl Http {
                 && current.url().scheme() == "https"
                 && next.url().scheme() != "https"
             {
-                return Err(RequestError::new(
+                bail!(RequestError::new(
                     "the server redirects from HTTPS to HTTP",
                     Cause::Other,
                     false,
@@ -222,7 +267,7 @@ impl Http {
             }
             mirror = Some(next);
         }
-        Err(RequestError::new(
+        bail!(RequestError::new(
             "the server redirects without end",
             Cause::Other,
             false,
@@ -231,7 +276,8 @@ impl Http {
 }
 
 /// Waits before the next attempt, after a number of `failures` in a row. Returns the error if it is final.
-pub(super) async fn back_off(
+pub(crate) async fn back_off(
+    downloader: &Downloader,
     error: anyhow::Error,
     failures: u32,
     attempts_max: u32,
@@ -248,9 +294,8 @@ pub(super) async fn back_off(
 
     let wait = asked.max(RETRY_WAIT * 2_u32.pow(failures - 1));
     if wait >= NOTED_WAIT_MIN {
-        output::note(&format!(
-            "note: {}; trying again in {} s",
-            output::clean(&error.to_string()),
+        downloader.note(&format!(
+            "note: {error}; trying again in {} s",
             wait.as_secs()
         ));
     }
@@ -259,12 +304,13 @@ pub(super) async fn back_off(
 }
 
 /// Downloads a small text file. With `may_be_page` false, a web page is an error.
-pub(super) async fn text(
+pub(crate) async fn text(
+    downloader: &Downloader,
     address: &Address,
     may_be_page: bool,
     attempts_max: u32,
 ) -> anyhow::Result<String> {
-    let http = Http::new(false)?;
+    let http = Http::new(downloader, false)?;
     let attempt = async || {
         let mut answer = http.get(address, &[]).await?;
         let mut content = Vec::new();
@@ -278,7 +324,7 @@ pub(super) async fn text(
         if !may_be_page {
             answer.ensure_no_page(&content)?;
         }
-        blixard_node::decode_text(&content).context("it is not text")
+        blixard_core::decode_text(&content).context("it is not text")
     };
 
     let mut failures = 0;
@@ -288,14 +334,18 @@ pub(super) async fn text(
             Err(error) => error,
         };
         failures += 1;
-        back_off(error, failures, attempts_max)
+        back_off(downloader, error, failures, attempts_max)
             .await
             .with_context(|| format!("download {address}"))?;
     }
 }
 
 /// Downloads a small text file that the command can do without, so it gives up sooner.
-pub(super) async fn optional_text(address: &Address, may_be_page: bool) -> anyhow::Result<String> {
+pub(crate) async fn optional_text(
+    downloader: &Downloader,
+    address: &Address,
+    may_be_page: bool,
+) -> anyhow::Result<String> {
     const TIME_MAX: Duration = Duration::from_secs(15);
     let late = |_| {
         anyhow::anyhow!(
@@ -303,7 +353,7 @@ pub(super) async fn optional_text(address: &Address, may_be_page: bool) -> anyho
             TIME_MAX.as_secs()
         )
     };
-    tokio::time::timeout(TIME_MAX, text(address, may_be_page, 3))
+    tokio::time::timeout(TIME_MAX, text(downloader, address, may_be_page, 3))
         .await
         .map_err(late)?
 }

@@ -4,15 +4,16 @@ use anyhow::Context;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::address::Address;
-use super::http;
+use crate::address::Address;
+use crate::downloader::Downloader;
+use crate::http;
 
 const ALPINE_FOLDER: &str = "https://dl-cdn.alpinelinux.org/alpine/latest-stable/releases/cloud/";
 
 /// Publisher with an index of its releases.
 #[derive(Debug, Clone, Copy, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Publisher {
+pub(crate) enum Publisher {
     Alpine,
     Fedora,
     Opensuse,
@@ -20,13 +21,13 @@ pub(super) enum Publisher {
 }
 
 /// URL of an image, and its hash or the URL of a list with it.
-pub(super) struct Release {
-    pub(super) url: String,
-    pub(super) checksum: String,
+pub(crate) struct Release {
+    pub(crate) url: String,
+    pub(crate) checksum: String,
 }
 
 impl Publisher {
-    pub(super) async fn current(self) -> anyhow::Result<Release> {
+    pub(crate) async fn current(self, downloader: &Downloader) -> anyhow::Result<Release> {
         let (index, read): (_, fn(&str) -> Option<Release>) = match self {
             Self::Alpine => (ALPINE_FOLDER, alpine),
             Self::Fedora => ("https://fedoraproject.org/releases.json", fedora),
@@ -36,7 +37,7 @@ impl Publisher {
             ),
             Self::Ubuntu => ("https://changelogs.ubuntu.com/meta-release-lts", ubuntu),
         };
-        let text = http::optional_text(&Address::parse(index)?, true).await?;
+        let text = http::optional_text(downloader, &Address::parse(index)?, true).await?;
         read(&text).with_context(|| format!("{index} lists no image of the known form"))
     }
 }

@@ -1,0 +1,149 @@
+//! The host on which a download runs: its folder, the servers that it may reach, and the receiver of its progress.
+
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use blixard_core::ErrorCode;
+
+use crate::address::Address;
+use crate::error::ImageError;
+
+/// Time limit for the addresses of a server.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Something that the user of a download should see.
+#[derive(Debug, Clone, Copy)]
+pub enum Event<'a> {
+    /// A line of text, which may have characters from a server.
+    Note(&'a str),
+    /// Content has arrived.
+    Receiving {
+        /// Name of the file.
+        name: &'a str,
+        /// Bytes that the file had before this request.
+        bytes_before: u64,
+        /// Bytes that it has now.
+        bytes_done: u64,
+        /// Its size, if the server tells.
+        bytes_total: Option<u64>,
+    },
+    /// The hash of this file is being computed.
+    Verifying(&'a str),
+    /// The last step has ended.
+    Idle,
+}
+
+/// Settings for downloads. Clones share their receiver.
+#[derive(Clone)]
+pub struct Downloader {
+    /// Folder of a node. Without one, downloads go to the user's cache.
+    folder: Option<PathBuf>,
+    is_allowed: Option<Arc<dyn Fn(SocketAddr) -> bool + Send + Sync>>,
+    observer: Arc<dyn Fn(Event<'_>) + Send + Sync>,
+}
+
+impl Downloader {
+    /// Returns the settings of the user who runs this process: the cache folder, and any server.
+    pub fn new(observer: impl Fn(Event<'_>) + Send + Sync + 'static) -> Self {
+        Self {
+            folder: None,
+            is_allowed: None,
+            observer: Arc::new(observer),
+        }
+    }
+
+    /// Stores the files in another folder.
+    #[must_use]
+    pub fn in_folder(mut self, folder: PathBuf) -> Self {
+        self.folder = Some(folder);
+        self
+    }
+
+    /// Connects only to allowed addresses, also after a redirect.
+    #[must_use]
+    pub fn only_from(
+        mut self,
+        is_allowed: impl Fn(SocketAddr) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.is_allowed = Some(Arc::new(is_allowed));
+        self
+    }
+
+    pub(crate) fn is_in_cache_of_user(&self) -> bool {
+        self.folder.is_none()
+    }
+
+    pub(crate) fn tell(&self, event: Event<'_>) {
+        (self.observer)(event);
+    }
+
+    pub(crate) fn note(&self, text: &str) {
+        self.tell(Event::Note(text));
+    }
+
+    /// Returns the file for a URL, in a folder for its kind.
+    pub(crate) fn path_of(&self, kind: &str, address: &Address) -> anyhow::Result<PathBuf> {
+        let folder = match &self.folder {
+            Some(folder) => folder.join(kind),
+            None => cache_of_user()?.join("blixard").join(kind),
+        };
+        fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
+        let hash = blake3::hash(address.url().as_str().as_bytes());
+        Ok(folder.join(&hash.to_hex()[..32]))
+    }
+
+    /// Returns the addresses at which a server may be reached, or none if any may be. The list is empty for a name that
+    /// has no address here, which a proxy may still know.
+    ///
+    /// # Errors
+    /// When no address of the server is allowed.
+    pub async fn allowed_addresses(
+        &self,
+        address: &Address,
+    ) -> Result<Option<Vec<SocketAddr>>, ImageError> {
+        let Some(is_allowed) = &self.is_allowed else {
+            return Ok(None);
+        };
+        let mut found = look_up(address).await;
+        let first = found.first().copied();
+        found.retain(|it| is_allowed(*it));
+        match first {
+            Some(refused) if found.is_empty() => {
+                let message = format!(
+                    "a node does not download {address}, because guests cannot reach {refused}"
+                );
+                let next_step =
+                    format!("an admin can add {refused} to the setting `downloads.allow`");
+                Err(ImageError::new(ErrorCode::AddressNotAllowed, message).next_step(next_step))
+            }
+            _ => Ok(Some(found)),
+        }
+    }
+}
+
+async fn look_up(address: &Address) -> Vec<SocketAddr> {
+    let url = address.url();
+    let host = url.host_str().unwrap_or_default();
+    let port = url.port_or_known_default().unwrap_or_default();
+    if let Ok(ip) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        return vec![SocketAddr::new(ip, port)];
+    }
+    match tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((host, port))).await {
+        Ok(Ok(found)) => found.collect(),
+        _ => Vec::new(),
+    }
+}
+
+fn cache_of_user() -> anyhow::Result<PathBuf> {
+    let variable = |name| {
+        std::env::var_os(name)
+            .map(PathBuf::from)
+            .filter(|path| path.is_absolute())
+    };
+    let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")));
+    cache.context("there is no folder for downloads: set XDG_CACHE_HOME")
+}

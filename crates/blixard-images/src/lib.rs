@@ -1,0 +1,25 @@
+//! Finds and downloads images: the names of the library, the servers of publishers, and their lists of hashes.
+//!
+//! A node uses this crate for the operation that downloads an image, and the command line for a server that only its
+//! own host reaches. Both get a verified file, and import that like any other.
+//!
+//! This crate is a part of `blixard-node` and of the program `blixard`. Its items may change in any release.
+
+mod address;
+mod checksums;
+mod download;
+mod downloader;
+mod error;
+mod http;
+mod library;
+mod list_file;
+mod releases;
+mod secrets;
+
+pub use address::{Address, is_url};
+pub use download::{Download, FREE_BYTES_MIN, Hashes, Remote, fetch};
+pub use downloader::{Downloader, Event};
+pub use error::ImageError;
+pub use library::{Found, Library, built_in_entry};
+pub use list_file::Entry;
+pub use secrets::without_secrets;

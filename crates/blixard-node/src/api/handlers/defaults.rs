@@ -1,0 +1,153 @@
+//! The defaults of a new VM: a request that shows them, and one that creates a VM with them.
+
+use std::time::Duration;
+
+use axum::extract::State;
+use blixard_api::{DefaultsQuery, DefinedView, Fault, NewDefinition, PutDefinition};
+use blixard_core::{
+    DiskFormat, GuestSystem, ImageName, ImageNeeds, Manifest, Mebibytes, VmDefinition, VmName,
+};
+use futures::StreamExt;
+use serde_json::{Value, json};
+
+use super::{definitions, images};
+use crate::api::messages::body::Body;
+use crate::api::messages::decode;
+use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
+use crate::api::messages::response::Json;
+use crate::api::state::Server;
+
+/// Size below which a hybrid CD is a tool such as a memory test, and no installer.
+const INSTALLER_BYTES_MIN: u64 = 32 << 20;
+const CD_SIGNATURE: &[u8] = b"CD001";
+const CD_SIGNATURE_AT: usize = 32_769;
+/// Longest wait for the first bytes of an image. A VM can be created while no holder of its image is reachable.
+const PEEK_TIME_MAX: Duration = Duration::from_secs(5);
+/// Lists whose items have defaults of their own.
+const MERGED_LISTS: [&str; 1] = ["network_cards"];
+
+pub(crate) async fn show(
+    State(server): State<Server>,
+    context: RequestContext,
+    Query(query): Query<DefaultsQuery>,
+) -> Result<Json<VmDefinition>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let name = "new".parse().expect("this is a valid name");
+    Ok(Json(defaults(&server, context, name, &query).await))
+}
+
+pub(crate) async fn create(
+    State(server): State<Server>,
+    Body(context, request): Body<NewDefinition>,
+) -> Result<Json<DefinedView>, Fault> {
+    server.read_barrier(Freshness::default()).await?;
+    let chosen = decode_request(&request.definition)?.definition;
+    let mut query = DefaultsQuery::new(chosen.image);
+    query.os = request.os;
+    query.cdrom = chosen.cdrom;
+
+    let mut definition = json!(defaults(&server, context, chosen.name.clone(), &query).await);
+    overlay(&mut definition, request.definition, false);
+    let mut put = decode_request(&definition)?;
+    put.only_new = true;
+    put.start = request.start;
+    put.dry_run = request.dry_run;
+    definitions::put(State(server), Path(chosen.name), Body(context, put)).await
+}
+
+/// Decodes a definition so that an error names its field as the caller has sent it.
+fn decode_request(definition: &Value) -> Result<PutDefinition, Fault> {
+    decode::json(json!({ "definition": definition }).to_string().as_bytes())
+}
+
+/// Replaces the parts of a value that a caller has chosen.
+fn overlay(value: &mut Value, chosen: Value, merges_items: bool) {
+    match (value, chosen) {
+        (Value::Object(fields), Value::Object(chosen)) => {
+            for (key, chosen) in chosen {
+                let merges_items = MERGED_LISTS.contains(&key.as_str());
+                overlay(
+                    fields.entry(key).or_insert(Value::Null),
+                    chosen,
+                    merges_items,
+                );
+            }
+        }
+        (Value::Array(items), Value::Array(chosen)) if merges_items => {
+            let default_item = items.first().cloned().unwrap_or_default();
+            items.clear();
+            for chosen in chosen {
+                let mut item = default_item.clone();
+                overlay(&mut item, chosen, false);
+                items.push(item);
+            }
+        }
+        (value, chosen) => *value = chosen,
+    }
+}
+
+async fn defaults(
+    server: &Server,
+    context: RequestContext,
+    name: VmName,
+    query: &DefaultsQuery,
+) -> VmDefinition {
+    let mut definition = VmDefinition::new(name, query.image.clone());
+    definition.cdrom = query.cdrom;
+    if query.os == GuestSystem::Windows {
+        definition.suit_windows();
+    } else {
+        definition.suit_image(needs_of(server, context, query).await);
+    }
+    definition
+}
+
+async fn needs_of(server: &Server, context: RequestContext, query: &DefaultsQuery) -> ImageNeeds {
+    let mut needs = ImageNeeds::default();
+    let image = server.inner.raft.read(|state| {
+        let image = state.image_named(&query.image)?;
+        Some((image.manifest.clone(), state.boot_mode_of_image(image.id)))
+    });
+    match image {
+        // The library has only bootable disks, so a kernel has the name of an entry by chance.
+        Some((Manifest::Kernel { .. }, _)) => return needs,
+        Some((Manifest::Disk(disk), mode)) => {
+            let may_be_hybrid =
+                disk.format == DiskFormat::Raw && disk.virtual_bytes >= INSTALLER_BYTES_MIN;
+            needs.virtual_bytes = disk.virtual_bytes;
+            needs.is_cd = mode.cdrom || query.cdrom;
+            if !needs.is_cd && may_be_hybrid {
+                let peek = has_cd_signature(server, context, &query.image);
+                needs.is_cd = tokio::time::timeout(PEEK_TIME_MAX, peek).await == Ok(Some(true));
+            }
+        }
+        None => {}
+    }
+
+    if query.own_entry {
+        needs.listed_memory = query.memory_mib.map(Mebibytes);
+        needs.listed_disk = query.disk_mib.map(Mebibytes);
+    } else if let Some(entry) = blixard_images::built_in_entry(&query.image) {
+        needs.listed_memory = entry.memory_mib.map(Mebibytes);
+        needs.listed_disk = entry.disk_mib.map(Mebibytes);
+    }
+    needs
+}
+
+/// Returns true for a CD. A hybrid one boots as a disk, so only its content tells.
+async fn has_cd_signature(
+    server: &Server,
+    context: RequestContext,
+    image: &ImageName,
+) -> Option<bool> {
+    let part = Path((image.clone(), "disk".to_owned()));
+    let response = images::export(State(server.clone()), context, part)
+        .await
+        .ok()?;
+    let mut content = response.into_body().into_data_stream();
+    let mut head = Vec::new();
+    while head.len() < CD_SIGNATURE_AT + CD_SIGNATURE.len() {
+        head.extend_from_slice(&content.next().await?.ok()?);
+    }
+    Some(head[CD_SIGNATURE_AT..].starts_with(CD_SIGNATURE))
+}

@@ -1,0 +1,281 @@
+//! Begins and carries out the download of an image.
+//!
+//! Each operation has a folder of its own, so a node that restarts continues its file. The secrets of a URL are only in
+//! the memory of the node that has got the request.
+
+use std::fmt::Display;
+use std::fs::File;
+use std::io::Seek;
+
+use axum::extract::State;
+use blixard_api::{AddImage, BeginDownload, Fault, FaultKind, ImageSource};
+use blixard_core::limits::URL_BYTES_MAX;
+use blixard_core::steps::NodeTask;
+use blixard_core::{Change, ErrorCode, ImageDownload, Node, OperationChange, OperationId};
+use blixard_hypervisor::{InspectError, unpack_disk};
+use blixard_images::{Download, Event, Hashes, ImageError, Library, Remote, built_in_entry};
+use blixard_runtime::tasks;
+use blixard_storage::{Activity, Runner};
+use tokio_util::sync::CancellationToken;
+
+use super::images;
+use crate::api::messages::body::Body;
+use crate::api::messages::request::{Query, RequestContext};
+use crate::api::state::Server;
+
+fn failure(code: ErrorCode, message: impl Display) -> Fault {
+    Fault::with_code(FaultKind::Conflict, code, message)
+}
+
+/// Converts the error of a download. An operation stores only a message, so that gets the advice too.
+fn fault_of(error: anyhow::Error) -> Fault {
+    let known = ImageError::find_in(&error);
+    let code = known.map_or(ErrorCode::DownloadFailed, |it| it.code);
+    match known.and_then(|it| it.next_step.as_ref()) {
+        Some(next_step) => failure(code, format!("{error:#}; {next_step}")),
+        None => failure(code, format!("{error:#}")),
+    }
+}
+
+fn invalid(field: &str, error: &ImageError) -> Fault {
+    let mut fault = Fault::invalid_field(format!("download.{field}"), error);
+    if error.next_step.is_some() {
+        fault.next_step.clone_from(&error.next_step);
+    }
+    fault
+}
+
+/// Begins the operation that downloads an image.
+pub(super) async fn begin(
+    server: &Server,
+    context: RequestContext,
+    id: OperationId,
+    request: BeginDownload,
+) -> Result<(), Fault> {
+    let me = server.inner.me;
+    let download = check(server, id, &request).await?;
+    if download.has_secret {
+        let is_witness = server
+            .inner
+            .raft
+            .read(|state| state.nodes.get(&me).is_some_and(Node::is_witness));
+        if is_witness {
+            let text = format!(
+                "node {me} is a witness, and passes no secret of a URL on: ask another node"
+            );
+            return Err(failure(ErrorCode::DownloadFailed, text));
+        }
+        server.inner.downloads.secrets().insert(id, request);
+    }
+
+    let change = Change::Operation(id, OperationChange::Download(download));
+    let result = server.change(context, change).await;
+    // After an unknown outcome, the operation may run.
+    if result
+        .as_ref()
+        .is_err_and(|fault| fault.kind != FaultKind::Unknown)
+    {
+        server.inner.downloads.secrets().remove(&id);
+    }
+    result.map(drop)
+}
+
+/// Checks a request, and returns it without its secrets.
+async fn check(
+    server: &Server,
+    id: OperationId,
+    request: &BeginDownload,
+) -> Result<ImageDownload, Fault> {
+    for (field, text) in [
+        ("source", Some(&request.source)),
+        ("checksum", request.checksum.as_ref()),
+    ] {
+        if text.is_some_and(|text| text.len() > URL_BYTES_MAX) {
+            let problem = format!("the {field} has more than {URL_BYTES_MAX} bytes");
+            return Err(Fault::invalid_field(format!("download.{field}"), problem));
+        }
+    }
+
+    let mut download = ImageDownload::new(
+        request.name.clone(),
+        request.source.clone(),
+        server.inner.me,
+    );
+    download.is_data = request.data;
+    let mut servers = Vec::new();
+    if request.source.contains("://") {
+        let remote = Remote::at(&request.source).map_err(|error| invalid("source", &error))?;
+        download.source = remote.address.to_string();
+        servers.push(remote.address);
+    } else if request
+        .source
+        .parse()
+        .ok()
+        .and_then(|name| built_in_entry(&name))
+        .is_none()
+    {
+        let problem =
+            "the source is no URL, and no name of the built-in library: see `blixard image search`";
+        return Err(Fault::invalid_field("download.source", problem));
+    }
+    if let Some(text) = &request.checksum {
+        match Hashes::parse(text).map_err(|error| invalid("checksum", &error))? {
+            Hashes::Text(text) => download.checksum = Some(text),
+            Hashes::At(address) => {
+                download.checksum = Some(address.to_string());
+                servers.push(address);
+            }
+        }
+    }
+
+    // Each request of the download checks this again, also after a redirect.
+    let downloader = server.inner.downloads.downloader(id, |_| ());
+    for address in &servers {
+        download.has_secret |= address.has_secret();
+        let allowed = downloader.allowed_addresses(address).await;
+        allowed.map_err(|error| fault_of(error.into()))?;
+    }
+    Ok(download)
+}
+
+/// Removes the files and the secrets of the downloads that have ended, or have gone to another node.
+pub(crate) fn remove_ended(server: &Server) {
+    let server = server.clone();
+    tasks::bulk().spawn_blocking(move || {
+        let inner = &server.inner;
+        // The node may have the secret of an operation before it has its record.
+        let runs_here = |id| {
+            inner.raft.read(|state| {
+                let operation = state.operations.get(id)?;
+                Some(operation.end.is_none() && operation.importing_node() == Some(inner.me))
+            })
+        };
+        let ids = Vec::from_iter(inner.downloads.secrets().keys().copied());
+        for id in ids.into_iter().filter(|id| runs_here(*id) == Some(false)) {
+            inner.downloads.secrets().remove(&id);
+        }
+        inner
+            .downloads
+            .remove_ended(|id| runs_here(id) == Some(true));
+    });
+}
+
+/// Cleans up when the runner drops an attempt, as it does after a cancellation.
+pub(super) struct CleanUpOnDrop(pub(super) Server);
+
+impl Drop for CleanUpOnDrop {
+    fn drop(&mut self) {
+        remove_ended(&self.0);
+    }
+}
+
+/// Downloads a disk, and adds it as an image.
+pub(super) async fn carry_out(
+    server: &Server,
+    context: RequestContext,
+    id: OperationId,
+    download: &ImageDownload,
+) -> Result<(), Fault> {
+    let runner = &server.inner.runner;
+    show(
+        runner,
+        id,
+        "other downloads of its node come first",
+        0,
+        None,
+    );
+    let _turn = server.inner.downloads.turn().await;
+
+    show(runner, id, "connecting", 0, None);
+    let file = fetch(server, id, download).await?;
+    let disk = unpack(server, id, file).await?;
+
+    show(runner, id, "storing the image", 0, None);
+    let blob = images::store_file(server, disk).await?;
+    let request = AddImage {
+        name: download.image.clone(),
+        source: ImageSource::Disk { disk: blob.hash },
+    };
+    let purpose = Query(images::Purpose {
+        data: download.is_data,
+    });
+    let added = images::add(State(server.clone()), purpose, Body(context, request));
+    added.await.map(drop)
+}
+
+fn show(runner: &Runner, id: OperationId, step: &str, bytes_done: u64, bytes_total: Option<u64>) {
+    let activity = Activity::Step {
+        step: step.to_owned(),
+        bytes_done,
+        bytes_total: bytes_total.unwrap_or(0),
+    };
+    runner.show(NodeTask::Import(id), |shown| *shown = Some(activity));
+}
+
+async fn fetch(
+    server: &Server,
+    id: OperationId,
+    download: &ImageDownload,
+) -> Result<Download, Fault> {
+    let mut source = download.source.clone();
+    let mut checksum = download.checksum.clone();
+    if download.has_secret {
+        let lost = "its node has restarted, and no longer has the secret of the URL: begin again";
+        let request = server.inner.downloads.secrets().get(&id).cloned();
+        let request = request.ok_or_else(|| failure(ErrorCode::DownloadFailed, lost))?;
+        source = request.source;
+        checksum = request.checksum;
+    }
+
+    let runner = server.inner.runner.clone();
+    let downloader = server
+        .inner
+        .downloads
+        .downloader(id, move |event| match event {
+            Event::Receiving {
+                bytes_done,
+                bytes_total,
+                ..
+            } => show(&runner, id, "downloading", bytes_done, bytes_total),
+            Event::Verifying(_) => show(&runner, id, "verifying", 0, None),
+            Event::Note(text) => tracing::info!(operation = %id, text, "a download has a note"),
+            Event::Idle => {}
+        });
+    let work = async move {
+        let library = Library::new(downloader.clone(), None);
+        let remote = library.locate(&source, checksum.as_deref()).await?;
+        blixard_images::fetch(&downloader, &remote).await
+    };
+
+    // The download writes to its file without a thread of its own, which must not delay consensus.
+    let cancel = CancellationToken::new();
+    let _cancel_on_drop = cancel.clone().drop_guard();
+    let fetched = tasks::bulk()
+        .spawn(cancel.run_until_cancelled_owned(work))
+        .await;
+    let fetched = fetched.map_err(anyhow::Error::from)?;
+    fetched.ok_or_else(Fault::wrong_answer)?.map_err(fault_of)
+}
+
+/// Returns the qcow2 or raw disk that a file is, or has in it.
+async fn unpack(server: &Server, id: OperationId, file: Download) -> Result<File, Fault> {
+    let runner = server.inner.runner.clone();
+    let scratch = server.inner.downloads.folder(id);
+    let work = move || {
+        let report = |step: &str, bytes| show(&runner, id, step, bytes, None);
+        let mut disk = match unpack_disk(file.path(), &scratch, &report) {
+            Err(InspectError::Refused { reason, .. }) => {
+                return Err(failure(
+                    ErrorCode::Conflict,
+                    format!("the file cannot be used: {reason}"),
+                ));
+            }
+            Err(error) => return Err(fault_of(error.into())),
+            Ok(Some(unpacked)) => unpacked,
+            Ok(None) => File::open(file.path()).map_err(anyhow::Error::from)?,
+        };
+        disk.rewind().map_err(anyhow::Error::from)?;
+        Ok(disk)
+    };
+    tasks::blocking(work).await.map_err(anyhow::Error::from)?
+}

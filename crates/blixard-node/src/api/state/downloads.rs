@@ -1,0 +1,84 @@
+//! What this node has of its downloads: their folders, the secrets of their URLs, and the servers that it may reach.
+
+use std::collections::BTreeMap;
+use std::fs::DirBuilder;
+use std::net::SocketAddr;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use anyhow::Context;
+use blixard_api::BeginDownload;
+use blixard_core::OperationId;
+use blixard_images::{Downloader, Event};
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+/// Downloads of one node at a time. More would only share the same link.
+const RUNNING_MAX: usize = 4;
+
+pub(crate) struct Downloads {
+    /// Folder with one folder for each operation.
+    root: PathBuf,
+    exceptions: Arc<[SocketAddr]>,
+    /// Requests whose URLs have secrets.
+    secrets: Mutex<BTreeMap<OperationId, BeginDownload>>,
+    turns: Semaphore,
+}
+
+impl Downloads {
+    /// Creates the folder, which only the node's user may enter.
+    pub(crate) fn open(root: PathBuf, exceptions: Vec<SocketAddr>) -> anyhow::Result<Self> {
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(&root);
+        created.with_context(|| format!("create {}", root.display()))?;
+        Ok(Self {
+            root,
+            exceptions: exceptions.into(),
+            secrets: Mutex::default(),
+            turns: Semaphore::new(RUNNING_MAX),
+        })
+    }
+
+    pub(crate) fn secrets(&self) -> MutexGuard<'_, BTreeMap<OperationId, BeginDownload>> {
+        self.secrets.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) async fn turn(&self) -> Option<SemaphorePermit<'_>> {
+        self.turns.acquire().await.ok()
+    }
+
+    pub(crate) fn folder(&self, id: OperationId) -> PathBuf {
+        self.root.join(id.to_string())
+    }
+
+    pub(crate) fn downloader(
+        &self,
+        id: OperationId,
+        observer: impl Fn(Event<'_>) + Send + Sync + 'static,
+    ) -> Downloader {
+        let exceptions = self.exceptions.clone();
+        let is_allowed = move |address| {
+            exceptions.contains(&address) || blixard_router::guest_may_reach(address)
+        };
+        Downloader::new(observer)
+            .in_folder(self.folder(id))
+            .only_from(is_allowed)
+    }
+
+    /// Removes the files of the downloads that do not run here. It blocks.
+    pub(crate) fn remove_ended(&self, is_running: impl Fn(OperationId) -> bool) {
+        for entry in std::fs::read_dir(&self.root)
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
+            let Ok(id) = entry.file_name().to_string_lossy().parse() else {
+                continue;
+            };
+            if !is_running(id)
+                && let Err(error) = std::fs::remove_dir_all(entry.path())
+            {
+                tracing::warn!(operation = %id, %error, "cannot delete the files of a download");
+            }
+        }
+    }
+}
