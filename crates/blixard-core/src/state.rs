@@ -186,7 +186,7 @@ impl State {
     /// Returns the same for a definition that the state may not have yet.
     pub(crate) fn boot_mode_as(&self, vm: &Vm, definition: &crate::VmDefinition) -> BootMode {
         let image = self.boot_mode_of_image(vm.image());
-        let needed = if definition.hardware.secure_boot == Some(true) {
+        let needed = if definition.hardware.needs_secure_firmware() {
             crate::Firmware::Uefi
         } else {
             image.firmware

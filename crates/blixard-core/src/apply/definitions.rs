@@ -329,19 +329,10 @@ impl State {
                 Applies::NextStart,
                 Some("a running guest keeps its number of drives".to_owned()),
             ),
-            Applies::NextStart
-                if property == "hardware.secure_boot"
-                    && !is_blank
-                    && new.hardware.secure_boot == Some(true) =>
-            {
-                (
-                    Applies::NextStart,
-                    Some(
-                        "UEFI variables without keys are replaced, with their boot entries"
-                            .to_owned(),
-                    ),
-                )
-            }
+            Applies::NextStart if !is_blank && new.hardware.loss_by(property).is_some() => (
+                Applies::NextStart,
+                new.hardware.loss_by(property).map(str::to_owned),
+            ),
             Applies::FirstBoot if vm.has_been_started() => (
                 Applies::FirstBoot,
                 Some(
@@ -446,19 +437,9 @@ impl State {
             };
         }
 
-        let hardware = &mut definition.hardware;
         let present = before.map(|vm| self.definition(vm));
-        match present {
-            Some(present) => {
-                hardware.balloon = hardware.balloon.or(present.hardware.balloon);
-                hardware.secure_boot = hardware.secure_boot.or(present.hardware.secure_boot);
-            }
-            None => {
-                hardware.balloon = hardware
-                    .balloon
-                    .or((self.level >= FeatureLevel::THIRD).then_some(true))
-            }
-        }
+        let present = present.as_ref().map(|it| &it.hardware);
+        definition.hardware.complete(present, self.level);
 
         let known = || {
             command

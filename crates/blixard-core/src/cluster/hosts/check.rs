@@ -111,7 +111,7 @@ impl State {
         }
 
         // A host converts the variables for its own firmware, if they fit.
-        let sizes = host.firmware_sizes(definition.hardware.secure_boot == Some(true));
+        let sizes = host.firmware_sizes(definition.hardware.needs_secure_firmware());
         if has_uefi
             && let Some(run) = self.runs.reports.get(&vm.id)
             && run.needs_large_uefi
@@ -127,7 +127,7 @@ impl State {
 /// Returns true if a VM cannot run without a feature.
 fn is_needed(feature: HostFeature, definition: &VmDefinition, has_uefi: bool) -> bool {
     let hardware = &definition.hardware;
-    let is_secure = hardware.secure_boot == Some(true);
+    let is_secure = hardware.needs_secure_firmware();
     match feature {
         HostFeature::Guests => true,
         // Both have a substitute. A card that cannot use it asks for the network `private`.
@@ -149,7 +149,7 @@ fn missing_package(hypervisor: &Hypervisor, definition: &VmDefinition) -> Option
     let hardware = &definition.hardware;
     if hardware.tpm && hypervisor.lacks_tpm {
         Some("swtpm")
-    } else if hardware.secure_boot == Some(true) && hypervisor.lacks_secure_boot {
+    } else if hardware.needs_secure_firmware() && hypervisor.lacks_secure_boot {
         Some("ovmf with Secure Boot")
     } else {
         None

@@ -139,7 +139,7 @@ impl State {
             ));
         }
 
-        let sizes = host.firmware_sizes(definition.hardware.secure_boot == Some(true));
+        let sizes = host.firmware_sizes(definition.hardware.needs_secure_firmware());
         if run.uefi_bytes.is_some_and(|bytes| !sizes.contains(&bytes)) {
             return Err("has UEFI firmware of another size than the guest".to_owned());
         }

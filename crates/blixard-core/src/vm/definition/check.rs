@@ -2,15 +2,12 @@
 
 use super::{CardDefinition, FirstBoot, Publication, VmDefinition};
 use crate::limits::{
-    CDS_MAX, CONFIG_FILES_MAX, Checked, DESCRIPTION_CHARS_MAX, DISK_MIB_MAX, DISKS_MAX,
-    MEMORY_MIB_MAX, MEMORY_MIB_MIN, NETWORK_CARDS_MAX, PUBLISH_MAX, REPLICAS_MAX, RULES_MAX,
-    SEED_BYTES_MAX, SSH_KEYS_MAX, VCPUS_MAX, VOLUMES_PER_VM_MAX, WORD_CHARS_MAX, at_most, invalid,
-    labels, text, word,
+    CONFIG_FILES_MAX, Checked, DESCRIPTION_CHARS_MAX, DISK_MIB_MAX, DISKS_MAX, MEMORY_MIB_MAX,
+    MEMORY_MIB_MIN, NETWORK_CARDS_MAX, PUBLISH_MAX, REPLICAS_MAX, RULES_MAX, SEED_BYTES_MAX,
+    SSH_KEYS_MAX, VCPUS_MAX, VOLUMES_PER_VM_MAX, WORD_CHARS_MAX, at_most, invalid, labels, text,
+    word,
 };
-use crate::{ConfigFile, DiskBus, Firmware, Image, ImageKind, OnHostShutdown, Rejection};
-
-/// Highest limit of the disks' bandwidth.
-const BANDWIDTH_MIB_MAX: u64 = 1 << 20;
+use crate::{ConfigFile, Image, ImageKind, OnHostShutdown, Rejection};
 
 /// Rejection of one property of a definition.
 #[derive(Debug, thiserror::Error)]
@@ -77,7 +74,7 @@ pub(crate) fn definition(
     let replicas = at_most("replicas", definition.replicas.into(), REPLICAS_MAX);
     in_field("replicas", replicas)?;
     in_field("on_host_shutdown", host_shutdown(definition))?;
-    in_field("hardware", hardware(definition))?;
+    in_field("hardware", definition.check_hardware())?;
     in_field("first_boot", seed_disk(definition))?;
     in_field("labels", labels(&definition.labels))?;
     in_field("description", description(&definition.description))
@@ -116,7 +113,7 @@ fn disks(definition: &VmDefinition, base_mib: u64) -> Checked {
 }
 
 fn firmware(definition: &VmDefinition, image: &Image) -> Checked {
-    let needs_firmware = definition.firmware.is_some() || definition.hardware.secure_boot.is_some();
+    let needs_firmware = definition.chooses_firmware();
     if (needs_firmware || definition.cdrom) && image.manifest.kind() != ImageKind::Disk {
         return invalid(kernel_has_no_firmware(image));
     }
@@ -130,44 +127,6 @@ fn host_shutdown(definition: &VmDefinition) -> Checked {
         );
     }
     Ok(())
-}
-
-fn hardware(definition: &VmDefinition) -> Checked {
-    let hardware = &definition.hardware;
-    at_most("CD drives", hardware.cds.len(), CDS_MAX)?;
-    let problems = [
-        (
-            hardware.secure_boot == Some(true) && definition.firmware == Some(Firmware::Bios),
-            "Secure Boot needs UEFI: add --firmware uefi, or --secure-boot=off",
-        ),
-        (
-            hardware.tpm && definition.disks.is_empty(),
-            "the state of a TPM is kept with the VM's disk: add --disk",
-        ),
-        (
-            hardware.huge_pages && !definition.memory.0.is_multiple_of(2),
-            "huge pages have 2 MiB: choose an even number of MiB of memory",
-        ),
-        (
-            hardware.disk_bus == DiskBus::Nvme
-                && definition.on_host_shutdown == OnHostShutdown::Suspend,
-            "QEMU cannot suspend a guest with NVMe: choose another --disk-bus, or --on-host-shutdown shutdown",
-        ),
-        (
-            hardware.disk_iops == Some(0),
-            "a limit of 0 operations would stop the guest: choose at least 1",
-        ),
-        (
-            hardware
-                .disk_bandwidth
-                .is_some_and(|mib| !(1..=BANDWIDTH_MIB_MAX).contains(&mib.0)),
-            "this limit of the disks' bandwidth is not possible: choose 1M to 1T",
-        ),
-    ];
-    problems
-        .into_iter()
-        .find(|(holds, _)| *holds)
-        .map_or(Ok(()), |(_, problem)| invalid(problem.into()))
 }
 
 /// Checks that a VM without a seed disk has nothing that would be on it.

@@ -9,8 +9,12 @@ use serde::{Deserialize, Serialize};
 
 use super::property::{Applies, Property};
 use super::text::{self, Text, shortened, traits_from_text};
-use super::{Mebibytes, VmDefinition, is_default};
-use crate::{Firmware, ImageName, limits};
+use super::{Mebibytes, OnHostShutdown, VmDefinition, is_default};
+use crate::limits::{self, Checked, at_most, invalid};
+use crate::{FeatureLevel, Firmware, ImageName};
+
+/// Highest limit of the disks' bandwidth.
+const BANDWIDTH_MIB_MAX: u64 = 1 << 20;
 
 /// Virtual hardware of a VM. The default suits a Linux guest.
 #[derive(Debug, Clone, PartialEq, Eq, Default, JsonSchema, Serialize, Deserialize)]
@@ -141,6 +145,28 @@ impl Hardware {
         self.cds.iter().filter_map(|drive| drive.image.as_ref())
     }
 
+    /// Returns true if the VM needs UEFI firmware with Secure Boot and its keys.
+    pub(crate) fn needs_secure_firmware(&self) -> bool {
+        self.secure_boot == Some(true)
+    }
+
+    /// Gives values to the properties that a definition leaves open. `present` is the hardware of an existing VM.
+    pub(crate) fn complete(&mut self, present: Option<&Self>, level: FeatureLevel) {
+        if let Some(present) = present {
+            self.balloon = self.balloon.or(present.balloon);
+            self.secure_boot = self.secure_boot.or(present.secure_boot);
+        } else if level >= FeatureLevel::THIRD {
+            self.balloon.get_or_insert(true);
+        }
+    }
+
+    /// Returns what a guest that has booted loses when a property gets its value in this hardware.
+    pub(crate) fn loss_by(&self, property: &str) -> Option<&'static str> {
+        let replaces_variables = property == "hardware.secure_boot" && self.needs_secure_firmware();
+        replaces_variables
+            .then_some("UEFI variables without keys are replaced, with their boot entries")
+    }
+
     /// Lists all properties, for the comparison of two definitions.
     pub(super) fn properties(&self) -> Vec<Property> {
         use Applies::{NextStart, Now};
@@ -198,6 +224,50 @@ impl VmDefinition {
         self.network_cards
             .iter_mut()
             .for_each(|card| card.model = CardModel::E1000e);
+    }
+
+    /// Checks the hardware. The texts must stay as they were released, because the state stores them.
+    pub(super) fn check_hardware(&self) -> Checked {
+        let hardware = &self.hardware;
+        at_most("CD drives", hardware.cds.len(), limits::CDS_MAX)?;
+        let problems = [
+            (
+                hardware.needs_secure_firmware() && self.firmware == Some(Firmware::Bios),
+                "Secure Boot needs UEFI: add --firmware uefi, or --secure-boot=off",
+            ),
+            (
+                hardware.tpm && self.disks.is_empty(),
+                "the state of a TPM is kept with the VM's disk: add --disk",
+            ),
+            (
+                hardware.huge_pages && !self.memory.0.is_multiple_of(2),
+                "huge pages have 2 MiB: choose an even number of MiB of memory",
+            ),
+            (
+                hardware.disk_bus == DiskBus::Nvme
+                    && self.on_host_shutdown == OnHostShutdown::Suspend,
+                "QEMU cannot suspend a guest with NVMe: choose another --disk-bus, or --on-host-shutdown shutdown",
+            ),
+            (
+                hardware.disk_iops == Some(0),
+                "a limit of 0 operations would stop the guest: choose at least 1",
+            ),
+            (
+                hardware
+                    .disk_bandwidth
+                    .is_some_and(|mib| !(1..=BANDWIDTH_MIB_MAX).contains(&mib.0)),
+                "this limit of the disks' bandwidth is not possible: choose 1M to 1T",
+            ),
+        ];
+        problems
+            .into_iter()
+            .find(|(holds, _)| *holds)
+            .map_or(Ok(()), |(_, problem)| invalid(problem.into()))
+    }
+
+    /// Returns true if a property has a value that only a VM with firmware can have.
+    pub(super) fn chooses_firmware(&self) -> bool {
+        self.firmware.is_some() || self.hardware.secure_boot.is_some()
     }
 
     /// Returns true if the VM has hardware that only the standard PC can have.
