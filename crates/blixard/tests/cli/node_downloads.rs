@@ -12,15 +12,18 @@ use crate::web_server::{WebServer, response};
 const PROXIES: [&str; 3] = ["http_proxy", "https_proxy", "all_proxy"];
 const SECRET: &str = "s3cr3t";
 
-/// Starts a node that trusts a server, and may reach it although it is on the same host.
-fn node_for(env: &TestEnv, server: &WebServer) -> Node {
+/// Returns the variables with which a node trusts a server, and may reach it although it is on the same host.
+fn access_to(server: &WebServer) -> [(&str, &str); 3] {
     let address = server.url.trim_start_matches("https://");
-    let variables = [
+    [
         ("BLIXARD_DOWNLOADS_ALLOW", address),
         ("SSL_CERT_FILE", "trusted.pem"),
         ("NO_PROXY", "127.0.0.1"),
-    ];
-    env.node_with("data", &variables)
+    ]
+}
+
+fn node_for(env: &TestEnv, server: &WebServer) -> Node {
+    env.node_with("data", &access_to(server))
 }
 
 /// Runs a command without a proxy. Its host trusts no certificate of the test, so only a node can download.
@@ -158,17 +161,23 @@ fn the_secret_of_a_url_reaches_its_server_and_no_file_of_the_node() {
     assert_eq!(found.stdout, "");
 }
 
-#[test]
-fn a_download_continues_after_a_crash_of_its_node_and_ends_when_it_is_cancelled() {
-    let env = TestEnv::new();
+/// Starts a server of `tiny.raw` that answers the first request for each path only after a message.
+fn hesitant_server(env: &TestEnv) -> (WebServer, mpsc::Sender<()>) {
     let disk = std::fs::read(env.disk("tiny.raw", 1)).unwrap();
     let (release, released) = mpsc::channel();
-    let server = WebServer::start(&env, move |_, earlier| {
+    let server = WebServer::start(env, move |_, earlier| {
         if earlier == 0 {
             released.recv().unwrap();
         }
         response("200 OK", &disk)
     });
+    (server, release)
+}
+
+#[test]
+fn a_download_continues_after_a_crash_of_its_node_and_ends_when_it_is_cancelled() {
+    let env = TestEnv::new();
+    let (server, release) = hesitant_server(&env);
     let node = node_for(&env, &server);
     let program = Program::start(&env);
 
@@ -200,4 +209,31 @@ fn a_download_continues_after_a_crash_of_its_node_and_ends_when_it_is_cancelled(
     });
     release.send(()).unwrap();
     env.run(&["image", "show", "other"]).ends_with(5);
+}
+
+#[test]
+fn another_node_takes_over_the_download_of_a_lost_leader() {
+    let env = TestEnv::new();
+    let (server, release) = hesitant_server(&env);
+    let first = node_for(&env, &server);
+    let program = Program::start(&env);
+    let second = env.join_with(&first, "2", &access_to(&server));
+    let _third = env.join_with(&first, "3", &access_to(&server));
+    eventually("three voters", || {
+        let (_, cluster) = program.ask("GET /v1/cluster", None);
+        let nodes = cluster["nodes"].as_array()?;
+        let voters = nodes.iter().filter(|node| node["role"] != "learner");
+        (voters.count() == 3).then_some(())
+    });
+
+    let (_, begun) = begin(&program, "tiny", &format!("{}/tiny.raw", server.url));
+    eventually("the request", || server.requests().pop());
+    drop(first);
+    release.send(()).unwrap();
+
+    let id = begun["id"].as_str().unwrap();
+    let at = &second.address;
+    run(&env, &format!("operation wait {id} --addr {at}")).ends_with(0);
+    run(&env, &format!("image export tiny -o copy --addr {at}")).ends_with(0);
+    env.shell("cmp copy tiny.raw");
 }

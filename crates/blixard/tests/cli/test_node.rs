@@ -67,6 +67,11 @@ impl TestEnv {
 
     /// Starts another node of the cluster, and waits until it is ready.
     pub(crate) fn join(&self, first: &Node, id: &str) -> Node {
+        self.join_with(first, id, &[])
+    }
+
+    /// Does the same with these environment variables.
+    pub(crate) fn join_with(&self, first: &Node, id: &str, variables: &[(&str, &str)]) -> Node {
         let address = free_address();
         let data_dir = format!("data-{id}");
         let mut command = self.command(&[
@@ -87,6 +92,7 @@ impl TestEnv {
             "site=office",
         ]);
         let child = command
+            .envs(variables.iter().copied())
             .stderr(std::fs::File::create(self.path(&format!("{data_dir}.log"))).unwrap())
             .spawn()
             .unwrap();
