@@ -164,6 +164,10 @@ mod tests {
             "POST /v1/targets/{target}/backups/{backup}/restore",
             OPERATION,
         ),
+        (
+            "POST /v1/definitions",
+            "the form shows the defaults, and sends the whole definition",
+        ),
         ("POST /v1/trash/empty", FINAL),
         ("POST /v1/vms/{name}/purge", FINAL),
         ("POST /v1/volumes/{volume}/purge", FINAL),
