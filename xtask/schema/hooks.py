@@ -30,6 +30,10 @@ def before_call(_context, case, kwargs):
     # Each waiting search of the log would take five seconds.
     if case.operation.path == "/v1/logs" and (case.query or {}).get("wait") in (True, "true"):
         case.query["wait"] = "false"
+    # A node would download from a generated URL, or from a publisher. It refuses a source that is neither.
+    download = case.body.get("download") if isinstance(case.body, dict) else None
+    if isinstance(download, dict) and isinstance(download.get("source"), str):
+        download["source"] = "!" + download["source"].replace(":", "!")
     # An id belongs to one request. The generated ids repeat, and the API would reject nearly all of them.
     headers = case.headers or {}
     if re.fullmatch("[0-9a-fA-F]{32}", str(headers.get(REQUEST_ID, ""))):
