@@ -279,13 +279,13 @@ fn a_login_that_has_ended_says_so() {
     run(&env, &node, &format!("cluster grant {key} --role operator"));
     let browser = Browser::open(&run(&friend, &node, "ui --node 1"));
 
-    // A node must not fetch any URL for an operator.
+    // A node must not fetch from its own host for an operator.
     go(&browser, "images", "no images yet");
     browser.press("header .primary");
     browser.click("A URL…");
     browser.fill("url", "http://127.0.0.1:1/disk.raw");
     browser.click("Add");
-    browser.sees("dialog [role=alert]", "only for the role admin");
+    browser.sees("dialog [role=alert]", "guests cannot reach 127.0.0.1:1");
 
     run(&env, &node, &format!("cluster revoke {key}"));
     browser.sees("h1", "Your login has ended");
