@@ -22,7 +22,7 @@ pub(crate) const READY: &str = "blixard-guest: ready";
 /// Time limit of each wait in the tests, long enough for a busy host.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// VmDriver under test, with the launches that the contract needs.
+/// Driver under test, with the launches that the contract needs.
 pub(crate) trait Bench {
     /// Opens a driver on this bench's root folder, like a new process does.
     fn open(&self) -> Box<dyn VmDriver>;

@@ -49,7 +49,7 @@ pub struct Measured {
     pub raft: Raft,
     /// Endpoint that counts the traffic.
     pub transport: Transport,
-    /// VmDriver that runs the guests.
+    /// Driver that runs the guests.
     pub driver: Arc<dyn VmDriver>,
     /// Root folder of the driver, with one folder for each vm.
     pub vms: PathBuf,
