@@ -152,6 +152,12 @@ fn open_segment(dir: &Path, start: u64) -> io::Result<File> {
         .open(segment_path(dir, start))
 }
 
+/// Deletes the log in `dir`, which has no writer.
+pub(crate) fn remove(dir: &Path) -> io::Result<()> {
+    let all = segments(dir)?;
+    all.iter().try_for_each(|old| fs::remove_file(&old.path))
+}
+
 /// Returns the stored range of the log in `dir`.
 pub(crate) fn span(dir: &Path) -> io::Result<LogSpan> {
     let all = segments(dir)?;

@@ -113,6 +113,8 @@ impl Root {
             return Ok(());
         }
         crate::migration::SavedGuest::discard(&source)?;
+        // A VM that returns would show this log as if nothing had come between.
+        crate::log::remove(source.path())?;
         self.set_aside(id, &replica)?;
         rename(source.path(), replica.path())
     }

@@ -56,6 +56,10 @@ const CHECKS: &[(&str, Check)] = &[
         "a_damaged_record_does_not_affect_other_vms",
         a_damaged_record_does_not_affect_other_vms,
     ),
+    (
+        "a_vm_that_returns_has_a_new_log",
+        a_vm_that_returns_has_a_new_log,
+    ),
     ("several_vms_start_at_once", several_vms_start_at_once),
     ("calls_for_unknown_vms_fail", calls_for_unknown_vms_fail),
     ("an_invalid_spec_is_rejected", an_invalid_spec_is_rejected),
@@ -371,6 +375,19 @@ fn the_log_continues_across_runs(bench: &dyn Bench) {
             .then_some(())
     });
     assert_eq!(log_text(&*driver, &launch.vm).matches(READY).count(), 2);
+}
+
+fn a_vm_that_returns_has_a_new_log(bench: &dyn Bench) {
+    let driver = bench.open();
+    let mut launch = crate::bench::with_empty_disk(bench.responsive());
+    driver.start(&launch).unwrap();
+    await_log(&*driver, &launch.vm, READY);
+    driver.kill(&launch.vm).unwrap();
+
+    driver.demote(&launch.vm, true).unwrap();
+    launch.epoch += 2;
+    driver.promote(&launch.vm, Some(&launch)).unwrap();
+    assert_eq!(log_text(&*driver, &launch.vm), "");
 }
 
 fn remove_deletes_all_files(bench: &dyn Bench) {
