@@ -6,6 +6,7 @@
 //! This crate is a part of `blixard-node` and of the program `blixard`. Its items may change in any release.
 
 mod address;
+mod cd;
 mod checksums;
 mod download;
 mod downloader;
@@ -17,6 +18,7 @@ mod releases;
 mod secrets;
 
 pub use address::{Address, is_url};
+pub use cd::is_hybrid_installer;
 pub use download::{Download, FREE_BYTES_MIN, Hashes, Remote, fetch};
 pub use downloader::{Downloader, Event};
 pub use error::ImageError;

@@ -1,14 +1,12 @@
 //! The defaults of a new VM: a request that shows them, and one that creates a VM with them.
 
-use std::time::Duration;
-
 use axum::extract::State;
 use blixard_api::{DefaultsQuery, DefinedView, Fault, NewDefinition, PutDefinition};
-use blixard_core::{
-    DiskFormat, GuestSystem, ImageName, ImageNeeds, Manifest, Mebibytes, VmDefinition, VmName,
-};
-use futures::StreamExt;
+use blixard_core::{GuestSystem, ImageName, ImageNeeds, Manifest, Mebibytes, VmDefinition, VmName};
+use futures::TryStreamExt;
 use serde_json::{Value, json};
+use tokio::io::AsyncRead;
+use tokio_util::io::StreamReader;
 
 use super::{definitions, images};
 use crate::api::messages::body::Body;
@@ -17,12 +15,6 @@ use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
 use crate::api::messages::response::Json;
 use crate::api::state::Server;
 
-/// Size below which a hybrid CD is a tool such as a memory test, and no installer.
-const INSTALLER_BYTES_MIN: u64 = 32 << 20;
-const CD_SIGNATURE: &[u8] = b"CD001";
-const CD_SIGNATURE_AT: usize = 32_769;
-/// Longest wait for the first bytes of an image. A VM can be created while no holder of its image is reachable.
-const PEEK_TIME_MAX: Duration = Duration::from_secs(5);
 /// Lists whose items have defaults of their own.
 const MERGED_LISTS: [&str; 1] = ["network_cards"];
 
@@ -112,14 +104,11 @@ async fn needs_of(server: &Server, context: RequestContext, query: &DefaultsQuer
         // The library has only bootable disks, so a kernel has the name of an entry by chance.
         Some((Manifest::Kernel { .. }, _)) => return needs,
         Some((Manifest::Disk(disk), mode)) => {
-            let may_be_hybrid =
-                disk.format == DiskFormat::Raw && disk.virtual_bytes >= INSTALLER_BYTES_MIN;
+            let content = open_disk(server, context, &query.image);
             needs.virtual_bytes = disk.virtual_bytes;
-            needs.is_cd = mode.cdrom || query.cdrom;
-            if !needs.is_cd && may_be_hybrid {
-                let peek = has_cd_signature(server, context, &query.image);
-                needs.is_cd = tokio::time::timeout(PEEK_TIME_MAX, peek).await == Ok(Some(true));
-            }
+            needs.is_cd = mode.cdrom
+                || query.cdrom
+                || blixard_images::is_hybrid_installer(&disk, content).await;
         }
         None => {}
     }
@@ -134,20 +123,13 @@ async fn needs_of(server: &Server, context: RequestContext, query: &DefaultsQuer
     needs
 }
 
-/// Returns true for a CD. A hybrid one boots as a disk, so only its content tells.
-async fn has_cd_signature(
+async fn open_disk(
     server: &Server,
     context: RequestContext,
     image: &ImageName,
-) -> Option<bool> {
+) -> Option<impl AsyncRead> {
     let part = Path((image.clone(), "disk".to_owned()));
-    let response = images::export(State(server.clone()), context, part)
-        .await
-        .ok()?;
-    let mut content = response.into_body().into_data_stream();
-    let mut head = Vec::new();
-    while head.len() < CD_SIGNATURE_AT + CD_SIGNATURE.len() {
-        head.extend_from_slice(&content.next().await?.ok()?);
-    }
-    Some(head[CD_SIGNATURE_AT..].starts_with(CD_SIGNATURE))
+    let response = images::export(State(server.clone()), context, part).await;
+    let content = response.ok()?.into_body().into_data_stream();
+    Some(StreamReader::new(content.map_err(std::io::Error::other)))
 }

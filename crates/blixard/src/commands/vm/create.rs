@@ -11,6 +11,7 @@ use blixard_core::{
 use blixard_hypervisor::VCPUS_MAX;
 use blixard_images::Entry;
 use clap::{ArgGroup, Args, ValueEnum};
+use tokio_util::io::StreamReader;
 
 use super::super::image;
 use super::properties::{Properties, ReleasedProperties};
@@ -296,7 +297,13 @@ async fn defaults_for(
         needs.listed_memory = query.memory_mib.map(Mebibytes);
         needs.listed_disk = query.disk_mib.map(Mebibytes);
         needs.virtual_bytes = disk.virtual_bytes;
-        needs.is_cd = vm.cdrom || image.boot_mode.cdrom;
+        let content = async {
+            let content = client.export_image(&vm.image, "disk").await;
+            content.ok().map(StreamReader::new)
+        };
+        needs.is_cd = vm.cdrom
+            || image.boot_mode.cdrom
+            || blixard_images::is_hybrid_installer(&disk, content).await;
         defaults.suit_image(needs);
     }
     Ok(defaults)
