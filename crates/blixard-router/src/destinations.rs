@@ -5,7 +5,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use blixard_core::{Outbound, Protocol};
+use blixard_core::{Outbound, Protocol, Subnet};
 
 use crate::control::Setup;
 use crate::host_addresses;
@@ -48,8 +48,7 @@ pub(crate) fn resolve(
     if setup.exceptions.contains(&to) {
         return Some(to);
     }
-    if is_reserved(to.ip()) || matches!(to.ip(), IpAddr::V4(ip) if setup.config.subnet.contains(ip))
-    {
+    if is_reserved(to.ip()) || is_in(setup.config.subnet, to.ip()) {
         return None;
     }
 
@@ -63,10 +62,19 @@ pub(crate) fn resolve(
     (is_published || !is_own(to.ip())).then_some(to)
 }
 
-/// Returns true if each guest of this host could connect to an address, without an exception or a published port.
-pub fn guest_may_reach(address: SocketAddr) -> bool {
+/// Returns true if each guest of this host could have the host connect to an address, without an exception or a
+/// published port. `subnet` is that of the guests, if it is known.
+pub fn guest_may_reach(address: SocketAddr, subnet: Option<Subnet>) -> bool {
+    let ip = address.ip();
+    if is_reserved(ip) || subnet.is_some_and(|subnet| is_in(subnet, ip)) {
+        return false;
+    }
     // An address that cannot be checked may be the host's own.
-    !is_reserved(address.ip()) && !host_addresses::contains(address.ip()).unwrap_or(true)
+    !host_addresses::contains(ip).unwrap_or(true)
+}
+
+fn is_in(subnet: Subnet, address: IpAddr) -> bool {
+    matches!(address.to_canonical(), IpAddr::V4(ip) if subnet.contains(ip))
 }
 
 /// Returns true if a VM's own rule allows an address.
@@ -114,6 +122,14 @@ fn embedded(address: IpAddr) -> IpAddr {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_host_does_not_connect_to_the_subnet_of_its_guests() {
+        let subnet = "10.213.0.0/16".parse().ok();
+        let may_reach = |address: &str| guest_may_reach(address.parse().unwrap(), subnet);
+        assert!(!may_reach("10.213.7.7:80"));
+        assert!(may_reach("10.214.7.7:80"));
+    }
 
     /// Decides for a host with the address 198.51.100.7, which publishes TCP port 443. Nothing is sent.
     fn decide(outbound: Outbound, address: &str) -> Option<String> {

@@ -139,7 +139,9 @@ fn a_node_reaches_no_server_of_its_host_without_permission() {
 fn the_secret_of_a_url_reaches_its_server_and_no_file_of_the_node() {
     let env = TestEnv::new();
     let disk = std::fs::read(env.disk("tiny.raw", 1)).unwrap();
+    let (release, released) = mpsc::channel();
     let server = WebServer::start(&env, move |request, _| {
+        released.recv().unwrap();
         if request.path().ends_with(SECRET) {
             response("200 OK", &disk)
         } else {
@@ -154,11 +156,15 @@ fn the_secret_of_a_url_reaches_its_server_and_no_file_of_the_node() {
         "tiny",
         &format!("{}/tiny.raw?token={SECRET}", server.url),
     );
+    let search = format!("grep -rlD skip {SECRET} data data.log || true");
+    eventually("the request", || server.requests().pop());
+    assert_eq!(env.shell(&search).stdout, "", "while the download runs");
+
+    release.send(()).unwrap();
     let operation = ended(&program, &begun);
     assert_eq!(operation["state"], "succeeded", "{operation}");
     assert!(!operation.to_string().contains(SECRET));
-    let found = env.shell(&format!("grep -rlD skip {SECRET} data data.log || true"));
-    assert_eq!(found.stdout, "");
+    assert_eq!(env.shell(&search).stdout, "");
 }
 
 /// Starts a server of `tiny.raw` that answers the first request for each path only after a message.

@@ -13,7 +13,9 @@ use blixard_core::limits::URL_BYTES_MAX;
 use blixard_core::steps::NodeTask;
 use blixard_core::{Change, ErrorCode, ImageDownload, Node, OperationChange, OperationId};
 use blixard_hypervisor::{InspectError, unpack_disk};
-use blixard_images::{Download, Event, Hashes, ImageError, Library, Remote, built_in_entry};
+use blixard_images::{
+    Download, Downloader, Event, Hashes, ImageError, Library, Remote, built_in_entry,
+};
 use blixard_runtime::tasks;
 use blixard_storage::{Activity, Runner};
 use tokio_util::sync::CancellationToken;
@@ -129,13 +131,22 @@ async fn check(
     }
 
     // Each request of the download checks this again, also after a redirect.
-    let downloader = server.inner.downloads.downloader(id, |_| ());
+    let downloader = downloader(server, id, |_| ());
     for address in &servers {
         download.has_secret |= address.has_secret();
         let allowed = downloader.allowed_addresses(address).await;
         allowed.map_err(|error| fault_of(error.into()))?;
     }
     Ok(download)
+}
+
+fn downloader(
+    server: &Server,
+    id: OperationId,
+    observer: impl Fn(Event<'_>) + Send + Sync + 'static,
+) -> Downloader {
+    let subnet = server.inner.raft.read(|state| state.network.subnet());
+    server.inner.downloads.downloader(id, subnet, observer)
 }
 
 /// Removes the files and the secrets of the downloads that have ended, or have gone to another node.
@@ -228,19 +239,16 @@ async fn fetch(
     }
 
     let runner = server.inner.runner.clone();
-    let downloader = server
-        .inner
-        .downloads
-        .downloader(id, move |event| match event {
-            Event::Receiving {
-                bytes_done,
-                bytes_total,
-                ..
-            } => show(&runner, id, "downloading", bytes_done, bytes_total),
-            Event::Verifying(_) => show(&runner, id, "verifying", 0, None),
-            Event::Note(text) => tracing::info!(operation = %id, text, "a download has a note"),
-            Event::Idle => {}
-        });
+    let downloader = downloader(server, id, move |event| match event {
+        Event::Receiving {
+            bytes_done,
+            bytes_total,
+            ..
+        } => show(&runner, id, "downloading", bytes_done, bytes_total),
+        Event::Verifying(_) => show(&runner, id, "verifying", 0, None),
+        Event::Note(text) => tracing::info!(operation = %id, text, "a download has a note"),
+        Event::Idle => {}
+    });
     let work = async move {
         let library = Library::new(downloader.clone(), None);
         let remote = library.locate(&source, checksum.as_deref()).await?;

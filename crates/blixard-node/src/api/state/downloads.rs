@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::Context;
 use blixard_api::BeginDownload;
-use blixard_core::OperationId;
+use blixard_core::{OperationId, Subnet};
 use blixard_images::{Downloader, Event};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -53,11 +53,12 @@ impl Downloads {
     pub(crate) fn downloader(
         &self,
         id: OperationId,
+        subnet: Option<Subnet>,
         observer: impl Fn(Event<'_>) + Send + Sync + 'static,
     ) -> Downloader {
         let exceptions = self.exceptions.clone();
         let is_allowed = move |address| {
-            exceptions.contains(&address) || blixard_router::guest_may_reach(address)
+            exceptions.contains(&address) || blixard_router::guest_may_reach(address, subnet)
         };
         Downloader::new(observer)
             .in_folder(self.folder(id))

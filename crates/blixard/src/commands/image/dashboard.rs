@@ -32,8 +32,8 @@ pub(in crate::commands) fn tools_of_node() -> ImageTools {
     ImageTools::new(
         || catalog().boxed(),
         |origin, progress| {
-            let downloader =
-                reporting_to(progress.clone()).only_from(blixard_router::guest_may_reach);
+            let is_allowed = |address| blixard_router::guest_may_reach(address, None);
+            let downloader = reporting_to(progress.clone()).only_from(is_allowed);
             prepare(origin, downloader, progress).boxed()
         },
     )
