@@ -5,8 +5,10 @@ use std::pin::Pin;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use blixard_api::{Client, ClientError, ErrorCode, OperationProgress, OperationView};
-use blixard_core::OperationId;
+use blixard_api::{
+    Client, ClientError, ErrorCode, OperationKind, OperationProgress, OperationView,
+};
+use blixard_core::{FAILING_AFTER_MS, OperationId};
 
 use super::released::ReleasedWork;
 use crate::commands::vm::wait::Limit;
@@ -19,6 +21,8 @@ const POLL_MIN: Duration = Duration::from_millis(30);
 const POLL_MAX: Duration = Duration::from_millis(200);
 /// Time for which the cluster or the operation's node may not answer, as during a restart.
 const SILENCE_MAX: Duration = Duration::from_secs(90);
+/// The same for work that another node takes over. A leader waits for the silent node, and a new leader waits again.
+const TAKEOVER_MAX: Duration = Duration::from_millis(3 * FAILING_AFTER_MS);
 /// Time for which an obstacle has to last. A new leader counts nodes as silent until they have answered it.
 const OBSTACLE_MIN: Duration = Duration::from_secs(3);
 
@@ -173,6 +177,7 @@ async fn poll(
 ) -> anyhow::Result<OperationView> {
     let begun = Instant::now();
     let mut heard_at = begun;
+    let mut silence_max = SILENCE_MAX;
     let mut unblocked_at = begun;
     let mut wait = POLL_MIN;
     let mut display = Display::default();
@@ -183,6 +188,9 @@ async fn poll(
         let status = match followed.read(client).await {
             Ok(view) => {
                 display.show(&view);
+                if matches!(view.kind, OperationKind::Download | OperationKind::Restore) {
+                    silence_max = TAKEOVER_MAX;
+                }
                 let Some(progress) = view.progress.as_ref().filter(|_| !is_far_enough(&view))
                 else {
                     return Ok(view);
@@ -207,7 +215,7 @@ async fn poll(
 
         let exit = match limit {
             Some(limit) if begun.elapsed() > limit.time => limit.exit,
-            _ if heard_at.elapsed() > SILENCE_MAX => Exit::WaitFailed,
+            _ if heard_at.elapsed() > silence_max => Exit::WaitFailed,
             _ => continue,
         };
         let failure = Failure::new(exit, status).code(ErrorCode::TimedOut);
