@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use iroh::endpoint::{QuicTransportConfig, QuicTransportConfigBuilder, Side, VarInt};
 
-use super::congestion::ByDistance;
+use super::congestion::Content;
 
 /// Time without a packet after which a connection counts as lost. iroh's default of 30 s would delay everything that
 /// waits for the peer.
@@ -48,30 +48,28 @@ pub(super) fn common(idle_timeout: Duration, keep_alive: Duration) -> QuicTransp
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .receive_window(VarInt::from_u32(UNKNOWN_KEY_RECEIVE_BYTES_MAX))
         .datagram_receive_buffer_size(None)
-        .congestion_controller_factory(Arc::new(ByDistance::default()))
+        .congestion_controller_factory(Arc::new(Content::Urgent))
 }
 
 /// Settings of connections that have no others.
 pub(super) fn for_requests() -> QuicTransportConfig {
     common(IDLE_TIMEOUT, KEEP_ALIVE)
+        .congestion_controller_factory(Arc::new(Content::Requests))
         .send_window(SEND_BYTES_MAX)
         .build()
 }
 
 /// Settings of connections with bulk data.
 pub(super) fn for_bulk() -> QuicTransportConfigBuilder {
-    common(IDLE_TIMEOUT, KEEP_ALIVE).initial_rtt(BULK_ROUND_TRIP)
-}
-
-/// Settings of the side that sends the bulk data.
-pub(super) fn for_sending_bulk() -> QuicTransportConfigBuilder {
-    for_bulk().congestion_controller_factory(Arc::new(ByDistance::for_bulk()))
+    common(IDLE_TIMEOUT, KEEP_ALIVE)
+        .initial_rtt(BULK_ROUND_TRIP)
+        .congestion_controller_factory(Arc::new(Content::Bulk))
 }
 
 /// Settings of the side that sends packets of guests. Its window exceeds what the streams of one guest can hold, so that
 /// a flood leaves room for the others.
 pub(super) fn for_guests() -> QuicTransportConfig {
-    for_sending_bulk().send_window(32 << 20).build()
+    for_bulk().send_window(32 << 20).build()
 }
 
 /// Settings of one side of a connection for Raft.

@@ -131,7 +131,7 @@ impl Acceptor {
             .filter(|protocol| protocol.is_bulk())
             .map(alpn)
             .collect();
-        let bulk = quic_settings::for_sending_bulk();
+        let bulk = quic_settings::for_bulk();
         let bulk = endpoint
             .create_server_config_builder(bulk_alpns)
             .set_transport_config(bulk.build())

@@ -3,58 +3,68 @@
 //! Long paths use BBR, which measures their capacity. CUBIC would take each lost packet for congestion, and fill
 //! every buffer on the way. On short paths the CPU is the limit, and CUBIC needs less of it.
 //!
-//! For bulk data, three corrections apply to BBR: it does not learn of rare losses (`loss_allowance.rs`), its window
+//! Except for Raft and forwarded packets, three corrections apply to BBR: it does not learn of rare losses (`loss_allowance.rs`), its window
 //! shrinks when packets queue up on the path (`queue_limit.rs`), and it lowers its estimate only on a full path.
 //! The limit of the queue also applies to CUBIC, because a short path can be slow too.
 
+mod base;
+mod drains;
 mod loss_allowance;
 mod queue_limit;
 
 use std::any::Any;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
+use blixard_runtime::clock;
 use noq_proto::RttEstimator;
 use noq_proto::congestion::{
     Bbr3Config, Controller, ControllerFactory, ControllerMetrics, CubicConfig,
 };
 
+use drains::Drains;
 use loss_allowance::LossAllowance;
-use queue_limit::QueueLimit;
+use queue_limit::{FIRST_WINDOW_BYTES, QueueLimit};
 
 /// A path counts as short when its shortest round trip is below this time.
 const NEAR: Duration = Duration::from_millis(2);
 
-/// First window of bulk data, about 32 packets in place of 10. It saves almost two round trips of each transfer. The
-/// packets are paced, and a link of 10 Mbit/s sends them in 40 ms.
-const BULK_WINDOW_BYTES: u64 = 48_000;
+/// Lowest rate in bytes per second, about a packet in 12 ms. BBR takes the rate of a few heartbeats for the capacity of
+/// their path, and would then hold each packet back for up to a second. The window still protects a slower path.
+const RATE_MIN: u64 = 125_000;
 
-/// Creates the controller of each path.
-#[derive(Debug, Default)]
-pub(super) struct ByDistance {
-    /// Common origin of time for all paths with bulk data. `None` for other paths.
-    bulk_epoch: Option<Instant>,
+/// All endpoints of a process have the same uplink.
+static DRAINS: LazyLock<Arc<Drains>> = LazyLock::new(|| Arc::new(Drains::new(Instant::now())));
+
+/// What a connection carries. It creates the controller of each path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Content {
+    /// Messages that must not wait, or packets that have a controller of their own.
+    Urgent,
+    /// Requests, of which a few have large bodies.
+    Requests,
+    /// Large amounts of data.
+    Bulk,
 }
 
-impl ByDistance {
-    pub(super) fn for_bulk() -> Self {
-        Self {
-            bulk_epoch: Some(Instant::now()),
-        }
-    }
-}
-
-impl ControllerFactory for ByDistance {
+impl ControllerFactory for Content {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
         let mut config = Bbr3Config::default();
-        if self.bulk_epoch.is_some() {
-            config.initial_window(BULK_WINDOW_BYTES);
+        let mut bulk = None;
+        if *self != Self::Urgent {
+            DRAINS.align(Instant::now(), clock::now().0);
+            config.initial_window(FIRST_WINDOW_BYTES);
+            bulk = Some(Bulk {
+                losses: LossAllowance::new(),
+                queue: QueueLimit::new(now, DRAINS.clone()),
+            });
         }
+        if *self == Self::Bulk {
+            // Both ends do this, so the sender finds both uplinks empty.
+            DRAINS.ask(now);
+        }
+
         let controller = Arc::new(config).build(now, mtu);
-        let bulk = self.bulk_epoch.map(|epoch| Bulk {
-            losses: LossAllowance::new(),
-            queue: QueueLimit::new(epoch),
-        });
         Box::new(AdaptiveController {
             controller,
             is_near: false,
@@ -65,7 +75,7 @@ impl ControllerFactory for ByDistance {
 }
 
 /// Corrections for bulk data.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 struct Bulk {
     losses: LossAllowance,
     queue: QueueLimit,
@@ -155,6 +165,7 @@ impl Controller for AdaptiveController {
         let has_room = !self.is_near
             && self
                 .bulk
+                .as_ref()
                 .is_some_and(|bulk| !bulk.is_path_full(&self.controller.metrics()));
         self.controller
             .on_end_acks(now, in_flight, app_limited || has_room, largest);
@@ -198,20 +209,24 @@ impl Controller for AdaptiveController {
     }
 
     fn window(&self) -> u64 {
-        self.controller
-            .window()
-            .min(self.bulk.map_or(u64::MAX, |bulk| bulk.queue.window()))
+        let limit = self.bulk.as_ref().map(|bulk| bulk.queue.window());
+        self.controller.window().min(limit.unwrap_or(u64::MAX))
     }
 
     fn metrics(&self) -> ControllerMetrics {
         let mut metrics = self.controller.metrics();
         metrics.congestion_window = self.window();
+        if let Some(rate) = &mut metrics.pacing_rate {
+            let limit = self.bulk.as_ref().map(|bulk| bulk.queue.rate());
+            *rate = RATE_MIN.max(*rate).min(limit.unwrap_or(u64::MAX));
+        }
         metrics
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
         Box::new(Self {
             controller: self.controller.clone_box(),
+            bulk: self.bulk.clone(),
             ..*self
         })
     }
@@ -236,7 +251,7 @@ mod tests {
     /// Returns the controller of a new path after these shortest round trips.
     fn after(round_trips: &[Duration]) -> Box<AdaptiveController> {
         let now = Instant::now();
-        let mut chosen = Arc::new(ByDistance::default())
+        let mut chosen = Arc::new(Content::Urgent)
             .build(now, 1452)
             .into_any()
             .downcast::<AdaptiveController>()
@@ -266,10 +281,20 @@ mod tests {
     }
 
     #[test]
-    fn only_bulk_data_begins_with_a_larger_window() {
-        let window = |factory: ByDistance| Arc::new(factory).build(Instant::now(), 1452).window();
-        assert_eq!(window(ByDistance::for_bulk()), 48_000);
-        assert!(window(ByDistance::default()) < 15_000);
+    fn urgent_messages_begin_with_the_usual_window() {
+        let window = |content: Content| Arc::new(content).build(Instant::now(), 1452).window();
+        assert_eq!(window(Content::Bulk), 48_000);
+        assert!(window(Content::Urgent) < 15_000);
+    }
+
+    /// Returns the corrections of a path whose host has no drain in the next seconds.
+    fn bulk_without_drains(now: Instant) -> Bulk {
+        let drains = Drains::new(now);
+        drains.align(now, 2000);
+        Bulk {
+            losses: LossAllowance::new(),
+            queue: QueueLimit::new(now, Arc::new(drains)),
+        }
     }
 
     #[test]
@@ -292,17 +317,14 @@ mod tests {
     fn a_queue_limits_bulk_data_on_a_short_path() {
         let epoch = Instant::now();
         let window = |round_trip_ms: u64| {
-            let factory = Arc::new(ByDistance {
-                bulk_epoch: Some(epoch),
-            });
-            let mut chosen = factory
+            let mut chosen = Arc::new(Content::Bulk)
                 .build(epoch, 1452)
                 .into_any()
                 .downcast::<AdaptiveController>()
                 .unwrap();
             chosen.choose(epoch, Duration::from_millis(1));
-            let queue = &mut chosen.bulk.as_mut().unwrap().queue;
-            for (sent, now) in [(0, 1), (1, 1 + round_trip_ms)] {
+            let queue = &mut chosen.bulk.insert(bulk_without_drains(epoch)).queue;
+            for (sent, now) in [(19, 20), (20, 20 + round_trip_ms)] {
                 let [now, sent] = [now, sent].map(|ms| epoch + Duration::from_millis(ms));
                 queue.acknowledged(now, sent, 48_000, false);
             }
@@ -345,11 +367,11 @@ mod tests {
         fn on_mtu_update(&mut self, _: u16) {}
 
         fn window(&self) -> u64 {
-            BULK_WINDOW_BYTES
+            FIRST_WINDOW_BYTES
         }
 
         fn initial_window(&self) -> u64 {
-            BULK_WINDOW_BYTES
+            FIRST_WINDOW_BYTES
         }
 
         fn clone_box(&self) -> Box<dyn Controller> {
@@ -362,16 +384,31 @@ mod tests {
     }
 
     #[test]
+    fn a_low_estimate_of_bbr_does_not_hold_heartbeats_back() {
+        let rate = |pacing_percent| {
+            let controller = Box::new(Recorder {
+                pacing_percent,
+                app_limited: None,
+            });
+            let chosen = AdaptiveController {
+                controller,
+                is_near: false,
+                mtu: 1452,
+                bulk: None,
+            };
+            chosen.metrics().pacing_rate
+        };
+        assert_eq!([1, 500].map(rate), [Some(125_000), Some(500_000)]);
+    }
+
+    #[test]
     fn bbr_may_lower_its_estimate_only_on_a_full_path() {
         let epoch = Instant::now();
         let may_lower = |(round_trip_ms, lost_packets, pacing_percent): (u64, u64, u64)| {
-            let mut bulk = Bulk {
-                losses: LossAllowance::new(),
-                queue: QueueLimit::new(epoch),
-            };
+            let mut bulk = bulk_without_drains(epoch);
             for ms in [50, round_trip_ms] {
                 bulk.queue
-                    .acknowledged(epoch + Duration::from_millis(ms), epoch, 1452, false);
+                    .acknowledged(epoch + Duration::from_millis(ms), epoch, 3000, false);
             }
             let controller = Box::new(Recorder {
                 pacing_percent,
