@@ -53,13 +53,8 @@ enum Task {
         /// Measure a development build. It takes seconds to build, and is several times slower than a release.
         #[arg(long)]
         dev: bool,
-        /// Number of nodes in the cluster, only for `idle`.
-        #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=100))]
-        nodes: u64,
         #[command(flatten)]
-        swarm: bench::SwarmSize,
-        #[command(flatten)]
-        fleet: bench::FleetSize,
+        options: bench::Options,
     },
     /// Build a package for Debian and its relatives in target/dist, and check it.
     Dist {
@@ -143,10 +138,8 @@ fn main() -> ExitCode {
             name,
             runs,
             dev,
-            nodes,
-            swarm,
-            fleet,
-        } => bench::run(name.as_deref(), runs, dev, nodes, swarm, fleet),
+            options,
+        } => bench::run(name.as_deref(), runs, dev, &options),
         Task::Dist { dev } => dist::run(dev),
         Task::Fuzz {
             target,

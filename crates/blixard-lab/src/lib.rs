@@ -90,7 +90,7 @@ pub struct Lab {
     name: String,
     segments: Vec<SegmentState>,
     hosts: Vec<HostPosition>,
-    emulated_links: Vec<EmulatedLink>,
+    emulated_links: Vec<(Host, EmulatedLink)>,
     daemons: Vec<Daemon>,
 }
 
@@ -207,12 +207,8 @@ impl Lab {
         let namespace = self.namespace(host);
         if link.is_emulated() {
             let seed = u64::try_from(self.emulated_links.len())?;
-            self.emulated_links.push(EmulatedLink::start(
-                (&namespace, device),
-                (&hub, port),
-                link,
-                seed,
-            )?);
+            let emulated = EmulatedLink::start((&namespace, device), (&hub, port), link, seed)?;
+            self.emulated_links.push((host, emulated));
         } else {
             ip(&format!(
                 "-n {hub} link add {port} type veth peer name {device} netns {namespace}"
@@ -231,6 +227,18 @@ impl Lab {
                 )?;
             }
         }
+        Ok(())
+    }
+
+    /// Gives a host the uplink of a home: a rate limit for what it sends, in a modem with a buffer of half a second.
+    /// A limit on the host's own device would not do, because the kernel's TCP keeps a local queue short.
+    ///
+    /// # Errors
+    /// Fails when the host's link has neither a delay nor losses.
+    pub fn limit_uplink(&self, host: Host, rate_mbit: u32) -> Result<()> {
+        let found = self.emulated_links.iter().find(|(own, _)| *own == host);
+        let (_, link) = found.context("only a link with a delay has a modem")?;
+        link.limit_uplink(rate_mbit);
         Ok(())
     }
 

@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, AsRawFd};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -25,6 +25,8 @@ use super::ip;
 const BURST: &str = "256kb";
 /// Default time that a packet may wait on a link with a rate limit, before it is dropped.
 const QUEUE: Duration = Duration::from_millis(50);
+/// The same in the modem of a home.
+const MODEM_QUEUE: Duration = Duration::from_millis(500);
 /// Buffer size for one frame: an Ethernet frame of 1500 bytes with its header fits.
 const FRAME_BYTES_MAX: usize = 2048;
 /// Maximum number of delayed frames per direction. 300 ms at 200 Mbit/s take some 5000. Further frames are dropped, as
@@ -67,8 +69,16 @@ impl Link {
 /// Link whose frames a thread copies, as long as this value lives.
 #[derive(Debug)]
 pub(super) struct EmulatedLink {
-    stop: Arc<AtomicBool>,
+    orders: Arc<Orders>,
     thread: Option<JoinHandle<()>>,
+}
+
+/// Orders for the thread of a link.
+#[derive(Debug, Default)]
+struct Orders {
+    stop: AtomicBool,
+    /// Rate of the frames from the first end, or 0 for no limit.
+    uplink_mbit: AtomicU32,
 }
 
 impl EmulatedLink {
@@ -87,23 +97,27 @@ impl EmulatedLink {
             ))?;
         }
         let ends: [File; 2] = ends.try_into().ok().context("two ends")?;
-        let stop = Arc::new(AtomicBool::new(false));
-        let stopped = stop.clone();
-        let run = move || forward_frames(&ends, link, seed, &stopped);
+        let orders = Arc::<Orders>::default();
+        let given = orders.clone();
+        let run = move || forward_frames(&ends, link, seed, &given);
         let thread = std::thread::Builder::new()
             .name("emulated link".into())
             .spawn(run)
             .context("start a thread")?;
         Ok(Self {
-            stop,
+            orders,
             thread: Some(thread),
         })
+    }
+
+    pub(super) fn limit_uplink(&self, rate_mbit: u32) {
+        self.orders.uplink_mbit.store(rate_mbit, Ordering::Relaxed);
     }
 }
 
 impl Drop for EmulatedLink {
     fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
+        self.orders.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
             // A panic of the thread was already printed.
             let _ = thread.join();
@@ -159,16 +173,24 @@ fn tap(device: &str) -> Result<File> {
 struct Direction {
     link: Link,
     random_state: u64,
+    /// Rate of its modem, or 0 for no limit.
+    rate_mbit: u32,
+    /// Time at which the modem has sent all frames.
+    idle_at: Instant,
     frames: VecDeque<(Instant, Vec<u8>)>,
 }
 
 impl Direction {
     fn enqueue(&mut self, frame: &[u8], now: Instant) {
         let is_lost = self.next_random() % 1000 < u64::from(self.link.loss_per_mille);
-        if !is_lost && self.frames.len() < FRAMES_MAX {
-            self.frames
-                .push_back((now + self.link.delay, frame.to_vec()));
+        if is_lost || self.frames.len() >= FRAMES_MAX || self.idle_at > now + MODEM_QUEUE {
+            return;
         }
+
+        let nanos = (frame.len() as u64 * 8000).checked_div(self.rate_mbit.into());
+        self.idle_at = self.idle_at.max(now) + Duration::from_nanos(nanos.unwrap_or(0));
+        self.frames
+            .push_back((self.idle_at + self.link.delay, frame.to_vec()));
     }
 
     /// Returns the next random number of the seeded SplitMix64 sequence.
@@ -185,15 +207,18 @@ impl Direction {
     }
 }
 
-fn forward_frames(ends: &[File; 2], link: Link, seed: u64, stop: &AtomicBool) {
+fn forward_frames(ends: &[File; 2], link: Link, seed: u64, orders: &Orders) {
     let direction = |seed| Direction {
         link,
         random_state: seed,
+        rate_mbit: 0,
+        idle_at: Instant::now(),
         frames: VecDeque::new(),
     };
     let mut directions = [direction(seed * 2), direction(seed * 2 + 1)];
     let mut frame = [0; FRAME_BYTES_MAX];
-    while !stop.load(Ordering::Relaxed) {
+    while !orders.stop.load(Ordering::Relaxed) {
+        directions[0].rate_mbit = orders.uplink_mbit.load(Ordering::Relaxed);
         for (from, direction) in directions.iter_mut().enumerate() {
             for _ in 0..BATCH_FRAMES_MAX {
                 // No frame is waiting, or the device is down.

@@ -30,7 +30,7 @@ const REST: Duration = Duration::from_secs(10);
 
 /// Size of the benchmark.
 #[derive(Debug, Clone, Copy, clap::Args)]
-pub struct FleetSize {
+pub(super) struct FleetSize {
     /// Number of members at the end, only for `fleet`. With 3 there are only the voters.
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(3..=1000))]
     members: u64,

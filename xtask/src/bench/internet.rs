@@ -1,10 +1,10 @@
 //! Measures the transfer of an image between two hosts over the internet, compared with plain TCP with BBR and with
-//! CUBIC on the same hosts. Also measures the time of a write while a transfer fills an uplink with a large buffer.
+//! CUBIC on the same hosts.
 
+use super::Request;
 use super::samples::{Goal, Results, Samples};
-use super::transfer::{IMAGE, IMAGE_FILE, copies, write_disk};
-use super::{Request, load};
-use crate::cluster::{self, Cluster, JoinMode};
+use super::transfer::{IMAGE, copies, import_random};
+use crate::cluster::{Cluster, JoinMode};
 use anyhow::{Context, Result, ensure};
 use blixard_lab::{Family, Host, Lab, Link};
 use nix::sys::socket::{setsockopt, sockopt::TcpCongestion};
@@ -30,14 +30,6 @@ const IMAGE_MIB: u32 = 256;
 const TCP_TIME_MAX: Duration = Duration::from_secs(15);
 /// Lowest allowed speed, as a fraction of the speed of TCP with BBR.
 const GOAL_FRACTION: f64 = 0.9;
-/// Uplink of a home network, whose buffer holds half a second of traffic.
-const UPLINK_MBIT: u32 = 10;
-const UPLINK_QUEUE: Duration = Duration::from_millis(500);
-const UPLINK_IMAGE_MIB: u32 = 16;
-/// Duration of the write measurement, in seconds.
-const SECONDS: f64 = 8.0;
-/// Longest allowed time of a write during a transfer, as a multiple of the time without one.
-const GOAL_TIMES: f64 = 2.0;
 const NODE_PORT: u16 = 7001;
 const TCP_PORT: u16 = 5001;
 
@@ -55,11 +47,11 @@ pub(super) fn run(request: &Request) -> Result<Results> {
                 rate_mbit: Some(RATE_MBIT),
                 queue,
             };
-            let (lab, hosts, mut cluster) = far_apart(request, 2, link)?;
+            let (lab, hosts, mut cluster) = far_apart(request, link)?;
             for (name, samples) in [("bbr", &mut bbr), ("cubic", &mut cubic)] {
                 samples.add(measure_tcp(&lab, hosts[0], hosts[1], name)?);
             }
-            import(&cluster, run, IMAGE_MIB)?;
+            import_random(&cluster, run, IMAGE_MIB)?;
             let begun = copies(&mut cluster, IMAGE, 2)?;
             ours.add(f64::from(IMAGE_MIB) / begun.elapsed().as_secs_f64());
             cluster.shut_down()?;
@@ -74,80 +66,14 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             .extend(Goal::at_least(&what, ours.ratio(&bbr), GOAL_FRACTION));
         results.all.extend([ours, bbr, cubic]);
     }
-    measure_writes(request, "", ROUND_TRIP, &mut results)?;
-    measure_writes(request, "near hosts: ", Duration::ZERO, &mut results)?;
     Ok(results)
 }
 
-/// Measures writes on idle uplinks and on full ones. `prefix` starts the name of each result.
-fn measure_writes(
-    request: &Request,
-    prefix: &str,
-    round_trip: Duration,
-    results: &mut Results,
-) -> Result<()> {
-    let of = |what: &str, unit| Samples::of(&format!("{prefix}{what}"), unit);
-    let [mut idle, mut busy] = [
-        "a write on idle uplinks, p50",
-        "a write while an image is sent, p50",
-    ]
-    .map(|what| of(what, "ms"));
-    let mut elections = of("elections while an image is sent", "");
-    for run in 1..=request.runs {
-        let rate_mbit = Some(UPLINK_MBIT);
-        let link = Link {
-            delay: round_trip / 4,
-            rate_mbit,
-            queue: Some(UPLINK_QUEUE),
-            ..Link::default()
-        };
-        let (lab, hosts, mut cluster) = far_apart(request, 3, link)?;
-        cluster.wait_for_voters(1, 3, 3)?;
-        let term = |cluster: &Cluster| {
-            cluster::unsigned(&cluster.ask_json(1, &["cluster", "status"])?, "/term")
-        };
-        let write = |cluster: &Cluster| {
-            let target = load::blixard(cluster, &[1]);
-            lab.on(hosts[0], || {
-                request.driver.load(&target, "write", 1, SECONDS)
-            })?
-        };
-        import(&cluster, run, UPLINK_IMAGE_MIB)?;
-        idle.add(write(&cluster)?.p50_ms);
-        let before = term(&cluster)?;
-        cluster.ask(1, &["cluster", "set", "--copies", "3"])?;
-        busy.add(write(&cluster)?.p50_ms);
-        elections.add((term(&cluster)? - before) as f64);
-        let holders = cluster.ask_json(1, &["image", "show", IMAGE])?;
-        ensure!(
-            cluster::array(&holders, "/holders")?.len() < 3,
-            "the image was sent before the writes were measured"
-        );
-        cluster.shut_down()?;
-        println!(
-            "bench: run {run}: {}",
-            Samples::newest_values(&[&idle, &busy, &elections])
-        );
-    }
-    let what =
-        format!("{prefix}a write while an image is sent, as a multiple of one on idle uplinks");
-    results
-        .goals
-        .extend(Goal::at_most(&what, busy.ratio(&idle), GOAL_TIMES));
-    results.goals.extend(Goal::at_most(
-        &format!("{prefix}elections while an image is sent"),
-        elections.max(),
-        0.0,
-    ));
-    results.all.extend([idle, busy, elections]);
-    Ok(())
-}
-
-/// Starts a cluster whose nodes have their own simulated hosts, each behind the given link.
-fn far_apart(request: &Request, nodes: u64, link: Link) -> Result<(Arc<Lab>, Vec<Host>, Cluster)> {
+/// Starts two nodes on simulated hosts of their own, each behind the given link.
+fn far_apart(request: &Request, link: Link) -> Result<(Arc<Lab>, Vec<Host>, Cluster)> {
     let mut lab = Lab::new()?;
     let internet = lab.segment(Family::V4)?;
-    let hosts: Vec<Host> = (0..nodes)
+    let hosts: Vec<Host> = (0..2)
         .map(|_| lab.host(internet, link))
         .collect::<Result<_>>()?;
     let lab = Arc::new(lab);
@@ -166,23 +92,6 @@ fn far_apart(request: &Request, nodes: u64, link: Link) -> Result<(Arc<Lab>, Vec
         )?;
     }
     Ok((lab, hosts, cluster))
-}
-
-fn import(cluster: &Cluster, seed: u32, mib: u32) -> Result<()> {
-    let file = cluster.dir().join(IMAGE_FILE);
-    write_disk(&file, seed, mib).with_context(|| format!("write {}", file.display()))?;
-    cluster
-        .ask(
-            1,
-            &[
-                "image",
-                "import",
-                "--name",
-                IMAGE,
-                &file.display().to_string(),
-            ],
-        )
-        .map(drop)
 }
 
 /// Measures the speed of one TCP connection between two hosts, in MiB per second.

@@ -20,6 +20,15 @@ pub(super) struct Speed {
     pub(super) p99_ms: f64,
 }
 
+/// Times of writes at a fixed rate, and the number of those that have failed.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Latency {
+    pub(super) p50_ms: f64,
+    pub(super) p99_ms: f64,
+    pub(super) max_ms: f64,
+    pub(super) failures: f64,
+}
+
 /// Result of the measurement of a bare stream.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Stream {
@@ -83,6 +92,18 @@ impl Driver {
             per_second: number(&report, "/load/per_second")?,
             p50_ms: number(&report, "/load/p50_ms")?,
             p99_ms: number(&report, "/load/p99_ms")?,
+        })
+    }
+
+    /// Begins one write in each interval, whether or not the earlier ones are answered.
+    pub(super) fn paced(&self, target: &Value, interval_ms: u64, seconds: f64) -> Result<Latency> {
+        let order = json!({ "paced": { "interval_ms": interval_ms, "seconds": seconds } });
+        let report = self.start(target, &order)?.report()?;
+        Ok(Latency {
+            p50_ms: number(&report, "/paced/p50_ms")?,
+            p99_ms: number(&report, "/paced/p99_ms")?,
+            max_ms: number(&report, "/paced/max_ms")?,
+            failures: number(&report, "/paced/failures")?,
         })
     }
 

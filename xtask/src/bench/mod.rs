@@ -19,6 +19,7 @@ mod guest_disk;
 mod guest_net;
 mod hop;
 mod idle;
+mod idle_guests;
 mod internet;
 mod lazy;
 mod limit;
@@ -29,11 +30,13 @@ mod memory;
 mod migrate;
 mod reach;
 mod replicate;
+mod s3;
 mod samples;
 mod scale;
 mod swarm;
 mod transfer;
 mod update;
+mod uplink;
 mod usage;
 mod wan;
 mod writes;
@@ -42,12 +45,13 @@ use crate::cluster::{self, Profile};
 use crate::interrupt::Interrupt;
 use crate::{guest, setup, workspace_root};
 use anyhow::{Context, Result, bail};
-pub use fleet::FleetSize;
+use fleet::FleetSize;
 use load::Driver;
 use samples::Results;
 use serde_json::json;
 use std::fs;
 use std::path::{Path, PathBuf};
+use uplink::UplinkCases;
 
 /// Name of the load driver, an example program of `blixard-node`.
 const DRIVER: &str = "load";
@@ -60,13 +64,28 @@ struct Request<'a> {
     runs: u32,
     swarm: SwarmSize,
     fleet: FleetSize,
+    uplink: &'a UplinkCases,
     /// Number of nodes in the `idle` benchmark.
     idle_nodes: u64,
 }
 
+/// Flags of single benchmarks.
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// Number of nodes in the cluster, only for `idle`.
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=100))]
+    nodes: u64,
+    #[command(flatten)]
+    swarm: SwarmSize,
+    #[command(flatten)]
+    fleet: FleetSize,
+    #[command(flatten)]
+    uplink: UplinkCases,
+}
+
 /// Size of the `swarm` benchmark.
 #[derive(Debug, Clone, Copy, clap::Args)]
-pub struct SwarmSize {
+struct SwarmSize {
     /// Number of nodes that receive the image, only for `swarm`.
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=16))]
     receivers: u32,
@@ -162,8 +181,13 @@ const BENCHES: &[Bench] = &[
     },
     Bench {
         name: "internet",
-        about: "an image over 50 ms with and without packet loss, compared with TCP; writes while it fills an uplink; needs root",
+        about: "an image over 50 ms with and without packet loss, compared with TCP; needs root",
         run: internet::run,
+    },
+    Bench {
+        name: "uplink",
+        about: "writes, elections and leases while each kind of bulk traffic fills uplinks of 10 Mbit/s; needs root",
+        run: uplink::run,
     },
     Bench {
         name: "swarm",
@@ -235,17 +259,15 @@ const BENCHES: &[Bench] = &[
         about: "memory, processor time and traffic of an idle node, compared with etcd",
         run: idle::run,
     },
+    Bench {
+        name: "idle-guests",
+        about: "processor time of a node with 10, 40 and 200 guests that do nothing, also with replicas",
+        run: idle_guests::run,
+    },
 ];
 
 /// Runs one benchmark.
-pub fn run(
-    name: Option<&str>,
-    runs: u32,
-    dev: bool,
-    idle_nodes: u64,
-    swarm: SwarmSize,
-    fleet: FleetSize,
-) -> Result<()> {
+pub fn run(name: Option<&str>, runs: u32, dev: bool, options: &Options) -> Result<()> {
     let list = || {
         BENCHES
             .iter()
@@ -283,9 +305,10 @@ pub fn run(
         interrupt: &interrupt,
         driver: &driver,
         runs,
-        swarm,
-        fleet,
-        idle_nodes,
+        swarm: options.swarm,
+        fleet: options.fleet,
+        uplink: &options.uplink,
+        idle_nodes: options.nodes,
     };
     let results = (bench.run)(&request)?;
     println!("\n{}", results.table());

@@ -4,17 +4,16 @@
 //! Two nodes run on this host, so the replica's work competes with the guest for processors and the disk. The guest's
 //! disk is set to write through, which makes QEMU flush each write.
 
-use super::Request;
 use super::samples::{Goal, Results, Samples};
+use super::{Request, s3};
 use crate::cluster::{self, Cluster, JoinMode};
-use crate::process::{self, KillOnDrop};
+use crate::process::KillOnDrop;
 use crate::{guest, scenarios};
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::fs;
-use std::net::TcpStream;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 const VM: &str = "db";
@@ -164,40 +163,8 @@ fn await_replicas(cluster: &mut Cluster, count: usize) -> Result<()> {
 
 /// Starts an S3 server, and makes a first backup there.
 fn add_s3_target(cluster: &mut Cluster) -> Result<KillOnDrop> {
-    let folder = cluster.dir().join("s3");
-    let address = format!("127.0.0.1:{}", cluster.free_port()?);
-    fs::create_dir_all(folder.join("bucket")).context("create the bucket")?;
-    let mut serve = Command::new(scenarios::rclone()?);
-    serve
-        .args([
-            "serve",
-            "s3",
-            "--addr",
-            &address,
-            "--auth-key",
-            "bench,bench",
-        ])
-        .arg(&folder)
-        .stderr(Stdio::null());
-    let server = KillOnDrop(serve.spawn().context("start rclone")?);
-    cluster.wait_for("the S3 server", |_| Ok(TcpStream::connect(&address)?))?;
-
-    let endpoint = format!("http://{address}");
-    let mut add = cluster.command_to(
-        1,
-        &[
-            "backup",
-            "target",
-            "add",
-            "s3",
-            "s3://bucket",
-            "--no-encryption",
-        ],
-    );
-    add.args(["--endpoint", &endpoint])
-        .env("AWS_ACCESS_KEY_ID", "bench")
-        .env("AWS_SECRET_ACCESS_KEY", "bench");
-    process::output(&mut add)?;
+    let address = ([127, 0, 0, 1], cluster.free_port()?).into();
+    let server = s3::add_target(cluster, Command::new(scenarios::rclone()?), address)?;
     cluster.ask(1, &["backup", "create", VM])?;
     Ok(server)
 }

@@ -336,6 +336,15 @@ pub(super) fn copies(cluster: &mut Cluster, image: &str, count: usize) -> Result
     Ok(started)
 }
 
+/// Imports an image of random bytes through node 1, as [`IMAGE`].
+pub(super) fn import_random(cluster: &Cluster, seed: u32, mib: u32) -> Result<()> {
+    let file = cluster.dir().join(IMAGE_FILE);
+    write_disk(&file, seed, mib).with_context(|| format!("write {}", file.display()))?;
+    let path = file.display().to_string();
+    let import = ["image", "import", "--name", IMAGE, &path];
+    cluster.ask(1, &import).map(drop)
+}
+
 /// Writes a raw disk with a boot sector and random bytes, so that compression or deduplication saves nothing.
 pub(super) fn write_disk(path: &Path, seed: u32, mib: u32) -> Result<()> {
     let mut file = BufWriter::new(File::create(path)?);

@@ -51,6 +51,8 @@ enum Task {
         connections: usize,
         seconds: f64,
     },
+    /// Begins a write at each multiple of an interval, whether or not the earlier ones are answered.
+    Paced { interval_ms: u64, seconds: f64 },
     /// Kills a process with SIGKILL, and measures the time until the next write is committed.
     Failover { kill: i32 },
     /// Waits until all members take part, and for a write through each of them.
@@ -91,6 +93,13 @@ enum Report {
         per_second: f64,
         p50_ms: f64,
         p99_ms: f64,
+        failures: u64,
+    },
+    /// Times from the moment at which a write was due until its answer or its failure, in milliseconds.
+    Paced {
+        p50_ms: f64,
+        p99_ms: f64,
+        max_ms: f64,
         failures: u64,
     },
     /// Milliseconds from the kill to the answer of the first write that began after it.
@@ -168,6 +177,10 @@ async fn main() -> anyhow::Result<()> {
             connections,
             seconds,
         } => tasks::load(target()?, operation, clients, connections, seconds).await?,
+        Task::Paced {
+            interval_ms,
+            seconds,
+        } => tasks::paced(target()?, interval_ms, seconds).await?,
         Task::Failover { kill } => tasks::failover(target()?, kill).await?,
         Task::Formation => tasks::formation(target()?).await?,
         Task::Members { from, count } => {
