@@ -7,6 +7,7 @@ use crate::identity::boot_id;
 use crate::observed::{ExitReason, ObservedVm, Running, VmState};
 
 /// Observed vm, with the data that a driver needs to act on it.
+#[derive(Clone)]
 pub(crate) struct Observation {
     pub(crate) vm: ObservedVm,
     /// Record of the guard, while the guard is alive.

@@ -44,6 +44,8 @@ struct Visits {
     wanted: Wanted,
     first: Instant,
     next: Instant,
+    /// Last time at which the guest was found to have all that is wanted.
+    complete_at: Option<Instant>,
     /// True when the guest did not take new hardware. Each further attempt would wait for it as long.
     has_refused_size: bool,
 }
@@ -67,6 +69,7 @@ impl Agent {
                     wanted,
                     first: now,
                     next: now,
+                    complete_at: None,
                     has_refused_size: false,
                 });
             }
@@ -106,18 +109,31 @@ impl Agent {
         state.vms_on(self.inner.me).filter_map(wanted).collect()
     }
 
-    async fn visit(&self, vm: VmId, visits: &mut Visits) {
-        self.report_run(vm).await;
+    /// Gives a guest what its VM wants, and records whether it has all of that.
+    async fn bring_up_to_date(&self, vm: VmId, visits: &mut Visits) -> Result<(), GuestError> {
         let adjusted = self.adjust(vm).await;
+        let mut is_complete = adjusted.is_ok();
         if let Err(error) = &adjusted {
             tracing::debug!(%vm, %error, "cannot apply the changes of a vm to its running guest");
         }
         if !visits.has_refused_size
             && let Err(error) = self.grow(vm).await
         {
+            is_complete = false;
             visits.has_refused_size = matches!(error, GuestError::NotTaken(_));
             tracing::debug!(%vm, %error, "cannot give a running guest the size of its vm");
         }
+        visits.complete_at = is_complete.then(Instant::now);
+        adjusted
+    }
+
+    async fn visit(&self, vm: VmId, visits: &mut Visits) {
+        self.report_run(vm).await;
+        // The frequent visits of a first boot are for the guest's agent.
+        let adjusted = match visits.complete_at {
+            Some(at) if at.elapsed() < VISIT_EVERY => Ok(()),
+            _ => self.bring_up_to_date(vm, visits).await,
+        };
         let report = match self
             .blocking(move |driver| driver.guest_facts(&vm.to_string()))
             .await

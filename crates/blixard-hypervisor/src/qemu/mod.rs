@@ -8,6 +8,7 @@ mod growth;
 pub(crate) mod guest_agent;
 mod hotplug;
 mod kill;
+mod known;
 mod launch;
 mod live;
 mod machine;
@@ -25,10 +26,11 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Child;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout};
+use rustix::process::{WaitId, WaitIdOptions};
 
 use crate::disk::search_path;
 use crate::driver::{
@@ -39,7 +41,7 @@ use crate::folder::{CONSOLE_SOCKET, DISK_FILE, Folder, read_record, write_record
 use crate::guard;
 use crate::guest::{GuestFacts, TunnelEnd};
 use crate::host::{self, Probed, cgroup};
-use crate::identity::ProcessIdentity;
+use crate::identity::{ProcessHandle, ProcessIdentity};
 use crate::launch::{Launch, Volume};
 use crate::log::{self, LogChunk, LogPosition, LogSpan};
 use crate::observe::{Observation, observe};
@@ -49,6 +51,7 @@ use crate::point::{GuestActivity, StoredDisk, Tracking};
 use crate::root::Root;
 use crate::spec::{BaseDisk, PortForward};
 use features::Features;
+use known::KnownGuests;
 use point::{Pieces, Sink};
 
 /// Time limit for switching a guest to another file, which normally takes some milliseconds.
@@ -122,11 +125,19 @@ pub struct QemuDriver {
     /// Guards that are children of this process and must be reaped when they end.
     children: Mutex<Vec<Child>>,
     /// Guards that the last `list` found alive.
-    watched: Mutex<Vec<ProcessIdentity>>,
+    watched: Mutex<Vec<WatchedGuard>>,
+    known: KnownGuests,
     /// Points of running guests that are being read.
     point_slots: point::Slots,
     /// Socket pair that ends `wait_change` after a change that this process has made or seen: one byte is enough.
     wake: (UnixStream, UnixStream),
+}
+
+#[derive(Clone)]
+struct WatchedGuard {
+    identity: ProcessIdentity,
+    /// None if the guard had ended before it was opened.
+    handle: Option<Arc<ProcessHandle>>,
 }
 
 impl QemuDriver {
@@ -151,6 +162,7 @@ impl QemuDriver {
             tested_tpm: Mutex::new(None),
             children: Mutex::new(vec![]),
             watched: Mutex::new(vec![]),
+            known: KnownGuests::new(),
             point_slots: point::Slots::default(),
             wake,
         })
@@ -218,15 +230,23 @@ impl QemuDriver {
     }
 
     fn observe(&self, vm: &str) -> Option<Observation> {
-        self.reap();
-        let vm_lock = self.root.vm_lock(vm);
-        // This does not wait for a launch in progress. Such a vm is reported as starting.
-        let locked = vm_lock.try_lock();
-        observe(&self.folder(vm)?, vm, locked.is_ok())
+        let folder = self.root.folder(vm)?;
+        self.known.observe(vm, &folder, || {
+            self.reap();
+            let vm_lock = self.root.vm_lock(vm);
+            // This does not wait for a launch in progress. Such a vm is reported as starting.
+            let locked = vm_lock.try_lock();
+            observe(&folder, vm, locked.is_ok())
+        })
     }
 
     /// Reaps the guards of this process that have ended. Until then the kernel keeps their process ids.
     fn reap(&self) {
+        // One call tells whether any child has ended, and leaves that to its owner.
+        let peek = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        if matches!(rustix::process::waitid(WaitId::All, peek), Ok(None)) {
+            return;
+        }
         let mut children = self.children.lock().unwrap_or_else(PoisonError::into_inner);
         children.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
     }
@@ -243,12 +263,22 @@ impl QemuDriver {
 
     /// Replaces the guards that `wait_change` watches. A difference ends the wait, because the waiting thread has the
     /// earlier ones, and has not seen the list of another caller.
-    fn watch(&self, alive: Vec<ProcessIdentity>) {
+    fn watch(&self, alive: Vec<WatchedGuard>) {
         let mut watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
-        if *watched != alive {
-            *watched = alive;
+        let before = std::mem::replace(&mut *watched, alive);
+        let identities = watched.iter().map(|guard| &guard.identity);
+        if identities.ne(before.iter().map(|guard| &guard.identity)) {
             self.wake();
         }
+    }
+
+    /// Stops watching the guards that have ended, and returns true if there are any. An end is reported once, because
+    /// a caller that waits again before the next `list` would never sleep.
+    fn forget_guards(&self, has_ended: impl Fn(&WatchedGuard) -> bool) -> bool {
+        let mut watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = watched.len();
+        watched.retain(|guard| !has_ended(guard));
+        watched.len() < count
     }
 
     fn wake(&self) {
@@ -349,10 +379,12 @@ impl RunControl for QemuDriver {
             .iter()
             .filter_map(|vm| self.observe(vm))
             .collect();
-        let alive = seen
-            .iter()
-            .filter_map(|seen| seen.guard.as_ref())
-            .map(|record| record.guard.clone());
+        let alive = seen.iter().filter_map(|seen| {
+            Some(WatchedGuard {
+                identity: seen.guard.as_ref()?.guard.clone(),
+                handle: self.known.guard_of(seen),
+            })
+        });
         self.watch(alive.collect());
         Ok(seen.into_iter().map(|seen| seen.vm).collect())
     }
@@ -366,23 +398,12 @@ impl RunControl for QemuDriver {
     }
 
     fn wait_change(&self, timeout: Duration) -> bool {
-        let watched = self
-            .watched
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
-        let mut handles = vec![];
-        for identity in &watched {
-            match identity.open() {
-                Some(handle) => handles.push(handle),
-                // This guard has ended since the last `list`, which is a change. It is reported once, because a caller
-                // that waits again before the next `list` would never sleep.
-                None => {
-                    let mut watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
-                    watched.retain(|known| known != identity);
-                    return true;
-                }
-            }
+        let handles: Vec<Arc<ProcessHandle>> = {
+            let watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
+            watched.iter().filter_map(|it| it.handle.clone()).collect()
+        };
+        if self.forget_guards(|guard| guard.handle.is_none()) {
+            return true;
         }
         let mut fds: Vec<PollFd<'_>> = handles
             .iter()
@@ -394,6 +415,10 @@ impl RunControl for QemuDriver {
         let has_changed = nix::poll::poll(&mut fds, timeout) != Ok(0);
         let mut wake_bytes = [0; 64];
         while matches!((&self.wake.1).read(&mut wake_bytes), Ok(got) if got > 0) {}
+        if has_changed {
+            let has_ended = |handle: &Arc<ProcessHandle>| handle.wait(Duration::ZERO);
+            self.forget_guards(|guard| guard.handle.as_ref().is_some_and(has_ended));
+        }
         has_changed
     }
 
@@ -599,12 +624,12 @@ mod tests {
     fn the_end_of_a_guard_is_reported_once() {
         let root = tempfile::tempdir().unwrap();
         let driver = QemuDriver::new(root.path(), vec![], QemuOptions::default()).unwrap();
-        let own = ProcessIdentity::of(std::process::id()).unwrap();
-        let ended = ProcessIdentity {
-            start_ticks: own.start_ticks - 1,
-            ..own
-        };
-        *driver.watched.lock().unwrap() = vec![ended];
+        let mut sleep = std::process::Command::new("sleep");
+        let mut child = sleep.arg("600").spawn().unwrap();
+        let identity = ProcessIdentity::of(child.id()).unwrap();
+        let handle = identity.open().map(Arc::new);
+        child.kill().and_then(|()| child.wait()).unwrap();
+        *driver.watched.lock().unwrap() = vec![WatchedGuard { identity, handle }];
         assert!(driver.wait_change(Duration::ZERO));
         assert!(
             !driver.wait_change(Duration::ZERO),
