@@ -16,6 +16,7 @@ use openraft::{Instant as _, ServerState};
 use tokio::sync::Notify;
 
 use super::environment::{Environment, Vote};
+use super::heartbeats::Voters;
 use super::machine::OpenRaft;
 use super::timing::{Activity, Timing};
 
@@ -34,6 +35,8 @@ const CHECK_MAX: Duration = Duration::from_millis(500);
 /// A leader stops its heartbeats when no majority has answered for this many longest election timeouts. On a busy
 /// host, answers are often late by one or two.
 const UNANSWERED_ELECTIONS_MAX: u32 = 3;
+/// Longest delay of answers that extends this time.
+const ANSWER_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Number of longest election timeouts for which the leader is silent, and then sends heartbeats, in turns. It is
 /// enough time to elect another leader.
 const SILENT_ELECTIONS: u32 = 6;
@@ -206,6 +209,30 @@ impl Uptime {
     }
 }
 
+/// Delay with which a majority answers a leader. On a full link it is long, although no answer is missing.
+#[derive(Debug, Default)]
+struct AnswerDelay {
+    /// Age of the newest answered heartbeat at the last look, and the time of that look.
+    last: Option<(Duration, Instant)>,
+    delay: Duration,
+}
+
+impl AnswerDelay {
+    /// Takes the age of the newest answered heartbeat, and returns the part of it that the delay does not explain.
+    fn overdue(&mut self, unanswered: Duration, now: Instant) -> Duration {
+        if let Some((before, looked_at)) = self.last.replace((unanswered, now)) {
+            let since_look = now.saturating_duration_since(looked_at);
+            let has_answer = unanswered + CHECK_MIN / 10 < before + since_look;
+            if has_answer {
+                // The answer may have come just after the last look.
+                self.delay = unanswered.saturating_sub(since_look).min(ANSWER_DELAY_MAX);
+            }
+        }
+        // The next heartbeat leaves only after that answer, and its own answer takes as long.
+        unanswered.saturating_sub(self.delay * 2)
+    }
+}
+
 /// Returns true when a leader without answers from a majority should send heartbeats now.
 fn sends_heartbeats(unanswered: Duration, election_max: Duration) -> bool {
     let beyond = unanswered.checked_sub(election_max * UNANSWERED_ELECTIONS_MAX);
@@ -221,12 +248,14 @@ fn sends_heartbeats(unanswered: Duration, election_max: Duration) -> bool {
 pub(super) async fn control_elections<E: Environment>(
     raft: OpenRaft<E>,
     detector: FailureDetector,
+    voters: Voters,
     timing: Timing,
 ) {
     let mut group = raft.server_metrics();
     let mut uptime = Uptime::from(E::now());
     let mut next_heartbeat = E::now();
     let mut activity = Activity::default();
+    let mut answer_delay = AnswerDelay::default();
     loop {
         let running_for = uptime.check(E::now());
         group.borrow_and_update();
@@ -285,12 +314,16 @@ pub(super) async fn control_elections<E: Environment>(
                     timing.heartbeat
                 };
                 next_heartbeat = now + interval.max(E::stretched(timing.heartbeat));
-                let sends = sends_heartbeats(unanswered, E::stretched(timing.election_max));
+                let overdue = answer_delay.overdue(unanswered, now);
+                let sends = sends_heartbeats(overdue, E::stretched(timing.election_max));
+                voters.set_silent(!sends);
                 if sends && raft.trigger().heartbeat().await.is_err() {
                     return;
                 }
             }
             wait = next_heartbeat.saturating_duration_since(now).min(CHECK_MAX);
+        } else {
+            voters.set_silent(true);
         }
         // A change of the group ends the wait: a node that becomes leader by a transfer, without its own election,
         // has to send heartbeats at once.
@@ -451,5 +484,26 @@ mod tests {
             (Some(16), None),
             "this node has led until then"
         );
+    }
+
+    #[test]
+    fn late_answers_do_not_silence_a_leader_but_missing_ones_do() {
+        let begin = Instant::now();
+        let election_max = Duration::from_millis(250);
+        // Each heartbeat leaves with the answer to the last one, and no answer comes after 5 s.
+        let first_silence_ms = |round_trip_ms: u64| {
+            let mut delay = AnswerDelay::default();
+            (0..10_000).step_by(50).find(|now_ms: &u64| {
+                let answers = now_ms.min(&5000) / round_trip_ms;
+                let unanswered_ms = match answers {
+                    0 => now_ms + 50,
+                    _ => now_ms - (answers - 1) * round_trip_ms,
+                };
+                let unanswered = Duration::from_millis(unanswered_ms);
+                let overdue = delay.overdue(unanswered, begin + Duration::from_millis(*now_ms));
+                !sends_heartbeats(overdue, election_max)
+            })
+        };
+        assert_eq!([50, 500].map(first_silence_ms), [Some(5700), Some(6150)]);
     }
 }

@@ -28,6 +28,8 @@ struct Known {
     proposed: BTreeSet<u64>,
     /// Pause after each send to a learner, in a large cluster.
     pause: Option<Duration>,
+    /// True while this node does not lead, or stops its heartbeats so that the others elect another leader.
+    is_silent: bool,
 }
 
 impl Voters {
@@ -35,6 +37,11 @@ impl Voters {
         let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
         known.now = voters.collect();
         known.pause = pause;
+    }
+
+    pub(super) fn set_silent(&self, is_silent: bool) {
+        let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        known.is_silent = is_silent;
     }
 
     /// Records the voters that this node is about to propose. From this call on, each heartbeat to them is sent: a
@@ -98,6 +105,12 @@ impl Heartbeats {
     /// Returns the pause after each send, if this is a learner of a large cluster.
     pub(super) fn pause(&self) -> Option<Duration> {
         self.voters.pause_for(self.node)
+    }
+
+    /// Returns true while no heartbeat may be repeated.
+    pub(super) fn is_silent(&self) -> bool {
+        let known = self.voters.0.read();
+        known.unwrap_or_else(PoisonError::into_inner).is_silent
     }
 
     /// Returns true if this member does not vote.

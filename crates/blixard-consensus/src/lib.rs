@@ -81,7 +81,7 @@ pub use prepare::prepare;
 use read_index::ReadRounds;
 pub use real::Real;
 pub use recovery::rewrite;
-pub use settings::{RaftConfig, settings};
+pub use settings::{RaftConfig, request_timeout, settings};
 pub use view::GroupView;
 pub use wire::reread_requests;
 
@@ -209,6 +209,7 @@ impl<E: Environment> Raft<E> {
         E::spawn(failure_detector::control_elections(
             raft.clone(),
             detector.clone(),
+            voters.clone(),
             timing,
         ));
         let rewrite = watch::Sender::new(None);

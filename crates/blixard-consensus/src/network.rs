@@ -2,6 +2,7 @@
 //! opens them again when they end.
 
 mod appends;
+mod heartbeat;
 mod learners;
 mod paced;
 
@@ -88,6 +89,14 @@ impl<E: Environment> RaftNetworkFactory<Group<E>> for Network<E> {
             heartbeats,
             learners,
             paced: PacedHeartbeat::default(),
+            is_for_heartbeats: false,
+        }
+    }
+
+    async fn new_heartbeat_client(&mut self, id: u64, node: &openraft::BasicNode) -> Peer<E> {
+        Peer {
+            is_for_heartbeats: true,
+            ..self.new_client(id, node).await
         }
     }
 }
@@ -106,6 +115,8 @@ pub(super) struct Peer<E: Environment> {
     heartbeats: Heartbeats,
     learners: Learners,
     paced: PacedHeartbeat<E>,
+    /// False for the peer of openraft's replication, whose requests may look like heartbeats.
+    is_for_heartbeats: bool,
 }
 
 fn unreachable<E: Environment>(error: io::Error) -> RPCError<Group<E>> {
@@ -423,32 +434,6 @@ impl<E: Environment> Peer<E> {
         });
         Box::pin(answers)
     }
-
-    /// Sends a heartbeat, unless `heartbeats` says that it can be skipped. All heartbeats share one stream: opening a
-    /// stream takes longer than sending one, and heartbeats are most of the work of an idle cluster.
-    async fn heartbeat(
-        &mut self,
-        request: AppendEntriesRequest<Group<E>>,
-        timeout: Duration,
-    ) -> Result<StreamAppendResult<Group<E>>, RPCError<Group<E>>> {
-        if let Some(pause) = self.heartbeats.pause() {
-            return self.paced_heartbeat(request, pause).await;
-        }
-        let heartbeat = match self.heartbeats.next(&request, E::now()) {
-            Ok(answer) => return Ok(Ok(answer)),
-            Err(heartbeat) => heartbeat,
-        };
-        let known = request.prev_log_id;
-        let timeout = E::answer_timeout(timeout.max(APPEND_TIMEOUT_MIN));
-        let answer: AppendEntriesResponse<Group<E>> = self
-            .call(Request::Append(request), Bytes::new(), timeout)
-            .await?;
-        let answer = answer.into_stream_result(known, known);
-        if let Ok(answer) = &answer {
-            heartbeat.answered(*answer);
-        }
-        Ok(answer)
-    }
 }
 
 #[cfg(test)]
@@ -553,6 +538,30 @@ mod tests {
             }));
             assert_eq!(permits.len(), free, "node {node}, pause {pause:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn an_unanswered_heartbeat_is_repeated_while_the_leader_is_not_silent() {
+        let link = Arc::new(Silent::default());
+        let voters = Voters::default();
+        let learners = Learners::new(Arc::default());
+        let mut network = Network::<Real>::new(link.clone(), voters.clone(), learners);
+        let node = openraft::BasicNode::new(EndpointId([2; 32]));
+        let mut peer = network.new_heartbeat_client(2, &node).await;
+        let mut streams_of_heartbeat = async |is_silent| {
+            voters.set_silent(is_silent);
+            let request = AppendEntriesRequest {
+                vote: Vote::new(1, 1),
+                prev_log_id: None,
+                leader_commit: None,
+                entries: vec![],
+            };
+            let answer = peer.heartbeat(request, Duration::from_millis(40)).await;
+            assert!(answer.is_err());
+            link.0.lock().expect("no holder panics").drain(..).count()
+        };
+        assert!(streams_of_heartbeat(false).await > 1);
+        assert_eq!(streams_of_heartbeat(true).await, 1);
     }
 
     #[tokio::test]

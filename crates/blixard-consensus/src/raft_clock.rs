@@ -25,6 +25,7 @@ use openraft::{AsyncRuntime, OptionalSend};
 use super::environment::{Environment, LARGE_MEMBERS};
 use super::link::Link;
 use super::machine::OpenRaft;
+use super::settings::request_timeout;
 
 /// Value of [`Clock::slowness`] at which the clock runs at normal speed.
 const NORMAL: u32 = 1000;
@@ -308,7 +309,7 @@ impl AsyncRuntime for Runtime {
         time: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(answer_timeout(time), future)
+        TokioRuntime::timeout(answer_timeout(request_timeout(time)), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(

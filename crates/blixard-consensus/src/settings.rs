@@ -1,10 +1,21 @@
 //! Settings of the heartbeats, elections and snapshots of Raft.
 
+use std::time::Duration;
+
 use openraft::SnapshotPolicy;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of entries in one append request. openraft limits a batch by this number.
 pub(super) const APPEND_ENTRIES_MAX: u64 = 512;
+
+/// Time limit for the answer to a heartbeat, on a LAN. The buffers of two home uplinks hold a second.
+pub(super) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the limit that openraft's runtime has to give a request in place of `wanted`, so that a heartbeat has its
+/// time. Votes have shorter limits of their own.
+pub fn request_timeout(wanted: Duration) -> Duration {
+    wanted.max(HEARTBEAT_TIMEOUT)
+}
 
 /// Timing and thresholds of consensus.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use blixard_consensus::Elapsed;
+use blixard_consensus::{Elapsed, request_timeout};
 use blixard_core::UnixMs;
 use openraft::{AsyncRuntime, OptionalSend};
 use openraft_rt_sim::{SimJoinError, SimRuntime, SimSleep, SimTimeout};
@@ -64,7 +64,7 @@ impl AsyncRuntime for Runtime {
         time: Duration,
         future: F,
     ) -> SimTimeout<F> {
-        Self::timeout_at(HostInstant::now() + time, future)
+        Self::timeout_at(HostInstant::now() + request_timeout(time), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(

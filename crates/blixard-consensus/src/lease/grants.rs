@@ -24,8 +24,9 @@ const DECIDE_EVERY: Duration = Duration::from_millis(500);
 const FOLLOWER_TICK: Duration = Duration::from_secs(5);
 /// Shortest time between two looks at a state without leases.
 const IDLE_WAIT: Duration = Duration::from_millis(100);
-/// Time limit for a majority to confirm the leader, in longest election timeouts.
-const CONFIRM_ELECTIONS: u32 = 4;
+/// Time limit for a majority to confirm the leader, in longest election timeouts. On a full link, that takes the rest of
+/// one slow round trip and another one.
+const CONFIRM_ELECTIONS: u32 = 8;
 
 /// Grants of this node as a leader. Clones share them.
 #[derive(Clone)]

@@ -4,14 +4,18 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use blixard_core::{HolderId, LeaseRequest, Permit};
+use futures::StreamExt;
 use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
 
 use crate::wire::Request;
 use crate::{Environment, Raft};
 
-/// Time from one request to the next, after a grant and otherwise.
+/// Time from one request to the next, and the time after a refusal.
 const RENEW_EVERY_MS: u64 = 500;
-const RETRY_WAIT: Duration = Duration::from_millis(100);
+const RETRY_WAIT_MS: u64 = 100;
+/// Shortest time limit of a request. On a full link, an answer takes longer than the time between two requests.
+const ANSWER_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 /// Time for which a node renews its lease after its last protection has ended. Guards learn of that end later.
 const LINGER_MS: u64 = 30_000;
 /// Shortest time between two looks at the state.
@@ -35,7 +39,7 @@ pub trait LeaseHost: Send + Sync {
 /// Asks the leader for this node's lease. Returns the granted length, which counts from before this call.
 pub async fn request<E: Environment>(raft: &Raft<E>, wanted: LeaseRequest) -> Option<u64> {
     let request = Request::Lease(wanted);
-    let limit = Duration::from_millis(raft.grants.usual_length_ms() / 3);
+    let limit = Duration::from_millis(raft.grants.usual_length_ms() / 3).max(ANSWER_TIMEOUT_MIN);
     let answer = raft.with_leader(&request, || raft.grants.answer(raft.link.id(), wanted));
     E::timeout(limit, answer).await.ok()?.ok()?
 }
@@ -79,6 +83,7 @@ async fn renew<E: Environment>(
 ) {
     let mut applied = raft.watch();
     let mut needed_ms = host.now_ms();
+    let mut waiting = FuturesUnordered::new();
     loop {
         applied.notice();
         let asked_ms = host.now_ms();
@@ -92,26 +97,30 @@ async fn renew<E: Environment>(
             needed_ms = asked_ms;
         }
         let Some(lease) = lease.filter(|_| asked_ms <= needed_ms + LINGER_MS) else {
+            waiting.clear();
             E::sleep(LOOK_WAIT_MIN).await;
             applied.changed().await;
             continue;
         };
 
-        let Some(length_ms) = host
-            .renew(LeaseRequest::new(
-                host.holder(),
-                lease.epoch,
-                raft.grants.usual_length_ms(),
-            ))
-            .await
-        else {
-            E::sleep(RETRY_WAIT).await;
-            continue;
-        };
-        publish(Some((lease.epoch, asked_ms + length_ms)));
-        E::sleep(Duration::from_millis(
-            (asked_ms + RENEW_EVERY_MS).saturating_sub(host.now_ms()),
-        ))
-        .await;
+        let wanted = LeaseRequest::new(host.holder(), lease.epoch, raft.grants.usual_length_ms());
+        waiting.push(async move {
+            let length_ms = host.renew(wanted).await?;
+            Some((lease.epoch, asked_ms + length_ms))
+        });
+
+        // The next request does not wait for this one, which may be slow or lost.
+        let mut next_ms = asked_ms + RENEW_EVERY_MS;
+        while let Some(left_ms) = next_ms.checked_sub(host.now_ms()).filter(|ms| *ms > 0) {
+            let left = Duration::from_millis(left_ms);
+            match E::timeout(left, waiting.next()).await {
+                Ok(Some(Some(grant))) => publish(Some(grant)),
+                Ok(Some(None)) if waiting.is_empty() => {
+                    next_ms = next_ms.min(host.now_ms() + RETRY_WAIT_MS);
+                }
+                Ok(Some(None)) | Err(_) => {}
+                Ok(None) => E::sleep(left).await,
+            }
+        }
     }
 }

@@ -1,8 +1,8 @@
 //! Heartbeats to the learners of a large group.
 //!
-//! openraft asks for a heartbeat at each of its intervals, and drops it after as long. A busy leader would get no answer
-//! in time, and would send ever more. So a task sends each heartbeat, and a later call picks its answer up. Calls in
-//! between return nothing until openraft drops them, because each answer costs it a search through all members.
+//! openraft asks for a heartbeat at each of its intervals, and `heartbeat.rs` drops the call after as long. A task sends
+//! each heartbeat, and a later call picks its answer up. Calls in between return nothing until they are dropped, because
+//! each answer costs openraft a search through all members.
 //!
 //! A request of openraft's replication may look like a heartbeat. That call has no time limit, so each has to end.
 
@@ -83,6 +83,7 @@ impl<E: Environment> Peer<E> {
             heartbeats,
             learners,
             paced,
+            is_for_heartbeats: false,
         };
         let (done, answer) = oneshot::channel();
         self.paced = PacedHeartbeat {

@@ -182,6 +182,12 @@ impl Cluster {
         lab.received_bytes(host).unwrap()
     }
 
+    /// Gives the host of a node a slow uplink with a large buffer.
+    pub(crate) fn limit_uplink(&self, id: usize, rate_mbit: u32) {
+        let (lab, host) = self.host(id);
+        lab.limit_uplink(host, rate_mbit).unwrap();
+    }
+
     /// Gives the host of a node new addresses, as if it moved to another network.
     pub(crate) fn renumber(&mut self, id: usize) {
         self.open_clients.close(id);

@@ -1,8 +1,11 @@
-//! Voters with long round-trip times and packet loss.
+//! Voters with long round-trip times, packet loss and full links.
 
+use std::io::{self, Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use blixard_lab::{Family, Lab, Link};
+use nix::sys::socket::{setsockopt, sockopt::TcpCongestion};
 
 use crate::cluster::{Cluster, Plan};
 use crate::partition::term;
@@ -73,4 +76,38 @@ fn latency_and_packet_loss_cause_no_election() {
     writer.wait_for_writes(1);
     acked.add(writer.stop());
     acked.assert_kept_by(&cluster, through);
+}
+
+#[test]
+fn another_program_that_fills_the_uplink_of_the_leader_causes_no_election() {
+    const UPLINK_MBIT: u32 = 10;
+    /// Data for ten seconds. The timeouts of Raft have grown with the queue before its end.
+    const BYTES: usize = 12 << 20;
+
+    let mut lab = Lab::new().unwrap();
+    let internet = lab.segment(Family::V4).unwrap();
+    let link = Link {
+        delay: Duration::from_millis(1),
+        ..Link::default()
+    };
+    let hosts = [(); 3].map(|()| lab.host(internet, link).unwrap());
+    let outside = lab.host(internet, link).unwrap();
+    let address = (lab.ipv4(outside).unwrap(), 5001);
+    let listener = lab.on(outside, || TcpListener::bind(address).unwrap());
+    let listener = listener.unwrap();
+    let cluster = Cluster::on_hosts(Plan::fake(3), lab, &hosts).started();
+    let leader = eventually("a leader", || cluster.leader_seen_by(1));
+    cluster.limit_uplink(leader, UPLINK_MBIT);
+    let before = term(&cluster, leader);
+
+    // CUBIC fills the whole buffer.
+    let mut upload = cluster.on_host(leader, || TcpStream::connect(address).unwrap());
+    setsockopt(&upload, TcpCongestion, &"cubic".into()).unwrap();
+    let sender = std::thread::spawn(move || upload.write_all(&vec![0; BYTES]));
+    let (received, _) = listener.accept().unwrap();
+    let copied = io::copy(&mut received.take(BYTES as u64), &mut io::sink());
+    assert_eq!(copied.unwrap(), BYTES as u64);
+    sender.join().unwrap().unwrap();
+
+    assert_eq!([1, 2, 3].map(|id| term(&cluster, id)), [before; 3]);
 }
