@@ -106,6 +106,10 @@ impl Oracle {
     }
 
     pub(crate) fn pauses(&self, guest: Guest, is_gentle: bool) -> Result<(), String> {
+        // The old guest of a move outlives its lease if its node stops before it has ended that guest.
+        if self.continued.contains(&guest.number) {
+            return Ok(());
+        }
         match is_gentle || !self.ever_protected.contains(&guest.vm) {
             true => Err(format!(
                 "vm {} is paused on host {} without need",
