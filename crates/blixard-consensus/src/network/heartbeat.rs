@@ -1,7 +1,7 @@
 //! Sends one heartbeat, and waits for its answer also on a full link.
 //!
 //! openraft would wait for one heartbeat interval. A queue of that length would then cost the leader all its answers, and
-//! with them its leases and its office. So the wait is longer. openraft sends no other heartbeat in that time, and the
+//! with them its leases and its leadership. So the wait is longer. openraft sends no other heartbeat in that time, and the
 //! member must not take that for silence, so the same one is repeated. An answer to any of them counts: each has left
 //! after the time that openraft records for it.
 

@@ -133,7 +133,8 @@ impl Network {
 
 #[test]
 fn senders_fill_and_share_a_link_with_a_short_queue() {
-    for base_ms in [1, 50, 200] {
+    // On a short path the smallest windows are a queue, and on a long one a drain takes more time.
+    for (base_ms, wait_max_ms, percent_min) in [(1, 70, 96), (50, 49, 96), (200, 49, 92)] {
         for senders in [1, 2, 4, 8] {
             let network = Network {
                 base_ms,
@@ -143,8 +144,8 @@ fn senders_fill_and_share_a_link_with_a_short_queue() {
             let outcome = network.run();
             let Outcome { delivered, wait_ms } = &outcome;
             let case = format!("{base_ms} ms apart: {wait_ms} ms, {delivered:?}");
-            assert!(*wait_ms <= 70, "{case}");
-            assert!(outcome.percent_of_link() >= 92, "{case}");
+            assert!(*wait_ms <= wait_max_ms, "{case}");
+            assert!(outcome.percent_of_link() >= percent_min, "{case}");
             let half_share = (END_MS - COUNTED_FROM_MS) / senders as u64 / 2;
             assert!(delivered.iter().all(|own| *own > half_share), "{case}");
         }
