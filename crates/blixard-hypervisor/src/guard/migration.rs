@@ -13,7 +13,7 @@ use crate::migration::SavedGuest;
 use crate::qmp::Monitor;
 
 /// Longest pause of a guest whose node prepares the switchover.
-const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a hypervisor that loads a guest is asked for its state.
 const LOAD_POLL: Duration = Duration::from_millis(20);
 

@@ -44,6 +44,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use client::{
     order_enforce, order_hold, order_kill, order_release, order_settle, order_stop, order_suspend,
 };
+pub(crate) use migration::SWITCHOVER_TIMEOUT;
 
 use crate::exit::ExitRecord;
 use crate::folder::{Folder, Origin, Plan, now_ms};

@@ -46,11 +46,17 @@ const SAVE_POLL: Duration = Duration::from_millis(20);
 const PRE_SWITCHOVER: &str = "pre-switchover";
 
 fn ended_early(info: MigrationInfo) -> GuestError {
-    let cause = info.error_desc.map_or_else(
-        || "it was cancelled, or took too long".to_owned(),
-        |text| text.replace('\n', " "),
-    );
-    io::Error::other(format!("QEMU has ended the migration: {cause}")).into()
+    // Only the guard cancels while a node waits. QEMU then describes that as an error of its channel.
+    let text = if info.status.starts_with("cancel") {
+        format!(
+            "the switchover has taken more than {} s, or the guest's lease has ended: try again later, or with --cold",
+            guard::SWITCHOVER_TIMEOUT.as_secs()
+        )
+    } else {
+        let cause = info.error_desc.unwrap_or(info.status);
+        format!("QEMU has ended the migration: {}", cause.replace('\n', " "))
+    };
+    io::Error::other(text).into()
 }
 
 /// Gives QEMU one end of a socket pair, and returns the other.

@@ -65,6 +65,7 @@ fn is_changed_and_its_records_follow(bench: &QemuBench) {
     );
     await_log(&driver, vm, READY);
     assert_eq!(driver.guest_facts(vm).unwrap(), None);
+    a_slow_switchover_is_cancelled_with_its_reason(&driver, vm, launch.epoch);
 
     let start_agent = format!(
         "head -c {} /dev/vda > /agent; sh /agent & echo ':'started",
@@ -126,6 +127,22 @@ fn is_changed_and_its_records_follow(bench: &QemuBench) {
         driver.tunnel(vm, TunnelEnd::Port(80)),
         Err(GuestError::NeedsRestart(_))
     ));
+}
+
+fn a_slow_switchover_is_cancelled_with_its_reason(driver: &dyn VmDriver, vm: &str, epoch: u64) {
+    let migrator = driver.migrator();
+    let (_, guest) = migrator.describe(vm).unwrap();
+    let mut stream = migrator.send(vm, &guest).unwrap();
+    std::thread::spawn(move || std::io::copy(&mut stream, &mut std::io::sink()));
+
+    let refusal = eventually("the end of the pause", || migrator.departure(vm).err());
+    let reason = refusal.to_string();
+    assert!(
+        reason.starts_with("the switchover has taken more than 5 s"),
+        "{reason}"
+    );
+    migrator.stay(vm, epoch).unwrap();
+    type_line(driver, vm, "echo ':'stayed", ":stayed");
 }
 
 fn continues_with_the_right_time(bench: &QemuBench, driver: &dyn VmDriver, mut launch: Launch) {
