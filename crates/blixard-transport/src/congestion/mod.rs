@@ -5,6 +5,7 @@
 //!
 //! Except for Raft and forwarded packets, three corrections apply to BBR: it does not learn of rare losses (`loss_allowance.rs`), its window
 //! shrinks when packets queue up on the path (`queue_limit.rs`), and it lowers its estimate only on a full path.
+//! A quiet path gets a new BBR, which finds the capacity as fast as on a new connection.
 //! The limit of the queue also applies to CUBIC, because a short path can be slow too.
 
 mod base;
@@ -33,6 +34,10 @@ const NEAR: Duration = Duration::from_millis(2);
 /// their path, and would then hold each packet back for up to a second. The window still protects a slower path.
 const RATE_MIN: u64 = 125_000;
 
+/// Time without a busy round after which BBR begins anew. It would take the rate of small messages for the capacity,
+/// and look for more only seconds later.
+const QUIET: Duration = Duration::from_secs(1);
+
 /// All endpoints of a process have the same uplink.
 static DRAINS: LazyLock<Arc<Drains>> = LazyLock::new(|| Arc::new(Drains::new(Instant::now())));
 
@@ -54,10 +59,7 @@ impl ControllerFactory for Content {
         if *self != Self::Urgent {
             DRAINS.align(Instant::now(), clock::now().0);
             config.initial_window(FIRST_WINDOW_BYTES);
-            bulk = Some(Bulk {
-                losses: LossAllowance::new(),
-                queue: QueueLimit::new(now, DRAINS.clone()),
-            });
+            bulk = Some(Bulk::new(now, DRAINS.clone()));
         }
         if *self == Self::Bulk {
             // Both ends do this, so the sender finds both uplinks empty.
@@ -79,9 +81,19 @@ impl ControllerFactory for Content {
 struct Bulk {
     losses: LossAllowance,
     queue: QueueLimit,
+    /// Time at which BBR has begun.
+    begun_at: Instant,
 }
 
 impl Bulk {
+    fn new(now: Instant, drains: Arc<Drains>) -> Self {
+        Self {
+            losses: LossAllowance::new(),
+            queue: QueueLimit::new(now, drains),
+            begun_at: now,
+        }
+    }
+
     /// Returns true if a queue or losses show that the path limits the rate.
     ///
     /// BBR in noq-proto 1.4 remembers the capacity for only two round trips. After each slower moment it would keep the
@@ -120,6 +132,21 @@ impl AdaptiveController {
             );
             self.controller = Arc::new(config).build(now, self.mtu);
             self.is_near = true;
+        }
+    }
+
+    /// Replaces the BBR of a quiet path that has no packets in flight. The window stays, within the limit of the queue.
+    fn renew_if_quiet(&mut self, now: Instant) {
+        let window = self.window().max(FIRST_WINDOW_BYTES);
+        let Some(bulk) = self.bulk.as_mut().filter(|_| !self.is_near) else {
+            return;
+        };
+        if now >= bulk.begun_at.max(bulk.queue.busy_at()) + QUIET {
+            let mut config = Bbr3Config::default();
+            config.initial_window(window);
+            self.controller = Arc::new(config).build(now, self.mtu);
+            bulk.losses = LossAllowance::new();
+            bulk.begun_at = now;
         }
     }
 }
@@ -169,6 +196,9 @@ impl Controller for AdaptiveController {
                 .is_some_and(|bulk| !bulk.is_path_full(&self.controller.metrics()));
         self.controller
             .on_end_acks(now, in_flight, app_limited || has_room, largest);
+        if in_flight == 0 && app_limited {
+            self.renew_if_quiet(now);
+        }
     }
 
     fn on_congestion_event(
@@ -291,10 +321,7 @@ mod tests {
     fn bulk_without_drains(now: Instant) -> Bulk {
         let drains = Drains::new(now);
         drains.align(now, 2000);
-        Bulk {
-            losses: LossAllowance::new(),
-            queue: QueueLimit::new(now, Arc::new(drains)),
-        }
+        Bulk::new(now, Arc::new(drains))
     }
 
     #[test]
@@ -399,6 +426,32 @@ mod tests {
             chosen.metrics().pacing_rate
         };
         assert_eq!([1, 500].map(rate), [Some(125_000), Some(500_000)]);
+    }
+
+    #[test]
+    fn bbr_begins_anew_after_a_quiet_second_when_nothing_is_in_flight() {
+        let epoch = Instant::now();
+        let at = |ms| epoch + Duration::from_millis(ms);
+        let is_new = |(now_ms, in_flight): (u64, u64)| {
+            let mut bulk = bulk_without_drains(epoch);
+            bulk.queue.acknowledged(at(500), at(450), 48_000, false);
+            // A small message does not count.
+            bulk.queue.acknowledged(at(1400), at(1350), 100, true);
+            let controller = Box::new(Recorder {
+                pacing_percent: 1,
+                app_limited: None,
+            });
+            let mut chosen = AdaptiveController {
+                controller,
+                is_near: false,
+                mtu: 1452,
+                bulk: Some(bulk),
+            };
+            chosen.on_end_acks(at(now_ms), in_flight, true, Some(0));
+            uses::<Bbr3>(&chosen)
+        };
+        let cases = [(1499, 0), (1500, 0), (1500, 100)];
+        assert_eq!(cases.map(is_new), [false, true, false]);
     }
 
     #[test]

@@ -57,6 +57,8 @@ pub(super) struct QueueLimit {
     is_draining: bool,
     /// True after the first round that was not sparse.
     has_been_busy: bool,
+    /// End of the last such round, or the beginning of the path.
+    busy_at: Instant,
 }
 
 /// Acknowledgements of at least one round trip.
@@ -100,6 +102,7 @@ impl QueueLimit {
             is_drain_time: false,
             is_draining: false,
             has_been_busy: false,
+            busy_at: now,
         }
     }
 
@@ -117,6 +120,11 @@ impl QueueLimit {
             Duration::MAX => u64::MAX,
             base => (self.window() as f64 / base.as_secs_f64()) as u64,
         }
+    }
+
+    /// Returns the last time at which the path has carried more than a few packets.
+    pub(super) fn busy_at(&self) -> Instant {
+        self.busy_at
     }
 
     /// Returns true if packets are sent at least as fast as the path delivers them.
@@ -162,6 +170,7 @@ impl QueueLimit {
             self.has_queue = false;
             return;
         }
+        self.busy_at = now;
         if !std::mem::replace(&mut self.has_been_busy, true) {
             self.drains.ask(now);
         }
