@@ -13,6 +13,10 @@ use tokio::task::JoinHandle;
 /// Name of the threads of [`bulk`].
 pub const BULK_THREAD: &str = "bulk";
 
+/// Name of the threads of [`overflow`].
+#[doc(hidden)]
+pub const OVERFLOW_THREAD: &str = "overflow";
+
 type BoxedValue = Box<dyn Any + Send>;
 
 /// Task that is aborted when this value is dropped.
@@ -38,16 +42,27 @@ pub fn spawn_tied(task: impl Future<Output = ()> + Send + 'static) -> TaskGuard 
 /// run on the caller's runtime, so they never queue behind these transfers. The threads start at the first call.
 pub fn bulk() -> Handle {
     static RUNTIME: Mutex<Option<Runtime>> = Mutex::new(None);
-    let mut runtime = RUNTIME.lock().unwrap_or_else(PoisonError::into_inner);
+    started(&RUNTIME, BULK_THREAD)
+}
+
+/// Returns the runtime for the connections and requests of a busy node beyond the first few. It has one thread per
+/// processor, and they start at the first call.
+#[doc(hidden)]
+pub fn overflow() -> Handle {
+    static RUNTIME: Mutex<Option<Runtime>> = Mutex::new(None);
+    started(&RUNTIME, OVERFLOW_THREAD)
+}
+
+/// Starts a runtime unless it runs. Returns that of the caller if it cannot.
+fn started(runtime: &Mutex<Option<Runtime>>, name: &str) -> Handle {
+    let mut runtime = runtime.lock().unwrap_or_else(PoisonError::into_inner);
     if runtime.is_none() {
         let built = Builder::new_multi_thread()
-            .thread_name(BULK_THREAD)
+            .thread_name(name)
             .enable_all()
             .build();
         *runtime = built
-            .inspect_err(
-                |error| tracing::warn!(%error, "failed to start the threads for transfers"),
-            )
+            .inspect_err(|error| tracing::warn!(%error, name, "failed to start threads"))
             .ok();
     }
     runtime

@@ -360,7 +360,12 @@ impl Connections {
         // limit, such as a heartbeat, would interrupt every attempt on a slow link or a busy host, and never get a
         // connection. The task has no span: the driver of a connection would keep the span of the dial open as long
         // as it lives.
-        let dialling = tokio::spawn(async move {
+        let peers = self
+            .dials
+            .lock()
+            .expect("no holder of this lock panics")
+            .len();
+        let dialling = crate::threads::for_one_more(peers).spawn(async move {
             let dialled = peer_dials.dial(&endpoint, address, peer, protocol).await;
             match &dialled {
                 // Another protocol has just tried to dial.

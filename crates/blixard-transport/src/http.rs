@@ -18,7 +18,7 @@ use tower::ServiceExt;
 use super::lenient_send::LenientSend;
 use super::stream_timeouts::{TimedBody, TimedSend};
 use super::tunnel::{Halves, PooledConnection, RawStream};
-use super::{Connection, RecvStream, SendStream, refusal};
+use super::{Connection, RecvStream, SendStream, refusal, threads};
 
 /// Time limit for the head of a request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,6 +35,8 @@ pub struct Requests {
     per_key_max: usize,
     // The connections of a key hold its semaphore, so that nothing is kept for keys without connections.
     keys: Mutex<HashMap<EndpointId, Weak<Semaphore>>>,
+    /// Each request in progress holds a clone.
+    in_progress: Arc<()>,
 }
 
 impl Requests {
@@ -43,6 +45,7 @@ impl Requests {
         Arc::new(Self {
             per_key_max,
             keys: Mutex::default(),
+            in_progress: Arc::default(),
         })
     }
 
@@ -68,11 +71,13 @@ pub async fn serve(requests: Arc<Requests>, connection: Connection, app: axum::R
             return;
         };
         let stream: Halves = tokio::io::join(recv, TimedSend::new(send, connection.clone()));
-        tokio::spawn(async move {
+        let runtime = threads::for_one_more(Arc::strong_count(&requests.in_progress) - 1);
+        let counted = requests.in_progress.clone();
+        runtime.spawn(async move {
             if let Err(error) = serve_stream(stream, caller, app).await {
                 tracing::debug!(peer = %caller.0.short(), %error, "a request failed");
             }
-            drop(permit);
+            drop((permit, counted));
         });
     }
 }
@@ -214,6 +219,58 @@ mod tests {
             );
         }
         reader.close().await;
+        node.close().await;
+    }
+
+    #[tokio::test]
+    async fn requests_and_connections_beyond_the_first_leave_the_thread_of_the_node() {
+        let open = async || {
+            let bind = vec![(Ipv4Addr::LOCALHOST, 0).into()];
+            Transport::open(TransportConfig {
+                key: SecretKey::generate(),
+                bind,
+                uses_relays: false,
+            })
+            .await
+            .unwrap()
+        };
+        let member = open().await;
+        let node = open().await;
+        node.access().set_members([member.id()]);
+        let endless = async || {
+            let thread = std::thread::current().name().unwrap().to_owned();
+            let body = Body::from_stream(futures::stream::pending::<std::io::Result<Bytes>>());
+            ([("thread", thread)], body)
+        };
+        let app = axum::Router::new().route("/", axum::routing::get(endless));
+        let serving = || {
+            let app = app.clone();
+            handler(move |connection| serve(Requests::new(1000), connection, app.clone()))
+        };
+        node.serve(vec![
+            (Protocol::Peer, serving()),
+            (Protocol::Raft, serving()),
+        ]);
+        let mut open_answers = Vec::new();
+        let mut is_away = async |connection: &Connection| {
+            let request = Request::get("/").body(Body::empty()).unwrap();
+            let answer = send(connection, request).await.unwrap();
+            let is_away = answer.headers()["thread"] == blixard_runtime::tasks::OVERFLOW_THREAD;
+            open_answers.push(answer);
+            is_away
+        };
+
+        let first = member.dial(&node.address(), Protocol::Raft).await.unwrap();
+        for number in 0..=threads::AT_HOME_MAX {
+            assert_eq!(is_away(&first).await, number == threads::AT_HOME_MAX);
+        }
+        let mut connections = Vec::new();
+        for number in 1..=threads::AT_HOME_MAX {
+            let connection = member.dial(&node.address(), Protocol::Peer).await.unwrap();
+            assert_eq!(is_away(&connection).await, number == threads::AT_HOME_MAX);
+            connections.push(connection);
+        }
+        member.close().await;
         node.close().await;
     }
 

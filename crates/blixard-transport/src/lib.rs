@@ -36,6 +36,7 @@ mod serving;
 mod silence;
 mod stream_timeouts;
 mod survey;
+mod threads;
 mod ticket;
 mod traffic;
 pub mod tunnel;

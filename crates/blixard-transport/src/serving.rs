@@ -190,10 +190,11 @@ impl Server {
                     self.clone().accept(incoming, Some(self.bulk.clone())),
                     &tasks::bulk(),
                 ),
-                Some(Protocol::Raft) => {
-                    connections.spawn(self.clone().accept(incoming, Some(self.raft.clone())))
+                protocol => {
+                    let settings = (protocol == Some(Protocol::Raft)).then(|| self.raft.clone());
+                    let runtime = crate::threads::for_one_more(connections.len());
+                    connections.spawn_on(self.clone().accept(incoming, settings), &runtime)
                 }
-                _ => connections.spawn(self.clone().accept(incoming, None)),
             };
         }
         futures::future::join_all(self.handlers.values().map(|handler| handler.shutdown())).await;
