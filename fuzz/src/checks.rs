@@ -234,6 +234,11 @@ pub(crate) fn chunk_index(input: &[u8], encoded: &[u8]) -> CheckResult {
     )
 }
 
+pub(crate) fn batch(input: &[u8], _: &[u8]) -> CheckResult {
+    let is_known = matches!(input, [1 | 2, ..] | [4, 0 | 1, ..]);
+    ensure(is_known, "its format number or its flag is wrong")
+}
+
 pub(crate) fn command(input: &[u8], _: &[u8]) -> CheckResult {
     ensure(matches!(input, [1 | 2, ..]), "its format number is wrong")?;
     match Command::decode(input)

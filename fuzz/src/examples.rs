@@ -81,6 +81,15 @@ pub(crate) fn chunk_indexes() -> Examples {
     named(cut.into_iter().chain([("small", small), ("empty", empty)]))
 }
 
+pub(crate) fn batches() -> Examples {
+    let commands = commands().into_iter().map(|(_, bytes)| bytes);
+    let some = Vec::from_iter(commands.step_by(16));
+    named([
+        ("empty", vec![4, 0, 0]),
+        ("commands", postcard(&(4_u8, true, some))),
+    ])
+}
+
 /// Returns the node that the golden commands admit.
 fn node() -> Node {
     let nodes =
@@ -715,6 +724,15 @@ pub(crate) fn requests() -> Examples {
                 "PUT /v1/definitions/web",
                 json!({ "definition": { "name": "web", "image": "tiny", "memory": "1.5G", "restart": "on-failure:2",
                     "network_cards": [{ "publish": ["[::1]:80:80/tcp"] }] }, "dry_run": true }),
+            ),
+        ),
+        (
+            "vm_batch",
+            with_body(
+                "POST /v1/vm-batches",
+                json!({ "stop_at_failure": true, "steps": [{ "start": { "name": "db" } },
+                    { "put": { "definition": { "name": "web", "image": "tiny" } } },
+                    { "stop": { "name": "a", "timeout_ms": 10 } }, { "delete": { "name": "b" } }] }),
             ),
         ),
         (

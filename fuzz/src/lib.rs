@@ -82,6 +82,13 @@ pub const TARGETS: &[Target] = &[
         ..PLAIN
     },
     Target {
+        name: "batch",
+        decode: node::batch,
+        examples: examples::batches,
+        check_accepted: checks::batch,
+        ..PLAIN
+    },
+    Target {
         name: "bootstrap",
         decode: node::bootstrap,
         examples: examples::bootstraps,

@@ -6,12 +6,15 @@
 //! dropped. [`Raft::shutdown`] stops this node's member.
 
 mod applied;
+mod batch;
 mod blocks;
+mod changed_vms;
 mod environment;
 mod erasure;
 mod failure_detector;
 mod fence;
 mod files;
+mod gathering;
 mod heartbeats;
 pub mod leader;
 pub mod lease;
@@ -39,7 +42,7 @@ mod timing;
 mod view;
 mod wire;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -58,6 +61,8 @@ use redb::Database;
 use tokio::sync::watch;
 
 pub use applied::AppliedWatch;
+#[doc(hidden)]
+pub use batch::Batch;
 pub use blocks::reread_append;
 // Name of release 0.2.0.
 #[doc(hidden)]
@@ -125,6 +130,7 @@ pub struct Raft<E: Environment = Real> {
     runs: watch::Receiver<()>,
     partial: Partial,
     reads: ReadRounds,
+    proposals: Arc<gathering::Proposals>,
 }
 
 impl Raft {
@@ -173,6 +179,24 @@ impl Raft {
     }
 }
 
+/// Has snapshots written after many commands in batches, because openraft counts only entries. Ends when Raft stops.
+async fn snapshot_after_batches<E: Environment>(
+    raft: OpenRaft<E>,
+    machine: Machine<E>,
+    mut runs: watch::Receiver<()>,
+) {
+    loop {
+        tokio::select! {
+            biased;
+            _ = runs.changed() => return,
+            () = machine.has_many_batches() => {}
+        }
+        if raft.trigger().snapshot().await.is_err() {
+            return;
+        }
+    }
+}
+
 impl<E: Environment> Raft<E> {
     /// Starts a member with opened stores and a link of any kind. openraft uses `applier` and `log`, which are the
     /// stores or wrappers around them.
@@ -212,6 +236,11 @@ impl<E: Environment> Raft<E> {
             voters.clone(),
             timing,
         ));
+        E::spawn(snapshot_after_batches(
+            raft.clone(),
+            machine.clone(),
+            runs.clone(),
+        ));
         let rewrite = watch::Sender::new(None);
         Ok(Self {
             node,
@@ -237,6 +266,7 @@ impl<E: Environment> Raft<E> {
             runs,
             partial: Partial::default(),
             reads: ReadRounds::default(),
+            proposals: Arc::default(),
         })
     }
 
@@ -267,6 +297,7 @@ impl<E: Environment> Raft<E> {
     fn server_context(&self) -> server::ServerContext<E> {
         let Self {
             raft,
+            machine,
             gate,
             grants,
             detector,
@@ -278,6 +309,7 @@ impl<E: Environment> Raft<E> {
         } = self.clone();
         server::ServerContext {
             raft,
+            machine,
             gate,
             grants,
             detector,
@@ -381,6 +413,13 @@ impl<E: Environment> Raft<E> {
     /// Watches the last applied entry. When it changes, the state may have changed.
     pub fn watch(&self) -> AppliedWatch {
         self.machine.watch()
+    }
+
+    /// Returns the index of the last applied entry, and the VMs that the entries after `since` have changed. There are
+    /// none if anything may have changed.
+    #[doc(hidden)]
+    pub fn changed_vms(&self, since: u64) -> (u64, Option<BTreeSet<VmId>>) {
+        self.machine.changed_vms(since)
     }
 
     /// Weak reference that stays alive while the state's file is open.

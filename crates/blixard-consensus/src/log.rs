@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, RwLock, Weak};
 
-use blixard_core::{Command, UnixMs};
+use blixard_core::UnixMs;
 use blixard_runtime::metrics::{Metrics, observe};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
@@ -23,6 +23,7 @@ use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use redb::{Database, StorageBackend};
 use tokio::sync::{mpsc, oneshot};
 
+use super::batch::Batch;
 use super::blocks::BLOCK_ENTRIES;
 use super::environment::{Entry, Environment, Group, LogId, Vote};
 use super::settings::APPEND_ENTRIES_MAX;
@@ -131,7 +132,7 @@ impl LogView {
             .rev()
             .find_map(|entry| match &entry.payload {
                 EntryPayload::Normal(logged) => {
-                    Command::decode(&logged.0).ok().map(|command| command.at)
+                    Some(Batch::decode(&logged.0).ok()?.commands.last()?.at)
                 }
                 EntryPayload::Blank | EntryPayload::Membership(_) => None,
             })

@@ -2,24 +2,27 @@
 //!
 //! The state is in memory, and its last snapshot on disk. After a restart the log brings the snapshot up to date.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, RwLock, Weak};
 
-use blixard_core::{Change, Command, State, VmId};
+use blixard_core::{Change, Outcome, State, VmId};
 use blixard_runtime::trace::{self, TraceContext};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
+use tokio::sync::Notify;
 use tracing::info_span;
 
 use super::applied::{Applied, AppliedWatch};
+use super::batch::Batch;
+use super::changed_vms::ChangedVms;
 use super::environment::{
-    ApplyResponse, Environment, Group, LARGE_MEMBERS, LogId, Snapshot, SnapshotMeta,
+    ApplyResponse, Environment, Group, LARGE_MEMBERS, LogId, Logged, Snapshot, SnapshotMeta,
     StoredMembership,
 };
 use super::files::{begin_write, copy_table, replace_by_copy, storage_error, sync_folder};
@@ -31,6 +34,10 @@ const TRACES_MAX: usize = 1024;
 const LARGE_STATE_VMS: u64 = 5000;
 /// Entries between two snapshots of a large group, for each member.
 const ENTRIES_PER_MEMBER: u64 = 50;
+/// Commands in batches after which a snapshot is due, unless the state has more VMs.
+const BATCHED_MAX: u64 = 20_000;
+/// Most batches whose outcomes wait for their writer, which may have given up.
+const UNTAKEN_MAX: usize = 4096;
 const META: &str = "meta";
 const STATE: &str = "state";
 /// Row with the index of an erasure that is due. After a restart, the log no longer shows its cause.
@@ -49,6 +56,9 @@ struct Progress {
     is_snapshot_wanted: bool,
     /// Index through which the files may still have removed secrets.
     erasure_due: Option<u64>,
+    /// Commands in the batches since the last snapshot.
+    batched: u64,
+    changed_vms: ChangedVms,
 }
 
 impl Progress {
@@ -58,6 +68,7 @@ impl Progress {
             applied: meta.last_log_id,
             membership: meta.last_membership.clone(),
             snapshot_index,
+            changed_vms: ChangedVms::after(snapshot_index),
             ..Self::default()
         }
     }
@@ -82,6 +93,9 @@ pub struct Machine<E> {
     applied: Applied,
     /// In memory only: no decision depends on it.
     traces: Arc<Mutex<BTreeMap<VmId, TraceContext>>>,
+    /// Outcomes of the batches that this node has written, by index. openraft's response has room for one outcome.
+    untaken: Arc<Mutex<BTreeMap<u64, Vec<Outcome>>>>,
+    many_batches: Arc<Notify>,
     read_last: Arc<Mutex<ReadSnapshot>>,
     /// Locked for writing while its file is replaced.
     db: Arc<RwLock<Database>>,
@@ -112,6 +126,8 @@ impl<E: Environment> Machine<E> {
             slow_read: Arc::default(),
             applied,
             traces: Arc::default(),
+            untaken: Arc::default(),
+            many_batches: Arc::default(),
             read_last: Arc::default(),
             db: Arc::new(RwLock::new(db)),
             path: Arc::new(path),
@@ -172,6 +188,65 @@ impl<E: Environment> Machine<E> {
     /// Waits until an entry with at least this index is applied.
     pub(super) async fn reaches(&self, index: u64) {
         self.applied.reaches(index).await;
+    }
+
+    /// Returns the index of the last applied entry, and the VMs that have changed after another one.
+    pub(super) fn changed_vms(&self, since: u64) -> (u64, Option<BTreeSet<VmId>>) {
+        let progress = self.progress.read().expect("no holder of this lock panics");
+        let index = progress.applied.map_or(0, |id| id.index);
+        (index, progress.changed_vms.since(since))
+    }
+
+    /// Waits until batches have brought enough commands for a snapshot.
+    pub(super) async fn has_many_batches(&self) {
+        self.many_batches.notified().await;
+    }
+
+    /// Returns the outcomes of a batch that this node has written as leader.
+    pub(super) fn take_outcomes(&self, index: u64) -> Option<Vec<Outcome>> {
+        let mut untaken = self.untaken.lock().expect("no holder of this lock panics");
+        untaken.remove(&index)
+    }
+
+    fn keep_outcomes(&self, index: u64, outcomes: Vec<Outcome>) {
+        let mut untaken = self.untaken.lock().expect("no holder of this lock panics");
+        untaken.insert(index, outcomes);
+        if untaken.len() > UNTAKEN_MAX {
+            untaken.pop_first();
+        }
+    }
+
+    /// Applies the commands of one entry.
+    fn apply_commands(
+        &self,
+        state: &mut State,
+        progress: &mut Progress,
+        index: u64,
+        logged: &Logged,
+    ) -> io::Result<Vec<Outcome>> {
+        // Skipping a command that this version cannot decode would make this replica differ from the others.
+        let batch = Batch::decode(&logged.0).map_err(|error| {
+            io::Error::other(format!(
+                "failed to decode the command at log index {index}: {error}"
+            ))
+        })?;
+        let outcomes = batch.apply(|command| {
+            if state.removes_secret(&command.change) {
+                progress.erasure_due = Some(index);
+            }
+            progress.changed_vms.record(index, &command.change);
+            self.store_trace(&command.change, logged.1);
+            let apply = || info_span!(target: trace::TARGET, "apply", index);
+            trace::under(logged.1, apply).in_scope(|| state.apply(command))
+        });
+
+        if Batch::is_format_of(&logged.0) {
+            progress.batched += batch.commands.len() as u64;
+            if progress.batched >= BATCHED_MAX.max(state.vms.len() as u64) {
+                self.many_batches.notify_one();
+            }
+        }
+        Ok(outcomes)
     }
 
     /// Records the trace context of a command on a VM. When there are more than [`TRACES_MAX`], one of them is
@@ -414,21 +489,13 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
                     .expect("no holder of this lock panics");
                 match entry.payload {
                     EntryPayload::Normal(logged) => {
-                        // This version cannot decode the command. Skipping it would make this replica differ from the
-                        // others, so applying fails.
-                        let command = Command::decode(&logged.0).map_err(|error| {
-                            io::Error::other(format!(
-                                "failed to decode the command at log index {index}: {error}"
-                            ))
-                        })?;
-                        if state.removes_secret(&command.change) {
-                            progress.erasure_due = Some(index);
+                        let mut outcomes =
+                            self.apply_commands(&mut state, &mut progress, index, &logged)?;
+                        if !Batch::is_format_of(&logged.0) {
+                            answer = ApplyResponse(outcomes.pop());
+                        } else if responder.is_some() {
+                            self.keep_outcomes(index, outcomes);
                         }
-                        let apply = || info_span!(target: trace::TARGET, "apply", index);
-                        answer = ApplyResponse(Some(
-                            trace::under(logged.1, apply).in_scope(|| state.apply(&command)),
-                        ));
-                        self.store_trace(&command.change, logged.1);
                     }
                     EntryPayload::Membership(membership) => {
                         progress.membership = StoredMembership::new(Some(entry.log_id), membership);
@@ -445,7 +512,7 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
         Ok(())
     }
 
-    /// A snapshot costs time for each VM, so a large state gets one only after as many entries as it has VMs. In a
+    /// A snapshot costs time for each VM, so a large state gets one only after as many commands as it has VMs. In a
     /// large group it is rare too: each learner whose position the leader is still searching for will need it.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self> {
         let (vms, applied) =
@@ -462,11 +529,12 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
             0
         };
         let is_wanted = std::mem::take(&mut progress.is_snapshot_wanted) || force;
-        if !is_wanted && applied.saturating_sub(progress.snapshot_index) < for_vms.max(for_members)
-        {
+        let commands = applied.saturating_sub(progress.snapshot_index) + progress.batched;
+        if !is_wanted && commands < for_vms.max(for_members) {
             return None;
         }
         progress.snapshot_index = applied;
+        progress.batched = 0;
         Some(self.clone())
     }
 

@@ -13,6 +13,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::{EntryPayload, Membership};
 
 use super::Raft;
+use super::batch::Batch;
 use super::environment::{Entry, Environment, LogId, Logged, Vote};
 use super::fence::position;
 use super::files::{LOG_FILE, storage_error};
@@ -69,10 +70,10 @@ impl<E: Environment> Raft<E> {
             .read_with_index(|state, applied| (state.clone(), applied));
         for entry in self.log_view.after(applied) {
             if let EntryPayload::Normal(logged) = entry.payload {
-                let command = Command::decode(&logged.0)
+                let batch = Batch::decode(&logged.0)
                     .context("read a command that no leader has committed")?;
                 // A rejected command is a valid result, as in apply.
-                let _ = state.apply(&command);
+                batch.apply(|command| state.apply(command));
             }
         }
         Ok(state)

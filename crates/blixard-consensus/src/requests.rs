@@ -1,6 +1,6 @@
 //! Proposals and linearizable reads. This node sends them to the leader, and finds it again after a change.
 
-use blixard_core::{Command, ConsensusError, Outcome};
+use blixard_core::{Command, ConsensusError, FeatureLevel, Outcome};
 use blixard_runtime::metrics::{observe, outcome};
 use blixard_runtime::trace::{self, TraceContext};
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use tracing::{Instrument, info_span};
 use super::environment::Environment;
 use super::network::{self, AskError};
 use super::wire::{Forwarded, Request};
-use super::{ANSWER_TIMEOUT, RETRY_WAIT, Raft, server};
+use super::{ANSWER_TIMEOUT, RETRY_WAIT, Raft, batch, server};
 
 /// Returns the node to ask next without a wait, after `asked` said that it does not lead and gave this hint. Returns no
 /// node that has said so since the last wait: the two nodes of a transfer of leadership name each other.
@@ -29,6 +29,12 @@ impl<E: Environment> Raft<E> {
     /// been written.
     pub async fn propose(&self, command: &Command) -> Result<Outcome, ConsensusError> {
         let bytes = Bytes::from(command.encode());
+        let (_counted, is_busy) = self.proposals.begin();
+        // An entry has one trace context.
+        if is_busy && TraceContext::current().is_none() && self.may_gather(&command.change, &bytes)
+        {
+            return self.gather(bytes).await;
+        }
         // Every command may be sent again after a lost answer. One with a request id takes effect once, however often
         // it arrives; the others are derived from the current state each time.
         let start = E::now();
@@ -59,31 +65,90 @@ impl<E: Environment> Raft<E> {
         answer
     }
 
-    /// Proposes commands in their order, like [`Raft::propose`]. They share one request if the feature level allows it.
+    /// Proposes commands in their order, like [`Raft::propose`]. They share requests from feature level 3 on, and log
+    /// entries from level 4 on.
     ///
     /// # Errors
     /// As for a single command. Some of them may have been written then, and any may be written twice.
     pub async fn propose_all(&self, commands: &[Command]) -> Result<Vec<Outcome>, ConsensusError> {
-        let is_batch = commands.len() > 1
-            && self.read(|state| state.level >= blixard_core::FeatureLevel::THIRD)
-            && commands
-                .iter()
-                .all(|command| self.gate.is_open_for(&command.change));
-        if !is_batch {
-            let mut outcomes = Vec::new();
-            for command in commands {
-                outcomes.push(self.propose(command).await?);
-            }
-            return Ok(outcomes);
+        self.propose_in_order(commands, false).await
+    }
+
+    /// Proposes commands like [`Raft::propose_all`]. Those after a rejected one are not applied, and have no outcome.
+    ///
+    /// # Errors
+    /// As for [`Raft::propose_all`].
+    #[doc(hidden)]
+    pub async fn propose_until_rejection(
+        &self,
+        commands: &[Command],
+    ) -> Result<Vec<Outcome>, ConsensusError> {
+        self.propose_in_order(commands, true).await
+    }
+
+    async fn propose_in_order(
+        &self,
+        commands: &[Command],
+        stops_at_rejection: bool,
+    ) -> Result<Vec<Outcome>, ConsensusError> {
+        let level = self.read(|state| state.level);
+        let may_share =
+            commands.len() > 1 && commands.iter().all(|it| self.gate.is_open_for(&it.change));
+        let encoded = || Vec::from_iter(commands.iter().map(|it| Bytes::from(it.encode())));
+        if may_share && level == FeatureLevel::THIRD && !stops_at_rejection {
+            let encoded = encoded();
+            let here = || server::propose_all_locally(&self.raft, &self.gate, encoded.clone());
+            let request = Request::ProposeAll(encoded.clone());
+            return self.propose_several(&request, here).await;
         }
 
+        let mut proposals: Vec<BoxFuture<'_, Result<Vec<Outcome>, ConsensusError>>> = Vec::new();
+        if may_share && level >= FeatureLevel::FOURTH {
+            for (_, entry) in batch::entries(encoded(), stops_at_rejection) {
+                proposals.push(Box::pin(self.propose_batch(entry)));
+            }
+        } else {
+            for command in commands {
+                proposals.push(Box::pin(async { Ok(vec![self.propose(command).await?]) }));
+            }
+        }
+
+        let mut outcomes = Vec::new();
+        for proposal in proposals {
+            match proposal.await {
+                Ok(more) => outcomes.extend(more),
+                // This error would say that nothing was written.
+                Err(ConsensusError::NoLeader { reason }) if !outcomes.is_empty() => {
+                    return Err(ConsensusError::Unknown { reason });
+                }
+                Err(error) => return Err(error),
+            }
+            if stops_at_rejection && outcomes.last().is_some_and(Result::is_err) {
+                break;
+            }
+        }
+        Ok(outcomes)
+    }
+
+    pub(super) async fn propose_batch(&self, entry: Bytes) -> Result<Vec<Outcome>, ConsensusError> {
+        let here =
+            || server::propose_batch_locally(&self.raft, &self.machine, &self.gate, entry.clone());
+        let request = Request::ProposeBatch(entry.clone());
+        self.propose_several(&request, here).await
+    }
+
+    /// Sends the leader a request with several commands, and waits until this node has applied them.
+    async fn propose_several<Fut>(
+        &self,
+        request: &Request<E>,
+        here: impl Fn() -> Fut + Send + Sync,
+    ) -> Result<Vec<Outcome>, ConsensusError>
+    where
+        Fut: Future<Output = Forwarded<(u64, Vec<Outcome>)>> + Send,
+    {
         let start = E::now();
-        let encoded = Vec::from_iter(commands.iter().map(|command| Bytes::from(command.encode())));
         let propose: BoxFuture<'_, _> = Box::pin(async {
-            let here = || server::propose_all_locally(&self.raft, &self.gate, encoded.clone());
-            let (index, outcomes) = self
-                .with_leader(&Request::ProposeAll(encoded.clone()), here)
-                .await?;
+            let (index, outcomes) = self.with_leader(request, here).await?;
             self.caught_up(index)
                 .await
                 .map(|()| outcomes)
@@ -97,7 +162,7 @@ impl<E: Environment> Raft<E> {
         self.metrics
             .proposals
             .get_or_create(&outcome(answer.is_ok()))
-            .inc_by(commands.len() as u64);
+            .inc_by(answer.as_ref().map_or(1, Vec::len) as u64);
         answer
     }
 

@@ -19,6 +19,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tracing::{Instrument, info_span};
 
+use super::batch::Batch;
 use super::blocks::Received;
 use super::environment::{Environment, Group, LogId, Logged, Snapshot};
 use super::failure_detector::FailureDetector;
@@ -26,7 +27,7 @@ use super::fence::Fence;
 use super::lease::Grants;
 use super::level_gate::LevelGate;
 use super::link::{Incoming, Link, Outgoing};
-use super::machine::OpenRaft;
+use super::machine::{Machine, OpenRaft};
 use super::network::snapshot_timeout;
 use super::partial::Partial;
 use super::read_index::ReadRounds;
@@ -49,6 +50,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 pub(super) struct ServerContext<E: Environment> {
     pub(super) raft: OpenRaft<E>,
+    pub(super) machine: Machine<E>,
     pub(super) gate: LevelGate<E>,
     pub(super) grants: Grants<E>,
     pub(super) detector: FailureDetector,
@@ -175,6 +177,7 @@ async fn serve_requests<E: Environment>(
 ) -> io::Result<()> {
     let ServerContext {
         raft,
+        machine,
         gate,
         grants,
         detector,
@@ -259,6 +262,10 @@ async fn serve_requests<E: Environment>(
             )?,
             Request::ProposeAll(commands) => {
                 put_frame(&mut out, &propose_all_locally(&raft, &gate, commands).await)?
+            }
+            Request::ProposeBatch(entry) => {
+                let written = propose_batch_locally(&raft, &machine, &gate, entry).await;
+                put_frame(&mut out, &written)?
             }
             Request::ReadIndex => put_frame(&mut out, &reads.read_index(&raft).await)?,
             Request::RoundTrips => {
@@ -367,6 +374,39 @@ pub(super) async fn propose_all_locally<E: Environment>(
     }
 }
 
+/// Writes a batch if this node leads. Returns the index of its entry, and the outcomes.
+pub(super) async fn propose_batch_locally<E: Environment>(
+    raft: &OpenRaft<E>,
+    machine: &Machine<E>,
+    gate: &LevelGate<E>,
+    entry: Bytes,
+) -> Forwarded<(u64, Vec<blixard_core::Outcome>)> {
+    let is_open = |batch: Batch| batch.commands.iter().all(|it| gate.is_open_for(&it.change));
+    let is_fit = entry.len() <= FRAME_BYTES_MAX / 4
+        && machine.read(|state| state.level >= FeatureLevel::FOURTH)
+        && Batch::is_format_of(&entry)
+        && Batch::decode(&entry).is_ok_and(is_open);
+    if !is_fit {
+        return Forwarded::Failed("the leader cannot write the batch".into());
+    }
+
+    let write = Box::pin(raft.client_write(Logged(entry, None)));
+    match E::timeout(super::ANSWER_TIMEOUT, write).await {
+        Ok(Ok(written)) => {
+            let index = written.log_id.index();
+            match machine.take_outcomes(index) {
+                Some(outcomes) => Forwarded::Done((index, outcomes)),
+                None => Forwarded::Failed("the batch was answered without its outcomes".into()),
+            }
+        }
+        Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(other)))) => {
+            Forwarded::NotLeader(other.leader_id)
+        }
+        Ok(Err(error)) => Forwarded::Failed(error.to_string()),
+        Err(_) => no_majority(),
+    }
+}
+
 fn no_majority<T>() -> Forwarded<T> {
     Forwarded::Failed(format!(
         "no majority agreed within {} s",
@@ -382,6 +422,8 @@ pub(super) fn handler<E: Environment>(context: ServerContext<E>) -> blixard_tran
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use blixard_core::{Change, NodeId};
+
     use super::super::testing;
     use super::*;
 
@@ -414,39 +456,112 @@ mod tests {
         raft.barrier().await.unwrap();
     }
 
-    #[tokio::test]
-    async fn a_batch_is_applied_in_its_order_and_has_an_outcome_for_each_command() {
-        use blixard_core::{Change, NodeId};
-        let dir = tempfile::tempdir().unwrap();
+    /// Starts a cluster of one node at a feature level.
+    async fn leader_at(level: FeatureLevel, dir: &std::path::Path) -> crate::Raft {
         let transport = testing::transport().await;
-        let raft = testing::single_leader(&dir.path().join("raft"), &transport).await;
-        testing::create_cluster(&raft, testing::node(testing::NODE, transport.id(), "0.3.0")).await;
-        for level in [FeatureLevel::SECOND, FeatureLevel::THIRD] {
-            raft.propose(&testing::command(Change::RaiseLevel { level }))
-                .await
-                .unwrap()
-                .unwrap();
+        let raft = testing::single_leader(&dir.join("raft"), &transport).await;
+        testing::create_cluster(&raft, testing::node(testing::NODE, transport.id(), "0.4.0")).await;
+        while let Some(next) = raft.read(|state| state.level.next().filter(|it| *it <= level)) {
+            let rise = testing::command(Change::RaiseLevel { level: next });
+            raft.propose(&rise).await.unwrap().unwrap();
         }
-        // Only node 1 may report its name.
-        let name = |n: u64| {
+        raft
+    }
+
+    /// Returns reports of host names, which are their numbers. Only node 1 may report its own.
+    fn names(count: u64, is_accepted: fn(u64) -> bool) -> Vec<Command> {
+        let name = |number: u64| {
             testing::command(Change::ReportHostName {
-                node: NodeId(1 + n % 2),
-                name: n.to_string(),
+                node: NodeId(if is_accepted(number) { 1 } else { 2 }),
+                name: number.to_string(),
             })
         };
-        let outcomes = raft
-            .propose_all(&Vec::from_iter((0..100).map(name)))
-            .await
-            .unwrap();
-        assert!(
-            outcomes
-                .iter()
-                .map(Result::is_ok)
-                .eq((0..100).map(|n| n % 2 == 0))
-        );
-        assert_eq!(
-            raft.read(|state| state.host_names[&testing::NODE].clone()),
-            "98"
-        );
+        (0..count).map(name).collect()
+    }
+
+    fn name_and_index(raft: &crate::Raft) -> (Option<String>, u64) {
+        raft.read_with_index(|state, index| (state.host_names.get(&testing::NODE).cloned(), index))
+    }
+
+    #[tokio::test]
+    async fn commands_are_applied_in_their_order_and_share_entries_from_level_4_on() {
+        for (level, entries) in [(FeatureLevel::THIRD, 300), (FeatureLevel::FOURTH, 2)] {
+            let dir = tempfile::tempdir().unwrap();
+            let raft = leader_at(level, dir.path()).await;
+            let (_, before) = name_and_index(&raft);
+
+            let is_even = |number| number % 2 == 0;
+            let outcomes = raft.propose_all(&names(300, is_even)).await.unwrap();
+            assert!(outcomes.iter().map(Result::is_ok).eq((0..300).map(is_even)));
+            let expected = (Some("298".to_owned()), before + entries);
+            assert_eq!(name_and_index(&raft), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn concurrent_proposals_share_entries_and_each_gets_its_own_outcome() {
+        let alone = crate::gathering::ALONE_MAX as u64;
+        for (level, entries) in [
+            (FeatureLevel::THIRD, 300),
+            (FeatureLevel::FOURTH, alone + 2),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let raft = leader_at(level, dir.path()).await;
+            let (_, before) = name_and_index(&raft);
+
+            let is_third = |number| number % 3 == 0;
+            let commands = names(300, is_third);
+            let mut proposals =
+                Vec::from_iter(commands.iter().map(|it| Box::pin(raft.propose(it))));
+            // All begin before any other task runs.
+            for proposal in &mut proposals {
+                assert!(proposal.now_or_never().is_none());
+            }
+            let outcomes = futures::future::try_join_all(proposals).await.unwrap();
+            assert!(
+                outcomes
+                    .iter()
+                    .map(Result::is_ok)
+                    .eq((0..300).map(is_third))
+            );
+            assert_eq!(name_and_index(&raft).1, before + entries);
+        }
+    }
+
+    #[tokio::test]
+    async fn no_command_after_a_rejection_is_applied_if_the_writer_says_so() {
+        for level in [FeatureLevel::THIRD, FeatureLevel::FOURTH] {
+            let dir = tempfile::tempdir().unwrap();
+            let raft = leader_at(level, dir.path()).await;
+            let commands = names(300, |number| number != 3);
+            let outcomes = raft.propose_until_rejection(&commands).await.unwrap();
+            let accepted = Vec::from_iter(outcomes.iter().map(Result::is_ok));
+            assert_eq!(accepted, [true, true, true, false]);
+            assert_eq!(name_and_index(&raft).0.as_deref(), Some("2"));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_batch_stays_out_of_a_log_that_release_0_3_0_may_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let raft = leader_at(FeatureLevel::THIRD, dir.path()).await;
+        let batch = Batch {
+            commands: names(2, |_| true),
+            stops_at_rejection: false,
+        };
+        let entry = batch.encode();
+        let answer = propose_batch_locally(&raft.raft, &raft.machine, &raft.gate, entry).await;
+        assert!(matches!(answer, Forwarded::Failed(_)), "{answer:?}");
+        assert_eq!(name_and_index(&raft).0, None);
+    }
+
+    #[tokio::test]
+    async fn many_commands_in_few_entries_lead_to_a_snapshot() {
+        let dir = tempfile::tempdir().unwrap();
+        let raft = leader_at(FeatureLevel::FOURTH, dir.path()).await;
+        raft.propose_all(&names(20_000, |_| true)).await.unwrap();
+        let waiting = raft.raft.wait(Some(Duration::from_secs(60)));
+        let written = waiting.metrics(|it| it.snapshot.is_some(), "a snapshot");
+        written.await.unwrap();
     }
 }

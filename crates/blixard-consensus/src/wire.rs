@@ -68,6 +68,8 @@ pub(super) enum Request<E: Environment> {
     Lease(LeaseRequest),
     /// Encoded commands for the leader to write in this order, from feature level 3 on.
     ProposeAll(Vec<Bytes>),
+    /// An encoded batch for the leader to write as one entry, from feature level 4 on.
+    ProposeBatch(Bytes),
 }
 
 /// Answer of the leader to a forwarded request.

@@ -447,6 +447,27 @@ pub enum Change {
 }
 
 impl Change {
+    /// Returns the VM of a change that leaves the plans for all other VMs, and for images, as they are.
+    #[doc(hidden)]
+    pub fn only_vm(&self) -> Option<VmId> {
+        match self {
+            Self::DefineVm(command) => Some(command.id),
+            Self::ReportVmDisk { disk, .. } => Some(disk.owning_vm()),
+            Self::StartVm(id)
+            | Self::StopVm { id, .. }
+            | Self::RestartVm { id, .. }
+            | Self::DeleteVm(id)
+            | Self::DeleteVmAt { id, .. }
+            | Self::PlaceVm { id, .. }
+            | Self::ReportVm { id, .. }
+            | Self::ReportHalt { id, .. }
+            | Self::ReportGuest { id, .. }
+            | Self::ReportRun { id, .. }
+            | Self::ForgetVm { id, .. } => Some(*id),
+            _ => None,
+        }
+    }
+
     /// Returns the change that adds an image, with the lowest feature level that can express its boot mode.
     pub fn add_image(image: Image, mode: BootMode) -> Self {
         if mode == BootMode::default() {

@@ -10,6 +10,8 @@
 //! rejections have variants for which an older release would report a damaged file. From level 4 on, it begins with the
 //! number 4, for the same reason: the event of the rise names a level that release 0.3.0 cannot decode.
 //!
+//! A log entry that begins with the number 4 is a batch of commands, so no format of commands may get that number.
+//!
 //! postcard has no names, so format 1 cannot gain fields. Format 2 can: writers leave out fields and sections that have
 //! their default value, and readers fill them in. Readers never skip what they do not know, because their replica would
 //! then differ from the others.

@@ -101,6 +101,8 @@ pub use operation::record::{
     BackupRestore, Detach, ImageDownload, Operation, OperationChange, OperationEnd,
     OperationFailure, OperationTask, OperationVm, Operations, Rebalance, Restore, RestoreStep,
 };
+#[doc(hidden)]
+pub use reconcile::reconcile_vms;
 pub use reconcile::{
     Action, Ages, Halted, LocalImage, LocalView, LocalVm, LocalVmState, Need, Order, Plan,
     reconcile,

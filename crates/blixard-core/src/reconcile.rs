@@ -254,6 +254,24 @@ pub enum Action {
 }
 
 impl Action {
+    /// Returns the VM of an action that concerns nothing else.
+    #[doc(hidden)]
+    pub fn only_vm(&self) -> Option<VmId> {
+        match self {
+            Self::Launch { vm, .. }
+            | Self::Stop { vm, .. }
+            | Self::Kill { vm }
+            | Self::Settle { vm }
+            | Self::Remove { vm } => Some(*vm),
+            Self::Propose(change) => change.only_vm(),
+            Self::FetchImage { .. }
+            | Self::CancelFetch { .. }
+            | Self::Prefetch { .. }
+            | Self::CancelPrefetch { .. }
+            | Self::DropImage { .. } => None,
+        }
+    }
+
     /// Returns the position of an action in the plan. Actions that free a resource come before those that take one, so
     /// that a port or memory can pass from one vm to another within one plan.
     fn rank(&self) -> u8 {
@@ -304,4 +322,28 @@ pub fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixMs) -> P
     }
     plan.actions.sort_by_key(Action::rank);
     plan
+}
+
+/// Plans like [`reconcile`], but only for some VMs. The view needs all images, and no other VMs.
+///
+/// Returns none if their actions depend on other VMs, or concern images.
+#[doc(hidden)]
+pub fn reconcile_vms(
+    me: NodeId,
+    state: &State,
+    local: &LocalView,
+    ids: &BTreeSet<VmId>,
+    now: UnixMs,
+) -> Option<Plan> {
+    let are_complete = local.images.values().all(|it| *it == LocalImage::Complete);
+    if !state.nodes.contains_key(&me) || !are_complete {
+        return None;
+    }
+
+    let mut plan = Plan::default();
+    let mut boot_slots = usize::MAX;
+    let needs = vms::reconcile_each(me, state, local, ids, &mut boot_slots, now, &mut plan);
+    let has_images = needs.keys().all(|image| local.images.contains_key(image));
+    plan.actions.sort_by_key(Action::rank);
+    (has_images && boot_slots == usize::MAX).then_some(plan)
 }

@@ -17,7 +17,6 @@ use std::net::Shutdown;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -67,16 +66,31 @@ struct Shared {
     root: Root,
     /// Each call that changes a vm or shows its console holds this lock.
     guests: Mutex<Guests>,
-    /// Vms that the last `list` returned as running, with epoch and run.
-    watched: Mutex<Arc<[(String, u64, u64)]>>,
-    /// True if a `list` has changed `watched` since the last `wait_change`.
-    is_watch_outdated: AtomicBool,
 }
 
 struct Guests {
     /// Console viewers by vm id.
     viewers: HashMap<String, Vec<UnixStream>>,
     steady: SteadyRuns,
+    /// VMs that the last look has found running, with epoch and run.
+    watched: HashMap<String, (u64, u64)>,
+    /// VMs that the next `wait_change` returns.
+    changed: BTreeSet<String>,
+}
+
+impl Guests {
+    /// Records what a look at a VM has found.
+    fn watch(&mut self, vm: &str, seen: Option<&ObservedVm>) {
+        let run = seen.and_then(run_of);
+        if self.watched.get(vm) == run.as_ref() {
+            return;
+        }
+        match run {
+            Some(run) => self.watched.insert(vm.to_owned(), run),
+            None => self.watched.remove(vm),
+        };
+        self.changed.insert(vm.to_owned());
+    }
 }
 
 /// Record of a run that has not ended.
@@ -104,14 +118,11 @@ impl FakeDriver {
         let guests = Mutex::new(Guests {
             viewers: HashMap::new(),
             steady: SteadyRuns::open(root.path())?,
+            watched: HashMap::new(),
+            changed: BTreeSet::new(),
         });
         Ok(FakeDriver {
-            shared: Arc::new(Shared {
-                root,
-                guests,
-                watched: Mutex::default(),
-                is_watch_outdated: AtomicBool::new(false),
-            }),
+            shared: Arc::new(Shared { root, guests }),
         })
     }
 
@@ -184,6 +195,13 @@ impl Shared {
         };
         guests.steady.remember(&seen, has_disk);
         Some(seen)
+    }
+
+    /// Observes a VM, and watches it if it runs.
+    fn find(&self, guests: &mut Guests, vm: &str) -> Option<ObservedVm> {
+        let seen = self.observe(guests, vm);
+        guests.watch(vm, seen.as_ref());
+        seen
     }
 
     /// Ends a VM, and moves its folder to `to` or deletes it.
@@ -334,6 +352,11 @@ fn connect_to_base(server: &Path) -> io::Result<()> {
 
 fn is_running(seen: &ObservedVm) -> bool {
     matches!(seen.state, VmState::Running(_))
+}
+
+/// Returns the epoch and the run of a VM that runs.
+fn run_of(seen: &ObservedVm) -> Option<(u64, u64)> {
+    is_running(seen).then_some((seen.epoch, seen.run))
 }
 
 fn interrupted() -> VmState {
@@ -514,23 +537,12 @@ impl RunControl for FakeDriver {
             source,
         })?;
         let mut guests = shared.lock();
-        let seen: Vec<_> = vms
-            .iter()
-            .filter_map(|vm| shared.observe(&mut guests, vm))
-            .collect();
-        let running = seen.iter().filter(|seen| is_running(seen));
-        let running = running
-            .map(|seen| (seen.vm.clone(), seen.epoch, seen.run))
-            .collect();
-        let mut watched = shared
-            .watched
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        if *watched != running {
-            *watched = running;
-            shared.is_watch_outdated.store(true, Ordering::Relaxed);
-        }
-        Ok(seen)
+        let found = vms.iter().filter_map(|vm| shared.find(&mut guests, vm));
+        Ok(found.collect())
+    }
+
+    fn find(&self, vm: &str) -> Option<ObservedVm> {
+        self.shared.find(&mut self.shared.lock(), vm)
     }
 
     fn remove(&self, vm: &str) -> Result<(), RemoveError> {
@@ -541,38 +553,30 @@ impl RunControl for FakeDriver {
         self.shared.remove(vm, Some(to)).map_err(RemoveError::Files)
     }
 
-    fn wait_change(&self, timeout: Duration) -> bool {
-        let deadline = Instant::now().checked_add(timeout);
-        let watched = self
-            .shared
-            .watched
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+    fn wait_change(&self, timeout: Duration) -> BTreeSet<String> {
+        let begun = Instant::now();
         loop {
             let mut guests = self.shared.lock();
-            let has_ended = watched.iter().any(|(vm, epoch, run)| {
-                let seen = self.shared.observe(&mut guests, vm);
-                seen.is_none_or(|seen| {
-                    !is_running(&seen) || (seen.epoch, seen.run) != (*epoch, *run)
-                })
-            });
+            let may_have_ended = |(vm, run): &(&String, &(u64, u64))| {
+                let steady = guests.steady.get(vm);
+                steady.is_none_or(|(seen, _)| run_of(seen) != Some(**run))
+            };
+            let unsteady = guests.watched.iter().filter(may_have_ended);
+            for vm in Vec::from_iter(unsteady.map(|(vm, _)| vm.clone())) {
+                self.shared.find(&mut guests, &vm);
+            }
+            let left = timeout.saturating_sub(begun.elapsed());
+            if !guests.changed.is_empty() || left.is_zero() {
+                return std::mem::take(&mut guests.changed);
+            }
+
+            // Without running VMs there is no end to poll for. Many VMs get fewer looks.
+            let poll = match guests.watched.len() as u64 {
+                0 => left,
+                count => CHANGE_POLL.max(Duration::from_micros(100 * count)),
+            };
             drop(guests);
-            if self.shared.is_watch_outdated.swap(false, Ordering::Relaxed) || has_ended {
-                return true;
-            }
-            if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-                return false;
-            }
-            // Without running vms there is no end to poll for.
-            let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-            // Many VMs get fewer looks.
-            let poll = CHANGE_POLL.max(Duration::from_micros(100 * watched.len() as u64));
-            std::thread::sleep(if watched.is_empty() {
-                left.unwrap_or(CHANGE_POLL)
-            } else {
-                poll
-            });
+            std::thread::sleep(poll);
         }
     }
 

@@ -354,7 +354,7 @@ impl<T: VmDriver> Driver for T {
     }
 
     fn wait_change(&self, timeout: Duration) -> bool {
-        RunControl::wait_change(self, timeout)
+        !RunControl::wait_change(self, timeout).is_empty()
     }
 
     fn console(&self, vm: &str) -> Result<UnixStream, ConsoleError> {

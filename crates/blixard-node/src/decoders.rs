@@ -189,6 +189,14 @@ pub fn command(bytes: &[u8]) -> Result<Vec<u8>, String> {
         .map_err(|error| error.to_string())
 }
 
+/// Decodes a log entry with one command or several.
+#[doc(hidden)]
+pub fn batch(bytes: &[u8]) -> Result<Vec<u8>, String> {
+    blixard_consensus::Batch::decode(bytes)
+        .map(|batch| batch.encode().into())
+        .map_err(|error| error.to_string())
+}
+
 /// Decodes a state in a snapshot.
 pub fn state(bytes: &[u8]) -> Result<Vec<u8>, String> {
     State::decode(bytes)

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_consensus::{
-    Entry, Environment, Group, Link, LogId, LogStore, Logged, Machine, RaftConfig, Snapshot,
+    Batch, Entry, Environment, Group, Link, LogId, LogStore, Logged, Machine, RaftConfig, Snapshot,
     SnapshotMeta, StoredMembership, Stores, Vote, settings,
 };
 use blixard_core::{Actor, Capacity, Change, Command, Node, NodeId, State, UnixMs};
@@ -170,8 +170,9 @@ impl RaftLogStorage<Group<Simulated>> for FaultyLog {
     {
         let entries = entries.into_iter().inspect(|entry| {
             if let EntryPayload::Normal(logged) = &entry.payload {
-                Command::decode(&logged.0)
+                Batch::decode(&logged.0)
                     .into_iter()
+                    .flat_map(|batch| batch.commands)
                     .for_each(&*self.on_append);
             }
         });
@@ -201,21 +202,30 @@ impl Applier {
         let EntryPayload::Normal(logged) = &entry.payload else {
             return vec![entry];
         };
-        let Ok(command) = Command::decode(&logged.0) else {
+        let batch = Batch::decode(&logged.0).ok();
+        let Some(mut batch) = batch.filter(|_| self.hooks.planted.is_some()) else {
             return vec![entry];
         };
-        let with = |command: Command| {
-            let payload = EntryPayload::Normal(Logged(Bytes::from(command.encode()), None));
-            Entry::new(entry.log_id, payload)
-        };
+        let with = |bytes| Entry::new(entry.log_id, EntryPayload::Normal(Logged(bytes, None)));
+        let commands = std::mem::take(&mut batch.commands).into_iter();
+        let commands = commands.flat_map(|command| self.distort_command(command));
+        if Batch::is_format_of(&logged.0) {
+            batch.commands = commands.collect();
+            return vec![with(batch.encode())];
+        }
+        commands.map(|it| with(Bytes::from(it.encode()))).collect()
+    }
+
+    /// Returns the commands to apply instead of this one.
+    fn distort_command(&self, command: Command) -> Vec<Command> {
         match (self.hooks.planted, &command.change) {
-            (Some(Planted::LocalClock), _) => vec![with(Command {
+            (Some(Planted::LocalClock), _) => vec![Command {
                 at: wall_clock(),
                 ..command
-            })],
+            }],
             (Some(Planted::NoCapacityCheck), Change::PlaceVm { node, .. }) => {
                 let Some(known) = self.machine.read(|state| state.nodes.get(node).cloned()) else {
-                    return vec![entry];
+                    return vec![command];
                 };
                 let mut endless = known.capacity;
                 endless.overcommit_vcpus_percent = 10_000;
@@ -230,11 +240,7 @@ impl Applier {
                     }),
                     ..command.clone()
                 };
-                vec![
-                    with(offering(endless)),
-                    with(command.clone()),
-                    with(offering(known.capacity)),
-                ]
+                vec![offering(endless), command.clone(), offering(known.capacity)]
             }
             (Some(Planted::NoCopiesCheck), Change::ReleaseCopy { image, node }) => {
                 let change = Change::ReportCopy {
@@ -242,9 +248,9 @@ impl Applier {
                     node: *node,
                     present: false,
                 };
-                vec![with(Command { change, ..command })]
+                vec![Command { change, ..command }]
             }
-            _ => vec![entry],
+            _ => vec![command],
         }
     }
 

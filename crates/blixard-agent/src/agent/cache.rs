@@ -274,7 +274,7 @@ impl Agent {
         self.agent_state().complete.remove(&image);
         drop(reporting);
         // The next observation finds the reports that were skipped in the meantime.
-        self.inner.wake.notify_one();
+        self.wake();
         self.remove(image).await?;
         tracing::info!(image = %image.short(), "evicted an image to free disk space");
         Ok(())
@@ -449,7 +449,7 @@ struct EvictionGuard {
 impl Drop for EvictionGuard {
     fn drop(&mut self) {
         self.agent.agent_state().evicting.remove(&self.image);
-        self.agent.inner.wake.notify_one();
+        self.agent.wake();
     }
 }
 

@@ -20,7 +20,7 @@ use blixard_runtime::trace;
 const ORDER_RETRY_WAIT: Duration = Duration::from_secs(5);
 
 /// Most reports in one request to the leader.
-const REPORTS_AT_ONCE: usize = 128;
+const REPORTS_AT_ONCE: usize = 256;
 
 /// Order in progress. For a launch, `launching` holds epoch, run and restarts.
 #[derive(Debug, Clone, Copy)]
@@ -180,7 +180,11 @@ impl Agent {
                     agent_state.launch_failures.remove(&vm);
                 }
             }
-            agent.inner.wake.notify_one();
+            match order {
+                // The server of the guest's image can end too.
+                Order::Settle => agent.wake(),
+                _ => agent.wake_for([vm]),
+            }
         });
     }
 
@@ -344,7 +348,8 @@ impl Agent {
                 }
             }
             drop(lock);
-            agent.inner.wake.notify_one();
+            // Each round has noted the subjects of its reports for the next one.
+            agent.wake_for([]);
         });
     }
 }

@@ -24,6 +24,8 @@ const VISIT_EVERY_AT_FIRST: Duration = Duration::from_secs(2);
 const FIRST_BOOT_MAX: Duration = Duration::from_secs(300);
 /// Time between later visits.
 const VISIT_EVERY: Duration = Duration::from_secs(60);
+/// Time after which a guest that had all that its VM wants is checked for that again.
+const CHECK_EVERY: Duration = Duration::from_secs(600);
 /// Least time between two rounds, so that a burst of changes causes only a few.
 const ROUND_WAIT_MIN: Duration = Duration::from_millis(250);
 /// Guests that are visited at once. One that does not answer takes a place for some seconds.
@@ -48,6 +50,8 @@ struct Visits {
     complete_at: Option<Instant>,
     /// True when the guest did not take new hardware. Each further attempt would wait for it as long.
     has_refused_size: bool,
+    /// True if the cluster has the report on the run, and the guest cannot change it.
+    has_final_run_report: bool,
 }
 
 impl Agent {
@@ -71,6 +75,7 @@ impl Agent {
                     next: now,
                     complete_at: None,
                     has_refused_size: false,
+                    has_final_run_report: false,
                 });
             }
             let due = schedule.iter_mut().filter(|(_, visits)| visits.next <= now);
@@ -128,11 +133,16 @@ impl Agent {
     }
 
     async fn visit(&self, vm: VmId, visits: &mut Visits) {
-        self.report_run(vm).await;
-        // The frequent visits of a first boot are for the guest's agent.
-        let adjusted = match visits.complete_at {
-            Some(at) if at.elapsed() < VISIT_EVERY => Ok(()),
-            _ => self.bring_up_to_date(vm, visits).await,
+        // Most visits are only for the guest's agent.
+        let is_complete = visits
+            .complete_at
+            .is_some_and(|at| at.elapsed() < CHECK_EVERY);
+        if !is_complete || !visits.has_final_run_report {
+            visits.has_final_run_report = self.report_run(vm).await;
+        }
+        let adjusted = match is_complete {
+            true => Ok(()),
+            false => self.bring_up_to_date(vm, visits).await,
         };
         let report = match self
             .blocking(move |driver| driver.guest_facts(&vm.to_string()))

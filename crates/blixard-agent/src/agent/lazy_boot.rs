@@ -165,8 +165,8 @@ impl Agent {
             while let Some(pause) = next_check(images.is_bootable(&manifest).await) {
                 tokio::time::sleep(pause).await;
             }
-            if let Some(agent) = agent.upgrade() {
-                agent.wake.notify_one();
+            if let Some(inner) = agent.upgrade() {
+                Self { inner }.wake();
             }
         });
         PendingBoot {

@@ -23,6 +23,7 @@ mod media;
 mod observe;
 mod prefetch;
 mod requests;
+mod rounds;
 mod runs;
 mod sources;
 mod verify;
@@ -34,8 +35,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use blixard_core::{
-    Actor, Ages, Change, Command, ConsensusError, ImageId, LocalImage, LocalVmState, Manifest,
-    NodeId, Note, Order, UnixMs, VmId,
+    Actor, Ages, Change, Command, ConsensusError, ImageId, Manifest, NodeId, Note, Order, UnixMs,
+    VmId,
 };
 use blixard_hypervisor::{
     ConsoleError, LogChunk, LogError, LogPosition, LogSpan, ObservedVm, PermitFile, VmDriver,
@@ -49,18 +50,12 @@ use crate::trash::Trash;
 use blixard_blobs::{Holder, Images};
 use blixard_consensus::Raft;
 use blixard_runtime::clock;
-use blixard_runtime::metrics::{AGENT_LOOP, Metrics};
+use blixard_runtime::metrics::Metrics;
 pub use cache::{CachedImage, FreeSpaceError};
 pub use launch::{boot_mode_of, check as check_launch};
 pub use observe::list_with_halts;
+use rounds::ROUND_WAIT_MIN;
 pub use verify::{Verification, VerifyState};
-
-/// Maximum time between two rounds. It bounds how long a missed change stays unnoticed.
-const TICK: Duration = Duration::from_secs(5);
-/// Time for which the thread that watches guests waits before it checks that the agent still exists.
-const DRIVER_WAIT: Duration = Duration::from_secs(1);
-/// Minimum time between two rounds, so that a burst of changes causes only a few.
-const ROUND_WAIT_MIN: Duration = Duration::from_millis(20);
 
 /// Agent of one node. Clones share their state.
 #[derive(Clone)]
@@ -100,6 +95,8 @@ struct Inner {
 struct AgentState {
     /// True when this node starts no more guests.
     has_stopped_launches: bool,
+    /// What the next round has to look at, apart from the changes in the log.
+    changes: rounds::Changes,
     orders: BTreeMap<VmId, execute::RunningOrder>,
     /// Last order to each vm, with its time. Old ones are removed.
     last_orders: BTreeMap<VmId, (Order, Instant)>,
@@ -223,53 +220,6 @@ impl Agent {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs the agent's loop. Never returns.
-    pub async fn run(self) {
-        self.wake_when_guests_end();
-        let turns = self.inner.metrics.turns_of(AGENT_LOOP);
-        while let Err(error) = self.inner.raft.barrier().await {
-            turns.inc();
-            tracing::debug!(%error, "the agent waits until this node has caught up with the cluster");
-        }
-        tracing::info!("caught up with the cluster; managing vms");
-        let mut applied = self.inner.raft.watch();
-        let mut transfers = self.inner.transfers.changed();
-        loop {
-            turns.inc();
-            applied.notice();
-            transfers.borrow_and_update();
-            let begun = Instant::now();
-            let look_again_at = match self.run_round().await {
-                Ok(look_again_at) => look_again_at,
-                Err(error) => {
-                    self.inner.metrics.agent_failures.inc();
-                    tracing::warn!(
-                        error = format!("{error:#}"),
-                        "a round of the agent failed; retrying"
-                    );
-                    None
-                }
-            };
-            let due = look_again_at.map_or(TICK, |at| {
-                Duration::from_millis(at.since_ms(clock::now())).min(TICK)
-            });
-            // While the state changes without a pause, rounds take at most a third of the time. One that has waited for
-            // something else than its VMs does not delay the next.
-            let _ = tokio::time::timeout(
-                ROUND_WAIT_MIN.max(begun.elapsed() * 2),
-                self.pause(ROUND_WAIT_MIN),
-            )
-            .await;
-            // A closed watch belongs to a module that has stopped. The timer still runs until the node ends this task.
-            tokio::select! {
-                () = applied.changed() => {}
-                _ = transfers.changed() => {}
-                () = self.inner.wake.notified() => {}
-                () = tokio::time::sleep(due) => {}
-            }
-        }
-    }
-
     /// Waits between two rounds of a loop over this node's VMs.
     async fn pause(&self, at_least: Duration) {
         blixard_runtime::tasks::pause(
@@ -294,54 +244,6 @@ impl Agent {
         }
     }
 
-    /// Runs one round. Returns the time at which the next one is due even without a change.
-    async fn run_round(&self) -> anyhow::Result<Option<UnixMs>> {
-        self.inner.metrics.agent_rounds.inc();
-        // Read before the observation, which may miss vms that are being launched.
-        let launching: BTreeSet<VmId> = self.agent_state().orders.keys().copied().collect();
-        let local = self.observe().await?;
-        self.close_unused_disks(&local, &launching);
-        if !std::mem::replace(&mut self.agent_state().has_counted_adopted, true) {
-            let running = local
-                .vms
-                .iter()
-                .filter(|(_, vm)| matches!(vm.state, LocalVmState::Running { .. }));
-            let adopted: Vec<VmId> = running.map(|(id, _)| *id).collect();
-            self.inner.metrics.adopted.inc_by(adopted.len() as u64);
-            tokio::spawn(self.clone().report_start(adopted));
-        }
-        let held = local
-            .images
-            .values()
-            .filter(|image| matches!(image, LocalImage::Complete))
-            .count();
-        self.inner
-            .metrics
-            .images_held
-            .set(i64::try_from(held).unwrap_or(i64::MAX));
-        let plan = self
-            .inner
-            .raft
-            .read(|state| blixard_core::reconcile(self.inner.me, state, &local, clock::now()));
-        let stray_vms = self.inner.raft.read(|state| {
-            let strays = local.stray_vms(self.inner.me, state);
-            strays.map(|id| (id, local.vms[&id].epoch)).collect()
-        });
-        self.agent_state().stray_vms = stray_vms;
-        self.execute(plan.actions).await;
-        self.report_failed_fetches(&local);
-        self.maintain_requests(&local).await?;
-        self.drop_prefetches_without_space().await;
-        self.maintain_cache(&local).await?;
-        Ok(plan.look_again_at)
-    }
-
-    /// Reports to the cluster that this process has started, and which guests it found.
-    async fn report_start(self, mut adopted: Vec<VmId>) {
-        adopted.truncate(blixard_core::limits::ADOPTED_MAX);
-        self.add_note(Note::Started { adopted }).await;
-    }
-
     /// Adds a note to the cluster's history, and retries until that succeeds.
     async fn add_note(self, note: Note) {
         let by = Actor::Node(self.inner.me);
@@ -362,28 +264,6 @@ impl Agent {
                     tracing::debug!(%error, "failed to add a note to the cluster's history; retrying")
                 }
             }
-        }
-    }
-
-    /// Starts a thread that wakes the agent when a guest ends. It needs its own thread because a driver blocks. The
-    /// thread ends when the agent is dropped.
-    fn wake_when_guests_end(&self) {
-        let agent = Arc::downgrade(&self.inner);
-        let driver = self.inner.driver.clone();
-        let waiting = move || {
-            loop {
-                let changed = driver.wait_change(DRIVER_WAIT);
-                let Some(agent) = agent.upgrade() else { return };
-                if changed {
-                    agent.wake.notify_one();
-                }
-            }
-        };
-        if let Err(error) = std::thread::Builder::new()
-            .name("guests".into())
-            .spawn(waiting)
-        {
-            tracing::warn!(%error, "cannot watch guests; checking them every {} s", TICK.as_secs());
         }
     }
 
@@ -410,12 +290,8 @@ impl Agent {
 
     /// Returns the facts about a vm and its image that only this node knows.
     pub async fn live(&self, vm: VmId, image: ImageId) -> LiveVm {
-        let listed = self.blocking(list_with_halts).await;
-        let name = vm.to_string();
-        let (found, halt) = listed
-            .ok()
-            .and_then(|list| list.into_iter().find(|(found, _)| found.vm == name))
-            .unzip();
+        let found = self.blocking(move |driver| observe::find_with_halt(driver, vm));
+        let (found, halt) = found.await.unzip();
         LiveVm {
             transfer: self.inner.transfers.status(image),
             found,
@@ -482,13 +358,14 @@ impl Drop for Importing {
         }
         agent_state.importing.retain(|_, count| *count > 0);
         drop(agent_state);
-        self.agent.inner.wake.notify_one();
+        self.agent.wake();
     }
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use blixard_core::LocalImage;
     use tokio::sync::oneshot;
 
     use super::*;

@@ -34,17 +34,24 @@ impl LaunchFailure {
     }
 }
 
+/// A VM, with the reason why its guest does not execute although its hypervisor runs.
+type WithHalt = (ObservedVm, Option<Halt>);
+
+fn with_halt(driver: &dyn VmDriver, found: ObservedVm) -> WithHalt {
+    let halt = matches!(found.state, VmState::Running(_))
+        .then(|| driver.halt(&found.vm))
+        .flatten();
+    (found, halt)
+}
+
 /// Lists the VMs of a driver, each with the reason why its guest does not execute although its hypervisor runs.
-pub fn list_with_halts(
-    driver: &dyn VmDriver,
-) -> Result<Vec<(ObservedVm, Option<Halt>)>, ListError> {
-    let with_halt = |found: ObservedVm| {
-        let halt = matches!(found.state, VmState::Running(_))
-            .then(|| driver.halt(&found.vm))
-            .flatten();
-        (found, halt)
-    };
-    Ok(driver.list()?.into_iter().map(with_halt).collect())
+pub fn list_with_halts(driver: &dyn VmDriver) -> Result<Vec<WithHalt>, ListError> {
+    let listed = driver.list()?.into_iter();
+    Ok(listed.map(|found| with_halt(driver, found)).collect())
+}
+
+pub(super) fn find_with_halt(driver: &dyn VmDriver, vm: VmId) -> Option<WithHalt> {
+    Some(with_halt(driver, driver.find(&vm.to_string())?))
 }
 
 /// Returns the disks of these VMs whose files exist.
@@ -133,25 +140,51 @@ impl Agent {
 
     /// Returns everything on this host that a plan depends on.
     pub(super) async fn observe(&self) -> anyhow::Result<LocalView> {
+        let listed = self.blocking(list_with_halts).await;
+        let listed = listed.context("list the vms on this host")?;
+        let mut view = self.view_of(listed, |_| true).await?;
+        view.boots = self.new_boot_records();
+        let ages = &mut self.agent_state().ages;
+        ages.fill_in(&mut view, clock::now(), self.steady_ms());
+        Ok(view)
+    }
+
+    /// Returns everything on this host that the plan for some VMs depends on.
+    pub(super) async fn observe_vms(&self, vms: &BTreeSet<VmId>) -> anyhow::Result<LocalView> {
+        let ids = vms.clone();
+        let find_all = move |driver: &dyn VmDriver| {
+            Vec::from_iter(ids.into_iter().filter_map(|vm| find_with_halt(driver, vm)))
+        };
+        let found = self.blocking(find_all).await;
+        let mut view = self.view_of(found, |vm| vms.contains(vm)).await?;
+        let ages = &mut self.agent_state().ages;
+        ages.fill_in_for(vms, &mut view, clock::now(), self.steady_ms());
+        Ok(view)
+    }
+
+    fn steady_ms(&self) -> u64 {
+        u64::try_from(self.inner.begun.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Describes the images, and the VMs that were looked for, without their ages.
+    async fn view_of(
+        &self,
+        found: Vec<WithHalt>,
+        was_looked_for: impl Fn(&VmId) -> bool,
+    ) -> anyhow::Result<LocalView> {
         let mut view = LocalView {
             holder: self.lease_holder(),
             ..LocalView::default()
         };
-        for (
-            ObservedVm {
+        for (found, halt) in found {
+            let ObservedVm {
                 vm,
                 epoch,
                 run,
                 restarts,
                 state,
                 ..
-            },
-            halt,
-        ) in self
-            .blocking(list_with_halts)
-            .await
-            .context("list the vms on this host")?
-        {
+            } = found;
             match vm.parse::<VmId>() {
                 Ok(id) => {
                     // The guard carries out the stop order. The plan has the same deadline and forces the stop if the
@@ -201,11 +234,13 @@ impl Agent {
         self.observe_images(&mut view)
             .await
             .context("check the images on this host")?;
-        view.boots = self.new_boot_records();
         let mut agent_state = self.agent_state();
         view.promotion_failures = agent_state.promotion_failures.clone();
         // A failed launch counts until the vm has a newer state.
         agent_state.launch_failures.retain(|id, failure| {
+            if !was_looked_for(id) {
+                return true;
+            }
             let is_outdated = view
                 .vms
                 .get(id)
@@ -237,7 +272,8 @@ impl Agent {
             }
             !is_outdated
         });
-        for (id, order) in &agent_state.orders {
+        let orders = agent_state.orders.iter();
+        for (id, order) in orders.filter(|(id, _)| was_looked_for(id)) {
             let known = view.vms.get(id);
             let (epoch, run, restarts) = order
                 .launching
@@ -254,8 +290,6 @@ impl Agent {
                 },
             );
         }
-        let steady_ms = u64::try_from(self.inner.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-        agent_state.ages.fill_in(&mut view, clock::now(), steady_ms);
         Ok(view)
     }
 

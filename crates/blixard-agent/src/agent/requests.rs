@@ -18,7 +18,7 @@ impl Agent {
         self.inner.transfers.request(image, deadline).await?;
         // The operator may list or pause the transfer as soon as this returns.
         self.fetch(image, Priority::Operator).await;
-        self.inner.wake.notify_one();
+        self.wake();
         Ok(())
     }
 

@@ -106,11 +106,13 @@ impl Agent {
         read.await.ok()
     }
 
-    /// Tells the cluster the same, unless it knows.
-    pub(super) async fn report_run(&self, id: VmId) {
+    /// Tells the cluster the same, unless it knows. Returns true if it knew, and the guest cannot change the report.
+    pub(super) async fn report_run(&self, id: VmId) -> bool {
         let Some(report) = self.run_report(id).await else {
-            return;
+            return false;
         };
+        // A guest writes its UEFI variables.
+        let is_final = report.uefi_bytes.is_none();
         let is_news = self.inner.raft.read(|state| {
             let known = state.runs.reports.get(&id).cloned().unwrap_or_default();
             state.level >= FeatureLevel::FOURTH && known != report
@@ -126,6 +128,7 @@ impl Agent {
             // After a failure, the next visit of the guest reports again.
             let _ = self.inner.raft.propose(&command).await;
         }
+        is_final && !is_news
     }
 
     /// Describes the run of a guest that moves here.

@@ -87,7 +87,7 @@ impl Agent {
             if let Some(known) = agent.agent_state().verifications.get_mut(&image) {
                 known.state = state;
             }
-            agent.inner.wake.notify_one();
+            agent.wake();
         });
         begun
     }

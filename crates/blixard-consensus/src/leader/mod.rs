@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use blixard_core::{
-    Actor, COPY_LOST_AFTER_MS, Change, Command, FAILING_AFTER_MS, HEALTHY_WITHIN_MS,
-    MembershipStep, NodeId, Note, RaftView,
+    Actor, COPY_LOST_AFTER_MS, Change, Command, FAILING_AFTER_MS, FeatureLevel, HEALTHY_WITHIN_MS,
+    MembershipStep, NodeId, Note, Outcome, RaftView, VmId,
 };
 use blixard_runtime::metrics::{LEADER_LOOP, Metrics};
 use blixard_runtime::trace;
@@ -115,26 +115,57 @@ async fn run_rounds<E: Environment>(raft: &Raft<E>, metrics: &Metrics) {
     }
 }
 
+fn decision<E: Environment>(leader: NodeId, change: Change) -> Command {
+    Command {
+        request: None,
+        at: E::wall_clock(),
+        by: Actor::Node(leader),
+        change,
+    }
+}
+
+/// Logs a rejection. The state has changed since the decision, and the next round decides again.
+fn log_rejection(outcome: Outcome) {
+    if let Err(rejection) = outcome {
+        tracing::debug!(%rejection, "a decision was rejected, because the state has changed");
+    }
+}
+
 /// Writes a decision of this leader.
 async fn propose<E: Environment>(
     raft: &Raft<E>,
     leader: NodeId,
     change: Change,
 ) -> anyhow::Result<()> {
-    let command = Command {
-        request: None,
-        at: E::wall_clock(),
-        by: Actor::Node(leader),
-        change,
-    };
-    let outcome = raft
-        .propose(&command)
-        .await
-        .context("write a decision of the leader to the log")?;
-    if let Err(rejection) = outcome {
-        // The state has changed since the decision. The next round decides again.
-        tracing::debug!(%rejection, "a decision was rejected, because the state has changed");
+    let outcome = raft.propose(&decision::<E>(leader, change)).await;
+    log_rejection(outcome.context("write a decision of the leader to the log")?);
+    Ok(())
+}
+
+/// Writes placements. They share a log entry if the feature level allows it, except those that belong to a trace.
+async fn place<E: Environment>(
+    raft: &Raft<E>,
+    leader: NodeId,
+    placements: Vec<(VmId, NodeId, u64)>,
+) -> anyhow::Result<()> {
+    let has_batches = raft.read(|state| state.level >= FeatureLevel::FOURTH);
+    let mut together = Vec::new();
+    let mut alone = Vec::new();
+    for (id, node, epoch) in placements {
+        let change = Change::PlaceVm { id, node, epoch };
+        match raft.trace_of(id) {
+            None if has_batches => together.push(decision::<E>(leader, change)),
+            parent => {
+                let span = || info_span!(target: trace::TARGET, "place", vm = %id, node = node.0);
+                alone.push(propose(raft, leader, change).instrument(trace::under(parent, span)));
+            }
+        }
     }
+
+    write_all(alone.into_iter()).await?;
+    let outcomes = raft.propose_all(&together).await;
+    let outcomes = outcomes.context("write placements to the log")?;
+    outcomes.into_iter().for_each(log_rejection);
     Ok(())
 }
 
@@ -236,12 +267,7 @@ async fn run_round<E: Environment>(
         .replication(facts, raft)
         .await
         .context("plan replicas")?;
-    let placements = placements.into_iter().map(|(id, node, epoch)| {
-        let place = || info_span!(target: trace::TARGET, "place", vm = %id, node = node.0);
-        let span = trace::under(raft.trace_of(id), place);
-        propose(raft, view.node, Change::PlaceVm { id, node, epoch }).instrument(span)
-    });
-    write_all(placements).await?;
+    place(raft, view.node, placements).await?;
     let copies = copies
         .into_iter()
         .map(|(image, node)| Change::WantCopy { image, node });

@@ -15,7 +15,7 @@ use blixard_core::{
 };
 use blixard_runtime::clock;
 use blixard_transport::{Protocol, Transport, handler};
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use openraft::EntryPayload;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 
 use crate::blocks::Received;
 use crate::wire::{Forwarded, KIND_APPEND, Request, decode, put_frame, read_bytes, read_frame};
-use crate::{ANSWER_TIMEOUT, Group, Incoming, Outgoing, Real, network};
+use crate::{ANSWER_TIMEOUT, Batch, Group, Incoming, Outgoing, Real, network};
 
 /// Interval at which a real member asks for a read index, to learn whether it has a leader.
 const CONTACT_EVERY: Duration = Duration::from_secs(10);
@@ -150,12 +150,13 @@ impl LightMembers {
                 .fetch_max(entry.log_id.index, Ordering::Relaxed)
                 < entry.log_id.index
                 && let EntryPayload::Normal(logged) = &entry.payload
-                && let Change::PlaceVm { id, node, epoch } =
-                    Command::decode(&logged.0).unwrap().change
             {
-                self.placed.lock().unwrap()[&node]
-                    .send((id, epoch))
-                    .unwrap();
+                for command in Batch::decode(&logged.0).unwrap().commands {
+                    if let Change::PlaceVm { id, node, epoch } = command.change {
+                        let placed = self.placed.lock().unwrap();
+                        placed[&node].send((id, epoch)).unwrap();
+                    }
+                }
             }
         }
         AppendEntriesResponse::Success
@@ -210,16 +211,17 @@ impl LightMembers {
                 };
                 [disk, Change::ReportVm { id, node, observed }]
             });
-            let encode = |change| {
-                Command {
-                    request: None,
-                    at: clock::now(),
-                    by: Actor::Node(node),
-                    change,
-                }
-                .encode()
+            let command = |change| Command {
+                request: None,
+                at: clock::now(),
+                by: Actor::Node(node),
+                change,
             };
-            let request = Request::ProposeAll(reports.map(encode).map(Bytes::from).collect());
+            let batch = Batch {
+                commands: reports.map(command).collect(),
+                stops_at_rejection: false,
+            };
+            let request = Request::ProposeBatch(batch.encode());
             while !vms.is_empty() && !self.ask::<(u64, Vec<Outcome>)>(&transport, &request).await {
                 tokio::time::sleep(RETRY_WAIT).await;
             }

@@ -5,7 +5,7 @@
 //! down is over. So an agent remembers when it first saw the present state, by a monotonic clock. It uses the dates
 //! only for what happened before its process started.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{LocalView, LocalVm, LocalVmState};
 use crate::{UnixMs, VmId};
@@ -14,7 +14,7 @@ use crate::{UnixMs, VmId};
 #[derive(Debug, Default)]
 pub struct Ages {
     vms: BTreeMap<VmId, Age>,
-    /// Time of the last look, by the monotonic clock.
+    /// Time of the last look at all VMs, by the monotonic clock.
     looked_ms: Option<u64>,
 }
 
@@ -30,6 +30,26 @@ impl Ages {
     /// wall clock, and `steady_ms` by a monotonic clock.
     pub fn fill_in(&mut self, local: &mut LocalView, now: UnixMs, steady_ms: u64) {
         self.vms.retain(|id, _| local.vms.contains_key(id));
+        self.set_ages(local, now, steady_ms);
+        self.looked_ms = Some(steady_ms);
+    }
+
+    /// Like [`fill_in`](Self::fill_in), after a look at only these VMs.
+    #[doc(hidden)]
+    pub fn fill_in_for(
+        &mut self,
+        ids: &BTreeSet<VmId>,
+        local: &mut LocalView,
+        now: UnixMs,
+        steady_ms: u64,
+    ) {
+        for gone in ids.iter().filter(|id| !local.vms.contains_key(id)) {
+            self.vms.remove(gone);
+        }
+        self.set_ages(local, now, steady_ms);
+    }
+
+    fn set_ages(&mut self, local: &mut LocalView, now: UnixMs, steady_ms: u64) {
         for (id, vm) in &mut local.vms {
             // This estimate is for a state seen for the first time. Unless this is the first look, the state began
             // after the last one.
@@ -67,7 +87,6 @@ impl Ages {
                 };
             }
         }
-        self.looked_ms = Some(steady_ms);
     }
 }
 

@@ -53,21 +53,31 @@ pub(super) fn reconcile(
     now: UnixMs,
     plan: &mut Plan,
 ) -> Needs {
-    let mut needs: Needs = state
-        .vms_copied_to(me)
-        .flat_map(|vm| state.images_of(vm))
-        .map(|image| (image, Need::Copy))
-        .collect();
-    let mut boot_slots =
-        BOOTING_MAX.saturating_sub(local.vms.values().filter(|vm| is_booting(vm)).count());
-    let ids: BTreeSet<VmId> = local
-        .vms
-        .keys()
-        .copied()
-        .chain(state.vms_on(me).map(|vm| vm.id))
-        .collect();
+    let booting = local.vms.values().filter(|vm| is_booting(vm)).count();
+    let mut boot_slots = BOOTING_MAX.saturating_sub(booting);
+    let mut ids = BTreeSet::from_iter(local.vms.keys().copied());
+    ids.extend(state.vms_on(me).map(|vm| vm.id));
+    let mut needs = reconcile_each(me, state, local, &ids, &mut boot_slots, now, plan);
+
+    for image in state.vms_copied_to(me).flat_map(|vm| state.images_of(vm)) {
+        needs.entry(image).or_insert(Need::Copy);
+    }
+    needs
+}
+
+/// Plans the actions for some VMs, and returns the images that they need. Each guest that is resumed takes a boot slot.
+pub(super) fn reconcile_each(
+    me: NodeId,
+    state: &State,
+    local: &LocalView,
+    ids: &BTreeSet<VmId>,
+    boot_slots: &mut usize,
+    now: UnixMs,
+    plan: &mut Plan,
+) -> Needs {
+    let mut needs = Needs::new();
     // Guests of a higher priority get the first of the boot slots.
-    let mut ids = Vec::from_iter(ids);
+    let mut ids = Vec::from_iter(ids.iter().copied());
     ids.sort_by_cached_key(|id| {
         Reverse(
             state
@@ -143,7 +153,7 @@ pub(super) fn reconcile(
                     state,
                     has_lost_guard: local.lost_guards.contains(&id),
                     host_failures: local.host_failures.get(&id).copied(),
-                    boot_slots: &mut boot_slots,
+                    boot_slots: &mut *boot_slots,
                     now,
                     plan,
                 };

@@ -194,3 +194,26 @@ fn a_halted_guest_is_reported_once_and_left_alone() {
     launches(&mut state, &view);
     assert_eq!(phase(&state), Phase::Running);
 }
+
+#[test]
+fn a_plan_for_one_vm_is_refused_if_it_depends_on_other_vms_or_needs_an_image() {
+    let exited = |requested| LocalVmState::Exited {
+        clean: true,
+        requested,
+        reason: "it has ended".to_owned(),
+        at: NOW,
+        ran_ms: 1,
+    };
+    let plan = |(state, view): &(State, LocalView)| {
+        reconcile_vms(ME, state, view, &[vm_id(1)].into(), NOW).map(|plan| plan.actions.len())
+    };
+    let mut host = host_with(3, &exited(false), 0);
+    assert_eq!(plan(&host), Some(1));
+    assert_eq!(
+        plan(&host_with(3, &exited(true), 0)),
+        None,
+        "a resumed guest takes turns"
+    );
+    host.1.images.clear();
+    assert_eq!(plan(&host), None);
+}

@@ -1,5 +1,6 @@
 //! The part of a driver that starts, ends and lists the runs of VMs.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -35,15 +36,19 @@ pub trait RunControl {
     /// Lists all vms with a folder on this host, ordered by id, including those that an earlier process launched.
     fn list(&self) -> Result<Vec<ObservedVm>, ListError>;
 
+    /// Returns one VM as [`list`](Self::list) does, if it has a folder on this host.
+    fn find(&self, vm: &str) -> Option<ObservedVm>;
+
     /// Kills the vm if it runs and deletes all its files, including its disk. Succeeds for an unknown vm.
     fn remove(&self, vm: &str) -> Result<(), RemoveError>;
 
     /// Removes a VM like [`remove`](Self::remove), but moves its folder to a new path of the same file system.
     fn remove_to(&self, vm: &str, to: &Path) -> Result<(), RemoveError>;
 
-    /// Blocks until a vm that a [`list`](Self::list) returned as running has ended, or another change is
-    /// possible. An end counts even if a later `list` has shown it. Returns true then, and false after the timeout.
-    fn wait_change(&self, timeout: Duration) -> bool;
+    /// Blocks until a VM that [`list`](Self::list) or [`find`](Self::find) returned as running has ended, or another
+    /// change of a VM is possible. An end counts even if a later call has shown it. Returns those VMs, each once, and
+    /// none after the timeout.
+    fn wait_change(&self, timeout: Duration) -> BTreeSet<String>;
 
     /// Returns the reason why the guest of a running VM does not execute, such as a panic or a full disk.
     fn halt(&self, vm: &str) -> Option<Halt>;

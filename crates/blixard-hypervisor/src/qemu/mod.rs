@@ -19,17 +19,18 @@ mod point;
 mod prepare;
 mod uefi;
 mod volumes;
+mod watch;
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::io::{self, Read};
-use std::os::fd::{AsFd, OwnedFd};
+use std::io;
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Child;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use nix::poll::{PollFd, PollFlags, PollTimeout};
 use rustix::process::{WaitId, WaitIdOptions};
 
 use crate::disk::search_path;
@@ -41,7 +42,6 @@ use crate::folder::{CONSOLE_SOCKET, DISK_FILE, Folder, read_record, write_record
 use crate::guard;
 use crate::guest::{GuestFacts, TunnelEnd};
 use crate::host::{self, Probed, cgroup};
-use crate::identity::{ProcessHandle, ProcessIdentity};
 use crate::launch::{Launch, Volume};
 use crate::log::{self, LogChunk, LogPosition, LogSpan};
 use crate::observe::{Observation, observe};
@@ -53,6 +53,7 @@ use crate::spec::{BaseDisk, PortForward};
 use features::Features;
 use known::KnownGuests;
 use point::{Pieces, Sink};
+use watch::{GuardWatch, WatchedGuard};
 
 /// Time limit for switching a guest to another file, which normally takes some milliseconds.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -124,20 +125,10 @@ pub struct QemuDriver {
     tested_tpm: Mutex<Option<features::Program>>,
     /// Guards that are children of this process and must be reaped when they end.
     children: Mutex<Vec<Child>>,
-    /// Guards that the last `list` found alive.
-    watched: Mutex<Vec<WatchedGuard>>,
+    watch: GuardWatch,
     known: KnownGuests,
     /// Points of running guests that are being read.
     point_slots: point::Slots,
-    /// Socket pair that ends `wait_change` after a change that this process has made or seen: one byte is enough.
-    wake: (UnixStream, UnixStream),
-}
-
-#[derive(Clone)]
-struct WatchedGuard {
-    identity: ProcessIdentity,
-    /// None if the guard had ended before it was opened.
-    handle: Option<Arc<ProcessHandle>>,
 }
 
 impl QemuDriver {
@@ -148,9 +139,6 @@ impl QemuDriver {
         guard_command: Vec<OsString>,
         options: QemuOptions,
     ) -> io::Result<QemuDriver> {
-        let wake = UnixStream::pair()?;
-        wake.0.set_nonblocking(true)?;
-        wake.1.set_nonblocking(true)?;
         Ok(QemuDriver {
             root: Root::open(root)?,
             guard_command,
@@ -161,10 +149,9 @@ impl QemuDriver {
             offered: Mutex::new(None),
             tested_tpm: Mutex::new(None),
             children: Mutex::new(vec![]),
-            watched: Mutex::new(vec![]),
+            watch: GuardWatch::new()?,
             known: KnownGuests::new(),
             point_slots: point::Slots::default(),
-            wake,
         })
     }
 
@@ -225,7 +212,7 @@ impl QemuDriver {
             cgroup::remove(&group).map_err(RemoveError::Files)?;
         }
         self.root.remove(vm, to).map_err(RemoveError::Files)?;
-        self.wake();
+        self.watch.note_change(vm);
         Ok(())
     }
 
@@ -260,31 +247,6 @@ impl QemuDriver {
             .and_then(|plan| plan.group.ok())
             .inspect(|group| _ = cgroup::remove(group));
     }
-
-    /// Replaces the guards that `wait_change` watches. A difference ends the wait, because the waiting thread has the
-    /// earlier ones, and has not seen the list of another caller.
-    fn watch(&self, alive: Vec<WatchedGuard>) {
-        let mut watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = std::mem::replace(&mut *watched, alive);
-        let identities = watched.iter().map(|guard| &guard.identity);
-        if identities.ne(before.iter().map(|guard| &guard.identity)) {
-            self.wake();
-        }
-    }
-
-    /// Stops watching the guards that have ended, and returns true if there are any. An end is reported once, because
-    /// a caller that waits again before the next `list` would never sleep.
-    fn forget_guards(&self, has_ended: impl Fn(&WatchedGuard) -> bool) -> bool {
-        let mut watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = watched.len();
-        watched.retain(|guard| !has_ended(guard));
-        watched.len() < count
-    }
-
-    fn wake(&self) {
-        // A full socket already wakes the waiting thread.
-        let _ = io::Write::write(&mut &self.wake.0, &[1]);
-    }
 }
 
 /// Finds QEMU with `find`. The default name is also searched at the path that the RHEL family uses.
@@ -307,7 +269,7 @@ impl RunControl for QemuDriver {
         let vm_lock = self.root.vm_lock(&launch.vm);
         let _locked = vm_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let result = self.launch_locked(launch);
-        self.wake();
+        self.watch.note_change(&launch.vm);
         result
     }
 
@@ -372,21 +334,21 @@ impl RunControl for QemuDriver {
             root: self.root.path().display().to_string(),
             source,
         };
-        let seen: Vec<Observation> = self
-            .root
-            .vms()
-            .map_err(context)?
-            .iter()
-            .filter_map(|vm| self.observe(vm))
-            .collect();
-        let alive = seen.iter().filter_map(|seen| {
+        let vms = self.root.vms().map_err(context)?;
+        self.watch.keep_only(&vms);
+        Ok(vms.iter().filter_map(|vm| self.find(vm)).collect())
+    }
+
+    fn find(&self, vm: &str) -> Option<ObservedVm> {
+        let seen = self.observe(vm);
+        let guard = seen.as_ref().and_then(|seen| {
             Some(WatchedGuard {
                 identity: seen.guard.as_ref()?.guard.clone(),
                 handle: self.known.guard_of(seen),
             })
         });
-        self.watch(alive.collect());
-        Ok(seen.into_iter().map(|seen| seen.vm).collect())
+        self.watch.set(vm, guard);
+        Some(seen?.vm)
     }
 
     fn remove(&self, vm: &str) -> Result<(), RemoveError> {
@@ -397,29 +359,8 @@ impl RunControl for QemuDriver {
         self.remove_folder(vm, Some(to))
     }
 
-    fn wait_change(&self, timeout: Duration) -> bool {
-        let handles: Vec<Arc<ProcessHandle>> = {
-            let watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
-            watched.iter().filter_map(|it| it.handle.clone()).collect()
-        };
-        if self.forget_guards(|guard| guard.handle.is_none()) {
-            return true;
-        }
-        let mut fds: Vec<PollFd<'_>> = handles
-            .iter()
-            .map(|handle| PollFd::new(handle.as_fd(), PollFlags::POLLIN))
-            .collect();
-        fds.push(PollFd::new(self.wake.1.as_fd(), PollFlags::POLLIN));
-        let timeout = PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX);
-        // An interrupted `poll` counts as a possible change.
-        let has_changed = nix::poll::poll(&mut fds, timeout) != Ok(0);
-        let mut wake_bytes = [0; 64];
-        while matches!((&self.wake.1).read(&mut wake_bytes), Ok(got) if got > 0) {}
-        if has_changed {
-            let has_ended = |handle: &Arc<ProcessHandle>| handle.wait(Duration::ZERO);
-            self.forget_guards(|guard| guard.handle.as_ref().is_some_and(has_ended));
-        }
-        has_changed
+    fn wait_change(&self, timeout: Duration) -> BTreeSet<String> {
+        self.watch.wait(timeout)
     }
 
     fn halt(&self, vm: &str) -> Option<Halt> {
@@ -570,14 +511,18 @@ impl DiskControl for QemuDriver {
     }
 
     fn promote(&self, id: &str, vm: Option<&Launch>) -> Result<(), GuestError> {
-        Ok(self.promote_replica(id, vm).inspect(|()| self.wake())?)
+        self.promote_replica(id, vm)?;
+        self.watch.note_change(id);
+        Ok(())
     }
 
     fn demote(&self, id: &str, is_vm: bool) -> Result<(), GuestError> {
         self.folder(id)
             .filter(|_| is_vm)
             .inspect(|folder| self.remove_group(folder));
-        Ok(self.root.demote(id, is_vm).inspect(|()| self.wake())?)
+        self.root.demote(id, is_vm)?;
+        self.watch.note_change(id);
+        Ok(())
     }
 
     fn changed_bytes(&self, vm: &str, receiver: &str, mark: &str) -> Option<u64> {
@@ -594,7 +539,7 @@ impl DiskControl for QemuDriver {
 
     fn restore_point(&self, launch: &Launch, pieces: Pieces<'_>) -> Result<(), GuestError> {
         let restored = self.restore_stopped(launch, pieces);
-        self.wake();
+        self.watch.note_change(&launch.vm);
         Ok(restored?)
     }
 }
@@ -617,23 +562,6 @@ mod tests {
         assert_eq!(
             find_qemu(&default, |path: &Path| Some(path.to_owned())),
             Some(default.clone())
-        );
-    }
-
-    #[test]
-    fn the_end_of_a_guard_is_reported_once() {
-        let root = tempfile::tempdir().unwrap();
-        let driver = QemuDriver::new(root.path(), vec![], QemuOptions::default()).unwrap();
-        let mut sleep = std::process::Command::new("sleep");
-        let mut child = sleep.arg("600").spawn().unwrap();
-        let identity = ProcessIdentity::of(child.id()).unwrap();
-        let handle = identity.open().map(Arc::new);
-        child.kill().and_then(|()| child.wait()).unwrap();
-        *driver.watched.lock().unwrap() = vec![WatchedGuard { identity, handle }];
-        assert!(driver.wait_change(Duration::ZERO));
-        assert!(
-            !driver.wait_change(Duration::ZERO),
-            "the end is reported again"
         );
     }
 }

@@ -42,7 +42,7 @@ fn is_ended_before_the_next_run(bench: &QemuBench) {
         Signal::SIGKILL,
     )
     .unwrap();
-    assert!(driver.wait_change(WAIT_TIMEOUT));
+    assert!(driver.wait_change(WAIT_TIMEOUT).contains(&launch.vm));
     assert_eq!(await_exit(&driver, &launch.vm), ExitReason::GuardDied);
 
     // The kernel kills a hypervisor soon after its guard. Another process takes its place in the record here, to

@@ -392,7 +392,8 @@ fn a_guest_ends_with_its_guard(bench: &QemuBench) {
     assert!(matches!(state(&driver, &launch.vm), VmState::Running(_)));
     let processes = processes(bench, &launch.vm);
     kill(processes.guard, Signal::SIGKILL).unwrap();
-    assert!(driver.wait_change(crate::bench::WAIT_TIMEOUT));
+    let changed = driver.wait_change(crate::bench::WAIT_TIMEOUT);
+    assert!(changed.contains(&launch.vm));
     assert_eq!(await_exit(&driver, &launch.vm), ExitReason::GuardDied);
     await_gone(processes.hypervisor);
     launch.run = 2;

@@ -209,7 +209,8 @@ fn a_guest_can_shut_itself_down(bench: &dyn Bench) {
     let launch = bench.responsive();
     driver.start(&launch).unwrap();
     await_log(&*driver, &launch.vm, READY);
-    assert!(is_running(&state(&*driver, &launch.vm)));
+    // No list has shown this guest.
+    assert!(is_running(&driver.find(&launch.vm).unwrap().state));
     // The launch is a change too.
     driver.wait_change(Duration::ZERO);
     driver
@@ -217,7 +218,7 @@ fn a_guest_can_shut_itself_down(bench: &dyn Bench) {
         .unwrap()
         .write_all(b"\npoweroff -f\n")
         .unwrap();
-    assert!(driver.wait_change(WAIT_TIMEOUT), "the end was not reported");
+    assert_eq!(driver.wait_change(WAIT_TIMEOUT), [launch.vm.clone()].into());
     assert_eq!(await_exit(&*driver, &launch.vm), ExitReason::GuestShutdown);
 }
 
@@ -228,16 +229,16 @@ fn an_end_is_reported_after_another_caller_has_listed_it(bench: &dyn Bench) {
     assert!(is_running(&state(&*driver, &launch.vm)));
     // The launch is a change too.
     driver.wait_change(Duration::ZERO);
-    assert!(!driver.wait_change(Duration::ZERO));
+    assert!(driver.wait_change(Duration::ZERO).is_empty());
 
     driver.kill(&launch.vm).unwrap();
     assert!(!is_running(&state(&*driver, &launch.vm)));
     assert!(
-        driver.wait_change(Duration::ZERO),
+        driver.wait_change(Duration::ZERO).contains(&launch.vm),
         "the end was not reported"
     );
     assert!(
-        !driver.wait_change(Duration::ZERO),
+        driver.wait_change(Duration::ZERO).is_empty(),
         "the end was reported twice"
     );
 }
@@ -495,6 +496,7 @@ fn calls_for_unknown_vms_fail(bench: &dyn Bench) {
             Err(StopError::Unknown { .. })
         ));
         assert!(matches!(driver.kill(vm), Err(StopError::Unknown { .. })));
+        assert_eq!(driver.find(vm), None);
         assert!(matches!(
             driver.console(vm),
             Err(ConsoleError::Unknown { .. })
@@ -505,7 +507,7 @@ fn calls_for_unknown_vms_fail(bench: &dyn Bench) {
         ));
         driver.remove(vm).unwrap();
     }
-    assert!(!driver.wait_change(Duration::from_millis(1)));
+    assert!(driver.wait_change(Duration::from_millis(1)).is_empty());
 }
 
 fn an_invalid_spec_is_rejected(bench: &dyn Bench) {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use blixard_core::{
     Action, Change, Command, ImageId, LocalImage, LocalView, LocalVm, LocalVmState, NodeId, Order,
-    State, UnixMs, VmId, reconcile,
+    Plan, State, UnixMs, VmId, reconcile, reconcile_vms,
 };
 
 use crate::rng::Rng;
@@ -260,10 +260,25 @@ impl Host {
         }
     }
 
+    /// Checks that a look at one VM leads to the actions that the whole plan has for it.
+    fn check_single_plans(&self, whole: &Plan, now: u64) {
+        let all = self.view(now);
+        for id in self.replica.vms.keys().chain(all.vms.keys()) {
+            let mut view = all.clone();
+            view.vms.retain(|vm, _| vm == id);
+            let single = reconcile_vms(self.id, &self.replica, &view, &[*id].into(), UnixMs(now));
+            if let Some(single) = single {
+                let own = whole.actions.iter().filter(|it| it.only_vm() == Some(*id));
+                assert_eq!(Vec::from_iter(&single.actions), Vec::from_iter(own));
+            }
+        }
+    }
+
     /// Reconciles, carries out the orders, and returns the proposals.
     pub(crate) fn act(&mut self, truth: &State, now: u64, rng: &mut Rng) -> Vec<Change> {
         self.has_changed = false;
         let plan = reconcile(self.id, &self.replica, &self.view(now), UnixMs(now));
+        self.check_single_plans(&plan, now);
         self.look_again_at = plan.look_again_at.map(|at| at.0);
         let due = self.look_again_at;
         assert!(

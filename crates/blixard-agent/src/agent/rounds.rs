@@ -1,0 +1,235 @@
+//! The agent's loop. A round looks only at the VMs that have changed, if nothing else has. Every few seconds one looks
+//! at everything, so a change that nothing has announced is noticed too.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use blixard_core::{LocalImage, LocalView, LocalVmState, Note, Plan, State, UnixMs, VmId};
+use blixard_runtime::clock;
+use blixard_runtime::metrics::AGENT_LOOP;
+
+use super::Agent;
+
+/// Longest time between two looks at everything.
+const TICK: Duration = Duration::from_secs(5);
+/// Time for which the thread that watches guests waits before it checks that the agent still exists.
+const DRIVER_WAIT: Duration = Duration::from_secs(1);
+/// Minimum time between two rounds, so that a burst of changes causes only a few.
+pub(super) const ROUND_WAIT_MIN: Duration = Duration::from_millis(20);
+
+/// What a round has to look at.
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    has_others: bool,
+    vms: BTreeSet<VmId>,
+}
+
+impl Changes {
+    /// Adds a VM, or everything.
+    fn add(&mut self, vm: Option<VmId>) {
+        self.has_others |= vm.is_none();
+        self.vms.extend(vm);
+    }
+}
+
+/// Returns the time at which a plan wants another look, at the latest after a tick.
+fn due(look_again_at: Option<UnixMs>) -> Instant {
+    let wait = look_again_at.map(|at| Duration::from_millis(at.since_ms(clock::now())));
+    Instant::now() + wait.unwrap_or(TICK).min(TICK)
+}
+
+impl Agent {
+    /// Starts a round that looks at everything.
+    pub(super) fn wake(&self) {
+        self.agent_state().changes.add(None);
+        self.inner.wake.notify_one();
+    }
+
+    /// Starts a round that looks at least at these VMs.
+    pub(super) fn wake_for(&self, vms: impl IntoIterator<Item = VmId>) {
+        self.agent_state().changes.vms.extend(vms);
+        self.inner.wake.notify_one();
+    }
+
+    /// Runs the agent's loop. Never returns.
+    pub async fn run(self) {
+        self.wake_when_guests_end();
+        let turns = self.inner.metrics.turns_of(AGENT_LOOP);
+        while let Err(error) = self.inner.raft.barrier().await {
+            turns.inc();
+            tracing::debug!(%error, "the agent waits until this node has caught up with the cluster");
+        }
+        tracing::info!("caught up with the cluster; managing vms");
+        let mut applied = self.inner.raft.watch();
+        let mut transfers = self.inner.transfers.changed();
+        let mut seen_index = 0;
+        let mut all_due = Instant::now();
+        loop {
+            turns.inc();
+            applied.notice();
+            let begun = Instant::now();
+            let mut changes = self.take_changes(&mut seen_index);
+            changes.has_others |= transfers.borrow_and_update().has_changed() || begun >= all_due;
+            if let Err(error) = self.run_round(changes, &mut all_due).await {
+                self.inner.metrics.agent_failures.inc();
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "a round of the agent failed; retrying"
+                );
+                self.agent_state().changes.add(None);
+                all_due = due(None);
+            }
+
+            // While the state changes without a pause, rounds take at most a third of the time. One that has waited for
+            // something else than its VMs does not delay the next.
+            let _ = tokio::time::timeout(
+                ROUND_WAIT_MIN.max(begun.elapsed() * 2),
+                self.pause(ROUND_WAIT_MIN),
+            )
+            .await;
+            // A closed watch belongs to a module that has stopped. The timer still runs until the node ends this task.
+            tokio::select! {
+                () = applied.changed() => {}
+                _ = transfers.changed() => self.agent_state().changes.add(None),
+                () = self.inner.wake.notified() => {}
+                () = tokio::time::sleep_until(all_due.into()) => {}
+            }
+        }
+    }
+
+    /// Returns what has changed on this host, and for it in the log after an index. Advances that index.
+    fn take_changes(&self, seen_index: &mut u64) -> Changes {
+        let (index, changed) = self.inner.raft.changed_vms(*seen_index);
+        *seen_index = index;
+        let mut changes = std::mem::take(&mut self.agent_state().changes);
+        changes.has_others |= changed.is_none();
+
+        let strays = BTreeSet::from_iter(self.stray_vms().into_iter().map(|(vm, _)| vm));
+        let is_here = |state: &State, id: &VmId| {
+            let placement = state.vms.get(id).and_then(|vm| vm.placement);
+            placement.is_some_and(|at| at.node == self.inner.me) || strays.contains(id)
+        };
+        self.inner.raft.read(|state| {
+            let changed = changed.into_iter().flatten();
+            changes.vms.extend(changed.filter(|id| is_here(state, id)));
+        });
+        changes
+    }
+
+    /// Runs one round, and sets the time at which everything has to be looked at even without a change.
+    async fn run_round(&self, changes: Changes, all_due: &mut Instant) -> anyhow::Result<()> {
+        self.inner.metrics.agent_rounds.inc();
+        if !changes.has_others
+            && let Some(plan) = self.plan_for(&changes.vms).await?
+        {
+            *all_due = due(plan.look_again_at).min(*all_due);
+            self.carry_out(plan).await;
+            return Ok(());
+        }
+        *all_due = due(self.look_at_everything().await?);
+        Ok(())
+    }
+
+    /// Plans for some VMs. Returns none if that needs a look at everything.
+    async fn plan_for(&self, vms: &BTreeSet<VmId>) -> anyhow::Result<Option<Plan>> {
+        if vms.is_empty() {
+            return Ok(Some(Plan::default()));
+        }
+        let local = self.observe_vms(vms).await?;
+        let strays = self.strays_in(&local);
+        {
+            let stray_vms = &mut self.agent_state().stray_vms;
+            stray_vms.retain(|(vm, _)| !vms.contains(vm));
+            stray_vms.extend(strays);
+        }
+        let me = self.inner.me;
+        let plan =
+            |state: &State| blixard_core::reconcile_vms(me, state, &local, vms, clock::now());
+        Ok(self.inner.raft.read(plan))
+    }
+
+    /// Runs a round for all VMs and images. Returns the time at which the next one is due even without a change.
+    async fn look_at_everything(&self) -> anyhow::Result<Option<UnixMs>> {
+        // Read before the observation, which may miss vms that are being launched.
+        let launching: BTreeSet<VmId> = self.agent_state().orders.keys().copied().collect();
+        let local = self.observe().await?;
+        self.close_unused_disks(&local, &launching);
+        if !std::mem::replace(&mut self.agent_state().has_counted_adopted, true) {
+            let running = local
+                .vms
+                .iter()
+                .filter(|(_, vm)| matches!(vm.state, LocalVmState::Running { .. }));
+            let adopted: Vec<VmId> = running.map(|(id, _)| *id).collect();
+            self.inner.metrics.adopted.inc_by(adopted.len() as u64);
+            tokio::spawn(self.clone().report_start(adopted));
+        }
+        let held = local
+            .images
+            .values()
+            .filter(|image| matches!(image, LocalImage::Complete))
+            .count();
+        self.inner
+            .metrics
+            .images_held
+            .set(i64::try_from(held).unwrap_or(i64::MAX));
+
+        let plan = self
+            .inner
+            .raft
+            .read(|state| blixard_core::reconcile(self.inner.me, state, &local, clock::now()));
+        let look_again_at = plan.look_again_at;
+        let strays = self.strays_in(&local);
+        self.agent_state().stray_vms = strays;
+        self.carry_out(plan).await;
+
+        self.report_failed_fetches(&local);
+        self.maintain_requests(&local).await?;
+        self.drop_prefetches_without_space().await;
+        self.maintain_cache(&local).await?;
+        Ok(look_again_at)
+    }
+
+    /// Executes a plan. An action may be left out or fail, so the next round looks at its subject again.
+    async fn carry_out(&self, plan: Plan) {
+        for action in &plan.actions {
+            self.agent_state().changes.add(action.only_vm());
+        }
+        self.execute(plan.actions).await;
+    }
+
+    fn strays_in(&self, local: &LocalView) -> Vec<(VmId, u64)> {
+        self.inner.raft.read(|state| {
+            let strays = local.stray_vms(self.inner.me, state);
+            strays.map(|id| (id, local.vms[&id].epoch)).collect()
+        })
+    }
+
+    /// Reports to the cluster that this process has started, and which guests it found.
+    async fn report_start(self, mut adopted: Vec<VmId>) {
+        adopted.truncate(blixard_core::limits::ADOPTED_MAX);
+        self.add_note(Note::Started { adopted }).await;
+    }
+
+    /// Starts a thread that wakes the agent when a guest ends. It needs its own thread because a driver blocks. The
+    /// thread ends when the agent is dropped.
+    fn wake_when_guests_end(&self) {
+        let agent = Arc::downgrade(&self.inner);
+        let driver = self.inner.driver.clone();
+        let waiting = move || {
+            loop {
+                let changed = driver.wait_change(DRIVER_WAIT);
+                let Some(inner) = agent.upgrade() else { return };
+                if !changed.is_empty() {
+                    Self { inner }.wake_for(changed.iter().filter_map(|vm| vm.parse().ok()));
+                }
+            }
+        };
+        if let Err(error) = std::thread::Builder::new()
+            .name("guests".into())
+            .spawn(waiting)
+        {
+            tracing::warn!(%error, "cannot watch guests; checking them every {} s", TICK.as_secs());
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Waits for the ends of guards, and names the VMs that may have changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read, Write};
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use nix::poll::{PollFd, PollFlags, PollTimeout};
+
+use crate::identity::{ProcessHandle, ProcessIdentity};
+
+pub(super) struct GuardWatch {
+    watched: Mutex<Watched>,
+    /// Socket pair that ends a wait: one byte is enough.
+    wake: (UnixStream, UnixStream),
+}
+
+#[derive(Default)]
+struct Watched {
+    /// Guards that the last look at their VM has found alive.
+    guards: BTreeMap<String, WatchedGuard>,
+    /// VMs that the next wait returns.
+    changed: BTreeSet<String>,
+}
+
+pub(super) struct WatchedGuard {
+    pub(super) identity: ProcessIdentity,
+    /// None if the guard had ended before it was opened.
+    pub(super) handle: Option<Arc<ProcessHandle>>,
+}
+
+impl GuardWatch {
+    pub(super) fn new() -> io::Result<Self> {
+        let wake = UnixStream::pair()?;
+        wake.0.set_nonblocking(true)?;
+        wake.1.set_nonblocking(true)?;
+        Ok(Self {
+            watched: Mutex::default(),
+            wake,
+        })
+    }
+
+    fn watched(&self) -> MutexGuard<'_, Watched> {
+        self.watched.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Ends the wait because of a change that this process has made or seen.
+    pub(super) fn note_change(&self, vm: &str) {
+        self.watched().changed.insert(vm.to_owned());
+        // A full socket already wakes the waiting thread.
+        let _ = (&self.wake.0).write(&[1]);
+    }
+
+    /// Sets the guard of a VM. A difference ends the wait, because the waiting thread has not seen it.
+    pub(super) fn set(&self, vm: &str, guard: Option<WatchedGuard>) {
+        let mut watched = self.watched();
+        let known = watched.guards.get(vm).map(|it| &it.identity);
+        if known == guard.as_ref().map(|it| &it.identity) {
+            return;
+        }
+        match guard {
+            Some(guard) => watched.guards.insert(vm.to_owned(), guard),
+            None => watched.guards.remove(vm),
+        };
+        drop(watched);
+        self.note_change(vm);
+    }
+
+    /// Stops watching all VMs but these, which are sorted.
+    pub(super) fn keep_only(&self, vms: &[String]) {
+        let is_gone = |vm: &&String| vms.binary_search(vm).is_err();
+        let gone = Vec::from_iter(self.watched().guards.keys().filter(is_gone).cloned());
+        for vm in gone {
+            self.set(&vm, None);
+        }
+    }
+
+    /// Returns the VMs that may have changed as soon as there are any, and none after the timeout.
+    pub(super) fn wait(&self, timeout: Duration) -> BTreeSet<String> {
+        let begun = Instant::now();
+        loop {
+            self.poll(timeout.saturating_sub(begun.elapsed()));
+            let changed = std::mem::take(&mut self.watched().changed);
+            if !changed.is_empty() || begun.elapsed() >= timeout {
+                return changed;
+            }
+        }
+    }
+
+    /// Waits for a change, and notes the guards that have ended. An end is noted once, because a caller that waits
+    /// again before it has looked at the VM would never sleep.
+    fn poll(&self, timeout: Duration) {
+        let all = Vec::from_iter(self.watched().guards.values().map(|it| it.handle.clone()));
+        let handles = Vec::from_iter(all.iter().flatten());
+        let mut has_end = handles.len() < all.len();
+
+        let fds = handles.iter().map(|handle| handle.as_fd());
+        let fds = fds.chain([self.wake.1.as_fd()]);
+        let mut fds = Vec::from_iter(fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
+        let timeout_ms = timeout.as_micros().div_ceil(1000) * u128::from(!has_end);
+        let timeout = PollTimeout::try_from(timeout_ms).unwrap_or(PollTimeout::MAX);
+        // After an interruption, the caller polls again.
+        let _ = nix::poll::poll(&mut fds, timeout);
+        while (&self.wake.1).read(&mut [0; 64]).is_ok_and(|got| got > 0) {}
+
+        has_end |= fds[..handles.len()].iter().any(|fd| fd.any() == Some(true));
+        if has_end {
+            let Watched { guards, changed } = &mut *self.watched();
+            let has_ended = |_: &String, guard: &mut WatchedGuard| {
+                let handle = guard.handle.as_ref();
+                handle.is_none_or(|handle| handle.wait(Duration::ZERO))
+            };
+            changed.extend(guards.extract_if(.., has_ended).map(|(vm, _)| vm));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn the_end_of_a_guard_is_reported_once_and_names_only_its_vm() {
+        let watch = GuardWatch::new().unwrap();
+        let [mut first, mut second] = ["a", "b"].map(|vm| {
+            let child = Command::new("sleep").arg("600").spawn().unwrap();
+            let identity = ProcessIdentity::of(child.id()).unwrap();
+            let handle = identity.open().map(Arc::new);
+            watch.set(vm, Some(WatchedGuard { identity, handle }));
+            child
+        });
+        let changed = || Vec::from_iter(watch.wait(Duration::ZERO));
+        assert_eq!(changed(), ["a", "b"]);
+
+        second.kill().and_then(|()| second.wait()).unwrap();
+        assert_eq!(changed(), ["b"]);
+        assert_eq!(changed(), [""; 0], "the end is reported again");
+        first.kill().and_then(|()| first.wait()).unwrap();
+    }
+}
