@@ -1,6 +1,7 @@
 //! Client side of the control API.
 
 mod access;
+mod batches;
 mod cache;
 mod catalogs;
 mod cluster;

@@ -13,6 +13,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 mod availability;
+mod batches;
 mod cache;
 mod catalogs;
 mod changes;
@@ -45,6 +46,7 @@ mod tokens;
 mod transfers;
 mod trash;
 pub use availability::*;
+pub use batches::*;
 pub use cache::*;
 pub use catalogs::*;
 pub use changes::*;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use blixard_api::user::UserState;
-use blixard_api::{Client, CreateToken, PutDefinition};
+use blixard_api::{Client, CreateToken, PutDefinition, VmBatch, VmStep};
 use blixard_consensus::testing::{self, LightMembers};
 use blixard_core::{Mebibytes, Network, Node, NodeId, Resources, VmDefinition};
 use blixard_node::transport::{
@@ -20,8 +20,6 @@ use iroh_docs::net::{AbortReason, AcceptOutcome, handle_connection};
 const JOINING: usize = 16;
 /// Attempts of a member to join, and the wait between them.
 const JOIN_ATTEMPTS: (usize, Duration) = (60, Duration::from_secs(1));
-/// Number of concurrent requests that create VMs.
-const CREATING: usize = 64;
 /// Number of VMs in the private network, which has fewer addresses than a cluster can have VMs.
 const PRIVATE_VMS: u32 = 60_000;
 
@@ -129,7 +127,7 @@ async fn join(transport: &Transport, ticket: &Ticket, node: &Node) -> anyhow::Re
     bail!("node {} was not admitted", node.id)
 }
 
-/// Creates and starts VMs with these numbers in their names.
+/// Creates and starts VMs with these numbers in their names, as `vm create --count` does.
 pub(crate) async fn create_vms(
     registry: &Path,
     state: &Path,
@@ -138,7 +136,8 @@ pub(crate) async fn create_vms(
     count: u32,
 ) -> anyhow::Result<crate::Report> {
     let client = connect(registry, state).await?;
-    let create = async |number| {
+    let mut steps = Vec::new();
+    for number in from..from + count {
         let mut definition = VmDefinition::new(format!("vm-{number}").parse()?, image.parse()?);
         definition.memory = Mebibytes(64);
         definition.card_mut().network = Some(if number < PRIVATE_VMS {
@@ -146,18 +145,13 @@ pub(crate) async fn create_vms(
         } else {
             Network::User
         });
-        let request = PutDefinition::new(definition);
-        client
-            .put_definition(&request.definition.name, &request)
-            .await
-            .map(drop)
-            .context("create a VM")
-    };
-    stream::iter(from..from + count)
-        .map(create)
-        .buffer_unordered(CREATING)
-        .try_collect::<()>()
-        .await?;
+        let mut request = PutDefinition::new(definition);
+        request.only_new = true;
+        steps.push(VmStep::Put(Box::new(request)));
+    }
+    for result in client.change_vms(&VmBatch::new(steps)).await {
+        result.context("create a VM")?;
+    }
     client.close().await;
     Ok(crate::Report::Created)
 }

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod audit;
+mod batches;
 mod bench;
 mod cache;
 mod catalogs;

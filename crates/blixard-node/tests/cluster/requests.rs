@@ -8,6 +8,7 @@ use blixard_node::api::{CreateVm, GrantClient, VmView};
 use blixard_node::transport::{Connection, Protocol, Registry, SecretKey, Transport, http as wire};
 use http::{Method, Request, StatusCode};
 use http_body_util::BodyExt;
+use serde_json::{Value, json};
 
 use crate::bench::{Bench, endpoint, import, kernel, until, vm};
 
@@ -388,4 +389,45 @@ async fn a_node_on_the_same_host_reads_an_offered_file() {
         (blob.hash.0, blob.bytes),
         (*blake3::hash(&content).as_bytes(), 3 << 20)
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_batch_has_one_effect_and_an_invalid_one_has_none() {
+    let bench = Bench::new();
+    let (_, nodes, client) = bench.cluster(2, &[], 1).await;
+    import(&client, "base", kernel(1, 4096)).await;
+    client.create_vm(&vm("old", "base")).await.unwrap();
+    let (_transport, connections) = connections(&bench, &nodes).await;
+    let route = "POST /v1/vm-batches";
+    let put =
+        json!({ "put": { "definition": { "name": "web", "image": "base" }, "only_new": true } });
+    let delete = json!({ "delete": { "name": "old" } });
+
+    let start = |number| json!({ "start": { "name": format!("vm-{number}") } });
+    let too_many = Vec::from_iter((0..1000).map(start).chain([delete.clone()]));
+    let twice = vec![delete.clone(), delete.clone()];
+    for (steps, reason) in [
+        (too_many, "the limit is 1000"),
+        (twice, "two steps name VM old"),
+    ] {
+        let body = json!({ "steps": steps }).to_string();
+        let (status, answer) = send(&connections[0], &id(1), route, &body).await;
+        assert!(
+            status == StatusCode::BAD_REQUEST && answer.contains(reason),
+            "{answer}"
+        );
+    }
+    assert!(!client.vms(false).await.unwrap()[0].desired.deleting);
+
+    let body = json!({ "steps": [put, delete] }).to_string();
+    let mut results = Vec::new();
+    for connection in &connections {
+        let answer = done(connection, &id(2), route, &body).await;
+        let answer: Value = serde_json::from_str(&answer).unwrap();
+        results.push((answer[0]["defined"]["vm"]["id"].clone(), answer[1].clone()));
+        let only_new = async || client.vms(false).await.unwrap().len() == 1;
+        until("the old VM to be gone", only_new).await;
+    }
+    let expected = (json!(client.vms(false).await.unwrap()[0].id), json!({}));
+    assert_eq!(results, [expected.clone(), expected]);
 }

@@ -109,6 +109,7 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("POST", "/v1/definitions", Operator),
     ("PUT", "/v1/definitions/{name}", Operator),
     ("DELETE", "/v1/definitions/{name}", Operator),
+    ("POST", "/v1/vm-batches", Operator),
     ("GET", "/v1/vms", Viewer),
     ("GET", "/v1/vm-changes", Viewer),
     ("POST", "/v1/vms", Operator),

@@ -13,7 +13,7 @@ import {
   openForm,
   restoreFromTrash,
 } from "../actions.js";
-import { failureOf, request } from "../api.js";
+import { failureOf, needsUpgrade, request } from "../api.js";
 import { h } from "../dom.js";
 import { count, mebibytes, sentence, sum, time } from "../format.js";
 import { announce } from "../operations.js";
@@ -24,6 +24,8 @@ import { hasReplica, isOff } from "./state.js";
 
 /** Requests of one action on many VMs that wait at the same time. A browser has six connections. */
 const PARALLEL_MAX = 4;
+/** Most steps in one batch. */
+const STEPS_MAX = 1000;
 const NAMES_SHOWN_MAX = 12;
 
 /** @typedef {(name: string) => Promise<unknown>} Verb */
@@ -34,6 +36,14 @@ const VERBS = {
   restart: (name) => request("POST /v1/vms/{name}/restart", { name }, {}),
   suspend: (name) => request("POST /v1/vms/{name}/suspend", { name }),
   delete: (name) => request("DELETE /v1/vms/{name}", { name }),
+};
+
+/** @typedef {(name: string) => Api["VmStep"]} Step */
+/** Steps of a batch, for the commands that take many VMs. @type {Record<string, Step | undefined>} */
+const STEPS = {
+  start: (name) => ({ start: { name } }),
+  stop: (name) => ({ stop: { name } }),
+  delete: (name) => ({ delete: { name } }),
 };
 
 /** @type {(vm: Vm, verb: keyof typeof VERBS, done: string) => Action} */
@@ -201,6 +211,22 @@ export function vmButtons(vm) {
   ];
 }
 
+/**
+ * Sends one kind of step for many VMs, and reports the result of each. A node before release 0.4.0 takes none.
+ * @type {(step: Step, names: string[], note: (name: string, fault?: { message: string }) => void) => Promise<void>}
+ */
+async function sendInBatches(step, names, note) {
+  try {
+    for (let from = 0; from < names.length; from += STEPS_MAX) {
+      const part = names.slice(from, from + STEPS_MAX);
+      const results = await request("POST /v1/vm-batches", {}, { steps: part.map(step) });
+      part.forEach((name, index) => note(name, results[index].fault ?? undefined));
+    }
+  } catch (error) {
+    if (!needsUpgrade(error)) throw error;
+  }
+}
+
 /** Describes the buttons for selected VMs. @param {Vm[]} vms */
 export function bulkButtons(vms) {
   const [names, subject] = [vms.map((vm) => vm.name), count(vms.length, "VM")];
@@ -208,22 +234,28 @@ export function bulkButtons(vms) {
 
   /** @type {(label: string, text: string, verb: Verb, words: string[], isHarmless: boolean) => Content} */
   function bulk(label, text, verb, words, isHarmless) {
+    const step = STEPS[words[1]];
     /** @param {(content: Content) => void} say */
     async function run(say) {
-      const [waiting, failures] = [names.values(), /** @type {string[]} */ ([])];
+      /** @type {string[]} */
+      const failures = [];
       let done = 0;
+      /** @type {(name: string, fault?: { message: string } | null) => void} */
+      function note(name, fault) {
+        if (fault) failures.push(`${name}: ${fault.message}`);
+        say(meter(label, ++done, names.length, `${done} of ${names.length}`));
+      }
+      if (step) await sendInBatches(step, names, note);
+
+      const waiting = names.slice(done).values();
       async function work() {
-        for (const name of waiting) {
-          await verb(name).catch((error) => failures.push(`${name}: ${failureOf(error).message}`));
-          say(meter(label, ++done, names.length, `${done} of ${names.length}`));
-        }
+        for (const name of waiting) note(name, await verb(name).then(() => null, failureOf));
       }
       await Promise.all(Array.from({ length: PARALLEL_MAX }, work));
       if (failures.length)
         throw new Error(`${failures.length} of ${subject} failed. ${failures.slice(0, 3).join("; ")}`);
     }
-    const takesMany = ["start", "stop", "delete"].includes(words[1]);
-    const line = takesMany ? command(words, names) : `for vm in ${names.join(" ")}; do ${command(words)} "$vm"; done`;
+    const line = step ? command(words, names) : `for vm in ${names.join(" ")}; do ${command(words)} "$vm"; done`;
     return confirmButton(
       label,
       subject,

@@ -1,7 +1,7 @@
 //! Requests about the definitions of VMs. One request creates or changes a VM with one command.
 
 use axum::extract::State;
-use blixard_core::{Answer, Change, ClientRole, FirstBoot, Vm, VmId, VmName};
+use blixard_core::{Answer, Change, ClientRole, FirstBoot, Revision, Vm, VmId, VmName};
 
 use crate::api::messages::body::Body;
 use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
@@ -10,8 +10,7 @@ use crate::api::services::outage::Source;
 use crate::api::services::vm_lookup::{Labels, Page, VmFreshness, deleted, look_up, no_such};
 use crate::api::state::Server;
 use blixard_api::{
-    DefinedView, DefinitionView, DeleteDefinition, Effect, Fault, FaultKind, PutDefinition,
-    first_boot,
+    DefinedView, DefinitionView, DeleteDefinition, Fault, FaultKind, PutDefinition, first_boot,
 };
 
 pub(crate) async fn list(
@@ -66,17 +65,68 @@ pub(crate) async fn put(
     Body(context, request): Body<PutDefinition>,
 ) -> Result<Json<DefinedView>, Fault> {
     server.read_barrier(Freshness::default()).await?;
+    match prepare_put(&server, context, &name, request).await? {
+        Put::Answered(defined) => Ok(Json(*defined)),
+        Put::Write(change, remarks) => {
+            let answer = server.change(context, *change).await;
+            remarks.complete(&server, answer).map(Json)
+        }
+    }
+}
+
+/// A checked request for a definition.
+pub(super) enum Put {
+    /// It needs no command.
+    Answered(Box<DefinedView>),
+    Write(Box<Change>, Remarks),
+}
+
+/// What the check of a definition adds to the answer of its command.
+pub(super) struct Remarks {
+    warning: Option<&'static str>,
+    /// Path of the field for which the definition is rejected.
+    field: Option<String>,
+}
+
+impl Remarks {
+    pub(super) fn complete(
+        self,
+        server: &Server,
+        answer: Result<Answer, Fault>,
+    ) -> Result<DefinedView, Fault> {
+        self.add_to(answer.and_then(|answer| written(server, answer)))
+    }
+
+    fn add_to(self, result: Result<DefinedView, Fault>) -> Result<DefinedView, Fault> {
+        let mut defined = result.map_err(|fault| match self.field {
+            Some(field) if fault.kind == FaultKind::BadRequest => {
+                Fault::invalid_field(field, fault)
+            }
+            _ => fault,
+        })?;
+        defined.warnings.extend(self.warning.map(str::to_owned));
+        Ok(defined)
+    }
+}
+
+/// Checks a request against the state, which has to be current.
+pub(super) async fn prepare_put(
+    server: &Server,
+    context: RequestContext,
+    name: &VmName,
+    request: PutDefinition,
+) -> Result<Put, Fault> {
     if let Some(answer) = server.earlier_answer(context) {
-        return written(&server, answer?).map(Json);
+        return Ok(Put::Answered(Box::new(written(server, answer?)?)));
     }
 
     let present = server.inner.raft.read(|state| {
         state
-            .vm_named(&name)
+            .vm_named(name)
             .map(|vm| (vm.id, state.definition(vm).first_boot.clone()))
             .filter(|_| !request.only_new)
     });
-    check_conditions(&name, &request, present.as_ref().map(|(id, _)| *id))?;
+    check_conditions(name, &request, present.as_ref().map(|(id, _)| *id))?;
     let (id, old) = present.map_or((None, FirstBoot::default()), |(id, old)| (Some(id), old));
     let warning = first_boot::check(
         &request.definition.first_boot,
@@ -88,43 +138,32 @@ pub(crate) async fn put(
     let mut command = server.define_command(id, request.definition, &old).await?;
     command.revision = request.revision;
     command.start = request.start && id.is_none();
-    let planned = server.check_definition(&command)?.map(|plan| {
-        DefinedView::new(
-            command.is_new,
-            plan.differences().to_vec(),
-            plan.definition().clone(),
-        )
-    });
+    let planned = server.check_definition(&command)?;
     let id = command.id;
-    let field = server
-        .inner
-        .raft
-        .read(|state| state.invalid_field(&command));
-    let with_field = |fault: Fault| match field {
-        Some(field) if fault.kind == FaultKind::BadRequest => {
-            Fault::invalid_field(format!("definition.{field}"), fault)
-        }
-        _ => fault,
-    };
-    let change = server.inner.raft.read(|state| state.change_for(command))?;
+    let is_new = command.is_new;
+    let raft = &server.inner.raft;
+    let field = planned
+        .is_err()
+        .then(|| raft.read(|state| state.invalid_field(&command)));
+    let field = field.flatten().map(|field| format!("definition.{field}"));
+    let remarks = Remarks { warning, field };
+    let change = raft.read(|state| state.change_for(command))?;
 
-    let mut defined = match planned {
-        Ok(mut planned) if planned.effect == Effect::Unchanged => {
-            planned.vm = server.written_vm(id).filter(|_| !request.dry_run);
-            planned
-        }
-        planned if request.dry_run => {
-            server.inner.raft.read(|state| state.check_level(&change))?;
-            planned.map_err(Fault::from).map_err(with_field)?
-        }
+    let is_unchanged = !is_new && planned.as_ref().is_ok_and(|it| it.differences().is_empty());
+    if !is_unchanged && !request.dry_run {
         // Apply repeats a rejection, and records it in the audit trail.
-        _ => {
-            let answer = server.change(context, change).await;
-            written(&server, answer.map_err(with_field)?)?
-        }
-    };
-    defined.warnings.extend(warning.map(str::to_owned));
-    Ok(Json(defined))
+        return Ok(Put::Write(Box::new(change), remarks));
+    }
+    if !is_unchanged {
+        raft.read(|state| state.check_level(&change))?;
+    }
+    let defined = planned.map_err(Fault::from).map(|plan| {
+        let differences = plan.differences().to_vec();
+        let mut defined = DefinedView::new(is_new, differences, plan.definition().clone());
+        defined.vm = server.written_vm(id).filter(|_| !request.dry_run);
+        defined
+    });
+    Ok(Put::Answered(Box::new(remarks.add_to(defined)?)))
 }
 
 /// Checks that a request fits the VM that has the name of its path, if there is one.
@@ -188,14 +227,7 @@ pub(crate) async fn delete(
         return answer.map(|_| Json(()));
     }
 
-    let id = look_up(&server, &name, Source::AsRequested)?.id;
-    check_id(&name, id, conditions.id)?;
-    let change = conditions
-        .revision
-        .map_or(Change::DeleteVm(id), |revision| Change::DeleteVmAt {
-            id,
-            revision,
-        });
+    let (id, change) = deletion(&server, &name, conditions.id, conditions.revision)?;
     if conditions.dry_run {
         server.inner.raft.read(|state| {
             state
@@ -206,4 +238,17 @@ pub(crate) async fn delete(
         server.change(context, change).await?;
     }
     Ok(Json(()))
+}
+
+/// Returns a VM, and the change that deletes it if it has this id and revision.
+pub(super) fn deletion(
+    server: &Server,
+    name: &VmName,
+    expected: Option<VmId>,
+    revision: Option<Revision>,
+) -> Result<(VmId, Change), Fault> {
+    let id = look_up(server, name, Source::AsRequested)?.id;
+    check_id(name, id, expected)?;
+    let at_revision = |revision| Change::DeleteVmAt { id, revision };
+    Ok((id, revision.map_or(Change::DeleteVm(id), at_revision)))
 }

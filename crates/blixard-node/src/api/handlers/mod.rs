@@ -2,6 +2,7 @@
 
 pub(super) mod audit;
 pub(super) mod backups;
+pub(super) mod batches;
 pub(super) mod cache;
 pub(super) mod catalogs;
 pub(super) mod changes;

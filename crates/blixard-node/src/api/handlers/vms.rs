@@ -121,7 +121,7 @@ async fn change(
 }
 
 /// Returns the vm after a change, as it was written.
-fn changed(server: &Server, written: Answer) -> Result<Json<VmView>, Fault> {
+pub(super) fn changed(server: &Server, written: Answer) -> Result<Json<VmView>, Fault> {
     let Answer::Vm { id, .. } = written else {
         return Err(Fault::wrong_answer());
     };

@@ -1,7 +1,8 @@
 //! Parts of a request that handlers take as arguments: caller, request id, path and query. `body.rs` has the body.
 
 use axum::extract::FromRequestParts;
-use blixard_core::{ContentHash, NodeId, RequestId};
+use blixard_core::{Actor, Change, Command, ContentHash, NodeId, RequestId, RequestKey};
+use blixard_runtime::clock;
 use http::request::Parts;
 
 use super::decode;
@@ -44,6 +45,36 @@ impl RequestContext {
             id,
             content,
         })
+    }
+
+    /// Returns the command for a change in the name of the caller.
+    pub(crate) fn command(self, change: Change) -> Result<Command, Fault> {
+        // A command needs an id even if the caller sent none, because it may be sent to more than one leader.
+        let id = match self.id {
+            Some(id) => id,
+            None => {
+                let mut id = RequestId([0; 16]);
+                getrandom::fill(&mut id.0)
+                    .map_err(|error| Fault::new(FaultKind::Internal, error))?;
+                id
+            }
+        };
+        let content = self.content;
+        Ok(Command {
+            request: Some(RequestKey { id, content }),
+            at: clock::now(),
+            by: Actor::Client(self.caller.0),
+            change,
+        })
+    }
+
+    /// Returns the context for one step of a batch. A retry gives each step the same id again.
+    pub(crate) fn of_step(self, number: u32) -> Self {
+        let derive = |id: RequestId| RequestId(hash_of(&[&id.0, &number.to_le_bytes()]).0);
+        Self {
+            id: self.id.map(derive),
+            ..self
+        }
     }
 
     /// Makes the request specific to `node`. The same bytes mean another request when they are sent to another node.

@@ -15,10 +15,10 @@ use http::Method;
 
 use super::route::{Route, route};
 use crate::api::handlers::{
-    audit, backups, cache, catalogs, changes, clients, cluster, compare, console, defaults,
-    definitions, doctor, documents, events, guests, images, leadership, logins, logs, monitoring,
-    moves, network, notifications, operations, peers, points, queue, rate_limits, reach, recovery,
-    relays, replicas, restores, shares, tokens, trash, vms, volumes, what_if,
+    audit, backups, batches, cache, catalogs, changes, clients, cluster, compare, console,
+    defaults, definitions, doctor, documents, events, guests, images, leadership, logins, logs,
+    monitoring, moves, network, notifications, operations, peers, points, queue, rate_limits,
+    reach, recovery, relays, replicas, restores, shares, tokens, trash, vms, volumes, what_if,
 };
 use crate::api::messages::openapi::{bytes, json, lines, stream};
 use crate::api::services::forward::Subject::{Image, Leader, Node, Transfer, Vm};
@@ -520,6 +520,14 @@ pub(crate) fn table() -> Vec<Route> {
             definitions::delete,
             "Delete a VM with its disk, if it has the expected id and revision.",
             json::<()>,
+        ),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/vm-batches",
+            batches::run,
+            "Create, change, start, stop or delete many VMs.",
+            json::<Vec<blixard_api::VmStepView>>,
         ),
         route(Viewer, Method::GET, "/v1/vms", vms::list, "List the vms.", json::<Vec<VmView>>),
         route(

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use blixard_core::{
-    Actor, Answer, AuditOperation, Change, Command, DataAccess, EndpointId, FeatureLevel, ImageId,
-    NodeId, Rejection, RequestId, RequestKey, VmId, VmName,
+    Answer, AuditOperation, Change, DataAccess, EndpointId, FeatureLevel, ImageId, NodeId,
+    Rejection, RequestKey, VmId, VmName,
 };
 use tokio::sync::Semaphore;
 
@@ -25,7 +25,7 @@ use crate::dashboard::Dashboard;
 use blixard_agent::agent::Agent;
 use blixard_agent::network::GuestNetwork;
 use blixard_agent::transfers::Transfers;
-use blixard_api::{Fault, FaultKind};
+use blixard_api::Fault;
 use blixard_blobs::Images;
 use blixard_consensus::Raft;
 use blixard_hypervisor::VmDriver;
@@ -197,27 +197,7 @@ impl Server {
             check_level()?;
         }
 
-        let by = Actor::Client(context.caller.0);
-        // Generates an id if the caller sent none, because the command may be sent to more than one leader.
-        let id = match context.id {
-            Some(id) => id,
-            None => {
-                let mut id = RequestId([0; 16]);
-                getrandom::fill(&mut id.0)
-                    .map_err(|error| Fault::new(FaultKind::Internal, error))?;
-                id
-            }
-        };
-        let request = Some(RequestKey {
-            id,
-            content: context.content,
-        });
-        let command = Command {
-            request,
-            at: clock::now(),
-            by,
-            change,
-        };
+        let command = context.command(change)?;
         Ok(self.inner.raft.propose(&command).await??)
     }
 

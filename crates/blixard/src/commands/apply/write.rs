@@ -3,8 +3,9 @@
 use anyhow::Context;
 use blixard_api::{
     Client, ClientError, DefinedView, DefinitionView, DeleteDefinition, Effect, FaultKind,
-    PutDefinition, VmView,
+    PutDefinition, VmBatch, VmStep, VmView,
 };
+use blixard_core::VmId;
 
 use super::super::image;
 use super::super::vm::Waiting;
@@ -69,16 +70,82 @@ pub(super) async fn vms(
     waiting: Waiting,
 ) -> anyhow::Result<Vec<Wait>> {
     let mut waits = Vec::new();
-    for step in &mut plan.vms {
-        if step.action != Action::None {
-            let wait = carry_out(client, step, waiting).await;
-            waits.extend(wait.with_context(|| {
-                format!("VM {}; the same command continues from there", step.name)
-            })?);
+    let may_share = |one: &Step, next: &Step| !one.is_replacement() && !next.is_replacement();
+    for steps in plan.vms.chunk_by_mut(may_share) {
+        waits.extend(send_together(client, steps, waiting).await);
+        // These requests survive the loss of a leader, and tell a lost answer from a conflict.
+        for step in steps.iter_mut().filter(|step| !step.done) {
+            if step.action != Action::None {
+                let wait = carry_out(client, step, waiting).await;
+                waits.extend(wait.with_context(|| {
+                    format!("VM {}; the same command continues from there", step.name)
+                })?);
+            }
+            step.done = true;
         }
-        step.done = true;
     }
     Ok(waits)
+}
+
+/// Sends several steps as a batch, and marks those before its first failure as done. Returns their waits.
+async fn send_together(client: &Client, steps: &mut [Step], waiting: Waiting) -> Vec<Wait> {
+    let mut steps = Vec::from_iter(steps.iter_mut().filter(|it| it.action != Action::None));
+    let mut batch = VmBatch::new(steps.iter().map_while(|it| it.in_batch()).collect());
+    batch.stop_at_failure = true;
+    if batch.steps.len() < 2 {
+        return Vec::new();
+    }
+
+    let results = client.change_vms(&batch).await;
+    let mut waits = Vec::new();
+    for (step, view) in steps
+        .iter_mut()
+        .zip(results.into_iter().map_while(Result::ok))
+    {
+        waits.extend(match (view.defined, &step.old) {
+            (Some(defined), _) => step.record(defined, waiting),
+            (None, old) => old
+                .as_ref()
+                .map(|old| step.wait(old.id, Goal::Gone, waiting)),
+        });
+        step.done = true;
+    }
+    waits
+}
+
+impl Step {
+    /// Returns true if an old VM has to be gone before the new one is created.
+    fn is_replacement(&self) -> bool {
+        self.old.is_some() && self.request.is_some()
+    }
+
+    fn in_batch(&self) -> Option<VmStep> {
+        match (&self.old, &self.request) {
+            (None, Some((request, _))) => Some(VmStep::Put(Box::new(request.clone()))),
+            (Some(old), None) => Some(VmStep::delete_expecting(old)),
+            _ => None,
+        }
+    }
+
+    fn wait(&self, id: VmId, goal: Goal, waiting: Waiting) -> Wait {
+        Wait {
+            name: self.name.clone(),
+            id,
+            goal,
+            limit: waiting.needed_limit(),
+        }
+    }
+
+    /// Records the result of the step's request. Returns the wait for a VM that it has started.
+    fn record(&mut self, defined: DefinedView, waiting: Waiting) -> Option<Wait> {
+        if defined.effect == Effect::Changed {
+            self.differences = defined.differences;
+        }
+        let (request, _) = self.request.as_ref()?;
+        let VmView { id, desired, .. } =
+            defined.vm.filter(|_| request.only_new && request.start)?;
+        Some(self.wait(id, Goal::Settled(desired), waiting))
+    }
 }
 
 /// Waits until the new VMs run and the deleted ones are gone. Returns the last failure, and prints the others.
@@ -115,30 +182,20 @@ async fn carry_out(
     step: &mut Step,
     waiting: Waiting,
 ) -> anyhow::Result<Option<Wait>> {
-    let wait = |id, goal| Wait {
-        name: step.name.clone(),
-        id,
-        goal,
-        limit: waiting.needed_limit(),
-    };
     if let Some(old) = &step.old {
         delete(client, old).await?;
+        let gone = step.wait(old.id, Goal::Gone, waiting);
         if step.request.is_none() {
-            return Ok(Some(wait(old.id, Goal::Gone)));
+            return Ok(Some(gone));
         }
-        wait(old.id, Goal::Gone).run(client).await?;
+        gone.run(client).await?;
     }
 
     let Some((request, _)) = &step.request else {
         return Ok(None);
     };
     let defined = put(client, request).await?;
-    let started = defined.vm.filter(|_| request.only_new && request.start);
-    let wait = started.map(|VmView { id, desired, .. }| wait(id, Goal::Settled(desired)));
-    if defined.effect == Effect::Changed {
-        step.differences = defined.differences;
-    }
-    Ok(wait)
+    Ok(step.record(defined, waiting))
 }
 
 async fn delete(client: &Client, old: &DefinitionView) -> Result<(), ClientError> {

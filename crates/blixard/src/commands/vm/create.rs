@@ -3,7 +3,9 @@
 use std::path::Path;
 
 use anyhow::Context;
-use blixard_api::{Client, DefaultsQuery, PutDefinition, VmView};
+use blixard_api::{
+    Client, ClientError, DefaultsQuery, DefinedView, PutDefinition, VmBatch, VmStep, VmView,
+};
 use blixard_core::{
     CdDrive, ImageName, ImageNeeds, Manifest, Mebibytes, Publication, RestartPolicy, VmDefinition,
     VmName,
@@ -93,11 +95,37 @@ pub(super) struct Settings {
 
 /// Creates a VM.
 pub(super) async fn send(client: &Client, request: &PutDefinition) -> anyhow::Result<VmView> {
-    let error = match client
-        .put_definition(&request.definition.name, request)
-        .await
-    {
-        Ok(defined) => return defined.vm.context("the node's response has no VM"),
+    let name = &request.definition.name;
+    let result = client.put_definition(name, request).await;
+    created(client, request, result.map(Some)).await
+}
+
+/// Creates VMs. A failure does not affect the others.
+pub(super) async fn send_all(
+    client: &Client,
+    requests: &[PutDefinition],
+) -> Vec<anyhow::Result<VmView>> {
+    let steps = requests.iter().cloned().map(Box::new).map(VmStep::Put);
+    let results = client.change_vms(&VmBatch::new(steps.collect())).await;
+    let mut views = Vec::new();
+    for (request, result) in requests.iter().zip(results) {
+        views.push(created(client, request, result.map(|it| it.defined)).await);
+    }
+    views
+}
+
+/// Returns the new VM of a result. A node that is too old for the request gets those of its release.
+async fn created(
+    client: &Client,
+    request: &PutDefinition,
+    result: Result<Option<DefinedView>, ClientError>,
+) -> anyhow::Result<VmView> {
+    let error = match result {
+        Ok(defined) => {
+            return defined
+                .and_then(|it| it.vm)
+                .context("the node's response has no VM");
+        }
         Err(error) => error,
     };
     match released::Requests::of(request).filter(|_| error.needs_upgrade()) {

@@ -30,7 +30,8 @@ mod user_data;
 mod vnc;
 pub(super) mod wait;
 
-use blixard_api::{Client, ExplainView, ReplicaView, VmView};
+use anyhow::Context;
+use blixard_api::{Client, ExplainView, ReplicaView, VmBatch, VmStep, VmView};
 use blixard_core::{GroupName, NodeId, VmId, VmName};
 
 use crate::failure::{Exit, exit_of};
@@ -50,7 +51,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
                 create.prepare(client, &mut vms).await?;
                 let wait =
                     async |view| outcome(client, view, create.waiting.limit(), create.output).await;
-                change_all(&vms, async |vm| create::send(client, vm).await, wait).await
+                wait_for_all(create::send_all(client, &vms).await, wait).await
             })
             .await
         }
@@ -169,11 +170,9 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             output,
         } => {
             node.ask(async |client| {
-                let start = async |name| Ok(client.start_vm(name).await?);
-                change_all(&vms.names, start, async |view| {
-                    outcome(client, view, waiting.limit(), output).await
-                })
-                .await
+                let start = |name| VmStep::Start { name };
+                let wait = async |view| outcome(client, view, waiting.limit(), output).await;
+                wait_for_all(change_all(client, &vms.names, start).await, wait).await
             })
             .await
         }
@@ -185,11 +184,10 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         } => {
             node.ask(async |client| {
                 ask_about_memory(client, &vms.names, confirmation).await?;
-                let stop = async |name| Ok(client.stop_vm(name, &stopping.request()).await?);
-                change_all(&vms.names, stop, async |view| {
-                    outcome(client, view, stopping.limit(), output).await
-                })
-                .await
+                let timeout_ms = stopping.request().timeout_ms;
+                let stop = |name| VmStep::Stop { name, timeout_ms };
+                let wait = async |view| outcome(client, view, stopping.limit(), output).await;
+                wait_for_all(change_all(client, &vms.names, stop).await, wait).await
             })
             .await
         }
@@ -336,17 +334,23 @@ async fn outcome(
     }
 }
 
-/// Sends a request for each vm, then waits for each result. A failure does not affect the other vms. Returns the last
-/// error, and prints the earlier ones.
-async fn change_all<'a, Vm, Accepted>(
-    vms: &'a [Vm],
-    request: impl AsyncFn(&'a Vm) -> anyhow::Result<Accepted>,
+/// Starts or stops VMs. A failure does not affect the others.
+async fn change_all(
+    client: &Client,
+    names: &[VmName],
+    step: impl Fn(VmName) -> VmStep,
+) -> Vec<anyhow::Result<VmView>> {
+    let batch = VmBatch::new(names.iter().cloned().map(step).collect());
+    let results = client.change_vms(&batch).await.into_iter();
+    let views = results.map(|result| result?.vm.context("the node's response has no VM"));
+    views.collect()
+}
+
+/// Waits for the result of each request that was accepted. Returns the last error, and prints the earlier ones.
+async fn wait_for_all<Accepted>(
+    answers: Vec<anyhow::Result<Accepted>>,
     wait: impl AsyncFn(Accepted) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut answers = Vec::new();
-    for vm in vms {
-        answers.push(request(vm).await);
-    }
     let mut last = None;
     for answer in answers {
         let Err(error) = async { wait(answer?).await }.await else {
@@ -429,18 +433,30 @@ async fn delete(
         };
         confirmation.ask(&question).await?;
     }
-    let request = async |vm: &VmView| {
-        if purge {
-            client.purge(&GroupName::Vm(vm.name.clone())).await?;
-        } else {
-            client.delete_vm(&vm.name).await?;
+    let mut results = Vec::new();
+    if purge {
+        for vm in &vms {
+            results.push(
+                client
+                    .purge(&GroupName::Vm(vm.name.clone()))
+                    .await
+                    .map(drop),
+            );
         }
-        Ok((vm.name.clone(), vm.id))
-    };
-    change_all(&vms, request, async |(name, id)| {
-        deleted(client, &name, id, waiting, output).await
-    })
-    .await
+    } else {
+        let step = |vm: &VmView| VmStep::Delete {
+            name: vm.name.clone(),
+            id: None,
+            revision: None,
+        };
+        let batch = VmBatch::new(vms.iter().map(step).collect());
+        let deleted = client.change_vms(&batch).await;
+        results.extend(deleted.into_iter().map(|result| result.map(drop)));
+    }
+    let answers = results.into_iter().zip(&vms);
+    let answers = answers.map(|(result, vm)| Ok(result.map(|()| vm)?));
+    let wait = async |vm: &VmView| deleted(client, &vm.name, vm.id, waiting, output).await;
+    wait_for_all(answers.collect(), wait).await
 }
 
 /// Waits until a vm is gone. Another vm may take its name at once, so the id distinguishes them.

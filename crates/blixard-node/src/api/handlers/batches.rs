@@ -1,0 +1,172 @@
+//! The request for many VMs at once. All steps are checked against one state, and their commands share log entries.
+
+use std::collections::BTreeSet;
+
+use axum::extract::State;
+use blixard_api::{Fault, VmBatch, VmStep, VmStepView};
+use blixard_core::{Answer, Change, Command, Outcome, limits};
+
+use super::definitions::{self, Put, Remarks};
+use super::vms;
+use crate::api::messages::body::Body;
+use crate::api::messages::request::{Freshness, RequestContext};
+use crate::api::messages::response::EncodedJson;
+use crate::api::services::outage::Source;
+use crate::api::services::vm_lookup::look_up;
+use crate::api::state::Server;
+
+/// A step after its check.
+enum Checked {
+    /// It needs no command, or has had it in an earlier try.
+    Done(Box<Result<VmStepView, Fault>>),
+    /// It waits for the answer to its command.
+    Awaits(Reply),
+}
+
+/// Way in which the answer to a command becomes the result of its step.
+enum Reply {
+    Defined(Remarks),
+    Vm,
+    Nothing,
+}
+
+impl Reply {
+    fn view(self, server: &Server, answer: Result<Answer, Fault>) -> Result<VmStepView, Fault> {
+        let mut view = VmStepView::default();
+        match self {
+            Self::Defined(remarks) => view.defined = Some(remarks.complete(server, answer)?),
+            Self::Vm => view.vm = Some(vms::changed(server, answer?)?.0),
+            Self::Nothing => drop(answer?),
+        }
+        Ok(view)
+    }
+}
+
+pub(crate) async fn run(
+    State(server): State<Server>,
+    Body(context, batch): Body<VmBatch>,
+) -> Result<EncodedJson, Fault> {
+    check_steps(&batch.steps)?;
+    server.read_barrier(Freshness::default()).await?;
+
+    let mut steps = Vec::new();
+    let mut commands = Vec::new();
+    for (number, step) in (0..).zip(batch.steps) {
+        let checked = check(&server, context.of_step(number), step, &mut commands).await;
+        let checked = checked.unwrap_or_else(|fault| Checked::Done(Box::new(Err(fault))));
+        let has_failed = matches!(&checked, Checked::Done(result) if result.is_err());
+        steps.push(checked);
+        if has_failed && batch.stop_at_failure {
+            break;
+        }
+        // Heartbeats share this thread.
+        tokio::task::coop::consume_budget().await;
+    }
+
+    let raft = &server.inner.raft;
+    let outcomes = match batch.stop_at_failure {
+        true => raft.propose_until_rejection(&commands).await?,
+        false => raft.propose_all(&commands).await?,
+    };
+    let complete =
+        move || EncodedJson::of(&results(&server, steps, outcomes, batch.stop_at_failure));
+    let encoded = blixard_runtime::tasks::blocking(complete).await;
+    Ok(encoded.map_err(anyhow::Error::from)?)
+}
+
+fn check_steps(steps: &[VmStep]) -> Result<(), Fault> {
+    if steps.len() > VmBatch::STEPS_MAX {
+        let text = format!(
+            "the batch has {} steps, and the limit is {}: send several",
+            steps.len(),
+            VmBatch::STEPS_MAX
+        );
+        return Err(Fault::invalid_field("steps", text));
+    }
+    // A step is checked before the earlier ones have changed its VM.
+    let mut names = BTreeSet::new();
+    match steps.iter().map(VmStep::name).find(|it| !names.insert(*it)) {
+        Some(name) => {
+            let text = format!("two steps name VM {name}: send the second in another batch");
+            Err(Fault::invalid_field("steps", text))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Checks a step, and adds its command if it needs one.
+async fn check(
+    server: &Server,
+    context: RequestContext,
+    step: VmStep,
+    commands: &mut Vec<Command>,
+) -> Result<Checked, Fault> {
+    let name = step.name().clone();
+    let earlier = |reply: Reply| {
+        let answer = server.earlier_answer(context)?;
+        Some(Checked::Done(Box::new(reply.view(server, answer))))
+    };
+    let find = || look_up(server, &name, Source::AsRequested).map(|vm| vm.id);
+
+    let (change, reply) = match step {
+        VmStep::Put(request) => {
+            match definitions::prepare_put(server, context, &name, *request).await? {
+                Put::Write(change, remarks) => (*change, Reply::Defined(remarks)),
+                Put::Answered(defined) => {
+                    let mut view = VmStepView::default();
+                    view.defined = Some(*defined);
+                    return Ok(Checked::Done(Box::new(Ok(view))));
+                }
+            }
+        }
+        VmStep::Start { .. } | VmStep::Stop { .. } if let Some(done) = earlier(Reply::Vm) => {
+            return Ok(done);
+        }
+        VmStep::Delete { .. } if let Some(done) = earlier(Reply::Nothing) => return Ok(done),
+        VmStep::Start { .. } => (Change::StartVm(find()?), Reply::Vm),
+        VmStep::Stop { timeout_ms, .. } => {
+            let id = find()?;
+            let timeout_ms = timeout_ms.unwrap_or(limits::STOP_TIMEOUT_MS_DEFAULT);
+            (Change::StopVm { id, timeout_ms }, Reply::Vm)
+        }
+        VmStep::Delete { id, revision, .. } => {
+            let (_, change) = definitions::deletion(server, &name, id, revision)?;
+            (change, Reply::Nothing)
+        }
+        _ => return Err(Fault::bad_request("this node does not know the step")),
+    };
+    server.inner.raft.read(|state| state.check_level(&change))?;
+    commands.push(context.command(change)?);
+    Ok(Checked::Awaits(reply))
+}
+
+/// Returns the results of the steps that were carried out.
+fn results(
+    server: &Server,
+    steps: Vec<Checked>,
+    outcomes: Vec<Outcome>,
+    stop_at_failure: bool,
+) -> Vec<VmStepView> {
+    let mut answers = outcomes.into_iter().map(|it| it.map_err(Fault::from));
+    let mut views = Vec::new();
+    for step in steps {
+        let mut is_last = false;
+        let result = match step {
+            Checked::Done(result) => *result,
+            Checked::Awaits(reply) => {
+                let answer = answers.next().unwrap_or_else(|| Err(Fault::wrong_answer()));
+                is_last = stop_at_failure && answer.is_err();
+                reply.view(server, answer)
+            }
+        };
+        views.push(result.unwrap_or_else(|fault| {
+            let mut view = VmStepView::default();
+            view.fault = Some(fault);
+            view
+        }));
+        if is_last {
+            break;
+        }
+    }
+    views
+}
