@@ -23,8 +23,9 @@ const STEPS: u32 = 10;
 const LAG_MAX: u64 = 10;
 /// Longest time for all members to join, for a step, and for the joiner to catch up.
 const TIMEOUT: Duration = Duration::from_secs(600);
-/// Shortest interval between two looks at the progress. Each takes processor time from a voter.
-const POLL: Duration = Duration::from_millis(200);
+/// Bounds of the interval between two looks at the progress. Each takes processor time from a voter.
+const POLL_MIN: Duration = Duration::from_millis(50);
+const POLL_MAX: Duration = Duration::from_secs(1);
 /// Wait before the leader's load at rest is measured, and the duration of that.
 const REST: Duration = Duration::from_secs(10);
 
@@ -112,7 +113,7 @@ fn wait_until_ready(cluster: &mut Cluster, count: u64) -> Result<()> {
         TIMEOUT,
         &format!("{count} members that are ready"),
         |cluster| {
-            std::thread::sleep(POLL * 5);
+            std::thread::sleep(POLL_MAX);
             let view = cluster.ask_json(1, &["cluster", "status"])?;
             let ready = cluster::array(&view, "/nodes")?
                 .iter()
@@ -130,10 +131,10 @@ fn wait_until_running(cluster: &mut Cluster, node: u64, count: u32) -> Result<()
         TIMEOUT,
         &format!("{count} running VMs on node {node}"),
         |cluster| {
-            std::thread::sleep(POLL.max(last_look * 20));
+            std::thread::sleep((last_look * 20).clamp(POLL_MIN, POLL_MAX));
             let started = Instant::now();
             let metrics = idle::metrics(cluster, node)?;
-            last_look = started.elapsed().min(POLL / 4);
+            last_look = started.elapsed();
             let running = metrics
                 .lines()
                 .find_map(|line| line.strip_prefix("blixard_vms{phase=\"running\"} "));

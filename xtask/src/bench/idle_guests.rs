@@ -10,7 +10,6 @@ use super::{Request, scale};
 use crate::cluster::{self, Cluster};
 use crate::service;
 
-const GUESTS: [usize; 3] = [10, 40, 200];
 /// Time for which a node asks a new guest often for the end of its first boot, and a little more.
 const FIRST_BOOT: Duration = Duration::from_secs(310);
 /// Duration of a measurement. A node visits each guest once in this time.
@@ -22,7 +21,7 @@ const GOAL_PERCENT: f64 = 1.0;
 
 pub(super) fn run(request: &Request) -> Result<Results> {
     let mut results = Results::default();
-    for count in GUESTS {
+    for &count in request.idle_guests {
         let stages = ["in their first boot", "at rest", "with replicas"];
         let mut all = stages.map(|stage| Samples::of(&format!("{count} guests {stage}"), "%"));
         for run in 1..=request.runs {

@@ -18,6 +18,7 @@ mod formation;
 mod guest_disk;
 mod guest_net;
 mod hop;
+mod https;
 mod idle;
 mod idle_guests;
 mod internet;
@@ -67,6 +68,8 @@ struct Request<'a> {
     uplink: &'a UplinkCases,
     /// Number of nodes in the `idle` benchmark.
     idle_nodes: u64,
+    /// Numbers of guests in the `idle-guests` benchmark.
+    idle_guests: &'a [usize],
 }
 
 /// Flags of single benchmarks.
@@ -75,6 +78,9 @@ pub struct Options {
     /// Number of nodes in the cluster, only for `idle`.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=100))]
     nodes: u64,
+    /// Numbers of guests, only for `idle-guests`.
+    #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = [10, 40, 200])]
+    guests: Vec<usize>,
     #[command(flatten)]
     swarm: SwarmSize,
     #[command(flatten)]
@@ -176,7 +182,7 @@ const BENCHES: &[Bench] = &[
     },
     Bench {
         name: "transfer",
-        about: "an image of 1 GiB to a node from one, two and three sources, compared with a bare stream and rsync",
+        about: "an image of 1 GiB to a node from one, two and three sources, compared with nginx and curl, a bare stream and rsync",
         run: transfer::run,
     },
     Bench {
@@ -309,6 +315,7 @@ pub fn run(name: Option<&str>, runs: u32, dev: bool, options: &Options) -> Resul
         fleet: options.fleet,
         uplink: &options.uplink,
         idle_nodes: options.nodes,
+        idle_guests: &options.guests,
     };
     let results = (bench.run)(&request)?;
     println!("\n{}", results.table());

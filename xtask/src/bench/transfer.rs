@@ -7,12 +7,13 @@
 //! For a second image, the send rate of each holder is limited, as if the holders were separate hosts. Only that shows
 //! the gain from three holders, because without limits they compete for the processors.
 //!
-//! For comparison, the benchmark also measures a bare stream of the same transport, which does not verify or store
+//! The peer is a download that does the same work (`https.rs`). The benchmark also measures a bare stream of the same transport, which does not verify or store
 //! anything, rsync from a daemon on loopback, which does not encrypt, and rsync over ssh. An import is compared
 //! with `cp` and `sync`.
 
 use super::Request;
 use super::access::PlainSsh;
+use super::https::Https;
 use super::idle::usages;
 use super::samples::{Goal, Results, Samples};
 use crate::cluster::{self, Cluster, JoinMode, TIMEOUT};
@@ -31,8 +32,6 @@ pub(super) const IMAGE_FILE: &str = "bulk.raw";
 const COPY_FILE: &str = "bulk.copy";
 const SSH_COPY_FILE: &str = "bulk.ssh";
 const NODES: u64 = 4;
-/// Lowest allowed speed from one holder, as a fraction of the bare stream's speed.
-const GOAL_FRACTION: f64 = 0.9;
 const LIMITED: &str = "limited";
 const LIMITED_MIB: u32 = 256;
 /// Send limit of each holder for the second image, in MiB per second. Three times this rate is well below the speed of
@@ -80,6 +79,14 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         "processor time of all nodes for the fetch from one source",
         "s/GiB",
     );
+    let https = Https::find();
+    if https.is_none() {
+        println!(
+            "bench: not all of nginx, curl, b3sum and openssl are on the PATH: measured without"
+        );
+    }
+    let mut download = Samples::of("nginx and curl with TLS, b3sum and sync", "MiB/s");
+    let mut download_cpu = Samples::of("processor time of that download", "s/GiB");
     for run in 1..=request.runs {
         let mut cluster = Cluster::new(request.binary, request.interrupt)?;
         cluster.set("BLIXARD_CLUSTER_COPIES", "1");
@@ -121,6 +128,11 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             .map(|(now, before)| now.cpu_seconds_since(before))
             .sum();
         cpu.add(seconds * 1024.0 / f64::from(IMAGE_MIB));
+        if let Some(https) = &https {
+            let cost = https.download(&mut cluster, IMAGE_FILE)?;
+            download.add(f64::from(IMAGE_MIB) / cost.time.as_secs_f64());
+            download_cpu.add(cost.cpu_seconds * 1024.0 / f64::from(IMAGE_MIB));
+        }
         if let Some(rsync) = &rsync {
             copied.add(with_rsync(&mut cluster, rsync).map(rate)?);
         }
@@ -170,6 +182,8 @@ pub(super) fn run(request: &Request) -> Result<Results> {
                 &bare,
                 &one,
                 &cpu,
+                &download,
+                &download_cpu,
                 &copied,
                 &over_ssh,
                 &two,
@@ -179,24 +193,22 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             ])
         );
     }
-    let fraction = Goal::at_least(
-        "fetch from one source, as a fraction of the bare stream",
-        one.ratio(&bare),
-        GOAL_FRACTION,
-    );
     let gain = Goal::at_least(
         "fetch from three limited sources, as a multiple of one",
         limited_three.ratio(&limited_one),
         GOAL_GAIN,
     );
     let goals = [
-        fraction,
         Goal::at_least(
-            "fetch from one source, as a multiple of rsync over ssh",
-            one.ratio(&over_ssh),
-            1.5,
+            "fetch from one source, as a fraction of the download",
+            one.ratio(&download),
+            1.0,
         ),
-        Goal::at_most("processor seconds for each GiB of it", cpu.median(), 6.0),
+        Goal::at_most(
+            "its processor time, as a multiple of the download's",
+            cpu.ratio(&download_cpu),
+            1.2,
+        ),
         Goal::at_least(
             "import, as a fraction of cp and sync",
             import.ratio(&plain),
@@ -209,6 +221,8 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         plain,
         one,
         cpu,
+        download,
+        download_cpu,
         two,
         three,
         bare,

@@ -23,8 +23,8 @@ const LOADS: &[(&str, usize)] = &[
 /// Lowest allowed speed for some loads, as a multiple of etcd's speed.
 const GOALS: &[(&str, usize, f64)] = &[
     ("write", 1, 1.2),
-    ("write", 64, 1.5),
-    ("write", 256, 1.5),
+    ("write", 64, 2.0),
+    ("write", 256, 2.0),
     ("read", 64, 1.5),
 ];
 /// Duration of each load, in seconds.
