@@ -113,11 +113,11 @@ impl Agent {
         };
         // A guest writes its UEFI variables.
         let is_final = report.uefi_bytes.is_none();
-        let is_news = self.inner.raft.read(|state| {
+        let (is_known, has_reports) = self.inner.raft.read(|state| {
             let known = state.runs.reports.get(&id).cloned().unwrap_or_default();
-            state.level >= FeatureLevel::FOURTH && known != report
+            (known == report, state.level >= FeatureLevel::FOURTH)
         });
-        if is_news {
+        if has_reports && !is_known {
             let node = self.inner.me;
             let command = Command {
                 request: None,
@@ -128,7 +128,7 @@ impl Agent {
             // After a failure, the next visit of the guest reports again.
             let _ = self.inner.raft.propose(&command).await;
         }
-        is_final && !is_news
+        is_final && is_known
     }
 
     /// Describes the run of a guest that moves here.
