@@ -2,6 +2,7 @@
 //! both as JSON.
 
 use super::etcd::Etcd;
+use super::samples::Samples;
 use crate::cluster::Cluster;
 use crate::process;
 use anyhow::{Context, Result};
@@ -12,14 +13,6 @@ use std::process::{Child, Command, Stdio};
 /// Number of connections that the clients share. Both protocols support many concurrent requests on one connection.
 const CONNECTIONS: usize = 1;
 
-/// Result of a load.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Speed {
-    pub(super) per_second: f64,
-    pub(super) p50_ms: f64,
-    pub(super) p99_ms: f64,
-}
-
 /// Times of writes at a fixed rate, and the number of those that have failed.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Latency {
@@ -27,6 +20,40 @@ pub(super) struct Latency {
     pub(super) p99_ms: f64,
     pub(super) max_ms: f64,
     pub(super) failures: f64,
+}
+
+/// Samples of the times of writes at a fixed rate.
+pub(super) struct LatencyRows {
+    pub(super) p50: Samples,
+    p99: Samples,
+    longest: Samples,
+}
+
+impl LatencyRows {
+    pub(super) fn of(what: &str) -> Self {
+        let row = |value| Samples::of(&format!("{what}, {value}"), "ms");
+        Self {
+            p50: row("p50"),
+            p99: row("p99"),
+            longest: row("longest"),
+        }
+    }
+
+    pub(super) fn add(&mut self, latency: Latency) -> Result<()> {
+        anyhow::ensure!(
+            latency.failures == 0.0,
+            "{} writes failed",
+            latency.failures
+        );
+        self.p50.add(latency.p50_ms);
+        self.p99.add(latency.p99_ms);
+        self.longest.add(latency.max_ms);
+        Ok(())
+    }
+
+    pub(super) fn into_rows(self) -> [Samples; 3] {
+        [self.p50, self.p99, self.longest]
+    }
 }
 
 /// Result of the measurement of a bare stream.
@@ -75,24 +102,20 @@ impl Driver {
         Ok(Running(Some(child)))
     }
 
-    /// Runs a load of one operation, `write` or `read`, with `clients` clients. Returns an error when a request failed,
-    /// because the averages would be meaningless.
+    /// Runs a load of one operation, `write` or `read`, with `clients` clients. Returns the requests per second, or an
+    /// error when one has failed.
     pub(super) fn load(
         &self,
         target: &Value,
         operation: &str,
         clients: usize,
         seconds: f64,
-    ) -> Result<Speed> {
+    ) -> Result<f64> {
         let order = json!({ "operation": operation, "clients": clients, "connections": CONNECTIONS, "seconds": seconds });
         let report = self.start(target, &json!({ "load": order }))?.report()?;
         let failures = number(&report, "/load/failures")?;
         anyhow::ensure!(failures == 0.0, "{failures} requests failed");
-        Ok(Speed {
-            per_second: number(&report, "/load/per_second")?,
-            p50_ms: number(&report, "/load/p50_ms")?,
-            p99_ms: number(&report, "/load/p99_ms")?,
-        })
+        number(&report, "/load/per_second")
     }
 
     /// Begins one write in each interval, whether or not the earlier ones are answered.

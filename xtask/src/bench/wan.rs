@@ -6,7 +6,7 @@
 
 use super::Request;
 use super::etcd::{self, DistantHosts, Etcd};
-use super::load::{self, Speed};
+use super::load::{self, LatencyRows};
 use super::samples::{Goal, Results, Samples};
 use crate::cluster::{self, Cluster, JoinMode};
 use anyhow::{Context, Result};
@@ -16,11 +16,13 @@ use std::time::Duration;
 
 /// Round trip times between any two hosts, in milliseconds.
 const ROUND_TRIPS_MS: [u32; 4] = [0, 50, 150, 300];
-/// Numbers of concurrent clients.
-const CLIENTS: [usize; 2] = [1, 64];
-/// Duration of each load, in seconds.
+/// Number of clients for the rate of writes, and the duration of that load in seconds.
+const CLIENTS: usize = 64;
 const SECONDS: f64 = 5.0;
-/// Longest allowed median time of a single client's writes, in round trips.
+/// Interval of the writes whose times are measured, and the duration of that in seconds.
+const PACED_INTERVAL_MS: u64 = 50;
+const PACED_SECONDS: f64 = 60.0;
+/// Longest allowed median time of these writes, in round trips.
 const GOAL_ROUND_TRIPS: f64 = 1.2;
 const PORT: u16 = 7001;
 
@@ -28,38 +30,40 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     let mut results = Results::default();
     for round_trip_ms in ROUND_TRIPS_MS {
         let [mut ours, mut theirs] = ["blixard", "etcd"].map(|system| {
-            CLIENTS.map(|clients| {
-                let what = |value: &str| {
-                    format!("{round_trip_ms} ms apart, {clients} x write: {system}, {value}")
-                };
-                [("writes", "/s"), ("p50", "ms"), ("p99", "ms")]
-                    .map(|(value, unit)| Samples::of(&what(value), unit))
-            })
+            let what = format!("{round_trip_ms} ms apart: {system}");
+            Rows {
+                rate: Samples::of(&format!("{what}, writes of {CLIENTS} clients"), "/s"),
+                times: LatencyRows::of(&format!("{what}, a write at a fixed rate")),
+            }
         });
         for run in 1..=request.runs {
             measure(request, round_trip_ms, &mut ours, &mut theirs)?;
-            let samples = ours.iter().chain(&theirs).flatten().collect::<Vec<_>>();
+            let samples = [&ours.rate, &ours.times.p50, &theirs.rate, &theirs.times.p50];
             println!("bench: run {run}: {}", Samples::newest_values(&samples));
         }
-        let round_trips = ours[0][1]
+        let round_trips = ours
+            .times
+            .p50
             .median()
             .filter(|_| round_trip_ms > 0)
             .map(|ms| ms / f64::from(round_trip_ms));
-        let what = format!("{round_trip_ms} ms apart: p50 of one client, in round trips");
+        let what = format!("{round_trip_ms} ms apart: p50 of a write, in round trips");
         results
             .goals
             .extend(Goal::at_most(&what, round_trips, GOAL_ROUND_TRIPS));
-        results.all.extend(
-            ours.into_iter()
-                .zip(theirs)
-                .flat_map(|(ours, theirs)| ours.into_iter().chain(theirs)),
-        );
+        for Rows { rate, times } in [ours, theirs] {
+            results.all.push(rate);
+            results.all.extend(times.into_rows());
+        }
     }
     Ok(results)
 }
 
-/// Samples for each number of clients.
-type Rows = [[Samples; 3]; CLIENTS.len()];
+/// Samples of one system at one distance.
+struct Rows {
+    rate: Samples,
+    times: LatencyRows,
+}
 
 fn measure(
     request: &Request,
@@ -94,19 +98,15 @@ fn measure(
     }
     cluster.wait_for_voters(1, 3, 3)?;
     let write = |rows: &mut Rows, host: Host, target: &serde_json::Value| {
-        for (clients, row) in CLIENTS.into_iter().zip(rows) {
-            request.interrupt.check()?;
-            let load = || request.driver.load(target, "write", clients, SECONDS);
-            let Speed {
-                per_second,
-                p50_ms,
-                p99_ms,
-            } = lab.on(host, load)??;
-            row.iter_mut()
-                .zip([per_second, p50_ms, p99_ms])
-                .for_each(|(samples, value)| samples.add(value));
-        }
-        anyhow::Ok(())
+        request.interrupt.check()?;
+        let load = || request.driver.load(target, "write", CLIENTS, SECONDS);
+        rows.rate.add(lab.on(host, load)??);
+        let paced = || {
+            request
+                .driver
+                .paced(target, PACED_INTERVAL_MS, PACED_SECONDS)
+        };
+        rows.times.add(lab.on(host, paced)??)
     };
     let leader = cluster::unsigned(&cluster.ask_json(1, &["cluster", "status"])?, "/leader")?;
     let host = hosts[usize::try_from(leader - 1)?];

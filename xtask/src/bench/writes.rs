@@ -2,11 +2,12 @@
 //! etcd.
 //!
 //! All three nodes run on this machine in their own processes, with fsync. Blixard and etcd are measured in turns, with
-//! the same number of clients, so that other load on the machine affects both.
+//! the same number of clients, so that other load on the machine affects both. The times of writes are then measured
+//! once, at a fixed rate: a client that waits for each answer sends nothing during a stall, and so hides it.
 
 use super::Request;
 use super::etcd::{self, Etcd};
-use super::load::{self, Speed};
+use super::load::{self, LatencyRows};
 use super::samples::{Goal, Results, Samples};
 use crate::cluster::{self, Cluster, JoinMode};
 use anyhow::{Context, Result};
@@ -29,11 +30,17 @@ const GOALS: &[(&str, usize, f64)] = &[
 ];
 /// Duration of each load, in seconds.
 const SECONDS: f64 = 3.0;
+/// Interval of the writes whose times are measured, and the duration of that in seconds.
+const PACED_INTERVAL_MS: u64 = 5;
+const PACED_SECONDS: f64 = 120.0;
 
 pub(super) fn run(request: &Request) -> Result<Results> {
     let mut results = Results::default();
-    let mut ours = Rows::new("blixard");
-    let mut theirs = Rows::new("etcd");
+    let systems = ["blixard", "etcd"];
+    let mut rates = Vec::from_iter(LOADS.iter().map(|(operation, clients)| {
+        systems
+            .map(|system| Samples::of(&format!("{operation}, {clients} clients: {system}"), "/s"))
+    }));
     let mut cluster = Cluster::new(request.binary, request.interrupt)?;
     cluster.set("BLIXARD_HYPERVISOR", "fake");
     cluster.start(1, &JoinMode::NewCluster)?;
@@ -43,84 +50,52 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     let etcd = etcd::version()
         .map(|_| Etcd::start(&mut cluster, "etcd"))
         .transpose()?;
+    let leaders = || {
+        let leader = cluster::unsigned(&cluster.ask_json(1, &["cluster", "status"])?, "/leader")?;
+        let mut targets = vec![load::blixard(&cluster, &[leader])];
+        if let Some(etcd) = &etcd {
+            targets.push(load::etcd(etcd, &[etcd.leader()?]));
+        }
+        anyhow::Ok(targets)
+    };
+
     for run in 1..=request.runs {
-        for (row, &(operation, clients)) in LOADS.iter().enumerate() {
+        for (rows, &(operation, clients)) in rates.iter_mut().zip(LOADS) {
             request.interrupt.check()?;
-            let blixard = {
-                let leader =
-                    cluster::unsigned(&cluster.ask_json(1, &["cluster", "status"])?, "/leader")?;
-                let target = load::blixard(&cluster, &[leader]);
-                request
-                    .driver
-                    .load(&target, operation, clients, SECONDS)
-                    .context("put load on blixard")?
-            };
-            ours.add(row, blixard);
-            print!(
-                "bench: run {run}: {clients} x {operation}: blixard {}",
-                formatted(blixard)
-            );
-            if let Some(etcd) = &etcd {
-                let target = load::etcd(etcd, &[etcd.leader()?]);
-                let etcd = request
-                    .driver
-                    .load(&target, operation, clients, SECONDS)
-                    .context("put load on etcd")?;
-                theirs.add(row, etcd);
-                print!(", etcd {}", formatted(etcd));
+            for ((row, target), system) in rows.iter_mut().zip(leaders()?).zip(systems) {
+                let rate = request.driver.load(&target, operation, clients, SECONDS);
+                row.add(rate.with_context(|| format!("put load on {system}"))?);
             }
-            println!();
+            println!(
+                "bench: run {run}: {}",
+                Samples::newest_values(&rows.each_ref())
+            );
         }
     }
+    let mut times =
+        systems.map(|system| LatencyRows::of(&format!("a write at a fixed rate: {system}")));
+    for (rows, target) in times.iter_mut().zip(leaders()?) {
+        request.interrupt.check()?;
+        rows.add(
+            request
+                .driver
+                .paced(&target, PACED_INTERVAL_MS, PACED_SECONDS)?,
+        )?;
+    }
+
     drop(etcd);
     cluster.shut_down()?;
-    for &(operation, clients, times) in GOALS {
-        let row = LOADS
-            .iter()
-            .position(|load| *load == (operation, clients))
-            .expect("goals are set on loads");
+    for &(operation, clients, multiple) in GOALS {
+        let row = LOADS.iter().position(|load| *load == (operation, clients));
+        let [ours, theirs] = &rates[row.expect("goals are set on loads")];
         let text = format!("{operation}s/s of {clients} clients, as a multiple of etcd");
-        results.goals.extend(Goal::at_least(
-            &text,
-            ours.0[row][0].ratio(&theirs.0[row][0]),
-            times,
-        ));
+        results
+            .goals
+            .extend(Goal::at_least(&text, ours.ratio(theirs), multiple));
     }
-    let rows = ours.0.into_iter().zip(theirs.0);
+    results.all.extend(rates.into_iter().flatten());
     results
         .all
-        .extend(rows.flat_map(|(ours, theirs)| ours.into_iter().chain(theirs)));
+        .extend(times.into_iter().flat_map(LatencyRows::into_rows));
     Ok(results)
-}
-
-fn formatted(speed: Speed) -> String {
-    format!(
-        "{:.0}/s, p50 {:.2} ms, p99 {:.2} ms",
-        speed.per_second, speed.p50_ms, speed.p99_ms
-    )
-}
-
-/// Samples of each load: requests per second, median and 99th percentile.
-struct Rows(Vec<[Samples; 3]>);
-
-impl Rows {
-    fn new(system: &str) -> Self {
-        let row = |&(operation, clients): &(&str, usize)| {
-            let of = |what: &str, unit| {
-                Samples::of(
-                    &format!("{operation}, {clients} clients: {system} {what}"),
-                    unit,
-                )
-            };
-            [of("", "/s"), of("p50", "ms"), of("p99", "ms")]
-        };
-        Self(LOADS.iter().map(row).collect())
-    }
-
-    fn add(&mut self, row: usize, speed: Speed) {
-        let [per_second, p50, p99] = &mut self.0[row];
-        per_second.add(speed.per_second);
-        p50.add(speed.p50_ms);
-        p99.add(speed.p99_ms);
-    }
 }

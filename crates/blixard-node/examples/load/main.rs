@@ -88,13 +88,8 @@ enum Operation {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Report {
-    /// Requests per second, and the median and 99th percentile of their times, in milliseconds.
-    Load {
-        per_second: f64,
-        p50_ms: f64,
-        p99_ms: f64,
-        failures: u64,
-    },
+    /// Requests that were answered in each second, and all that have failed.
+    Load { per_second: f64, failures: u64 },
     /// Times from the moment at which a write was due until its answer or its failure, in milliseconds.
     Paced {
         p50_ms: f64,

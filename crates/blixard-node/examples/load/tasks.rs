@@ -45,22 +45,19 @@ pub(crate) async fn load(
             tokio::spawn(one_client(member, operation, client as u64, begin, end))
         })
         .collect();
-    let mut times = Vec::new();
+    let mut answers = 0;
     let mut failures = 0;
     for one in loops {
-        let (own, failed) = one.await.context("a client's loop ended early")?;
-        times.extend(own);
+        let (answered, failed) = one.await.context("a client's loop ended early")?;
+        answers += answered;
         failures += failed;
     }
-    times.sort_unstable();
     ensure!(
-        !times.is_empty(),
+        answers > 0,
         "no request was answered in time, and {failures} failed"
     );
     Ok(Report::Load {
-        per_second: times.len() as f64 / seconds,
-        p50_ms: quantile_ms(&times, 0.5),
-        p99_ms: quantile_ms(&times, 0.99),
+        per_second: answers as f64 / seconds,
         failures,
     })
 }
@@ -110,14 +107,15 @@ pub(crate) async fn paced(
     })
 }
 
+/// Returns the numbers of its requests that were answered, and that have failed.
 async fn one_client(
     member: Member,
     operation: Operation,
     client: u64,
     begin: Instant,
     end: Instant,
-) -> (Vec<Duration>, u64) {
-    let mut times = Vec::new();
+) -> (u64, u64) {
+    let mut answers = 0;
     let mut failures = 0;
     for round in 0.. {
         let started = Instant::now();
@@ -129,12 +127,12 @@ async fn one_client(
         // Requests that are in progress at the start or the end are not counted, so a backlog cannot raise the result.
         if started >= begin && now <= end {
             match result {
-                Ok(()) => times.push(now - started),
+                Ok(()) => answers += 1,
                 Err(_) => failures += 1,
             }
         }
     }
-    (times, failures)
+    (answers, failures)
 }
 
 /// Sends a write every few milliseconds, through all members in turn. Kills the process, and continues until a write
