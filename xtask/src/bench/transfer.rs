@@ -7,9 +7,9 @@
 //! For a second image, the send rate of each holder is limited, as if the holders were separate hosts. Only that shows
 //! the gain from three holders, because without limits they compete for the processors.
 //!
-//! The peer is a download that does the same work (`https.rs`). The benchmark also measures a bare stream of the same transport, which does not verify or store
-//! anything, rsync from a daemon on loopback, which does not encrypt, and rsync over ssh. An import is compared
-//! with `cp` and `sync`.
+//! The peer is a download that does the same work (`https.rs`). The benchmark also measures a bare stream of the same
+//! transport, which does not verify or store anything, rsync from a daemon on loopback, which does not encrypt, and
+//! rsync over ssh. An import is compared with `cp` and `sync`.
 
 use super::Request;
 use super::access::PlainSsh;
@@ -32,6 +32,8 @@ pub(super) const IMAGE_FILE: &str = "bulk.raw";
 const COPY_FILE: &str = "bulk.copy";
 const SSH_COPY_FILE: &str = "bulk.ssh";
 const NODES: u64 = 4;
+/// Lowest allowed speed from one holder, as a fraction of the bare stream's speed.
+const GOAL_FRACTION: f64 = 0.9;
 const LIMITED: &str = "limited";
 const LIMITED_MIB: u32 = 256;
 /// Send limit of each holder for the second image, in MiB per second. Three times this rate is well below the speed of
@@ -199,6 +201,17 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         GOAL_GAIN,
     );
     let goals = [
+        Goal::at_least(
+            "fetch from one source, as a fraction of the bare stream",
+            one.ratio(&bare),
+            GOAL_FRACTION,
+        ),
+        Goal::at_least(
+            "fetch from one source, as a multiple of rsync over ssh",
+            one.ratio(&over_ssh),
+            1.5,
+        ),
+        Goal::at_most("processor seconds for each GiB of it", cpu.median(), 6.0),
         Goal::at_least(
             "fetch from one source, as a fraction of the download",
             one.ratio(&download),
