@@ -7,19 +7,6 @@ use anyhow::{Result, ensure};
 
 const VM: &str = "editor";
 const DATA: &str = "an unsaved text";
-/// Tries of a move. A node cancels it, and asks for another, if the disk of its host stalls.
-const TRIES: usize = 3;
-
-fn migrate(cluster: &Cluster) -> Result<String> {
-    let try_once = || cluster.ask(FIRST_NODE, &["vm", "migrate", VM]);
-    for _ in 1..TRIES {
-        match try_once() {
-            Err(error) if format!("{error:#}").contains("try again later") => {}
-            result => return result,
-        }
-    }
-    try_once()
-}
 
 pub(super) fn run(cluster: &mut Cluster, progress: &mut Progress) -> Result<()> {
     let write = format!("echo {DATA} >/tmp/draft");
@@ -29,7 +16,7 @@ pub(super) fn run(cluster: &mut Cluster, progress: &mut Progress) -> Result<()> 
             "run", IMAGE, "--name", VM, "--memory", MEMORY, "--disk", "64M", "--", &write,
         ],
     )?;
-    let moved = migrate(cluster)?;
+    let moved = cluster.ask(FIRST_NODE, &["vm", "migrate", VM])?;
     let found = cluster.ask(FIRST_NODE, &["vm", "exec", VM, "--", "cat /tmp/draft"])?;
     ensure!(
         found.trim() == DATA,

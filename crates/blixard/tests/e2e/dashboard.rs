@@ -4,10 +4,9 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 
 use crate::cluster::{Cluster, Plan};
-use crate::guest_network::bench::{MOVE_TRIES, TOO_BUSY};
 use crate::guests::guest_file;
+use crate::program::as_text;
 use crate::program::dashboard::{Browser, Dashboard, ENTER};
-use crate::program::{GUEST_TIMEOUT, as_text, eventually_within};
 
 /// The keys F11, and Shift-Tab, in WebDriver.
 const F11_AND_BACK_TAB: &str = "\u{e03b}\u{e008}\u{e004}\u{e000}";
@@ -54,25 +53,6 @@ impl Browser {
         self.sees("dialog", label);
         self.click(label);
         self.lacks("dialog");
-    }
-
-    /// Moves the VM. Other tests can stall the disk for so long that the node asks for another try.
-    #[track_caller]
-    fn move_live(&self) {
-        for _ in 0..MOVE_TRIES {
-            self.click("Move");
-            self.sees("dialog", "The guest continues on");
-            self.click("Move");
-            let notices = eventually_within(GUEST_TIMEOUT, "the end of the move", || {
-                let has_end = |text: &String| text.contains("is on") || text.contains("has failed");
-                Some(self.text("#notices")).filter(has_end)
-            });
-            if !notices.contains(TOO_BUSY) {
-                break;
-            }
-            self.is_told(TOO_BUSY);
-        }
-        self.is_told("VM web is on");
     }
 
     /// Waits for a notice, and removes all, because they cover buttons.
@@ -126,7 +106,10 @@ fn from_an_empty_cluster_to_a_shell_a_snapshot_a_move_and_a_restore() {
     browser.shell_prints(&format!("{}; {read}", write("new")), "NEW");
 
     let before = cluster.vm(1, "web").unwrap()["node"].clone();
-    browser.move_live();
+    browser.click("Move");
+    browser.sees("dialog", "The guest continues on");
+    browser.click("Move");
+    browser.is_told("VM web is on");
     assert_ne!(cluster.vm(1, "web").unwrap()["node"], before);
 
     browser.click("Snapshots");

@@ -202,8 +202,13 @@ fn moves_there_and_back(cluster: &Cluster, variable: &[u8]) {
         let vm = cluster.wait_for_vm(1, "modern", "protected", |vm| {
             vm["options"]["protection"]["is_protected"] == true
         });
-        let moved = cluster.migrate_on_busy_host(&format!("modern --to {to}"));
-        assert_eq!(moved["mode"], "live");
+        assert_eq!(
+            cluster
+                .line(&format!("vm migrate modern --to {to} -o json"))
+                .ends_with(0)
+                .json()["mode"],
+            "live"
+        );
         let variables = std::fs::read(cluster.vm_dir(to, &vm).join("uefi-vars.fd")).unwrap();
         assert!(
             variables

@@ -76,10 +76,7 @@ fn the_state_of_a_tpm_follows_its_vm() {
         disk.metadata().unwrap().uid()
     );
 
-    assert_eq!(
-        guest.cluster.migrate_on_busy_host("db --to 2")["mode"],
-        "live"
-    );
+    assert_eq!(guest.json("vm migrate db --to 2")["mode"], "live");
     assert_eq!(guest.secret(), "22222222");
 
     // Only the TPM changes after the first copy.

@@ -85,25 +85,10 @@ impl Guest {
     }
 }
 
-/// End of the reason for which a live move is cancelled on a busy host, and the tries that a test then makes.
-pub(crate) const TOO_BUSY: &str = "try again later, or with --cold";
-pub(crate) const MOVE_TRIES: usize = 3;
-
 impl Cluster {
     /// Runs a command line through the first node.
     pub(crate) fn line(&self, line: &str) -> CommandResult {
         self.run(1, &Vec::from_iter(line.split_whitespace()))
-    }
-
-    /// Runs `vm migrate` beside other tests. They can stall the disk for so long that the node asks for another try.
-    #[track_caller]
-    pub(crate) fn migrate_on_busy_host(&self, arguments: &str) -> serde_json::Value {
-        let line = format!("vm migrate {arguments} -o json");
-        let mut tries = std::iter::repeat_with(|| self.line(&line)).take(MOVE_TRIES);
-        let last = tries.find(|result| !result.stderr.contains(TOO_BUSY));
-        last.expect("each try has met a busy host")
-            .ends_with(0)
-            .json()
     }
 
     pub(crate) fn ip(&self, node: usize) -> IpAddr {
