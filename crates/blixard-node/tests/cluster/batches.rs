@@ -1,4 +1,4 @@
-//! Many VMs in one request, and the agents' rounds for single VMs.
+//! Many VMs in one request.
 
 use blixard_core::{Mebibytes, Power, VmDefinition, VmName};
 use blixard_node::api::{Client, ClientError, FaultKind, PutDefinition, VmBatch, VmStep};
