@@ -100,7 +100,10 @@ impl<E: Environment> Raft<E> {
         entry: Bytes,
         answers: Vec<oneshot::Sender<Result<Outcome, ConsensusError>>>,
     ) {
-        let mut written = self.propose_batch(entry).await.map(Vec::into_iter);
+        let mut written = self
+            .propose_batch(entry, answers.len())
+            .await
+            .map(Vec::into_iter);
         for answer in answers {
             let result = match &mut written {
                 Ok(outcomes) => outcomes

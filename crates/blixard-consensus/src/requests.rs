@@ -99,13 +99,13 @@ impl<E: Environment> Raft<E> {
             let encoded = encoded();
             let here = || server::propose_all_locally(&self.raft, &self.gate, encoded.clone());
             let request = Request::ProposeAll(encoded.clone());
-            return self.propose_several(&request, here).await;
+            return self.propose_several(&request, commands.len(), here).await;
         }
 
         let mut proposals: Vec<BoxFuture<'_, Result<Vec<Outcome>, ConsensusError>>> = Vec::new();
         if may_share && level >= FeatureLevel::FOURTH {
-            for (_, entry) in batch::entries(encoded(), stops_at_rejection) {
-                proposals.push(Box::pin(self.propose_batch(entry)));
+            for (count, entry) in batch::entries(encoded(), stops_at_rejection) {
+                proposals.push(Box::pin(self.propose_batch(entry, count)));
             }
         } else {
             for command in commands {
@@ -130,17 +130,22 @@ impl<E: Environment> Raft<E> {
         Ok(outcomes)
     }
 
-    pub(super) async fn propose_batch(&self, entry: Bytes) -> Result<Vec<Outcome>, ConsensusError> {
+    pub(super) async fn propose_batch(
+        &self,
+        entry: Bytes,
+        count: usize,
+    ) -> Result<Vec<Outcome>, ConsensusError> {
         let here =
             || server::propose_batch_locally(&self.raft, &self.machine, &self.gate, entry.clone());
         let request = Request::ProposeBatch(entry.clone());
-        self.propose_several(&request, here).await
+        self.propose_several(&request, count, here).await
     }
 
-    /// Sends the leader a request with several commands, and waits until this node has applied them.
+    /// Sends the leader a request with `count` commands, and waits until this node has applied them.
     async fn propose_several<Fut>(
         &self,
         request: &Request<E>,
+        count: usize,
         here: impl Fn() -> Fut + Send + Sync,
     ) -> Result<Vec<Outcome>, ConsensusError>
     where
@@ -162,7 +167,7 @@ impl<E: Environment> Raft<E> {
         self.metrics
             .proposals
             .get_or_create(&outcome(answer.is_ok()))
-            .inc_by(answer.as_ref().map_or(1, Vec::len) as u64);
+            .inc_by(answer.as_ref().map_or(count, Vec::len) as u64);
         answer
     }
 

@@ -4,7 +4,7 @@ use blixard_core::{Revision, VmId, VmName, limits};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{DefinedView, DefinitionView, PutDefinition, VmView};
+use super::{DefinedView, DefinitionView, PutDefinition, StopVm, VmView};
 use crate::Fault;
 
 /// Steps that are carried out in their order. Each has the effect and the entry in the audit trail of its own request.
@@ -41,11 +41,13 @@ pub enum VmStep {
     /// Creates the VM that the definition names, or replaces its definition.
     Put(Box<PutDefinition>),
     /// Starts a VM.
+    #[non_exhaustive]
     Start {
         /// The VM.
         name: VmName,
     },
     /// Stops a VM.
+    #[non_exhaustive]
     Stop {
         /// The VM.
         name: VmName,
@@ -54,6 +56,7 @@ pub enum VmStep {
         timeout_ms: Option<u64>,
     },
     /// Deletes a VM.
+    #[non_exhaustive]
     Delete {
         /// The VM.
         name: VmName,
@@ -65,6 +68,28 @@ pub enum VmStep {
 }
 
 impl VmStep {
+    /// Creates a step that starts a VM.
+    pub fn start(name: VmName) -> Self {
+        Self::Start { name }
+    }
+
+    /// Creates a step that stops a VM.
+    pub fn stop(name: VmName, request: &StopVm) -> Self {
+        Self::Stop {
+            name,
+            timeout_ms: request.timeout_ms,
+        }
+    }
+
+    /// Creates a step that deletes the VM with this name.
+    pub fn delete(name: VmName) -> Self {
+        Self::Delete {
+            name,
+            id: None,
+            revision: None,
+        }
+    }
+
     /// Creates a step that deletes a VM while it is as it was read.
     pub fn delete_expecting(read: &DefinitionView) -> Self {
         Self::Delete {

@@ -1,7 +1,7 @@
 //! Many VMs in one request.
 
 use blixard_core::{Mebibytes, Power, VmDefinition, VmName};
-use blixard_node::api::{Client, ClientError, FaultKind, PutDefinition, VmBatch, VmStep};
+use blixard_node::api::{Client, ClientError, FaultKind, PutDefinition, StopVm, VmBatch, VmStep};
 
 use crate::bench::{Bench, import, kernel, until};
 
@@ -18,11 +18,7 @@ fn create(vm: &str) -> VmStep {
 }
 
 fn delete(vm: &str) -> VmStep {
-    VmStep::Delete {
-        name: name(vm),
-        id: None,
-        revision: None,
-    }
+    VmStep::delete(name(vm))
 }
 
 /// Sends a batch, and returns for each result the kind of its fault.
@@ -96,14 +92,50 @@ async fn a_failed_step_affects_the_later_ones_only_if_the_batch_says_so() {
     assert_eq!(faults(&client, steps, true).await, [None, Some(NotFound)]);
     assert_eq!(names(&client).await, ["a", "b", "c", "d", "e"]);
 
-    let stop = VmStep::Stop {
-        name: name("c"),
+    let request = StopVm {
         timeout_ms: Some(7),
     };
+    let stop = VmStep::stop(name("c"), &request);
     let steps = vec![create("a"), delete("absent"), delete("b"), stop];
     let expected = [Some(Conflict), Some(NotFound), None, None];
     assert_eq!(faults(&client, steps, false).await, expected);
     assert_eq!(names(&client).await, ["a", "c", "d", "e"]);
     let desired = client.vm(&name("c")).await.unwrap().desired;
     assert_eq!((desired.power, desired.stop_timeout_ms), (Power::Off, 7));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_step_that_an_earlier_step_makes_possible_gets_all_checks() {
+    let bench = Bench::new();
+    let (_, _nodes, client) = bench.cluster(1, &[], 1).await;
+    import(&client, "tiny", kernel(1, 4096)).await;
+    let lan = serde_json::from_value(serde_json::json!({ "bridge": "br0" })).unwrap();
+    client.put_lan(&"lan".parse().unwrap(), &lan).await.unwrap();
+    let put = |vm: &str, ip: &str, memory: &str| {
+        let definition = serde_json::json!({
+            "name": vm,
+            "image": "tiny",
+            "memory": memory,
+            "network_cards": [{}, { "network": "lan", "ip": ip }],
+        });
+        let request = PutDefinition::new(serde_json::from_value(definition).unwrap());
+        VmStep::Put(Box::new(request))
+    };
+    let first = vec![put("a", "192.0.2.1/24", "64M")];
+    assert_eq!(faults(&client, first, false).await, [None]);
+
+    // The second VM takes the address that the first one gives up. No guest can boot with its memory.
+    let steps = vec![
+        put("a", "192.0.2.2/24", "64M"),
+        put("b", "192.0.2.1/24", "1M"),
+    ];
+    let expected = [None, Some(FaultKind::BadRequest)];
+    assert_eq!(faults(&client, steps, false).await, expected);
+    assert_eq!(names(&client).await, ["a"]);
+
+    let steps = vec![
+        put("a", "192.0.2.3/24", "64M"),
+        put("b", "192.0.2.2/24", "64M"),
+    ];
+    assert_eq!(faults(&client, steps, true).await, [None, None]);
 }

@@ -1,10 +1,10 @@
-//! The request for many VMs at once. All steps are checked against one state, and their commands share log entries.
+//! The request for many VMs at once. The commands of its steps share log entries.
 
 use std::collections::BTreeSet;
 
 use axum::extract::State;
 use blixard_api::{Fault, VmBatch, VmStep, VmStepView};
-use blixard_core::{Answer, Change, Command, Outcome, limits};
+use blixard_core::{Answer, Change, Command, ConsensusError, Outcome, limits};
 
 use super::definitions::{self, Put, Remarks};
 use super::vms;
@@ -42,6 +42,36 @@ impl Reply {
     }
 }
 
+/// Commands of a batch, and the outcomes of those that are written.
+#[derive(Default)]
+struct Writes {
+    waiting: Vec<Command>,
+    /// True if a waiting command has passed its check, and so will change the state.
+    changes_state: bool,
+    outcomes: Vec<Outcome>,
+}
+
+impl Writes {
+    async fn write(&mut self, server: &Server, stop_at_failure: bool) -> Result<(), Fault> {
+        let raft = &server.inner.raft;
+        let commands = std::mem::take(&mut self.waiting);
+        self.changes_state = false;
+        let written = match stop_at_failure {
+            true => raft.propose_until_rejection(&commands).await,
+            false => raft.propose_all(&commands).await,
+        };
+        match written {
+            Ok(outcomes) => self.outcomes.extend(outcomes),
+            // This error would say that nothing was written.
+            Err(ConsensusError::NoLeader { reason }) if !self.outcomes.is_empty() => {
+                return Err(ConsensusError::Unknown { reason }.into());
+            }
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+}
+
 pub(crate) async fn run(
     State(server): State<Server>,
     Body(context, batch): Body<VmBatch>,
@@ -49,29 +79,43 @@ pub(crate) async fn run(
     check_steps(&batch.steps)?;
     server.read_barrier(Freshness::default()).await?;
 
+    let stop_at_failure = batch.stop_at_failure;
     let mut steps = Vec::new();
-    let mut commands = Vec::new();
+    let mut writes = Writes::default();
     for (number, step) in (0..).zip(batch.steps) {
-        let checked = check(&server, context.of_step(number), step, &mut commands).await;
+        let context = context.of_step(number);
+        let mut checked = check(&server, context, step.clone(), &mut writes.waiting).await;
+        if may_become_valid(&checked) && writes.changes_state {
+            // The log could accept the step after the earlier ones, and some checks need a valid definition.
+            writes.waiting.pop();
+            writes.write(&server, stop_at_failure).await?;
+            if stop_at_failure && writes.outcomes.last().is_some_and(Result::is_err) {
+                break;
+            }
+            checked = check(&server, context, step, &mut writes.waiting).await;
+        }
+
+        let is_rejected = may_become_valid(&checked);
         let checked = checked.unwrap_or_else(|fault| Checked::Done(Box::new(Err(fault))));
+        writes.changes_state |= matches!(checked, Checked::Awaits(_)) && !is_rejected;
         let has_failed = matches!(&checked, Checked::Done(result) if result.is_err());
         steps.push(checked);
-        if has_failed && batch.stop_at_failure {
+        if has_failed && stop_at_failure {
             break;
         }
         // Heartbeats share this thread.
         tokio::task::coop::consume_budget().await;
     }
 
-    let raft = &server.inner.raft;
-    let outcomes = match batch.stop_at_failure {
-        true => raft.propose_until_rejection(&commands).await?,
-        false => raft.propose_all(&commands).await?,
-    };
+    writes.write(&server, stop_at_failure).await?;
     let complete =
-        move || EncodedJson::of(&results(&server, steps, outcomes, batch.stop_at_failure));
+        move || EncodedJson::of(&results(&server, steps, writes.outcomes, stop_at_failure));
     let encoded = blixard_runtime::tasks::blocking(complete).await;
     Ok(encoded.map_err(anyhow::Error::from)?)
+}
+
+fn may_become_valid(checked: &Result<Checked, Fault>) -> bool {
+    matches!(checked, Ok(Checked::Awaits(Reply::Defined(remarks))) if remarks.may_become_valid)
 }
 
 fn check_steps(steps: &[VmStep]) -> Result<(), Fault> {

@@ -86,6 +86,8 @@ pub(super) struct Remarks {
     warning: Option<&'static str>,
     /// Path of the field for which the definition is rejected.
     field: Option<String>,
+    /// True if the definition is rejected, for a reason that the change of another VM can end.
+    pub(super) may_become_valid: bool,
 }
 
 impl Remarks {
@@ -146,7 +148,14 @@ pub(super) async fn prepare_put(
         .is_err()
         .then(|| raft.read(|state| state.invalid_field(&command)));
     let field = field.flatten().map(|field| format!("definition.{field}"));
-    let remarks = Remarks { warning, field };
+    let may_become_valid = planned
+        .as_ref()
+        .is_err_and(|rejection| !matches!(rejection, blixard_core::Rejection::VmNameTaken(_)));
+    let remarks = Remarks {
+        warning,
+        field,
+        may_become_valid,
+    };
     let change = raft.read(|state| state.change_for(command))?;
 
     let is_unchanged = !is_new && planned.as_ref().is_ok_and(|it| it.differences().is_empty());

@@ -170,9 +170,8 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             output,
         } => {
             node.ask(async |client| {
-                let start = |name| VmStep::Start { name };
                 let wait = async |view| outcome(client, view, waiting.limit(), output).await;
-                wait_for_all(change_all(client, &vms.names, start).await, wait).await
+                wait_for_all(change_all(client, &vms.names, VmStep::start).await, wait).await
             })
             .await
         }
@@ -184,8 +183,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         } => {
             node.ask(async |client| {
                 ask_about_memory(client, &vms.names, confirmation).await?;
-                let timeout_ms = stopping.request().timeout_ms;
-                let stop = |name| VmStep::Stop { name, timeout_ms };
+                let stop = |name| VmStep::stop(name, &stopping.request());
                 let wait = async |view| outcome(client, view, stopping.limit(), output).await;
                 wait_for_all(change_all(client, &vms.names, stop).await, wait).await
             })
@@ -444,11 +442,7 @@ async fn delete(
             );
         }
     } else {
-        let step = |vm: &VmView| VmStep::Delete {
-            name: vm.name.clone(),
-            id: None,
-            revision: None,
-        };
+        let step = |vm: &VmView| VmStep::delete(vm.name.clone());
         let batch = VmBatch::new(vms.iter().map(step).collect());
         let deleted = client.change_vms(&batch).await;
         results.extend(deleted.into_iter().map(|result| result.map(drop)));
